@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const FILES: [&str; 17] = [
+const PROTO_FILES: [&str; 17] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -28,10 +28,10 @@ const FILES: [&str; 17] = [
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
-    for file in FILES {
+    for file in PROTO_FILES {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
-    let descriptors = protox::compile(FILES, [&root])?;
+    let descriptors = protox::compile(PROTO_FILES, [&root])?;
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
     // Sorted maps make the encoding of a request deterministic. No transport: its `connect` function would collide with

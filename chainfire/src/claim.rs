@@ -20,12 +20,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A held lock. Dropping it releases the lock.
 #[derive(Debug)]
-pub struct Claim {
+pub struct DirectoryLock {
     _lock: File,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum ClaimError {
+pub enum DirectoryLockError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("locked by another process")]
@@ -33,9 +33,9 @@ pub enum ClaimError {
 }
 
 /// Locks a file, and creates it if it is missing. Blocks for up to three seconds while another process holds the lock.
-pub fn claim(path: &Path) -> Result<Claim, ClaimError> {
+pub fn claim(path: &Path) -> Result<DirectoryLock, DirectoryLockError> {
     let mut logged = false;
-    claim_with(path, || {
+    claim_with_pause(path, || {
         if !logged {
             tracing::info!(path = %path.display(), "locked by another process, which may be exiting; waiting");
             logged = true;
@@ -49,14 +49,14 @@ pub fn claim(path: &Path) -> Result<Claim, ClaimError> {
 }
 
 /// `pause` is called between two attempts.
-fn claim_with(path: &Path, mut pause: impl FnMut()) -> Result<Claim, ClaimError> {
+fn claim_with_pause(path: &Path, mut pause: impl FnMut()) -> Result<DirectoryLock, DirectoryLockError> {
     let lock = File::options().create(true).truncate(false).write(true).open(path)?;
     let started = Instant::now();
     loop {
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => return Ok(Claim { _lock: lock }),
+            Ok(()) => return Ok(DirectoryLock { _lock: lock }),
             Err(Errno::WOULDBLOCK) if started.elapsed() < LOCK_TIMEOUT => pause(),
-            Err(Errno::WOULDBLOCK) => return Err(ClaimError::Held),
+            Err(Errno::WOULDBLOCK) => return Err(DirectoryLockError::Held),
             Err(Errno::INTR) => {}
             Err(errno) => return Err(io::Error::from(errno).into()),
         }
@@ -73,7 +73,7 @@ mod tests {
         let path = directory.path().join("LOCK");
         let first = claim(&path).unwrap();
         let started = Instant::now();
-        assert!(matches!(claim(&path), Err(ClaimError::Held)));
+        assert!(matches!(claim(&path), Err(DirectoryLockError::Held)));
         assert!(started.elapsed() >= LOCK_TIMEOUT);
         drop(first);
         claim(&path).unwrap();
@@ -85,7 +85,7 @@ mod tests {
         let path = directory.path().join("LOCK");
         let mut first = Some(claim(&path).unwrap());
         let mut refused = 0;
-        claim_with(&path, || {
+        claim_with_pause(&path, || {
             refused += 1;
             if refused == 2 {
                 drop(first.take());

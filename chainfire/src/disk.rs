@@ -61,7 +61,7 @@ struct DiskSpace {
 }
 
 /// Used if the free space cannot be determined, which is no reason to refuse writes.
-const UNKNOWN: DiskSpace = DiskSpace {
+const UNKNOWN_SPACE: DiskSpace = DiskSpace {
     free: u64::MAX,
     needed: 0,
 };
@@ -78,35 +78,35 @@ impl DiskMonitor {
         let monitor = Self {
             directory: directory.to_owned(),
             reserve,
-            space: Mutex::new(UNKNOWN),
+            space: Mutex::new(UNKNOWN_SPACE),
             reserve_file: ReserveFile::new(directory),
             shortage: Mutex::default(),
             write_failed: AtomicBool::new(false),
             slow_since: Mutex::new(None),
         };
-        if let Some((free, total)) = monitor.measure() {
+        if let Some((free, total)) = monitor.measure_space() {
             let held = monitor.reserve_file.reserved_bytes().unwrap_or(0);
-            monitor.set(free.saturating_add(held), total);
+            monitor.set_space(free.saturating_add(held), total);
         }
         monitor
     }
 
     /// Checks the free space, and creates or releases the reserve file. Writing that file may take long, so this must
     /// not run on a thread that others wait for.
-    pub fn poll(&self) {
-        match self.measure() {
+    pub fn poll_space(&self) {
+        match self.measure_space() {
             Some((free, total)) => self.record_space(free, total, Instant::now()),
-            None => *self.space.lock() = UNKNOWN,
+            None => *self.space.lock() = UNKNOWN_SPACE,
         }
     }
 
     /// The free space and the size of the disk.
-    fn measure(&self) -> Option<(u64, u64)> {
+    fn measure_space(&self) -> Option<(u64, u64)> {
         let stat = rustix::fs::statvfs(&self.directory).ok()?;
         Some((stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize))
     }
 
-    fn set(&self, free: u64, total: u64) {
+    fn set_space(&self, free: u64, total: u64) {
         let needed = match self.reserve_file_size(total) {
             0 => self.reserve,
             size => size / RESERVE_FILE_FACTOR,
@@ -130,7 +130,7 @@ impl DiskMonitor {
         let is_short = free < MIN_FREE_BYTES || self.write_failed.load(Ordering::Relaxed);
         // The reserved space is not usable until it is released.
         let usable = if is_short { 0 } else { held.unwrap_or(0) };
-        self.set(free.saturating_add(usable), total);
+        self.set_space(free.saturating_add(usable), total);
         shortage.since = is_short.then(|| shortage.since.unwrap_or(now));
         let is_lasting = shortage
             .since
@@ -169,7 +169,7 @@ impl DiskMonitor {
 
     /// Whether failed writes may be retried.
     pub fn has_space_again(&self) -> bool {
-        !self.write_failed.load(Ordering::Relaxed) && self.check().is_ok()
+        !self.write_failed.load(Ordering::Relaxed) && self.check_free_space().is_ok()
     }
 
     /// Records the duration of a log sync.
@@ -191,7 +191,7 @@ impl DiskMonitor {
     }
 
     /// Whether a write may be accepted.
-    pub fn check(&self) -> Result<(), KvError> {
+    pub fn check_free_space(&self) -> Result<(), KvError> {
         let DiskSpace { free, needed } = *self.space.lock();
         if free >= needed {
             return Ok(());
@@ -224,9 +224,9 @@ mod tests {
         assert_eq!(monitor.reserve_file.reserved_bytes(), Some(RESERVE_FILE));
 
         monitor.record_space(MIN_FREE_BYTES, LARGE, now);
-        assert!(monitor.check().is_ok() && monitor.reserve_file.reserved_bytes().is_some());
+        assert!(monitor.check_free_space().is_ok() && monitor.reserve_file.reserved_bytes().is_some());
         monitor.record_space(0, LARGE, now);
-        assert!(monitor.check().is_err() && monitor.reserve_file.reserved_bytes().is_some());
+        assert!(monitor.check_free_space().is_err() && monitor.reserve_file.reserved_bytes().is_some());
         // It is released only after the processes that filled the disk have stopped.
         monitor.record_space(0, LARGE, now + RESERVE_RELEASE_DELAY / 2);
         assert!(monitor.reserve_file.reserved_bytes().is_some());
@@ -234,9 +234,9 @@ mod tests {
         monitor.record_space(0, LARGE, given_back);
         assert_eq!(monitor.reserve_file.reserved_bytes(), None);
         monitor.record_space(RESERVE_FILE, LARGE, given_back);
-        assert!(monitor.check().is_ok());
+        assert!(monitor.check_free_space().is_ok());
         monitor.record_space(RESERVE - 1, LARGE, given_back);
-        assert!(monitor.check().is_err());
+        assert!(monitor.check_free_space().is_err());
 
         monitor.record_space(LARGE, LARGE, given_back);
         assert_eq!(monitor.reserve_file.reserved_bytes(), None, "it was used a moment ago");
@@ -270,14 +270,14 @@ mod tests {
         assert_eq!(monitor.reserve_file.reserved_bytes(), Some(RESERVE_FILE / 4));
         // The released space is enough to continue.
         monitor.record_space(RESERVE_FILE / 4, small, Instant::now());
-        assert!(monitor.check().is_ok());
+        assert!(monitor.check_free_space().is_ok());
         // An even smaller disk gets no reserve file and refuses writes sooner.
         let directory = tempfile::tempdir().unwrap();
         let monitor = DiskMonitor::new(directory.path(), RESERVE);
         monitor.record_space(small - 8, small - 8, Instant::now());
         assert_eq!(monitor.reserve_file.reserved_bytes(), None);
         monitor.record_space(RESERVE - 1, small - 8, Instant::now());
-        assert!(monitor.check().is_err());
+        assert!(monitor.check_free_space().is_err());
     }
 
     #[test]

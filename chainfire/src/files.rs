@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Replaces the content of a file, so that a crash leaves either the old or the new one: temporary file, sync, rename,
 /// sync of the directory.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("tmp");
     let mut file = File::create(&temporary)?;
     file.write_all(content)?;

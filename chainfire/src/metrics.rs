@@ -80,14 +80,18 @@ impl Metrics {
 impl StateMetrics {
     fn register(registry: &mut Registry) -> Self {
         Self {
-            snapshot_seconds: histogram(registry, "snapshot_seconds", "Time to build a snapshot", 0.01),
-            snapshots_built: counter(registry, "snapshots_built", "Snapshots built by this member"),
-            snapshots_installed: counter(registry, "snapshots_installed", "Snapshots installed from the leader"),
-            revision: gauge(registry, "revision", "Revision of the applied state"),
-            keys: gauge(registry, "keys", "Keys in the applied state"),
-            window_bytes: gauge(registry, "window_bytes", "Memory held by recent history"),
-            watches: gauge(registry, "watches", "Open watches"),
-            commands_unknown: counter(
+            snapshot_seconds: register_histogram(registry, "snapshot_seconds", "Time to build a snapshot", 0.01),
+            snapshots_built: register_counter(registry, "snapshots_built", "Snapshots built by this member"),
+            snapshots_installed: register_counter(
+                registry,
+                "snapshots_installed",
+                "Snapshots installed from the leader",
+            ),
+            revision: register_gauge(registry, "revision", "Revision of the applied state"),
+            keys: register_gauge(registry, "keys", "Keys in the applied state"),
+            window_bytes: register_gauge(registry, "window_bytes", "Memory held by recent history"),
+            watches: register_gauge(registry, "watches", "Open watches"),
+            commands_unknown: register_counter(
                 registry,
                 "commands_unknown",
                 "Unknown log commands skipped by this version",
@@ -99,37 +103,37 @@ impl StateMetrics {
 impl RaftMetrics {
     fn register(registry: &mut Registry) -> Self {
         Self {
-            proposals: counter(registry, "proposals", "Transactions proposed"),
-            proposals_failed: counter(registry, "proposals_failed", "Transactions that received no response"),
-            batches: counter(registry, "batches", "Log entries that carried transactions"),
-            commit_seconds: histogram(
+            proposals: register_counter(registry, "proposals", "Transactions proposed"),
+            proposals_failed: register_counter(registry, "proposals_failed", "Transactions that received no response"),
+            batches: register_counter(registry, "batches", "Log entries that carried transactions"),
+            commit_seconds: register_histogram(
                 registry,
                 "commit_seconds",
                 "Time from proposing a batch to its response",
                 0.0001,
             ),
-            fsync_seconds: histogram(registry, "fsync_seconds", "Time to sync the log to disk", 0.0001),
-            reads: counter(registry, "reads", "Linearizable reads"),
-            read_rounds: counter(registry, "read_rounds", "Quorum rounds that confirmed reads"),
-            leader_changes: counter(registry, "leader_changes", "Leader changes seen"),
-            elections: counter(registry, "elections", "Elections started by this member"),
-            pre_votes_lost: counter(registry, "pre_votes_lost", "Elections skipped for lack of quorum"),
-            step_downs: counter(
+            fsync_seconds: register_histogram(registry, "fsync_seconds", "Time to sync the log to disk", 0.0001),
+            reads: register_counter(registry, "reads", "Linearizable reads"),
+            read_rounds: register_counter(registry, "read_rounds", "Quorum rounds that confirmed reads"),
+            leader_changes: register_counter(registry, "leader_changes", "Leader changes seen"),
+            elections: register_counter(registry, "elections", "Elections started by this member"),
+            pre_votes_lost: register_counter(registry, "pre_votes_lost", "Elections skipped for lack of quorum"),
+            step_downs: register_counter(
                 registry,
                 "stood_aside",
                 "Times this leader stepped down for lack of quorum",
             ),
-            is_leader: gauge(registry, "is_leader", "1 if this member is the leader"),
-            term: gauge(registry, "term", "Current Raft term"),
-            last_log_index: gauge(registry, "last_log_index", "Last index of the log"),
-            applied_index: gauge(registry, "applied_index", "Last index applied"),
-            snapshot_index: gauge(registry, "snapshot_index", "Last index of the last snapshot"),
-            queued: gauge(
+            is_leader: register_gauge(registry, "is_leader", "1 if this member is the leader"),
+            term: register_gauge(registry, "term", "Current Raft term"),
+            last_log_index: register_gauge(registry, "last_log_index", "Last index of the log"),
+            applied_index: register_gauge(registry, "applied_index", "Last index applied"),
+            snapshot_index: register_gauge(registry, "snapshot_index", "Last index of the last snapshot"),
+            queued: register_gauge(
                 registry,
                 "queued_transactions",
                 "Small transactions waiting to be proposed",
             ),
-            queued_large: gauge(
+            queued_large: register_gauge(
                 registry,
                 "queued_large_transactions",
                 "Large transactions waiting to be proposed",
@@ -138,19 +142,19 @@ impl RaftMetrics {
     }
 }
 
-fn counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
+fn register_counter(registry: &mut Registry, name: &str, help: &str) -> Counter {
     let metric = Counter::default();
     registry.register(name, help, metric.clone());
     metric
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
+fn register_gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
     let metric = Gauge::default();
     registry.register(name, help, metric.clone());
     metric
 }
 
-fn histogram(registry: &mut Registry, name: &str, help: &str, first: f64) -> Histogram {
+fn register_histogram(registry: &mut Registry, name: &str, help: &str, first: f64) -> Histogram {
     let metric = Histogram::new(exponential_buckets(first, 2.0, 16));
     registry.register(name, help, metric.clone());
     metric

@@ -59,13 +59,13 @@ fn allocate_file(path: &Path, bytes: u64) -> io::Result<()> {
     match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
         Ok(()) if allocated_bytes(&file.metadata()?) >= bytes => Ok(()),
         // Some file systems do not support this, and others only claim that they did it.
-        Ok(()) | Err(Errno::OPNOTSUPP) => fill(&file, bytes),
+        Ok(()) | Err(Errno::OPNOTSUPP) => fill_incompressible(&file, bytes),
         Err(errno) => Err(errno.into()),
     }
 }
 
 /// Fills the file with data that cannot be compressed or deduplicated.
-fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
+fn fill_incompressible(mut file: &File, bytes: u64) -> io::Result<()> {
     let mut part = vec![0; CHUNK_BYTES];
     let mut left = bytes;
     while left > 0 {
@@ -87,7 +87,7 @@ mod tests {
         const BYTES: u64 = (3 << 20) + 5;
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("file");
-        fill(&File::create(&path).unwrap(), BYTES).unwrap();
+        fill_incompressible(&File::create(&path).unwrap(), BYTES).unwrap();
         assert_eq!(allocated_bytes(&path.metadata().unwrap()), BYTES);
         let written = fs::read(&path).unwrap();
         let parts: Vec<&[u8]> = written.chunks(4096).collect();

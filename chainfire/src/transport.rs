@@ -31,7 +31,7 @@ const TCP_USER_TIMEOUT_MS: u32 = 45_000;
 /// The timeout for a peer's first byte, and for the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection. No HTTP request begins with it.
-const TLS_HANDSHAKE: u8 = 0x16;
+const TLS_FIRST_BYTE: u8 = 0x16;
 /// The byte that a member sends first, if the port that it connects to also serves clients. Neither TLS nor HTTP begins
 /// with it. It proves nothing: it only chooses the threads that serve the connection.
 const MEMBER_PREAMBLE: u8 = 0x01;
@@ -111,8 +111,8 @@ impl FromStr for Address {
             return Err(AddressError::Empty);
         }
         let (host, port) = match rest.strip_prefix('[') {
-            Some(bracketed) => split_bracketed(bracketed, &text)?,
-            None => split_plain(rest, &text)?,
+            Some(bracketed) => split_ipv6_host_port(bracketed, &text)?,
+            None => split_host_port(rest, &text)?,
         };
         match port.parse() {
             // Accept only digits: `parse` would also accept a plus sign.
@@ -128,7 +128,7 @@ impl FromStr for Address {
     }
 }
 
-fn split_bracketed<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a str, &'a str), AddressError> {
+fn split_ipv6_host_port<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a str, &'a str), AddressError> {
     let (host, after) = rest.split_once(']').ok_or_else(|| AddressError::BadIpv6 {
         text: text(),
         host: rest.to_owned(),
@@ -145,7 +145,7 @@ fn split_bracketed<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a
     Ok((host, port))
 }
 
-fn split_plain<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a str, &'a str), AddressError> {
+fn split_host_port<'a>(rest: &'a str, text: &impl Fn() -> String) -> Result<(&'a str, &'a str), AddressError> {
     let (host, port) = rest
         .rsplit_once(':')
         .ok_or_else(|| AddressError::NoPort { text: text() })?;
@@ -330,7 +330,7 @@ impl AcceptMode {
                 let mut first = [0];
                 timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await??;
                 let tls = tls.borrow().clone();
-                tls.filter(|_| first[0] == TLS_HANDSHAKE)
+                tls.filter(|_| first[0] == TLS_FIRST_BYTE)
             }
         };
         let Some(tls) = tls else {

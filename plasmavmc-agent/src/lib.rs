@@ -21,4 +21,4 @@ pub mod supervisor;
 mod telemetry;
 
 /// The name of the port in the guest.
-pub const PORT: &str = "/dev/virtio-ports/org.plasmavmc.agent.0";
+pub const VIRTIO_PORT_PATH: &str = "/dev/virtio-ports/org.plasmavmc.agent.0";

@@ -11,7 +11,7 @@ const USAGE: &str = "usage: plasmavmc-agent [--port PATH]\n\n\
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
     let port = match arguments.as_slice() {
-        [] => PathBuf::from(plasmavmc_agent::PORT),
+        [] => PathBuf::from(plasmavmc_agent::VIRTIO_PORT_PATH),
         [option, path] if option == "--port" => PathBuf::from(path),
         [option] if option == "--version" => {
             println!("plasmavmc-agent {}", env!("CARGO_PKG_VERSION"));

@@ -12,7 +12,7 @@ mod generated {
 const MAX_FILE_SYSTEMS: usize = 24;
 const MAX_NETWORK_CARDS: usize = 16;
 const MAX_ADDRESSES: usize = 8;
-const MAX_UNITS: usize = 16;
+const MAX_FAILED_UNITS: usize = 16;
 const MAX_NAME_BYTES: usize = 128;
 
 /// Drops what exceeds the limits. The agent does this so that the report fits into a frame, and the host so that no
@@ -27,18 +27,18 @@ pub fn truncate_report(mut report: Report) -> Report {
         .network_cards
         .retain(|card| fits(&card.name) && card.mac.len() <= "00:00:00:00:00:00".len());
     report.failed_units.retain(fits);
-    truncate(&mut report.file_systems, MAX_FILE_SYSTEMS);
-    truncate(&mut report.network_cards, MAX_NETWORK_CARDS);
-    truncate(&mut report.failed_units, MAX_UNITS);
+    truncate_list(&mut report.file_systems, MAX_FILE_SYSTEMS);
+    truncate_list(&mut report.network_cards, MAX_NETWORK_CARDS);
+    truncate_list(&mut report.failed_units, MAX_FAILED_UNITS);
     for card in &mut report.network_cards {
         card.addresses
             .retain(|address| address.len() <= "0000:0000:0000:0000:0000:0000:0000:0000".len());
-        truncate(&mut card.addresses, MAX_ADDRESSES);
+        truncate_list(&mut card.addresses, MAX_ADDRESSES);
     }
     report
 }
 
-fn truncate<T>(list: &mut Vec<T>, max: usize) {
+fn truncate_list<T>(list: &mut Vec<T>, max: usize) {
     list.truncate(max);
     list.shrink_to_fit();
 }

@@ -21,7 +21,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub const FIRST_REPORT_DELAY: Duration = Duration::from_secs(1);
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(600);
-const READ_BYTES: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 /// Messages that wait to be written. Further ones are dropped.
 const MAX_UNSENT_BYTES: usize = 64 * 1024;
 
@@ -66,7 +66,7 @@ impl Session<'_> {
         }
         if self.report_at <= now {
             self.report_at = now + self.report_interval;
-            self.send(to_host::Message::Report(collector.report()));
+            self.queue_message(to_host::Message::Report(collector.collect_report()));
         }
         let wake_at = self.write_deadline.map_or(self.report_at, |by| by.min(self.report_at));
         let mut interest = PollFlags::IN;
@@ -80,20 +80,20 @@ impl Session<'_> {
         }
         let ready = ready[0].revents();
         if ready.contains(PollFlags::IN) {
-            self.read()?;
+            self.read_messages()?;
         } else if ready.intersects(PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL) {
-            return Err(disconnected());
+            return Err(disconnected_error());
         }
         if ready.contains(PollFlags::OUT) {
-            self.write()?;
+            self.write_unsent()?;
         }
         Ok(())
     }
 
-    fn read(&mut self) -> io::Result<()> {
-        let mut bytes = [0_u8; READ_BYTES];
+    fn read_messages(&mut self) -> io::Result<()> {
+        let mut bytes = [0_u8; READ_BUFFER_BYTES];
         match rustix::io::read(self.port, &mut bytes) {
-            Ok(0) => return Err(disconnected()),
+            Ok(0) => return Err(disconnected_error()),
             Ok(count) => self.decoder.push(&bytes[..count]),
             Err(Errno::AGAIN | Errno::INTR) => return Ok(()),
             Err(error) => return Err(error.into()),
@@ -122,14 +122,14 @@ impl Session<'_> {
     }
 
     fn send_hello(&mut self, session: u64) {
-        self.send(to_host::Message::Hello(Hello {
+        self.queue_message(to_host::Message::Hello(Hello {
             session,
             version: env!("CARGO_PKG_VERSION").to_owned(),
         }));
     }
 
     /// Drops the message if too much waits already.
-    fn send(&mut self, message: to_host::Message) {
+    fn queue_message(&mut self, message: to_host::Message) {
         let message = ToHost { message: Some(message) };
         let frame = frame::encode(&message.encode_to_vec());
         let frame = frame.filter(|frame| self.unsent.len() + frame.len() <= MAX_UNSENT_BYTES);
@@ -138,7 +138,7 @@ impl Session<'_> {
         self.write_deadline = self.write_deadline.or_else(|| Some(Instant::now() + WRITE_TIMEOUT));
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn write_unsent(&mut self) -> io::Result<()> {
         match rustix::io::write(self.port, &self.unsent) {
             Ok(count) => drop(self.unsent.drain(..count)),
             Err(Errno::AGAIN | Errno::INTR) => return Ok(()),
@@ -149,7 +149,7 @@ impl Session<'_> {
     }
 }
 
-fn disconnected() -> io::Error {
+fn disconnected_error() -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, "the host is not connected")
 }
 

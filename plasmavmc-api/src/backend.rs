@@ -17,7 +17,7 @@ use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::operations;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Cache, Engine, Store, Transaction};
+use plasmavmc_store::{Cache, OperationEngine, Store, Transaction};
 use plasmavmc_types::{HostId, OperationId, Requester, Role, Task, ValidationError, VmId, VmRef};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
@@ -42,7 +42,7 @@ const MAX_CONCURRENT_REPLAYS: usize = 4;
 const MAX_CONSOLES: usize = 1000;
 /// The most connections to the guests of this host. Exposed ports may have many, so these do not
 /// count as consoles.
-const MAX_CONNECTIONS: usize = 4000;
+const MAX_GUEST_CONNECTIONS: usize = 4000;
 
 const REQUESTER_HEADER: &str = "plasmavmc-requester-bin";
 
@@ -57,7 +57,7 @@ pub struct Backend {
     pub stop: CancellationToken,
     /// How many members of the store vote.
     pub voters: watch::Receiver<usize>,
-    pub engine: Engine,
+    pub engine: OperationEngine,
     /// Held while an environment is planned, which keeps a processor busy.
     pub plan_lock: Arc<tokio::sync::Mutex<()>>,
     /// Held while the history of the store is read, which takes megabytes.
@@ -85,7 +85,7 @@ impl std::ops::Deref for Backend {
 
 impl Backend {
     /// The admission rules for this caller.
-    pub fn admitter(&self, role: Role) -> AdmissionControl<'_> {
+    pub fn admission_control(&self, role: Role) -> AdmissionControl<'_> {
         AdmissionControl {
             scope: &self.scope,
             role,
@@ -103,7 +103,7 @@ impl Backend {
         let store = Store::new(kv, cache);
         Self {
             voters,
-            engine: Engine::new(&store, host, stop.clone()),
+            engine: OperationEngine::new(&store, host, stop.clone()),
             requester: None,
             store,
             host,
@@ -115,7 +115,7 @@ impl Backend {
             plans: PermitPool::new(MAX_QUEUED_PLANS),
             watches: PermitPool::new(MAX_WATCHES),
             consoles: PermitPool::new(MAX_CONSOLES),
-            connections: PermitPool::new(MAX_CONNECTIONS),
+            connections: PermitPool::new(MAX_GUEST_CONNECTIONS),
             outputs: PermitPool::new(MAX_CONSOLES),
             client: None,
             scope: Scope::All,
@@ -154,7 +154,7 @@ impl Backend {
     }
 
     /// Returns the transaction that stores a new operation of the caller.
-    pub fn admit(
+    pub fn admit_operation(
         &self,
         view: &ClusterView,
         id: OperationId,
@@ -162,17 +162,17 @@ impl Backend {
         host: HostId,
     ) -> Result<Transaction, ApiError> {
         if let Task::Workflow(workflow) = &task {
-            operations::workflow::check(view, workflow, self.requester.as_ref())?;
+            operations::workflow::check_admission(view, workflow, self.requester.as_ref())?;
         }
-        Ok(operations::admit(view, id, task, host, wall_ms())?.requested_by(self.requester.as_ref()))
+        Ok(operations::admit_operation(view, id, task, host, wall_ms())?.requested_by(self.requester.as_ref()))
     }
 
     /// Finds the VM that the caller names, if the caller sees it.
     pub fn find_vm(&self, view: &ClusterView, text: &str) -> Result<VmId, ApiError> {
-        let reference: VmRef = text
-            .parse()
-            .map_err(|invalid: ValidationError| ApiError::field("id", format!("must be a VM name or ID: {invalid}")))?;
-        let found = view.find_vm(&reference).filter(|vm| self.scope.can_see(view, *vm));
+        let reference: VmRef = text.parse().map_err(|invalid: ValidationError| {
+            ApiError::invalid_field("id", format!("must be a VM name or ID: {invalid}"))
+        })?;
+        let found = view.find_vm(&reference).filter(|vm| self.scope.can_see_vm(view, *vm));
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
     }
 
@@ -187,7 +187,7 @@ impl Backend {
     }
 
     /// Catches up, unless the caller accepts stale data.
-    pub async fn catch_up_unless(&self, stale: bool) -> Result<(), ApiError> {
+    pub async fn catch_up_unless_stale(&self, stale: bool) -> Result<(), ApiError> {
         if stale { Ok(()) } else { self.catch_up().await }
     }
 
@@ -208,7 +208,7 @@ impl Backend {
     }
 
     /// Reads the cache as it is now; see [`Cache::read`].
-    pub fn read<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
+    pub fn read_view<R>(&self, read: impl FnOnce(&ClusterView) -> R) -> R {
         self.cache.read(read)
     }
 
@@ -228,13 +228,17 @@ impl Backend {
     }
 
     /// Ends a stream about a VM as soon as the caller no longer sees this VM.
-    pub fn while_visible<T: Send + 'static>(&self, vm: VmId, stream: BoxStream<'static, T>) -> BoxStream<'static, T> {
+    pub fn stream_while_visible<T: Send + 'static>(
+        &self,
+        vm: VmId,
+        stream: BoxStream<'static, T>,
+    ) -> BoxStream<'static, T> {
         if !self.scope.is_limited() {
             return stream;
         }
         let backend = self.clone();
         let hidden = async move {
-            let is_hidden = |view: &ClusterView| (!backend.scope.can_see(view, vm)).then_some(());
+            let is_hidden = |view: &ClusterView| (!backend.scope.can_see_vm(view, vm)).then_some(());
             if backend.wait_for(is_hidden).await.is_err() {
                 // This server stops. The stream ends by itself, and says why.
                 pending::<()>().await;
@@ -244,7 +248,7 @@ impl Backend {
     }
 
     /// Refuses a host that was removed from the cluster, although TLS accepts its certificate.
-    pub async fn check_host(&self, host: HostId) -> Result<(), ApiError> {
+    pub async fn check_host_is_member(&self, host: HostId) -> Result<(), ApiError> {
         // Root on a host whose id cannot be read.
         if host == HostId::from_uuid(Uuid::nil()) {
             return Ok(());
@@ -259,7 +263,7 @@ impl Backend {
     }
 
     /// `refusal` gets the limit per client.
-    fn permit(&self, pool: &PermitPool, refusal: fn(usize) -> ApiError) -> Result<ClientPermit, ApiError> {
+    fn acquire_permit(&self, pool: &PermitPool, refusal: fn(usize) -> ApiError) -> Result<ClientPermit, ApiError> {
         pool.try_acquire(self.client)
             .ok_or_else(|| refusal(pool.max_per_client()))
     }
@@ -271,21 +275,21 @@ impl Backend {
 
     /// A permit for one watch, valid until it is dropped.
     pub fn watch_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.permit(&self.watches, |limit| ApiError::TooManyWatches { limit })
+        self.acquire_permit(&self.watches, |limit| ApiError::TooManyWatches { limit })
     }
 
     /// A permit for one console, valid until it is dropped.
     pub fn console_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.permit(&self.consoles, |limit| ApiError::TooManyConsoles { limit })
+        self.acquire_permit(&self.consoles, |limit| ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one program in a guest of this host. It grows with the output that the client has not read.
-    pub fn output_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.permit(&self.outputs, |limit| ApiError::TooManyConsoles { limit })
+    pub fn exec_output_permit(&self) -> Result<ClientPermit, ApiError> {
+        self.acquire_permit(&self.outputs, |limit| ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one connection to a guest of this host, valid until it is dropped.
     pub fn connection_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.permit(&self.connections, |limit| ApiError::TooManyConnections { limit })
+        self.acquire_permit(&self.connections, |limit| ApiError::TooManyConnections { limit })
     }
 }

@@ -18,7 +18,7 @@ use plasmavmc_store::peers::NodeRpcClient;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::console::{VmLocation, forward_input, locate_cached, locate_vm, no_connection, open_stream};
+use crate::console::{VmLocation, forward_input, locate_vm, locate_vm_cached, no_connection_error, open_stream};
 use crate::error::ApiError;
 use crate::{Backend, Member, console};
 
@@ -45,19 +45,19 @@ pub async fn open(
     mut input: Streaming<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
     let permit = backend.console_permit()?;
-    let (first, _) = first_message(&mut input).await?;
-    let location = locate_vm(&member, backend, &first.id, no_connection).await?;
+    let (first, _) = read_connect_target(&mut input).await?;
+    let location = locate_vm(&member, backend, &first.id, no_connection_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
     let input = forward_input(ConnectRequest { id, ..first }, input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
-    let output = open_stream(&member, Some(permit), location, no_connection, call).await?;
-    Ok(backend.while_visible(vm, output))
+    let output = open_stream(&member, Some(permit), location, no_connection_error, call).await?;
+    Ok(backend.stream_while_visible(vm, output))
 }
 
 /// Connects a client of an exposed port to a guest, wherever it runs. This server's own data is enough to find it, so
 /// this works without a quorum. If the guest has just moved, the connection fails, and the next one finds it.
-pub async fn open_exposed(
+pub async fn open_exposed_port(
     member: &Member,
     client: Option<SocketAddr>,
     exposed: Exposed,
@@ -70,16 +70,18 @@ pub async fn open_exposed(
     };
     let location = VmLocation {
         client,
-        ..locate_cached(&member.backend, &first.id, no_connection)?
+        ..locate_vm_cached(&member.backend, &first.id, no_connection_error)?
     };
     let input = stream::iter([first]).chain(input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
-    open_stream(member, None, location, no_connection, call).await
+    open_stream(member, None, location, no_connection_error, call).await
 }
 
 /// The first message, and the target that it names.
-pub async fn first_message(input: &mut Streaming<ConnectRequest>) -> Result<(ConnectRequest, ConnectTarget), ApiError> {
-    let first = console::first_message(input, |first| &first.id).await?;
+pub async fn read_connect_target(
+    input: &mut Streaming<ConnectRequest>,
+) -> Result<(ConnectRequest, ConnectTarget), ApiError> {
+    let first = console::read_first_message(input, |first| &first.id).await?;
     let port = match first.target {
         Some(connect_request::Target::Screen(true)) => return Ok((first, ConnectTarget::Screen)),
         Some(connect_request::Target::Port(port)) => port,
@@ -87,7 +89,7 @@ pub async fn first_message(input: &mut Streaming<ConnectRequest>) -> Result<(Con
     };
     match u16::try_from(port) {
         Ok(port) if port > 0 => Ok((first, ConnectTarget::Port(port))),
-        _ => Err(ApiError::field(
+        _ => Err(ApiError::invalid_field(
             "port",
             format!("must be between 1 and 65535, not {port}"),
         )),

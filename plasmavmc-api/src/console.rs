@@ -34,7 +34,7 @@ const REASON_SEPARATOR: &str = " now: ";
 
 pub type ConsoleOutputStream = BoxStream<'static, Result<ConsoleOutput, Status>>;
 /// Makes an error from the name of a VM and the reason.
-type MakeError = fn(vm: &str, why: &str) -> ApiError;
+type ErrorConstructor = fn(vm: &str, why: &str) -> ApiError;
 
 /// The console of a VM, wherever it runs.
 pub async fn open(
@@ -43,14 +43,14 @@ pub async fn open(
     mut input: Streaming<ConsoleInput>,
 ) -> Result<ConsoleOutputStream, ApiError> {
     let permit = backend.console_permit()?;
-    let first = first_message(&mut input, |first| &first.id).await?;
-    let location = locate_vm(&member, backend, &first.id, no_console).await?;
+    let first = read_first_message(&mut input, |first| &first.id).await?;
+    let location = locate_vm(&member, backend, &first.id, no_console_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
     let input = forward_input(ConsoleInput { id, ..first }, input);
     let call = |mut server: NodeRpcClient| async move { server.console(input).await };
-    let output = open_stream(&member, Some(permit), location, no_console, call).await?;
-    Ok(backend.while_visible(vm, output))
+    let output = open_stream(&member, Some(permit), location, no_console_error, call).await?;
+    Ok(backend.stream_while_visible(vm, output))
 }
 
 /// Finds the VM that a client names. Without a quorum, only VMs on this host are found: operators need access to them,
@@ -59,13 +59,13 @@ pub async fn locate_vm(
     member: &Member,
     backend: &Backend,
     vm: &str,
-    make_error: MakeError,
+    make_error: ErrorConstructor,
 ) -> Result<VmLocation, ApiError> {
     let Err(error) = try_catch_up(backend).await else {
-        return locate_cached(backend, vm, make_error);
+        return locate_vm_cached(backend, vm, make_error);
     };
     let is_local = |location: &VmLocation| location.host == member.backend.host && member.local.runs_vm(location.vm);
-    locate_cached(backend, vm, make_error)
+    locate_vm_cached(backend, vm, make_error)
         .ok()
         .filter(is_local)
         .ok_or(error)
@@ -88,15 +88,15 @@ pub struct VmLocation {
 }
 
 impl VmLocation {
-    pub fn unreachable(&self, status: &Status) -> ApiError {
+    pub fn unreachable_error(&self, status: &Status) -> ApiError {
         let (host, why) = (self.host_name.clone(), status.message().to_owned());
         ApiError::HostUnreachable { host, why }
     }
 }
 
 /// Locates the VM that a client names, using only this server's cache.
-pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Result<VmLocation, ApiError> {
-    backend.read(|view| {
+pub fn locate_vm_cached(backend: &Backend, vm: &str, make_error: ErrorConstructor) -> Result<VmLocation, ApiError> {
+    backend.read_view(|view| {
         let id = backend.find_vm(view, vm)?;
         let vm_view = view.vms.get(&id);
         let should_run = vm_view
@@ -121,7 +121,7 @@ pub fn locate_cached(backend: &Backend, vm: &str, make_error: MakeError) -> Resu
     })
 }
 
-pub fn no_console(vm: &str, why: &str) -> ApiError {
+pub fn no_console_error(vm: &str, why: &str) -> ApiError {
     ApiError::NoConsole {
         vm: vm.to_owned(),
         why: why.to_owned(),
@@ -129,8 +129,8 @@ pub fn no_console(vm: &str, why: &str) -> ApiError {
 }
 
 /// The first message of a client, which names a VM.
-pub async fn first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
-    let missing = || ApiError::field("id", "is required: the first message must specify the VM");
+pub async fn read_first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str) -> Result<T, ApiError> {
+    let missing = || ApiError::invalid_field("id", "is required: the first message must specify the VM");
     match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.message()).await {
         Ok(Ok(Some(first))) if !id(&first).is_empty() => Ok(first),
         _ => Err(missing()),
@@ -142,7 +142,7 @@ pub async fn open_stream<T, F>(
     member: &Member,
     permit: Option<ClientPermit>,
     location: VmLocation,
-    make_error: MakeError,
+    make_error: ErrorConstructor,
     call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<BoxStream<'static, Result<T, Status>>, ApiError>
 where
@@ -160,7 +160,7 @@ where
             return Err(make_error(&location.vm_ref, why.unwrap_or(status.message())));
         }
         Err(status) if !status.details().is_empty() => return Err(status.into()),
-        Err(status) => return Err(location.unreachable(&status)),
+        Err(status) => return Err(location.unreachable_error(&status)),
     };
     Ok(forward_output(member, permit, output))
 }
@@ -204,7 +204,7 @@ pub fn forward_input<T: Send + 'static>(
     ReceiverStream::new(sent)
 }
 
-pub fn no_connection(vm: &str, why: &str) -> ApiError {
+pub fn no_connection_error(vm: &str, why: &str) -> ApiError {
     ApiError::NoConnection {
         vm: vm.to_owned(),
         why: why.to_owned(),
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn the_reason_of_another_server_is_found_in_its_sentence() {
-        for make_error in [no_console, no_connection] {
+        for make_error in [no_console_error, no_connection_error] {
             let said = make_error("7f3c", "QEMU exited on the source host").to_string();
             let why = said.split_once(REASON_SEPARATOR).map(|(_, why)| why);
             assert_eq!(why, Some("QEMU exited on the source host"));

@@ -48,7 +48,7 @@ pub(super) async fn watch(
             "" => Vec::new(),
             _ => audit_changes_after(view, request.from_revision),
         };
-        let visible_vms = VisibleVms::current(&backend.scope, view);
+        let visible_vms = VisibleVms::from_view(&backend.scope, view);
         Ok::<_, ApiError>((view.revision, vm, host, calls, visible_vms))
     });
     let (revision, vm, host, calls, visible_vms) = initial?;
@@ -57,7 +57,7 @@ pub(super) async fn watch(
         _ if !request.by.is_empty() => calls,
         from => history::changes_between(&backend, from, revision).await?,
     };
-    let mut visible_vms = visible_vms.rewind(&past);
+    let mut visible_vms = visible_vms.before_changes(&past);
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     let mut streamer = EventStreamer {
         backend,
@@ -69,7 +69,7 @@ pub(super) async fn watch(
         permit,
     };
     // Changes contain whole specifications, so only their events are queued for the client.
-    let past = streamer.events(&past, &historical_timestamps(&past), &mut visible_vms);
+    let past = streamer.changes_to_events(&past, &historical_timestamps(&past), &mut visible_vms);
     let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
     if !streamer.permit.try_grow_for_response(bytes) {
         return Err(ApiError::TooManyRequests);
@@ -107,7 +107,7 @@ struct EventStreamer {
 impl EventStreamer {
     async fn run(self, past: Vec<api::Event>, changes: ChangeStream, visible_vms: VisibleVms) {
         let stream = self.stream(past, changes, visible_vms);
-        self.client.serve(&self.backend.stop, stream).await;
+        self.client.serve_stream(&self.backend.stop, stream).await;
     }
 
     async fn stream(
@@ -125,22 +125,30 @@ impl EventStreamer {
                         .iter()
                         .map(|change| timestamp_ms(change).unwrap_or(now_ms))
                         .collect();
-                    self.send(self.events(&batch, &times, &mut visible_vms)).await?;
+                    self.send(self.changes_to_events(&batch, &times, &mut visible_vms))
+                        .await?;
                 }
                 Err(error) => return Ok(error.into()),
             }
         }
     }
 
-    fn events(&self, changes: &[CacheChange], at_ms: &[u64], visible_vms: &mut VisibleVms) -> Vec<api::Event> {
-        self.backend.read(|view| {
+    fn changes_to_events(
+        &self,
+        changes: &[CacheChange],
+        at_ms: &[u64],
+        visible_vms: &mut VisibleVms,
+    ) -> Vec<api::Event> {
+        self.backend.read_view(|view| {
             let (mut output, mut times) = (Vec::<api::Event>::new(), at_ms.iter());
             for transaction in changes.chunk_by(|one, next| one.revision == next.revision) {
                 // Update visibility for the whole transaction first: the operation that creates a VM may come before
                 // the VM.
-                transaction.iter().for_each(|change| visible_vms.apply(change));
+                transaction.iter().for_each(|change| visible_vms.apply_change(change));
                 let timed = transaction.iter().zip(&mut times);
-                output.extend(timed.filter_map(|(change, at_ms)| self.event(view, change, *at_ms, visible_vms)));
+                output.extend(
+                    timed.filter_map(|(change, at_ms)| self.change_to_event(view, change, *at_ms, visible_vms)),
+                );
             }
             // A client that resumes between two events of one transaction gets both, rather than neither.
             for index in 1..output.len() {
@@ -159,14 +167,14 @@ impl EventStreamer {
         Ok(())
     }
 
-    fn event(
+    fn change_to_event(
         &self,
         view: &ClusterView,
         change: &CacheChange,
         at_ms: u64,
         visible_vms: &VisibleVms,
     ) -> Option<api::Event> {
-        let event = events::from_change(view, change.typed()?)?;
+        let event = events::from_change(view, change.as_typed()?)?;
         let matches_filter = visible_vms.contains(event.vm)
             && self.vm.is_none_or(|vm| event.vm == Some(vm))
             && self.host.is_none_or(|host| event.host == Some(host));

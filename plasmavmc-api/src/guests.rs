@@ -19,8 +19,8 @@ use plasmavmc_types::{RebootPolicy, Validator};
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::console::{VmLocation, first_message, forward_input, forward_output, locate_vm, no_connection};
-use crate::error::{RpcResult, respond};
+use crate::console::{VmLocation, forward_input, forward_output, locate_vm, no_connection_error, read_first_message};
+use crate::error::{RpcResult, to_rpc_result};
 use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, Member};
 
@@ -31,10 +31,10 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a repair, which may install plasmavmc-agent and roll it back.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(280);
 /// The timeout for sending a whole file to the host. Both ends abort much sooner if the transfer stalls.
-const FILE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+const FILE_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 /// Calls the server of the VM's host, and returns its answer as it is, with its reason.
-pub(super) async fn forward<T, F>(
+pub(super) async fn forward_to_vm_host<T, F>(
     member: &Member,
     location: &VmLocation,
     timeout: Duration,
@@ -49,7 +49,7 @@ where
         .map_err(|status| {
             // Only a server's responses have details. An older version does not implement the call.
             match status.details().is_empty() && status.code() != Code::Unimplemented {
-                true => Status::from(location.unreachable(&status)),
+                true => Status::from(location.unreachable_error(&status)),
                 false => {
                     let details = Bytes::copy_from_slice(status.details());
                     Status::with_details(status.code(), status.message(), details)
@@ -63,10 +63,10 @@ macro_rules! on_its_host {
     ($self:ident, $request:ident, $call:ident, $within:ident) => {{
         let (member, backend) = ($self.member()?, $self.backend(&$request)?);
         let mut request = $request.into_inner();
-        let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
+        let location = locate_vm(&member, &backend, &request.id, no_connection_error).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
-        respond(forward(&member, &location, $within, call).await)
+        to_rpc_result(forward_to_vm_host(&member, &location, $within, call).await)
     }};
 }
 
@@ -76,15 +76,15 @@ macro_rules! streamed_from_its_host {
         let (member, backend) = ($self.member()?, $self.client_backend(&$request)?);
         let permit = backend.console_permit()?;
         let mut request = $request.into_inner();
-        let location = locate_vm(&member, &backend, &request.id, no_connection).await?;
+        let location = locate_vm(&member, &backend, &request.id, no_connection_error).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
         let output = forward_output(
             &member,
             Some(permit),
-            forward(&member, &location, PEER_TIMEOUT, call).await?,
+            forward_to_vm_host(&member, &location, PEER_TIMEOUT, call).await?,
         );
-        Ok(Response::new(backend.while_visible(location.vm, output)))
+        Ok(Response::new(backend.stream_while_visible(location.vm, output)))
     }};
 }
 
@@ -94,10 +94,10 @@ impl GuestService for Api {
         use patch_guests_request::Reboot;
         let call = WorkflowCall::new(self, "PatchGuests", request, |it| (&mut it.request_id, &mut it.wait))?;
         let request = &call.request;
-        call.begin(|items, view, _| {
+        call.submit_workflow(|items, view, _| {
             let mut checks = Validator::new("request");
             checks.require_range("parallel", request.parallel, 0..=MAX_PARALLEL);
-            let options = checks.finish(PatchOptions {
+            let options = checks.into_result(PatchOptions {
                 is_dry_run: request.dry_run,
                 parallel: request.parallel as usize,
                 snapshot: request.snapshot,
@@ -108,7 +108,7 @@ impl GuestService for Api {
                 },
                 client_vm: call.backend.find_vm(view, &request.client_vm).ok(),
             })?;
-            Ok(plans::patch(
+            Ok(plans::patch_workflow(
                 items,
                 select_vms(&call.backend, view, &request.vms, &request.labels)?,
                 options,
@@ -148,15 +148,15 @@ impl GuestService for Api {
         let (member, backend) = (self.member()?, self.client_backend(&request)?);
         let _permit = backend.console_permit()?;
         let mut input = request.into_inner();
-        let mut first = first_message(&mut input, |first| &first.id).await?;
-        let location = locate_vm(&member, &backend, &first.id, no_connection).await?;
+        let mut first = read_first_message(&mut input, |first| &first.id).await?;
+        let location = locate_vm(&member, &backend, &first.id, no_connection_error).await?;
         first.id = location.vm.to_string();
-        let input = backend.while_visible(location.vm, input.boxed());
-        let (input, failure) = split_error(input);
+        let input = backend.stream_while_visible(location.vm, input.boxed());
+        let (input, failure) = split_stream_error(input);
         let input = forward_input(first, input);
         let call = |mut server: NodeRpcClient| async move { server.write_guest_file(input).await };
         tokio::select! {
-            written = forward(&member, &location, FILE_TIMEOUT, call) => Ok(Response::new(written?)),
+            written = forward_to_vm_host(&member, &location, FILE_TRANSFER_TIMEOUT, call) => Ok(Response::new(written?)),
             Ok(status) = failure => Err(status),
         }
     }
@@ -165,7 +165,7 @@ impl GuestService for Api {
 const MAX_PARALLEL: u32 = 32;
 
 /// Reports the first error of a stream separately. The stream then stalls, because its end would complete a file.
-fn split_error<T: Send + 'static>(input: ResponseStream<T>) -> (ResponseStream<T>, oneshot::Receiver<Status>) {
+fn split_stream_error<T: Send + 'static>(input: ResponseStream<T>) -> (ResponseStream<T>, oneshot::Receiver<Status>) {
     let (report, failure) = oneshot::channel();
     let messages = stream::unfold((input, report), |(mut input, report)| async move {
         match input.next().await? {
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn an_upload_that_breaks_off_does_not_look_complete() {
-        let (mut input, mut failure) = split_error(stream::iter([Ok(1), Err(Status::aborted("gone"))]).boxed());
+        let (mut input, mut failure) = split_stream_error(stream::iter([Ok(1), Err(Status::aborted("gone"))]).boxed());
         assert!(matches!(input.next().now_or_never(), Some(Some(Ok(1)))));
         assert!(input.next().now_or_never().is_none());
         assert_eq!(failure.try_recv().unwrap().message(), "gone");

@@ -39,7 +39,7 @@ async fn replay(backend: &Backend, from: u64, upto: u64) -> Result<Vec<CacheChan
     };
     // Start the watch first, so that its start revision stays available.
     let mut batches = backend.kv.watch(kv::Key::new(), from + 1).await.map_err(gone)?;
-    let mut values = list_at(backend, from).await.map_err(gone)?;
+    let mut values = list_at_revision(backend, from).await.map_err(gone)?;
     let mut changes = Vec::new();
     let mut next = from + 1;
     while next <= upto {
@@ -56,7 +56,7 @@ async fn replay(backend: &Backend, from: u64, upto: u64) -> Result<Vec<CacheChan
 }
 
 /// All keys at a revision.
-async fn list_at(backend: &Backend, revision: u64) -> Result<BTreeMap<kv::Key, Value>, KvError> {
+async fn list_at_revision(backend: &Backend, revision: u64) -> Result<BTreeMap<kv::Key, Value>, KvError> {
     let mut values = BTreeMap::new();
     if revision == 0 {
         return Ok(values);

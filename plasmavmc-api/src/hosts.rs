@@ -21,12 +21,12 @@ use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, 
 use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
-use crate::error::{ApiError, ClusterError, RpcResult, respond};
+use crate::error::{ApiError, ClusterError, RpcResult, to_rpc_result};
 use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, find_host, show};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
-    backend.catch_up_unless(stale).await?;
+    backend.catch_up_unless_stale(stale).await?;
     let mut hosts: Vec<api::Host> = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let ids = view.hosts.keys();
         ids.filter_map(|id| host_for_caller(backend, view, heartbeat_ages, *id))
@@ -48,13 +48,13 @@ fn get_cached(backend: &Backend, host: &str) -> Result<api::Host, ApiError> {
     })
 }
 
-async fn predict_loss(backend: &Backend, host: &str) -> Result<api::PredictHostLossResponse, ApiError> {
+async fn predict_host_loss(backend: &Backend, host: &str) -> Result<api::PredictHostLossResponse, ApiError> {
     backend.catch_up().await?;
     let voters = *backend.voters.borrow();
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let fates = simulate_failure(view, heartbeat_ages, find_host(view, host)?, voters).into_iter();
         let predictions = fates
-            .filter(|(vm, _)| backend.scope.can_see(view, *vm))
+            .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
             .map(|(vm, fate)| {
                 let (host, text) = match fate {
                     FailoverOutcome::StartsOn(host) => (view.host_name(host), "restarts within seconds".to_owned()),
@@ -103,11 +103,11 @@ fn host_for_caller(
 
 async fn plan_balance(backend: &Backend) -> Result<api::BalancePlan, ApiError> {
     if backend.scope.is_limited() {
-        return Err(Rejection::needs_full_view("balance the hosts").into());
+        return Err(Rejection::needs_all_vm_access("balance the hosts").into());
     }
     backend.catch_up().await?;
     Ok(backend.read_with_heartbeats(|view, heartbeat_ages| {
-        let moves = balance::propose(view, heartbeat_ages)
+        let moves = balance::propose_moves(view, heartbeat_ages)
             .into_iter()
             .map(|it| api::BalanceMove {
                 vm: view.vm_name(it.vm),
@@ -126,7 +126,7 @@ async fn plan_balance(backend: &Backend) -> Result<api::BalancePlan, ApiError> {
 async fn set_balancing(backend: &Backend, moves_per_hour: u32) -> Result<api::BalancePlan, ApiError> {
     let mut checks = Validator::new("balancing");
     checks.require_range("moves_per_hour", moves_per_hour, 0..=MAX_MOVES_PER_HOUR);
-    checks.finish(())?;
+    checks.into_result(())?;
     let change = backend.change(|view| {
         let stored = view.config.get(&SingletonId).ok_or(ApiError::Starting)?;
         let next = ClusterConfig {
@@ -166,15 +166,19 @@ const DEFAULT_MIGRATION_TIMEOUT_MS: u64 = 60_000;
 const MAX_MIGRATIONS: u32 = 16;
 const MAX_MOVES_PER_HOUR: u32 = 60;
 /// Guests need some time to power off.
-const MIN_TIMEOUT_MS: u64 = 1000;
-const MAX_TIMEOUT_MS: u64 = 24 * 3600 * 1000;
+const MIN_SHUTDOWN_TIMEOUT_MS: u64 = 1000;
+const MAX_SHUTDOWN_TIMEOUT_MS: u64 = 24 * 3600 * 1000;
 
 fn parse_timeout_ms(request: &PrepareHostShutdownRequest, checks: &mut Validator) -> u64 {
     let timeout_ms = match request.timeout_ms {
         0 => DEFAULT_SHUTDOWN_TIMEOUT_MS,
         given => given,
     };
-    checks.require_range("timeout_ms", timeout_ms, MIN_TIMEOUT_MS..=MAX_TIMEOUT_MS);
+    checks.require_range(
+        "timeout_ms",
+        timeout_ms,
+        MIN_SHUTDOWN_TIMEOUT_MS..=MAX_SHUTDOWN_TIMEOUT_MS,
+    );
     timeout_ms
 }
 
@@ -183,7 +187,7 @@ async fn shut_down_locally(host: &dyn LocalHost, request: &PrepareHostShutdownRe
     let mut checks = Validator::new("shutdown request");
     let timeout_ms = parse_timeout_ms(request, &mut checks);
     checks.require(request.id.is_empty(), "id", || "must be empty with `local`".to_owned());
-    checks.finish(()).map_err(ApiError::from)?;
+    checks.into_result(()).map_err(ApiError::from)?;
     let executing = host.power_off_guests(wall_ms() + timeout_ms).await;
     let executing = executing.ok_or_else(|| Status::unavailable("this server has not reconnected to its VMs yet"))?;
     Ok(api::Host {
@@ -204,8 +208,8 @@ pub(super) async fn prepare_shutdown(
     let mut checks = Validator::new("shutdown request");
     let timeout_ms = parse_timeout_ms(&request, &mut checks);
     let migrate_ms = request.migrate_ms.unwrap_or(DEFAULT_MIGRATION_TIMEOUT_MS);
-    checks.require_range("migrate_ms", migrate_ms, 0..=MAX_TIMEOUT_MS);
-    checks.finish(())?;
+    checks.require_range("migrate_ms", migrate_ms, 0..=MAX_SHUTDOWN_TIMEOUT_MS);
+    checks.into_result(())?;
     let host = match request.id.as_str() {
         "" => backend.host.to_string(),
         named => named.to_owned(),
@@ -254,7 +258,7 @@ async fn update_record(
             let next = next(&record.value, session)?;
             let write = Transaction::new()
                 .expect(Key::HostRecord(id), record.revision)
-                .expect_seen(Key::Session(id), session);
+                .expect_unchanged(Key::Session(id), session);
             // A new revision makes the controller try the migrations again that have failed.
             Ok((record.value != next || next.parallel_migrations() > 0).then(|| write.put(next)))
         })
@@ -265,18 +269,18 @@ async fn update_record(
 #[tonic::async_trait]
 impl HostService for Api {
     async fn list_hosts(&self, request: Request<ListHostsRequest>) -> RpcResult<ListHostsResponse> {
-        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
+        to_rpc_result(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
     async fn get_host(&self, request: Request<GetHostRequest>) -> RpcResult<api::Host> {
-        respond(get(&self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(get(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn predict_host_loss(
         &self,
         request: Request<api::PredictHostLossRequest>,
     ) -> RpcResult<api::PredictHostLossResponse> {
-        respond(predict_loss(&self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(predict_host_loss(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {
@@ -290,13 +294,13 @@ impl HostService for Api {
         let mut checks = Validator::new("drain");
         checks.require_range("migrations", migrations, 0..=MAX_MIGRATIONS);
         let migrations = checks
-            .finish(u8::try_from(migrations).unwrap_or(u8::MAX))
+            .into_result(u8::try_from(migrations).unwrap_or(u8::MAX))
             .map_err(ApiError::from)?;
         let mode = match maintenance {
             true => HostMode::Maintenance,
             false => HostMode::Draining,
         };
-        respond(set_mode(&backend, &id, mode, migrations).await)
+        to_rpc_result(set_mode(&backend, &id, mode, migrations).await)
     }
 
     async fn prepare_host_shutdown(&self, request: Request<PrepareHostShutdownRequest>) -> RpcResult<api::Host> {
@@ -309,24 +313,24 @@ impl HostService for Api {
 
     async fn activate_host(&self, request: Request<ActivateHostRequest>) -> RpcResult<api::Host> {
         let (backend, id) = (self.backend(&request)?, request.into_inner().id);
-        respond(set_mode(&backend, &id, HostMode::Active, 0).await)
+        to_rpc_result(set_mode(&backend, &id, HostMode::Active, 0).await)
     }
 
     async fn plan_balance(&self, request: Request<api::PlanBalanceRequest>) -> RpcResult<api::BalancePlan> {
-        respond(plan_balance(&self.backend(&request)?).await)
+        to_rpc_result(plan_balance(&self.backend(&request)?).await)
     }
 
     async fn balance_hosts(&self, request: Request<api::BalanceHostsRequest>) -> RpcResult<api::Operation> {
         let call = WorkflowCall::new(self, "BalanceHosts", request, |it| (&mut it.request_id, &mut it.wait))?;
         if call.backend.scope.is_limited() {
-            return Err(ApiError::from(Rejection::needs_full_view("balance the hosts")).into());
+            return Err(ApiError::from(Rejection::needs_all_vm_access("balance the hosts")).into());
         }
-        call.begin(|items, view, heartbeat_ages| Ok(plans::balance(items, view, heartbeat_ages)))
+        call.submit_workflow(|items, view, heartbeat_ages| Ok(plans::balance_workflow(items, view, heartbeat_ages)))
             .await
     }
 
     async fn set_balancing(&self, request: Request<api::SetBalancingRequest>) -> RpcResult<api::BalancePlan> {
         let moves_per_hour = request.get_ref().moves_per_hour;
-        respond(set_balancing(&self.backend(&request)?, moves_per_hour).await)
+        to_rpc_result(set_balancing(&self.backend(&request)?, moves_per_hour).await)
     }
 }

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Streaming};
 
 use crate::backend::Backend;
 use crate::caller::Caller;
-use crate::error::{ApiError, RpcResult, respond};
+use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member};
 
 /// The pool for images whose caller names none.
@@ -32,8 +32,8 @@ const MAX_FILE_NAME_BYTES: usize = 255;
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesResponse, ApiError> {
-    backend.catch_up_unless(stale).await?;
-    let images = backend.read(|view| {
+    backend.catch_up_unless_stale(stale).await?;
+    let images = backend.read_view(|view| {
         let images = view.images.values();
         // The temporary image of a clone would expose a disk of the source VM.
         let images = images.filter(|image| !(backend.scope.is_limited() && image.value.name.is_temporary()));
@@ -46,10 +46,10 @@ pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListImagesRes
 
 /// The image, with the VMs that have disks made from its file, or have it in a CD-ROM drive.
 fn image_to_api(scope: &Scope, view: &ClusterView, image: &Image) -> api::Image {
-    let file = image.digest.volume();
+    let file = image.digest.volume_name();
     let uses = |location: &DiskLocation| matches!(location, DiskLocation::Volume { volume, .. } if *volume == file);
     let users = view.vm_records().filter(|record| scope.contains(record.spec()));
-    let users = users.filter(|record| record.spec().locations().any(uses));
+    let users = users.filter(|record| record.spec().disk_locations().any(uses));
     let mut vms: Vec<String> = users.map(|record| record.spec().name.to_string()).collect();
     vms.sort();
     api::Image {
@@ -83,13 +83,13 @@ pub(super) async fn pull(
     } else {
         host_with_pool(backend, &pool)?.1
     };
-    forward(member, host, |mut server| async move {
+    forward_to_host(member, host, |mut server| async move {
         server.pull_image(backend.forwarded_request(request)).await
     })
     .await
 }
 
-async fn forward<F>(
+async fn forward_to_host<F>(
     member: &Member,
     host: HostId,
     call: impl FnOnce(NodeRpcClient) -> F,
@@ -97,7 +97,7 @@ async fn forward<F>(
 where
     F: Future<Output = RpcResult<api::Operation>> + Send,
 {
-    let name = member.backend.read(|view| view.host_name(host));
+    let name = member.backend.read_view(|view| view.host_name(host));
     member
         .call_host(host, None, PEER_TIMEOUT, call)
         .await
@@ -130,7 +130,7 @@ impl ExpectedImage {
 
 /// Refuses what [`pull`] would refuse.
 pub(super) fn preview_pull(member: &Member, role: Role, request: PullImageRequest) -> Result<ExpectedImage, ApiError> {
-    check_url(role, &request.url)?;
+    check_url_allowed(role, &request.url)?;
     member.local.expected_image(&with_replace_permission(role, request))
 }
 
@@ -163,7 +163,7 @@ pub(super) fn check_may_delete(role: Role, name: &str) -> Result<(), ApiError> {
 /// The name for a new image. The cluster would delete one that is named like the temporary image of a clone.
 pub fn parse_new_name(name: &str) -> Result<ImageName, ValidationError> {
     let name = ImageName::new(name)?;
-    match name.clone_item() {
+    match name.clone_operation_id() {
         Some(_) => Err(ValidationError::new(
             "image name",
             "is reserved for the temporary images of clones",
@@ -173,14 +173,14 @@ pub fn parse_new_name(name: &str) -> Result<ImageName, ValidationError> {
 }
 
 /// Guards against SSRF: a host can reach local services and networks that its users cannot.
-fn check_url(role: Role, url: &str) -> Result<(), ApiError> {
+fn check_url_allowed(role: Role, url: &str) -> Result<(), ApiError> {
     if role < Role::Admin && !url.is_empty() {
         return Err(Rejection::needs_admin("download an image from a custom URL".to_owned()).into());
     }
     let site = url.split_once("://").map_or("", |(_, rest)| rest);
     let site = site.split(['/', '?', '#']).next().unwrap_or_default();
     match site.contains('@') {
-        true => Err(ApiError::field(
+        true => Err(ApiError::invalid_field(
             "url",
             "must not contain credentials, because they would be visible in the image list: \
                  download the file yourself and import it",
@@ -195,7 +195,7 @@ pub fn check_file_name(name: &str) -> Result<(), ApiError> {
     if name.len() <= MAX_FILE_NAME_BYTES && !name.contains(|c: char| c == '/' || c.is_control()) {
         return Ok(());
     }
-    Err(ApiError::field(
+    Err(ApiError::invalid_field(
         "file.source",
         format!("must be a file name without a directory, at most {MAX_FILE_NAME_BYTES} bytes long"),
     ))
@@ -237,7 +237,7 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
 #[tonic::async_trait]
 impl ImageService for Api {
     async fn list_images(&self, request: Request<ListImagesRequest>) -> RpcResult<ListImagesResponse> {
-        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
+        to_rpc_result(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
     async fn list_offers(&self, _: Request<ListOffersRequest>) -> RpcResult<ListOffersResponse> {
@@ -247,15 +247,15 @@ impl ImageService for Api {
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> RpcResult<api::Operation> {
         let role = Caller::from_request(&request).role;
-        check_url(role, &request.get_ref().url)?;
+        check_url_allowed(role, &request.get_ref().url)?;
         let backend = self.backend(&request)?;
         let request = with_replace_permission(role, request.into_inner());
-        respond(pull(&*self.member()?, &backend, request).await)
+        to_rpc_result(pull(&*self.member()?, &backend, request).await)
     }
 
     async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> RpcResult<api::Operation> {
         let role = Caller::from_request(&request).role;
-        respond(
+        to_rpc_result(
             self.member()?
                 .local
                 .import_image(&self.backend(&request)?, role, request.into_inner())
@@ -269,11 +269,13 @@ impl ImageService for Api {
         let mut request = request.into_inner();
         member.backend.catch_up().await?;
         let may_replace = |view: &ClusterView| check_may_replace(view, role, &request.name, request.replace);
-        member.backend.read(may_replace)?;
+        member.backend.read_view(may_replace)?;
         // The server that has the disk does not know who asks, so it gets the id of a VM that the caller sees.
-        request.vm = backend.read(|view| backend.find_vm(view, &request.vm))?.to_string();
+        request.vm = backend
+            .read_view(|view| backend.find_vm(view, &request.vm))?
+            .to_string();
         parse_new_name(&request.name).map_err(ApiError::from)?;
-        respond(create::dispatch(&member, &backend, request).await)
+        to_rpc_result(create::forward_to_disk_host(&member, &backend, request).await)
     }
 
     async fn delete_image(&self, request: Request<DeleteImageRequest>) -> RpcResult<DeleteImageResponse> {
@@ -302,9 +304,9 @@ mod tests {
             assert_eq!(replacing(existing.name.as_str(), false), is_admin);
             assert_eq!(check_may_delete(role, existing.name.as_str()).is_ok(), is_admin);
             assert_eq!(check_may_delete(role, "copy-1f").is_ok(), role == Role::Admin);
-            assert_eq!(check_url(role, "http://169.254.169.254/").is_ok(), is_admin);
-            assert_eq!(check_url(role, ""), Ok(()));
-            assert!(check_url(role, "https://ann:secret@example.org/x").is_err());
+            assert_eq!(check_url_allowed(role, "http://169.254.169.254/").is_ok(), is_admin);
+            assert_eq!(check_url_allowed(role, ""), Ok(()));
+            assert!(check_url_allowed(role, "https://ann:secret@example.org/x").is_err());
             // Only an admin's pull from a publisher replaces an image that came from elsewhere.
             let asked = PullImageRequest {
                 replace: !is_admin,

@@ -80,7 +80,7 @@ use tonic::Request;
 use plasmavmc_store::CommitLatency;
 
 pub use backend::Backend;
-pub use error::{ApiError, BrowserLoginError, ClusterError, DOMAIN, TokenError};
+pub use error::{ApiError, BrowserLoginError, ClusterError, ERROR_DOMAIN, TokenError};
 pub use local::LocalHost;
 
 /// This server as a member of a cluster.
@@ -127,7 +127,7 @@ impl Member {
     /// The fingerprint of the cluster's key. Not to be called while the cache is read: others take the two locks in the
     /// opposite order.
     pub fn ca_fingerprint(&self) -> String {
-        self.keys.lock().active().to_string()
+        self.keys.lock().active_fingerprint().to_string()
     }
 
     /// Calls the service Node of a host, which may be this one, for a client.
@@ -146,14 +146,14 @@ impl Member {
         }
         let address = self
             .backend
-            .read(|view| Some(peers::members(view).find(|(id, ..)| *id == host)?.2.clone()));
+            .read_view(|view| Some(peers::member_addresses(view).find(|(id, ..)| *id == host)?.2.clone()));
         let address = address.ok_or_else(|| Status::unavailable("the host has no cluster address"))?;
         peers::call(&self.tls.client_config, &address, timeout, call).await
     }
 
     /// The client-facing addresses of all servers, this one first.
     pub fn server_addresses(&self) -> Vec<Address> {
-        self.backend.read(|view| {
+        self.backend.read_view(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
             records.sort_by_key(|record| record.id() != self.backend.host);
             let addresses = records.into_iter().flat_map(HostRecord::addresses);
@@ -170,7 +170,7 @@ impl Member {
         Ok(Invitation {
             id,
             secret,
-            authority: self.keys.active().fingerprint(),
+            authority: self.keys.active_ca().fingerprint(),
             servers,
         })
     }
@@ -244,7 +244,7 @@ impl Api {
 /// Finds the host that a caller names, by id or name.
 pub fn find_host(view: &ClusterView, text: &str) -> Result<HostId, ApiError> {
     if text.is_empty() {
-        return Err(ApiError::field("id", "is required: specify a host name or ID"));
+        return Err(ApiError::invalid_field("id", "is required: specify a host name or ID"));
     }
     let is_known = |id: &HostId| view.hosts.get(id).is_some_and(|host| host.record.is_some());
     let by_id = text.parse::<HostId>().ok().filter(is_known);

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
 use crate::caller::Caller;
-use crate::error::{ApiError, RpcResult, respond};
+use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, show};
 
 const MAX_PAGE_SIZE: u32 = 500;
@@ -33,7 +33,7 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn parse_id(text: &str) -> Result<OperationId, ApiError> {
     text.parse()
-        .map_err(|invalid: plasmavmc_types::ValidationError| ApiError::field("id", invalid.to_string()))
+        .map_err(|invalid: plasmavmc_types::ValidationError| ApiError::invalid_field("id", invalid.to_string()))
 }
 
 pub(super) async fn get(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
@@ -60,13 +60,13 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
         "" => None,
         token => Some(parse_page_token(token)?),
     };
-    backend.read(|view| {
+    backend.read_view(|view| {
         let vm = backend.find_optional_vm(view, &request.vm)?;
         let matches_filter = |operation: &&Operation| {
             (request.include_ended || !operation.is_finished())
                 && before.is_none_or(|before| sort_key(operation) < before)
                 && (vm.is_none() || operation.vm() == vm)
-                && backend.scope.can_list(view, operation)
+                && backend.scope.can_list_operation(view, operation)
         };
         let mut operations: Vec<&Operation> = view
             .operations
@@ -83,7 +83,7 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
         operations.truncate(size);
         let operations = operations
             .into_iter()
-            .map(|operation| for_caller(backend, view, operation));
+            .map(|operation| operation_for_caller(backend, view, operation));
         Ok(ListOperationsResponse {
             operations: operations.collect(),
             next_page_token,
@@ -97,7 +97,7 @@ fn sort_key(operation: &Operation) -> (u64, OperationId) {
 }
 
 /// As in the audit log, only admins learn what others have asked for.
-fn for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> api::Operation {
+fn operation_for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> api::Operation {
     let requesters = operation.requester.as_ref().zip(backend.requester.as_ref());
     let requesters = requesters.filter(|(by, caller)| caller.role == Role::Admin || by == caller);
     api::Operation {
@@ -115,20 +115,20 @@ fn parse_page_token(token: &str) -> Result<(u64, OperationId), ApiError> {
     let parsed = token
         .split_once('.')
         .and_then(|(at, id)| Some((at.parse().ok()?, id.parse().ok()?)));
-    parsed.ok_or_else(|| ApiError::field("page_token", "is invalid: omit it to start from the first page"))
+    parsed.ok_or_else(|| ApiError::invalid_field("page_token", "is invalid: omit it to start from the first page"))
 }
 
 pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation, ApiError> {
     let id = parse_id(id)?;
     let cancels = backend.change(|view| {
         let operation = view.operations.get(&id);
-        let operation = operation.filter(|operation| backend.scope.can_watch(view, &operation.value));
+        let operation = operation.filter(|operation| backend.scope.can_watch_operation(view, &operation.value));
         let operation = operation.ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
         if operation.value.is_finished() || operation.value.cancel_requested {
             return Ok(None);
         }
-        if operation.value.vm().is_none() && !backend.scope.can_list(view, &operation.value) {
-            return Err(Rejection::needs_full_view("cancel other users' operations").into());
+        if operation.value.vm().is_none() && !backend.scope.can_list_operation(view, &operation.value) {
+            return Err(Rejection::needs_all_vm_access("cancel other users' operations").into());
         }
         let is_upgrade = operation
             .value
@@ -140,14 +140,14 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))
     });
-    failpoint::CANCEL.around(cancels).await?;
+    failpoint::CANCEL.wrap(cancels).await?;
     wait_after_cancel(backend, id).await
 }
 
 /// The controller ends the operation at once, and reports what happened to the VM. Without a controller, the operation
 /// is returned as it is.
 async fn wait_after_cancel(backend: &Backend, id: OperationId) -> Result<api::Operation, ApiError> {
-    let ended = backend.wait_for(|view| match changed_since(backend, view, id, 0) {
+    let ended = backend.wait_for(|view| match get_if_changed(backend, view, id, 0) {
         Some(Some((_, operation))) if operation.state() < api::operation::State::Done => None,
         _ => Some(()),
     });
@@ -175,14 +175,14 @@ pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<O
 }
 
 fn find(backend: &Backend, id: OperationId) -> Result<(u64, api::Operation), ApiError> {
-    let found = backend.read(|view| changed_since(backend, view, id, 0));
+    let found = backend.read_view(|view| get_if_changed(backend, view, id, 0));
     found
         .unwrap_or(None)
         .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))
 }
 
 /// The operation if it changed after a revision; the inner `None` means that it is gone.
-fn changed_since(
+fn get_if_changed(
     backend: &Backend,
     view: &ClusterView,
     id: OperationId,
@@ -191,14 +191,14 @@ fn changed_since(
     match view
         .operations
         .get(&id)
-        .filter(|stored| backend.scope.can_watch(view, &stored.value))
+        .filter(|stored| backend.scope.can_watch_operation(view, &stored.value))
     {
         None => Some(None),
         Some(stored) => (stored.revision > after).then(|| {
             let items = stored.value.workflow().into_iter().flat_map(|workflow| &workflow.items);
             let operation = api::Operation {
-                items: items.map(show::item).collect(),
-                ..for_caller(backend, view, &stored.value)
+                items: items.map(show::work_item_to_api).collect(),
+                ..operation_for_caller(backend, view, &stored.value)
             };
             Some((stored.revision, operation))
         }),
@@ -218,7 +218,7 @@ async fn stream_updates(
             return;
         }
         let error = match backend
-            .wait_for(|view| changed_since(backend, view, id, revision))
+            .wait_for(|view| get_if_changed(backend, view, id, revision))
             .await
         {
             Ok(Some(next)) => {
@@ -237,15 +237,15 @@ async fn stream_updates(
 #[tonic::async_trait]
 impl OperationService for Api {
     async fn get_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<api::Operation> {
-        respond(get(&self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(get(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn list_operations(&self, request: Request<ListOperationsRequest>) -> RpcResult<ListOperationsResponse> {
-        respond(list(&self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(list(&self.backend(&request)?, request.into_inner()).await)
     }
 
     async fn cancel_operation(&self, request: Request<CancelOperationRequest>) -> RpcResult<api::Operation> {
-        respond(cancel(&self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(cancel(&self.backend(&request)?, &request.get_ref().id).await)
     }
 
     type WatchOperationStream = BoxStream<'static, OperationUpdate>;
@@ -267,7 +267,7 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
     match timeout_at(caller.deadline, ended).await {
         Ok(ended) => ended?,
         Err(_) => {
-            let step = backend.read(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
+            let step = backend.read_view(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
             let step = step.filter(|step| !step.is_empty());
             Err(ApiError::StillInProgress {
                 operation: id,

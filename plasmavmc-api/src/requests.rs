@@ -23,7 +23,9 @@ impl IdempotencyKey {
     pub fn new(method: &str, id: &str, content: &impl Message) -> Result<Self, ApiError> {
         let id = match id {
             "" => None,
-            id => Some(RequestId::new(id).map_err(|invalid| ApiError::field("request_id", invalid.to_string()))?),
+            id => {
+                Some(RequestId::new(id).map_err(|invalid| ApiError::invalid_field("request_id", invalid.to_string()))?)
+            }
         };
         let mut hash = Sha256::new();
         hash.update(method.as_bytes());

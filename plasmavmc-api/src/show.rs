@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::failover::liveness::FENCE;
+use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
 use plasmavmc_core::migration::cpu::common_model;
-use plasmavmc_core::replicas::{ReplicaSet, describe};
+use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
@@ -29,7 +29,9 @@ impl<'a> VmPresenter<'a> {
         let mut operations: BTreeMap<VmId, &Operation> = BTreeMap::new();
         for operation in view.operations.values().map(|stored| &stored.value) {
             let rank = |operation: &Operation| (!operation.is_finished(), operation.created_at_ms, operation.id);
-            let Some((vm, _)) = operation.lifecycle() else { continue };
+            let Some((vm, _)) = operation.as_lifecycle() else {
+                continue;
+            };
             let latest = operations.entry(vm).or_insert(operation);
             if rank(operation) > rank(latest) {
                 *latest = operation;
@@ -70,7 +72,7 @@ impl<'a> VmPresenter<'a> {
     }
 
     fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
-        let Some(replica_set) = ReplicaSet::of(self.view, record.id()) else {
+        let Some(replica_set) = ReplicaSet::for_vm(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
                 in_sync: Vec::new(),
                 summary: "not protected: the replica is created while the VM is running".to_owned(),
@@ -84,7 +86,7 @@ impl<'a> VmPresenter<'a> {
             .filter(|host| replica_set.is_in_sync(**host));
         Some(api::Replication {
             in_sync: in_sync.map(|host| self.view.host_name(*host)).collect(),
-            summary: describe(&replica_set, format_time),
+            summary: describe_replication(&replica_set, format_time),
         })
     }
 }
@@ -182,7 +184,7 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
         }
         Task::ApplyEnvironment { environment } => vec![("environment", environment.to_string())],
         Task::Disks { work, .. } => work
-            .target()
+            .backup_target()
             .map(|target| ("target", target.to_string()))
             .into_iter()
             .collect(),
@@ -201,7 +203,7 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
         vm_name,
         image: operation.task.image().map(ToString::to_string).unwrap_or_default(),
         parameters: parameters.collect(),
-        progress: operation.lifecycle().is_none().then_some(api::Progress {
+        progress: operation.as_lifecycle().is_none().then_some(api::Progress {
             done_bytes: operation.progress.done_bytes,
             total_bytes: operation.progress.total_bytes,
         }),
@@ -215,14 +217,14 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
             .workflow()
             .map(|workflow| workflow.subject.clone())
             .unwrap_or_default(),
-        steps: operation.steps.iter().map(step).collect(),
+        steps: operation.steps.iter().map(step_to_api).collect(),
         host: operation.host().map(|host| view.host_name(host)).unwrap_or_default(),
         cancel_requested: operation.cancel_requested,
         ..Default::default()
     }
 }
 
-pub fn item(item: &WorkItem) -> api::OperationItem {
+pub fn work_item_to_api(item: &WorkItem) -> api::OperationItem {
     let (state, error) = operation_state(&item.state);
     let patch = match &item.action {
         WorkAction::Patch(GuestPatch { progress, .. }) if progress.phase == PatchPhase::Done => {
@@ -245,14 +247,14 @@ pub fn item(item: &WorkItem) -> api::OperationItem {
     }
 }
 
-fn step(step: &OperationStep) -> api::OperationStep {
+fn step_to_api(step: &OperationStep) -> api::OperationStep {
     api::OperationStep {
         at_ms: step.at_ms,
         text: step.text.clone(),
     }
 }
 
-pub fn decision(decision: &Stored<Decision>) -> api::Decision {
+pub fn decision_to_api(decision: &Stored<Decision>) -> api::Decision {
     api::Decision {
         revision: decision.revision,
         at_ms: decision.value.at_ms,
@@ -330,7 +332,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
 
 fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::Host {
     let mut decisions = view.decisions.values().rev().map(|decision| &decision.value);
-    if let Some(fence) = decisions.find(|decision| decision.kind == FENCE && decision.host == Some(id)) {
+    if let Some(fence) = decisions.find(|decision| decision.kind == FENCE_DECISION_KIND && decision.host == Some(id)) {
         host.fenced_at_ms = fence.at_ms;
         host.fence_reason = fence.text.clone();
     }

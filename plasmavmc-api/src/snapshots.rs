@@ -18,16 +18,16 @@ use tonic::{Request, Response};
 
 use crate::backups::jobs::submit_for_vm;
 use crate::backups::parse_name;
-use crate::error::{RpcResult, respond};
+use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Member};
 
 const MAX_DESCRIPTION_BYTES: usize = 500;
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
+fn replaced_disks_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
     Some(Snapshot {
-        name: ShortName::new(ReplacedDisks::NAME).ok()?,
+        name: ShortName::new(ReplacedDisks::SNAPSHOT_NAME).ok()?,
         description: "the disks before the last restore or revert; deleted after a day".to_owned(),
         job: replaced.job,
         created_at_ms: replaced.at_ms,
@@ -40,14 +40,14 @@ fn as_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
 
 /// Returns the name and the snapshots of each reachable host that has disks of the VM.
 async fn snapshots_by_host(member: &Member, vm: VmId) -> Vec<(String, Vec<String>)> {
-    let hosts: Vec<_> = member.backend.read(|view| {
+    let hosts: Vec<_> = member.backend.read_view(|view| {
         let vm_view = view.vms.get(&vm);
         let has_replica = |host| {
             vm_view
                 .and_then(|vm| vm.replicas.as_ref())
                 .is_some_and(|it| it.value.replicas.contains_key(&host))
         };
-        let hosts = peers::hosts(view)
+        let hosts = peers::vm_host_addresses(view)
             .filter(|(host, ..)| vm_view.is_some_and(|vm| vm.involves_host(*host)) || has_replica(*host));
         hosts
             .map(|(_, name, address)| (name.to_string(), address.clone()))
@@ -70,22 +70,22 @@ impl SnapshotService for Api {
             IdempotencyKey::new("CreateSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         if request.description.len() > MAX_DESCRIPTION_BYTES {
             let problem = format!("must be at most {MAX_DESCRIPTION_BYTES} bytes long");
-            return Err(ApiError::field("description", problem).into());
+            return Err(ApiError::invalid_field("description", problem).into());
         }
         let work = DiskTask::Snapshot {
             snapshot: parse_name("snapshot", &request.snapshot)?,
             description: request.description,
         };
-        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
     }
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> RpcResult<ListSnapshotsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let vm = backend.read(|view| backend.find_vm(view, &request.get_ref().id))?;
-        let points = backend.read(|view| snapshots::restore_points(view, vm));
+        let vm = backend.read_view(|view| backend.find_vm(view, &request.get_ref().id))?;
+        let points = backend.read_view(|view| snapshots::restore_points(view, vm));
         let mut snapshots = points.snapshots;
-        snapshots.extend(points.replaced.as_ref().and_then(as_snapshot));
+        snapshots.extend(points.replaced.as_ref().and_then(replaced_disks_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
         } else {
@@ -112,7 +112,7 @@ impl SnapshotService for Api {
             IdempotencyKey::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         let snapshot = parse_name("snapshot", &request.snapshot)?;
         let work = DiskTask::Revert { snapshot };
-        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
     }
 
     async fn delete_snapshot(&self, request: Request<DeleteSnapshotRequest>) -> RpcResult<DeleteSnapshotResponse> {
@@ -121,10 +121,13 @@ impl SnapshotService for Api {
         let delete = |view: &ClusterView| {
             let vm = backend.find_vm(view, &request.id)?;
             if snapshots::replaced_disks(view, vm, &name).is_some() {
-                return Ok((snapshots::edit(view, vm, |points| points.replaced = None), None));
+                return Ok((
+                    snapshots::edit_restore_points(view, vm, |points| points.replaced = None),
+                    None,
+                ));
             }
             let (index, _) = snapshots::find(view, vm, &name)?;
-            let write = snapshots::edit(view, vm, |points| drop(points.snapshots.remove(index)));
+            let write = snapshots::edit_restore_points(view, vm, |points| drop(points.snapshots.remove(index)));
             Ok((write, snapshots::retained_space_reason(view, vm, index)))
         };
         let warning = backend.change_returning(delete).await?.unwrap_or_default();

@@ -24,7 +24,11 @@ impl<T> Subscriber<T> {
     }
 
     /// Runs a stream until it ends or this server stops, and tells the client why.
-    pub async fn serve(&self, stop: &CancellationToken, stream: impl Future<Output = Result<ApiError, ClientGone>>) {
+    pub async fn serve_stream(
+        &self,
+        stop: &CancellationToken,
+        stream: impl Future<Output = Result<ApiError, ClientGone>>,
+    ) {
         let error = tokio::select! {
             () = self.0.closed() => return,
             () = stop.cancelled() => ApiError::Stopping,

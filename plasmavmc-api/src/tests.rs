@@ -23,12 +23,12 @@ use plasmavmc_types::OperationKind;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::DOMAIN;
+use crate::ERROR_DOMAIN;
 use crate::caller::Caller;
 use crate::error::ApiError;
 use crate::requests::IdempotencyKey;
-use crate::simulated::Played;
-use crate::vms::action::{VmActionRequest, act};
+use crate::simulated::SimulatedCluster;
+use crate::vms::action::{VmActionRequest, run_action};
 use crate::vms::create;
 
 const STOP: OperationKind = OperationKind::Stop { force: false };
@@ -47,7 +47,7 @@ fn check<T: Debug>(answered: Result<T, ApiError>, code: Code, reason: &str, reme
     let details = status.get_error_details();
     let info = details.error_info().expect("every refusal has a reason");
     assert_eq!((status.code(), info.reason.as_str()), (code, reason), "{status:?}");
-    assert_eq!(info.domain, DOMAIN);
+    assert_eq!(info.domain, ERROR_DOMAIN);
     assert!(
         status.message().contains(remedy),
         "{:?} does not say {remedy:?}",
@@ -83,7 +83,7 @@ fn small(name: &str) -> api::CreateVmRequest {
 }
 
 /// A VM that is never started.
-async fn made(cluster: &Played, name: &str) -> api::Vm {
+async fn made(cluster: &SimulatedCluster, name: &str) -> api::Vm {
     let request = api::CreateVmRequest {
         powered_off: true,
         ..small(name)
@@ -92,7 +92,7 @@ async fn made(cluster: &Played, name: &str) -> api::Vm {
 }
 
 /// A running VM.
-async fn running(cluster: &Played, name: &str) -> api::Vm {
+async fn running(cluster: &SimulatedCluster, name: &str) -> api::Vm {
     let request = api::CreateVmRequest {
         wait: true,
         ..small(name)
@@ -106,20 +106,27 @@ fn anonymous() -> IdempotencyKey {
     IdempotencyKey::new("Any", "", &()).unwrap()
 }
 
-async fn order(cluster: &Played, vm: &str, kind: OperationKind) -> Result<api::Operation, ApiError> {
+async fn order(cluster: &SimulatedCluster, vm: &str, kind: OperationKind) -> Result<api::Operation, ApiError> {
     let order = VmActionRequest::new(vm.to_owned(), kind, false, 0);
-    act(&cluster.backend, order, anonymous(), patient()).await
+    run_action(&cluster.backend, order, anonymous(), patient()).await
 }
 
 /// Like [`order`], but waits until it is done.
-async fn done(cluster: &Played, vm: &str, kind: OperationKind) -> api::Operation {
+async fn done(cluster: &SimulatedCluster, vm: &str, kind: OperationKind) -> api::Operation {
     let order = VmActionRequest::new(vm.to_owned(), kind, true, 0);
-    act(&cluster.backend, order, anonymous(), patient()).await.unwrap()
+    run_action(&cluster.backend, order, anonymous(), patient())
+        .await
+        .unwrap()
 }
 
-async fn delete(cluster: &Played, vm: &str, force: bool, generation: u64) -> Result<api::Operation, ApiError> {
+async fn delete(
+    cluster: &SimulatedCluster,
+    vm: &str,
+    force: bool,
+    generation: u64,
+) -> Result<api::Operation, ApiError> {
     let mut order = VmActionRequest::new(vm.to_owned(), OperationKind::Delete, false, 0);
     order.force_delete = force;
     order.generation = generation;
-    act(&cluster.backend, order, anonymous(), patient()).await
+    run_action(&cluster.backend, order, anonymous(), patient()).await
 }

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 use uuid::Uuid;
 
 use crate::backups::rejection_error;
-use crate::backups::restore::new_record;
+use crate::backups::restore::new_vm_record;
 use crate::error::RpcResult;
 use crate::vms::create::parse_new_vm;
 use crate::{Api, ApiError, Backend, find_optional_host};
@@ -60,23 +60,23 @@ pub fn admit_import(
         voters,
     };
     let new = parse_new_vm(view, &first.vm.clone().unwrap_or_default())?;
-    let (spec, number, _) = admitter.create(view, view, vm, new)?;
+    let (spec, number, _) = admitter.admit_create(view, view, vm, new)?;
     let unfit = spec
         .disks
         .iter()
         .position(|disk| !disk.backing.is_empty() || disk.kept_from.is_some());
     if let Some(index) = unfit {
         let problem = "cannot use an image or a kept disk, because its data is uploaded by the client";
-        return Err(ApiError::field(format!("disks[{index}]"), problem));
+        return Err(ApiError::invalid_field(format!("disks[{index}]"), problem));
     }
-    new_record(view, vm, spec, number)
+    new_vm_record(view, vm, spec, number)
 }
 
 pub fn parse_vm_id(first: &ImportVmRequest) -> Result<VmId, ApiError> {
     first
         .uuid
         .parse()
-        .map_err(|_| ApiError::field("uuid", format!("must be a UUID, not {:?}", first.uuid)))
+        .map_err(|_| ApiError::invalid_field("uuid", format!("must be a UUID, not {:?}", first.uuid)))
 }
 
 impl Api {
@@ -126,11 +126,11 @@ impl TransferService for Api {
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> RpcResult<Self::ExportVmStream> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (vm, host) = backend.read(|view| {
+        let (vm, host) = backend.read_view(|view| {
             let vm = backend.find_vm(view, &request.get_ref().id)?;
             // Each export seals a layer, and none is merged until the last export has ended.
             backend.scope.require_no_disk_quota(view, "export the disks of a VM")?;
-            Ok::<_, ApiError>((vm, VmDisks::resolve(view, vm)?.host))
+            Ok::<_, ApiError>((vm, VmDisks::for_vm(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };
         self.forward_stream(host, |mut server| async move {

@@ -36,7 +36,7 @@ pub async fn open_package_stream(
     let package = first
         .package
         .clone()
-        .ok_or_else(|| ApiError::field("package", "is required in the first message"))?;
+        .ok_or_else(|| ApiError::invalid_field("package", "is required in the first message"))?;
     let rest = chunks.scan((), |(), chunk| ready(chunk.ok()));
     Ok((package, stream::iter([first]).chain(rest)))
 }
@@ -53,9 +53,9 @@ where
 {
     // The upgrade restarts this server too, and for a moment after that its cache is empty.
     place.backend.catch_up().await?;
-    let (host, address) = place.backend.read(|view| {
+    let (host, address) = place.backend.read_view(|view| {
         let id = find_host(view, host)?;
-        let found = peers::members(view).find(|(member, ..)| *member == id);
+        let found = peers::member_addresses(view).find(|(member, ..)| *member == id);
         let (_, name, address) = found.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
         Ok::<_, ApiError>((name.to_string(), address.clone()))
     })?;
@@ -81,7 +81,7 @@ impl UpgradeService for Api {
         let call = WorkflowCall::new(self, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
         let request = &call.request;
         let peers = peer_statuses(&*self.member()?).await?;
-        call.begin(|mut items, view, _| {
+        call.submit_workflow(|mut items, view, _| {
             let named: BTreeSet<HostId> = request
                 .hosts
                 .iter()
@@ -100,7 +100,7 @@ impl UpgradeService for Api {
                 )
             });
             for peer in hosts {
-                items.then(
+                items.add_next_stage(
                     view.host_name(peer.host),
                     WorkAction::Upgrade(HostUpgrade {
                         host: peer.host,
@@ -154,8 +154,8 @@ pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError>
         .status(request)
         .await?
         .into_inner();
-    let hosts: Vec<_> = member.backend.read(|view| {
-        peers::members(view)
+    let hosts: Vec<_> = member.backend.read_view(|view| {
+        peers::member_addresses(view)
             .map(|(host, _, address)| (host, address.clone()))
             .collect()
     });

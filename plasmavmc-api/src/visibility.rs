@@ -16,7 +16,7 @@ pub struct VisibleVms {
 }
 
 impl VisibleVms {
-    pub fn current(scope: &Scope, view: &ClusterView) -> Self {
+    pub fn from_view(scope: &Scope, view: &ClusterView) -> Self {
         let records = view.vm_records().filter(|record| scope.contains(record.spec()));
         Self {
             scope: scope.clone(),
@@ -33,23 +33,23 @@ impl VisibleVms {
     }
 
     /// Returns the set as it was before `changes`, which end at the current revision.
-    pub fn rewind(mut self, changes: &[CacheChange]) -> Self {
+    pub fn before_changes(mut self, changes: &[CacheChange]) -> Self {
         for change in changes.iter().rev() {
             if let Key::VmRecord(vm) = &change.key {
-                self.update(*vm, change.before.as_ref());
+                self.update_vm(*vm, change.before.as_ref());
             }
         }
         self
     }
 
     /// Applies the next change. A deleted VM stays visible, because changes to its remaining keys follow.
-    pub fn apply(&mut self, change: &CacheChange) {
+    pub fn apply_change(&mut self, change: &CacheChange) {
         if let (Key::VmRecord(vm), Some(_)) = (&change.key, &change.after) {
-            self.update(*vm, change.after.as_ref());
+            self.update_vm(*vm, change.after.as_ref());
         }
     }
 
-    fn update(&mut self, vm: VmId, record: Option<&Entry>) {
+    fn update_vm(&mut self, vm: VmId, record: Option<&Entry>) {
         match record {
             Some(Entry::VmRecord(_, record)) if self.scope.is_limited() && self.scope.contains(record.spec()) => {
                 self.vms.insert(vm);
@@ -63,15 +63,15 @@ impl VisibleVms {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_store::samples::{record, vm_id};
+    use plasmavmc_store::samples::{vm_id, vm_record};
     use plasmavmc_types::{LabelKey, LabelValue, UserName, VmRecord};
 
     use super::*;
 
     fn owned(owner: &str) -> VmRecord {
         let label = (LabelKey::new("owner").unwrap(), LabelValue::new(owner).unwrap());
-        let spec = record(1).spec().edit(|fields| fields.labels = [label].into());
-        record(1).with_spec(spec.unwrap()).unwrap()
+        let spec = vm_record(1).spec().edit(|fields| fields.labels = [label].into());
+        vm_record(1).with_spec(spec.unwrap()).unwrap()
     }
 
     #[test]
@@ -91,17 +91,17 @@ mod tests {
             is_unreadable: false,
         });
         let changes: Vec<CacheChange> = changes.collect();
-        let now = VisibleVms::current(&scope, &ClusterView::default());
+        let now = VisibleVms::from_view(&scope, &ClusterView::default());
         let sees = |seen: &VisibleVms| seen.contains(Some(vm_id(1)));
-        let before = (0..=4).map(|from| sees(&now.clone().rewind(&changes[from..])));
+        let before = (0..=4).map(|from| sees(&now.clone().before_changes(&changes[from..])));
         assert_eq!(before.collect::<Vec<_>>(), [false, true, false, true, false]);
-        let mut seen = now.rewind(&changes);
+        let mut seen = now.before_changes(&changes);
         let after = changes.iter().map(|change| {
-            seen.apply(change);
+            seen.apply_change(change);
             sees(&seen)
         });
         assert_eq!(after.collect::<Vec<_>>(), [true, false, true, true]);
         assert!(!seen.contains(None));
-        assert!(VisibleVms::current(&Scope::All, &ClusterView::default()).contains(None));
+        assert!(VisibleVms::from_view(&Scope::All, &ClusterView::default()).contains(None));
     }
 }

@@ -13,7 +13,7 @@ use plasmavmc_types::{VmId, VmNumber};
 /// The first number that is assigned automatically; lower ones must be requested.
 const FIRST_AUTO_VMID: u32 = 100;
 /// How many more free numbers each further attempt chooses from.
-const WINDOW: usize = 16;
+const SPREAD_PER_RETRY: usize = 16;
 
 /// The numbers of creations that are running on this server.
 #[derive(Debug, Clone, Default)]
@@ -49,7 +49,7 @@ impl VmidAllocator {
         chance: u32,
     ) -> Option<VmidReservation> {
         let mut reserved = self.reserved.lock();
-        let window = 1 + WINDOW * usize::try_from(tries).unwrap_or(0);
+        let window = 1 + SPREAD_PER_RETRY * usize::try_from(tries).unwrap_or(0);
         let is_free = |number: &VmNumber| !taken.contains_key(number) && !reserved.contains(number);
         let free: Vec<VmNumber> = (FIRST_AUTO_VMID..=VmNumber::MAX)
             .filter_map(|number| VmNumber::new(number).ok())

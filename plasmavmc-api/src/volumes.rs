@@ -13,12 +13,12 @@ use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
 };
-use plasmavmc_store::peers::{NodeRpcClient, call, hosts};
+use plasmavmc_store::peers::{NodeRpcClient, call, vm_host_addresses};
 use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
 use tonic::{Code, Request, Response, Status};
 
 use crate::caller::scope_of;
-use crate::error::{ApiError, RpcResult, respond};
+use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member, find_optional_host};
 
 /// How long a host may take to scan its pools. Its own timeout for hung storage is shorter.
@@ -34,7 +34,7 @@ struct HostEndpoint {
 /// The hosts that may have volumes: this one, or all if none is named.
 fn host_endpoints(view: &ClusterView, host: &str) -> Result<Vec<HostEndpoint>, ApiError> {
     let only = find_optional_host(view, host)?;
-    let selected = hosts(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
+    let selected = vm_host_addresses(view).filter(|(id, ..)| only.is_none_or(|only| only == *id));
     let peers = selected.map(|(_, host, address)| HostEndpoint {
         host: host.to_string(),
         address: address.clone(),
@@ -47,11 +47,11 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     backend.catch_up().await?;
     if !request.pool.is_empty() {
         let pool = PoolName::new(request.pool.as_str())?;
-        if !backend.read(|view| pool_exists(view, &pool)) {
+        if !backend.read_view(|view| pool_exists(view, &pool)) {
             return Err(ApiError::PoolNotFound(pool));
         }
     }
-    let peers = backend.read(|view| host_endpoints(view, &request.host))?;
+    let peers = backend.read_view(|view| host_endpoints(view, &request.host))?;
     let answers = peers.iter().map(|peer| {
         let request = request.clone();
         let ask = |mut server: NodeRpcClient| async move { server.list_volumes(request).await };
@@ -61,9 +61,9 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     // The records are read after the files: a file is created only after the record of its VM.
     backend.catch_up().await?;
     let mut listed = merge_listings(peers.into_iter().zip(answers));
-    backend.read(|view| {
+    backend.read_view(|view| {
         let created_for = |volume: &PoolVolume| parse_volume_file(&volume.pool, &volume.name).map(|(_, vm)| vm);
-        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.can_see(view, vm));
+        let is_seen = |volume: &PoolVolume| created_for(volume).is_some_and(|vm| scope.can_see_vm(view, vm));
         listed.volumes.retain(|volume| !scope.is_limited() || is_seen(volume));
         listed
             .volumes
@@ -135,7 +135,7 @@ pub fn parse_volume_file(pool: &str, file: &str) -> Option<(Volume, VmId)> {
 async fn delete(member: &Member, request: DeleteVolumeRequest) -> Result<(), ApiError> {
     let backend = &member.backend;
     backend.catch_up().await?;
-    let peers = backend.read(|view| {
+    let peers = backend.read_view(|view| {
         check_unused(view, &request)?;
         host_endpoints(view, "")
     })?;
@@ -179,7 +179,7 @@ pub fn not_found(request: &DeleteVolumeRequest, unreachable_hosts: Vec<String>) 
     }
 }
 
-pub fn cannot_delete(volume: &Volume, code: Code, why: String) -> ApiError {
+pub fn not_deletable_error(volume: &Volume, code: Code, why: String) -> ApiError {
     let volume = volume.clone();
     ApiError::VolumeNotDeletable { volume, code, why }
 }
@@ -199,7 +199,7 @@ pub fn check_unused(view: &ClusterView, request: &DeleteVolumeRequest) -> Result
         VolumeOwner::Deleting(vm) => format!("VM {vm} is still being deleted: wait for the deletion to finish"),
         VolumeOwner::Detached(_) | VolumeOwner::Kept(_) | VolumeOwner::Unknown => return Ok(()),
     };
-    Err(cannot_delete(&volume, Code::FailedPrecondition, why))
+    Err(not_deletable_error(&volume, Code::FailedPrecondition, why))
 }
 
 /// Finds a VM's disk by volume name. Users omit the VM id that is part of the file name.
@@ -217,7 +217,7 @@ fn find_disk_volume(view: &ClusterView, pool: &str, volume: &str) -> Option<(Vol
 impl VolumeService for Api {
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> RpcResult<ListVolumesResponse> {
         let scope = scope_of(&request);
-        respond(list(&*self.member()?, &scope, request.into_inner()).await)
+        to_rpc_result(list(&*self.member()?, &scope, request.into_inner()).await)
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> RpcResult<DeleteVolumeResponse> {
@@ -228,7 +228,7 @@ impl VolumeService for Api {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_store::samples::{label, record, vm_id};
+    use plasmavmc_store::samples::{short_name, vm_id, vm_record};
     use plasmavmc_types::{Disk, DiskLocation};
 
     use super::*;
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn a_disk_that_the_guest_keeps_is_not_called_removed() {
         let mut view = ClusterView::default();
-        view.put(record(1).into(), 1);
+        view.put(vm_record(1).into(), 1);
         let listing = |disk: &str| {
             let volume = PoolVolume {
                 pool: "nas".to_owned(),
@@ -324,13 +324,13 @@ mod tests {
     fn a_disk_of_a_vm_is_not_deleted_and_the_refusal_says_how_it_can_be() {
         let location = DiskLocation::Volume {
             pool: PoolName::new("nas").unwrap(),
-            volume: label("root"),
+            volume: short_name("root"),
         };
-        let spec = record(1).spec().edit(|fields| {
-            fields.disks = vec![Disk::new(label("disk0"), location, 8)];
+        let spec = vm_record(1).spec().edit(|fields| {
+            fields.disks = vec![Disk::new(short_name("disk0"), location, 8)];
         });
         let mut view = ClusterView::default();
-        view.put(record(1).with_spec(spec.unwrap()).unwrap().into(), 1);
+        view.put(vm_record(1).with_spec(spec.unwrap()).unwrap().into(), 1);
         let check = |name: &str, expected: &str| {
             let request = DeleteVolumeRequest {
                 pool: "nas".to_owned(),

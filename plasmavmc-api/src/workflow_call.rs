@@ -18,7 +18,7 @@ use crate::error::RpcResult;
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, operations};
 
-const MAX_NAMES: usize = 1000;
+const MAX_VM_NAMES: usize = 1000;
 
 pub struct WorkflowCall<T> {
     pub backend: Backend,
@@ -50,7 +50,7 @@ impl<T: Message> WorkflowCall<T> {
         })
     }
 
-    pub async fn begin(
+    pub async fn submit_workflow(
         &self,
         plan: impl Fn(WorkflowBuilder<'_>, &ClusterView, &HeartbeatAges) -> Result<Workflow, ApiError> + Sync,
     ) -> RpcResult<api::Operation> {
@@ -60,7 +60,7 @@ impl<T: Message> WorkflowCall<T> {
                 return Ok((None, first));
             }
             let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), view, heartbeat_ages)?;
-            let write = backend.admit(view, id, Task::Workflow(workflow), backend.host)?;
+            let write = backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?;
             Ok((Some(self.idempotency_key.record(write, None, Some(id))), id))
         });
         let id = submitted.await?;
@@ -81,10 +81,10 @@ pub fn select_vms<'a>(
     labels: &BTreeMap<String, String>,
 ) -> Result<Vec<RankedVm<'a>>, ApiError> {
     let mut checks = Validator::new("selection");
-    checks.require_at_most("vms", names.len(), MAX_NAMES);
+    checks.require_max_entries("vms", names.len(), MAX_VM_NAMES);
     let named: BTreeSet<VmId> = names
         .iter()
-        .take(MAX_NAMES)
+        .take(MAX_VM_NAMES)
         .map(|name| backend.find_vm(view, name))
         .collect::<Result<_, _>>()?;
     let selected = plans::in_dependency_order(view, |record| {
@@ -102,5 +102,5 @@ pub fn select_vms<'a>(
     checks.require(labels.is_empty() || !selected.is_empty(), "labels", || {
         "do not match any VM".to_owned()
     });
-    Ok(checks.finish(selected)?)
+    Ok(checks.into_result(selected)?)
 }

@@ -23,7 +23,7 @@ pub struct MonitoredBackend {
     inner: Box<dyn WriteBackend>,
     store: LockStore,
     watchdog: Arc<TargetWatchdog>,
-    /// A snapshot that was not written yet: see [`Self::commit`].
+    /// A snapshot that was not written yet: see [`Self::commit_snapshot`].
     pending_snapshot: Mutex<Option<(Id, BytesList)>>,
     _rclone: Option<Rclone>,
 }
@@ -38,7 +38,7 @@ impl MonitoredBackend {
             LockStore::Rest(RestBackend::new(url)?)
         } else {
             let remote = RcloneRemote::parse(url).ok_or_else(|| BackupError::Address(repository.redacted_url()))?;
-            let (started, url) = watchdog.track(|| Rclone::start(remote, &repository.credentials))?;
+            let (started, url) = watchdog.track_access(|| Rclone::start(remote, &repository.credentials))?;
             rclone = Some(started);
             LockStore::Rest(RestBackend::new(&url)?)
         };
@@ -60,7 +60,7 @@ impl MonitoredBackend {
     }
 
     /// Writes the snapshot that rustic has made. Only then does the backup exist.
-    pub fn commit(&self) -> Result<(), BackupError> {
+    pub fn commit_snapshot(&self) -> Result<(), BackupError> {
         let held = self.pending_snapshot.lock().take();
         let (id, content) = held.ok_or_else(|| BackupError::Worker("no snapshot was written".to_owned()))?;
         // A directory that was unmounted meanwhile takes files all the same.
@@ -72,7 +72,7 @@ impl MonitoredBackend {
     }
 
     fn write(&self, kind: FileType, id: &Id, content: BytesList) -> RusticResult<()> {
-        let written = self.watchdog.track_result(|| {
+        let written = self.watchdog.track_fallible_access(|| {
             self.inner.write_bytes(kind, id, false, content)?;
             let LockStore::Directory(root) = &self.store else {
                 return Ok(());
@@ -96,20 +96,20 @@ impl ReadBackend for MonitoredBackend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        self.watchdog.track_result(|| self.inner.list_with_size(kind))
+        self.watchdog.track_fallible_access(|| self.inner.list_with_size(kind))
     }
 
     fn list(&self, kind: FileType) -> RusticResult<Vec<Id>> {
-        self.watchdog.track_result(|| self.inner.list(kind))
+        self.watchdog.track_fallible_access(|| self.inner.list(kind))
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        self.watchdog.track_result(|| self.inner.read_full(kind, id))
+        self.watchdog.track_fallible_access(|| self.inner.read_full(kind, id))
     }
 
     fn read_partial(&self, kind: FileType, id: &Id, cacheable: bool, offset: u32, length: u32) -> RusticResult<Bytes> {
         self.watchdog
-            .track_result(|| self.inner.read_partial(kind, id, cacheable, offset, length))
+            .track_fallible_access(|| self.inner.read_partial(kind, id, cacheable, offset, length))
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
@@ -119,7 +119,7 @@ impl ReadBackend for MonitoredBackend {
 
 impl WriteBackend for MonitoredBackend {
     fn create(&self) -> RusticResult<()> {
-        self.watchdog.track_result(|| self.inner.create())
+        self.watchdog.track_fallible_access(|| self.inner.create())
     }
 
     fn write_bytes(&self, kind: FileType, id: &Id, _: bool, content: BytesList) -> RusticResult<()> {
@@ -131,7 +131,8 @@ impl WriteBackend for MonitoredBackend {
     }
 
     fn remove(&self, kind: FileType, id: &Id, cacheable: bool) -> RusticResult<()> {
-        self.watchdog.track_result(|| self.inner.remove(kind, id, cacheable))
+        self.watchdog
+            .track_fallible_access(|| self.inner.remove(kind, id, cacheable))
     }
 }
 

@@ -14,24 +14,24 @@ use rustic_core::{CheckOptions, FileType};
 
 use crate::error::from_rustic;
 use crate::read::{OpenRepository, parse_backup};
-use crate::serve::{check, expired, open, prune};
+use crate::serve::{check_repository, expired_backups, open_repository, prune_repository};
 
 /// How long after the time in it a backup may arrive. Clocks differ, and a first backup takes days.
-const PLAUSIBLE_DELAY: std::ops::RangeInclusive<SignedDuration> =
+const PLAUSIBLE_UPLOAD_DELAY: std::ops::RangeInclusive<SignedDuration> =
     SignedDuration::from_hours(-1)..=SignedDuration::from_hours(14 * 24);
 
 /// Returns how many backups were deleted.
 pub fn run(repository: &Repository, keep: Retention, keep_within_days: u16) -> Result<usize, BackupError> {
     let watch = Arc::default();
-    let deleted = open(repository, &watch, false).and_then(|(opened, locks, _)| {
-        locks.with_shared(&watch, || {
-            delete(&opened, Path::new(&repository.url), keep, keep_within_days)
+    let deleted = open_repository(repository, &watch, false).and_then(|(opened, locks, _)| {
+        locks.with_shared_lock(&watch, || {
+            delete_expired(&opened, Path::new(&repository.url), keep, keep_within_days)
         })
     });
     deleted.map_err(|error| watch.attribute_error(error))
 }
 
-fn delete(
+fn delete_expired(
     opened: &OpenRepository,
     directory: &Path,
     keep: Retention,
@@ -43,14 +43,14 @@ fn delete(
         snapshot.time = received_at(directory, snapshot)?.to_zoned(TimeZone::system());
     }
     let recent = Timestamp::now() - SignedDuration::from_hours(24 * i64::from(keep_within_days));
-    let old = expired(snapshots, keep)?
+    let old = expired_backups(snapshots, keep)?
         .into_iter()
         .filter(|snapshot| snapshot.time.timestamp() < recent);
     let old: Vec<_> = old.map(|snapshot| snapshot.id).collect();
     // A forged index could say that a worthless file has the data of a real one, which would then be pruned.
-    check(opened, CheckOptions::default().read_data(true))?;
+    check_repository(opened, CheckOptions::default().read_data(true))?;
     opened.delete_snapshots(&old).map_err(from_rustic)?;
-    prune(opened).map(|()| old.len())
+    prune_repository(opened).map(|()| old.len())
 }
 
 fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, BackupError> {
@@ -58,7 +58,7 @@ fn received_at(directory: &Path, snapshot: &SnapshotFile) -> Result<Timestamp, B
     let file = directory.join(FileType::Snapshot.dirname()).join(id.as_str());
     let arrived = Timestamp::try_from(file.metadata()?.modified()?).unwrap_or_default();
     let dated = snapshot.time.timestamp();
-    if PLAUSIBLE_DELAY.contains(&arrived.duration_since(dated)) {
+    if PLAUSIBLE_UPLOAD_DELAY.contains(&arrived.duration_since(dated)) {
         return Ok(arrived);
     }
     Err(BackupError::Damaged(format!(

@@ -21,13 +21,13 @@ use crate::error::error_message;
 use crate::rest::RestBackend;
 use crate::watchdog::TargetWatchdog;
 
-const DIRECTORY: &str = "locks";
-const USER: &str = "plasmavmc";
+const LOCKS_DIR: &str = "locks";
+const LOCK_USERNAME: &str = "plasmavmc";
 const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
 const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
 const NONCE_BYTES: usize = 16;
 /// The first byte of a file that is compressed.
-const ZSTD: u8 = 2;
+const ZSTD_MARKER: u8 = 2;
 const MAX_LOCK_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,8 +47,8 @@ pub enum LockStore {
 }
 
 impl LockStore {
-    fn request(rest: &RestBackend, method: &Method, id: &str, body: &[u8]) -> io::Result<Vec<u8>> {
-        let answer = rest.request(method, &format!("{DIRECTORY}/{id}"), None, body);
+    fn rest_request(rest: &RestBackend, method: &Method, id: &str, body: &[u8]) -> io::Result<Vec<u8>> {
+        let answer = rest.request(method, &format!("{LOCKS_DIR}/{id}"), None, body);
         answer
             .map_err(|error| io::Error::other(error_message(&error)))?
             .ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -57,13 +57,13 @@ impl LockStore {
     fn list(&self) -> io::Result<Vec<String>> {
         match self {
             Self::Directory(root) => {
-                let names = fs::read_dir(root.join(DIRECTORY))?
+                let names = fs::read_dir(root.join(LOCKS_DIR))?
                     .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
                 names.collect()
             }
             Self::Rest(rest) => {
                 let listed = rest
-                    .list_directory(DIRECTORY)
+                    .list_directory(LOCKS_DIR)
                     .map_err(|error| io::Error::other(error_message(&error)))?;
                 Ok(listed.iter().map(|(id, _)| id.to_hex().to_string()).collect())
             }
@@ -72,8 +72,8 @@ impl LockStore {
 
     fn read(&self, id: &str) -> io::Result<Vec<u8>> {
         match self {
-            Self::Directory(root) => fs::read(root.join(DIRECTORY).join(id)),
-            Self::Rest(rest) => Self::request(rest, &Method::GET, id, &[]),
+            Self::Directory(root) => fs::read(root.join(LOCKS_DIR).join(id)),
+            Self::Rest(rest) => Self::rest_request(rest, &Method::GET, id, &[]),
         }
     }
 
@@ -81,23 +81,23 @@ impl LockStore {
         match self {
             Self::Directory(root) => {
                 // Not its parents: the repository may have been unmounted.
-                match fs::create_dir(root.join(DIRECTORY)) {
+                match fs::create_dir(root.join(LOCKS_DIR)) {
                     Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
                     _ => {}
                 }
-                let file = tempfile::NamedTempFile::new_in(root.join(DIRECTORY))?;
+                let file = tempfile::NamedTempFile::new_in(root.join(LOCKS_DIR))?;
                 fs::write(&file, content)?;
-                Ok(file.persist(root.join(DIRECTORY).join(id)).map(drop)?)
+                Ok(file.persist(root.join(LOCKS_DIR).join(id)).map(drop)?)
             }
-            Self::Rest(rest) => Self::request(rest, &Method::POST, id, content).map(drop),
+            Self::Rest(rest) => Self::rest_request(rest, &Method::POST, id, content).map(drop),
         }
     }
 
     /// What stays becomes stale, and the next worker removes it.
     fn remove(&self, id: &str) {
         let _ = match self {
-            Self::Directory(root) => fs::remove_file(root.join(DIRECTORY).join(id)),
-            Self::Rest(rest) => Self::request(rest, &Method::DELETE, id, &[]).map(drop),
+            Self::Directory(root) => fs::remove_file(root.join(LOCKS_DIR).join(id)),
+            Self::Rest(rest) => Self::rest_request(rest, &Method::DELETE, id, &[]).map(drop),
         };
     }
 }
@@ -115,13 +115,13 @@ impl RepositoryLocks {
     }
 
     /// Does work under a shared lock. Fails while restic has an exclusive one.
-    pub fn with_shared<T>(
+    pub fn with_shared_lock<T>(
         &self,
         watch: &TargetWatchdog,
         work: impl FnOnce() -> Result<T, BackupError>,
     ) -> Result<T, BackupError> {
         let unlockable = |error: io::Error| BackupError::Target(format!("cannot lock the repository: {error}"));
-        let mut held = watch.track(|| self.create()).map_err(unlockable)?;
+        let mut held = watch.track_access(|| self.create()).map_err(unlockable)?;
         let (working, ended) = sync_channel::<()>(0);
         std::thread::scope(|scope| {
             scope.spawn(move || {
@@ -131,10 +131,10 @@ impl RepositoryLocks {
                         self.store.remove(&std::mem::replace(&mut held, next));
                     }
                 }
-                watch.track(|| self.store.remove(&held));
+                watch.track_access(|| self.store.remove(&held));
             });
             // Whoever locks at the same time sees our lock, or we see theirs.
-            let done = match watch.track(|| self.find_exclusive()).map_err(unlockable) {
+            let done = match watch.track_access(|| self.find_exclusive()).map_err(unlockable) {
                 Ok(None) => work(),
                 Ok(Some(ResticLock { username, hostname, .. })) => Err(BackupError::Target(format!(
                     "the repository is locked by restic (user {username:?} on {hostname:?}). If \
@@ -152,7 +152,7 @@ impl RepositoryLocks {
             time: Timestamp::now().to_string(),
             exclusive: false,
             hostname: fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned(),
-            username: USER.to_owned(),
+            username: LOCK_USERNAME.to_owned(),
             pid: std::process::id(),
         };
         let nonce: [u8; NONCE_BYTES] = rand::random();
@@ -171,7 +171,9 @@ impl RepositoryLocks {
         let nonce = Nonce::<Cipher>::from_slice(nonce);
         let plain = self.cipher.decrypt(nonce, encrypted).ok()?;
         match plain.split_first()? {
-            (&ZSTD, packed) => serde_json::from_slice(&zstd::bulk::decompress(packed, MAX_LOCK_BYTES).ok()?).ok(),
+            (&ZSTD_MARKER, packed) => {
+                serde_json::from_slice(&zstd::bulk::decompress(packed, MAX_LOCK_BYTES).ok()?).ok()
+            }
             _ => serde_json::from_slice(&plain).ok(),
         }
     }
@@ -184,7 +186,7 @@ impl RepositoryLocks {
                 .time
                 .parse()
                 .is_ok_and(|time| Timestamp::now().duration_since(time) > STALE_AFTER);
-            if is_stale && lock.username == USER {
+            if is_stale && lock.username == LOCK_USERNAME {
                 self.store.remove(&id);
             } else if !is_stale && lock.exclusive {
                 return Ok(Some(lock));

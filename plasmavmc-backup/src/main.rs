@@ -50,11 +50,11 @@ enum Command {
     /// Retention uses the time a backup was received, not its own timestamp. All data is read and
     /// verified before pruning.
     #[command(after_help = "Example:\n  RESTIC_PASSWORD=... plasmavmc-backup expire /srv/restic/vms --keep-daily 14")]
-    Expire(Expire),
+    Expire(ExpireArgs),
 }
 
 #[derive(Debug, clap::Args)]
-struct Expire {
+struct ExpireArgs {
     /// Repository directory. The key is read from RESTIC_PASSWORD
     repository: PathBuf,
     /// Keep all backups received within this many days. This is how long you have to notice an

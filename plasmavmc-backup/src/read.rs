@@ -11,7 +11,7 @@ use crate::error::from_rustic;
 pub const METADATA_DIR: &str = "about";
 pub const DISKS_DIR: &str = "disks";
 /// In [`METADATA_DIR`]: the sizes of the disks, in bytes.
-pub const SIZES_FILE: &str = "disks.json";
+pub const DISK_SIZES_FILE: &str = "disks.json";
 
 pub type OpenRepository = Repository<OpenStatus>;
 pub type IndexedRepository = Repository<IndexedFullStatus>;
@@ -38,7 +38,7 @@ pub fn parse_backup(snapshot: &SnapshotFile) -> Option<Backup> {
 }
 
 /// Finds a backup by the beginning of its id.
-pub fn find<S: Open>(repository: &Repository<S>, id: &str) -> Result<(SnapshotFile, Backup), BackupError> {
+pub fn find_backup<S: Open>(repository: &Repository<S>, id: &str) -> Result<(SnapshotFile, Backup), BackupError> {
     let all = repository
         .list::<rustic_core::repofile::SnapshotId>()
         .map_err(from_rustic)?
@@ -60,7 +60,7 @@ pub struct BackupTree<'a> {
 
 impl BackupTree<'_> {
     /// What is in a directory; nothing if there is none.
-    pub fn list(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
+    pub fn list_dir(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
         let mut nodes = self.nodes(&self.snapshot.tree)?;
         for name in path {
             nodes = match nodes.iter().find(|node| node.name == *name) {
@@ -79,7 +79,7 @@ impl BackupTree<'_> {
         directory.subtree.map_or(Ok(Vec::new()), |tree| self.nodes(&tree))
     }
 
-    fn content(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
+    fn read_file(&self, file: &Node) -> Result<Vec<u8>, BackupError> {
         let mut content = Vec::new();
         self.repository.dump(file, &mut content).map_err(from_rustic)?;
         match content.len() as u64 == file.meta.size {
@@ -88,11 +88,11 @@ impl BackupTree<'_> {
         }
     }
 
-    pub fn sizes(&self) -> Result<BTreeMap<String, u64>, BackupError> {
-        let files = self.list(&[METADATA_DIR])?;
-        let file = files.into_iter().find(|file| file.name == SIZES_FILE);
-        let file = file.ok_or_else(|| BackupError::Damaged(format!("{SIZES_FILE} is missing")))?;
-        Ok(serde_json::from_slice(&self.content(&file)?)?)
+    pub fn disk_sizes(&self) -> Result<BTreeMap<String, u64>, BackupError> {
+        let files = self.list_dir(&[METADATA_DIR])?;
+        let file = files.into_iter().find(|file| file.name == DISK_SIZES_FILE);
+        let file = file.ok_or_else(|| BackupError::Damaged(format!("{DISK_SIZES_FILE} is missing")))?;
+        Ok(serde_json::from_slice(&self.read_file(&file)?)?)
     }
 
     /// Calls `visit` with each block of a disk, and where it begins.
@@ -101,7 +101,7 @@ impl BackupTree<'_> {
         disk: &str,
         mut visit: impl FnMut(u64, Node) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        for directory in self.list(&[DISKS_DIR, disk])? {
+        for directory in self.list_dir(&[DISKS_DIR, disk])? {
             for block in self.children(&directory)? {
                 let start_mb = block.name.parse::<u32>();
                 let start_mb =
@@ -114,21 +114,21 @@ impl BackupTree<'_> {
 }
 
 /// Sends a backup, except for the last frame. Every piece is authenticated when it is decrypted.
-pub fn send(repository: &IndexedRepository, id: &str, with_disks: bool) -> Result<(), BackupError> {
-    let (snapshot, backup) = find(repository, id)?;
+pub fn send_backup(repository: &IndexedRepository, id: &str, with_disks: bool) -> Result<(), BackupError> {
+    let (snapshot, backup) = find_backup(repository, id)?;
     let files = BackupTree { repository, snapshot };
-    let sizes = files.sizes()?;
+    let sizes = files.disk_sizes()?;
     WorkerFrame::Backups(vec![backup]).send(&[])?;
     WorkerFrame::Sizes(sizes.clone()).send(&[])?;
-    for file in files.list(&[METADATA_DIR])? {
-        WorkerFrame::File(file.name.clone()).send(&files.content(&file)?)?;
+    for file in files.list_dir(&[METADATA_DIR])? {
+        WorkerFrame::File(file.name.clone()).send(&files.read_file(&file)?)?;
     }
     WorkerFrame::Done.send(&[])?;
     for name in sizes.into_keys().filter(|_| with_disks) {
         let (disk, is_incremental) = (name.clone(), false);
         WorkerFrame::Disk { name, is_incremental }.send(&[])?;
         files.for_each_block(&disk, |start, block| {
-            Ok(WorkerFrame::Block(start).send(&files.content(&block)?)?)
+            Ok(WorkerFrame::Block(start).send(&files.read_file(&block)?)?)
         })?;
     }
     Ok(())

@@ -13,7 +13,7 @@ use ureq::Agent;
 
 use crate::error::{TARGET_TIMEOUT, backend_error};
 
-const VERSION_2: &str = "application/vnd.x.restic.rest.v2";
+const V2_MEDIA_TYPE: &str = "application/vnd.x.restic.rest.v2";
 /// A server may close a connection that was idle, or restart.
 const RETRY_DELAYS: [Duration; 3] = [Duration::ZERO, Duration::from_secs(1), Duration::from_secs(3)];
 
@@ -57,7 +57,7 @@ impl RestBackend {
         let once = || {
             let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
             let headers = [
-                (header::ACCEPT, Some(VERSION_2)),
+                (header::ACCEPT, Some(V2_MEDIA_TYPE)),
                 (header::AUTHORIZATION, self.login.as_deref()),
                 (header::RANGE, range),
             ];

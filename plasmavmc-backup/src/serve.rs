@@ -19,7 +19,7 @@ use rustic_core::{
 use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
 use crate::lock::RepositoryLocks;
-use crate::read::{OpenRepository, find, parse_backup};
+use crate::read::{OpenRepository, find_backup, parse_backup};
 use crate::watchdog::TargetWatchdog;
 use crate::{read, write};
 
@@ -47,7 +47,7 @@ pub fn serve() -> ExitCode {
     last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-pub fn open(
+pub fn open_repository(
     repository: &Repository,
     watch: &Arc<TargetWatchdog>,
     creates: bool,
@@ -60,7 +60,7 @@ pub fn open(
     let opened = match closed.config_id().map_err(from_rustic)? {
         Some(_) => closed.open(&key).map_err(from_rustic)?,
         None if creates => closed
-            .init(&key, &KeyOptions::default(), &new_config())
+            .init(&key, &KeyOptions::default(), &repository_config())
             .map_err(from_rustic)?,
         None => return Err(BackupError::NoRepository(repository.redacted_url())),
     };
@@ -70,7 +70,7 @@ pub fn open(
 
 /// The data of a disk never shifts, so fixed chunks find every duplicate. With rustic's default, which cuts by content at
 /// about 1 MiB, a scattered change of 1 % stores 27 % of a disk again.
-fn new_config() -> ConfigOptions {
+fn repository_config() -> ConfigOptions {
     let mut config = ConfigOptions::default();
     config.set_chunker = Some(Chunker::FixedSize);
     config.set_chunk_size = "256 KiB".parse().ok();
@@ -81,9 +81,9 @@ fn new_config() -> ConfigOptions {
 fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupError> {
     let (repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
         WorkerFrame::Request(repository, request) => (repository, request),
-        other => return Err(other.unexpected()),
+        other => return Err(other.unexpected_error()),
     };
-    let (opened, locks, backend) = open(&repository, watch, request == WorkerRequest::Create)?;
+    let (opened, locks, backend) = open_repository(&repository, watch, request == WorkerRequest::Create)?;
     match request {
         WorkerRequest::Create => {}
         WorkerRequest::List => {
@@ -93,35 +93,40 @@ fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupErro
             return Ok(WorkerFrame::Backups(backups));
         }
         WorkerRequest::Read { id, with_disks } => {
-            read::send(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?
+            read::send_backup(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?
         }
         WorkerRequest::Write(new) => {
             return locks
-                .with_shared(watch, || write::save(opened, &backend, new))
+                .with_shared_lock(watch, || write::write_backup(opened, &backend, new))
                 .map(WorkerFrame::Saved);
         }
         WorkerRequest::Delete { id } => opened
-            .delete_snapshots(&[find(&opened, &id)?.0.id])
+            .delete_snapshots(&[find_backup(&opened, &id)?.0.id])
             .map_err(from_rustic)?,
         WorkerRequest::Expire { vm, plan, keep } => {
             let mut snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
             snapshots
                 .retain(|snapshot| parse_backup(snapshot).is_some_and(|it| it.vm == vm && it.plan == plan.as_str()));
-            let old: Vec<_> = expired(snapshots, keep)?.iter().map(|snapshot| snapshot.id).collect();
+            let old: Vec<_> = expired_backups(snapshots, keep)?
+                .iter()
+                .map(|snapshot| snapshot.id)
+                .collect();
             opened.delete_snapshots(&old).map_err(from_rustic)?;
         }
-        WorkerRequest::Prune => locks.with_shared(watch, || prune(&opened))?,
-        WorkerRequest::Check { reads_data } => check(&opened, CheckOptions::default().read_data(reads_data))?,
+        WorkerRequest::Prune => locks.with_shared_lock(watch, || prune_repository(&opened))?,
+        WorkerRequest::Check { reads_data } => {
+            check_repository(&opened, CheckOptions::default().read_data(reads_data))?
+        }
         WorkerRequest::CheckPart { part, parts } => {
             let subset = ReadSubsetOption::IdSubSet((part, parts));
             let options = CheckOptions::default().read_data(true).read_data_subset(subset);
-            check(&opened, options)?;
+            check_repository(&opened, options)?;
         }
     }
     Ok(WorkerFrame::Done)
 }
 
-pub fn check(opened: &OpenRepository, options: CheckOptions) -> Result<(), BackupError> {
+pub fn check_repository(opened: &OpenRepository, options: CheckOptions) -> Result<(), BackupError> {
     let found = opened.check(options).map_err(from_rustic)?;
     found.is_ok().map_err(|_| {
         let findings = found.0.iter().take(3).map(|(_, error)| error.to_string());
@@ -133,7 +138,7 @@ pub fn check(opened: &OpenRepository, options: CheckOptions) -> Result<(), Backu
 }
 
 /// The backups that are not to be kept, for each VM and plan by itself.
-pub fn expired(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
+pub fn expired_backups(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<SnapshotFile>, BackupError> {
     let mut groups = BTreeMap::<_, Vec<SnapshotFile>>::new();
     for snapshot in snapshots {
         if let Some(backup) = parse_backup(&snapshot) {
@@ -156,7 +161,7 @@ pub fn expired(snapshots: Vec<SnapshotFile>, keep: Retention) -> Result<Vec<Snap
 }
 
 /// Needs no exclusive lock. Data is first only marked, and is deleted a day later if no backup has come to use it.
-pub fn prune(opened: &OpenRepository) -> Result<(), BackupError> {
+pub fn prune_repository(opened: &OpenRepository) -> Result<(), BackupError> {
     let options = PruneOptions::default();
     let plan = opened.prune_plan(&options).map_err(from_rustic)?;
     opened.prune(&options, plan).map_err(from_rustic)

@@ -39,7 +39,7 @@ impl TargetWatchdog {
         }
     }
 
-    pub fn track<T>(&self, access: impl FnOnce() -> T) -> T {
+    pub fn track_access<T>(&self, access: impl FnOnce() -> T) -> T {
         let now = Instant::now();
         self.in_flight.lock().push(now);
         let done = access();
@@ -50,8 +50,8 @@ impl TargetWatchdog {
         done
     }
 
-    pub fn track_result<T>(&self, access: impl FnOnce() -> RusticResult<T>) -> RusticResult<T> {
-        self.track(access)
+    pub fn track_fallible_access<T>(&self, access: impl FnOnce() -> RusticResult<T>) -> RusticResult<T> {
+        self.track_access(access)
             .inspect_err(|error| *self.last_error.lock() = Some(error_message(error)))
     }
 }
@@ -63,13 +63,13 @@ mod tests {
     #[test]
     fn an_access_that_does_not_end_is_noticed() {
         let watch = TargetWatchdog::default();
-        watch.track(|| assert_eq!(watch.fatal_error(), None));
+        watch.track_access(|| assert_eq!(watch.fatal_error(), None));
         // A machine that has only just booted has no such instant.
         let Some(long_ago) = Instant::now().checked_sub(TARGET_TIMEOUT * 2) else {
             return;
         };
         watch.in_flight.lock().push(long_ago);
-        watch.track(|| ());
+        watch.track_access(|| ());
         assert_eq!(watch.fatal_error(), Some(BackupError::Hangs(TARGET_TIMEOUT.as_secs())));
     }
 }

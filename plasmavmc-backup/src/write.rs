@@ -19,7 +19,7 @@ use rustic_core::{BackupOptions, DataId, ReadSource, ReadSourceEntry, RusticResu
 use crate::backend::MonitoredBackend;
 use crate::error::from_rustic;
 use crate::read::{
-    BackupTree, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, SIZES_FILE, find, parse_backup,
+    BackupTree, DISK_SIZES_FILE, DISKS_DIR, IndexedRepository, METADATA_DIR, OpenRepository, find_backup, parse_backup,
 };
 
 const README: &str = include_str!("README.txt");
@@ -61,8 +61,8 @@ fn verify_disks(
         ))),
     };
     let files = BackupTree { repository, snapshot };
-    let (sizes, mut disks) = (files.sizes()?, BTreeMap::<String, ParentBlocks>::new());
-    for file in files.list(&[METADATA_DIR])? {
+    let (sizes, mut disks) = (files.disk_sizes()?, BTreeMap::<String, ParentBlocks>::new());
+    for file in files.list_dir(&[METADATA_DIR])? {
         file.content.iter().flatten().try_for_each(is_stored)?;
     }
     for name in sizes.keys() {
@@ -75,13 +75,13 @@ fn verify_disks(
     Ok((sizes, disks))
 }
 
-pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) -> Result<Backup, BackupError> {
+pub fn write_backup(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) -> Result<Backup, BackupError> {
     let repository = opened.to_indexed().map_err(from_rustic)?;
     // A parent that was deleted or is damaged is only a reason to read everything.
     let found = new
         .parent
         .as_deref()
-        .and_then(|id| verify_disks(&repository, find(&repository, id).ok()?.0).ok());
+        .and_then(|id| verify_disks(&repository, find_backup(&repository, id).ok()?.0).ok());
     let mut options = BackupOptions::default();
     options.parent_opts.force = found.is_none();
     if found.is_some() {
@@ -105,7 +105,7 @@ pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) 
         time,
         fed: (0, 0),
     };
-    let feeding = std::thread::Builder::new().spawn(move || feeder.feed(&new.sizes, parent))?;
+    let feeding = std::thread::Builder::new().spawn(move || feeder.feed_from_stdin(&new.sizes, parent))?;
     let source = ChannelSource(Mutex::new(Some(taken)));
     let snapshot = repository
         .archive(&options, &source, snapshot, &["/".into()])
@@ -123,7 +123,7 @@ pub fn save(opened: OpenRepository, backend: &MonitoredBackend, new: NewBackup) 
     })?;
     // With the index as it is stored now.
     verify_disks(&repository.drop_index().to_indexed().map_err(from_rustic)?, snapshot)?;
-    backend.commit().map(|()| backup)
+    backend.commit_snapshot().map(|()| backup)
 }
 
 /// Turns the frames on standard input into the files of a snapshot.
@@ -135,7 +135,7 @@ struct SnapshotFeeder {
 }
 
 impl SnapshotFeeder {
-    fn feed(
+    fn feed_from_stdin(
         mut self,
         sizes: &BTreeMap<String, u64>,
         mut parent: BTreeMap<String, ParentBlocks>,
@@ -143,7 +143,7 @@ impl SnapshotFeeder {
         let mut input = io::stdin().lock();
         let mut files = BTreeMap::from([
             ("README".to_owned(), README.as_bytes().to_vec()),
-            (SIZES_FILE.to_owned(), serde_json::to_vec(sizes)?),
+            (DISK_SIZES_FILE.to_owned(), serde_json::to_vec(sizes)?),
         ]);
         let mut next = WorkerFrame::read(&mut input)?;
         while let (WorkerFrame::File(name), data) = next {
@@ -153,15 +153,15 @@ impl SnapshotFeeder {
         for (name, data) in files {
             let path = format!("/{METADATA_DIR}/{name}");
             // Without a parent's time, they are always read.
-            self.add(path, data.len() as u64, Some(Timestamp::now()), Some(data))?;
+            self.add_file(path, data.len() as u64, Some(Timestamp::now()), Some(data))?;
         }
         for disk in sizes.keys() {
             let is_incremental = match &next.0 {
                 WorkerFrame::Disk { name, is_incremental } if name == disk => *is_incremental,
-                other => return Err(other.unexpected()),
+                other => return Err(other.unexpected_error()),
             };
             let mut before = match parent.remove(disk) {
-                None if is_incremental => return Err(next.0.unexpected()),
+                None if is_incremental => return Err(next.0.unexpected_error()),
                 blocks => blocks.unwrap_or_default(),
             };
             loop {
@@ -174,7 +174,7 @@ impl SnapshotFeeder {
                 let later = before.split_off(&start);
                 let unchanged = std::mem::replace(&mut before, later);
                 for (start, (size, time)) in unchanged.into_iter().filter(|_| is_incremental) {
-                    self.add(block_path(disk, start), size, time, None)?;
+                    self.add_file(block_path(disk, start), size, time, None)?;
                 }
                 if start == u64::MAX {
                     break;
@@ -184,17 +184,17 @@ impl SnapshotFeeder {
                 let time = self.time + SignedDuration::from_secs(is_same_time.into());
                 let data = std::mem::take(&mut next.1);
                 if !data.is_empty() {
-                    self.add(block_path(disk, start), data.len() as u64, Some(time), Some(data))?;
+                    self.add_file(block_path(disk, start), data.len() as u64, Some(time), Some(data))?;
                 }
             }
         }
         match next.0 {
             WorkerFrame::Done => Ok(self.fed),
-            other => Err(other.unexpected()),
+            other => Err(other.unexpected_error()),
         }
     }
 
-    fn add(
+    fn add_file(
         &mut self,
         path: String,
         size: u64,

@@ -17,7 +17,7 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
         }
         AlertCommand::Test => {
             context.call("send a test alert", TestAlertsRequest {}).await?;
-            context.note("test alert sent");
+            context.print_note("test alert sent");
             return Ok(());
         }
         AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
@@ -36,7 +36,7 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
     }
     let alerts = context.call("update the alert settings", request).await?;
     context.print(&alerts, || format_alerts(&alerts))?;
-    context.note("to send a test alert: plasmavmc alert test");
+    context.print_note("to send a test alert: plasmavmc alert test");
     Ok(())
 }
 

@@ -13,10 +13,11 @@ use plasmavmc_proto::api::{
 };
 
 use crate::args::{
-    AccessArgs, BackupCommand, Milestone, PlanArgs, PlanCommand, RestoreArgs, TargetCommand, WaitArgs, WhichBackup,
+    BackupCommand, BackupSelector, BootMilestone, PlanArgs, PlanCommand, RepositoryAccessArgs, RestoreArgs,
+    TargetCommand, WaitArgs,
 };
 use crate::context::Context;
-use crate::failure::{ExitKind, Failure, subject_of};
+use crate::failure::{ExitKind, Failure, operation_subject};
 use crate::show::{age, backup_states_table, backups_table, now_ms, plans_table, short_id, targets_table};
 use crate::vms::{confirm, fetch_vm, read_text, snapshots, wait_for_milestone};
 use crate::{password, progress};
@@ -24,20 +25,22 @@ use crate::{password, progress};
 /// The name of the target of a cluster that is restored, unless another one is given.
 const DEFAULT_TARGET: &str = "backups";
 /// A temporary VM has this label, with its id as the value.
-const OPEN_LABEL: &str = "backup-open";
+const OPENED_BACKUP_LABEL: &str = "backup-open";
 
 pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failure> {
     let (client, screen) = (&context.client, &context.screen);
     match command {
-        BackupCommand::Target(command) => target(context, command).await,
-        BackupCommand::Plan(command) => plan(context, command).await,
+        BackupCommand::Target(command) => run_target_command(context, command).await,
+        BackupCommand::Plan(command) => run_plan_command(context, command).await,
         BackupCommand::Status => {
-            let states = states(context).await?;
+            let states = fetch_backup_states(context).await?;
             screen.print_list(&states, || backup_states_table(&states, screen.colours, now_ms()))
         }
-        BackupCommand::Create { vms, all, target, wait } => create(context, vms, all, &target.target, wait).await,
+        BackupCommand::Create { vms, all, target, wait } => {
+            create_backups(context, vms, all, &target.target, wait).await
+        }
         BackupCommand::List { vm, target } => {
-            let backups = list(context, vm.unwrap_or_default(), target.target).await?;
+            let backups = fetch_backups(context, vm.unwrap_or_default(), target.target).await?;
             screen.print_list(&backups, || backups_table(&backups, screen.colours, now_ms()))
         }
         BackupCommand::Test { vm, target, wait } => {
@@ -47,10 +50,10 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
                 request_id: context.request_id(),
             };
             let operation = client.call(&format!("test the backup of vm {vm}"), request).await?;
-            finish(context, operation, wait).await
+            wait_and_report(context, operation, wait).await
         }
         BackupCommand::Restore(args) => restore(context, args).await,
-        BackupCommand::Open(which) => open(context, &which).await,
+        BackupCommand::Open(which) => open_as_temporary_vm(context, &which).await,
         BackupCommand::RestoreCluster {
             from,
             target,
@@ -80,19 +83,19 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
     }
 }
 
-async fn finish(context: &Context, operation: Operation, wait: WaitArgs) -> Result<(), Failure> {
+async fn wait_and_report(context: &Context, operation: Operation, wait: WaitArgs) -> Result<(), Failure> {
     progress::wait_or_detach(context, operation, wait, |ended| {
-        format!("{}: {}", subject_of(ended), ended.step)
+        format!("{}: {}", operation_subject(ended), ended.step)
     })
     .await
 }
 
-async fn states(context: &Context) -> Result<Vec<BackupState>, Failure> {
+async fn fetch_backup_states(context: &Context) -> Result<Vec<BackupState>, Failure> {
     let request = ListBackupStatesRequest::default();
     Ok(context.call("get the backup status", request).await?.states)
 }
 
-async fn list(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
+async fn fetch_backups(context: &Context, id: String, target: String) -> Result<Vec<VmBackup>, Failure> {
     let request = ListBackupsRequest { id, target };
     Ok(context.client.call_slow("list the backups", request).await?.backups)
 }
@@ -107,7 +110,7 @@ async fn for_each_vm<T>(
     for (vm, item) in items {
         match work(&vm, item).await {
             Ok(()) => {}
-            Err(failure) if is_single || failure.exit() == ExitKind::Interrupted => return Err(failure),
+            Err(failure) if is_single || failure.exit_kind() == ExitKind::Interrupted => return Err(failure),
             Err(failure) => {
                 context.screen.print_error(&failure);
                 failed.push(vm);
@@ -117,11 +120,11 @@ async fn for_each_vm<T>(
     if failed.is_empty() {
         return Ok(());
     }
-    let (message, exit) = (format!("failed for {}", failed.join(", ")), ExitKind::Failed);
-    Err(Failure::Backups { message, exit })
+    let (message, exit_kind) = (format!("failed for {}", failed.join(", ")), ExitKind::Failed);
+    Err(Failure::Backups { message, exit_kind })
 }
 
-async fn create(
+async fn create_backups(
     context: &Context,
     mut vms: Vec<String>,
     all: bool,
@@ -129,7 +132,11 @@ async fn create(
     wait: WaitArgs,
 ) -> Result<(), Failure> {
     if all {
-        let names: BTreeSet<String> = states(context).await?.into_iter().map(|state| state.vm_name).collect();
+        let names: BTreeSet<String> = fetch_backup_states(context)
+            .await?
+            .into_iter()
+            .map(|state| state.vm_name)
+            .collect();
         vms.extend(names);
     }
     let back_up = async |vm: &str, ()| {
@@ -141,18 +148,18 @@ async fn create(
         match context.call(&format!("back up vm {vm}"), request).await {
             // It has never run.
             Err(Failure::Rejected { answer, .. }) if all && answer.reason == "NO_DISKS" => Ok(()),
-            started => finish(context, started?, wait).await,
+            started => wait_and_report(context, started?, wait).await,
         }
     };
     for_each_vm(context, vms.into_iter().map(|vm| (vm, ())).collect(), back_up).await
 }
 
 /// The selected backup, and whether its VM still exists.
-async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool), Failure> {
+async fn find_backup(context: &Context, which: &BackupSelector) -> Result<(VmBackup, bool), Failure> {
     let vm = &which.vm;
-    let backups = list(context, vm.clone(), which.target.target.clone()).await?;
+    let backups = fetch_backups(context, vm.clone(), which.target.target.clone()).await?;
     let existing = match fetch_vm(context, "get the VM", vm).await {
-        Err(failure) if failure.exit() == ExitKind::NotFound => None,
+        Err(failure) if failure.exit_kind() == ExitKind::NotFound => None,
         found => Some(found?.id),
     };
     let is_match = |backup: &VmBackup| {
@@ -164,19 +171,19 @@ async fn find(context: &Context, which: &WhichBackup) -> Result<(VmBackup, bool)
     let best = backups.into_iter().filter(is_match).max_by_key(exists);
     let backup = best.ok_or_else(|| Failure::Backups {
         message: format!("backup of {vm} not found: 'plasmavmc backup list' shows the available backups"),
-        exit: ExitKind::NotFound,
+        exit_kind: ExitKind::NotFound,
     })?;
     let id = short_id(&backup.id);
     let age = age(now_ms(), backup.created_at_ms);
     let exists = exists(&backup);
-    context.note(&format!("backup {id} of {} is {age} old", backup.vm_name));
+    context.print_note(&format!("backup {id} of {} is {age} old", backup.vm_name));
     Ok((backup, exists))
 }
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
-    let (vm, (backup, exists)) = (&args.which.vm, find(context, &args.which).await?);
+    let (vm, (backup, exists)) = (&args.which.vm, find_backup(context, &args.which).await?);
     if exists && args.new_name.is_none() && !args.yes {
-        snapshots::warn_of_undo(context, vm, &snapshots::fetch_all(context, vm).await?);
+        snapshots::warn_undo_replaced(context, vm, &snapshots::fetch_all(context, vm).await?);
         confirm(&format!(
             "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a new VM instead.)"
         ))?;
@@ -197,11 +204,11 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
 }
 
 /// Prints only the name of the temporary VM on standard output.
-async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
-    let (backup, _) = find(context, which).await?;
+async fn open_as_temporary_vm(context: &Context, which: &BackupSelector) -> Result<(), Failure> {
+    let (backup, _) = find_backup(context, which).await?;
     let name = format!("backup-{}", short_id(&backup.id));
     let vm = match fetch_vm(context, "get the VM", &name).await {
-        Err(failure) if failure.exit() == ExitKind::NotFound => {
+        Err(failure) if failure.exit_kind() == ExitKind::NotFound => {
             let request = RestoreBackupRequest {
                 id: backup.id,
                 target: backup.target,
@@ -211,13 +218,13 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
                 ..RestoreBackupRequest::default()
             };
             let started = context.client.call_slow("open the backup", request).await?;
-            context.note(&progress::wait_for(context, started).await?.step);
+            context.print_note(&progress::wait_for_operation(context, started).await?.step);
             fetch_vm(context, "get the VM", &name).await?
         }
         open_already => open_already?,
     };
     let spec = vm.spec.clone().unwrap_or_default();
-    if spec.labels.get(OPEN_LABEL) != Some(&vm.id) {
+    if spec.labels.get(OPENED_BACKUP_LABEL) != Some(&vm.id) {
         return Err(Failure::Usage(format!(
             "another VM named {name} already exists: rename it first"
         )));
@@ -229,16 +236,16 @@ async fn open(context: &Context, which: &WhichBackup) -> Result<(), Failure> {
             ..StartVmRequest::default()
         };
         let starting = context.call(&format!("start vm {name}"), start).await?;
-        progress::wait_for(context, starting).await?;
+        progress::wait_for_operation(context, starting).await?;
     }
-    context.note(&format!(
+    context.print_note(&format!(
         "  browse files:    plasmavmc guest exec {name} -- ls /etc\n  \
          copy a file:     plasmavmc guest cp {name}:/etc/fstab .\n  \
          without agent:   plasmavmc vm console {name}\n  \
          when done:       plasmavmc vm delete {name} --force"
     ));
     if spec.agent() != AgentPolicy::None {
-        wait_for_milestone(context, &name, Milestone::Agent).await?;
+        wait_for_milestone(context, &name, BootMilestone::Agent).await?;
     }
     context.print(&vm, || name.clone())
 }
@@ -250,10 +257,10 @@ fn restored_message(ended: &Operation) -> String {
 async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
     let request = RestoreSettingsRequest { name: target.clone() };
     let answer = context.client.call_slow("restore the settings", request).await?;
-    answer.notes.iter().for_each(|note| context.note(note));
+    answer.notes.iter().for_each(|note| context.print_note(note));
     let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
     for vm in lost {
-        context.note(&format!("skipping VM {}: no backup found in this target", vm.name));
+        context.print_note(&format!("skipping VM {}: no backup found in this target", vm.name));
     }
     let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
         let request = RestoreBackupRequest {
@@ -268,7 +275,7 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     };
     let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
     for_each_vm(context, vms, restore).await?;
-    context.note("restore complete: the cluster has all objects in the backups");
+    context.print_note("restore complete: the cluster has all objects in the backups");
     Ok(())
 }
 
@@ -276,7 +283,7 @@ async fn add_target(
     context: &Context,
     name: String,
     url: String,
-    access: AccessArgs,
+    access: RepositoryAccessArgs,
 ) -> Result<AddBackupTargetResponse, Failure> {
     let read = |file: &Option<PathBuf>| file.as_deref().map(read_text).transpose();
     let mut credentials = BTreeMap::new();
@@ -310,18 +317,18 @@ async fn add_target(
     context.client.call_slow("add the backup target", request).await
 }
 
-async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure> {
+async fn run_target_command(context: &Context, command: TargetCommand) -> Result<(), Failure> {
     let (client, screen) = (&context.client, &context.screen);
     match command {
         TargetCommand::Add { name, url, access } => {
             let added = add_target(context, name.clone(), url, access).await?;
             if added.key.is_empty() {
-                return screen.print_one(&added, || format!("added backup target {name}"));
+                return screen.print_message(&added, || format!("added backup target {name}"));
             }
             screen.print_note(&format!(
                 "Created backup target {name}. Its encryption key is shown only once:"
             ));
-            screen.print_one(&added, || added.key.clone())?;
+            screen.print_message(&added, || added.key.clone())?;
             screen.print_note(&format!(
                 "If this cluster is lost, the backups cannot be read without this key. Store it \
                  outside the cluster, then run:\n  \
@@ -345,7 +352,7 @@ async fn target(context: &Context, command: TargetCommand) -> Result<(), Failure
                 name,
                 reads_data: read_data,
             };
-            finish(context, client.call("check the backup target", request).await?, wait).await?;
+            wait_and_report(context, client.call("check the backup target", request).await?, wait).await?;
         }
         TargetCommand::Remove { name, yes } => {
             if !yes {
@@ -383,7 +390,7 @@ fn plan_from_args(args: PlanArgs) -> BackupPlan {
     }
 }
 
-async fn plan(context: &Context, command: PlanCommand) -> Result<(), Failure> {
+async fn run_plan_command(context: &Context, command: PlanCommand) -> Result<(), Failure> {
     let client = &context.client;
     let settings = match command {
         PlanCommand::Set(args) => client.call("set the backup plan", plan_from_args(args)).await?,

@@ -13,7 +13,7 @@ use plasmavmc_types::{Address, Timings};
 use tokio::time::{sleep, timeout};
 
 use crate::access::login::read_invitation;
-use crate::args::{ClusterCommand, RemoveArgs, SshKeysArgs, TimingsArgs, TokenArgs};
+use crate::args::{ClusterCommand, JoinTokenArgs, RemoveHostArgs, SshKeysArgs, TimingsArgs};
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -34,39 +34,39 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
     match command {
         ClusterCommand::Init => init(context).await,
         ClusterCommand::Join { invitation } => join(context, &invitation).await,
-        ClusterCommand::Token(args) => token(context, args).await,
-        ClusterCommand::Status => show(context, &status(context).await?),
-        ClusterCommand::Members => context.print_table(&status(context).await?.members, members_table),
+        ClusterCommand::Token(args) => create_join_token(context, args).await,
+        ClusterCommand::Status => print_status(context, &fetch_status(context).await?),
+        ClusterCommand::Members => context.print_table(&fetch_status(context).await?.members, members_table),
         ClusterCommand::Balance { apply, per_hour } => migration::balance(context, apply, per_hour).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
-        ClusterCommand::Remove(args) => remove(context, args).await,
+        ClusterCommand::Remove(args) => remove_host(context, args).await,
         ClusterCommand::RotateCa { yes } => {
             if !yes {
                 confirm(&format!("Replace the cluster key? {KEY_ROTATION_NOTICE}"))?;
             }
-            rotate(context).await
+            rotate_cluster_key(context).await
         }
         ClusterCommand::SetTimings(args) => set_timings(context, args).await,
-        ClusterCommand::SshKeys(args) => ssh_keys(context, args).await,
-        ClusterCommand::Backup { file } => backup(context, &file).await,
+        ClusterCommand::SshKeys(args) => run_ssh_keys_command(context, args).await,
+        ClusterCommand::Backup { file } => back_up_store(context, &file).await,
     }
 }
 
-async fn status(context: &Context) -> Result<ClusterStatus, Failure> {
+async fn fetch_status(context: &Context) -> Result<ClusterStatus, Failure> {
     context.call("get the cluster status", ClusterStatusRequest {}).await
 }
 
-fn show(context: &Context, status: &ClusterStatus) -> Result<(), Failure> {
+fn print_status(context: &Context, status: &ClusterStatus) -> Result<(), Failure> {
     context.print(status, || status_text(status, context.screen.colours))
 }
 
 async fn init(context: &Context) -> Result<(), Failure> {
-    let server = context.client.only_server("cluster init")?;
+    let server = context.client.require_single_server("cluster init")?;
     let status = context
         .call(&format!("create a cluster on {server}"), InitRequest {})
         .await?;
-    show(context, &wait_for_heartbeats(context, status).await)?;
-    context.note(
+    print_status(context, &wait_for_heartbeats(context, status).await)?;
+    context.print_note(
         "\n\
              Cluster created.\n\
              Create a VM: plasmavmc vm create web --image debian-12\n\
@@ -75,7 +75,7 @@ async fn init(context: &Context) -> Result<(), Failure> {
     // The cluster is founded, also if this fails.
     let link = context.call("create a login link", CreateLoginLinkRequest {}).await;
     if let Some(url) = link.iter().flat_map(|link| &link.urls).next() {
-        context.note(&format!(
+        context.print_note(&format!(
             "Web UI: {url}\nThis link works once. 'plasmavmc login --web' prints a new one."
         ));
     }
@@ -83,7 +83,7 @@ async fn init(context: &Context) -> Result<(), Failure> {
 }
 
 async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
-    let server = context.client.only_server("cluster join")?;
+    let server = context.client.require_single_server("cluster join")?;
     let invitation = read_invitation(invitation)?;
     let doing = format!("join {server} to the cluster");
     let request = JoinRequest {
@@ -92,7 +92,7 @@ async fn join(context: &Context, invitation: &str) -> Result<(), Failure> {
     let status = context.call(&doing, request).await;
     let members: Vec<&str> = invitation.servers.iter().map(Address::as_str).collect();
     let status = status.map_err(|failure| with_join_remedies(failure, &members.join(", ")))?;
-    show(context, &wait_for_heartbeats(context, status).await)
+    print_status(context, &wait_for_heartbeats(context, status).await)
 }
 
 /// Adds remedies if no cluster member was found at the invitation's addresses. The server only reports the cause.
@@ -123,14 +123,14 @@ async fn wait_for_heartbeats(context: &Context, mut status: ClusterStatus) -> Cl
     let started = Instant::now();
     while status.hosts_online < status.hosts && started.elapsed() < FIRST_HEARTBEAT_TIMEOUT {
         sleep(Duration::from_millis(200)).await;
-        if let Ok(now) = self::status(context).await {
+        if let Ok(now) = self::fetch_status(context).await {
             status = now;
         }
     }
     status
 }
 
-async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
+async fn create_join_token(context: &Context, args: JoinTokenArgs) -> Result<(), Failure> {
     let valid_s = u32::try_from(args.valid.as_secs()).unwrap_or(u32::MAX).max(1);
     let request = CreateTokenRequest {
         valid_s,
@@ -153,7 +153,7 @@ async fn token(context: &Context, args: TokenArgs) -> Result<(), Failure> {
     })
 }
 
-async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
+async fn back_up_store(context: &Context, file: &Path) -> Result<(), Failure> {
     let not_written = |error| Failure::io(format!("write {}", file.display()), error);
     let mut backup = PrivateFile::create(file).map_err(not_written)?;
     let doing = "back up the cluster";
@@ -164,7 +164,7 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
             Ok(Ok(Some(part))) => backup.write(&part.data).map_err(not_written)?,
             Ok(Ok(None)) => break,
             Ok(Err(status)) if is_retryable(&status) => return Err(broke_off(status.message().to_owned())),
-            Ok(Err(status)) => return Err(Failure::refused(doing, &status)),
+            Ok(Err(status)) => return Err(Failure::from_status(doing, &status)),
             Err(_) => {
                 let why = format!("the server did not respond for {} s", BACKUP_IDLE_TIMEOUT.as_secs());
                 return Err(broke_off(why));
@@ -172,14 +172,14 @@ async fn backup(context: &Context, file: &Path) -> Result<(), Failure> {
         }
     }
     backup.persist().map_err(not_written)?;
-    context.note(&format!(
+    context.print_note(&format!(
         "saved to {}; to create a new cluster from this file: plasmavmc-server recover",
         file.display()
     ));
     Ok(())
 }
 
-async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
+async fn remove_host(context: &Context, args: RemoveHostArgs) -> Result<(), Failure> {
     if !args.yes {
         let dead = if args.dead || args.stolen {
             ", which is permanently powered off,"
@@ -197,17 +197,17 @@ async fn remove(context: &Context, args: RemoveArgs) -> Result<(), Failure> {
         dead: args.dead || args.stolen,
     };
     let status = context.call(&format!("remove host {}", args.host), request).await?;
-    show(context, &status)?;
+    print_status(context, &status)?;
     match args.stolen {
-        true => rotate(context).await,
+        true => rotate_cluster_key(context).await,
         false => Ok(()),
     }
 }
 
-async fn rotate(context: &Context) -> Result<(), Failure> {
+async fn rotate_cluster_key(context: &Context) -> Result<(), Failure> {
     let doing = "replace the cluster key";
     context.call(doing, RotateAuthorityRequest {}).await?;
-    context.note(
+    context.print_note(
         "\n\
          The cluster has a new key, and the old key is no longer valid. Create a new invitation \
          for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
@@ -226,7 +226,7 @@ async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure
     };
     let answer = context.call("change the timings", request).await?;
     context.print(&answer, || timings_table(&answer, context.screen.colours))?;
-    context.note(
+    context.print_note(
         "\n\
          Each host applies the new timings with its next heartbeat. To see which hosts are \
          pending: plasmavmc cluster status",
@@ -234,7 +234,7 @@ async fn set_timings(context: &Context, args: TimingsArgs) -> Result<(), Failure
     Ok(())
 }
 
-async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
+async fn run_ssh_keys_command(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
     let mut change = SetSshKeysRequest::default();
     for given in &args.add {
         change.add.extend(keys_from_arg("--add", given)?);
@@ -254,7 +254,7 @@ async fn ssh_keys(context: &Context, args: SshKeysArgs) -> Result<(), Failure> {
         known = context.call("change the SSH keys", change).await?;
     }
     if known.ssh_keys.is_empty() {
-        context.note("no SSH keys: new VMs get the keys of the user who creates them");
+        context.print_note("no SSH keys: new VMs get the keys of the user who creates them");
     }
     context.print(&known, || known.ssh_keys.join("\n"))
 }
@@ -269,7 +269,10 @@ mod tests {
     fn a_host_that_finds_no_member_of_the_cluster_is_told_what_to_do() {
         let check = |reason: &str, remedies: usize| {
             let status = Status::failed_precondition(format!("10.0.0.1:50051: {reason}"));
-            let failure = with_join_remedies(Failure::refused("join h2 to the cluster", &status), "10.0.0.1:50051");
+            let failure = with_join_remedies(
+                Failure::from_status("join h2 to the cluster", &status),
+                "10.0.0.1:50051",
+            );
             let text = failure.to_text();
             assert!(text.contains(reason), "{text}");
             assert_eq!(text.matches("->").count(), remedies, "{text}");

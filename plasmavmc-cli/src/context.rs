@@ -7,8 +7,8 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_types::Address;
 use tonic::Streaming;
 
-use crate::args::Global;
-use crate::client::{Client, RESPONSE_TIMEOUT, StreamingCall, UnaryCall, access_to, parse_server};
+use crate::args::GlobalArgs;
+use crate::client::{Client, RESPONSE_TIMEOUT, StreamingCall, UnaryCall, choose_server_access, parse_server};
 use crate::failure::Failure;
 use crate::fields::ApiMessage;
 use crate::logins;
@@ -30,16 +30,16 @@ pub struct Context {
 }
 
 impl Context {
-    pub fn new(global: &Global, screen: Printer) -> Result<Self, Failure> {
+    pub fn new(global: &GlobalArgs, screen: Printer) -> Result<Self, Failure> {
         Self::with_logins(global, screen, &logins::load()?)
     }
 
     /// For commands about the host that they run on. It does not matter where the user is logged in.
-    pub fn for_local_host(global: &Global, screen: Printer) -> Result<Self, Failure> {
+    pub fn for_local_host(global: &GlobalArgs, screen: Printer) -> Result<Self, Failure> {
         Self::with_logins(global, screen, &[])
     }
 
-    fn with_logins(global: &Global, screen: Printer, logins: &[Invitation]) -> Result<Self, Failure> {
+    fn with_logins(global: &GlobalArgs, screen: Printer, logins: &[Invitation]) -> Result<Self, Failure> {
         let given = global.servers.iter().map(|text| text.trim());
         let mut addresses: Vec<&str> = given.filter(|text| !text.is_empty()).collect();
         if addresses.is_empty() {
@@ -51,7 +51,7 @@ impl Context {
         let mut servers = Vec::new();
         for address in addresses {
             let server = parse_server(address).map_err(Failure::Usage)?;
-            servers.push(server.with_access(access_to(address, logins, &global.authority)?));
+            servers.push(server.with_access(choose_server_access(address, logins, &global.authority)?));
         }
         Ok(Self {
             client: Client::new(servers, global.timeout.unwrap_or(RESPONSE_TIMEOUT)),
@@ -71,7 +71,7 @@ impl Context {
     }
 
     pub fn print<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        self.screen.print_one(message, text)
+        self.screen.print_message(message, text)
     }
 
     pub fn print_table<M: ApiMessage>(&self, rows: &[M], table: fn(&[M], bool) -> String) -> Result<(), Failure> {
@@ -82,7 +82,7 @@ impl Context {
         self.screen.print_value(value, text)
     }
 
-    pub fn note(&self, text: &str) {
+    pub fn print_note(&self, text: &str) {
         self.screen.print_note(text);
     }
 

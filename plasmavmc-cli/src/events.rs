@@ -17,15 +17,15 @@ const HISTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     let show = |event: &Event| context.screen.print_streamed(|| to_node(event), || event_line(event));
     if !args.follow {
-        let past = history(context, &args, args.from, HISTORY_IDLE_TIMEOUT).await?;
+        let past = fetch_history(context, &args, args.from, HISTORY_IDLE_TIMEOUT).await?;
         if past.is_empty() {
-            context.note("no recent events; use -f to follow new events");
+            context.print_note("no recent events; use -f to follow new events");
         }
         return past.iter().try_for_each(show);
     }
     let mut from = args.from.unwrap_or(0);
     loop {
-        let request = |from_revision| request(&args, from_revision);
+        let request = |from_revision| watch_request(&args, from_revision);
         let each = |event: Event| {
             show(&event)?;
             Ok(StreamControl::Continue(event.resume_from))
@@ -40,7 +40,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
             }
             StreamEnd::Compacted if from == 0 => return Ok(()),
             StreamEnd::Compacted => {
-                context.note(&format!(
+                context.print_note(&format!(
                     "events since revision {from} are no longer available; showing new events:"
                 ));
                 from = 0;
@@ -49,7 +49,7 @@ pub async fn run(context: &Context, args: EventsArgs) -> Result<(), Failure> {
     }
 }
 
-fn request(args: &EventsArgs, from_revision: u64) -> WatchEventsRequest {
+fn watch_request(args: &EventsArgs, from_revision: u64) -> WatchEventsRequest {
     WatchEventsRequest {
         from_revision,
         vm: args.vm.clone().unwrap_or_default(),
@@ -59,7 +59,7 @@ fn request(args: &EventsArgs, from_revision: u64) -> WatchEventsRequest {
 }
 
 /// All events up to now, as far back as the store has them.
-pub async fn history(
+pub async fn fetch_history(
     context: &Context,
     args: &EventsArgs,
     from: Option<u64>,
@@ -102,7 +102,7 @@ async fn read_history(
     idle_timeout: Duration,
     events: &mut Vec<Event>,
 ) -> Result<StreamEnd, Failure> {
-    let opened = context.open_stream("read the events", request(args, begin)).await;
+    let opened = context.open_stream("read the events", watch_request(args, begin)).await;
     let mut stream = match opened {
         Ok(stream) => stream,
         Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::OutOfRange => {
@@ -131,7 +131,7 @@ mod tests {
 
     use super::*;
     use crate::args::{Cli, Command};
-    use crate::fake::{Fake, one};
+    use crate::fake::{FakeServer, single_response};
     use crate::show::Printer;
 
     #[tokio::test]
@@ -143,9 +143,9 @@ mod tests {
             ..Event::default()
         };
         let told = [event(1, "vm.state"), event(2, "vm.agent")];
-        let fake = Fake::answering(move |call, _| match call {
+        let fake = FakeServer::with_responses(move |call, _| match call {
             "WatchEvents" => Ok(told.iter().map(Message::encode_to_vec).collect()),
-            _ => one(&ClusterStatus {
+            _ => single_response(&ClusterStatus {
                 revision: 9,
                 ..ClusterStatus::default()
             }),
@@ -156,7 +156,9 @@ mod tests {
             panic!("no events");
         };
         let context = Context::new(&cli.global, Printer::new(&cli.global)).unwrap();
-        let events = history(&context, &args, None, HISTORY_IDLE_TIMEOUT).await.unwrap();
+        let events = fetch_history(&context, &args, None, HISTORY_IDLE_TIMEOUT)
+            .await
+            .unwrap();
         let lines: Vec<String> = events.iter().map(event_line).collect();
         assert_eq!(
             lines,

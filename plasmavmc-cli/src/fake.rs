@@ -21,12 +21,12 @@ use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-pub type Answers = Pin<Box<dyn Stream<Item = Result<Vec<u8>, Status>> + Send>>;
-type Answering = Pin<Box<dyn Future<Output = Result<Answers, Status>> + Send>>;
-type Script = Arc<dyn Fn(String, Request<Streaming<Vec<u8>>>) -> Answering + Send + Sync>;
-type Calls = Arc<Mutex<Vec<Call>>>;
+pub type ReplyStream = Pin<Box<dyn Stream<Item = Result<Vec<u8>, Status>> + Send>>;
+type ReplyFuture = Pin<Box<dyn Future<Output = Result<ReplyStream, Status>> + Send>>;
+type CallHandler = Arc<dyn Fn(String, Request<Streaming<Vec<u8>>>) -> ReplyFuture + Send + Sync>;
+type CallLog = Arc<Mutex<Vec<RecordedCall>>>;
 
-struct Call {
+struct RecordedCall {
     name: String,
     request: Vec<u8>,
     /// The header that says who calls; empty if there is none.
@@ -34,28 +34,28 @@ struct Call {
 }
 
 /// A server that runs until it is dropped.
-pub struct Fake {
+pub struct FakeServer {
     pub address: String,
-    calls: Calls,
+    calls: CallLog,
     tasks: Vec<JoinHandle<()>>,
 }
 
-impl Fake {
+impl FakeServer {
     /// Answers every call with the messages that the script returns for its name, such as `GetVm`.
-    pub async fn answering<F>(script: F) -> Self
+    pub async fn with_responses<F>(script: F) -> Self
     where
         F: Fn(&str, &[u8]) -> Result<Vec<Vec<u8>>, Status> + Send + Sync + 'static,
     {
-        let calls: Calls = Arc::default();
+        let calls: CallLog = Arc::default();
         let noted = Arc::clone(&calls);
         let script = Arc::new(script);
-        let each = move |call: String, requests: Request<Streaming<Vec<u8>>>| -> Answering {
+        let each = move |call: String, requests: Request<Streaming<Vec<u8>>>| -> ReplyFuture {
             let (noted, script) = (Arc::clone(&noted), Arc::clone(&script));
             Box::pin(async move {
                 let caller = requests.metadata().get("authorization");
                 let caller = caller.map_or_else(String::new, |caller| caller.to_str().unwrap().to_owned());
                 let request = requests.into_inner().message().await?.unwrap_or_default();
-                noted.lock().unwrap().push(Call {
+                noted.lock().unwrap().push(RecordedCall {
                     name: call.clone(),
                     request: request.clone(),
                     caller,
@@ -64,35 +64,35 @@ impl Fake {
                 Ok(stream::iter(answers.into_iter().map(Ok)).boxed())
             })
         };
-        Self::serving(Arc::new(each), calls).await
+        Self::start(Arc::new(each), calls).await
     }
 
     /// The script handles the whole stream.
-    pub async fn streaming<F>(script: F) -> Self
+    pub async fn with_stream_handler<F>(script: F) -> Self
     where
-        F: Fn(Streaming<Vec<u8>>) -> Result<Answers, Status> + Send + Sync + 'static,
+        F: Fn(Streaming<Vec<u8>>) -> Result<ReplyStream, Status> + Send + Sync + 'static,
     {
         let script = Arc::new(script);
-        let each = move |_: String, requests: Request<Streaming<Vec<u8>>>| -> Answering {
+        let each = move |_: String, requests: Request<Streaming<Vec<u8>>>| -> ReplyFuture {
             let script = Arc::clone(&script);
             Box::pin(async move { script(requests.into_inner()) })
         };
-        Self::serving(Arc::new(each), Arc::default()).await
+        Self::start(Arc::new(each), Arc::default()).await
     }
 
-    async fn serving(script: Script, calls: Calls) -> Self {
+    async fn start(script: CallHandler, calls: CallLog) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let server = Server::builder()
-            .add_service(Vms(Scripted(Arc::clone(&script))))
-            .add_service(Operations(Scripted(Arc::clone(&script))))
-            .add_service(Clusters(Scripted(Arc::clone(&script))))
-            .add_service(Images(Scripted(Arc::clone(&script))))
-            .add_service(Networks(Scripted(Arc::clone(&script))))
-            .add_service(Users(Scripted(Arc::clone(&script))))
-            .add_service(Guests(Scripted(Arc::clone(&script))))
-            .add_service(Environments(Scripted(Arc::clone(&script))))
-            .add_service(Events(Scripted(script)));
+            .add_service(Vms(SharedHandler(Arc::clone(&script))))
+            .add_service(Operations(SharedHandler(Arc::clone(&script))))
+            .add_service(Clusters(SharedHandler(Arc::clone(&script))))
+            .add_service(Images(SharedHandler(Arc::clone(&script))))
+            .add_service(Networks(SharedHandler(Arc::clone(&script))))
+            .add_service(Users(SharedHandler(Arc::clone(&script))))
+            .add_service(Guests(SharedHandler(Arc::clone(&script))))
+            .add_service(Environments(SharedHandler(Arc::clone(&script))))
+            .add_service(Events(SharedHandler(script)));
         let local = UnixListener::bind(plasmavmc_types::local_socket_name(listener.local_addr().unwrap())).unwrap();
         let on_socket = server.clone().serve_with_incoming(UnixListenerStream::new(local));
         let on_port = server.serve_with_incoming(TcpListenerStream::new(listener));
@@ -104,7 +104,7 @@ impl Fake {
     }
 
     /// Returns a second address of this server, for connections with TLS.
-    pub async fn secured(&mut self, tls: Arc<ServerConfig>) -> String {
+    pub async fn listen_with_tls(&mut self, tls: Arc<ServerConfig>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (acceptor, server) = (TlsAcceptor::from(tls), self.address.clone());
@@ -134,7 +134,7 @@ impl Fake {
     }
 
     /// For each call, the header that says who calls.
-    pub fn callers(&self) -> Vec<String> {
+    pub fn authorization_headers(&self) -> Vec<String> {
         self.calls
             .lock()
             .unwrap()
@@ -151,7 +151,7 @@ impl Fake {
     }
 }
 
-impl Drop for Fake {
+impl Drop for FakeServer {
     fn drop(&mut self) {
         for task in &self.tasks {
             task.abort();
@@ -160,7 +160,7 @@ impl Drop for Fake {
 }
 
 /// An address without a listener.
-pub async fn nobody() -> String {
+pub async fn unreachable_address() -> String {
     TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -169,17 +169,17 @@ pub async fn nobody() -> String {
         .to_string()
 }
 
-pub fn one(message: &impl Message) -> Result<Vec<Vec<u8>>, Status> {
+pub fn single_response(message: &impl Message) -> Result<Vec<Vec<u8>>, Status> {
     Ok(vec![message.encode_to_vec()])
 }
 
 #[derive(Clone)]
-struct Scripted(Script);
+struct SharedHandler(CallHandler);
 
 macro_rules! services {
     ($($name:ident is $service:literal;)*) => {$(
         #[derive(Clone)]
-        struct $name(Scripted);
+        struct $name(SharedHandler);
 
         impl NamedService for $name {
             const NAME: &'static str = $service;
@@ -197,7 +197,7 @@ macro_rules! services {
             fn call(&mut self, request: http::Request<Body>) -> Self::Future {
                 let call = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
                 let script = self.0.clone();
-                Box::pin(async move { Ok(Grpc::new(Bytes).streaming(Called { script, call }, request).await) })
+                Box::pin(async move { Ok(Grpc::new(RawBytesCodec).streaming(MethodService { script, call }, request).await) })
             }
         }
     )*};
@@ -215,15 +215,15 @@ services! {
     Events is "plasmavmc.EventService";
 }
 
-struct Called {
-    script: Scripted,
+struct MethodService {
+    script: SharedHandler,
     call: String,
 }
 
-impl StreamingService<Vec<u8>> for Called {
+impl StreamingService<Vec<u8>> for MethodService {
     type Response = Vec<u8>;
-    type ResponseStream = Answers;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Answers>, Status>> + Send>>;
+    type ResponseStream = ReplyStream;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<ReplyStream>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<Streaming<Vec<u8>>>) -> Self::Future {
         let answering = (self.script.0)(self.call.clone(), request);
@@ -233,9 +233,9 @@ impl StreamingService<Vec<u8>> for Called {
 
 /// Passes messages on as bytes.
 #[derive(Clone, Copy, Default)]
-struct Bytes;
+struct RawBytesCodec;
 
-impl Codec for Bytes {
+impl Codec for RawBytesCodec {
     type Encode = Vec<u8>;
     type Decode = Vec<u8>;
     type Encoder = Self;
@@ -250,7 +250,7 @@ impl Codec for Bytes {
     }
 }
 
-impl Encoder for Bytes {
+impl Encoder for RawBytesCodec {
     type Item = Vec<u8>;
     type Error = Status;
 
@@ -260,7 +260,7 @@ impl Encoder for Bytes {
     }
 }
 
-impl Decoder for Bytes {
+impl Decoder for RawBytesCodec {
     type Item = Vec<u8>;
     type Error = Status;
 

@@ -9,17 +9,17 @@ use plasmavmc_proto::api::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::args::{HostCommand, LeavingVms, PoolCommand};
+use crate::args::{HostCommand, PoolCommand, ShutdownVmPolicy};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::migration;
 use crate::migration::POLL_INTERVAL;
-use crate::progress::{ProgressLine, interruptible};
+use crate::progress::{ProgressLine, run_until_ctrl_c};
 use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table};
 use crate::vms::snapshots;
 
 /// Extra time for killed VMs to exit and for the cluster to record it.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
+const VM_EXIT_GRACE: Duration = Duration::from_secs(30);
 
 pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure> {
     let client = &context.client;
@@ -30,7 +30,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
         }
         HostCommand::Get { host } => {
             let action = format!("get host {host}");
-            show(context, &client.call(&action, GetHostRequest { id: host }).await?)
+            print_host(context, &client.call(&action, GetHostRequest { id: host }).await?)
         }
         HostCommand::Drain {
             host,
@@ -47,11 +47,11 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                 "the drain continues. To cancel it: plasmavmc host activate {}",
                 request.id
             );
-            let host = interruptible(context, &remains, drain(context, request)).await?;
-            show(context, &host)?;
+            let host = run_until_ctrl_c(context, &remains, drain(context, request)).await?;
+            print_host(context, &host)?;
             if !no_migrate {
                 let name = &host.name;
-                context.note(&format!(
+                context.print_note(&format!(
                     "\n\
                      {name} is empty. To return it to service: plasmavmc host activate {name}, \
                      then plasmavmc cluster balance"
@@ -70,12 +70,12 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
         } => prepare_shutdown(context, host, vms, [migrate_for, guest_timeout], no_wait).await,
         HostCommand::Activate { host } => {
             let action = format!("activate host {host}");
-            show(context, &client.call(&action, ActivateHostRequest { id: host }).await?)
+            print_host(context, &client.call(&action, ActivateHostRequest { id: host }).await?)
         }
     }
 }
 
-pub async fn predict_loss(context: &Context, host: String) -> Result<(), Failure> {
+pub async fn simulate_host_failure(context: &Context, host: String) -> Result<(), Failure> {
     let action = format!("simulate the failure of host {host}");
     let fates = context.call(&action, PredictHostLossRequest { id: host }).await?.vms;
     context.print_table(&fates, host_loss_table)
@@ -102,7 +102,11 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
         migration::follow_drain(context, host),
     );
     let Ok(host) = follows.await else {
-        let vms = vms_on(context, &name).await?.into_iter().map(|vm| vm.name).collect();
+        let vms = active_vms_on_host(context, &name)
+            .await?
+            .into_iter()
+            .map(|vm| vm.name)
+            .collect();
         let waited = Some(started.elapsed());
         return Err(Failure::DrainIncomplete {
             host: name,
@@ -115,7 +119,7 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
         return wait_until_empty(context, host, Duration::ZERO).await;
     }
     for vm in &host.leaving {
-        context.note(&vm.text);
+        context.print_note(&vm.text);
     }
     Err(Failure::DrainIncomplete {
         host: host.name,
@@ -128,12 +132,12 @@ pub async fn drain(context: &Context, request: DrainHostRequest) -> Result<Host,
 async fn prepare_shutdown(
     context: &Context,
     host: Option<String>,
-    vms: LeavingVms,
+    vms: ShutdownVmPolicy,
     [migrate_for, within]: [Duration; 2],
     no_wait: bool,
 ) -> Result<(), Failure> {
     if host.is_none() {
-        context.client.only_server("--this-host")?;
+        context.client.require_single_server("--this-host")?;
     }
     let action = match &host {
         Some(host) => format!("prepare the shutdown of host {host}"),
@@ -142,8 +146,8 @@ async fn prepare_shutdown(
     let request = PrepareHostShutdownRequest {
         id: host.unwrap_or_default(),
         vms: match vms {
-            LeavingVms::Move => Vms::Move,
-            LeavingVms::Stay => Vms::Stay,
+            ShutdownVmPolicy::Move => Vms::Move,
+            ShutdownVmPolicy::Stay => Vms::Stay,
         }
         .into(),
         timeout_ms: millis(within),
@@ -162,9 +166,9 @@ async fn prepare_shutdown(
             host.name
         );
         let evacuation = wait_for_evacuation(context, host, migrate_for + within);
-        host = interruptible(context, &remains, evacuation).await?;
+        host = run_until_ctrl_c(context, &remains, evacuation).await?;
     }
-    show(context, &host)
+    print_host(context, &host)
 }
 
 /// Without a quorum nothing can be stored or moved, but guests can still power off. Waits for them up to `within`.
@@ -179,14 +183,14 @@ async fn power_off_locally(
     let mut line = ProgressLine::new(&context.screen);
     let left = loop {
         let left = context.call(action, request.clone()).await?.vms;
-        if left == 0 || within.is_none_or(|within| started.elapsed() > within + GRACE_PERIOD) {
+        if left == 0 || within.is_none_or(|within| started.elapsed() > within + VM_EXIT_GRACE) {
             break left;
         }
         line.set_message(format!("no quorum; waiting for guests to power off: {left}"));
         sleep(POLL_INTERVAL).await;
     };
     drop(line);
-    context.note(&format!(
+    context.print_note(&format!(
         "the cluster has no quorum, so no VM was moved. A shutdown request was sent to the guests \
          on this host; still running: {left}"
     ));
@@ -218,10 +222,10 @@ async fn warn_about_replicas(context: &Context, host: &str) -> Result<(), Failur
         vm.replication.as_ref().is_some_and(|it| elsewhere(it) < 2)
             && vm.spec.as_ref().is_some_and(|it| it.replicas > 1)
     };
-    let all = vms_on(context, "").await?.into_iter();
+    let all = active_vms_on_host(context, "").await?.into_iter();
     let names: Vec<String> = all.filter(needs_it).map(|vm| vm.name).collect();
     if !names.is_empty() {
-        context.note(&format!(
+        context.print_note(&format!(
             "without {host}, these VMs have no replica yet: {}. Replicas are created \
              automatically if another host has capacity: 'plasmavmc vm get VM' shows the progress",
             names.join(", ")
@@ -234,10 +238,10 @@ async fn warn_about_replicas(context: &Context, host: &str) -> Result<(), Failur
 async fn warn_about_snapshots(context: &Context, host: &str) -> Result<(), Failure> {
     // Right after a migration, the replica on the drained host is not in sync.
     let has_copy = |vm: &Vm| vm.replication.is_some();
-    for vm in vms_on(context, "").await?.into_iter().filter(has_copy) {
+    for vm in active_vms_on_host(context, "").await?.into_iter().filter(has_copy) {
         for snapshot in snapshots::fetch_all(context, &vm.name).await? {
             if snapshot.hosts == [host] {
-                context.note(&format!(
+                context.print_note(&format!(
                     "{host} still has the only copy of snapshot {} of VM {}",
                     snapshot.name, vm.name
                 ));
@@ -254,13 +258,13 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
     let mut line = ProgressLine::new(&context.screen);
     let action = format!("list the remaining VMs on host {}", host.name);
     loop {
-        let left = vms_on(context, &host.name).await?.into_iter();
+        let left = active_vms_on_host(context, &host.name).await?.into_iter();
         let left: Vec<String> = left.map(|vm| vm.name).collect();
         host = context.call(&action, GetHostRequest { id: host.id.clone() }).await?;
         if left.is_empty() && (host.vms == 0 || host.state() == host::State::Fenced) {
             return Ok(host);
         }
-        if started.elapsed() > within + GRACE_PERIOD {
+        if started.elapsed() > within + VM_EXIT_GRACE {
             return Err(Failure::DrainIncomplete {
                 host: host.name,
                 vms: left,
@@ -275,7 +279,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
 }
 
 /// The VMs that may still run on a host; on any host, if its name is empty.
-pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
+pub async fn active_vms_on_host(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     use vm::State;
     let live = [
         State::Starting,
@@ -294,6 +298,6 @@ pub async fn vms_on(context: &Context, host: &str) -> Result<Vec<Vm>, Failure> {
     crate::vms::list_pages(context, &format!("list the VMs of host {host}"), request).await
 }
 
-fn show(context: &Context, host: &Host) -> Result<(), Failure> {
+fn print_host(context: &Context, host: &Host) -> Result<(), Failure> {
     context.print(host, || host_text(host))
 }

@@ -43,8 +43,8 @@ pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Fai
         let has_left = |vm: &&&LeavingVm| next.leaving.iter().all(|other| other.vm != vm.vm);
         for vm in moving.iter().filter(has_left) {
             last_progress = Instant::now();
-            if let Some(text) = outcome(context, &vm.vm).await {
-                line.print_above(|| context.note(&text));
+            if let Some(text) = migration_result_text(context, &vm.vm).await {
+                line.print_above(|| context.print_note(&text));
             }
         }
         host = next;
@@ -52,7 +52,7 @@ pub async fn follow_drain(context: &Context, mut host: Host) -> Result<Host, Fai
 }
 
 /// The result of a VM's migration. `None` if it left the host in another way.
-async fn outcome(context: &Context, vm: &str) -> Option<String> {
+async fn migration_result_text(context: &Context, vm: &str) -> Option<String> {
     let request = ListOperationsRequest {
         vm: vm.to_owned(),
         include_ended: true,
@@ -74,7 +74,7 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
         }
         None => client.call("get the balancing plan", PlanBalanceRequest {}).await?,
     };
-    screen.print_one(&plan, || match plan.moves.as_slice() {
+    screen.print_message(&plan, || match plan.moves.as_slice() {
         [] => "no migration would improve the balance".to_owned(),
         moves => moves_table(moves, screen.colours),
     })?;
@@ -83,7 +83,7 @@ pub async fn balance(context: &Context, apply: bool, per_hour: Option<u32>) -> R
             wait: false,
             request_id: context.request_id(),
         };
-        progress::wait_for(context, client.call("balance the hosts", request).await?).await?;
+        progress::wait_for_operation(context, client.call("balance the hosts", request).await?).await?;
     } else if plan.moves_per_hour > 0 {
         let most = plan.moves_per_hour;
         screen.print_note(&format!(

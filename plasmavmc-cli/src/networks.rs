@@ -21,7 +21,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             if networks.iter().any(|network| !network.cards.is_empty()) {
                 let note = "a VM attached directly to its host's network card cannot reach that host; to \
                      use a bridge instead: sudo plasmavmc-server setup-bridge";
-                context.note(note);
+                context.print_note(note);
             }
             Ok(())
         }
@@ -46,7 +46,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 ..Network::default()
             };
             let request = CreateNetworkRequest { network: Some(network) };
-            show(context, client.call(&action, request).await?)
+            print_network(context, client.call(&action, request).await?)
         }
         NetworkCommand::Update { name, bridge, at } => {
             let action = format!("change network {name}");
@@ -55,19 +55,19 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 bridge: bridge.unwrap_or_default(),
                 bridges: at.into_iter().collect(),
             };
-            show(context, client.call(&action, request).await?)
+            print_network(context, client.call(&action, request).await?)
         }
         NetworkCommand::Delete { name } => {
             let action = format!("delete network {name}");
             let request = DeleteNetworkRequest { name: name.clone() };
             client.call(&action, request).await?;
-            context.note(&format!("deleted network {name}"));
+            context.print_note(&format!("deleted network {name}"));
             Ok(())
         }
     }
 }
 
-fn show(context: &Context, network: Network) -> Result<(), Failure> {
+fn print_network(context: &Context, network: Network) -> Result<(), Failure> {
     let colours = context.screen.colours;
     context.print(&network, || networks_table(std::slice::from_ref(&network), colours))
 }

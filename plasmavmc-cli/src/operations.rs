@@ -21,7 +21,7 @@ pub async fn run(context: &Context, command: OpCommand) -> Result<(), Failure> {
         }
         OpCommand::Wait { id } => {
             let request = GetOperationRequest { id };
-            progress::wait_for(context, context.call("wait for the operation", request).await?).await?
+            progress::wait_for_operation(context, context.call("wait for the operation", request).await?).await?
         }
     };
     context.print(&operation, || operation_text(&operation, context.screen.now_ms))
@@ -31,7 +31,7 @@ async fn list(context: &Context, args: OpListArgs) -> Result<(), Failure> {
     let vm = args.vm.unwrap_or_default();
     let operations = fetch_all(context, &vm, args.all, args.limit).await?;
     if operations.is_empty() {
-        context.note(if args.all {
+        context.print_note(if args.all {
             "no operations"
         } else {
             "no operations in progress; --all includes finished operations"

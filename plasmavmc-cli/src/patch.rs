@@ -6,7 +6,7 @@ use plasmavmc_proto::api::operation::State;
 use plasmavmc_proto::api::patch_guests_request::Reboot;
 use plasmavmc_proto::api::{ListVmsRequest, Operation, OperationItem, PatchGuestsRequest, Vm};
 
-use crate::args::{PatchArgs, RebootWhen};
+use crate::args::{PatchArgs, RebootPolicyArg};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress;
@@ -20,9 +20,9 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
         .find(is_this_machine)
         .unwrap_or_default();
     let reboot = match args.reboot {
-        RebootWhen::IfNeeded => Reboot::IfNeeded,
-        RebootWhen::Never => Reboot::Never,
-        RebootWhen::Always => Reboot::Always,
+        RebootPolicyArg::IfNeeded => Reboot::IfNeeded,
+        RebootPolicyArg::Never => Reboot::Never,
+        RebootPolicyArg::Always => Reboot::Always,
     };
     let request = PatchGuestsRequest {
         vms: args.vms,
@@ -37,35 +37,39 @@ pub async fn run(context: &Context, args: PatchArgs) -> Result<(), Failure> {
     };
     let operation = context.call("patch guests", request).await?;
     if operation.items.iter().any(|item| item.vm_id == own.id) {
-        context.note(&format!(
+        context.print_note(&format!(
             "this command is running in {}, so that VM is patched last and is not rebooted",
             own.name
         ));
     }
     if args.wait.no_wait {
-        return progress::detach(context, &operation);
+        return progress::print_wait_hint(context, &operation);
     }
-    let print = |ended: &Operation| context.print(ended, || table(&ended.items, args.dry_run, context.screen.colours));
-    let ended = progress::wait_for(context, operation).await;
+    let print = |ended: &Operation| {
+        context.print(ended, || {
+            results_table(&ended.items, args.dry_run, context.screen.colours)
+        })
+    };
+    let ended = progress::wait_for_operation(context, operation).await;
     if let Err(Failure::Operation { operation }) = &ended {
         print(operation)?;
     }
     print(&ended?)
 }
 
-fn table(items: &[OperationItem], is_dry_run: bool, colours: bool) -> String {
+fn results_table(items: &[OperationItem], is_dry_run: bool, colours: bool) -> String {
     Table::new(items)
         .column("VM", |item| &item.subject)
         .column("RESULT", |item| match (item.state(), item.patch) {
-            (State::Done, None) => Cell::styled("skipped", CellStyle::Faint),
+            (State::Done, None) => Cell::to_styled_cell("skipped", CellStyle::Faint),
             (State::Done, Some(patch)) if patch.updates == 0 && !patch.rebooted => {
-                Cell::styled("up to date", CellStyle::Good)
+                Cell::to_styled_cell("up to date", CellStyle::Good)
             }
-            (State::Done, _) if is_dry_run => Cell::styled("has updates", CellStyle::Warning),
-            (State::Done, _) => Cell::styled("patched", CellStyle::Good),
-            (State::Failed, _) => Cell::styled("failed", CellStyle::Bad),
-            (State::Cancelled, _) => Cell::styled("cancelled", CellStyle::Warning),
-            _ => Cell::styled("not started", CellStyle::Warning),
+            (State::Done, _) if is_dry_run => Cell::to_styled_cell("has updates", CellStyle::Warning),
+            (State::Done, _) => Cell::to_styled_cell("patched", CellStyle::Good),
+            (State::Failed, _) => Cell::to_styled_cell("failed", CellStyle::Bad),
+            (State::Cancelled, _) => Cell::to_styled_cell("cancelled", CellStyle::Warning),
+            _ => Cell::to_styled_cell("not started", CellStyle::Warning),
         })
         .column("UPDATES", |item| {
             item.patch.map_or(Cell::from(""), |patch| Cell::number(patch.updates))

@@ -14,11 +14,11 @@ use plasmavmc_proto::api::{GetOperationRequest, Operation};
 use crate::args::WaitArgs;
 use crate::client::is_retryable;
 use crate::context::Context;
-use crate::failure::{Failure, subject_of};
-use crate::show::{Printer, item_line, printable};
+use crate::failure::{Failure, operation_subject};
+use crate::show::{Printer, item_line, printable_text};
 
 /// Added to the operation's deadline. Exceeding it means that something is wrong with the clock or the cluster.
-const GRACE_PERIOD: Duration = Duration::from_secs(30);
+const DEADLINE_MARGIN: Duration = Duration::from_secs(30);
 /// Limit for an operation without a deadline.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to look for a server that knows the state of the operation.
@@ -38,18 +38,18 @@ pub async fn wait_or_detach(
 ) -> Result<(), Failure> {
     let screen = &context.screen;
     if wait.no_wait {
-        return detach(context, &operation);
+        return print_wait_hint(context, &operation);
     }
-    let ended = wait_for(context, operation).await?;
-    if screen.is_terse() {
+    let ended = wait_for_operation(context, operation).await?;
+    if screen.prints_only_ids() {
         return Ok(());
     }
-    screen.print_one(&ended, || text(&ended))
+    screen.print_message(&ended, || text(&ended))
 }
 
 /// Prints how to wait for an operation.
-pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
-    context.note(&format!(
+pub fn print_wait_hint(context: &Context, operation: &Operation) -> Result<(), Failure> {
+    context.print_note(&format!(
         "running in the background; to wait: plasmavmc op wait {}",
         operation.id
     ));
@@ -57,21 +57,25 @@ pub fn detach(context: &Context, operation: &Operation) -> Result<(), Failure> {
 }
 
 /// Waits until the operation has succeeded. Any other end is a failure.
-pub async fn wait_for(context: &Context, operation: Operation) -> Result<Operation, Failure> {
-    wait_with_line(context, operation, ProgressLine::new(&context.screen)).await
+pub async fn wait_for_operation(context: &Context, operation: Operation) -> Result<Operation, Failure> {
+    wait_with_progress(context, operation, ProgressLine::new(&context.screen)).await
 }
 
-/// Like `wait_for`, but shows no progress. Used for one of several operations.
+/// Like `wait_for_operation`, but shows no progress. Used for one of several operations.
 pub async fn wait_silently(context: &Context, operation: Operation) -> Result<Operation, Failure> {
-    wait_with_line(context, operation, ProgressLine::default()).await
+    wait_with_progress(context, operation, ProgressLine::default()).await
 }
 
-async fn wait_with_line(context: &Context, operation: Operation, mut line: ProgressLine) -> Result<Operation, Failure> {
+async fn wait_with_progress(
+    context: &Context,
+    operation: Operation,
+    mut line: ProgressLine,
+) -> Result<Operation, Failure> {
     let started = Instant::now();
     let limit = context.timeout.unwrap_or_else(|| wait_timeout(&operation));
     let mut last = operation;
     let outcome = tokio::select! {
-        outcome = tokio::time::timeout(limit, watch(context, &mut last, &mut line)) => outcome.ok(),
+        outcome = tokio::time::timeout(limit, watch_operation(context, &mut last, &mut line)) => outcome.ok(),
         _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
     };
     let operation = Box::new(last);
@@ -90,7 +94,7 @@ async fn wait_with_line(context: &Context, operation: Operation, mut line: Progr
 }
 
 /// Aborts a multi-step command on Ctrl-C, and prints `remains`, which describes the state left behind.
-pub async fn interruptible<T>(
+pub async fn run_until_ctrl_c<T>(
     context: &Context,
     remains: &str,
     steps: impl Future<Output = Result<T, Failure>>,
@@ -101,7 +105,7 @@ pub async fn interruptible<T>(
         outcome = steps => outcome,
     };
     if matches!(outcome, Err(Failure::Interrupted { .. })) {
-        context.note(remains);
+        context.print_note(remains);
     }
     outcome
 }
@@ -109,14 +113,14 @@ pub async fn interruptible<T>(
 /// Both times come from the clock of another machine, so only their difference is used.
 fn wait_timeout(operation: &Operation) -> Duration {
     match operation.deadline_ms.checked_sub(operation.created_at_ms) {
-        Some(ms) if operation.deadline_ms > 0 => Duration::from_millis(ms).saturating_add(GRACE_PERIOD),
+        Some(ms) if operation.deadline_ms > 0 => Duration::from_millis(ms).saturating_add(DEADLINE_MARGIN),
         _ => DEFAULT_TIMEOUT,
     }
 }
 
 /// Follows the operation, and switches servers if necessary.
-async fn watch(context: &Context, last: &mut Operation, line: &mut ProgressLine) -> Result<(), Failure> {
-    let action = format!("wait for {} {}", last.kind, subject_of(last));
+async fn watch_operation(context: &Context, last: &mut Operation, line: &mut ProgressLine) -> Result<(), Failure> {
+    let action = format!("wait for {} {}", last.kind, operation_subject(last));
     let mut last_contact = Instant::now();
     loop {
         line.show(last);
@@ -267,8 +271,8 @@ fn step_text(operation: &Operation) -> String {
         false if is_start && is_kept_waiting => "; Ctrl-C leaves the VM waiting",
         false => "",
     };
-    let step = printable(step);
-    format!("{} {}: {step}{more}", operation.kind, subject_of(operation))
+    let step = printable_text(step);
+    format!("{} {}: {step}{more}", operation.kind, operation_subject(operation))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 
 /// How long to look for a server that can continue the stream.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-const STABLE_AFTER: Duration = Duration::from_secs(10);
+const STREAM_STABLE_AFTER: Duration = Duration::from_secs(10);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// What to do after a message.
@@ -56,7 +56,7 @@ pub async fn follow_resumable<Q: StreamingCall>(
         loop {
             let message = stream.message().await;
             // A quiet stream is still contact. One that fails right away is not.
-            if message.is_ok() || opened.elapsed() > STABLE_AFTER {
+            if message.is_ok() || opened.elapsed() > STREAM_STABLE_AFTER {
                 last_contact = Instant::now();
             }
             match message {
@@ -67,7 +67,7 @@ pub async fn follow_resumable<Q: StreamingCall>(
                 Ok(None) => return Ok(StreamEnd::Closed),
                 Err(status) if status.code() == Code::OutOfRange => return Ok(StreamEnd::Compacted),
                 Err(status) if is_retryable(&status) && last_contact.elapsed() < RECONNECT_TIMEOUT => break,
-                Err(status) => return Err(Failure::refused(action, &status)),
+                Err(status) => return Err(Failure::from_status(action, &status)),
             }
         }
         tokio::time::sleep(RECONNECT_DELAY).await;

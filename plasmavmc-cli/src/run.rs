@@ -32,7 +32,7 @@ pub fn main() -> anyhow::Result<ExitCode> {
 /// Runs one command line.
 pub async fn run(line: impl IntoIterator<Item = OsString>) -> ExitKind {
     let line: Vec<OsString> = line.into_iter().collect();
-    let cli = match parse(&line) {
+    let cli = match parse_command_line(&line) {
         Ok(cli) => cli,
         Err(error) => {
             // Clap reports help and version as errors too. If the output is closed, the text is lost.
@@ -45,10 +45,10 @@ pub async fn run(line: impl IntoIterator<Item = OsString>) -> ExitKind {
         }
     };
     let screen = Printer::new(&cli.global);
-    match dispatch(cli, screen).await {
+    match dispatch_command(cli, screen).await {
         Ok(()) => ExitKind::Ok,
         Err(failure) => {
-            let exit = failure.exit();
+            let exit = failure.exit_kind();
             if exit != ExitKind::Ok {
                 screen.print_error(&failure);
             }
@@ -57,14 +57,14 @@ pub async fn run(line: impl IntoIterator<Item = OsString>) -> ExitKind {
     }
 }
 
-fn parse(line: &[OsString]) -> Result<Cli, clap::Error> {
+fn parse_command_line(line: &[OsString]) -> Result<Cli, clap::Error> {
     let plain = line.iter().any(|word| word == "--no-color");
     let colours = if plain { ColorChoice::Never } else { ColorChoice::Auto };
     let matches = Cli::command().color(colours).try_get_matches_from(line);
-    Cli::from_arg_matches(&matches.map_err(with_tip)?)
+    Cli::from_arg_matches(&matches.map_err(with_subcommand_tip)?)
 }
 
-fn with_tip(mut error: clap::Error) -> clap::Error {
+fn with_subcommand_tip(mut error: clap::Error) -> clap::Error {
     let typed = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(typed)) if SERVER_COMMANDS.contains(&typed.as_str()) => typed.clone(),
         _ => return error,
@@ -74,7 +74,7 @@ fn with_tip(mut error: clap::Error) -> clap::Error {
     error
 }
 
-async fn dispatch(cli: Cli, screen: Printer) -> Result<(), Failure> {
+async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
     let command = match cli.command {
         None => return first_steps::print(),
         Some(Command::Completions { shell }) => return manual::print_completions(shell),
@@ -83,7 +83,7 @@ async fn dispatch(cli: Cli, screen: Printer) -> Result<(), Failure> {
         Some(Command::Convert(args)) => return convert::run(&args, screen),
         Some(command) => command,
     };
-    let context = match command.is_about_this_host() {
+    let context = match command.targets_local_host() {
         true => Context::for_local_host(&cli.global, screen)?,
         false => Context::new(&cli.global, screen)?,
     };
@@ -109,13 +109,13 @@ async fn dispatch(cli: Cli, screen: Printer) -> Result<(), Failure> {
             invitation: Some(invitation),
             ..
         } => login::login(&context, &invitation).await,
-        Command::Login { invitation: None, .. } => login::web(&context).await,
+        Command::Login { invitation: None, .. } => login::print_web_login_link(&context).await,
         Command::Alert(command) => crate::alert::run(&context, command).await,
         Command::Logout => login::logout(&context),
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => operations::run(&context, command).await,
         Command::Events(args) => events::run(&context, args).await,
-        Command::Whatif { lose } => host::predict_loss(&context, lose).await,
+        Command::Whatif { lose } => host::simulate_host_failure(&context, lose).await,
         Command::Kv(command) => kv::run(&context, command).await,
         Command::Doctor(args) => doctor::run(&context, args).await,
         Command::SupportBundle(args) => bundle::run(&context, args).await,

@@ -54,6 +54,6 @@ pub fn timeout_failure(action: &str) -> Failure {
 pub fn failure_from_status(action: &str, status: &Status) -> Failure {
     match is_retryable(status) && status.details().is_empty() {
         true => Failure::stream_broken(action, status.message()),
-        false => Failure::refused(action, status),
+        false => Failure::from_status(action, status),
     }
 }

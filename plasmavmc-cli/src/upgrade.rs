@@ -51,14 +51,14 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
         wait: false,
         request_id: context.request_id(),
     };
-    match progress::wait_for(context, context.call("upgrade", request).await?).await {
+    match progress::wait_for_operation(context, context.call("upgrade", request).await?).await {
         Ok(ended) => context.print(&ended, || format!("version {version} is running on {names}")),
-        Err(failure) => Err(failed_host(context, &failure).await.unwrap_or(failure)),
+        Err(failure) => Err(failed_host_error(context, &failure).await.unwrap_or(failure)),
     }
 }
 
 /// An error that names the host on which the upgrade failed, and whether it is still drained.
-async fn failed_host(context: &Context, failure: &Failure) -> Option<Failure> {
+async fn failed_host_error(context: &Context, failure: &Failure) -> Option<Failure> {
     let Failure::Operation { operation } = failure else {
         return None;
     };
@@ -122,7 +122,7 @@ async fn send_package(context: &Context, host: &Host, file: &[u8], sha256: &str)
     let channel = context.client.connect("upgrade");
     let answer = UpgradeServiceClient::new(channel.await?).send_package(chunks).await;
     Ok(answer
-        .map_err(|status| Failure::refused("upgrade", &status))?
+        .map_err(|status| Failure::from_status("upgrade", &status))?
         .into_inner())
 }
 

@@ -26,7 +26,7 @@ pub async fn run(context: &Context, command: VolumeCommand) -> Result<(), Failur
 async fn list(context: &Context, request: ListVolumesRequest) -> Result<(), Failure> {
     let listed = context.call("list volumes", request).await?;
     let (volumes, screen) = (&listed.volumes, &context.screen);
-    screen.print_one(&listed, || volumes_table(volumes, screen.colours, screen.now_ms))?;
+    screen.print_message(&listed, || volumes_table(volumes, screen.colours, screen.now_ms))?;
     if volumes.is_empty() {
         screen.print_note("no volumes");
     }
@@ -52,7 +52,7 @@ async fn delete(context: &Context, volumes: Vec<(String, String)>, yes: bool) ->
         let volume = format!("{pool}/{name}");
         let request = DeleteVolumeRequest { pool, name };
         context.call(&format!("delete volume {volume}"), request).await?;
-        context.note(&format!("deleted volume {volume}"));
+        context.print_note(&format!("deleted volume {volume}"));
     }
     Ok(())
 }

@@ -18,7 +18,7 @@ const LOW_SPACE_PERCENT: [u64; 2] = [15, 18];
 const MAX_CLOCK_SKEW_MS: u64 = 30_000;
 
 /// All current problems. `clocks` has the clock skew of the other hosts relative to this one.
-pub fn problems(
+pub fn current_problems(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     clocks: &BTreeMap<HostId, u64>,
@@ -72,7 +72,7 @@ pub fn problems(
 fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Option<(&'static str, u64, String)> {
     let spec = view.vm_record(id)?.spec();
     let status = visible::vm(view, heartbeat_ages, id);
-    let in_sync = ReplicaSet::of(view, id).map_or(0, |replicas| {
+    let in_sync = ReplicaSet::for_vm(view, id).map_or(0, |replicas| {
         let hosts = replicas.replicas.value.replicas.keys();
         hosts.filter(|host| replicas.is_in_sync(**host)).count()
     });
@@ -105,7 +105,7 @@ pub struct AlertTracker(BySubject<u64>);
 
 impl AlertTracker {
     /// `None`: there is nothing to send.
-    pub fn update(
+    pub fn due_alerts(
         &mut self,
         problems: &BySubject<Problem>,
         open: &BySubject<String>,
@@ -140,7 +140,7 @@ mod tests {
             .iter()
             .map(|subject| ((*subject).to_owned(), String::new()))
             .collect();
-        let found = problems(
+        let found = current_problems(
             &cluster.view,
             &cluster.heard,
             &[(host_id(2), clock_off_ms)].into(),
@@ -152,20 +152,20 @@ mod tests {
 
     #[test]
     fn a_silent_host_and_a_wrong_clock_are_problems_and_maintenance_is_none() {
-        assert_eq!(texts(&Cluster::of_hosts(2), 30_000, &[]), [""; 0]);
+        assert_eq!(texts(&Cluster::with_hosts(2), 30_000, &[]), [""; 0]);
         assert_eq!(
-            texts(&Cluster::of_hosts(2), 90_000, &[]),
+            texts(&Cluster::with_hosts(2), 90_000, &[]),
             ["the clock of host h2 differs from the leader's by 90 s"]
         );
-        let silent = Cluster::of_hosts(2).silent(2, 60_000);
+        let silent = Cluster::with_hosts(2).with_silent_host(2, 60_000);
         assert_eq!(texts(&silent, 0, &[]), ["host h2 is offline"]);
-        assert_eq!(texts(&silent.mode(2, HostMode::Maintenance), 0, &[]), [""; 0]);
+        assert_eq!(texts(&silent.with_host_mode(2, HostMode::Maintenance), 0, &[]), [""; 0]);
     }
 
     #[test]
     fn a_pool_is_low_until_it_has_somewhat_more_again() {
         let is_low = |free_mb, open: &[&str]| {
-            let cluster = Cluster::of_hosts(0).with_host(1, |fields| {
+            let cluster = Cluster::with_hosts(0).with_host(1, |fields| {
                 let pool = PoolName::new("default").unwrap();
                 let info = PoolInfo {
                     directory: "/pool".into(),
@@ -198,7 +198,7 @@ mod tests {
                 .map(|problem| ("pool".to_owned(), problem))
                 .into_iter()
                 .collect();
-            let changes = waiting.update(&problems, &open, now_ms)?;
+            let changes = waiting.due_alerts(&problems, &open, now_ms)?;
             open = changes.open;
             Some(format!("{:?} {:?}", changes.fired, changes.resolved))
         };
@@ -215,8 +215,8 @@ mod tests {
         let broken = |heartbeat: &mut plasmavmc_types::HeartbeatFields| {
             heartbeat.facts.kvm_problem = Some("no /dev/kvm".to_owned())
         };
-        let cluster = crate::samples::Cluster::of_hosts(1).with_host(2, broken);
-        let found = problems(&cluster.view, &cluster.heard, &BTreeMap::new(), &BySubject::new(), 0);
+        let cluster = crate::samples::Cluster::with_hosts(1).with_host(2, broken);
+        let found = current_problems(&cluster.view, &cluster.heard, &BTreeMap::new(), &BySubject::new(), 0);
         let found: Vec<&str> = found.values().map(|problem| problem.text.as_str()).collect();
         assert!(
             matches!(found[..], [text] if text.ends_with("no /dev/kvm")),

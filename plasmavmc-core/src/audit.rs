@@ -53,7 +53,7 @@ impl AuditRecord {
     }
 
     /// Whether each call of this kind has a record of its own.
-    fn is_change(&self) -> bool {
+    fn is_mutating_call(&self) -> bool {
         let may_have_changed = match self.outcome {
             CallOutcome::Done => true,
             CallOutcome::Abandoned => !self.who.is_empty(),
@@ -110,8 +110,8 @@ pub struct AuditDeduplicator {
 
 impl AuditDeduplicator {
     /// The record, if it is to be stored now.
-    pub fn admit(&mut self, record: AuditRecord) -> Option<AuditRecord> {
-        if record.is_change() {
+    pub fn deduplicate(&mut self, record: AuditRecord) -> Option<AuditRecord> {
+        if record.is_mutating_call() {
             return Some(record);
         }
         if let Some(tracked) = self.tracked.iter_mut().find(|tracked| tracked.is_duplicate_of(&record)) {
@@ -182,7 +182,7 @@ mod tests {
     fn every_change_is_stored_and_what_is_repeated_is_counted() {
         let mut repeated = AuditDeduplicator::default();
         let mut check = |record: AuditRecord, is_stored: bool| {
-            assert_eq!(repeated.admit(record.clone()).is_some(), is_stored, "{record:?}");
+            assert_eq!(repeated.deduplicate(record.clone()).is_some(), is_stored, "{record:?}");
         };
         for _ in 0..3 {
             check(record("alice", "StopVm", CallOutcome::Done), true);
@@ -226,7 +226,7 @@ mod tests {
         let mut repeated = AuditDeduplicator::default();
         let flood = (0..10_000u32).filter_map(|number| {
             let from = IpAddr::from(number.to_be_bytes());
-            repeated.admit(AuditRecord {
+            repeated.deduplicate(AuditRecord {
                 from,
                 ..record("", "ListVms", refused())
             })

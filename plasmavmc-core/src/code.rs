@@ -23,7 +23,7 @@ pub enum Code {
 
 impl Code {
     /// The number in gRPC.
-    pub const fn number(self) -> u32 {
+    pub const fn grpc_number(self) -> u32 {
         match self {
             Code::DeadlineExceeded => 4,
             Code::NotFound => 5,
@@ -40,7 +40,7 @@ impl Code {
     /// An error of an operation with this code.
     pub fn error(self, reason: impl Into<String>, message: impl Into<String>) -> OperationError {
         OperationError {
-            code: self.number(),
+            code: self.grpc_number(),
             reason: reason.into(),
             message: message.into(),
         }

@@ -240,7 +240,7 @@ fn host_event(host: HostId, before: Option<&HostRecord>, after: Option<&HostReco
             };
             Event::new("host.mode", format!("host {name} is now {mode}"))
         }
-        (Some(before), Some(after)) if departure_of(before) != departure_of(after) => {
+        (Some(before), Some(after)) if host_departure(before) != host_departure(after) => {
             let text = match after.departure().map(|departure| departure.leaving) {
                 Some(DeparturePolicy::Move) => {
                     format!("host {name} is shutting down; its VMs move to other hosts where possible")
@@ -256,7 +256,7 @@ fn host_event(host: HostId, before: Option<&HostRecord>, after: Option<&HostReco
 }
 
 /// Without its times, which change when the migrations are over.
-fn departure_of(host: &HostRecord) -> Option<(InstanceNonce, DeparturePolicy)> {
+fn host_departure(host: &HostRecord) -> Option<(InstanceNonce, DeparturePolicy)> {
     host.departure().map(|it| (it.instance, it.leaving))
 }
 
@@ -315,7 +315,7 @@ fn operation_event(id: OperationId, before: Option<&Operation>, after: &Operatio
 }
 
 fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
-    if decision.kind != crate::values::WAIT {
+    if decision.kind != crate::values::WAIT_DECISION_KIND {
         return None;
     }
     let vm = decision.vm?;

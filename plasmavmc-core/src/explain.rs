@@ -7,7 +7,13 @@ use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::{boot, visible};
 
 /// Why the VM is in its current state, and what it waits for.
-pub fn summary(view: &ClusterView, heartbeat_ages: &HeartbeatAges, vm: VmId, voters: usize, now_ms: u64) -> String {
+pub fn vm_state_summary(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    vm: VmId,
+    voters: usize,
+    now_ms: u64,
+) -> String {
     let status = visible::vm(view, heartbeat_ages, vm);
     let Some(record) = view.vm_record(vm) else {
         return status.reason;
@@ -47,7 +53,7 @@ pub fn summary(view: &ClusterView, heartbeat_ages: &HeartbeatAges, vm: VmId, vot
         } else {
             format!(": {}", operation.step)
         };
-        let word = match operation.action() {
+        let word = match operation.lifecycle_kind() {
             Some(OperationKind::Stop { force: true }) => "forced stop",
             _ => operation.task.verb(),
         };

@@ -1,7 +1,7 @@
 //! Disks of VMs that images are made from.
 //!
 //! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
-//! since [`source_disk`] looked at it, and a start that comes later waits for the end of this job (`snapshots::image_job_of`).
+//! since [`source_disk`] looked at it, and a start that comes later waits for the end of this job (`snapshots::active_image_job`).
 //!
 //! Must never: let a guest write to a disk while it is read.
 
@@ -40,7 +40,7 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
     check_not_deleted(&record.value, &[])?;
     let spec = record.value.spec();
     let name = &spec.name;
-    let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with("vm", name));
+    let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));
     if !is_off(vm_view) {
         let message = format!("VM {name} is not stopped: stop it before copying its disks");
         return refuse("VM_RUNNING", message);
@@ -103,18 +103,18 @@ mod tests {
 
     /// A VM whose first disk is only read, and whose last one was not created yet.
     fn running() -> Cluster {
-        let cluster = Cluster::of_hosts(2).with_vm_of(1, |fields| {
+        let cluster = Cluster::with_hosts(2).with_custom_vm(1, |fields| {
             let tools = Disk {
                 read_only: true,
                 ..disk("tools")
             };
             fields.disks = vec![tools, disk("root"), disk("data"), disk("new")];
         });
-        cluster.placed(1, 2).says(1, ObservedState::Running)
+        cluster.with_placement(1, 2).with_vm_state(1, ObservedState::Running)
     }
 
     fn stopped() -> Cluster {
-        running().off(1).says_of(1, |fields| {
+        running().with_power_off(1).with_vm_status(1, |fields| {
             fields.state = ObservedState::Stopped;
             fields.volumes = ["root", "data"].map(|name| disk(name).own_volume().unwrap()).into();
         })
@@ -132,19 +132,23 @@ mod tests {
         check(&stopped(), "data", Ok("data"));
         check(&stopped(), "tools", Err("NO_SUCH_DISK"));
         check(&stopped(), "new", Err("DISK_NOT_CREATED"));
-        check(&Cluster::of_hosts(2).with_vm(1).off(1), "", Err("NO_SUCH_DISK"));
+        check(
+            &Cluster::with_hosts(2).with_vm(1).with_power_off(1),
+            "",
+            Err("NO_SUCH_DISK"),
+        );
         check(&running(), "", Err("VM_RUNNING"));
         // It is wanted off, and its guest is still powering off.
-        check(&running().off(1), "", Err("VM_RUNNING"));
-        check(&stopped().on(1), "", Err("VM_RUNNING"));
-        check(&stopped().deleted(1), "", Err("VM_DELETED"));
-        check(&Cluster::of_hosts(2), "", Err("VM_NOT_FOUND"));
+        check(&running().with_power_off(1), "", Err("VM_RUNNING"));
+        check(&stopped().with_power_on(1), "", Err("VM_RUNNING"));
+        check(&stopped().with_deleted_vm(1), "", Err("VM_DELETED"));
+        check(&Cluster::with_hosts(2), "", Err("VM_NOT_FOUND"));
     }
 
     #[test]
     fn only_the_vm_whose_disk_is_read_waits_and_only_until_the_end() {
         let reading = |state: OperationState| {
-            stopped().with_vm(2).with_job(1, 2, |job| {
+            stopped().with_vm(2).with_pull_job(1, 2, |job| {
                 job.state = state;
                 job.task = Task::CreateImage {
                     image: ImageName::new("golden").unwrap(),
@@ -155,9 +159,9 @@ mod tests {
             })
         };
         let waits =
-            |cluster: &Cluster| [1, 2].map(|vm| crate::snapshots::image_job_of(&cluster.view, vm_id(vm)).is_some());
+            |cluster: &Cluster| [1, 2].map(|vm| crate::snapshots::active_image_job(&cluster.view, vm_id(vm)).is_some());
         assert_eq!(waits(&reading(OperationState::Running)), [true, false]);
         assert_eq!(waits(&reading(OperationState::Done)), [false, false]);
-        assert_eq!(waits(&stopped().with_vm(2).with_job(1, 2, |_| ())), [false, false]);
+        assert_eq!(waits(&stopped().with_vm(2).with_pull_job(1, 2, |_| ())), [false, false]);
     }
 }

@@ -18,7 +18,7 @@ pub struct Problem {
 pub type BySubject<T> = BTreeMap<String, T>;
 
 impl Problem {
-    pub(crate) fn after(delay_ms: u64, text: String) -> Self {
+    pub(crate) fn with_delay(delay_ms: u64, text: String) -> Self {
         Self { text, delay_ms }
     }
 }

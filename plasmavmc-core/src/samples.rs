@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    Address, AgentHealth, AttemptId, BootId, BridgeName, Capacity, Departure, DeparturePolicy, DesiredPower, Epoch,
-    Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo, HostMode, HostName, HostRecord, Image,
+    Address, AgentHealth, AttemptId, BootId, BridgeName, Departure, DeparturePolicy, DesiredPower, Epoch, Heartbeat,
+    HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo, HostMode, HostName, HostRecord, Image,
     ImageDigest, ImageName, Incarnation, InstanceNonce, Lan, Network, NetworkKind, ObservedState, Operation,
     OperationId, OperationKind, OperationState, Placement, PoolName, PrivateNetwork, QemuProcess, ReportedGuestInfo,
     Session, SessionState, ShortName, Task, Usage, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
@@ -30,11 +30,11 @@ pub fn operation_id(number: u32) -> OperationId {
     uuid_text(3, number).parse().unwrap()
 }
 
-pub fn attempt(number: u32) -> AttemptId {
+pub fn attempt_id(number: u32) -> AttemptId {
     uuid_text(4, number).parse().unwrap()
 }
 
-pub fn process() -> QemuProcess {
+pub fn qemu_process() -> QemuProcess {
     QemuProcess {
         pid: 4711,
         start_time_ticks: 1,
@@ -66,11 +66,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn of_hosts(count: u32) -> Self {
+    pub fn with_hosts(count: u32) -> Self {
         (1..=count).fold(Self::default(), |cluster, number| cluster.with_host(number, |_| ()))
     }
 
-    fn revision(&mut self) -> u64 {
+    fn next_revision(&mut self) -> u64 {
         self.view.revision += 1;
         self.view.revision
     }
@@ -87,7 +87,7 @@ impl Cluster {
             sequence: HeartbeatSequence(1),
             lease_ms: 4000,
             failover_ms: 6000,
-            capacity: Capacity {
+            capacity: HostCapacity {
                 vcpus: 32,
                 memory_mb: 8192,
             },
@@ -101,7 +101,7 @@ impl Cluster {
             boot_id: fields.boot_id,
             state: SessionState::Open,
         };
-        let (first, second, third) = (self.revision(), self.revision(), self.revision());
+        let (first, second, third) = (self.next_revision(), self.next_revision(), self.next_revision());
         let host = self.view.hosts.entry(id).or_default();
         host.record = Some(Stored::new(record, first));
         host.session = Some(Stored::new(session, second));
@@ -110,12 +110,12 @@ impl Cluster {
         self
     }
 
-    pub fn mode(self, host: u32, mode: HostMode) -> Self {
+    pub fn with_host_mode(self, host: u32, mode: HostMode) -> Self {
         self.change_host(host, |record| record.with_mode(mode))
     }
 
     pub fn change_host(mut self, host: u32, change: impl FnOnce(HostRecord) -> HostRecord) -> Self {
-        let revision = self.revision();
+        let revision = self.next_revision();
         let record = &mut self.view.hosts.get_mut(&host_id(host)).unwrap().record;
         let changed = change(record.take().unwrap().value);
         *record = Some(Stored::new(changed, revision));
@@ -123,8 +123,8 @@ impl Cluster {
     }
 
     /// The host is about to be switched off.
-    pub fn departing(mut self, host: u32, leaving: DeparturePolicy, until_ms: u64) -> Self {
-        let revision = self.revision();
+    pub fn with_departing_host(mut self, host: u32, leaving: DeparturePolicy, until_ms: u64) -> Self {
+        let revision = self.next_revision();
         let known = self.view.hosts.get_mut(&host_id(host)).unwrap();
         let departure = Departure {
             instance: known.session.as_ref().unwrap().value.instance,
@@ -138,8 +138,8 @@ impl Cluster {
     }
 
     /// The host has booted again, and opened its next session.
-    pub fn booted(mut self, host: u32) -> Self {
-        let revision = self.revision();
+    pub fn with_rebooted_host(mut self, host: u32) -> Self {
+        let revision = self.next_revision();
         let session = &mut self.view.hosts.get_mut(&host_id(host)).unwrap().session;
         let before = session.take().unwrap().value;
         let next = Session {
@@ -170,13 +170,13 @@ impl Cluster {
         self
     }
 
-    pub fn silent(mut self, host: u32, ago_ms: u64) -> Self {
+    pub fn with_silent_host(mut self, host: u32, ago_ms: u64) -> Self {
         self.heard.age_ms.insert(host_id(host), ago_ms);
         self
     }
 
     /// The reader has been the leader for this long.
-    pub fn leading_for(mut self, led_ms: u64) -> Self {
+    pub fn with_leader_tenure(mut self, led_ms: u64) -> Self {
         self.heard.leading_for_ms = Some(led_ms);
         self
     }
@@ -188,64 +188,64 @@ impl Cluster {
             direct: false,
             vlan: None,
         };
-        self.with_network_of(name, NetworkKind::Lan(lan))
+        self.with_network_kind(name, NetworkKind::Lan(lan))
     }
 
     /// A network that every host has.
     pub fn with_private_network(self, name: &str, subnet: &str) -> Self {
         let private = PrivateNetwork::new(1, subnet.parse().unwrap(), true).unwrap();
-        self.with_network_of(name, NetworkKind::Private(private))
+        self.with_network_kind(name, NetworkKind::Private(private))
     }
 
-    fn with_network_of(mut self, name: &str, kind: NetworkKind) -> Self {
-        let revision = self.revision();
+    fn with_network_kind(mut self, name: &str, kind: NetworkKind) -> Self {
+        let revision = self.next_revision();
         let name = ShortName::new(name).unwrap();
         self.view.put(Network { name, kind }.into(), revision);
         self
     }
 
     pub fn with_vm(self, number: u32) -> Self {
-        self.with_vm_of(number, |_| ())
+        self.with_custom_vm(number, |_| ())
     }
 
     /// A VM that is wanted on and placed nowhere.
-    pub fn with_vm_of(mut self, number: u32, edit: impl FnOnce(&mut VmSpecFields)) -> Self {
+    pub fn with_custom_vm(mut self, number: u32, edit: impl FnOnce(&mut VmSpecFields)) -> Self {
         let name = VmName::new(format!("vm{number}")).unwrap();
         let mut fields = VmSpecFields::new(name.clone(), 1, 1024);
         edit(&mut fields);
         let number_of_vm = VmNumber::new(100 + number).unwrap();
         let record = VmRecord::create(vm_id(number), number_of_vm, VmSpec::new(fields).unwrap()).unwrap();
-        let revision = self.revision();
+        let revision = self.next_revision();
         self.view.names.insert(name, Stored::new(vm_id(number), 1));
         self.view.numbers.insert(number_of_vm, Stored::new(vm_id(number), 1));
         self.view.vms.entry(vm_id(number)).or_default().record = Some(Stored::new(record, revision));
         self
     }
 
-    pub fn change(mut self, vm: u32, change: impl FnOnce(&VmRecord) -> VmRecord) -> Self {
-        let revision = self.revision();
+    pub fn change_vm(mut self, vm: u32, change: impl FnOnce(&VmRecord) -> VmRecord) -> Self {
+        let revision = self.next_revision();
         let record = &mut self.view.vms.get_mut(&vm_id(vm)).unwrap().record;
         let changed = change(&record.as_ref().unwrap().value);
         *record = Some(Stored::new(changed, revision));
         self
     }
 
-    pub fn off(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_desired_power(DesiredPower::Off).unwrap())
+    pub fn with_power_off(self, vm: u32) -> Self {
+        self.change_vm(vm, |record| record.with_desired_power(DesiredPower::Off).unwrap())
     }
 
-    pub fn on(self, vm: u32) -> Self {
-        self.change(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
+    pub fn with_power_on(self, vm: u32) -> Self {
+        self.change_vm(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
     }
 
-    pub fn deleted(mut self, vm: u32) -> Self {
+    pub fn with_deleted_vm(mut self, vm: u32) -> Self {
         self.view.names.retain(|_, id| id.value != vm_id(vm));
         self.view.numbers.retain(|_, id| id.value != vm_id(vm));
-        self.change(vm, |record| record.delete().unwrap())
+        self.change_vm(vm, |record| record.delete().unwrap())
     }
 
-    pub fn placed(mut self, vm: u32, host: u32) -> Self {
-        let revision = self.revision();
+    pub fn with_placement(mut self, vm: u32, host: u32) -> Self {
+        let revision = self.next_revision();
         let placement = &mut self.view.vms.get_mut(&vm_id(vm)).unwrap().placement;
         let next = match placement {
             None => Placement::first(host_id(host)),
@@ -256,19 +256,19 @@ impl Cluster {
     }
 
     /// Its host reports this state. A running VM has a process.
-    pub fn says(self, vm: u32, state: ObservedState) -> Self {
+    pub fn with_vm_state(self, vm: u32, state: ObservedState) -> Self {
         let runs = matches!(
             state,
             ObservedState::Running | ObservedState::Paused { .. } | ObservedState::Frozen | ObservedState::Stopping
         );
-        self.says_of(vm, |fields| {
+        self.with_vm_status(vm, |fields| {
             fields.state = state;
-            fields.process = runs.then(process);
+            fields.process = runs.then(qemu_process);
         })
     }
 
-    pub fn says_of(mut self, vm: u32, edit: impl FnOnce(&mut VmStatusFields)) -> Self {
-        let revision = self.revision();
+    pub fn with_vm_status(mut self, vm: u32, edit: impl FnOnce(&mut VmStatusFields)) -> Self {
+        let revision = self.next_revision();
         let view = self.view.vms.get_mut(&vm_id(vm)).unwrap();
         let incarnation = view
             .placement
@@ -278,7 +278,7 @@ impl Cluster {
         let mut fields = VmStatusFields {
             incarnation,
             leased: false,
-            attempt: attempt(vm),
+            attempt: attempt_id(vm),
             state: ObservedState::Starting,
             process: None,
             qemu: None,
@@ -299,7 +299,7 @@ impl Cluster {
     }
 
     /// This host pulls an image, in its first session.
-    pub fn with_job(mut self, number: u32, host: u32, edit: impl FnOnce(&mut Operation)) -> Self {
+    pub fn with_pull_job(mut self, number: u32, host: u32, edit: impl FnOnce(&mut Operation)) -> Self {
         let image = image();
         let task = Task::PullImage {
             image: image.name,
@@ -312,17 +312,17 @@ impl Cluster {
             ..Operation::new(operation_id(number), task, NOW_MS, 3_600_000)
         };
         edit(&mut job);
-        let revision = self.revision();
+        let revision = self.next_revision();
         self.view.put(job.into(), revision);
         self
     }
 
     /// An operation that has just begun.
     pub fn with_operation(self, number: u32, vm: u32, kind: OperationKind) -> Self {
-        self.with_operation_of(number, vm, kind, |_| ())
+        self.with_custom_operation(number, vm, kind, |_| ())
     }
 
-    pub fn with_operation_of(
+    pub fn with_custom_operation(
         mut self,
         number: u32,
         vm: u32,
@@ -336,7 +336,7 @@ impl Cluster {
         };
         let mut operation = Operation::new(operation_id(number), task, NOW_MS, 60_000);
         edit(&mut operation);
-        let revision = self.revision();
+        let revision = self.next_revision();
         self.view
             .operations
             .insert(operation.id, Stored::new(operation, revision));

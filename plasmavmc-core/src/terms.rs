@@ -16,10 +16,10 @@
 //! 2. *A heartbeat covers all earlier ones.* Within a session a deadline never moves closer, so a heartbeat under
 //!    shorter timings does not take back what an earlier one granted. Taking it back would not be safe: the heartbeat
 //!    may be stored while its response is lost, and then the leader uses its terms while the host uses those of the one
-//!    before. Therefore [`GrantedDeadlines::terms`] returns the later of both. When a host sends a heartbeat, it knows
+//!    before. Therefore [`GrantedDeadlines::next_lease_terms`] returns the later of both. When a host sends a heartbeat, it knows
 //!    everything that it was granted, because it accepts a response only before it sends the next heartbeat. A server
 //!    that restarts in the same session reads the stored heartbeat, which covers everything before it, and counts from
-//!    the time of reading, which is later than the sending ([`GrantedDeadlines::inherited`]). A response that was still on its
+//!    the time of reading, which is later than the sending ([`GrantedDeadlines::from_stored_terms`]). A response that was still on its
 //!    way to the earlier process is lost.
 //! 3. *The leader uses the heartbeat that its fence compares.* It waits at least as long as that heartbeat says, from
 //!    the time when it applied the heartbeat, which is after the sending. The fencing transaction compares that
@@ -79,14 +79,14 @@ pub struct GrantedDeadlines {
 
 impl GrantedDeadlines {
     /// What an earlier process of the same session may have been granted, as the stored heartbeat says.
-    pub fn inherited(stored: LeaseTerms, now_ms: u64) -> Self {
+    pub fn from_stored_terms(stored: LeaseTerms, now_ms: u64) -> Self {
         let mut granted = Self::default();
-        granted.add(now_ms, stored);
+        granted.record_grant(now_ms, stored);
         granted
     }
 
     /// The terms for a heartbeat that is sent now: no less than what is left of earlier grants.
-    pub fn terms(&self, timings: &Timings, now_ms: u64) -> LeaseTerms {
+    pub fn next_lease_terms(&self, timings: &Timings, now_ms: u64) -> LeaseTerms {
         let own = LeaseTerms::from_timings(timings);
         LeaseTerms {
             lease_ms: own.lease_ms.max(self.runs_until_ms.saturating_sub(now_ms)),
@@ -95,7 +95,7 @@ impl GrantedDeadlines {
     }
 
     /// Records that a heartbeat with these terms was committed.
-    pub fn add(&mut self, sent_ms: u64, terms: LeaseTerms) {
+    pub fn record_grant(&mut self, sent_ms: u64, terms: LeaseTerms) {
         let until = |ms: u64| sent_ms.saturating_add(ms);
         self.runs_until_ms = self.runs_until_ms.max(until(terms.lease_ms));
         self.fenced_from_ms = self.fenced_from_ms.max(until(terms.failover_ms));

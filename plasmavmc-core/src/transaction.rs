@@ -44,7 +44,7 @@ pub enum CommitOutcome {
 }
 
 /// The entries that are unique to a VM: its name, number, addresses and exposed ports.
-fn reservations(record: &VmRecord) -> Vec<Entry> {
+fn vm_reservations(record: &VmRecord) -> Vec<Entry> {
     let (vm, spec) = (record.id(), record.spec());
     let addresses = spec.nics.iter().filter_map(Nic::reserved_address);
     let ports = spec.exposed_ports.iter().map(|exposed| exposed.port);
@@ -66,15 +66,15 @@ impl Transaction {
     }
 
     /// Expects the value that was seen, or that there is none.
-    pub fn expect_seen<T>(self, key: Key, seen: Option<&Stored<T>>) -> Self {
+    pub fn expect_unchanged<T>(self, key: Key, seen: Option<&Stored<T>>) -> Self {
         self.expect(key, revision_of(seen))
     }
 
     /// Expects the record, the placement and the status of a VM as they were seen.
     pub(crate) fn expect_vm(self, id: VmId, vm: &VmView) -> Self {
-        self.expect_seen(Key::VmRecord(id), vm.record.as_ref())
-            .expect_seen(Key::Placement(id), vm.placement.as_ref())
-            .expect_seen(Key::Status(id), vm.status.as_ref())
+        self.expect_unchanged(Key::VmRecord(id), vm.record.as_ref())
+            .expect_unchanged(Key::Placement(id), vm.placement.as_ref())
+            .expect_unchanged(Key::Status(id), vm.status.as_ref())
     }
 
     pub fn expect_absent(self, key: Key) -> Self {
@@ -88,7 +88,7 @@ impl Transaction {
         if let Entry::VmRecord(_, record) = &entry
             && record.is_deleted()
         {
-            self.deletes.extend(reservations(record).iter().map(Entry::key));
+            self.deletes.extend(vm_reservations(record).iter().map(Entry::key));
         }
         self.puts.push(entry);
         self
@@ -101,13 +101,13 @@ impl Transaction {
     }
 
     /// Writes a value in place of the one with this revision.
-    pub(crate) fn put_over(self, revision: u64, entry: impl Into<Entry>) -> Self {
+    pub(crate) fn put_if_revision(self, revision: u64, entry: impl Into<Entry>) -> Self {
         let entry = entry.into();
         self.expect(entry.key(), revision).put(entry)
     }
 
     /// Deletes the value that was seen, if there was one.
-    pub(crate) fn delete_seen<T>(self, key: Key, seen: Option<&Stored<T>>) -> Self {
+    pub(crate) fn delete_if_unchanged<T>(self, key: Key, seen: Option<&Stored<T>>) -> Self {
         match seen {
             Some(seen) => self.expect(key.clone(), seen.revision).delete(key),
             None => self,
@@ -135,7 +135,13 @@ impl Transaction {
     }
 
     /// Gives the operation that was seen its next state and step.
-    pub(crate) fn advance(self, seen: &Stored<Operation>, state: OperationState, step: &str, now_ms: u64) -> Self {
+    pub(crate) fn advance_operation(
+        self,
+        seen: &Stored<Operation>,
+        state: OperationState,
+        step: &str,
+        now_ms: u64,
+    ) -> Self {
         self.replace_operation(seen, seen.value.with_state(state, step, now_ms))
     }
 
@@ -152,7 +158,7 @@ impl Transaction {
     }
 
     /// Adds the comparisons, writes and deletions of a transaction that was decided on the same view.
-    pub fn and(mut self, other: Self) -> Self {
+    pub fn merge(mut self, other: Self) -> Self {
         self.expects.extend(other.expects);
         self.puts.extend(other.puts);
         self.deletes.extend(other.deletes);
@@ -161,14 +167,14 @@ impl Transaction {
 
     /// Creates a VM: its record, name, number, addresses and exposed ports, none of which may exist yet.
     pub fn create_vm(self, record: VmRecord) -> Self {
-        let write = reservations(&record).into_iter().fold(self, Self::create);
+        let write = vm_reservations(&record).into_iter().fold(self, Self::create);
         write.create(record)
     }
 
     /// Writes the next version of a VM's record. A name, addresses and exposed ports that are new must be free, and
     /// those that the VM no longer has become free. The caller has to compare the record.
     pub fn update_vm(mut self, from: &VmRecord, to: VmRecord) -> Self {
-        let (had, has) = (reservations(from), reservations(&to));
+        let (had, has) = (vm_reservations(from), vm_reservations(&to));
         let gone = had.iter().filter(|entry| !has.contains(entry));
         self.deletes.extend(gone.map(Entry::key));
         let new = has.into_iter().filter(|entry| !had.contains(entry));
@@ -178,8 +184,8 @@ impl Transaction {
     /// Deletes everything that is left of a deleted VM, if it is as it was seen.
     pub fn purge_vm(self, id: VmId, vm: &VmView) -> Self {
         self.expect_vm(id, vm)
-            .delete_seen(Key::Replicas(id), vm.replicas.as_ref())
-            .delete_seen(Key::Snapshots(id), vm.restore_points.as_ref())
+            .delete_if_unchanged(Key::Replicas(id), vm.replicas.as_ref())
+            .delete_if_unchanged(Key::Snapshots(id), vm.restore_points.as_ref())
             .delete(Key::VmRecord(id))
             .delete(Key::Placement(id))
             .delete(Key::Status(id))
@@ -203,7 +209,7 @@ impl Transaction {
     }
 
     /// Whether everything that it expects holds in a view.
-    pub fn holds_in(&self, view: &ClusterView) -> bool {
+    pub fn preconditions_hold(&self, view: &ClusterView) -> bool {
         let mut expects = self.expects.iter();
         let is_later = |(host, heartbeat): &(HostId, Heartbeat)| {
             let stored = view.hosts.get(host).and_then(|host| host.heartbeat.as_ref());
@@ -214,7 +220,7 @@ impl Transaction {
 
     /// Returns the outcome of this transaction, from a view that was read after it was sent.
     pub fn outcome_in(&self, view: &ClusterView) -> CommitOutcome {
-        if self.holds_in(view) {
+        if self.preconditions_hold(view) {
             return CommitOutcome::Pending;
         }
         // No other transaction creates an operation with the same id, and operations are kept after their end.
@@ -235,7 +241,7 @@ impl Transaction {
     /// Applies it to a view, as the store would at this revision: for models and simulations. `false`: it does not
     /// hold, and nothing was changed.
     pub fn apply_to(&self, view: &mut ClusterView, revision: u64) -> bool {
-        if !self.holds_in(view) {
+        if !self.preconditions_hold(view) {
             return false;
         }
         self.deletes.iter().for_each(|key| drop(view.remove(key)));

@@ -12,7 +12,7 @@ use plasmavmc_types::{
 use serde::{Deserialize, Serialize};
 
 /// The kind of a decision that says what a VM waits for.
-pub const WAIT: &str = "wait";
+pub const WAIT_DECISION_KIND: &str = "wait";
 
 /// The id of a value that exists once in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,17 +38,17 @@ impl FromStr for SingletonId {
 pub struct StoreFormat;
 
 impl StoreFormat {
-    pub const NUMBER: u32 = 2;
+    pub const VERSION: u32 = 2;
 }
 
 impl TryFrom<u32> for StoreFormat {
     type Error = String;
 
     fn try_from(number: u32) -> Result<Self, String> {
-        if number == Self::NUMBER {
+        if number == Self::VERSION {
             return Ok(Self);
         }
-        let known = Self::NUMBER;
+        let known = Self::VERSION;
         Err(format!(
             "format {number} is not supported by this version, which uses format {known}"
         ))
@@ -57,7 +57,7 @@ impl TryFrom<u32> for StoreFormat {
 
 impl From<StoreFormat> for u32 {
     fn from(_: StoreFormat) -> Self {
-        StoreFormat::NUMBER
+        StoreFormat::VERSION
     }
 }
 
@@ -67,7 +67,7 @@ pub struct ClusterConfig {
     pub format: StoreFormat,
     pub timings: Timings,
     pub placement: PlacementMode,
-    pub recovery: Recovery,
+    pub recovery: QuorumRecovery,
     /// New guests with cloud-init get these if none are given for them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ssh_keys: Vec<SshKey>,
@@ -106,21 +106,21 @@ pub enum PlacementMode {
 
 /// Records that the cluster lost its majority and continued with the data of one member or of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Recovery {
+pub struct QuorumRecovery {
     /// Higher than that of every earlier recovery; 0: there was none.
     pub generation: u32,
     pub at_ms: u64,
 }
 
 /// Generations count minutes from the start of 2026, because a backup does not know of the recoveries after it.
-const EPOCH_MS: u64 = 1_767_225_600_000;
+const RECOVERY_EPOCH_MS: u64 = 1_767_225_600_000;
 const MINUTE_MS: u64 = 60_000;
 
-impl Recovery {
+impl QuorumRecovery {
     /// The next recovery.
     #[must_use]
     pub fn next(self, now_ms: u64) -> Self {
-        let minutes = now_ms.saturating_sub(EPOCH_MS) / MINUTE_MS;
+        let minutes = now_ms.saturating_sub(RECOVERY_EPOCH_MS) / MINUTE_MS;
         let by_clock = u32::try_from(minutes).unwrap_or(u32::MAX);
         Self {
             generation: by_clock.max(self.generation.saturating_add(1)),
@@ -129,8 +129,8 @@ impl Recovery {
     }
 
     /// Below all incarnations that are assigned from now on.
-    pub fn floor(self) -> Incarnation {
-        Incarnation::floor(self.generation)
+    pub fn incarnation_floor(self) -> Incarnation {
+        Incarnation::generation_floor(self.generation)
     }
 }
 

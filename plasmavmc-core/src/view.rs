@@ -252,7 +252,10 @@ impl ClusterView {
     /// The bridge of each network on this host, whether the bridge exists or not.
     pub fn bridges_on(&self, host: HostId) -> BTreeMap<ShortName, BridgeName> {
         let bridge = |(name, network): (&ShortName, &Stored<Network>)| {
-            Some((name.clone(), network.value.bridge_on(self.host_record(host)?.name())))
+            Some((
+                name.clone(),
+                network.value.bridge_on_host(self.host_record(host)?.name()),
+            ))
         };
         self.networks.iter().filter_map(bridge).collect()
     }
@@ -267,7 +270,7 @@ impl ClusterView {
                 network.is_some_and(|network| match &network.kind {
                     NetworkKind::Lan(lan) => {
                         let takes_cards = lan.direct || lan.vlan.is_some();
-                        facts.bridges.contains(lan.bridge_on(host)) || (takes_cards && facts.uplink.is_some())
+                        facts.bridges.contains(lan.bridge_on_host(host)) || (takes_cards && facts.uplink.is_some())
                     }
                     // Each host makes its part when the first VM needs it.
                     NetworkKind::Private(_) => true,
@@ -286,7 +289,7 @@ impl ClusterView {
         match &self.networks.get(network)?.value.kind {
             // VMs in a VLAN are always on a bridge.
             NetworkKind::Lan(lan)
-                if lan.direct && lan.vlan.is_none() && !facts.bridges.contains(lan.bridge_on(host)) =>
+                if lan.direct && lan.vlan.is_none() && !facts.bridges.contains(lan.bridge_on_host(host)) =>
             {
                 facts.uplink.as_ref()
             }
@@ -303,7 +306,7 @@ impl ClusterView {
     }
 
     /// The epoch of a host's session, if that is open.
-    pub fn open_epoch(&self, host: HostId) -> Option<Epoch> {
+    pub fn open_session_epoch(&self, host: HostId) -> Option<Epoch> {
         let session = &self.hosts.get(&host)?.session.as_ref()?.value;
         session.is_open().then_some(session.epoch)
     }
@@ -314,7 +317,7 @@ impl ClusterView {
             .operations
             .values()
             .filter(|operation| {
-                operation.value.lifecycle().is_some_and(|(of, _)| of == vm) && !operation.value.is_finished()
+                operation.value.as_lifecycle().is_some_and(|(of, _)| of == vm) && !operation.value.is_finished()
             })
             .collect();
         open.sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
@@ -329,12 +332,12 @@ pub struct HeartbeatAges {
     pub age_ms: BTreeMap<HostId, u64>,
     /// How long the reader has been the leader; `None`: it is not.
     pub leading_for_ms: Option<u64>,
-    pub contact: ObserverContact,
+    pub contact: ObserverConnectivity,
 }
 
 /// The reader's own connectivity: the silence of a host proves nothing while the reader receives nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct ObserverContact {
+pub struct ObserverConnectivity {
     /// How long ago a majority confirmed that the reader leads; `None`: never.
     pub quorum_age_ms: Option<u64>,
     /// How long commits have arrived without a gap of more than two heartbeats.

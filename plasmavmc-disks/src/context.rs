@@ -75,12 +75,14 @@ impl DiskContext {
     }
 
     /// The user and group that QEMU and the storage daemons run as.
-    pub(crate) fn user(&self) -> Option<(u32, u32)> {
+    pub(crate) fn qemu_uid_gid(&self) -> Option<(u32, u32)> {
         self.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
     }
 
-    pub(crate) fn daemon(&self) -> StorageDaemon {
-        StorageDaemon { user: self.user() }
+    pub(crate) fn storage_daemon(&self) -> StorageDaemon {
+        StorageDaemon {
+            user: self.qemu_uid_gid(),
+        }
     }
 
     /// Fails unless all storage of a VM answers.
@@ -97,9 +99,9 @@ impl DiskContext {
     ) -> Result<VmResources, StorageError> {
         let (pools, files, spec, made) = (Arc::clone(&self.pools), self.files.clone(), spec.clone(), made.clone());
         let resolved = tokio::task::spawn_blocking(move || {
-            pools.check(&spec)?;
+            pools.check_mounted(&spec)?;
             let images = pools.resolve_paths(vm, &spec, &made);
-            let mut refusals = files.check(&spec);
+            let mut refusals = files.check_spec(&spec);
             refusals.extend(pools::check_symlinks(&images));
             if refusals.is_empty() {
                 Ok(VmResources {
@@ -121,7 +123,7 @@ impl DiskContext {
     pub async fn ensure_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
             if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
-                self.images.ensure(pool, volume).await?;
+                self.images.ensure_in_pool(pool, volume).await?;
             }
         }
         self.ensure_isos(spec).await
@@ -143,7 +145,7 @@ impl DiskContext {
     pub async fn ensure_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
             if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {
-                self.images.ensure(pool, volume).await?;
+                self.images.ensure_in_pool(pool, volume).await?;
             }
         }
         Ok(())

@@ -9,7 +9,7 @@ use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{DiskLocation, VmSpec};
 
 /// The system creates the links in this directory, and they point to devices.
-const DEVICES: &str = "/dev";
+const DEV_DIR: &str = "/dev";
 
 /// The rules of this host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -23,23 +23,23 @@ pub struct HostFilePolicy {
 impl HostFilePolicy {
     /// Checks every file that the VM names. May hang with its storage. A missing file is reported later, when it is
     /// opened.
-    pub fn check(&self, spec: &VmSpec) -> Vec<PreflightError> {
+    pub fn check_spec(&self, spec: &VmSpec) -> Vec<PreflightError> {
         let check = |(field, path): (String, &Path)| {
             let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-            self.refusal(path, &real)
+            self.refusal_reason(path, &real)
                 .map(|reason| PreflightError::new(field, reason))
         };
         referenced_files(spec).into_iter().filter_map(check).collect()
     }
 
-    fn refusal(&self, path: &Path, real: &Path) -> Option<PreflightReason> {
+    fn refusal_reason(&self, path: &Path, real: &Path) -> Option<PreflightReason> {
         if !self.allow.iter().any(|directory| path.starts_with(directory)) {
             return Some(PreflightReason::NotAllowed {
                 path: path.to_owned(),
                 allowed: self.allow.clone(),
             });
         }
-        if path != real && !path.starts_with(DEVICES) {
+        if path != real && !path.starts_with(DEV_DIR) {
             let (path, real) = (path.to_owned(), real.to_owned());
             return Some(PreflightReason::Symlink { path, real });
         }
@@ -121,7 +121,7 @@ mod tests {
                 initrd: Some(path(file)),
                 cmdline: String::new(),
             });
-            let refusals = files.check(&VmSpec::new(fields).unwrap());
+            let refusals = files.check_spec(&VmSpec::new(fields).unwrap());
             let told: Vec<&str> = refusals.iter().map(|refused| refused.field.as_str()).collect();
             match expected {
                 None => assert_eq!(refusals, []),
@@ -149,10 +149,10 @@ mod tests {
             ..files.clone()
         };
         assert!(matches!(
-            everything.refusal(&path("state/log"), &path("state/log")),
+            everything.refusal_reason(&path("state/log"), &path("state/log")),
             Some(PreflightReason::Reserved { .. })
         ));
         let by_id = Path::new("/dev/disk/by-id/x");
-        assert_eq!(everything.refusal(by_id, Path::new("/dev/sdz")), None);
+        assert_eq!(everything.refusal_reason(by_id, Path::new("/dev/sdz")), None);
     }
 }

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use crate::records::CgroupBaseline;
 
 /// Records how many OOM kills the cgroup has counted so far: the directory may have been used before.
-pub fn mark(directory: &str) -> CgroupBaseline {
+pub fn record_oom_baseline(directory: &str) -> CgroupBaseline {
     CgroupBaseline {
         directory: directory.to_owned(),
         oom_kills_before: oom_kills(directory),
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn where_nothing_can_be_frozen_nothing_appears() {
         let directory = tempfile::tempdir().expect("a directory");
-        let mark = mark(directory.path().to_str().expect("a plain path"));
+        let mark = record_oom_baseline(directory.path().to_str().expect("a plain path"));
         assert!(!set_frozen(&mark, true).expect("no error"));
         assert_eq!(fs::read_dir(directory.path()).expect("a look").count(), 0);
         let file = directory.path().join("cgroup.freeze");
@@ -84,7 +84,7 @@ mod tests {
         let path = directory.path().to_str().expect("a plain path");
         let events = directory.path().join("memory.events");
         fs::write(&events, "oom_kill 1\n").expect("written");
-        let mark = mark(path);
+        let mark = record_oom_baseline(path);
         assert!(!ran_out_of_memory(&mark));
         fs::write(&events, "oom_kill 2\n").expect("written");
         assert!(ran_out_of_memory(&mark));

@@ -19,13 +19,13 @@ use std::process::ExitCode;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// The command-line argument that makes this program a reader.
-pub const COMMAND: &str = "read-claims";
+pub const READER_SUBCOMMAND: &str = "read-claims";
 
 /// If a VM's claims directory has more entries than this, the reader prints no number for it.
-const MAX_ENTRIES: usize = 100_000;
+const MAX_DIR_ENTRIES: usize = 100_000;
 
 /// Prints the result of each directory at once, so that a directory that hangs does not hide earlier results.
-pub fn run(directories: impl Iterator<Item = String>) -> ExitCode {
+pub fn run_reader(directories: impl Iterator<Item = String>) -> ExitCode {
     // Only the guard needs this process, and it should be the first to be killed when memory is short. Both calls may
     // fail.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
@@ -34,7 +34,7 @@ pub fn run(directories: impl Iterator<Item = String>) -> ExitCode {
     for directory in directories {
         match highest_claim(&directory) {
             Ok(None) => {}
-            Ok(Some(number)) => all_read &= print(number).is_ok(),
+            Ok(Some(number)) => all_read &= print_claim_number(number).is_ok(),
             Err(_) => all_read = false,
         }
     }
@@ -42,7 +42,7 @@ pub fn run(directories: impl Iterator<Item = String>) -> ExitCode {
 }
 
 /// Uses a single write, so that the guard reads the whole line.
-fn print(number: u64) -> io::Result<()> {
+fn print_claim_number(number: u64) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(format!("{number}\n").as_bytes())?;
     stdout.flush()
@@ -51,11 +51,11 @@ fn print(number: u64) -> io::Result<()> {
 fn highest_claim(directory: &str) -> io::Result<Option<u64>> {
     let mut highest = None;
     for (count, entry) in fs::read_dir(directory)?.enumerate() {
-        if count >= MAX_ENTRIES {
+        if count >= MAX_DIR_ENTRIES {
             return Err(io::Error::other("too many directory entries"));
         }
         let entry = entry?;
-        let number = entry.file_name().to_str().and_then(parse);
+        let number = entry.file_name().to_str().and_then(parse_claim_number);
         if number > highest && entry.file_type()?.is_file() {
             highest = number;
         }
@@ -64,7 +64,7 @@ fn highest_claim(directory: &str) -> io::Result<Option<u64>> {
 }
 
 /// Parses the name of a claim or a line from a reader. Accepts only the canonical form of the number.
-pub fn parse(text: &str) -> Option<u64> {
+pub fn parse_claim_number(text: &str) -> Option<u64> {
     let number: u64 = text.parse().ok()?;
     (number.to_string() == text).then_some(number)
 }
@@ -88,7 +88,7 @@ mod tests {
             ("", None),
             ("seven", None),
         ] {
-            assert_eq!(parse(name), expected, "{name:?}");
+            assert_eq!(parse_claim_number(name), expected, "{name:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use plasmavmc_types::VmId;
 
 /// The start time of a process in clock ticks since boot: field 22 of its stat file. An exec does not change it.
-pub fn start_ticks(pid: i32) -> io::Result<u64> {
+pub fn process_start_ticks(pid: i32) -> io::Result<u64> {
     let stat = fs::read(format!("/proc/{pid}/stat"))?;
     parse_start_ticks(&stat)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("cannot parse /proc/{pid}/stat")))
@@ -32,7 +32,7 @@ pub enum CommandLineMatch {
 }
 
 /// Looks for the VM's id on the command line of a process.
-pub fn command_line(pid: i32, vm: VmId) -> io::Result<CommandLineMatch> {
+pub fn match_command_line(pid: i32, vm: VmId) -> io::Result<CommandLineMatch> {
     let found = fs::read(format!("/proc/{pid}/cmdline"))?;
     let id = vm.to_string();
     Ok(match found.windows(id.len()).any(|window| window == id.as_bytes()) {
@@ -73,10 +73,10 @@ mod tests {
     #[test]
     fn this_process_is_itself_and_no_vm() {
         let pid = rustix::process::getpid().as_raw_nonzero().get();
-        assert!(start_ticks(pid).expect("own stat") > 0);
+        assert!(process_start_ticks(pid).expect("own stat") > 0);
         let stranger = VmId::from_uuid(uuid::Uuid::new_v4());
         assert_eq!(
-            command_line(pid, stranger).expect("own command line"),
+            match_command_line(pid, stranger).expect("own command line"),
             CommandLineMatch::Other
         );
     }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use plasmavmc_guard::daemon::{CAN_RESUME, Guard, GuardError, GuardOptions};
+use plasmavmc_guard::daemon::{EXIT_CAN_RESUME, Guard, GuardError, GuardOptions};
 use plasmavmc_guard::startup::{self, EXIT_LOCKED};
 use plasmavmc_guard::{claims, daemon, launch, sentinel};
 
@@ -34,7 +34,7 @@ enum Invocation {
 }
 
 fn main() -> ExitCode {
-    let invocation = match parse(std::env::args().skip(1)) {
+    let invocation = match parse_invocation(std::env::args().skip(1)) {
         Ok(invocation) => invocation,
         Err(problem) => {
             eprintln!("plasmavmc-guard: {problem}\n\n{USAGE}");
@@ -43,10 +43,10 @@ fn main() -> ExitCode {
     };
     match invocation {
         Invocation::Launch => launch::run(),
-        Invocation::CanResume(version) if daemon::can_resume(&version) => ExitCode::from(CAN_RESUME),
+        Invocation::CanResume(version) if daemon::can_resume(&version) => ExitCode::from(EXIT_CAN_RESUME),
         Invocation::CanResume(_) => ExitCode::FAILURE,
         Invocation::Sentinel => sentinel::run(),
-        Invocation::ReadClaims => claims::run(std::env::args().skip(2)),
+        Invocation::ReadClaims => claims::run_reader(std::env::args().skip(2)),
         Invocation::Help => {
             print!("{USAGE}");
             ExitCode::SUCCESS
@@ -55,16 +55,16 @@ fn main() -> ExitCode {
             println!("plasmavmc-guard {}", env!("CARGO_PKG_VERSION"));
             ExitCode::SUCCESS
         }
-        Invocation::Run(options) => finish(Guard::start(options).and_then(|mut guard| {
+        Invocation::Run(options) => to_exit_code(Guard::start(options).and_then(|mut guard| {
             startup::notify_ready();
             guard.run()
         })),
-        Invocation::Resume => finish(Guard::resume().and_then(|mut guard| guard.run())),
-        Invocation::Start(options) => finish(startup::start(&options)),
+        Invocation::Resume => to_exit_code(Guard::resume_after_upgrade().and_then(|mut guard| guard.run())),
+        Invocation::Start(options) => to_exit_code(startup::start_in_background(&options)),
     }
 }
 
-fn finish<E: Into<anyhow::Error>>(outcome: Result<(), E>) -> ExitCode {
+fn to_exit_code<E: Into<anyhow::Error>>(outcome: Result<(), E>) -> ExitCode {
     let Err(error) = outcome.map_err(Into::into) else {
         return ExitCode::SUCCESS;
     };
@@ -80,16 +80,16 @@ fn finish<E: Into<anyhow::Error>>(outcome: Result<(), E>) -> ExitCode {
     }
 }
 
-fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, String> {
+fn parse_invocation(mut arguments: impl Iterator<Item = String>) -> Result<Invocation, String> {
     let command = arguments.next().ok_or("a command is required")?;
     match command.as_str() {
         "run" => parse_options(arguments).map(Invocation::Run),
         "start" => parse_options(arguments).map(Invocation::Start),
-        launch::COMMAND => Ok(Invocation::Launch),
+        launch::LAUNCHER_SUBCOMMAND => Ok(Invocation::Launch),
         daemon::RESUME_COMMAND => Ok(Invocation::Resume),
         daemon::CHECK_COMMAND => Ok(Invocation::CanResume(arguments.next().unwrap_or_default())),
-        sentinel::COMMAND => Ok(Invocation::Sentinel),
-        claims::COMMAND => Ok(Invocation::ReadClaims),
+        sentinel::SENTINEL_SUBCOMMAND => Ok(Invocation::Sentinel),
+        claims::READER_SUBCOMMAND => Ok(Invocation::ReadClaims),
         "--help" | "-h" | "help" => Ok(Invocation::Help),
         "--version" | "-V" => Ok(Invocation::Version),
         other => Err(format!("unknown command {other:?}")),

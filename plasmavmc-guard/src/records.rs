@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{ChildExit, ChildKey, Lease};
 
-const LOCK: &str = "guard.lock";
-const RECORDS: &str = "children";
+const LOCK_FILE: &str = "guard.lock";
+const RECORDS_DIR: &str = "children";
 /// The attempts take half a second together. The lock is normally free within milliseconds.
 const LOCK_ATTEMPTS: u32 = 50;
 const LOCK_RETRY_INTERVAL: Timespec = Timespec {
@@ -113,7 +113,7 @@ fn io_error(action: &'static str) -> impl FnOnce(io::Error) -> DirectoryError {
 
 /// Creates the directory if it is missing, changes into it, and locks it until the returned descriptor is closed. From
 /// then on all paths are relative to it.
-pub fn enter_and_lock(directory: &Path) -> Result<OwnedFd, DirectoryError> {
+pub fn chdir_and_lock(directory: &Path) -> Result<OwnedFd, DirectoryError> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
     builder
@@ -125,11 +125,11 @@ pub fn enter_and_lock(directory: &Path) -> Result<OwnedFd, DirectoryError> {
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(LOCK)
+        .open(LOCK_FILE)
         .map_err(io_error("open the guard's lock file"))?;
     acquire_lock(&lock)?;
     builder
-        .create(RECORDS)
+        .create(RECORDS_DIR)
         .map_err(io_error("create the records directory"))?;
     Ok(lock.into())
 }
@@ -171,7 +171,7 @@ pub struct RecordFile {
 /// Reads all records. Deletes files that an interrupted write left behind.
 pub fn read_all() -> io::Result<Vec<RecordFile>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(RECORDS)? {
+    for entry in fs::read_dir(RECORDS_DIR)? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         if name.ends_with(".json") {
             let record = read(&name);
@@ -186,11 +186,11 @@ pub fn read_all() -> io::Result<Vec<RecordFile>> {
 
 /// Deletes a record by the file name that [`read_all`] returned.
 pub fn remove_by_file_name(name: &str) -> io::Result<()> {
-    remove_if_exists(&format!("{RECORDS}/{name}"))
+    remove_if_exists(&format!("{RECORDS_DIR}/{name}"))
 }
 
 fn read(name: &str) -> Result<ChildRecord, String> {
-    let file = File::open(format!("{RECORDS}/{name}")).map_err(|error| error.to_string())?;
+    let file = File::open(format!("{RECORDS_DIR}/{name}")).map_err(|error| error.to_string())?;
     let text = io::read_to_string(io::Read::take(file, MAX_RECORD_BYTES)).map_err(|error| error.to_string())?;
     let record: ChildRecord = serde_json::from_str(&text).map_err(|error| format!("invalid record: {error}"))?;
     if record.v != VERSION {
@@ -207,7 +207,7 @@ fn file_name(vm: VmId) -> String {
 }
 
 fn path_of(vm: VmId) -> String {
-    format!("{RECORDS}/{}", file_name(vm))
+    format!("{RECORDS_DIR}/{}", file_name(vm))
 }
 
 fn remove_if_exists(path: &str) -> io::Result<()> {

@@ -27,7 +27,7 @@ use crate::wire::socket::{self, ReceiveOutcome};
 use crate::{priority, sys};
 
 /// The command-line argument that makes this program a sentinel.
-pub const COMMAND: &str = "stop-on-death";
+pub const SENTINEL_SUBCOMMAND: &str = "stop-on-death";
 
 const DESCRIPTORS_PER_PACKET: usize = 200;
 /// Signals that may be meant for the guard and must not terminate its sentinel too.
@@ -79,7 +79,7 @@ pub fn start<'a>(children: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<S
     for chunk in children.chunks(DESCRIPTORS_PER_PACKET) {
         socket::send(&ours, b"children", chunk)?;
     }
-    let started = process::start(Path::new(SELF_EXE), &[COMMAND], Some(theirs.as_fd()), None)?;
+    let started = process::start(Path::new(SELF_EXE), &[SENTINEL_SUBCOMMAND], Some(theirs.as_fd()), None)?;
     Ok(Sentinel {
         socket: ours,
         pidfd: started.pidfd,
@@ -94,7 +94,7 @@ impl Sentinel {
     }
 
     /// Adds a child for the sentinel to stop.
-    pub fn watch(&self, child: &OwnedFd) -> io::Result<()> {
+    pub fn watch_child(&self, child: &OwnedFd) -> io::Result<()> {
         Ok(socket::send(&self.socket, b"children", &[child.as_fd()])?)
     }
 }

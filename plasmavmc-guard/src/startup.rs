@@ -19,8 +19,8 @@ use crate::wire::socket;
 pub const EXIT_LOCKED: u8 = 3;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-const READY: &[u8] = b"ready\n";
-const LOG: &str = "guard.log";
+const READY_MESSAGE: &[u8] = b"ready\n";
+const LOG_FILE: &str = "guard.log";
 /// A larger log is truncated at the next start.
 const MAX_LOG_BYTES: u64 = 1024 * 1024;
 
@@ -28,14 +28,16 @@ const MAX_LOG_BYTES: u64 = 1024 * 1024;
 pub fn notify_ready() {
     // Errors are harmless: a parent that has exited needs no notification, and without /dev/null the pipe just stays
     // open.
-    let _ = io::stdout().write_all(READY).and_then(|()| io::stdout().flush());
+    let _ = io::stdout()
+        .write_all(READY_MESSAGE)
+        .and_then(|()| io::stdout().flush());
     if let Ok(dev_null) = OpenOptions::new().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(&dev_null);
     }
 }
 
 /// Returns when a guard serves the directory. A guard started here is orphaned when this process exits.
-pub fn start(options: &GuardOptions) -> Result<()> {
+pub fn start_in_background(options: &GuardOptions) -> Result<()> {
     if socket::connect(&options.directory).is_ok() {
         return Ok(());
     }
@@ -48,7 +50,7 @@ pub fn start(options: &GuardOptions) -> Result<()> {
     // The guard exited, or closed its output without becoming ready.
     let code = wait_for_exit(&mut guard, deadline)?;
     if code != Some(i32::from(EXIT_LOCKED)) {
-        let log = options.directory.join(LOG);
+        let log = options.directory.join(LOG_FILE);
         bail!("the guard did not start (exit code {code:?}): see {}", log.display());
     }
     wait_for_other_guard(options, deadline)
@@ -62,7 +64,7 @@ fn spawn_guard(options: &GuardOptions) -> Result<Child> {
         .mode(0o700)
         .create(directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
-    let path = directory.join(LOG);
+    let path = directory.join(LOG_FILE);
     let log = OpenOptions::new().append(true).create(true).mode(0o600).open(&path);
     let log = log.with_context(|| format!("cannot open {}", path.display()))?;
     if log.metadata()?.len() > MAX_LOG_BYTES {
@@ -86,9 +88,9 @@ fn wait_for_ready(mut stdout: ChildStdout, deadline: Instant) -> Result<bool> {
     if !is_readable_within(&stdout, left)? {
         bail!("the guard did not start listening within {START_TIMEOUT:?}");
     }
-    let mut word = [0; READY.len()];
+    let mut word = [0; READY_MESSAGE.len()];
     match io::Read::read_exact(&mut stdout, &mut word) {
-        Ok(()) => Ok(word == READY),
+        Ok(()) => Ok(word == READY_MESSAGE),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
         Err(error) => Err(error.into()),
     }
@@ -110,7 +112,7 @@ fn wait_for_other_guard(options: &GuardOptions, deadline: Instant) -> Result<()>
     while Instant::now() < deadline {
         match socket::connect(&options.directory) {
             Ok(_) => return Ok(()),
-            Err(_) => pause(Duration::from_millis(5))?,
+            Err(_) => sleep(Duration::from_millis(5))?,
         }
     }
     bail!(
@@ -127,7 +129,7 @@ fn is_readable_within(source: impl AsFd, timeout: Duration) -> Result<bool> {
     Ok(ready > 0)
 }
 
-fn pause(time: Duration) -> Result<()> {
+fn sleep(time: Duration) -> Result<()> {
     poll(&mut [], Some(&Timespec::try_from(time)?))?;
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::IdentityError;
 const CERTIFICATE_FILE: &str = "ca.pem";
 const KEY_FILE: &str = "ca.key";
 /// The directory of an authority that is to replace the present one.
-pub(crate) const NEXT_DIR: &str = "next";
+pub(crate) const NEXT_CA_DIR: &str = "next";
 /// It is the same for all clusters, so that an issuer can be made from the key alone.
 const COMMON_NAME: &str = "PlasmaVMC cluster";
 
@@ -28,7 +28,7 @@ const COMMON_NAME: &str = "PlasmaVMC cluster";
 pub struct Fingerprint([u8; 32]);
 
 impl Fingerprint {
-    pub fn of(certificate: &CertificateDer<'_>) -> Self {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Self {
         Self(Sha256::digest(certificate).into())
     }
 }
@@ -75,7 +75,7 @@ impl Authority {
     /// A new one, for a new cluster.
     pub fn generate() -> Result<Self, IdentityError> {
         let key = KeyPair::generate()?;
-        let certificate = parameters().self_signed(&key)?;
+        let certificate = ca_certificate_params().self_signed(&key)?;
         Ok(Self {
             certificate: certificate.der().clone(),
             certificate_pem: certificate.pem(),
@@ -97,14 +97,14 @@ impl Authority {
 
     /// Loads the authority from a directory of a host, if it is there.
     pub fn load(directory: &Path) -> Result<Option<Self>, IdentityError> {
-        match Self::read(directory)? {
+        match Self::read_pem_files(directory)? {
             // A rotation is in progress, or was interrupted.
-            None => Self::read(&directory.join(NEXT_DIR)),
+            None => Self::read_pem_files(&directory.join(NEXT_CA_DIR)),
             found => Ok(found),
         }
     }
 
-    pub(crate) fn read(directory: &Path) -> Result<Option<Self>, IdentityError> {
+    pub(crate) fn read_pem_files(directory: &Path) -> Result<Option<Self>, IdentityError> {
         let read = |name: &str| {
             let path = directory.join(name);
             fs::read_to_string(&path).map_err(|source| IdentityError::Io { path, source })
@@ -144,7 +144,7 @@ impl Authority {
     }
 
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.certificate)
+        Fingerprint::from_certificate(&self.certificate)
     }
 
     pub fn certificate_pem(&self) -> &str {
@@ -157,7 +157,7 @@ impl Authority {
     }
 
     pub(crate) fn issuer(&self) -> Result<Issuer<'static, KeyPair>, IdentityError> {
-        Ok(Issuer::new(parameters(), KeyPair::from_pem(&self.key_pem)?))
+        Ok(Issuer::new(ca_certificate_params(), KeyPair::from_pem(&self.key_pem)?))
     }
 }
 
@@ -170,7 +170,7 @@ pub(crate) fn remove_certificate(directory: &Path) -> Result<(), IdentityError> 
     }
 }
 
-fn parameters() -> CertificateParams {
+fn ca_certificate_params() -> CertificateParams {
     let mut parameters = CertificateParams::default();
     parameters.distinguished_name.push(DnType::CommonName, COMMON_NAME);
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

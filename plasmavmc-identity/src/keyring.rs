@@ -12,10 +12,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use crate::authority::{NEXT_DIR, remove_certificate};
+use crate::authority::{NEXT_CA_DIR, remove_certificate};
 use crate::{Authority, Fingerprint, HostTls, IdentityError};
 
-const OLD_DIR: &str = "old";
+const OLD_CA_DIR: &str = "old";
 
 /// The authorities of this host. Its TLS configurations follow them.
 #[derive(Debug)]
@@ -35,17 +35,17 @@ struct AuthoritySet {
 impl Keyring {
     /// Opens the keyring in a directory, from which the given active CA was loaded.
     pub fn open(directory: &Path, active: Authority, tls: HostTls) -> Result<Self, IdentityError> {
-        if Authority::read(directory)?.is_none() {
+        if Authority::read_pem_files(directory)?.is_none() {
             // The host was stopped while it activated the new CA.
             active.save(directory)?;
         }
         let is_other = |other: &Authority| other.fingerprint() != active.fingerprint();
         let keys = AuthoritySet {
-            next: Authority::read(&directory.join(NEXT_DIR))?.filter(is_other),
-            old: Authority::read(&directory.join(OLD_DIR))?.filter(is_other),
+            next: Authority::read_pem_files(&directory.join(NEXT_CA_DIR))?.filter(is_other),
+            old: Authority::read_pem_files(&directory.join(OLD_CA_DIR))?.filter(is_other),
             active,
         };
-        keys.apply(&tls, directory)?;
+        keys.apply_to_tls(&tls, directory)?;
         Ok(Self {
             directory: directory.to_owned(),
             tls,
@@ -54,7 +54,7 @@ impl Keyring {
     }
 
     /// The CA whose certificates this host presents.
-    pub fn active(&self) -> Authority {
+    pub fn active_ca(&self) -> Authority {
         self.lock().keys.active.clone()
     }
 
@@ -69,7 +69,7 @@ impl Keyring {
 }
 
 impl AuthoritySet {
-    fn apply(&self, tls: &HostTls, directory: &Path) -> Result<(), IdentityError> {
+    fn apply_to_tls(&self, tls: &HostTls, directory: &Path) -> Result<(), IdentityError> {
         let others: Vec<&Authority> = self.next.iter().chain(&self.old).collect();
         tls.trust(&self.active, &others, directory)
     }
@@ -84,21 +84,21 @@ pub struct LockedKeyring<'a> {
 }
 
 impl LockedKeyring<'_> {
-    pub fn active(&self) -> Fingerprint {
+    pub fn active_fingerprint(&self) -> Fingerprint {
         self.keys.active.fingerprint()
     }
 
-    pub fn next(&self) -> Option<Fingerprint> {
+    pub fn next_fingerprint(&self) -> Option<Fingerprint> {
         self.keys.next.as_ref().map(Authority::fingerprint)
     }
 
-    pub fn has_old(&self) -> bool {
+    pub fn has_old_ca(&self) -> bool {
         self.keys.old.is_some()
     }
 
     /// Also trusts this CA from now on. Leftovers of an earlier rotation are dropped.
-    pub fn trust_next(&mut self, next: Authority) -> Result<(), IdentityError> {
-        next.save(&self.directory.join(NEXT_DIR))?;
+    pub fn trust_next_ca(&mut self, next: Authority) -> Result<(), IdentityError> {
+        next.save(&self.directory.join(NEXT_CA_DIR))?;
         // Other hosts may soon present its certificates, so the new directory must survive a power loss.
         let synced = fs::File::open(self.directory).and_then(|directory| directory.sync_all());
         synced.map_err(|source| IdentityError::Io {
@@ -110,27 +110,27 @@ impl LockedKeyring<'_> {
             next: Some(next),
             old: None,
         })?;
-        remove(&self.directory.join(OLD_DIR))
+        remove_ca_directory(&self.directory.join(OLD_CA_DIR))
     }
 
     /// Presents certificates of the next CA, and still trusts the previous one.
-    pub fn activate_next(&mut self) -> Result<(), IdentityError> {
+    pub fn activate_next_ca(&mut self) -> Result<(), IdentityError> {
         let Some(next) = self.keys.next.clone() else {
             return Ok(());
         };
         let old = self.keys.active.clone();
-        old.save(&self.directory.join(OLD_DIR))?;
+        old.save(&self.directory.join(OLD_CA_DIR))?;
         next.save(self.directory)?;
         self.replace_keys(AuthoritySet {
             active: next,
             next: None,
             old: Some(old),
         })?;
-        remove(&self.directory.join(NEXT_DIR))
+        remove_ca_directory(&self.directory.join(NEXT_CA_DIR))
     }
 
     /// Trusts only the active CA from now on.
-    pub fn drop_inactive(&mut self) -> Result<(), IdentityError> {
+    pub fn drop_inactive_cas(&mut self) -> Result<(), IdentityError> {
         remove_inactive_authorities(self.directory)?;
         self.replace_keys(AuthoritySet {
             active: self.keys.active.clone(),
@@ -140,7 +140,7 @@ impl LockedKeyring<'_> {
     }
 
     fn replace_keys(&mut self, keys: AuthoritySet) -> Result<(), IdentityError> {
-        keys.apply(self.tls, self.directory)?;
+        keys.apply_to_tls(self.tls, self.directory)?;
         *self.keys = keys;
         Ok(())
     }
@@ -148,11 +148,11 @@ impl LockedKeyring<'_> {
 
 /// Removes all CAs from a directory except the active one.
 pub fn remove_inactive_authorities(directory: &Path) -> Result<(), IdentityError> {
-    remove(&directory.join(NEXT_DIR))?;
-    remove(&directory.join(OLD_DIR))
+    remove_ca_directory(&directory.join(NEXT_CA_DIR))?;
+    remove_ca_directory(&directory.join(OLD_CA_DIR))
 }
 
-fn remove(directory: &Path) -> Result<(), IdentityError> {
+fn remove_ca_directory(directory: &Path) -> Result<(), IdentityError> {
     // If the host is stopped in between, it must not find a certificate without a key, with which it would not start.
     remove_certificate(directory)?;
     match fs::remove_dir_all(directory) {
@@ -180,9 +180,9 @@ mod tests {
     fn check(directory: &Path, active: &Authority, next: Option<&Authority>, has_old: bool) {
         let keyring = open(directory);
         let held = keyring.lock();
-        assert_eq!(held.active(), active.fingerprint());
-        assert_eq!(held.next(), next.map(Authority::fingerprint));
-        assert_eq!(held.has_old(), has_old);
+        assert_eq!(held.active_fingerprint(), active.fingerprint());
+        assert_eq!(held.next_fingerprint(), next.map(Authority::fingerprint));
+        assert_eq!(held.has_old_ca(), has_old);
     }
 
     #[test]
@@ -194,13 +194,13 @@ mod tests {
         check(directory, &old, None, false);
         open(directory)
             .lock()
-            .trust_next(Authority::generate().unwrap())
+            .trust_next_ca(Authority::generate().unwrap())
             .unwrap();
-        open(directory).lock().trust_next(new.clone()).unwrap();
+        open(directory).lock().trust_next_ca(new.clone()).unwrap();
         check(directory, &old, Some(&new), false);
-        open(directory).lock().activate_next().unwrap();
+        open(directory).lock().activate_next_ca().unwrap();
         check(directory, &new, None, true);
-        open(directory).lock().drop_inactive().unwrap();
+        open(directory).lock().drop_inactive_cas().unwrap();
         check(directory, &new, None, false);
     }
 
@@ -209,9 +209,9 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let directory = directory.path();
         let (old, new) = (Authority::generate().unwrap(), Authority::generate().unwrap());
-        // As `activate_next` leaves it before the new certificate is written.
-        old.save(&directory.join(OLD_DIR)).unwrap();
-        new.save(&directory.join(NEXT_DIR)).unwrap();
+        // As `activate_next_ca` leaves it before the new certificate is written.
+        old.save(&directory.join(OLD_CA_DIR)).unwrap();
+        new.save(&directory.join(NEXT_CA_DIR)).unwrap();
         check(directory, &new, None, true);
         remove_inactive_authorities(directory).unwrap();
         check(directory, &new, None, false);

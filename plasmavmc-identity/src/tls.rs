@@ -60,7 +60,7 @@ impl Authority {
         let trust = Arc::new(TrustStore {
             host,
             names: names.to_vec(),
-            current: RwLock::new(now),
+            state: RwLock::new(now),
         });
         let accepts = |is_mandatory, protocols: &[&[u8]]| -> Result<Arc<ServerConfig>, IdentityError> {
             let verifier = ClusterClientVerifier {
@@ -68,7 +68,7 @@ impl Authority {
                 is_mandatory,
                 hints: hints.clone(),
             };
-            let mut config = ServerConfig::builder_with_provider(provider())
+            let mut config = ServerConfig::builder_with_provider(crypto_provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_client_cert_verifier(Arc::new(verifier))
                 .with_cert_resolver(trust.clone());
@@ -101,7 +101,7 @@ impl HostTls {
             Some(&directory.join(HOST_KEY_FILE)),
         )?;
         let now = TrustState::new(active, others, own)?;
-        *self.trust.current.write().unwrap_or_else(PoisonError::into_inner) = now;
+        *self.trust.state.write().unwrap_or_else(PoisonError::into_inner) = now;
         Ok(())
     }
 }
@@ -111,7 +111,7 @@ impl HostTls {
 struct TrustStore {
     host: HostId,
     names: Vec<String>,
-    current: RwLock<TrustState>,
+    state: RwLock<TrustState>,
 }
 
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ impl TrustState {
         Ok(Self {
             certificate: Arc::new(own),
             authorities,
-            client_verifier: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build()?,
+            client_verifier: WebPkiClientVerifier::builder_with_provider(Arc::new(roots), crypto_provider()).build()?,
         })
     }
 }
@@ -148,7 +148,12 @@ fn load_or_issue_certificate(
     let read = |pem: &str| {
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).ok()?;
-        CertifiedKey::from_der(vec![certificate, authority.certificate.clone()], key, &provider()).ok()
+        CertifiedKey::from_der(
+            vec![certificate, authority.certificate.clone()],
+            key,
+            &crypto_provider(),
+        )
+        .ok()
     };
     let heading = format!(
         "Of host {host}, for {}, by {}\n",
@@ -159,7 +164,7 @@ fn load_or_issue_certificate(
     if let Some(cached) = cached.and_then(|cached| read(cached.strip_prefix(&heading)?)) {
         return Ok(cached);
     }
-    let pem = issue(authority, host, names)?;
+    let pem = issue_certificate(authority, host, names)?;
     if let Some(file) = file {
         // If this fails, the next start makes another one.
         let opened = OpenOptions::new()
@@ -174,7 +179,7 @@ fn load_or_issue_certificate(
 }
 
 /// A new certificate and its key, in PEM.
-fn issue(authority: &Authority, host: HostId, names: &[String]) -> Result<String, IdentityError> {
+fn issue_certificate(authority: &Authority, host: HostId, names: &[String]) -> Result<String, IdentityError> {
     let key = KeyPair::generate()?;
     let mut parameters = CertificateParams::new(names)?;
     let uri = format!("{HOST_URI_PREFIX}{host}").try_into()?;
@@ -188,20 +193,20 @@ fn issue(authority: &Authority, host: HostId, names: &[String]) -> Result<String
 }
 
 impl TrustStore {
-    fn current(&self) -> TrustState {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+    fn state(&self) -> TrustState {
+        self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
 impl ResolvesServerCert for TrustStore {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.current().certificate)
+        Some(self.state().certificate)
     }
 }
 
 impl ResolvesClientCert for TrustStore {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.current().certificate)
+        Some(self.state().certificate)
     }
 
     fn has_certs(&self) -> bool {
@@ -233,7 +238,7 @@ impl ClientCertVerifier for ClusterClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let clients = self.trust.current().client_verifier;
+        let clients = self.trust.state().client_verifier;
         clients.verify_client_cert(end_entity, intermediates, now)
     }
 
@@ -243,7 +248,7 @@ impl ClientCertVerifier for ClusterClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let clients = self.trust.current().client_verifier;
+        let clients = self.trust.state().client_verifier;
         clients.verify_tls12_signature(message, certificate, signature)
     }
 
@@ -253,12 +258,12 @@ impl ClientCertVerifier for ClusterClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let clients = self.trust.current().client_verifier;
+        let clients = self.trust.state().client_verifier;
         clients.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.current().client_verifier.supported_verify_schemes()
+        self.trust.state().client_verifier.supported_verify_schemes()
     }
 }
 
@@ -268,7 +273,7 @@ pub fn pinned_client_config(authority: Fingerprint) -> Result<Arc<ClientConfig>,
 }
 
 fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityError> {
-    let config = ClientConfig::builder_with_provider(provider())
+    let config = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(servers.clone()));
@@ -285,7 +290,7 @@ fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityE
     deprecated,
     reason = "the provider that rustls prefers needs cmake, and takes a minute to build"
 )]
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -310,7 +315,7 @@ impl TrustedServers {
     fn authorities(&self) -> Vec<Fingerprint> {
         match self {
             Self::Pinned(authority) => vec![*authority],
-            Self::TrustState(trust) => trust.current().authorities,
+            Self::TrustState(trust) => trust.state().authorities,
         }
     }
 }
@@ -325,12 +330,12 @@ impl ServerCertVerifier for TrustedServers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let ours = self.authorities();
-        let is_ours = |certificate: &&CertificateDer<'_>| ours.contains(&Fingerprint::of(certificate));
+        let is_ours = |certificate: &&CertificateDer<'_>| ours.contains(&Fingerprint::from_certificate(certificate));
         let authority = intermediates.iter().find(is_ours);
         let authority = authority.ok_or(Error::InvalidCertificate(CertificateError::UnknownIssuer))?;
         let mut roots = RootCertStore::empty();
         roots.add(authority.clone().into_owned())?;
-        let algorithms = provider().signature_verification_algorithms.all;
+        let algorithms = crypto_provider().signature_verification_algorithms.all;
         let certificate = ParsedCertificate::try_from(end_entity)?;
         verify_server_cert_signed_by_trust_anchor(&certificate, &roots, &[], now, algorithms)?;
         Ok(ServerCertVerified::assertion())
@@ -342,7 +347,7 @@ impl ServerCertVerifier for TrustedServers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         verify_tls12_signature(message, certificate, signature, &algorithms)
     }
 
@@ -352,12 +357,12 @@ impl ServerCertVerifier for TrustedServers {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         verify_tls13_signature(message, certificate, signature, &algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        provider().signature_verification_algorithms.supported_schemes()
+        crypto_provider().signature_verification_algorithms.supported_schemes()
     }
 }
 

@@ -5,7 +5,7 @@ pub const QMP_SOCKET: &str = "qmp.sock";
 /// The second monitor of a QEMU whose disks can have replicas.
 pub const REPLICATION_SOCKET: &str = "copies.sock";
 /// QEMU offers the content of its disks here while it is compared with that of a replica.
-pub const CONTENT_SOCKET: &str = "content.sock";
+pub const NBD_EXPORT_SOCKET: &str = "content.sock";
 /// We listen; QEMU is the client.
 pub const AGENT_SOCKET: &str = "qga.sock";
 /// We listen; QEMU is the client.
@@ -20,11 +20,11 @@ pub const CONSOLE_LOG: &str = "console.log";
 /// The output of QEMU itself.
 pub const QEMU_LOG: &str = "qemu.log";
 /// The disk from which cloud-init sets up the guest.
-pub const SEED: &str = "seed.iso";
+pub const SEED_ISO: &str = "seed.iso";
 pub const LOCK: &str = "lock";
-pub const MACHINE: &str = "machine.json";
-pub const FROZEN: &str = "frozen";
+pub const START_RECORD: &str = "machine.json";
+pub const FROZEN_MARKER: &str = "frozen";
 /// Exists while the guest is paused because a replica joins or leaves.
-pub const HALTED: &str = "halted";
+pub const HALTED_MARKER: &str = "halted";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
-pub const QUIESCED: &str = "quiesced";
+pub const QUIESCED_MARKER: &str = "quiesced";

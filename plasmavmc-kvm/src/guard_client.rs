@@ -74,7 +74,7 @@ impl GuardClientError {
 pub struct GuardClient {
     directory: PathBuf,
     program: PathBuf,
-    client: Mutex<Option<Client>>,
+    connection: Mutex<Option<Client>>,
 }
 
 impl GuardClient {
@@ -83,27 +83,27 @@ impl GuardClient {
         Self {
             directory,
             program,
-            client: Mutex::new(None),
+            connection: Mutex::new(None),
         }
     }
 
     /// Whether no guard runs, not even a hanging one: nothing listens on its socket. In that case the kernel has
     /// already stopped all leased processes.
-    pub fn is_gone(&self) -> bool {
+    pub fn is_guard_gone(&self) -> bool {
         matches!(socket::connect(&self.directory), Err(Errno::CONNREFUSED | Errno::NOENT))
     }
 
     /// The PID of the guard, if one runs.
     pub async fn pid(&self) -> Result<Option<i32>, GuardClientError> {
-        if self.is_gone() {
+        if self.is_guard_gone() {
             return Ok(None);
         }
         let status = self.call_with_retry(async |client| client.status().await).await?;
         Ok(Some(status.pid))
     }
 
-    async fn client(&self) -> Result<Client, GuardClientError> {
-        let mut kept = self.client.lock().await;
+    async fn connection(&self) -> Result<Client, GuardClientError> {
+        let mut kept = self.connection.lock().await;
         if let Some(client) = kept.as_ref() {
             return Ok(client.clone());
         }
@@ -116,13 +116,13 @@ impl GuardClient {
     where
         F: Future<Output = Result<T, CallError>>,
     {
-        let first = match call(self.client().await?).await {
+        let first = match call(self.connection().await?).await {
             Ok(answer) => return Ok(answer),
             Err(refused @ CallError::Refused(_)) => return Err(refused.into()),
             Err(first) => first,
         };
-        *self.client.lock().await = None;
-        let again = async { Ok(call(self.client().await?).await?) };
+        *self.connection.lock().await = None;
+        let again = async { Ok(call(self.connection().await?).await?) };
         match (again.await, first) {
             (Ok(answer), _) => Ok(answer),
             // A refusal of the retry is a definite answer. If the first command was never sent, only the retry's error
@@ -160,7 +160,7 @@ impl GuardClient {
     }
 
     pub async fn list(&self) -> Result<Vec<ChildInfo>, GuardClientError> {
-        self.call_with_timeout(CALL_TIMEOUT, |client| async move { client.list().await })
+        self.call_with_timeout(CALL_TIMEOUT, |client| async move { client.list_children().await })
             .await
     }
 
@@ -186,7 +186,7 @@ impl GuardClient {
     /// Puts a running process under the host's lease, or releases it from the lease.
     pub async fn set_lease(&self, key: ChildKey, lease: Option<&Lease>, number: u64) -> Result<(), GuardClientError> {
         let set = self.call_with_timeout(CALL_TIMEOUT, |client| async move {
-            client.set_lease(key, lease.cloned(), number).await
+            client.set_child_lease(key, lease.cloned(), number).await
         });
         set.await.map(drop)
     }
@@ -200,7 +200,7 @@ impl GuardClient {
     }
 
     /// Returns a [`ProcessHandle`], which reports when the process ends.
-    pub async fn watch(&self, process: &ChildInfo) -> Result<ProcessHandle, GuardClientError> {
+    pub async fn watch_process(&self, process: &ChildInfo) -> Result<ProcessHandle, GuardClientError> {
         let key = process.key;
         let pidfd = self
             .call_with_timeout(CALL_TIMEOUT, |client| async move { client.pidfd(key).await })
@@ -212,9 +212,12 @@ impl GuardClient {
     }
 
     /// Makes the guard forget a process that has ended.
-    pub async fn forget(&self, key: ChildKey) -> Result<(), GuardClientError> {
+    pub async fn forget_process(&self, key: ChildKey) -> Result<(), GuardClientError> {
         match self
-            .call_with_timeout(CALL_TIMEOUT, |client| async move { client.collect(key).await })
+            .call_with_timeout(
+                CALL_TIMEOUT,
+                |client| async move { client.collect_exited_child(key).await },
+            )
             .await
         {
             Err(error) if !matches!(error.refusal(), Some(GuardRefusal::Unknown { .. })) => Err(error),
@@ -224,13 +227,13 @@ impl GuardClient {
 
     /// Returns how an ended process ended, and makes the guard forget it. `Unknown` if the guard does not report it in
     /// time.
-    pub async fn collect(&self, key: ChildKey, timeout: Duration) -> ExitReason {
+    pub async fn reap_process(&self, key: ChildKey, timeout: Duration) -> ExitReason {
         let deadline = Instant::now() + timeout;
         let unknown = ExitReason::Unknown { kill_ordered: false };
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self
-                .call_with_timeout(left, |client| async move { client.collect(key).await })
+                .call_with_timeout(left, |client| async move { client.collect_exited_child(key).await })
                 .await
             {
                 Ok(ChildInfo {
@@ -258,25 +261,25 @@ impl ProcessHandle {
 
     /// Sends SIGKILL. It is no error if the process is already gone.
     pub fn kill(&self) -> std::io::Result<()> {
-        self.send(Signal::KILL)
+        self.send_signal(Signal::KILL)
     }
 
     /// The same with SIGTERM.
     pub fn terminate(&self) -> std::io::Result<()> {
-        self.send(Signal::TERM)
+        self.send_signal(Signal::TERM)
     }
 
     /// The same with SIGSTOP.
     pub fn stop(&self) -> std::io::Result<()> {
-        self.send(Signal::STOP)
+        self.send_signal(Signal::STOP)
     }
 
     /// The same with SIGCONT. Never for a QEMU: only the guard thaws those.
     pub fn resume(&self) -> std::io::Result<()> {
-        self.send(Signal::CONT)
+        self.send_signal(Signal::CONT)
     }
 
-    fn send(&self, signal: Signal) -> std::io::Result<()> {
+    fn send_signal(&self, signal: Signal) -> std::io::Result<()> {
         match pidfd_send_signal(&self.0, signal) {
             Ok(()) | Err(Errno::SRCH) => Ok(()),
             Err(errno) => Err(errno.into()),

@@ -37,12 +37,12 @@ static SPAWN_QUEUE: LazyLock<io::Result<mpsc::Sender<QueuedSpawn>>> = LazyLock::
 });
 
 /// Replaces `Command::spawn` in the server.
-pub trait Launch {
+pub trait LaunchCommandExt {
     /// Starts the program without blocking a thread of the runtime. The command cannot be used again.
     fn launch(&mut self) -> impl Future<Output = io::Result<Child>> + Send;
 }
 
-impl Launch for Command {
+impl LaunchCommandExt for Command {
     async fn launch(&mut self) -> io::Result<Child> {
         let starts = SPAWN_QUEUE
             .as_ref()

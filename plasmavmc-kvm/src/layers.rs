@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::argv::{VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options};
-use crate::images::layers::{LAYER, MAX_LAYERS, OVERLAY};
+use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
 use crate::images::{ImageError, QemuImg, layers as files};
 use crate::qmp::{Qmp, QmpError};
 use crate::refused::PreflightError;
@@ -72,7 +72,7 @@ pub struct LayerChain {
 pub struct PreparedSeal(Value);
 
 impl LayerChain {
-    async fn with_files<T: Send + 'static>(
+    async fn run_volume_io<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -80,19 +80,19 @@ impl LayerChain {
         blocking_io(move || work(&volume)).await
     }
 
-    fn node(&self, layer: &VolumeLayer) -> String {
+    fn node_name(&self, layer: &VolumeLayer) -> String {
         layer_node(&self.disk.name, layer.inode)
     }
 
     /// Makes the files and QEMU agree after an interrupted change, and returns the layers.
     pub async fn recover(&self) -> Result<Vec<VolumeLayer>, LayerError> {
         cancel_merge(&self.qmp, &self.disk.name).await?;
-        let (graph, prefix) = (graph(&self.qmp).await?, layer_prefix(&self.disk.name));
+        let (graph, prefix) = (query_block_graph(&self.qmp).await?, layer_prefix(&self.disk.name));
         let newest = graph.child(&disk_node(&self.disk.name), "file");
         let open = std::iter::successors(newest, |node| graph.child(node, "backing"));
         let open: Vec<&str> = open.take_while(|node| node.starts_with(&prefix)).collect();
-        let mut layers = self.with_files(files::read_chain).await?;
-        let is_open = |layer: &VolumeLayer| open.contains(&self.node(layer).as_str());
+        let mut layers = self.run_volume_io(files::read_chain).await?;
+        let is_open = |layer: &VolumeLayer| open.contains(&self.node_name(layer).as_str());
         // The overlay of a seal that QEMU has not switched to, or a layer that it has merged into the next one.
         let extra = layers.windows(2).find(|pair| !is_open(&pair[0]) && is_open(&pair[1]));
         if let Some([extra, below]) = extra.filter(|_| layers.len() == open.len() + 1) {
@@ -100,16 +100,16 @@ impl LayerChain {
             let empty_bytes = empty_image_bytes(self.disk.size_mb);
             let repair = move |volume: &Path| {
                 if extra != volume || extra.metadata()?.len() <= empty_bytes {
-                    files::rename(&below, &extra)?;
+                    files::rename_durably(&below, &extra)?;
                 }
                 files::read_chain(volume)
             };
-            layers = self.with_files(repair).await?;
+            layers = self.run_volume_io(repair).await?;
         }
-        if !layers.iter().map(|layer| self.node(layer)).eq(open) {
+        if !layers.iter().map(|layer| self.node_name(layer)).eq(open) {
             return Err(LayerError::ChainMismatch(self.disk.name.clone()));
         }
-        self.with_files(files::remove_unused).await?;
+        self.run_volume_io(files::remove_unused).await?;
         Ok(layers)
     }
 
@@ -123,7 +123,7 @@ impl LayerChain {
         for node in layer_nodes(&self.disk, &overlay)? {
             self.qmp.execute_io("blockdev-add", node).await?;
         }
-        let nodes = json!({ "node": self.node(written), "overlay": self.node(&overlay) });
+        let nodes = json!({ "node": self.node_name(written), "overlay": self.node_name(&overlay) });
         install_overlay(&self.volume, tag).await?;
         Ok(PreparedSeal(json!({ "type": "blockdev-snapshot", "data": nodes })))
     }
@@ -140,20 +140,20 @@ impl LayerChain {
         else {
             return Err(LayerError::ChainMismatch(self.disk.name.clone()));
         };
-        let graph = graph(&self.qmp).await?;
-        let options = merge_target_options(&self.disk, lower, graph.child(&self.node(lower), "backing"))?;
+        let graph = query_block_graph(&self.qmp).await?;
+        let options = merge_target_options(&self.disk, lower, graph.child(&self.node_name(lower), "backing"))?;
         self.qmp
             .execute_io("blockdev-reopen", json!({ "options": [options] }))
             .await?;
         // QEMU commits only below a node that nobody uses, and does not look through the nodes above our layers.
-        let id = merge_id(&self.disk.name);
-        let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node(written) });
+        let id = merge_job_id(&self.disk.name);
+        let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node_name(written) });
         self.qmp.execute_io("blockdev-add", root).await?;
         let commit = json!({
             "job-id": id,
             "device": id,
-            "top-node": self.node(upper),
-            "base-node": self.node(lower),
+            "top-node": self.node_name(upper),
+            "base-node": self.node_name(lower),
             // The header above keeps its text, because the lower file gets this name.
             "backing-file": upper.path.file_name().map(|name| name.to_string_lossy()),
             "auto-dismiss": false,
@@ -188,38 +188,38 @@ pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, t
 }
 
 async fn create_overlay(qemu_img: &QemuImg, volume: &Path, tag: &str) -> Result<VolumeLayer, LayerError> {
-    let (path, written) = (files::sibling_path(volume, OVERLAY, tag), volume.to_owned());
-    let size_bytes = blocking_io(move || crate::images::display_size(&written)).await?;
-    let sealed = files::sibling_path(volume, LAYER, tag);
+    let (path, written) = (files::sibling_path(volume, OVERLAY_INFIX, tag), volume.to_owned());
+    let size_bytes = blocking_io(move || crate::images::size_for_display(&written)).await?;
+    let sealed = files::sibling_path(volume, LAYER_INFIX, tag);
     qemu_img.create_overlay(&path, &sealed, size_bytes).await?;
     let inode = tokio::fs::metadata(&path).await?.ino();
     Ok(VolumeLayer { path, inode })
 }
 
 async fn install_overlay(volume: &Path, tag: &str) -> io::Result<()> {
-    let sealed = files::sibling_path(volume, LAYER, tag);
-    let overlay = files::sibling_path(volume, OVERLAY, tag);
+    let sealed = files::sibling_path(volume, LAYER_INFIX, tag);
+    let overlay = files::sibling_path(volume, OVERLAY_INFIX, tag);
     let volume = volume.to_owned();
     blocking_io(move || {
         std::fs::hard_link(&volume, &sealed)?;
         files::sync_parent(&sealed)?;
-        files::rename(&overlay, &volume)
+        files::rename_durably(&overlay, &volume)
     })
     .await
 }
 
-fn merge_id(disk: &ShortName) -> String {
+fn merge_job_id(disk: &ShortName) -> String {
     format!("{}-merge", layer_prefix(disk))
 }
 
-async fn graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
+async fn query_block_graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
     let answer = qmp.execute_io("x-debug-query-block-graph", json!({}));
-    Ok(BlockGraph::read(&answer.await?))
+    Ok(BlockGraph::from_qmp_reply(&answer.await?))
 }
 
 /// Waits for the end of the merge of a disk, if it has one.
 async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bool) -> Result<(), LayerError> {
-    let (id, mut events) = (merge_id(disk), qmp.events());
+    let (id, mut events) = (merge_job_id(disk), qmp.events());
     let (mut advanced, mut progress, mut is_cancelled) = (Instant::now(), Value::Null, false);
     let failed = |problem: &str| LayerError::MergeFailed {
         disk: disk.clone(),
@@ -255,7 +255,7 @@ pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), Laye
     let prefix = layer_prefix(disk);
     // Each round frees the nodes below.
     for _ in 0..2 * MAX_LAYERS + 1 {
-        let graph = graph(qmp).await?;
+        let graph = query_block_graph(qmp).await?;
         let Some(unused) = graph.roots().find(|node| node.starts_with(&prefix)) else {
             break;
         };

@@ -9,7 +9,7 @@ use plasmavmc_types::{Firmware, NicNetwork, VmSpec};
 
 use crate::argv::{ImageMedium, QemuCapabilities, ResolvedImage, VmResources};
 use crate::images::{QemuImg, check_readable};
-use crate::qemu::Qemu;
+use crate::qemu::TestQemu;
 use crate::refused::{PreflightError, PreflightReason};
 
 const KIB_PER_MIB: u64 = 1024;
@@ -35,12 +35,12 @@ impl HostFiles<'static> {
 /// The programs that a VM needs.
 #[derive(Debug, Clone, Copy)]
 pub struct QemuPrograms<'a> {
-    pub qemu: &'a Qemu,
+    pub qemu: &'a TestQemu,
     pub qemu_img: &'a QemuImg,
 }
 
 /// Checks whether this VM can start on this host. Returns the paths of its images, for [`VmResources::images`].
-pub async fn check(
+pub async fn check_can_start(
     spec: &VmSpec,
     programs: QemuPrograms<'_>,
     host: &QemuCapabilities,
@@ -48,7 +48,7 @@ pub async fn check(
     resources: &VmResources,
 ) -> Result<Vec<ResolvedImage>, Vec<PreflightError>> {
     let mut refusals = Vec::new();
-    refusals.extend(programs.qemu.check_machine(&spec.machine).await.err());
+    refusals.extend(programs.qemu.check_machine_type(&spec.machine).await.err());
     refusals.extend(check_memory(spec, files.meminfo));
     refusals.extend(check_bridges(spec, files.class_net));
     refusals.extend(check_boot_files(spec, host).await);
@@ -98,9 +98,9 @@ async fn check_boot_files(spec: &VmSpec, host: &QemuCapabilities) -> Vec<Preflig
         );
     }
     if let Firmware::Uefi { secure_boot } = spec.firmware {
-        match host.uefi.for_boot(secure_boot) {
+        match host.uefi.for_boot_mode(secure_boot) {
             Some(firmware) => files.push(("firmware", &firmware.code)),
-            None => refusals.push(PreflightReason::NoFirmware { secure_boot }.at("firmware")),
+            None => refusals.push(PreflightReason::NoFirmware { secure_boot }.for_field("firmware")),
         }
     }
     for (field, path) in files {
@@ -186,7 +186,7 @@ mod tests {
             cmdline: String::new(),
         });
         let spec = VmSpec::new(fields).unwrap();
-        let (qemu, qemu_img) = (Qemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
+        let (qemu, qemu_img) = (TestQemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
         let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
@@ -201,7 +201,7 @@ mod tests {
             qemu: &qemu,
             qemu_img: &qemu_img,
         };
-        let refusals = check(&spec, programs, &host, files, &VmResources::default())
+        let refusals = check_can_start(&spec, programs, &host, files, &VmResources::default())
             .await
             .unwrap_err();
         let fields: Vec<&str> = refusals.iter().map(|refused| refused.field.as_str()).collect();
@@ -225,7 +225,7 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_needs_nothing_special_starts_on_this_host() {
         let spec = VmSpec::new(VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64)).unwrap();
-        let (qemu, qemu_img) = (Qemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
+        let (qemu, qemu_img) = (TestQemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
         let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
@@ -236,7 +236,7 @@ mod tests {
             qemu: &qemu,
             qemu_img: &qemu_img,
         };
-        let images = check(&spec, programs, &host, HostFiles::local(), &VmResources::default()).await;
+        let images = check_can_start(&spec, programs, &host, HostFiles::local(), &VmResources::default()).await;
         assert_eq!(images, Ok(Vec::new()));
     }
 }

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
-use crate::launcher::Launch;
+use crate::launcher::LaunchCommandExt;
 use crate::refused::{PreflightError, PreflightReason};
 
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
@@ -30,7 +30,7 @@ pub(crate) struct ProcessLimits {
 
 impl ProcessLimits {
     /// For programs that read a few blocks at most.
-    pub const QUICK: Self = Self {
+    pub const SHORT_RUN: Self = Self {
         timeout: Duration::from_secs(10),
         cpu_s: 8,
         memory_bytes: 1 << 30,
@@ -54,12 +54,12 @@ pub(crate) enum ProgramError {
 
 impl ProgramError {
     /// The refusal for a program that is missing or does not work.
-    pub fn refusal(&self, field: &str, program: &Path) -> PreflightError {
+    pub fn to_preflight_error(&self, field: &str, program: &Path) -> PreflightError {
         let program = program.display().to_string();
         let problem = self.to_string();
         match self {
-            Self::Missing { .. } => PreflightReason::ProgramMissing { program }.at(field),
-            _ => PreflightReason::ProgramFailed { program, problem }.at(field),
+            Self::Missing { .. } => PreflightReason::ProgramMissing { program }.for_field(field),
+            _ => PreflightReason::ProgramFailed { program, problem }.for_field(field),
         }
     }
 }
@@ -96,7 +96,7 @@ pub(crate) async fn run(
             timeout: limits.timeout,
         }),
         Ok(Err(source)) => Err(start_error(source)),
-        Ok(Ok(output)) if exceeds(&output.stdout, MAX_OUTPUT_BYTES) => Err(ProgramError::OutputTooLong {
+        Ok(Ok(output)) if exceeds_limit(&output.stdout, MAX_OUTPUT_BYTES) => Err(ProgramError::OutputTooLong {
             program: program.to_owned(),
         }),
         Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
@@ -126,7 +126,7 @@ async fn collect_output(child: &mut Child) -> io::Result<Output> {
         read_at_most(child.stdout.take(), MAX_OUTPUT_BYTES),
         read_at_most(child.stderr.take(), MAX_STDERR_BYTES)
     )?;
-    if exceeds(&stdout, MAX_OUTPUT_BYTES) {
+    if exceeds_limit(&stdout, MAX_OUTPUT_BYTES) {
         child.start_kill()?;
     }
     let status = child.wait().await?;
@@ -142,7 +142,7 @@ async fn read_at_most(stream: Option<impl AsyncRead + Unpin>, limit_bytes: u64) 
     Ok(bytes)
 }
 
-fn exceeds(bytes: &[u8], limit_bytes: u64) -> bool {
+fn exceeds_limit(bytes: &[u8], limit_bytes: u64) -> bool {
     bytes.len() as u64 > limit_bytes
 }
 
@@ -156,10 +156,13 @@ mod tests {
 
     #[tokio::test]
     async fn what_it_says_and_why_it_failed_are_told_apart() {
-        assert_eq!(shell("echo a; echo b >&2", ProcessLimits::QUICK).await.unwrap(), b"a\n");
-        let failed = shell("echo a; echo b >&2; exit 3", ProcessLimits::QUICK).await;
+        assert_eq!(
+            shell("echo a; echo b >&2", ProcessLimits::SHORT_RUN).await.unwrap(),
+            b"a\n"
+        );
+        let failed = shell("echo a; echo b >&2; exit 3", ProcessLimits::SHORT_RUN).await;
         assert!(matches!(failed, Err(ProgramError::Failed { message }) if message == "b"));
-        let missing = run(Path::new("/nonexistent/qemu-img"), ["info"], ProcessLimits::QUICK).await;
+        let missing = run(Path::new("/nonexistent/qemu-img"), ["info"], ProcessLimits::SHORT_RUN).await;
         assert!(matches!(missing, Err(ProgramError::Missing { .. })));
     }
 
@@ -170,12 +173,12 @@ mod tests {
             "sleep 60",
             ProcessLimits {
                 timeout,
-                ..ProcessLimits::QUICK
+                ..ProcessLimits::SHORT_RUN
             },
         )
         .await;
         assert!(matches!(slow, Err(ProgramError::TimedOut { .. })));
-        let talkative = shell("exec yes", ProcessLimits::QUICK).await;
+        let talkative = shell("exec yes", ProcessLimits::SHORT_RUN).await;
         assert!(matches!(talkative, Err(ProgramError::OutputTooLong { .. })));
     }
 }

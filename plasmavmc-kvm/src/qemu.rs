@@ -13,46 +13,46 @@ use crate::refused::{PreflightError, PreflightReason};
 pub use crate::version::QemuVersion;
 
 /// Where to look for QEMU. Some distributions install it outside of `PATH`.
-const PROGRAMS: &[&str] = &["qemu-system-x86_64", "/usr/libexec/qemu-kvm"];
+const QEMU_BINARY_CANDIDATES: &[&str] = &["qemu-system-x86_64", "/usr/libexec/qemu-kvm"];
 
 /// An installed QEMU that is new enough.
 #[derive(Debug)]
-pub struct Qemu {
+pub struct TestQemu {
     program: PathBuf,
     version: QemuVersion,
     machines: OnceCell<Vec<String>>,
 }
 
-impl Qemu {
+impl TestQemu {
     /// Uses the QEMU at this path, or else the installed one.
     pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let candidates: Vec<PathBuf> = match program {
             Some(program) => vec![program.to_owned()],
-            None => PROGRAMS.iter().map(PathBuf::from).collect(),
+            None => QEMU_BINARY_CANDIDATES.iter().map(PathBuf::from).collect(),
         };
         for program in &candidates {
             // The absolute path, because the process that starts it later may have another `PATH`, or none.
             let program = &resolve_program(program);
-            match run(program, ["--version"], ProcessLimits::QUICK).await {
+            match run(program, ["--version"], ProcessLimits::SHORT_RUN).await {
                 Ok(output) => return Self::from_version_output(program.clone(), &output),
                 Err(ProgramError::Missing { .. }) => {}
-                Err(error) => return Err(program_failed(program, error.to_string())),
+                Err(error) => return Err(program_failed_error(program, error.to_string())),
             }
         }
         let program = candidates
             .first()
             .map(|program| program.display().to_string())
             .unwrap_or_default();
-        Err(PreflightReason::ProgramMissing { program }.at("qemu"))
+        Err(PreflightReason::ProgramMissing { program }.for_field("qemu"))
     }
 
     fn from_version_output(program: PathBuf, output: &[u8]) -> Result<Self, PreflightError> {
         let text = String::from_utf8_lossy(output);
         let Some(version) = QemuVersion::parse(&text) else {
-            return Err(program_failed(&program, "did not report its version".to_owned()));
+            return Err(program_failed_error(&program, "did not report its version".to_owned()));
         };
         if version < QemuVersion::MIN_SUPPORTED {
-            return Err(PreflightReason::QemuTooOld { found: version }.at("qemu"));
+            return Err(PreflightReason::QemuTooOld { found: version }.for_field("qemu"));
         }
         let machines = OnceCell::new();
         Ok(Self {
@@ -71,19 +71,19 @@ impl Qemu {
     }
 
     /// Refuses a machine type that this QEMU does not have. QEMU is queried only once.
-    pub async fn check_machine(&self, machine: &MachineType) -> Result<(), PreflightError> {
-        let known = self.machines.get_or_try_init(|| self.read_machines()).await?;
+    pub async fn check_machine_type(&self, machine: &MachineType) -> Result<(), PreflightError> {
+        let known = self.machines.get_or_try_init(|| self.query_machine_types()).await?;
         if known.iter().any(|name| name == machine.as_str()) {
             return Ok(());
         }
         let newest = newest_machine_type(known, machine.family());
         let machine = machine.clone();
-        Err(PreflightReason::UnknownMachine { machine, newest }.at("machine"))
+        Err(PreflightReason::UnknownMachine { machine, newest }.for_field("machine"))
     }
 
-    async fn read_machines(&self) -> Result<Vec<String>, PreflightError> {
-        let output = run(&self.program, ["-machine", "help"], ProcessLimits::QUICK).await;
-        let output = output.map_err(|error| program_failed(&self.program, error.to_string()))?;
+    async fn query_machine_types(&self) -> Result<Vec<String>, PreflightError> {
+        let output = run(&self.program, ["-machine", "help"], ProcessLimits::SHORT_RUN).await;
+        let output = output.map_err(|error| program_failed_error(&self.program, error.to_string()))?;
         let text = String::from_utf8_lossy(&output);
         let names = text.lines().skip(1).filter_map(|line| line.split_whitespace().next());
         Ok(names.map(str::to_owned).collect())
@@ -113,9 +113,9 @@ fn newest_machine_type(known: &[String], family: MachineFamily) -> Option<String
     newest.max_by_key(|name| version_of(name)).cloned()
 }
 
-fn program_failed(program: &Path, problem: String) -> PreflightError {
+fn program_failed_error(program: &Path, problem: String) -> PreflightError {
     let program = program.display().to_string();
-    PreflightReason::ProgramFailed { program, problem }.at("qemu")
+    PreflightReason::ProgramFailed { program, problem }.for_field("qemu")
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
             let program = directory.path().join("qemu");
             std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
             std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-            let refused = Qemu::find(Some(&program)).await.unwrap_err();
+            let refused = TestQemu::find(Some(&program)).await.unwrap_err();
             assert_eq!(refused.field, "qemu");
             assert!(refused.to_string().contains(expected), "{refused}");
         };
@@ -157,7 +157,7 @@ mod tests {
         .await;
         check("true", "did not report its version").await;
         check("echo broken >&2; exit 1", "broken").await;
-        let missing = Qemu::find(Some(&directory.path().join("none"))).await.unwrap_err();
+        let missing = TestQemu::find(Some(&directory.path().join("none"))).await.unwrap_err();
         assert!(
             matches!(missing.reason, PreflightReason::ProgramMissing { .. }),
             "{missing}"
@@ -166,12 +166,12 @@ mod tests {
 
     #[tokio::test]
     async fn the_installed_qemu_knows_its_boards() {
-        let qemu = Qemu::find(None).await.unwrap();
+        let qemu = TestQemu::find(None).await.unwrap();
         for good in ["q35", "pc", "pc-q35-7.2"] {
-            qemu.check_machine(&MachineType::new(good).unwrap()).await.unwrap();
+            qemu.check_machine_type(&MachineType::new(good).unwrap()).await.unwrap();
         }
         let refused = qemu
-            .check_machine(&MachineType::new("pc-q35-99.9").unwrap())
+            .check_machine_type(&MachineType::new("pc-q35-99.9").unwrap())
             .await
             .unwrap_err();
         assert_eq!(refused.field, "machine");

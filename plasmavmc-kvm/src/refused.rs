@@ -90,7 +90,7 @@ pub enum PreflightReason {
         requested_bytes: u64,
         found_bytes: u64,
     },
-    #[error("is {}, which has the backing file {found:?}, but the configuration specifies {}", path.display(), named_or_none(specified))]
+    #[error("is {}, which has the backing file {found:?}, but the configuration specifies {}", path.display(), path_or_none(specified))]
     BackingMismatch {
         path: PathBuf,
         found: String,
@@ -143,7 +143,7 @@ impl fmt::Display for FormatName {
     }
 }
 
-fn named_or_none(named: &Option<PathBuf>) -> String {
+fn path_or_none(named: &Option<PathBuf>) -> String {
     match named {
         None => "none".to_owned(),
         Some(path) => path.display().to_string(),
@@ -166,7 +166,7 @@ impl PreflightError {
 
 impl PreflightReason {
     /// The refusal of `field` for this reason.
-    pub(crate) fn at(self, field: impl Into<String>) -> PreflightError {
+    pub(crate) fn for_field(self, field: impl Into<String>) -> PreflightError {
         PreflightError::new(field, self)
     }
 

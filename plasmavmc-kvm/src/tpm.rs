@@ -12,13 +12,13 @@ use std::process::Stdio;
 
 use tokio::process::{Child, Command};
 
-use crate::launcher::Launch;
+use crate::launcher::LaunchCommandExt;
 use crate::program::{ProcessLimits, ProgramError, run};
 use crate::refused::PreflightError;
 
-const PROGRAM: &str = "swtpm";
+const SWTPM_PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
-const NO_SHUTDOWN: &str = "disable-auto-shutdown";
+const NO_AUTO_SHUTDOWN_FLAG: &str = "disable-auto-shutdown";
 
 /// A TPM for a QEMU that is being started. Dropping it ends it, unless it was left to QEMU.
 #[derive(Debug)]
@@ -30,20 +30,25 @@ pub struct Tpm {
 impl Tpm {
     /// Starts a TPM with its state in this directory, which has to exist. An empty one becomes a new TPM.
     pub async fn start(state: &Path) -> Result<Self, PreflightError> {
-        let path = Path::new(PROGRAM);
-        let features = run(path, ["socket", "--tpm2", "--print-capabilities"], ProcessLimits::QUICK).await;
-        let features = features.map_err(|error| error.refusal("tpm", path))?;
+        let path = Path::new(SWTPM_PROGRAM);
+        let features = run(
+            path,
+            ["socket", "--tpm2", "--print-capabilities"],
+            ProcessLimits::SHORT_RUN,
+        )
+        .await;
+        let features = features.map_err(|error| error.to_preflight_error("tpm", path))?;
         let failed = |source| {
-            let program = PROGRAM.into();
-            ProgramError::Start { program, source }.refusal("tpm", path)
+            let program = SWTPM_PROGRAM.into();
+            ProgramError::Start { program, source }.to_preflight_error("tpm", path)
         };
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-        let mut command = Command::new(PROGRAM);
+        let mut command = Command::new(SWTPM_PROGRAM);
         // Relative, because a comma in the path would end the option.
         command.args(["socket", "--tpm2", "--terminate", "--tpmstate", "dir=."]);
         command.args(["--ctrl", "type=unixio,clientfd=0"]);
-        if String::from_utf8_lossy(&features).contains(NO_SHUTDOWN) {
-            command.args(["--flags", NO_SHUTDOWN]);
+        if String::from_utf8_lossy(&features).contains(NO_AUTO_SHUTDOWN_FLAG) {
+            command.args(["--flags", NO_AUTO_SHUTDOWN_FLAG]);
         }
         let process = command
             .current_dir(state)

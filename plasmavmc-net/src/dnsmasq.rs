@@ -24,7 +24,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const DOMAIN: &str = "internal";
 
 /// Each network has a directory with the name of its bridge.
-fn directory_of(state: &Path, network: &PrivateNetwork) -> PathBuf {
+fn network_directory(state: &Path, network: &PrivateNetwork) -> PathBuf {
     state.join(network.bridge().as_str())
 }
 
@@ -83,25 +83,27 @@ fn dhcp_hosts_file(desired: &DesiredNetworks, network: &PrivateNetwork) -> Strin
 
 /// Makes dnsmasq serve a network. `is_first_apply`: an earlier server may have ended after it wrote a file and before it told
 /// dnsmasq.
-pub async fn serve(
+pub async fn serve_network(
     state: &Path,
     desired: &DesiredNetworks,
     network: &PrivateNet,
     mtu: u32,
     is_first: bool,
 ) -> Result<(), NetError> {
-    let directory = directory_of(state, &network.network);
+    let directory = network_directory(state, &network.network);
     fs::create_dir_all(&directory)
         .await
-        .map_err(NetError::file("create", &directory))?;
+        .map_err(NetError::file_io("create", &directory))?;
     let mut process = find_process(&directory).await;
     let (path, text) = (directory.join("conf"), configuration(network, mtu, &directory));
     // The old process ends before the file changes. So the file always describes the process that runs.
-    if !has_content(&path, &text).await {
+    if !file_has_content(&path, &text).await {
         if let Some(old) = process.take() {
             terminate(old).await?;
         }
-        fs::write(&path, text).await.map_err(NetError::file("write", &path))?;
+        fs::write(&path, text)
+            .await
+            .map_err(NetError::file_io("write", &path))?;
     }
     let mut needs_reload = is_first;
     for (file, text) in [
@@ -109,8 +111,10 @@ pub async fn serve(
         ("guests", dhcp_hosts_file(desired, &network.network)),
     ] {
         let path = directory.join(file);
-        if !has_content(&path, &text).await {
-            fs::write(&path, text).await.map_err(NetError::file("write", &path))?;
+        if !file_has_content(&path, &text).await {
+            fs::write(&path, text)
+                .await
+                .map_err(NetError::file_io("write", &path))?;
             needs_reload = true;
         }
     }
@@ -118,7 +122,7 @@ pub async fn serve(
         None => DNSMASQ.run(&[&conf_argument(&directory)], "").await.map(drop),
         Some(process) if needs_reload => {
             let sent = pidfd_send_signal(&process, Signal::HUP);
-            sent.map_err(|errno| NetError::file("signal dnsmasq to reload", &directory)(errno.into()))
+            sent.map_err(|errno| NetError::file_io("signal dnsmasq to reload", &directory)(errno.into()))
         }
         Some(_) => Ok(()),
     }
@@ -126,13 +130,13 @@ pub async fn serve(
 
 /// Ends dnsmasq for all networks that this host does not need any more, and removes their files.
 pub async fn stop_unused(state: &Path, desired: &DesiredNetworks) -> Result<(), NetError> {
-    let mut entries = fs::read_dir(state).await.map_err(NetError::file("read", state))?;
-    while let Some(entry) = entries.next_entry().await.map_err(NetError::file("read", state))? {
+    let mut entries = fs::read_dir(state).await.map_err(NetError::file_io("read", state))?;
+    while let Some(entry) = entries.next_entry().await.map_err(NetError::file_io("read", state))? {
         let directory = entry.path();
         let is_desired = desired
             .private_networks
             .iter()
-            .any(|other| directory_of(state, &other.network) == directory);
+            .any(|other| network_directory(state, &other.network) == directory);
         if is_desired || !entry.file_name().to_string_lossy().starts_with("pn") {
             continue;
         }
@@ -141,12 +145,12 @@ pub async fn stop_unused(state: &Path, desired: &DesiredNetworks) -> Result<(), 
         }
         fs::remove_dir_all(&directory)
             .await
-            .map_err(NetError::file("remove", &directory))?;
+            .map_err(NetError::file_io("remove", &directory))?;
     }
     Ok(())
 }
 
-async fn has_content(path: &Path, text: &str) -> bool {
+async fn file_has_content(path: &Path, text: &str) -> bool {
     fs::read_to_string(path).await.is_ok_and(|found| found == text)
 }
 
@@ -226,7 +230,7 @@ pid-file=/state/pn7/pid
     fn the_files_of_a_network_are_these() {
         let desired = sample();
         let blue = &desired.private_networks[0];
-        let directory = directory_of(Path::new("/state"), &blue.network);
+        let directory = network_directory(Path::new("/state"), &blue.network);
         assert_eq!(configuration(blue, 1450, &directory), BLUE);
         assert_eq!(hosts_file(blue), "10.90.7.10 web\n10.90.7.11 db\n");
         assert_eq!(

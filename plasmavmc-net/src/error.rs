@@ -41,13 +41,13 @@ pub enum NetError {
 
 impl NetError {
     /// For an operation on a file: `map_err(NetError::file("write", path))`.
-    pub(crate) fn file(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn file_io(what: &str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let what = format!("{what} {}", path.display());
         |source| Self::Io { what, source }
     }
 
     /// The error with all its causes, for a warning.
-    pub(crate) fn with_causes(&self) -> String {
+    pub(crate) fn message_with_causes(&self) -> String {
         let first: &dyn std::error::Error = self;
         let errors = std::iter::successors(Some(first), |error| error.source());
         errors.map(ToString::to_string).collect::<Vec<_>>().join(": ")

@@ -22,11 +22,11 @@ const REQUIRED_TRAFFIC: [(&str, &str, &[&str]); 2] = [
 ];
 
 /// Reads the output of `nft --json list ruleset`.
-pub fn warnings(ruleset: &Value) -> Vec<String> {
+pub fn ruleset_warnings(ruleset: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for (hook, what, conditions) in REQUIRED_TRAFFIC {
         for chain in dropping_chains(ruleset, hook, "\"pn") {
-            warnings.push(warning(
+            warnings.push(dropped_traffic_warning(
                 &chain,
                 &format!("{what} of VMs in private networks"),
                 conditions,
@@ -43,7 +43,7 @@ pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<Strin
         let condition = format!("iifname \"{bridge}\" oifname \"{bridge}\"");
         for chain in dropping_chains(ruleset, "forward", &format!("\"{bridge}\"")) {
             let lost = format!("packets of VMs on {bridge}");
-            warnings.push(warning(&chain, &lost, &[condition.as_str()]));
+            warnings.push(dropped_traffic_warning(&chain, &lost, &[condition.as_str()]));
         }
     }
     warnings
@@ -69,7 +69,7 @@ fn dropping_chains(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> 
     names.collect()
 }
 
-fn warning(chain: &str, lost: &str, conditions: &[&str]) -> String {
+fn dropped_traffic_warning(chain: &str, lost: &str, conditions: &[&str]) -> String {
     let remedies = conditions
         .iter()
         .map(|condition| format!("nft insert rule {chain} '{condition}' accept"));
@@ -119,7 +119,7 @@ mod tests {
             ),
         ];
         for (entries, expected) in table {
-            let warnings = warnings(&json!({ "nftables": entries }));
+            let warnings = ruleset_warnings(&json!({ "nftables": entries }));
             match expected {
                 Some(part) => assert!(warnings.len() == 1 && warnings[0].contains(part), "{warnings:?}"),
                 None => assert!(warnings.is_empty(), "{warnings:?}"),

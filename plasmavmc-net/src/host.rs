@@ -7,14 +7,14 @@ use plasmavmc_types::ShortName;
 use serde_json::Value;
 use tokio::fs;
 
-use crate::links::{ObservedLinks, bridge_batch, connect, read_fdb};
+use crate::links::{ObservedLinks, connect_vlans, fdb_batch, read_fdb};
 use crate::program::{BRIDGE, IP, NFT};
 use crate::routing::Routing;
-use crate::rules::rules;
+use crate::rules::nft_ruleset;
 use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall};
 
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
-const BRIDGES_FILTERED: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
+const BRIDGE_NETFILTER_SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
 
 /// The part of this host's network that this crate manages. Everything happens in the network namespace of the calling
 /// thread.
@@ -57,31 +57,32 @@ impl HostNetwork {
             return Ok(NetworkReport::default());
         }
         let observed = ObservedLinks::read().await?;
-        let (desired, mut refused) = split_refused(desired, &observed);
-        let mut warnings = observed.warnings(&desired);
+        let (desired, mut refused) = split_refused_networks(desired, &observed);
+        let mut warnings = observed.connectivity_warnings(&desired);
 
         // The rules come before the links, so that no guest sends a packet without them.
         let created = fs::create_dir_all(&self.state_dir).await;
-        created.map_err(NetError::file("create", &self.state_dir))?;
+        created.map_err(NetError::file_io("create", &self.state_dir))?;
         let leftovers = observed.leftover_bridges(&desired);
         let has_nat = desired.private_networks.iter().any(|network| network.network.internet);
         let routing = Routing::observe(&self.state_dir, has_nat);
         routing
-            .disable_unused(&self.state_dir)
-            .map_err(NetError::file("write", &self.state_dir))?;
-        let written = fs::write(&file, rules(&desired, &leftovers, &routing)).await;
-        written.map_err(NetError::file("write", &file))?;
+            .disable_stale_forwarding(&self.state_dir)
+            .map_err(NetError::file_io("write", &self.state_dir))?;
+        let written = fs::write(&file, nft_ruleset(&desired, &leftovers, &routing)).await;
+        written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         dnsmasq::stop_unused(&self.state_dir, &desired).await?;
         let mtu = observed.guest_mtu(&desired);
         IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
-        refused.extend(connect(&observed, &desired).await?);
+        refused.extend(connect_vlans(&observed, &desired).await?);
         if !is_needed && leftovers.is_empty() {
             let removed = fs::remove_file(&file).await;
-            removed.map_err(NetError::file("remove", &file))?;
+            removed.map_err(NetError::file_io("remove", &file))?;
         }
         let bridges = observed.lan_bridges(&desired);
-        if !bridges.is_empty() && std::fs::read_to_string(BRIDGES_FILTERED).is_ok_and(|text| text.trim() == "1") {
+        if !bridges.is_empty() && std::fs::read_to_string(BRIDGE_NETFILTER_SYSCTL).is_ok_and(|text| text.trim() == "1")
+        {
             let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
             warnings.extend(firewall::bridge_warnings(&ruleset, &bridges));
         }
@@ -93,7 +94,7 @@ impl HostNetwork {
             });
         }
 
-        let batch = bridge_batch(&desired, &read_fdb().await?);
+        let batch = fdb_batch(&desired, &read_fdb().await?);
         BRIDGE.run(&["-batch", "-"], &batch).await?;
         if has_nat && let Err(error) = routing.enable_forwarding() {
             warnings.push(format!(
@@ -102,19 +103,19 @@ impl HostNetwork {
             ));
         }
         for network in &desired.private_networks {
-            if let Err(error) = dnsmasq::serve(&self.state_dir, &desired, network, mtu, is_first).await {
-                let (name, error) = (&network.name, error.with_causes());
+            if let Err(error) = dnsmasq::serve_network(&self.state_dir, &desired, network, mtu, is_first).await {
+                let (name, error) = (&network.name, error.message_with_causes());
                 warnings.push(format!("VMs in network {name} have no DNS or DHCP: {error}"));
             }
         }
         let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
-        warnings.extend(firewall::warnings(&ruleset));
+        warnings.extend(firewall::ruleset_warnings(&ruleset));
         Ok(NetworkReport { mtu, refused, warnings })
     }
 }
 
 /// Separates the networks that this host cannot have, and says why.
-fn split_refused(
+fn split_refused_networks(
     desired: &DesiredNetworks,
     observed: &ObservedLinks,
 ) -> (DesiredNetworks, BTreeMap<ShortName, String>) {

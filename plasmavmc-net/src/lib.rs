@@ -107,7 +107,7 @@ impl DesiredNetworks {
 
     /// The hosts to which this host has a tunnel for a network. All of them use the same version of IP. Servers that
     /// share a machine, as in a trial, have the same address, and also the same bridges.
-    fn peers_of(&self, network: &PrivateNet) -> BTreeSet<IpAddr> {
+    fn tunnel_peers(&self, network: &PrivateNet) -> BTreeSet<IpAddr> {
         let Some(local) = self.local_address else {
             return BTreeSet::new();
         };

@@ -21,13 +21,13 @@ use plasmavmc_types::PrivateNetwork;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub use self::vlans::{connect, vlan_batch};
+pub use self::vlans::{connect_vlans, vlan_batch};
 use crate::program::{BRIDGE, IP};
 use crate::{DesiredNetworks, NetError};
 
 /// What VXLAN adds to each packet: headers of Ethernet, VXLAN, UDP and IP.
-const OVERHEAD_IPV4: u32 = 50;
-const OVERHEAD_IPV6: u32 = 70;
+const VXLAN_OVERHEAD_IPV4: u32 = 50;
+const VXLAN_OVERHEAD_IPV6: u32 = 70;
 /// All hosts must use the same MTU, because a VM may move to any of them. So jumbo frames are not used: one host
 /// without them would drop the large packets of all others.
 const MAX_UNDERLAY_MTU: u32 = 1500;
@@ -94,7 +94,7 @@ pub struct FdbEntry {
 }
 
 /// The tunnel of a network.
-pub fn tunnel(network: &PrivateNetwork) -> String {
+pub fn tunnel_name(network: &PrivateNetwork) -> String {
     format!("px{}", network.number)
 }
 
@@ -150,8 +150,8 @@ impl ObservedLinks {
     pub fn guest_mtu(&self, desired: &DesiredNetworks) -> u32 {
         let underlay = self.underlay(desired).map_or(MAX_UNDERLAY_MTU, |link| link.mtu);
         let overhead = match desired.local_address {
-            Some(IpAddr::V6(_)) => OVERHEAD_IPV6,
-            _ => OVERHEAD_IPV4,
+            Some(IpAddr::V6(_)) => VXLAN_OVERHEAD_IPV6,
+            _ => VXLAN_OVERHEAD_IPV4,
         };
         underlay.min(MAX_UNDERLAY_MTU).saturating_sub(overhead)
     }
@@ -180,7 +180,7 @@ impl ObservedLinks {
     }
 
     /// Problems that prevent VMs on this host from reaching VMs on other hosts.
-    pub fn warnings(&self, desired: &DesiredNetworks) -> Vec<String> {
+    pub fn connectivity_warnings(&self, desired: &DesiredNetworks) -> Vec<String> {
         let Some(local) = desired.local_address else {
             return Vec::new();
         };
@@ -203,7 +203,7 @@ impl ObservedLinks {
     }
 
     /// The links in a bridge.
-    fn ports<'a>(&'a self, bridge: &'a str) -> impl Iterator<Item = &'a Link> {
+    fn bridge_ports<'a>(&'a self, bridge: &'a str) -> impl Iterator<Item = &'a Link> {
         let is_port = move |link: &&Link| link.master.as_deref() == Some(bridge);
         self.links.iter().filter(is_port)
     }
@@ -211,7 +211,8 @@ impl ObservedLinks {
     /// Whether a VM is connected to a network.
     fn has_guests(&self, number: u16) -> bool {
         let tunnel = format!("px{number}");
-        self.ports(&format!("pn{number}")).any(|port| port.name != tunnel)
+        self.bridge_ports(&format!("pn{number}"))
+            .any(|port| port.name != tunnel)
     }
 
     /// The bridges that VMs outside of private networks are connected to.
@@ -231,12 +232,12 @@ impl ObservedLinks {
     }
 
     /// Whether a link of ours may stay as it is. A tunnel must start at the host's present address.
-    fn can_keep(&self, link: &Link, number: u16, desired: &DesiredNetworks) -> bool {
+    fn can_keep_link(&self, link: &Link, number: u16, desired: &DesiredNetworks) -> bool {
         match desired.private_network(number) {
             None => self.has_guests(number),
             Some(network) => match link.local_endpoint() {
                 None => true,
-                end => end == desired.local_address && !desired.peers_of(network).is_empty(),
+                end => end == desired.local_address && !desired.tunnel_peers(network).is_empty(),
             },
         }
     }
@@ -250,7 +251,7 @@ impl ObservedLinks {
         }
         for link in &self.links {
             match link.network_number() {
-                Some(number) if self.can_keep(link, number, desired) => staying.push(link),
+                Some(number) if self.can_keep_link(link, number, desired) => staying.push(link),
                 Some(_) => batch += &format!("link del dev {}\n", link.name),
                 None => {}
             }
@@ -258,8 +259,11 @@ impl ObservedLinks {
         for network in &desired.private_networks {
             let found = |name: &str| staying.iter().copied().find(|link| link.name == name);
             batch += &bridge_commands(&network.network, mtu, found(network.network.bridge().as_str()));
-            if let Some(local) = desired.local_address.filter(|_| !desired.peers_of(network).is_empty()) {
-                let exists = found(&tunnel(&network.network)).is_some();
+            if let Some(local) = desired
+                .local_address
+                .filter(|_| !desired.tunnel_peers(network).is_empty())
+            {
+                let exists = found(&tunnel_name(&network.network)).is_some();
                 batch += &tunnel_commands(&network.network, local, exists);
             }
         }
@@ -301,7 +305,7 @@ fn bridge_commands(network: &PrivateNetwork, mtu: u32, existing: Option<&Link>) 
 }
 
 fn tunnel_commands(network: &PrivateNetwork, local: IpAddr, exists: bool) -> String {
-    let (bridge, tunnel, number) = (network.bridge(), tunnel(network), network.number);
+    let (bridge, tunnel, number) = (network.bridge(), tunnel_name(network), network.number);
     let mut commands = String::new();
     if !exists {
         // Without `dev` the tunnel has an MTU of 1500: guests that ignore their network's MTU then get an error reply
@@ -324,11 +328,11 @@ pub async fn read_fdb() -> Result<Vec<FdbEntry>, NetError> {
 }
 
 /// Commands for `bridge -batch`, which tell each tunnel where the other hosts are.
-pub fn bridge_batch(desired: &DesiredNetworks, observed: &[FdbEntry]) -> String {
+pub fn fdb_batch(desired: &DesiredNetworks, observed: &[FdbEntry]) -> String {
     let mut batch = String::new();
     for network in &desired.private_networks {
-        let tunnel = tunnel(&network.network);
-        let peers = desired.peers_of(network);
+        let tunnel = tunnel_name(&network.network);
+        let peers = desired.tunnel_peers(network);
         let known = observed
             .iter()
             .filter(|entry| entry.link == tunnel && entry.mac == FLOOD_MAC);
@@ -441,7 +445,7 @@ link set dev px7 up
             {"mac":"00:00:00:00:00:00","ifname":"px7","dst":"10.77.0.4","flags":["self"]},
             {"mac":"52:54:00:00:00:11","ifname":"px7","dst":"10.77.0.5","flags":["self"]},
             {"mac":"33:33:00:00:00:01","ifname":"pn7","flags":["self"]}]"#;
-        let batch = bridge_batch(&blue(), &serde_json::from_str::<Vec<FdbEntry>>(entries).unwrap());
+        let batch = fdb_batch(&blue(), &serde_json::from_str::<Vec<FdbEntry>>(entries).unwrap());
         let expected = "fdb append 00:00:00:00:00:00 dev px7 dst 10.77.0.3 self permanent\n\
                         fdb del 00:00:00:00:00:00 dev px7 dst 10.77.0.4 self\n";
         assert_eq!(batch, expected);
@@ -495,12 +499,12 @@ link set dev px7 up
 
     #[test]
     fn hosts_that_cannot_have_a_tunnel_are_named() {
-        assert!(seen(&[CARD]).warnings(&blue()).is_empty());
-        let warnings = seen(&[]).warnings(&blue());
+        assert!(seen(&[CARD]).connectivity_warnings(&blue()).is_empty());
+        let warnings = seen(&[]).connectivity_warnings(&blue());
         assert!(warnings.len() == 1 && warnings[0].contains("10.77.0.1"), "{warnings:?}");
         let mut mixed = blue();
         mixed.private_networks[0].peers.insert("fd77::2".parse().unwrap());
-        let warnings = seen(&[CARD]).warnings(&mixed);
+        let warnings = seen(&[CARD]).connectivity_warnings(&mixed);
         assert!(warnings.len() == 1 && warnings[0].contains("fd77::2"), "{warnings:?}");
     }
 }

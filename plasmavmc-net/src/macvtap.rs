@@ -30,8 +30,8 @@ use crate::limits::limit_rule;
 use crate::ports;
 use crate::program::{IP, NFT};
 
-const NAMESPACE: &str = "/proc/thread-self/ns/net";
-const IPV6_OFF: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
+const THREAD_NETNS_PATH: &str = "/proc/thread-self/ns/net";
+const DISABLE_IPV6_SYSCTL: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
 /// The kernel removes the link of a QEMU that has ended within some 30 ms.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -66,15 +66,15 @@ impl Macvtap {
     /// Changes the network namespace of the calling thread.
     fn open_on_this_thread(&self) -> Result<Vec<OwnedFd>, NetError> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build();
-        runtime.map_err(io_error)?.block_on(self.connect())
+        runtime.map_err(io_error)?.block_on(self.create_in_new_netns())
     }
 
-    async fn connect(&self) -> Result<Vec<OwnedFd>, NetError> {
-        let host = namespace()?;
+    async fn create_in_new_netns(&self) -> Result<Vec<OwnedFd>, NetError> {
+        let host = current_netns()?;
         unshare(CloneFlags::CLONE_NEWNET).map_err(namespace_error)?;
-        let own = namespace()?;
+        let own = current_netns()?;
         // The kernel would look for routers with the guest's address. Without IPv6, there is no such file.
-        let _ = std::fs::write(IPV6_OFF, "1");
+        let _ = std::fs::write(DISABLE_IPV6_SYSCTL, "1");
         let Self { card, tap, mac, .. } = self;
         let index = unique_ifindex(&own)?;
         let netns_path = format!("/proc/{}/fd/{}", std::process::id(), own.as_raw_fd());
@@ -82,10 +82,10 @@ impl Macvtap {
             "link add link {card} name {tap} index {index} address {mac} netns {netns_path} type macvtap mode bridge\n"
         );
         // The name of the card is known only in the host's namespace.
-        enter(&host)?;
+        enter_netns(&host)?;
         IP.run(&["-batch", "-"], &link).await?;
-        enter(&own)?;
-        NFT.run(&["-f", "-"], &self.rules()).await?;
+        enter_netns(&own)?;
+        NFT.run(&["-f", "-"], &self.nft_rules()).await?;
         self.bring_up().await?;
         let device = format!("/dev/tap{index}");
         (0..self.queues).map(|_| open(Path::new(&device))).collect()
@@ -107,7 +107,7 @@ impl Macvtap {
     }
 
     /// The guest may send only with its own address. The limit comes first, because it counts all packets.
-    fn rules(&self) -> String {
+    fn nft_rules(&self) -> String {
         let Self { tap, mac, .. } = self;
         let limit = self
             .bandwidth_mb
@@ -116,7 +116,7 @@ impl Macvtap {
         let ports = self
             .ports
             .as_ref()
-            .map(|ports| ports::rules("", ports))
+            .map(|ports| ports::port_filter_rules("", ports))
             .unwrap_or_default();
         format!(
             "table netdev plasmavmc {{
@@ -134,26 +134,26 @@ impl Macvtap {
 }
 
 /// The network namespace of the calling thread.
-fn namespace() -> Result<File, NetError> {
-    File::open(NAMESPACE).map_err(NetError::file("open", Path::new(NAMESPACE)))
+fn current_netns() -> Result<File, NetError> {
+    File::open(THREAD_NETNS_PATH).map_err(NetError::file_io("open", Path::new(THREAD_NETNS_PATH)))
 }
 
-fn enter(namespace: &File) -> Result<(), NetError> {
+fn enter_netns(namespace: &File) -> Result<(), NetError> {
     setns(namespace, CloneFlags::CLONE_NEWNET).map_err(namespace_error)
 }
 
 /// An index for the link in this namespace. The name of its device contains the index, so no other link on this machine
 /// may have the same. The numbers of namespaces differ, and the high bit avoids the indices of other links.
 fn unique_ifindex(namespace: &File) -> Result<u64, NetError> {
-    const HIGH: u64 = 1 << 30;
+    const IFINDEX_BASE: u64 = 1 << 30;
     let number = namespace.metadata().map_err(io_error)?.ino();
-    Ok(HIGH | (number % HIGH))
+    Ok(IFINDEX_BASE | (number % IFINDEX_BASE))
 }
 
 fn open(device: &Path) -> Result<OwnedFd, NetError> {
     let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let opened = rustix::fs::open(device, flags, Mode::empty());
-    opened.map_err(|errno| NetError::file("open", device)(errno.into()))
+    opened.map_err(|errno| NetError::file_io("open", device)(errno.into()))
 }
 
 fn namespace_error(errno: Errno) -> NetError {

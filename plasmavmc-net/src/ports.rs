@@ -13,7 +13,7 @@ pub fn port_filter_chain(guests: &[GuestNic]) -> String {
         .iter()
         .filter_map(|guest| Some((&guest.tap, guest.ports.as_ref()?)));
     let rules: String = chosen
-        .map(|(tap, ports)| rules(&format!("oifname \"{tap}\" "), ports))
+        .map(|(tap, ports)| port_filter_rules(&format!("oifname \"{tap}\" "), ports))
         .collect();
     if rules.is_empty() {
         return rules;
@@ -31,7 +31,7 @@ pub fn port_filter_chain(guests: &[GuestNic]) -> String {
 /// A TCP packet without SYN, or with ACK, belongs to a connection that exists. A fragment may be too short for these
 /// flags, but it has the port. UDP has no flags: programs that ask others use high ports of their own, except for DNS,
 /// DHCP and NTP.
-pub fn rules(card: &str, ports: &AllowedPorts) -> String {
+pub fn port_filter_rules(card: &str, ports: &AllowedPorts) -> String {
     format!(
         "        {card}tcp flags & (syn | ack) != syn accept
         {card}tcp dport != {{ {ports} }} counter drop

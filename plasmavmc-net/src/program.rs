@@ -18,7 +18,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(20);
 /// More than the firewall rules of a host with thousands of containers.
 const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 /// With this, `ip` and `bridge` name the line of a batch that failed.
-const FAILED_LINE: &str = "Command failed -:";
+const FAILED_LINE_PREFIX: &str = "Command failed -:";
 
 pub const IP: Program = Program::new("ip", "iproute2");
 pub const BRIDGE: Program = Program::new("bridge", "iproute2");
@@ -59,10 +59,11 @@ impl Program {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let mut child = start(command).await.map_err(failed)?;
+        let mut child = spawn_on_thread(command).await.map_err(failed)?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let ending = async {
-            let ((), output, message) = tokio::join!(write_stdin(stdin, input), read(stdout), read(stderr));
+            let ((), output, message) =
+                tokio::join!(write_stdin(stdin, input), read_output(stdout), read_output(stderr));
             Ok::<_, io::Error>((output?, message?, child.wait().await?))
         };
         // When the deadline passes, dropping the child kills it.
@@ -73,12 +74,12 @@ impl Program {
         let (output, message, status) = ended.map_err(failed)?;
         match message.trim() {
             _ if status.success() => Ok(output),
-            "" => Err(self.failure(status.to_string())),
+            "" => Err(self.failed_error(status.to_string())),
             message if message.contains("Operation not permitted") => Err(NetError::NotPermitted {
                 what: format!("run {}", self.name),
                 capability: "CAP_NET_ADMIN",
             }),
-            message => Err(self.failure(with_failed_line(message, input))),
+            message => Err(self.failed_error(with_failed_line(message, input))),
         }
     }
 
@@ -91,7 +92,7 @@ impl Program {
         })
     }
 
-    fn failure(self, message: String) -> NetError {
+    fn failed_error(self, message: String) -> NetError {
         NetError::Failed {
             program: self.name,
             message,
@@ -101,7 +102,7 @@ impl Program {
 
 /// Spawning blocks while any open file of this process is on hung storage, so it runs on its own thread. The thread
 /// must be new, to inherit the caller's network namespace.
-async fn start(mut command: Command) -> io::Result<tokio::process::Child> {
+async fn spawn_on_thread(mut command: Command) -> io::Result<tokio::process::Child> {
     let (runtime, (answer, child)) = (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
     std::thread::Builder::new().name("launcher".to_owned()).spawn(move || {
         let _entered = runtime.enter();
@@ -119,7 +120,7 @@ async fn write_stdin(stdin: Option<ChildStdin>, input: &str) {
 }
 
 /// Stops reading at the limit. The pipe is closed then, which ends the writer with an error.
-async fn read(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
+async fn read_output(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
     let mut bytes = Vec::new();
     if let Some(stream) = stream {
         stream.take(MAX_OUTPUT_BYTES).read_to_end(&mut bytes).await?;
@@ -129,7 +130,7 @@ async fn read(stream: Option<impl AsyncRead + Unpin>) -> io::Result<String> {
 
 /// Replaces the number of the line that failed by the line.
 fn with_failed_line(message: &str, input: &str) -> String {
-    let found = message.rsplit_once(FAILED_LINE).and_then(|(reason, number)| {
+    let found = message.rsplit_once(FAILED_LINE_PREFIX).and_then(|(reason, number)| {
         let number: usize = number.trim().parse().ok()?;
         Some((reason.trim(), input.lines().nth(number.checked_sub(1)?)?))
     });

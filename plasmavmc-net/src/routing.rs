@@ -12,11 +12,11 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
-const LINKS: &str = "/proc/sys/net/ipv4/conf";
+const IPV4_CONF_DIR: &str = "/proc/sys/net/ipv4/conf";
 /// Links that never receive replies for guests.
-const SKIPPED: [&str; 3] = ["all", "default", "lo"];
-const SKIPPED_PREFIXES: [&str; 5] = ["pv", "px", "pb", "veth", "tap"];
-const PRIVATE_PREFIX: &str = "pn";
+const SKIPPED_LINKS: [&str; 3] = ["all", "default", "lo"];
+const SKIPPED_LINK_PREFIXES: [&str; 5] = ["pv", "px", "pb", "veth", "tap"];
+const PRIVATE_BRIDGE_PREFIX: &str = "pn";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Routing {
@@ -27,31 +27,31 @@ pub struct Routing {
 }
 
 /// Remembers which links did not forward before.
-fn list_file(state: &Path) -> PathBuf {
+fn recorded_links_file(state: &Path) -> PathBuf {
     state.join("forwarding")
 }
 
 fn recorded_links(state: &Path) -> BTreeSet<String> {
-    let list = fs::read_to_string(list_file(state)).unwrap_or_default();
+    let list = fs::read_to_string(recorded_links_file(state)).unwrap_or_default();
     list.lines().map(str::to_owned).collect()
 }
 
 fn forwarding_sysctl(link: &str) -> PathBuf {
-    Path::new(LINKS).join(link).join("forwarding")
+    Path::new(IPV4_CONF_DIR).join(link).join("forwarding")
 }
 
-fn is_on(switch: impl AsRef<Path>) -> bool {
+fn is_sysctl_enabled(switch: impl AsRef<Path>) -> bool {
     fs::read_to_string(switch).is_ok_and(|text| text.trim() == "1")
 }
 
 fn all_links() -> impl Iterator<Item = String> {
-    let entries = fs::read_dir(LINKS).into_iter().flatten().flatten();
+    let entries = fs::read_dir(IPV4_CONF_DIR).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().into_string().ok())
 }
 
 /// Whether it is the bridge of a private network.
-fn is_private(link: &str) -> bool {
-    link.strip_prefix(PRIVATE_PREFIX)
+fn is_private_bridge(link: &str) -> bool {
+    link.strip_prefix(PRIVATE_BRIDGE_PREFIX)
         .is_some_and(|number| number.parse::<u16>().is_ok())
 }
 
@@ -60,13 +60,14 @@ impl Routing {
     pub fn observe(state: &Path, has_nat: bool) -> Self {
         let ours = recorded_links(state);
         let is_needed = |link: &String| {
-            let is_skipped = SKIPPED.contains(&link.as_str()) || SKIPPED_PREFIXES.iter().any(|it| link.starts_with(it));
+            let is_skipped =
+                SKIPPED_LINKS.contains(&link.as_str()) || SKIPPED_LINK_PREFIXES.iter().any(|it| link.starts_with(it));
             !is_skipped
-                && !is_private(link)
+                && !is_private_bridge(link)
                 && !link.contains('"')
-                && (ours.contains(link) || !is_on(forwarding_sysctl(link)))
+                && (ours.contains(link) || !is_sysctl_enabled(forwarding_sysctl(link)))
         };
-        let needs_links = has_nat && !is_on(IP_FORWARD);
+        let needs_links = has_nat && !is_sysctl_enabled(IP_FORWARD);
         Self {
             links: all_links().filter(|link| needs_links && is_needed(link)).collect(),
             nfs_servers: nfs_servers(&fs::read_to_string("/proc/self/mounts").unwrap_or_default()),
@@ -74,11 +75,11 @@ impl Routing {
     }
 
     /// Call before the rules are loaded: disables forwarding on the links that they no longer cover.
-    pub fn disable_unused(&self, state: &Path) -> io::Result<()> {
+    pub fn disable_stale_forwarding(&self, state: &Path) -> io::Result<()> {
         let before = recorded_links(state);
         for link in before
             .difference(&self.links)
-            .filter(|link| !is_on(IP_FORWARD) && is_on(forwarding_sysctl(link)))
+            .filter(|link| !is_sysctl_enabled(IP_FORWARD) && is_sysctl_enabled(forwarding_sysctl(link)))
         {
             fs::write(forwarding_sysctl(link), "0")?;
         }
@@ -86,17 +87,20 @@ impl Routing {
             return Ok(());
         }
         if self.links.is_empty() {
-            return fs::remove_file(list_file(state));
+            return fs::remove_file(recorded_links_file(state));
         }
-        fs::write(list_file(state), Vec::from_iter(self.links.clone()).join("\n"))
+        fs::write(
+            recorded_links_file(state),
+            Vec::from_iter(self.links.clone()).join("\n"),
+        )
     }
 
     /// Call after the rules and the bridges are set up.
     pub fn enable_forwarding(&self) -> io::Result<()> {
-        let links = all_links().filter(|link| self.links.contains(link) || is_private(link));
+        let links = all_links().filter(|link| self.links.contains(link) || is_private_bridge(link));
         links
             .map(|link| forwarding_sysctl(&link))
-            .filter(|switch| !is_on(switch))
+            .filter(|switch| !is_sysctl_enabled(switch))
             .try_for_each(|switch| fs::write(switch, "1"))
     }
 }

@@ -13,13 +13,13 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use crate::limits::limit_chains;
-use crate::links::{gateway_mac, tunnel};
+use crate::links::{gateway_mac, tunnel_name};
 use crate::ports::port_filter_chain;
 use crate::routing::Routing;
 use crate::{DesiredNetworks, GuestNic, PrivateNet};
 
 /// Declares each table first, because only a table that exists can be deleted.
-const RESET: &str = "\
+const DELETE_TABLES: &str = "\
 table inet plasmavmc
 delete table inet plasmavmc
 table bridge plasmavmc
@@ -58,8 +58,8 @@ const ANTI_SPOOFING: &str = "    chain from_guest {
 
 /// The file for `nft -f`. If the desired state is empty, it removes our tables. `leftovers` are our bridges that are no
 /// longer desired but still have a VM.
-pub fn rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
-    let mut rules = RESET.to_owned();
+pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
+    let mut rules = DELETE_TABLES.to_owned();
     // Without a private network there is nothing to route, and the kernel need not track connections.
     if !desired.private_networks.is_empty() {
         rules += &inet_table(desired, routing);
@@ -68,7 +68,7 @@ pub fn rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &
         rules += &vlan_isolation_rules(desired);
     }
     if !leftovers.is_empty() {
-        rules += &leftover_rules(leftovers);
+        rules += &leftover_bridge_rules(leftovers);
     }
     if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
         rules += &bridge_table(desired);
@@ -81,12 +81,12 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
     let hosts: BTreeSet<IpAddr> = desired
         .private_networks
         .iter()
-        .flat_map(|network| desired.peers_of(network))
+        .flat_map(|network| desired.tunnel_peers(network))
         .collect();
     if let Some(first) = hosts.first() {
         let ip = if first.is_ipv4() { "ip" } else { "ip6" };
-        let hosts = list(&hosts);
-        let numbers = list(desired.private_networks.iter().map(|network| network.network.number));
+        let hosts = comma_separated(&hosts);
+        let numbers = comma_separated(desired.private_networks.iter().map(|network| network.network.number));
         // Packets from outside the cluster would reach the VMs. Other programs use this port too, so the rule matches
         // the VNI, 96 bits after the start of the UDP header.
         input +=
@@ -98,9 +98,13 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         let network = &private.network;
         let (bridge, subnet) = (network.bridge(), network.subnet);
         input += &host_input_rules(bridge.as_str());
-        let hosts: Vec<IpAddr> = desired.peers_of(private).into_iter().filter(IpAddr::is_ipv4).collect();
+        let hosts: Vec<IpAddr> = desired
+            .tunnel_peers(private)
+            .into_iter()
+            .filter(IpAddr::is_ipv4)
+            .collect();
         if !hosts.is_empty() {
-            let hosts = list(&hosts);
+            let hosts = comma_separated(&hosts);
             forward += &format!("        iifname \"{bridge}\" ct state new ip daddr {{ {hosts} }} counter drop\n");
         }
         forward += &format!(
@@ -147,7 +151,7 @@ fn block_nfs_servers(bridge: &str, routing: &Routing) -> String {
 
 /// Docker makes the kernel check packets here, too, that only pass from port to port of one bridge.
 fn block_transit(routing: &Routing) -> String {
-    let all = list(routing.links.iter().map(|link| format!("\"{link}\"")));
+    let all = comma_separated(routing.links.iter().map(|link| format!("\"{link}\"")));
     let rule = |link| {
         format!("        meta nfproto ipv4 iifname \"{link}\" oifname != \"{link}\" oifname {{ {all} }} counter drop\n")
     };
@@ -164,7 +168,7 @@ fn host_input_rules(bridge: &str) -> String {
 }
 
 /// A VM may run on for a while after its network was deleted. Its host still has an address there.
-fn leftover_rules(bridges: &BTreeSet<String>) -> String {
+fn leftover_bridge_rules(bridges: &BTreeSet<String>) -> String {
     let input: String = bridges.iter().map(|bridge| host_input_rules(bridge)).collect();
     let forward = |bridge| format!("        iifname \"{bridge}\" oifname != \"{bridge}\" ct state new counter drop\n");
     let forward: String = bridges.iter().map(forward).collect();
@@ -175,7 +179,7 @@ fn leftover_rules(bridges: &BTreeSet<String>) -> String {
 fn vlan_isolation_rules(desired: &DesiredNetworks) -> String {
     let (mut input, mut forward) = (String::new(), String::new());
     for network in &desired.vlans {
-        let bridge = network.vlan.bridge();
+        let bridge = network.vlan.bridge_name();
         input += &format!("        iifname \"{bridge}\" counter drop\n");
         // Docker makes the kernel check packets here, too, that only pass from port to port.
         forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
@@ -214,7 +218,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     let (limits, ports) = (limit_chains(&desired.guests), port_filter_chain(&desired.guests));
     let mut to_hosts = String::new();
     for PrivateNet { network, .. } in &desired.private_networks {
-        let (tunnel, mac) = (tunnel(network), gateway_mac(network));
+        let (tunnel, mac) = (tunnel_name(network), gateway_mac(network));
         to_hosts += &format!("        oifname \"{tunnel}\" ether saddr {mac} drop\n");
         to_hosts += &format!("        oifname \"{tunnel}\" udp dport 67 drop\n");
     }
@@ -234,23 +238,23 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
 {to_hosts}    }}
 }}
 ",
-        elements(chains),
-        elements(macs),
-        elements(addresses),
+        set_elements_clause(chains),
+        set_elements_clause(macs),
+        set_elements_clause(addresses),
     )
 }
 
 /// The elements of a set. nft refuses an empty list.
-fn elements(elements: impl Iterator<Item = String>) -> String {
+fn set_elements_clause(elements: impl Iterator<Item = String>) -> String {
     let elements: Vec<String> = elements.collect();
     if elements.is_empty() {
         String::new()
     } else {
-        format!("        elements = {{ {} }}\n", list(&elements))
+        format!("        elements = {{ {} }}\n", comma_separated(&elements))
     }
 }
 
-fn list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+fn comma_separated<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     items
         .into_iter()
         .map(|item| item.to_string())
@@ -320,12 +324,12 @@ mod tests {
 
     #[test]
     fn the_rules_of_a_host_are_these() {
-        let expected = [RESET, ROUTED, GUESTS, ANTI_SPOOFING, TO_HOSTS].concat();
+        let expected = [DELETE_TABLES, ROUTED, GUESTS, ANTI_SPOOFING, TO_HOSTS].concat();
         let routing = Routing {
             links: ["eth0", "eth1"].map(str::to_owned).into(),
             nfs_servers: [[10, 77, 0, 9].into()].into(),
         };
-        assert_eq!(rules(&sample(), &BTreeSet::new(), &routing), expected);
+        assert_eq!(nft_ruleset(&sample(), &BTreeSet::new(), &routing), expected);
     }
 
     #[test]
@@ -346,13 +350,13 @@ mod tests {
     }
 }
 "#;
-        let rules = rules(&desired, &BTreeSet::new(), &Routing::default());
+        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default());
         assert!(rules.contains(expected), "{rules}");
     }
 
     #[test]
     fn a_vm_whose_network_is_gone_does_not_reach_the_servers() {
-        let rules = rules(
+        let rules = nft_ruleset(
             &DesiredNetworks::default(),
             &["pn7".to_owned()].into(),
             &Routing::default(),
@@ -367,8 +371,8 @@ mod tests {
 
     #[test]
     fn a_host_loads_only_the_tables_that_it_needs() {
-        let rules = |desired: &DesiredNetworks| rules(desired, &BTreeSet::new(), &Routing::default());
-        assert_eq!(rules(&DesiredNetworks::default()), RESET);
+        let rules = |desired: &DesiredNetworks| nft_ruleset(desired, &BTreeSet::new(), &Routing::default());
+        assert_eq!(rules(&DesiredNetworks::default()), DELETE_TABLES);
         let on_lans = DesiredNetworks {
             private_networks: Vec::new(),
             ..sample()

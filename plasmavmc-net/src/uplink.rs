@@ -6,17 +6,20 @@ use std::path::Path;
 use plasmavmc_types::InterfaceName;
 
 /// Routes and links in the network namespace of the calling thread.
-pub const ROUTES: &str = "/proc/thread-self/net/route";
-pub const LINKS: &str = "/sys/class/net";
-pub const ETHERNET: &str = "1";
+pub const ROUTE_TABLE_PATH: &str = "/proc/thread-self/net/route";
+pub const SYSFS_NET_DIR: &str = "/sys/class/net";
+pub const ARPHRD_ETHER: &str = "1";
 
 /// The card of the best default route, among those that VMs can be attached to.
 pub fn uplink() -> Option<InterfaceName> {
-    choose(&std::fs::read_to_string(ROUTES).ok()?, Path::new(LINKS))
+    choose_uplink(
+        &std::fs::read_to_string(ROUTE_TABLE_PATH).ok()?,
+        Path::new(SYSFS_NET_DIR),
+    )
 }
 
-fn choose(routes: &str, links: &Path) -> Option<InterfaceName> {
-    let mut defaults: Vec<_> = routes.lines().filter_map(default_route).collect();
+fn choose_uplink(routes: &str, links: &Path) -> Option<InterfaceName> {
+    let mut defaults: Vec<_> = routes.lines().filter_map(parse_default_route).collect();
     defaults.sort_unstable();
     let (_, card, _) = defaults
         .into_iter()
@@ -25,7 +28,7 @@ fn choose(routes: &str, links: &Path) -> Option<InterfaceName> {
 }
 
 /// The metric, the card and the gateway, if the line describes a default route. Without a gateway, that is 0.0.0.0.
-pub fn default_route(line: &str) -> Option<(u32, &str, Ipv4Addr)> {
+pub fn parse_default_route(line: &str) -> Option<(u32, &str, Ipv4Addr)> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     match fields.as_slice() {
         [card, "00000000", gateway, _, _, _, metric, "00000000", ..] => {
@@ -43,7 +46,7 @@ fn supports_macvtap(link: &Path) -> bool {
     let is_taken = ["phy80211", "wireless", "master"]
         .iter()
         .any(|entry| link.join(entry).exists());
-    kind.trim() == ETHERNET && !is_taken
+    kind.trim() == ARPHRD_ETHER && !is_taken
 }
 
 #[cfg(test)]
@@ -79,7 +82,7 @@ mod tests {
         ];
         for (routes, expected) in table {
             let routes = routes.concat();
-            let chosen = choose(&routes, links.path());
+            let chosen = choose_uplink(&routes, links.path());
             assert_eq!(chosen.as_ref().map(InterfaceName::as_str), expected, "{routes}");
         }
     }

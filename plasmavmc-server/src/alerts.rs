@@ -11,7 +11,7 @@ use chainfire::kv::{Consistency, Kv};
 use futures::future::join_all;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver};
 use plasmavmc_api::{LocalHost, Member};
-use plasmavmc_core::alerts::{AlertTracker, problems};
+use plasmavmc_core::alerts::{AlertTracker, current_problems};
 use plasmavmc_core::view::Stored;
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_store::clock::{millis, wall_ms};
@@ -67,7 +67,7 @@ impl Alerter {
                 had_quorum = Instant::now();
                 continue;
             }
-            let has_quorum = self.try_catch_up().await;
+            let has_quorum = self.try_sync_cache().await;
             if has_quorum {
                 had_quorum = Instant::now();
             }
@@ -89,7 +89,7 @@ impl Alerter {
         settings.filter(|settings| settings.value.webhook.is_some() || settings.value.mail.is_some())
     }
 
-    async fn try_catch_up(&self) -> bool {
+    async fn try_sync_cache(&self) -> bool {
         let read = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
         let answer = timeout(RESPONSE_TIMEOUT, read).await;
         let Ok(Ok(answer)) = answer else { return false };
@@ -132,11 +132,11 @@ impl Alerter {
         };
         let open = &settings.value.open;
         let found = self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
-            problems(view, &heartbeat_ages, &clocks.1, open, wall_ms())
+            current_problems(view, &heartbeat_ages, &clocks.1, open, wall_ms())
         });
         leader_state.clock_skews = Some(clocks);
         let now_ms = millis(began.elapsed());
-        let Some(changes) = leader_state.pending.update(&found, open, now_ms) else {
+        let Some(changes) = leader_state.pending.due_alerts(&found, open, now_ms) else {
             return;
         };
         let delivered = self.notify(&settings.value, changes.fired, changes.resolved).await;
@@ -159,7 +159,7 @@ impl Alerter {
     /// Returns the clock skew between this host and each reachable host.
     async fn measure_clock_skews(&self) -> BTreeMap<HostId, u64> {
         let members: Vec<(HostId, Address)> = self.cache.read(|view| {
-            peers::members(view)
+            peers::member_addresses(view)
                 .map(|(id, _, address)| (id, address.clone()))
                 .collect()
         });

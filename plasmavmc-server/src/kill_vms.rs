@@ -43,7 +43,7 @@ pub async fn kill_all(directory: &Path) -> Result<usize, KillVmsError> {
     let mut events = client.subscribe().await.map_err(failed)?;
     let mut killed = std::collections::BTreeSet::new();
     loop {
-        let held = client.list().await.map_err(failed)?;
+        let held = client.list_children().await.map_err(failed)?;
         let living: Vec<ChildInfo> = held.into_iter().filter(is_alive).collect();
         if living.is_empty() {
             return Ok(killed.len());

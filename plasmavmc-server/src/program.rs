@@ -41,9 +41,9 @@ pub fn main() -> ExitCode {
     }
     log_to_stderr(&config.log);
     let outcome = match &config.command {
-        Some(Command::Recover(flags)) => recover(&config, flags),
-        Some(Command::EndVms) => end_vms(&config),
-        Some(Command::TakeOver { instance }) => take_over(&config, *instance),
+        Some(Command::Recover(flags)) => recover_cluster(&config, flags),
+        Some(Command::EndVms) => kill_all_vms(&config),
+        Some(Command::TakeOver { instance }) => take_over_instance(&config, *instance),
         Some(Command::SetupBridge { card, dry_run }) => {
             run_bridge_command(bridge::set_up(&config, card.as_ref(), *dry_run))
         }
@@ -75,14 +75,14 @@ fn run(config: Config) -> anyhow::Result<()> {
     outcome
 }
 
-fn recover(config: &Config, flags: &RecoverFlags) -> anyhow::Result<()> {
+fn recover_cluster(config: &Config, flags: &RecoverFlags) -> anyhow::Result<()> {
     let runtime = start_runtime(&mut Builder::new_multi_thread())?;
     let outcome = runtime.block_on(crate::recover::recover(config, flags));
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(outcome?)
 }
 
-fn end_vms(config: &Config) -> anyhow::Result<()> {
+fn kill_all_vms(config: &Config) -> anyhow::Result<()> {
     let runtime = start_runtime(&mut Builder::new_current_thread())?;
     match runtime.block_on(crate::kill_vms::kill_all(&config.directories.guard))? {
         0 => tracing::info!("no QEMU processes were running"),
@@ -97,7 +97,7 @@ fn run_bridge_command(work: impl Future<Output = Result<(), BridgeError>>) -> an
     Ok(runtime.block_on(work)?)
 }
 
-fn take_over(config: &Config, instance: InstanceNonce) -> anyhow::Result<()> {
+fn take_over_instance(config: &Config, instance: InstanceNonce) -> anyhow::Result<()> {
     HostInstance::mark_retired(&config.directories.instance, instance)?;
     tracing::info!("instance {instance} is marked as replaced: restart the server to complete the takeover");
     Ok(())

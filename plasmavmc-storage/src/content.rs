@@ -18,7 +18,7 @@ use crate::{map, replicas};
 /// Disks are read in blocks of this size, which begin at its multiples.
 pub const BLOCK_BYTES: u64 = 4 << 20;
 /// What a qcow2 image allocates at once.
-const CLUSTER_BYTES: usize = 64 * 1024;
+const QCOW2_CLUSTER_BYTES: usize = 64 * 1024;
 
 pub fn is_zero(data: &[u8]) -> bool {
     const ZEROS: [u8; 4096] = [0; 4096];
@@ -52,19 +52,19 @@ pub struct DiskWriter {
 impl DiskTools {
     /// Also returns the offsets of the blocks that have data; with `newest`, of those allocated in that many top
     /// layers.
-    async fn open(
+    async fn export_and_map(
         &self,
         disk: &Disk,
         placed: &VmResources,
         newest: Option<usize>,
     ) -> Result<(LocalExport, PathBuf, BTreeSet<u64>), ReplicaError> {
         let field = format!("disks[{}]", disk.name);
-        let path = placed.resolve(&field, &disk.location)?.0.to_owned();
-        let name = VerifiedDisk::check(disk, placed).await?.qemu_img_name()?;
+        let path = placed.resolve_image(&field, &disk.location)?.0.to_owned();
+        let name = VerifiedDisk::verify(disk, placed).await?.qemu_img_name()?;
         let passes = |extent: &Extent| newest.map_or(!extent.zero, |newest| extent.depth < newest);
-        let mapped = map::blocks(Command::new(self.qemu_img.program()), &name, BLOCK_BYTES, passes).await;
+        let mapped = map::matching_blocks(Command::new(self.qemu_img.program()), &name, BLOCK_BYTES, passes).await;
         let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
-        let export = self.daemon.serve(disk, placed, !disk.read_only).await?;
+        let export = self.daemon.export_locally(disk, placed, !disk.read_only).await?;
         match export.nbd.size_bytes == size_bytes {
             true => Ok((export, path, blocks)),
             false => Err(ReplicaError::io("read", &path)(io::Error::other(
@@ -74,7 +74,7 @@ impl DiskTools {
     }
 
     /// Opens sealed layers. `newest`: read only the changes in that many top layers.
-    pub async fn read(
+    pub async fn open_reader(
         &self,
         disk: &Disk,
         placed: &VmResources,
@@ -84,7 +84,7 @@ impl DiskTools {
             read_only: true,
             ..disk.clone()
         };
-        let (export, path, blocks) = self.open(&disk, placed, newest).await?;
+        let (export, path, blocks) = self.export_and_map(&disk, placed, newest).await?;
         Ok(DiskReader { export, path, blocks })
     }
 
@@ -100,21 +100,21 @@ impl DiskTools {
             ..disk.clone()
         };
         let clusters = async |layer: &VolumeLayer| {
-            let placed = placed.with_files(&disk.location, &layer.path, std::slice::from_ref(layer));
-            let name = VerifiedDisk::check(alone, &placed).await?.qemu_img_name()?;
+            let placed = placed.with_image_files(&disk.location, &layer.path, std::slice::from_ref(layer));
+            let name = VerifiedDisk::verify(alone, &placed).await?.qemu_img_name()?;
             let qemu_img = Command::new(self.qemu_img.program());
-            let mapped = map::blocks(qemu_img, &name, CLUSTER_BYTES as u64, |extent| !extent.zero);
+            let mapped = map::matching_blocks(qemu_img, &name, QCOW2_CLUSTER_BYTES as u64, |extent| !extent.zero);
             mapped
                 .await
                 .map(|(_, clusters)| clusters)
                 .map_err(ReplicaError::io("read", &layer.path))
         };
         let (upper, lower) = (clusters(upper).await?, clusters(lower).await?);
-        Ok((upper.difference(&lower).count() * CLUSTER_BYTES) as u64)
+        Ok((upper.difference(&lower).count() * QCOW2_CLUSTER_BYTES) as u64)
     }
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
-    pub async fn create(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
+    pub async fn create_writer(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
         replicas::create(&self.qemu_img, disk, placed).await?;
         let disk = Disk {
             // With the guest's own mode, a flush may do nothing, or every write may wait for one.
@@ -127,7 +127,7 @@ impl DiskTools {
             discard: DiskDiscard::Unmap,
             ..disk.clone()
         };
-        let (export, path, inherited) = self.open(&disk, placed, None).await?;
+        let (export, path, inherited) = self.export_and_map(&disk, placed, None).await?;
         Ok(DiskWriter {
             export,
             path,
@@ -152,7 +152,7 @@ impl DiskReader {
     }
 
     /// The next block, and where it begins.
-    pub async fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>, ReplicaError> {
+    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, ReplicaError> {
         let Some(start) = self.blocks.pop_first() else {
             return Ok(None);
         };
@@ -175,11 +175,13 @@ impl DiskWriter {
             }
             let mut present = vec![0; data.len()];
             disk.read(start, &mut present).await?;
-            let clusters = data.chunks(CLUSTER_BYTES).zip(present.chunks(CLUSTER_BYTES));
+            let clusters = data
+                .chunks(QCOW2_CLUSTER_BYTES)
+                .zip(present.chunks(QCOW2_CLUSTER_BYTES));
             let differs: Vec<bool> = clusters.map(|(new, old)| new != old).collect();
             let mut from = 0;
             for run in differs.chunk_by(PartialEq::eq) {
-                let to = data.len().min(from + run.len() * CLUSTER_BYTES);
+                let to = data.len().min(from + run.len() * QCOW2_CLUSTER_BYTES);
                 if run[0] {
                     disk.write(start + from as u64, &data[from..to]).await?;
                 }

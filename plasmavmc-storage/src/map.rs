@@ -5,7 +5,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -27,7 +27,7 @@ pub struct Extent {
 }
 
 /// The size of a disk, and the offsets of its blocks of `block_bytes` that overlap a matching extent.
-pub async fn blocks(
+pub async fn matching_blocks(
     mut qemu_img: Command,
     name: &str,
     block_bytes: u64,

@@ -15,13 +15,13 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(900);
 const NBD_MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 const OPTION_MAGIC: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 /// Fixed newstyle negotiation, without zero padding.
-const FLAGS: u32 = 3;
-const EXPORT_NAME: u32 = 1;
+const HANDSHAKE_FLAGS: u32 = 3;
+const OPT_EXPORT_NAME: u32 = 1;
 const REQUEST_MAGIC: u32 = 0x2560_9513;
 const REPLY_MAGIC: u32 = 0x6744_6698;
-const READ: u32 = 0;
-const WRITE: u32 = 1;
-const FLUSH: u32 = 3;
+const CMD_READ: u32 = 0;
+const CMD_WRITE: u32 = 1;
+const CMD_FLUSH: u32 = 3;
 
 #[derive(Debug)]
 pub struct NbdClient {
@@ -41,9 +41,9 @@ impl NbdClient {
                 return Err(io::Error::other("the peer is not an NBD server"));
             }
             stream.read_u16().await?;
-            let mut request = FLAGS.to_be_bytes().to_vec();
+            let mut request = HANDSHAKE_FLAGS.to_be_bytes().to_vec();
             request.extend(OPTION_MAGIC.to_be_bytes());
-            request.extend(EXPORT_NAME.to_be_bytes());
+            request.extend(OPT_EXPORT_NAME.to_be_bytes());
             request.extend((export.len() as u32).to_be_bytes());
             request.extend(export.as_bytes());
             stream.write_all(&request).await?;
@@ -56,18 +56,18 @@ impl NbdClient {
 
     pub async fn read(&mut self, start: u64, part: &mut [u8]) -> io::Result<()> {
         with_timeout(REQUEST_TIMEOUT, async {
-            self.request(READ, start, part.len(), &[]).await?;
+            self.request(CMD_READ, start, part.len(), &[]).await?;
             self.stream.read_exact(part).await.map(drop)
         })
         .await
     }
 
     pub async fn write(&mut self, start: u64, part: &[u8]) -> io::Result<()> {
-        with_timeout(REQUEST_TIMEOUT, self.request(WRITE, start, part.len(), part)).await
+        with_timeout(REQUEST_TIMEOUT, self.request(CMD_WRITE, start, part.len(), part)).await
     }
 
     pub async fn flush(&mut self) -> io::Result<()> {
-        with_timeout(FLUSH_TIMEOUT, self.request(FLUSH, 0, 0, &[])).await
+        with_timeout(FLUSH_TIMEOUT, self.request(CMD_FLUSH, 0, 0, &[])).await
     }
 
     async fn request(&mut self, command: u32, start: u64, length: usize, data: &[u8]) -> io::Result<()> {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use rustix::process::geteuid;
 use tokio::process::Command;
 use tokio::time::timeout;

@@ -101,13 +101,13 @@ impl Store {
         let mut erased = |view: &ClusterView, heartbeat_ages: &HeartbeatAges| {
             last.insert(decide(view, heartbeat_ages)).as_mut().ok()?.0.take()
         };
-        self.retry(&mut erased).await?;
+        self.commit_with_retries(&mut erased).await?;
         last.expect("a change succeeds only after a decision")
             .map(|(_, value)| value)
     }
 
     /// Not generic, so that it is compiled once and not for every caller.
-    fn retry<'a>(&'a self, decide: &'a mut DecideFn<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
+    fn commit_with_retries<'a>(&'a self, decide: &'a mut DecideFn<'a>) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async move {
             for _ in 0..MAX_ATTEMPTS {
                 self.catch_up().await?;
@@ -119,14 +119,14 @@ impl Store {
                 };
                 let sent = commit(&*self.kv, write.clone());
                 let answer = match self.failpoint {
-                    Some(failpoint) => failpoint.around(sent).await,
+                    Some(failpoint) => failpoint.wrap(sent).await,
                     None => sent.await,
                 };
                 match answer {
                     Ok(committed) => return self.wait_for_revision(committed.revision).await,
                     Err(WriteError::Conflict) => {}
                     Err(unknown @ WriteError::Kv(KvError::OutcomeUnknown { .. })) => {
-                        match self.resolve_outcome(&write).await {
+                        match self.resolve_unknown_commit(&write).await {
                             CommitOutcome::Committed => return Ok(()),
                             CommitOutcome::Conflict => {}
                             CommitOutcome::Pending | CommitOutcome::Unknown => return Err(unknown.into()),
@@ -141,7 +141,7 @@ impl Store {
 
     /// Finds out what became of a transaction whose answer was lost. One that has not arrived is sent again unchanged:
     /// it compares what it writes, so only one of the copies can commit.
-    async fn resolve_outcome(&self, write: &Transaction) -> CommitOutcome {
+    async fn resolve_unknown_commit(&self, write: &Transaction) -> CommitOutcome {
         let mut resends = 0..MAX_RESENDS;
         while self.catch_up().await.is_ok() {
             match self.cache.read(|view| write.outcome_in(view)) {

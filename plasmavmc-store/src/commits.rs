@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The weight of one commit in the average: one in this many.
-const WEIGHT: u64 = 16;
+const EWMA_DIVISOR: u64 = 16;
 
 /// How long recent commits took. Every host commits at least its heartbeats each second.
 #[derive(Debug, Default)]
@@ -25,7 +25,7 @@ impl CommitLatency {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         let next = |average: u64| match average {
             0 => took_us,
-            average => average - average / WEIGHT + took_us / WEIGHT,
+            average => average - average / EWMA_DIVISOR + took_us / EWMA_DIVISOR,
         };
         // The closure always returns a value, so this cannot fail.
         let _ = self

@@ -53,7 +53,7 @@ impl Kv for ForwardCompatKv {
             let reason = error.to_string();
             return Err(KvError::Unavailable { reason });
         }
-        if let Some(problem) = self.cache.unknown_format() {
+        if let Some(problem) = self.cache.format_mismatch() {
             let reason = format!("this version cannot write to the store: {problem}; update this host");
             return Err(KvError::Unavailable { reason });
         }

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
-use plasmavmc_core::operations::{OperationResult, Takeover};
+use plasmavmc_core::operations::{OperationResult, TakeoverAction};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_types::{HostId, Operation, OperationError, OperationId, OperationState, Progress};
@@ -40,7 +40,7 @@ pub fn new_operation_id() -> OperationId {
 
 /// Clones share everything.
 #[derive(Debug, Clone)]
-pub struct Engine {
+pub struct OperationEngine {
     store: Store,
     host: HostId,
     /// The operations that this process works on.
@@ -51,7 +51,7 @@ pub struct Engine {
     stop: CancellationToken,
 }
 
-impl Engine {
+impl OperationEngine {
     pub fn new(store: &Store, host: HostId, stop: CancellationToken) -> Self {
         Self {
             store: store.with_failpoint(failpoint::ENGINE),
@@ -64,20 +64,23 @@ impl Engine {
     }
 
     /// Takes over the operations that this host is responsible for, until the server stops. `work` executes one.
-    pub fn serve(&self, work: impl Fn(RunningOperation, Operation) -> BoxFuture<'static, ()> + Send + Sync + 'static) {
+    pub fn run_operations(
+        &self,
+        work: impl Fn(RunningOperation, Operation) -> BoxFuture<'static, ()> + Send + Sync + 'static,
+    ) {
         let engine = self.clone();
         self.spawn(async move {
             let next = |view: &ClusterView| {
                 view.unfinished_operations().find_map(|operation| {
-                    let takeover = operations::takeover(view, operation, engine.host)?;
-                    Some((takeover, engine.reserve(operation.id)?, operation.clone()))
+                    let takeover = operations::takeover_action(view, operation, engine.host)?;
+                    Some((takeover, engine.reserve_operation(operation.id)?, operation.clone()))
                 })
             };
             while let Ok((takeover, running, operation)) = engine.store.wait_for(next).await {
                 match takeover {
-                    Takeover::Run => engine.spawn(work(running, operation)),
-                    Takeover::Fail => {
-                        engine.spawn(async move { running.finish(&Err(operations::interrupted())).await })
+                    TakeoverAction::Run => engine.spawn(work(running, operation)),
+                    TakeoverAction::Fail => {
+                        engine.spawn(async move { running.finish(&Err(operations::host_lost_error())).await })
                     }
                 }
             }
@@ -102,19 +105,23 @@ impl Engine {
 
     /// Stores an operation that the caller runs on this host, because it needs what only the caller has: a stream, an
     /// uploaded file, or a plan.
-    pub async fn begin<E: From<StoreError> + Send>(
+    pub async fn begin_local_operation<E: From<StoreError> + Send>(
         &self,
         mut admit: impl FnMut(&ClusterView, OperationId) -> Result<Transaction, E> + Send,
     ) -> Result<RunningOperation, E> {
         // Admission refuses the operation if there is still no session.
-        let _ = timeout(SESSION_TIMEOUT, self.store.wait_for(|view| view.open_epoch(self.host))).await;
-        let running = self.reserve(new_operation_id()).expect("a random id is new");
+        let _ = timeout(
+            SESSION_TIMEOUT,
+            self.store.wait_for(|view| view.open_session_epoch(self.host)),
+        )
+        .await;
+        let running = self.reserve_operation(new_operation_id()).expect("a random id is new");
         self.submit::<E>(|view, _, _| Ok((Some(admit(view, running.id)?), running.id)))
             .await?;
         Ok(running)
     }
 
-    fn reserve(&self, id: OperationId) -> Option<RunningOperation> {
+    fn reserve_operation(&self, id: OperationId) -> Option<RunningOperation> {
         let is_new = self.running.lock().insert(id);
         is_new.then(|| RunningOperation {
             id,
@@ -143,7 +150,7 @@ pub struct ProgressReporter(watch::Sender<(String, Progress)>);
 
 impl ProgressReporter {
     /// Begins a step. `total_bytes` is 0 if it is not known.
-    pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
+    pub fn begin_step(&self, step: impl Into<String>, total_bytes: u64) {
         self.0.send_replace((
             step.into(),
             Progress {
@@ -153,7 +160,7 @@ impl ProgressReporter {
         ));
     }
 
-    pub fn advance(&self, bytes: usize) {
+    pub fn add_done_bytes(&self, bytes: usize) {
         self.0.send_modify(|(_, progress)| progress.done_bytes += bytes as u64);
     }
 
@@ -167,18 +174,18 @@ impl ProgressReporter {
 pub struct RunningOperation {
     pub id: OperationId,
     pub reporter: ProgressReporter,
-    engine: Engine,
+    engine: OperationEngine,
     is_irrevocable: AtomicBool,
 }
 
 impl RunningOperation {
     /// Claims the operation, does its work, and ends the operation as the work ends.
     pub async fn run(&self, work: impl Future<Output = OperationResult> + Send) -> OperationResult {
-        self.supervise(task::boxed(work)).await
+        self.claim_and_run(task::boxed(work)).await
     }
 
-    async fn supervise(&self, work: BoxFuture<'_, OperationResult>) -> OperationResult {
-        self.persist(&|view| operations::claim(view, self.id, self.engine.host, wall_ms()))
+    async fn claim_and_run(&self, work: BoxFuture<'_, OperationResult>) -> OperationResult {
+        self.commit_with_retries(&|view| operations::claim(view, self.id, self.engine.host, wall_ms()))
             .await;
         let panicked = |_| {
             Err(Code::Internal.error(
@@ -188,7 +195,7 @@ impl RunningOperation {
         };
         let outcome = tokio::select! {
             biased;
-            error = self.interrupted() => Err(error),
+            error = self.wait_for_interruption() => Err(error),
             outcome = AssertUnwindSafe(work).catch_unwind() => outcome.unwrap_or_else(panicked),
             never = self.store_progress() => match never {},
         };
@@ -197,7 +204,7 @@ impl RunningOperation {
             .engine
             .store
             .cache
-            .read(|view| operations::outcome(&view.operations.get(&self.id)?.value));
+            .read(|view| operations::operation_result(&view.operations.get(&self.id)?.value));
         let outcome = stored.unwrap_or(outcome);
         if let Err(error) = &outcome {
             tracing::warn!(operation = %self.id, "{error}");
@@ -216,35 +223,40 @@ impl RunningOperation {
         decide: impl Fn(&ClusterView) -> Result<Transaction, E> + Send + Sync,
     ) -> Result<(), E> {
         let guarded = |view: &ClusterView, _: &HeartbeatAges| {
-            let guard = operations::guard(view, self.id, self.engine.host, wall_ms())?;
-            Ok((Some(decide(view)?.and(guard)), ()))
+            let guard = operations::commit_precondition(view, self.id, self.engine.host, wall_ms())?;
+            Ok((Some(decide(view)?.merge(guard)), ()))
         };
         self.engine.store.change(guarded).await
     }
 
     /// Commits the result of the work and the end of the operation in one transaction.
-    pub async fn complete<E: From<StoreError> + From<OperationError> + Send>(
+    pub async fn commit_and_finish<E: From<StoreError> + From<OperationError> + Send>(
         &self,
         text: String,
         decide: impl Fn(&ClusterView) -> Result<Transaction, E> + Send + Sync,
     ) -> Result<String, E> {
         let outcome = Ok(text.clone());
         self.commit::<E>(|view| {
-            Ok(decide(view)?.and(operations::finish(view, self.stored(view)?, &outcome, wall_ms())))
+            Ok(decide(view)?.merge(operations::finish_operation(
+                view,
+                self.owned_record(view)?,
+                &outcome,
+                wall_ms(),
+            )))
         })
         .await?;
         Ok(text)
     }
 
     /// The record of the operation, while it is open and belongs to this host.
-    pub fn stored<'a>(&self, view: &'a ClusterView) -> Result<&'a Stored<Operation>, OperationError> {
-        operations::get_owned(view, self.id, self.engine.host)
+    pub fn owned_record<'a>(&self, view: &'a ClusterView) -> Result<&'a Stored<Operation>, OperationError> {
+        operations::owned_operation(view, self.id, self.engine.host)
     }
 
     /// Changes the record of the operation, if this host still owns it. `edit` may be applied more than once.
-    pub async fn update(&self, edit: impl Fn(&mut Operation) + Sync) {
-        self.persist(&|view| {
-            let stored = self.stored(view).ok()?;
+    pub async fn update_record(&self, edit: impl Fn(&mut Operation) + Sync) {
+        self.commit_with_retries(&|view| {
+            let stored = self.owned_record(view).ok()?;
             let mut next = stored.value.clone();
             edit(&mut next);
             (next != stored.value).then(|| Transaction::new().replace_operation(stored, next))
@@ -253,18 +265,30 @@ impl RunningOperation {
     }
 
     async fn finish(&self, outcome: &OperationResult) {
-        self.persist(&|view| Some(operations::finish(view, self.stored(view).ok()?, outcome, wall_ms())))
-            .await;
+        self.commit_with_retries(&|view| {
+            Some(operations::finish_operation(
+                view,
+                self.owned_record(view).ok()?,
+                outcome,
+                wall_ms(),
+            ))
+        })
+        .await;
     }
 
     /// Waits until the store takes a write. The wait ends with the host's session, or with the operation's deadline. A
     /// write that is too large fails the operation.
-    async fn persist(&self, decide: &(dyn Fn(&ClusterView) -> Option<Transaction> + Sync)) {
+    async fn commit_with_retries(&self, decide: &(dyn Fn(&ClusterView) -> Option<Transaction> + Sync)) {
         let mut failure: Option<OperationResult> = None;
         loop {
             let write = |view: &ClusterView| match &failure {
                 None => decide(view),
-                Some(failure) => Some(operations::finish(view, self.stored(view).ok()?, failure, wall_ms())),
+                Some(failure) => Some(operations::finish_operation(
+                    view,
+                    self.owned_record(view).ok()?,
+                    failure,
+                    wall_ms(),
+                )),
             };
             match self.engine.store.change(|view, _| Ok((write(view), ()))).await {
                 Ok(()) => return,
@@ -280,13 +304,13 @@ impl RunningOperation {
     }
 
     /// Heartbeats change the view every second, so this also notices the deadline.
-    async fn interrupted(&self) -> OperationError {
-        let found = self.engine.store.wait_for(|view| match self.stored(view) {
+    async fn wait_for_interruption(&self) -> OperationError {
+        let found = self.engine.store.wait_for(|view| match self.owned_record(view) {
             Err(lost) => Some(lost),
             Ok(_) if self.is_irrevocable.load(Ordering::Relaxed) => None,
-            Ok(stored) => operations::interruption(&stored.value, wall_ms()),
+            Ok(stored) => operations::abort_reason(&stored.value, wall_ms()),
         });
-        found.await.unwrap_or_else(|_| operations::interrupted())
+        found.await.unwrap_or_else(|_| operations::host_lost_error())
     }
 
     async fn store_progress(&self) -> Infallible {
@@ -294,7 +318,7 @@ impl RunningOperation {
         loop {
             let (step, progress) = reports.borrow_and_update().clone();
             if !step.is_empty() {
-                self.update(|operation| {
+                self.update_record(|operation| {
                     *operation = Operation {
                         progress,
                         ..operation.with_state(OperationState::Running, &step, wall_ms())

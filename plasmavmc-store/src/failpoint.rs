@@ -10,7 +10,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use plasmavmc_core::plan::ControlKind;
+use plasmavmc_core::plan::ControlActionKind;
 
 /// An action that may be interrupted before it begins or after it is done.
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +75,7 @@ steps! {
 
 impl Failpoint {
     /// Runs `work`, with a failpoint before and one after it.
-    pub async fn around<T>(self, work: impl Future<Output = T>) -> T {
+    pub async fn wrap<T>(self, work: impl Future<Output = T>) -> T {
         hit(self.before);
         let done = work.await;
         hit(self.after);
@@ -83,7 +83,7 @@ impl Failpoint {
     }
 
     /// The same for work that blocks its thread.
-    pub fn around_blocking<T>(self, work: impl FnOnce() -> T) -> T {
+    pub fn wrap_blocking<T>(self, work: impl FnOnce() -> T) -> T {
         hit(self.before);
         let done = work();
         hit(self.after);
@@ -92,15 +92,18 @@ impl Failpoint {
 }
 
 /// The step of a controller action. Garbage collection has none, since nothing needs what it deletes.
-pub fn for_control_action(kind: ControlKind) -> Option<Failpoint> {
+pub fn for_control_action(kind: ControlActionKind) -> Option<Failpoint> {
     match kind {
-        ControlKind::Fence => Some(FENCE),
-        ControlKind::Failover => Some(FAILOVER),
-        ControlKind::Place | ControlKind::Relocate | ControlKind::Retry | ControlKind::Replicas => Some(PLACE),
-        ControlKind::Purge => Some(FORGET),
-        ControlKind::FinishOperation => Some(FINISH),
-        ControlKind::RecordWaiting => Some(WAIT),
-        ControlKind::Drain | ControlKind::Balance | ControlKind::CollectGarbage => None,
+        ControlActionKind::Fence => Some(FENCE),
+        ControlActionKind::Failover => Some(FAILOVER),
+        ControlActionKind::Place
+        | ControlActionKind::Relocate
+        | ControlActionKind::Retry
+        | ControlActionKind::Replicas => Some(PLACE),
+        ControlActionKind::Purge => Some(FORGET),
+        ControlActionKind::FinishOperation => Some(FINISH),
+        ControlActionKind::RecordWaiting => Some(WAIT),
+        ControlActionKind::Drain | ControlActionKind::Balance | ControlActionKind::CollectGarbage => None,
     }
 }
 

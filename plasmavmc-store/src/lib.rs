@@ -33,13 +33,13 @@ pub use cache::{Cache, CacheChange, CacheError, CacheStats, ChangeStream, Change
 pub use change::{Store, StoreError};
 pub use commits::{CommitLatency, TimedKv};
 pub use compat::ForwardCompatKv;
-pub use engine::{Engine, ProgressReporter, RunningOperation, new_operation_id};
+pub use engine::{OperationEngine, ProgressReporter, RunningOperation, new_operation_id};
 pub use plasmavmc_core::stored::{
     Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, JoinTokenRecord, Key,
     KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, RequestRecord, SingletonId, User,
 };
 pub use plasmavmc_core::transaction::Transaction;
-pub use write::{Committed, WriteError, commit, commit_with_timeout, kv_key};
+pub use write::{CommitReceipt, WriteError, commit, commit_with_timeout, kv_key};
 
 /// The prefix of all our keys.
 pub const KEY_PREFIX: &str = "/";

@@ -47,7 +47,7 @@ impl FaultyLink {
     }
 
     /// Applies to the next transaction that has no fault yet.
-    pub fn inject(&self, fault: TxnFault) {
+    pub fn inject_fault(&self, fault: TxnFault) {
         self.faults.lock().push_back(fault);
     }
 
@@ -55,7 +55,7 @@ impl FaultyLink {
         *self.down.lock() = error;
     }
 
-    fn check_up(&self) -> Result<(), KvError> {
+    fn fail_if_down(&self) -> Result<(), KvError> {
         self.down.lock().clone().map_or(Ok(()), Err)
     }
 }
@@ -68,17 +68,17 @@ fn outcome_unknown() -> KvError {
 #[async_trait]
 impl Kv for FaultyLink {
     async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
-        self.check_up()?;
+        self.fail_if_down()?;
         self.store.get(key, consistency).await
     }
 
     async fn range(&self, query: RangeQuery) -> Result<RangePage, KvError> {
-        self.check_up()?;
+        self.fail_if_down()?;
         self.store.range(query).await
     }
 
     async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
-        self.check_up()?;
+        self.fail_if_down()?;
         let fault = self.faults.lock().pop_front();
         match fault {
             None => self.store.txn(txn).await,
@@ -96,7 +96,7 @@ impl Kv for FaultyLink {
     }
 
     async fn watch(&self, prefix: Key, from: u64) -> Result<WatchStream, KvError> {
-        self.check_up()?;
+        self.fail_if_down()?;
         let mut breaks = self.disconnect.subscribe();
         let batches = self.store.watch(prefix, from).await?;
         let broken = async move { drop(breaks.changed().await) };

@@ -24,12 +24,12 @@ use crate::task;
 pub type NodeRpcClient = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
 
 /// The hosts that run VMs, with their addresses in the cluster.
-pub fn hosts(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
-    members(view).filter(|(id, ..)| !view.hosts.get(id).is_some_and(HostView::is_witness))
+pub fn vm_host_addresses(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
+    member_addresses(view).filter(|(id, ..)| !view.hosts.get(id).is_some_and(HostView::is_witness))
 }
 
 /// The same, with witnesses.
-pub fn members(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
+pub fn member_addresses(view: &ClusterView) -> impl Iterator<Item = (HostId, &HostName, &Address)> {
     view.hosts.iter().filter_map(|(id, host)| {
         let record = &host.record.as_ref()?.value;
         Some((*id, record.name(), record.cluster_address()?))

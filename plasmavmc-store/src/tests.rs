@@ -5,14 +5,14 @@ use proptest::prelude::*;
 use super::samples::*;
 use super::*;
 
-/// The samples of `one_of_each` in format 2, in their order. Users have such bytes on their disks: if this test fails,
+/// The samples of `entry_of_each_kind` in format 2, in their order. Users have such bytes on their disks: if this test fails,
 /// the format has changed, and every released version's bytes must still be read.
 const FORMAT_2: &str = include_str!("format_2.txt");
 
 #[test]
 fn the_bytes_of_format_2_are_read_and_written_as_ever() {
     let frozen: Vec<&str> = FORMAT_2.lines().collect();
-    let samples = one_of_each();
+    let samples = entry_of_each_kind();
     assert_eq!(samples.len(), Key::KINDS, "a kind has no sample");
     let told = |entry: &Entry| format!("{} {}", entry.key(), String::from_utf8(entry.encode()).unwrap());
     let written: Vec<String> = samples.iter().map(told).collect();
@@ -36,7 +36,7 @@ fn bytes_that_are_no_value_are_errors_that_say_why() {
         "{\"format\":3}",
         "format 3 is not supported by this version, which uses format 2",
     );
-    let config = String::from_utf8(Entry::from(config()).encode()).unwrap();
+    let config = String::from_utf8(Entry::from(cluster_config()).encode()).unwrap();
     check(Key::CONFIG, &config.replace("pack", "tetris"), "tetris");
     check(
         Key::CONFIG,
@@ -74,7 +74,7 @@ proptest! {
 
     #[test]
     fn no_damage_makes_it_panic(which in 0..Key::KINDS, at in any::<prop::sample::Index>(), byte in any::<u8>()) {
-        let entry = one_of_each().swap_remove(which);
+        let entry = entry_of_each_kind().swap_remove(which);
         let mut bytes = entry.encode();
         let at = at.index(bytes.len());
         bytes[at] = byte;

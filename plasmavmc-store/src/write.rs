@@ -25,7 +25,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A committed transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Committed {
+pub struct CommitReceipt {
     /// The revision of everything it wrote.
     pub revision: Revision,
 }
@@ -47,7 +47,7 @@ pub fn kv_key(key: &Key) -> kv::Key {
 }
 
 /// The future is boxed, so that the futures of its many callers do not contain it.
-pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<Committed, WriteError>> {
+pub fn commit(kv: &dyn Kv, transaction: Transaction) -> BoxFuture<'_, Result<CommitReceipt, WriteError>> {
     Box::pin(commit_with_timeout(kv, transaction, COMMIT_TIMEOUT))
 }
 
@@ -56,7 +56,7 @@ pub async fn commit_with_timeout(
     kv: &dyn Kv,
     transaction: Transaction,
     timeout: Duration,
-) -> Result<Committed, WriteError> {
+) -> Result<CommitReceipt, WriteError> {
     let txn = build_txn(transaction)?;
     let Ok(answer) = tokio::time::timeout(timeout, kv.txn(txn)).await else {
         let reason = format!("the store did not respond within {} ms", timeout.as_millis());
@@ -64,7 +64,7 @@ pub async fn commit_with_timeout(
     };
     let answer = answer?;
     match answer.succeeded {
-        true => Ok(Committed {
+        true => Ok(CommitReceipt {
             revision: answer.revision,
         }),
         false => Err(WriteError::Conflict),

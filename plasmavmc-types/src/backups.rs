@@ -84,7 +84,7 @@ pub struct BackupPlan {
 }
 
 impl BackupPlan {
-    pub fn covers(&self, vm: VmId, spec: &VmSpec) -> bool {
+    pub fn covers_vm(&self, vm: VmId, spec: &VmSpec) -> bool {
         let has_labels = self
             .labels
             .iter()

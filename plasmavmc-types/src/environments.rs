@@ -22,7 +22,7 @@ pub struct Environment {
 impl Environment {
     /// The same environment after `change` was applied to every id of a VM in it.
     #[must_use]
-    pub fn with_vm_ids(&self, change: impl Fn(&mut VmId)) -> Self {
+    pub fn map_vm_ids(&self, change: impl Fn(&mut VmId)) -> Self {
         let objects = self.objects.iter().cloned().map(|mut object| {
             if let EnvironmentObject::Vm { id, .. } = &mut object {
                 change(id);

@@ -27,10 +27,10 @@ impl ReportedGuestInfo {
         *self == Self::default()
     }
 
-    pub(crate) fn check(&self, checks: &mut Validator) {
+    pub(crate) fn validate(&self, checks: &mut Validator) {
         let errors = self.cloud_init_errors.as_deref().unwrap_or_default();
-        checks.require_at_most("guest.addresses", self.addresses.len(), Self::MAX_ADDRESSES);
-        checks.require_at_most("guest.cloud_init_errors", errors.len(), Self::MAX_ERRORS);
+        checks.require_max_entries("guest.addresses", self.addresses.len(), Self::MAX_ADDRESSES);
+        checks.require_max_entries("guest.cloud_init_errors", errors.len(), Self::MAX_ERRORS);
         let longest = errors.iter().map(String::len).max().unwrap_or(0);
         checks.require_range("guest.cloud_init_errors bytes", longest, 0..=Self::MAX_ERROR_BYTES);
     }

@@ -166,9 +166,9 @@ impl TryFrom<StoredHost> for HostRecord {
     fn try_from(stored: StoredHost) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("host record");
         checks.require(!stored.addresses.is_empty(), "addresses", || "is empty".to_owned());
-        checks.require_at_most("addresses", stored.addresses.len(), MAX_ADDRESSES);
+        checks.require_max_entries("addresses", stored.addresses.len(), MAX_ADDRESSES);
         checks.require_unique(&stored.addresses, |index| format!("addresses[{index}]"));
-        checks.finish(Self(stored))
+        checks.into_result(Self(stored))
     }
 }
 
@@ -234,7 +234,7 @@ impl TryFrom<String> for HeartbeatSequence {
 
 /// The resources that a host offers to VMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capacity {
+pub struct HostCapacity {
     pub vcpus: u32,
     pub memory_mb: u64,
 }
@@ -260,7 +260,7 @@ pub struct PoolInfo {
 
 /// The CPU capabilities that a host offers to guests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Processor {
+pub struct CpuCapabilities {
     /// The accelerator and the vendor, such as `kvm GenuineIntel`. Guests migrate only between hosts of one kind.
     pub kind: String,
     /// A digest of all features. Hosts with the same one need no CPU model to exchange guests.
@@ -298,7 +298,7 @@ pub struct HostInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kvm_problem: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub processor: Option<Processor>,
+    pub processor: Option<CpuCapabilities>,
     pub version: String,
     /// Problems that an operator should look at, such as unknown QEMU processes.
     pub warnings: Vec<String>,
@@ -315,18 +315,18 @@ const MAX_INFO_ENTRIES: usize = 64;
 const MAX_INFO_TEXT_BYTES: usize = 512;
 
 impl HostInfo {
-    fn check(&self, checks: &mut Validator) {
-        checks.require_at_most("facts.pools", self.pools.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.shared_pools", self.shared_pools.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.pool_ids", self.pool_ids.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.pool_places", self.pool_places.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.bridges", self.bridges.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.absent_pools", self.absent_pools.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.files", self.files.len(), MAX_INFO_ENTRIES);
-        checks.require_at_most("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
+    fn validate(&self, checks: &mut Validator) {
+        checks.require_max_entries("facts.pools", self.pools.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.shared_pools", self.shared_pools.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.pool_ids", self.pool_ids.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.pool_places", self.pool_places.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.bridges", self.bridges.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.absent_pools", self.absent_pools.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.files", self.files.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
         let models = self.processor.as_ref().map_or(0, |it| it.models.len());
-        checks.require_at_most("facts.processor.models", models, MAX_INFO_ENTRIES);
-        let mut require_short = |field: &str, text: &str| checks.require_short(field, text, MAX_INFO_TEXT_BYTES);
+        checks.require_max_entries("facts.processor.models", models, MAX_INFO_ENTRIES);
+        let mut require_short = |field: &str, text: &str| checks.require_max_bytes(field, text, MAX_INFO_TEXT_BYTES);
         require_short("facts.accelerator", &self.accelerator);
         require_short("facts.kvm_problem", self.kvm_problem.as_deref().unwrap_or_default());
         require_short("facts.version", &self.version);
@@ -355,7 +355,7 @@ pub struct HeartbeatFields {
     /// have changed since. 0: the sender's version does not report it.
     #[serde(default)]
     pub failover_ms: u64,
-    pub capacity: Capacity,
+    pub capacity: HostCapacity,
     pub usage: Usage,
     #[serde(default)]
     pub facts: HostInfo,
@@ -393,12 +393,12 @@ impl Heartbeat {
         checks.require(fields.capacity.memory_mb > 0, "capacity.memory_mb", || {
             "is 0".to_owned()
         });
-        fields.facts.check(&mut checks);
-        checks.finish(Self(fields))
+        fields.facts.validate(&mut checks);
+        checks.into_result(Self(fields))
     }
 
     /// Whether this heartbeat was sent under this session, and the session is still open.
-    pub fn belongs_to(&self, session: &Session) -> bool {
+    pub fn is_in_open_session(&self, session: &Session) -> bool {
         session.is_open() && self.epoch == session.epoch && self.instance == session.instance
     }
 }

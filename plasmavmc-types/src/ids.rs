@@ -87,8 +87,8 @@ impl OperationId {
     /// most one operation per VM and store revision.
     pub fn from_revision(vm: VmId, revision: u64) -> Self {
         // Any large odd number: it spreads the revision over all digits.
-        const SPREAD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
-        let spread = u128::from(revision).wrapping_mul(SPREAD);
+        const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+        let spread = u128::from(revision).wrapping_mul(HASH_MULTIPLIER);
         Self(Uuid::from_u128(vm.0.as_u128() ^ spread))
     }
 }
@@ -134,19 +134,19 @@ counter!(
 );
 impl Incarnation {
     /// The lower bits are the counter, the upper bits the number of times the cluster was recovered: see
-    /// [`Self::next_in`].
+    /// [`Self::next_in_generation`].
     const COUNTER_BITS: u32 = 32;
 
     /// The next number in this generation of the cluster. A cluster that lost its majority does not know which numbers
     /// were assigned last, so all numbers of a later generation are higher than those of an earlier one. Without a
     /// recovery the generation is 0, and the numbers are plain counters.
     #[must_use]
-    pub fn next_in(self, generation: u32) -> Option<Self> {
-        self.max(Self::floor(generation)).next()
+    pub fn next_in_generation(self, generation: u32) -> Option<Self> {
+        self.max(Self::generation_floor(generation)).next()
     }
 
     /// The number just below the first one of a generation.
-    pub fn floor(generation: u32) -> Self {
+    pub fn generation_floor(generation: u32) -> Self {
         Self(u64::from(generation) << Self::COUNTER_BITS)
     }
 }
@@ -161,15 +161,15 @@ counter!(
     ReplicaEpoch
 );
 impl ReplicaEpoch {
-    /// The next number in this generation of the cluster, as [`Incarnation::next_in`].
+    /// The next number in this generation of the cluster, as [`Incarnation::next_in_generation`].
     #[must_use]
-    pub fn next_in(self, generation: u32) -> Option<Self> {
-        self.max(Self::floor(generation)).next()
+    pub fn next_in_generation(self, generation: u32) -> Option<Self> {
+        self.max(Self::generation_floor(generation)).next()
     }
 
     /// The number just below the first one of a generation.
-    pub fn floor(generation: u32) -> Self {
-        Self(Incarnation::floor(generation).get())
+    pub fn generation_floor(generation: u32) -> Self {
+        Self(Incarnation::generation_floor(generation).get())
     }
 }
 
@@ -242,12 +242,12 @@ mod tests {
         assert_eq!(Incarnation::FIRST.next(), Some(Incarnation::from_raw(2)));
         assert!(Incarnation::from_raw(0) < Incarnation::FIRST);
         let third = Incarnation::from_raw(3);
-        assert_eq!(third.next_in(0), third.next());
-        let recovered = third.next_in(2).unwrap();
+        assert_eq!(third.next_in_generation(0), third.next());
+        let recovered = third.next_in_generation(2).unwrap();
         assert_eq!(recovered.get(), (2 << 32) + 1);
-        assert_eq!(recovered.next_in(2), recovered.next());
+        assert_eq!(recovered.next_in_generation(2), recovered.next());
         // What an earlier generation knows does not lower it.
-        assert_eq!(recovered.next_in(1), recovered.next());
+        assert_eq!(recovered.next_in_generation(1), recovered.next());
         assert_eq!(Epoch::from_raw(u64::MAX).next(), None);
     }
 

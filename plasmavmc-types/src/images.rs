@@ -12,7 +12,7 @@ use crate::{ShortName, UserName, ValidationError};
 
 const MAX_NAME_BYTES: usize = 63;
 /// 160 bits of the digest identify a file, and the name stays short enough for every file system.
-const DIGITS_IN_NAME: usize = 40;
+const FILE_NAME_HEX_DIGITS: usize = 40;
 
 fn check_image_name(text: &str) -> Option<String> {
     let is_inner = |c: char| matches!(c, 'a'..='z' | '0'..='9' | '.' | '-');
@@ -50,7 +50,7 @@ impl ImageName {
     }
 
     /// The inverse of [`Self::temporary`].
-    pub fn clone_item(&self) -> Option<OperationId> {
+    pub fn clone_operation_id(&self) -> Option<OperationId> {
         let id = self.as_str().strip_prefix(Self::TEMPORARY_PREFIX)?;
         let item: OperationId = id.strip_prefix("op-")?.parse().ok()?;
         (Self::temporary(item) == *self).then_some(item)
@@ -77,8 +77,8 @@ impl ImageDigest {
     pub const VOLUME_PREFIX: &'static str = "image-";
 
     /// The name of the image's file in every pool.
-    pub fn volume(&self) -> ShortName {
-        let digits = &self.to_string()[..DIGITS_IN_NAME];
+    pub fn volume_name(&self) -> ShortName {
+        let digits = &self.to_string()[..FILE_NAME_HEX_DIGITS];
         ShortName::new(format!("{}{digits}", Self::VOLUME_PREFIX)).expect("hexadecimal digits are allowed in a name")
     }
 }
@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(digest.to_string(), text);
         assert_eq!(text.to_uppercase().parse::<ImageDigest>().unwrap(), digest);
         assert_eq!(
-            digest.volume().as_str(),
+            digest.volume_name().as_str(),
             "image-0123456789abcdef0123456789abcdef01234567"
         );
         for bad in [

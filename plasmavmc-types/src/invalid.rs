@@ -47,7 +47,7 @@ impl ValidationError {
     }
 
     /// Whether one of the reasons is about this field.
-    pub fn mentions(&self, field: &str) -> bool {
+    pub fn mentions_field(&self, field: &str) -> bool {
         self.problems.iter().any(|problem| problem.field == field)
     }
 }
@@ -91,7 +91,7 @@ impl Validator {
     }
 
     /// Returns the value, or `None` after recording its problems under `field`.
-    pub fn take<T>(&mut self, field: &str, value: Result<T, ValidationError>) -> Option<T> {
+    pub fn ok_or_record<T>(&mut self, field: &str, value: Result<T, ValidationError>) -> Option<T> {
         let invalid = match value {
             Ok(value) => return Some(value),
             Err(invalid) => invalid,
@@ -128,14 +128,14 @@ impl Validator {
     }
 
     /// Requires a list to have at most `limit` entries.
-    pub fn require_at_most(&mut self, field: impl Into<String>, count: usize, limit: usize) {
+    pub fn require_max_entries(&mut self, field: impl Into<String>, count: usize, limit: usize) {
         self.require(count <= limit, field, || {
             format!("has {count} entries, at most {limit} are allowed")
         });
     }
 
     /// Requires a text to have at most `limit` bytes.
-    pub(crate) fn require_short(&mut self, field: impl Into<String>, text: &str, limit: usize) {
+    pub(crate) fn require_max_bytes(&mut self, field: impl Into<String>, text: &str, limit: usize) {
         self.require(text.len() <= limit, field, || {
             format!("has {} bytes, at most {limit} are allowed", text.len())
         });
@@ -159,7 +159,7 @@ impl Validator {
     }
 
     /// The value, if nothing is wrong with it.
-    pub fn finish<T>(self, value: T) -> Result<T, ValidationError> {
+    pub fn into_result<T>(self, value: T) -> Result<T, ValidationError> {
         if self.problems.is_empty() {
             Ok(value)
         } else {
@@ -180,26 +180,26 @@ mod tests {
         let mut checks = Validator::new("thing");
         checks.require_range("size", 9, 1..=5);
         checks.require_unique(["a", "b", "a"], |index| format!("names[{index}]"));
-        let invalid = checks.finish(()).unwrap_err();
+        let invalid = checks.into_result(()).unwrap_err();
         assert_eq!(
             invalid.to_string(),
             "invalid thing: size is 9, expected 1 to 5; names[2] duplicates a of names[0]"
         );
-        assert!(invalid.mentions("size") && !invalid.mentions("names[0]"));
+        assert!(invalid.mentions_field("size") && !invalid.mentions_field("names[0]"));
     }
 
     #[test]
     fn problems_of_a_part_are_named_after_it() {
         let mut checks = Validator::new("thing");
-        assert_eq!(checks.take("size", Ok(3)), Some(3));
+        assert_eq!(checks.ok_or_record("size", Ok(3)), Some(3));
         assert_eq!(
-            checks.take::<()>("name", Err(ValidationError::new("name", "is empty"))),
+            checks.ok_or_record::<()>("name", Err(ValidationError::new("name", "is empty"))),
             None
         );
         let mut part = Validator::new("part");
         part.reject("color", "is missing");
-        assert_eq!(checks.take("lid", part.finish(())), None);
-        let invalid = checks.finish(()).unwrap_err();
+        assert_eq!(checks.ok_or_record("lid", part.into_result(())), None);
+        let invalid = checks.into_result(()).unwrap_err();
         assert_eq!(
             invalid.to_string(),
             "invalid thing: name is empty; lid.color is missing"
@@ -210,14 +210,14 @@ mod tests {
     fn nothing_wrong_is_no_error() {
         let mut checks = Validator::new("thing");
         checks.require_range("size", 5, 1..=5);
-        checks.require_at_most("list", 2, 2);
-        assert_eq!(checks.finish(7), Ok(7));
+        checks.require_max_entries("list", 2, 2);
+        assert_eq!(checks.into_result(7), Ok(7));
     }
 
     #[test]
     fn the_list_of_problems_has_a_bound() {
         let mut checks = Validator::new("thing");
         checks.require_unique([0; 1000], |index| format!("names[{index}]"));
-        assert_eq!(checks.finish(()).unwrap_err().problems().len(), MAX_PROBLEMS);
+        assert_eq!(checks.into_result(()).unwrap_err().problems().len(), MAX_PROBLEMS);
     }
 }

@@ -39,8 +39,8 @@ pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, 
 pub use environments::{CompletedScript, Environment, EnvironmentObject};
 pub use guests::ReportedGuestInfo;
 pub use host::{
-    Capacity, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostInfo, HostMode,
-    HostRecord, PoolInfo, Processor, Session, SessionState, Usage,
+    CpuCapabilities, Departure, DeparturePolicy, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostInfo,
+    HostMode, HostRecord, PoolInfo, Session, SessionState, Usage,
 };
 pub use ids::{
     AttemptId, BootId, Epoch, Generation, HostId, Incarnation, InstanceNonce, OperationId, PoolId, ReplicaEpoch, VmId,
@@ -59,7 +59,7 @@ pub use operations::{
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{
-    BackupFailure, BackupState, BootedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
+    BackupFailure, BackupState, BootTestedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
 };
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuModel, Dependency,

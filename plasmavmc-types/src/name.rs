@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::text::{check_identifier, checked_text};
 
-const MAX_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// Returns why a text is not a user name that all Linux distributions accept.
 fn check_user_name(text: &str) -> Option<String> {
@@ -22,8 +22,8 @@ fn check_user_name(text: &str) -> Option<String> {
 fn check_dns_label(text: &str) -> Option<String> {
     let problem = if text.is_empty() {
         "is empty".to_owned()
-    } else if text.len() > MAX_BYTES {
-        format!("has {} bytes, at most {MAX_BYTES} are allowed", text.len())
+    } else if text.len() > MAX_NAME_BYTES {
+        format!("has {} bytes, at most {MAX_NAME_BYTES} are allowed", text.len())
     } else if !text.starts_with(|c: char| c.is_ascii_lowercase()) {
         format!("{text:?} must start with a letter from a to z")
     } else if text.ends_with('-') {
@@ -72,13 +72,13 @@ checked_text!(
     /// The key of a label: `env`, `team`.
     LabelKey,
     "label",
-    |text| check_identifier(text, MAX_BYTES)
+    |text| check_identifier(text, MAX_NAME_BYTES)
 );
 checked_text!(
     /// The value of a label: `prod`.
     LabelValue,
     "label value",
-    |text| check_identifier(text, MAX_BYTES)
+    |text| check_identifier(text, MAX_NAME_BYTES)
 );
 checked_text!(
     /// The name that a caller gives its request, so that a retry gets the same response as the first attempt.

@@ -13,7 +13,7 @@ use crate::invalid::Validator;
 use crate::{BridgeName, HostName, ShortName, ValidationError, VlanId};
 
 /// The highest number of a private network. Interface names contain the number and must stay short.
-const MAX_NUMBER: u16 = 9999;
+const MAX_NETWORK_NUMBER: u16 = 9999;
 const BRIDGE_PREFIX: &str = "pn";
 /// Fewer addresses leave no room for VMs, more are never needed.
 const PREFIX_LENGTHS: std::ops::RangeInclusive<u8> = 16..=28;
@@ -56,7 +56,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    pub fn bridge_on(&self, host: &HostName) -> &BridgeName {
+    pub fn bridge_on_host(&self, host: &HostName) -> &BridgeName {
         self.bridges.get(host).unwrap_or(&self.bridge)
     }
 }
@@ -89,7 +89,7 @@ impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
 impl PrivateNetwork {
     pub fn new(number: u16, subnet: Ipv4Net, internet: bool) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("private network");
-        checks.require_range("number", number, 1..=MAX_NUMBER);
+        checks.require_range("number", number, 1..=MAX_NETWORK_NUMBER);
         checks.require(PREFIX_LENGTHS.contains(&subnet.prefix_len()), "subnet", || {
             format!(
                 "is {subnet}, but its size must be between /{} and /{}",
@@ -108,7 +108,7 @@ impl PrivateNetwork {
                 subnet.trunc()
             )
         });
-        checks.finish(Self {
+        checks.into_result(Self {
             number,
             subnet,
             internet,
@@ -149,15 +149,15 @@ impl PrivateNetwork {
 
 impl Network {
     /// The bridge on a host that VMs of the network are connected to.
-    pub fn bridge_on(&self, host: &HostName) -> BridgeName {
+    pub fn bridge_on_host(&self, host: &HostName) -> BridgeName {
         match &self.kind {
-            NetworkKind::Lan(Lan { vlan: Some(vlan), .. }) => vlan.bridge(),
-            NetworkKind::Lan(lan) => lan.bridge_on(host).clone(),
+            NetworkKind::Lan(Lan { vlan: Some(vlan), .. }) => vlan.bridge_name(),
+            NetworkKind::Lan(lan) => lan.bridge_on_host(host).clone(),
             NetworkKind::Private(private) => private.bridge(),
         }
     }
 
-    pub fn private(&self) -> Option<&PrivateNetwork> {
+    pub fn as_private(&self) -> Option<&PrivateNetwork> {
         match &self.kind {
             NetworkKind::Lan(_) => None,
             NetworkKind::Private(private) => Some(private),
@@ -222,12 +222,12 @@ mod tests {
             name: ShortName::new("lan").unwrap(),
             kind: NetworkKind::Lan(lan),
         };
-        assert_eq!(network.bridge_on(&host("h1")), bridge("br0"));
-        assert_eq!(network.bridge_on(&host("h2")), bridge("vmbr0"));
+        assert_eq!(network.bridge_on_host(&host("h1")), bridge("br0"));
+        assert_eq!(network.bridge_on_host(&host("h2")), bridge("vmbr0"));
         if let NetworkKind::Lan(lan) = &mut network.kind {
             lan.vlan = Some(VlanId::new(30).unwrap());
         }
-        assert_eq!(network.bridge_on(&host("h2")), bridge("pb30"));
+        assert_eq!(network.bridge_on_host(&host("h2")), bridge("pb30"));
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
             assert!(private(good).is_ok(), "{good}");
         }
         for bad in ["8.8.8.0/24", "10.0.0.0/8", "10.90.1.0/30", "10.90.1.7/24"] {
-            assert!(private(bad).unwrap_err().mentions("subnet"), "{bad}");
+            assert!(private(bad).unwrap_err().mentions_field("subnet"), "{bad}");
         }
         assert!(
             serde_json::from_str::<PrivateNetwork>(r#"{"number":0,"subnet":"10.90.1.0/24","internet":true}"#).is_err()

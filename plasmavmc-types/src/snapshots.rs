@@ -46,7 +46,7 @@ pub struct ReplacedDisks {
 
 impl ReplacedDisks {
     /// Their name among the snapshots.
-    pub const NAME: &str = "undo";
+    pub const SNAPSHOT_NAME: &str = "undo";
     pub const RETENTION_MS: u64 = 24 * 3_600_000;
 
     pub fn is_expired(&self, now_ms: u64) -> bool {
@@ -113,7 +113,7 @@ pub struct BackupState {
     /// Set if a backup has failed since the last success.
     pub failure: Option<BackupFailure>,
     /// The newest backup that is known to boot.
-    pub booted: Option<BootedBackup>,
+    pub booted: Option<BootTestedBackup>,
     /// Set if a test has failed since the last successful one.
     pub test_failure: Option<BackupFailure>,
 }
@@ -130,7 +130,7 @@ pub struct LastBackup {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BootedBackup {
+pub struct BootTestedBackup {
     pub id: String,
     pub created_at_ms: u64,
     pub tested_at_ms: u64,

@@ -193,13 +193,13 @@ impl VmStatus {
         if let ObservedState::Failed { reason } = state {
             checks.require_range("state.failed.reason bytes", reason.len(), 1..=MAX_REASON_BYTES);
         }
-        checks.require_at_most("crashes_at_ms", fields.crashes_at_ms.len(), MAX_CRASHES);
-        checks.require_at_most("conditions", fields.conditions.len(), MAX_CONDITIONS);
-        checks.require_at_most("volumes", fields.volumes.len(), MAX_VOLUMES);
-        fields.guest.check(&mut checks);
+        checks.require_max_entries("crashes_at_ms", fields.crashes_at_ms.len(), MAX_CRASHES);
+        checks.require_max_entries("conditions", fields.conditions.len(), MAX_CONDITIONS);
+        checks.require_max_entries("volumes", fields.volumes.len(), MAX_VOLUMES);
+        fields.guest.validate(&mut checks);
         let names = fields.conditions.iter().map(|condition| &condition.name);
         checks.require_unique(names, |index| format!("conditions[{index}].name"));
-        checks.finish(Self(fields))
+        checks.into_result(Self(fields))
     }
 
     /// The claim on a VM that was just placed here: the first status that a host writes.
@@ -225,7 +225,7 @@ impl VmStatus {
     }
 
     /// The volumes created so far, plus `newest`. If there are too many, some of the earlier ones are left out.
-    pub fn volumes_with(&self, newest: BTreeSet<Volume>) -> BTreeSet<Volume> {
+    pub fn merged_volumes(&self, newest: BTreeSet<Volume>) -> BTreeSet<Volume> {
         let capacity = MAX_VOLUMES.saturating_sub(newest.len());
         let before = self.volumes.difference(&newest).take(capacity).cloned().collect();
         newest.union(&before).cloned().collect()
@@ -309,7 +309,7 @@ mod tests {
     fn nobody_claims_what_was_never_placed() {
         let attempt = AttemptId::from_uuid(Uuid::from_u128(7));
         let error = VmStatus::claim(Incarnation::from_raw(0), true, attempt).unwrap_err();
-        assert!(error.mentions("incarnation"));
+        assert!(error.mentions_field("incarnation"));
     }
 
     #[test]
@@ -320,7 +320,7 @@ mod tests {
         };
         let check = |change: &dyn Fn(&mut VmStatusFields), field: &str| {
             let refused = claim().edit(change).unwrap_err();
-            assert!(refused.mentions(field), "{refused}");
+            assert!(refused.mentions_field(field), "{refused}");
         };
         check(&|f| f.crashes_at_ms = vec![1; MAX_CRASHES + 1], "crashes_at_ms");
         check(

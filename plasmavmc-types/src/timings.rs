@@ -52,7 +52,7 @@ impl Timings {
         checks.require(failover_after_ms >= min_ms, "failover_after_ms", || {
             format!("is {failover_after_ms}, but must be at least freeze_after_ms plus {margin}, which is {min_ms}")
         });
-        checks.finish(Self(fields))
+        checks.into_result(Self(fields))
     }
 
     /// The multiplier for the store's default timeouts: the heartbeat interval in seconds, capped so that an election
@@ -110,19 +110,19 @@ mod tests {
         assert!(
             Timings::new(fields(1000, 4000, 4999))
                 .unwrap_err()
-                .mentions("failover_after_ms")
+                .mentions_field("failover_after_ms")
         );
         assert!(
             Timings::new(fields(1000, 20_000, 24_999))
                 .unwrap_err()
-                .mentions("failover_after_ms")
+                .mentions_field("failover_after_ms")
         );
         assert!(Timings::new(fields(1000, 20_000, 25_000)).is_ok());
         assert!(Timings::new(fields(1000, 3500, 5000)).is_ok());
         assert!(
             Timings::new(fields(1000, 3499, 5000))
                 .unwrap_err()
-                .mentions("freeze_after_ms")
+                .mentions_field("freeze_after_ms")
         );
     }
 
@@ -144,7 +144,7 @@ mod tests {
         fn a_margin_that_is_too_small_is_refused(freeze in 4000u64..100_000, short in 1u64..1000) {
             let min_ms = freeze + (freeze / 4).max(MIN_MARGIN_MS);
             let refused = Timings::new(fields(1000, freeze, min_ms - short)).unwrap_err();
-            prop_assert!(refused.mentions("failover_after_ms"));
+            prop_assert!(refused.mentions_field("failover_after_ms"));
         }
 
         #[test]

@@ -26,12 +26,12 @@ impl VlanId {
     }
 
     /// The bridge that each host makes for its VMs in the VLAN.
-    pub fn bridge(self) -> BridgeName {
+    pub fn bridge_name(self) -> BridgeName {
         BridgeName::new(format!("{BRIDGE_PREFIX}{self}")).expect("a short word is the name of a bridge")
     }
 
     /// The interface between this bridge and a network card. It adds and removes the tags.
-    pub fn link(self) -> String {
+    pub fn link_name(self) -> String {
         format!("{LINK_PREFIX}{self}")
     }
 
@@ -83,7 +83,10 @@ mod tests {
     #[test]
     fn the_links_of_a_vlan_are_known_by_their_names() {
         let vlan = VlanId::new(30).unwrap();
-        assert_eq!((vlan.bridge().as_str(), vlan.link().as_str()), ("pb30", "pl30"));
+        assert_eq!(
+            (vlan.bridge_name().as_str(), vlan.link_name().as_str()),
+            ("pb30", "pl30")
+        );
         for (name, expected) in [
             ("pb30", Some(vlan)),
             ("pl30", Some(vlan)),

@@ -88,7 +88,7 @@ impl VmRecord {
                 "is the VM itself".to_owned()
             });
         }
-        for (field, vms) in spec.affinity.vms() {
+        for (field, vms) in spec.affinity.vms_by_rule() {
             for (index, vm) in vms.iter().enumerate() {
                 checks.require(vm != id, format!("{field}[{index}]"), || "is the VM itself".to_owned());
             }
@@ -101,7 +101,7 @@ impl VmRecord {
         checks.require(fields.generation >= Generation::FIRST, "generation", || {
             "is 0".to_owned()
         });
-        checks.finish(Self(fields))
+        checks.into_result(Self(fields))
     }
 
     pub fn created_at_ms(&self) -> u64 {
@@ -144,7 +144,7 @@ impl VmRecord {
         for (index, disk) in spec.disks.iter().enumerate() {
             let backing = disk.backing.iter().map(|image| (&image.location, image.format));
             for (location, format) in std::iter::once((&disk.location, disk.format)).chain(backing) {
-                let is_raw = raw.iter().any(|volume| volume.is_at(location));
+                let is_raw = raw.iter().any(|volume| volume.matches_location(location));
                 checks.require(!is_raw || format == DiskFormat::Raw, format!("disks[{index}].format"), || {
                     format!(
                         "is qcow2, but {location} is raw, and the format of a volume cannot change. Use another volume \
@@ -154,8 +154,8 @@ impl VmRecord {
             }
         }
         let former = &raw - &raw_volumes_of(&spec);
-        checks.require_at_most("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
-        checks.finish(())?;
+        checks.require_max_entries("removed raw disks", former.len(), MAX_FORMER_RAW_VOLUMES);
+        checks.into_result(())?;
         self.next_generation(|fields| (fields.spec, fields.former_raw_volumes) = (spec, former))
     }
 
@@ -181,7 +181,7 @@ impl VmRecord {
 
     /// This tombstone, with the VM's volumes kept.
     #[must_use]
-    pub fn keeping_disks(mut self) -> Self {
+    pub fn with_disks_kept(mut self) -> Self {
         self.0.keeps_disks = self.0.deleted;
         self
     }
@@ -225,18 +225,18 @@ impl Placement {
 
     /// The next placement, on the same host or another. It invalidates all claims under this one.
     pub fn next(self, host: HostId) -> Option<Self> {
-        self.next_in(0, host)
+        self.next_in_generation(0, host)
     }
 
     /// The first placement of a VM, in a generation of the cluster.
-    pub fn first_in(generation: u32, host: HostId) -> Option<Self> {
-        let incarnation = Incarnation::from_raw(0).next_in(generation)?;
+    pub fn first_in_generation(generation: u32, host: HostId) -> Option<Self> {
+        let incarnation = Incarnation::from_raw(0).next_in_generation(generation)?;
         Some(Self { host, incarnation })
     }
 
     /// As [`Self::next`], with an incarnation above all that were assigned before the cluster was recovered.
-    pub fn next_in(self, generation: u32, host: HostId) -> Option<Self> {
-        let incarnation = self.incarnation.next_in(generation)?;
+    pub fn next_in_generation(self, generation: u32, host: HostId) -> Option<Self> {
+        let incarnation = self.incarnation.next_in_generation(generation)?;
         Some(Self { host, incarnation })
     }
 }
@@ -290,7 +290,7 @@ mod tests {
     fn no_vm_waits_for_itself_or_is_placed_by_itself() {
         let check = |change: fn(&mut VmSpecFields), field: &str| {
             let refused = record().with_spec(spec().edit(change).unwrap()).unwrap_err();
-            assert!(refused.mentions(field), "{refused}");
+            assert!(refused.mentions_field(field), "{refused}");
             assert_eq!(refused.problems().len(), 1, "{refused}");
         };
         let other = VmId::from_uuid(Uuid::from_u128(2));
@@ -331,7 +331,10 @@ mod tests {
             ..good
         };
         let refused = VmRecord::from_fields(bad).unwrap_err();
-        assert!(refused.mentions("power") && refused.mentions("generation"), "{refused}");
+        assert!(
+            refused.mentions_field("power") && refused.mentions_field("generation"),
+            "{refused}"
+        );
     }
 
     #[test]

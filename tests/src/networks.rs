@@ -16,21 +16,21 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use crate::lab::cluster::{Client, NamespaceCluster, bare, micro_in_network, private_nic, until};
+use crate::lab::cluster::{Client, NamespaceCluster, bare_vm_request, micro_in_network, private_nic, until};
 use crate::lab::stats::{millis, percentile, process_rss_mb};
 
 const NETWORK: &str = "private";
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 90, 1, 1);
 /// The VMs that execute. The cluster does not choose these addresses by itself.
-const GUESTS: [&str; 5] = ["10.90.1.2", "10.90.1.3", "10.90.1.4", "10.90.1.5", "10.90.1.6"];
+const GUEST_ADDRESSES: [&str; 5] = ["10.90.1.2", "10.90.1.3", "10.90.1.4", "10.90.1.5", "10.90.1.6"];
 /// How many VMs start one after the other, to see how long one takes.
-const SAMPLES: usize = 5;
+const START_SAMPLES: usize = 5;
 /// Concurrent requests.
-const IN_FLIGHT: usize = 12;
+const PARALLEL_REQUESTS: usize = 12;
 /// One more VM may take this many times as long as the first ones.
-const SLOWER: f64 = 3.0;
-const PATIENCE: Duration = Duration::from_secs(300);
-const ANSWERS: Duration = Duration::from_secs(3);
+const MAX_SLOWDOWN: f64 = 3.0;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -38,7 +38,7 @@ pub struct Options {
     #[arg(long, default_value_t = 200)]
     pub vms: usize,
     /// How many of them execute, at most 5
-    #[arg(long, default_value_t = GUESTS.len())]
+    #[arg(long, default_value_t = GUEST_ADDRESSES.len())]
     pub guests: usize,
 }
 
@@ -60,7 +60,7 @@ pub struct Report {
 
 impl Report {
     pub fn is_success(&self) -> bool {
-        self.next_ms <= SLOWER * self.first_ms
+        self.next_ms <= MAX_SLOWDOWN * self.first_ms
     }
 }
 
@@ -68,20 +68,20 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
         cluster.init().await?;
-        crowd(&cluster, options).await
+        test_large_network(&cluster, options).await
     })
 }
 
-async fn crowd(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
-    let guests = &GUESTS[..options.guests.min(GUESTS.len())];
+async fn test_large_network(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
+    let guests = &GUEST_ADDRESSES[..options.guests.min(GUEST_ADDRESSES.len())];
     let begun = Instant::now();
     let client = cluster.client(0)?;
     let mut vms = Vec::new();
-    let first_ms = one_more_ms(&client, "first", &mut vms).await?;
-    let paused = options.vms.saturating_sub(guests.len() + 2 * SAMPLES);
-    let many = (0..paused).map(|number| sleeper(&client, format!("many-{number}")));
+    let first_ms = median_start_ms(&client, "first", &mut vms).await?;
+    let paused = options.vms.saturating_sub(guests.len() + 2 * START_SAMPLES);
+    let many = (0..paused).map(|number| start_paused_vm(&client, format!("many-{number}")));
     let many: Vec<Vm> = futures::stream::iter(many)
-        .buffer_unordered(IN_FLIGHT)
+        .buffer_unordered(PARALLEL_REQUESTS)
         .try_collect()
         .await?;
     vms.extend(many);
@@ -91,19 +91,23 @@ async fn crowd(cluster: &NamespaceCluster, options: &Options) -> Result<Report> 
 
     let started = Instant::now();
     for address in guests {
-        vms.push(client.create_running(guest(cluster.name(0), address, guests)?).await?);
+        vms.push(
+            client
+                .create_running(guest_request(cluster.host_name(0), address, guests)?)
+                .await?,
+        );
     }
     for address in guests {
         let guest: Ipv4Addr = address.parse()?;
-        until("the guests to reach each other", PATIENCE, async || {
-            let met = timeout(ANSWERS, has_met_all(cluster, guest)).await;
+        until("the guests to reach each other", WAIT_TIMEOUT, async || {
+            let met = timeout(RESPONSE_TIMEOUT, check_reached_peers(cluster, guest)).await;
             met.context("no answer").flatten()
         })
         .await?;
     }
     let met_s = started.elapsed().as_secs_f64();
-    let next_ms = one_more_ms(&client, "next", &mut vms).await?;
-    check_names(cluster, &vms).await?;
+    let next_ms = median_start_ms(&client, "next", &mut vms).await?;
+    check_dns_names(cluster, &vms).await?;
     Ok(Report {
         vms: vms.len(),
         paused_mb: sizes.iter().sum::<f64>() / sizes.len() as f64,
@@ -116,30 +120,30 @@ async fn crowd(cluster: &NamespaceCluster, options: &Options) -> Result<Report> 
 }
 
 /// How long one more VM takes to start: the median of a few.
-async fn one_more_ms(client: &Client, kind: &str, vms: &mut Vec<Vm>) -> Result<f64> {
+async fn median_start_ms(client: &Client, kind: &str, vms: &mut Vec<Vm>) -> Result<f64> {
     let mut times = Vec::new();
-    for number in 0..SAMPLES {
+    for number in 0..START_SAMPLES {
         let begun = Instant::now();
-        vms.push(sleeper(client, format!("{kind}-{number}")).await?);
+        vms.push(start_paused_vm(client, format!("{kind}-{number}")).await?);
         times.push(millis(begun.elapsed()));
     }
     Ok(percentile(&mut times, 0.5))
 }
 
 /// Starts a VM that stays paused before its first instruction.
-async fn sleeper(client: &Client, name: String) -> Result<Vm> {
-    let mut request = bare(&name);
+async fn start_paused_vm(client: &Client, name: String) -> Result<Vm> {
+    let mut request = bare_vm_request(&name);
     request.nics = vec![private_nic(NETWORK, "")];
     request.start_paused = true;
     request.wait = true;
-    let created = client.create(request).await;
+    let created = client.create_vm(request).await;
     let vm = created.with_context(|| format!("creating {name}"))?;
     ensure!(vm.state() == State::Paused, "{vm:?}");
     Ok(vm)
 }
 
 /// A guest that serves the page `met` when it has reached all others.
-fn guest(host: String, address: &str, guests: &[&str]) -> Result<CreateVmRequest> {
+fn guest_request(host: String, address: &str, guests: &[&str]) -> Result<CreateVmRequest> {
     let others: Vec<&str> = guests.iter().copied().filter(|other| *other != address).collect();
     let script = format!(
         "mkdir -p /srv; for other in {}; do until ping -q -c 1 -W 1 $other; do usleep 200000; done; done; \
@@ -150,7 +154,7 @@ fn guest(host: String, address: &str, guests: &[&str]) -> Result<CreateVmRequest
     micro_in_network(&name, host, (NETWORK, address), &script)
 }
 
-async fn has_met_all(cluster: &NamespaceCluster, guest: Ipv4Addr) -> Result<()> {
+async fn check_reached_peers(cluster: &NamespaceCluster, guest: Ipv4Addr) -> Result<()> {
     let socket = cluster.lab()[0].run_in_netns(TcpSocket::new_v4)??;
     let mut stream = socket.connect(SocketAddr::from((guest, 80))).await?;
     stream.write_all(b"GET /met HTTP/1.0\r\n\r\n").await?;
@@ -161,14 +165,14 @@ async fn has_met_all(cluster: &NamespaceCluster, guest: Ipv4Addr) -> Result<()> 
 }
 
 /// Checks that no two VMs have the same address, and that the name of each leads to its own.
-async fn check_names(cluster: &NamespaceCluster, vms: &[Vm]) -> Result<()> {
+async fn check_dns_names(cluster: &NamespaceCluster, vms: &[Vm]) -> Result<()> {
     let mut addresses = BTreeSet::new();
     for vm in vms {
         let card = vm.spec.as_ref().and_then(|spec| spec.nics.first());
         let address: Ipv4Addr = card.context("a VM has no card")?.address.parse()?;
         ensure!(addresses.insert(address), "{} has the address of another VM", vm.name);
-        until("the name of a VM to be known", PATIENCE, async || {
-            let found = timeout(ANSWERS, resolved(cluster, &vm.name))
+        until("the name of a VM to be known", WAIT_TIMEOUT, async || {
+            let found = timeout(RESPONSE_TIMEOUT, resolve_vm_name(cluster, &vm.name))
                 .await
                 .context("no answer")??;
             ensure!(found == address, "{} leads to {found} instead of {address}", vm.name);
@@ -180,7 +184,7 @@ async fn check_names(cluster: &NamespaceCluster, vms: &[Vm]) -> Result<()> {
 }
 
 /// Asks the name server of the network for the address of a VM.
-async fn resolved(cluster: &NamespaceCluster, name: &str) -> Result<Ipv4Addr> {
+async fn resolve_vm_name(cluster: &NamespaceCluster, name: &str) -> Result<Ipv4Addr> {
     let socket = cluster.lab()[0].run_in_netns(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     socket.set_nonblocking(true)?;
     let socket = tokio::net::UdpSocket::from_std(socket)?;

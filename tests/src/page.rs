@@ -12,17 +12,19 @@ use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::time::{interval, timeout};
 
-use crate::lab::cluster::{NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare, catalogue_entry, micro, small_images};
+use crate::lab::cluster::{
+    NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare_vm_request, catalogue_entry, micro_request, small_images,
+};
 use crate::lab::hosts::HostDiskKind;
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
 /// One more waits outside of the cluster.
 const MEMBERS: usize = 3;
 const IMAGES: [&str; 2] = ["debian-12", "alpine"];
-const ENDS_TIMEOUT: Duration = Duration::from_secs(900);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Runs a script until it ends. It prints to this program's output.
-pub fn drive(script: &str) -> Result<()> {
+pub fn run_browser_script(script: &str) -> Result<()> {
     let offers = IMAGES
         .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
         .concat();
@@ -41,7 +43,7 @@ pub fn drive(script: &str) -> Result<()> {
 }
 
 /// The same on hosts that look like those of a home: they have names, and large disks that are empty.
-pub fn drive_at_home(script: &str) -> Result<()> {
+pub fn run_on_named_hosts(script: &str) -> Result<()> {
     let cluster =
         NamespaceCluster::build_named(&["attic", "cellar", "office"], HostDiskKind::Limited { mib: 480 << 10 })?;
     cluster.run(async || {
@@ -53,7 +55,9 @@ pub fn drive_at_home(script: &str) -> Result<()> {
 async fn run_script(cluster: &NamespaceCluster, script: &str) -> Result<()> {
     let socket = cluster.lab().directory().join("requests");
     let requests = UnixListener::bind(&socket)?;
-    let boot = micro("any", "")?.direct_boot.context("the micro guest has no kernel")?;
+    let boot = micro_request("any", "")?
+        .direct_boot
+        .context("the micro guest has no kernel")?;
     let lab = json!({
         "servers": (0..MEMBERS).map(|host| cluster.api_address(host)).collect::<Vec<_>>(),
         "cli": cluster.programs().cli, "authority": cluster.ca_dir(0),
@@ -71,36 +75,36 @@ async fn run_script(cluster: &NamespaceCluster, script: &str) -> Result<()> {
         .spawn()
         .context("Node.js is missing: run `cargo xtask setup`")?;
     tokio::select! {
-        ended = timeout(ENDS_TIMEOUT, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
-        answered = answer(cluster, requests) => answered?,
+        ended = timeout(SCRIPT_TIMEOUT, node.wait()) => ensure!(ended??.success(), "{script} has failed"),
+        answered = serve_script_requests(cluster, requests) => answered?,
     }
     Ok(())
 }
 
-async fn answer(cluster: &NamespaceCluster, requests: UnixListener) -> Result<()> {
+async fn serve_script_requests(cluster: &NamespaceCluster, requests: UnixListener) -> Result<()> {
     loop {
         let mut script = BufReader::new(requests.accept().await?.0);
         let mut line = String::new();
         script.read_line(&mut line).await?;
-        let answer = carry_out(cluster, &line.split_whitespace().collect::<Vec<_>>()).await?;
+        let answer = handle_script_request(cluster, &line.split_whitespace().collect::<Vec<_>>()).await?;
         script.write_all(format!("{answer}\n").as_bytes()).await?;
     }
 }
 
-async fn carry_out(cluster: &NamespaceCluster, words: &[&str]) -> Result<Value> {
+async fn handle_script_request(cluster: &NamespaceCluster, words: &[&str]) -> Result<Value> {
     let number = words.get(1).context("a request has no number")?.parse::<usize>()?;
     match words {
         ["power-cut", _] => cluster.lab()[number].power_cut()?,
-        ["power-on", _] => cluster.boot(number)?,
+        ["power-on", _] => cluster.boot_host(number)?,
         ["join", _, invitation] => cluster.start_server(number, &["--join", invitation])?,
         ["pid", _] => return Ok(json!(cluster.server(number).map(|server| server.pid()))),
         ["create-vms", _] => {
             let client = cluster.client(1)?;
             for vm in 0..number {
                 client
-                    .create(CreateVmRequest {
+                    .create_vm(CreateVmRequest {
                         powered_off: true,
-                        ..bare(&format!("vm-{vm}"))
+                        ..bare_vm_request(&format!("vm-{vm}"))
                     })
                     .await?;
             }

@@ -6,7 +6,7 @@
 const FILES: &[(&str, &[u8], &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 #[derive(Debug)]
-pub struct File {
+pub struct Asset {
     pub plain: &'static [u8],
     pub gzip: &'static [u8],
     pub media_type: &'static str,
@@ -15,7 +15,7 @@ pub struct File {
 }
 
 /// The file at this path of a request.
-pub fn find(path: &str) -> Option<File> {
+pub fn find_asset(path: &str) -> Option<Asset> {
     let name = match path.strip_prefix('/')? {
         "" => "index.html",
         name => name,
@@ -28,7 +28,7 @@ pub fn find(path: &str) -> Option<File> {
         _ => return None,
     };
     let (_, plain, gzip) = FILES.iter().find(|(known, ..)| *known == name)?;
-    Some(File {
+    Some(Asset {
         plain,
         gzip,
         media_type,

@@ -11,7 +11,7 @@ use crate::checkout::{Checkout, Profile};
 use crate::step;
 
 /// What is installed on a host.
-pub const PRODUCT: [&str; 4] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc-backup", "plasmavmc"];
+pub const PRODUCT_BINARIES: [&str; 4] = ["plasmavmc-server", "plasmavmc-guard", "plasmavmc-backup", "plasmavmc"];
 
 /// What to build.
 #[derive(Debug, Clone, Copy)]
@@ -47,7 +47,7 @@ pub fn run(checkout: &Checkout, profile: Profile, targets: Targets<'_>) -> Resul
 }
 
 /// Tells a test or benchmark where the programs and guests of this build are.
-pub fn export(checkout: &Checkout, profile: Profile, command: &mut Command) {
+pub fn export_build_paths(checkout: &Checkout, profile: Profile, command: &mut Command) {
     for (variable, name) in [
         ("CHAINFIRE_BIN", "chainfire"),
         ("PLASMAVMC_GUARD_BIN", "plasmavmc-guard"),
@@ -66,6 +66,6 @@ pub fn export(checkout: &Checkout, profile: Profile, command: &mut Command) {
         .filter_map(|(variable, path)| Some((variable, path.ok()?)));
     command
         .envs(installed)
-        .env("PLASMAVMC_GUESTS", checkout.guests())
+        .env("PLASMAVMC_GUESTS", checkout.guests_dir())
         .current_dir(&checkout.root);
 }

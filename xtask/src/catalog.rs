@@ -5,13 +5,13 @@ use std::sync::LazyLock;
 
 use serde::Deserialize;
 
-use crate::needs::Need;
+use crate::needs::Prerequisite;
 
 /// All kinds, in the order of the file.
-pub static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
+pub static KINDS: LazyLock<Vec<ProofKind>> = LazyLock::new(|| {
     #[derive(Deserialize)]
     struct Catalog {
-        kind: Vec<Kind>,
+        kind: Vec<ProofKind>,
     }
     let text = include_str!("../../tests/proofs.toml");
     toml::from_str::<Catalog>(text)
@@ -22,7 +22,7 @@ pub static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
 /// The comment at the top of the file describes the fields.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Kind {
+pub struct ProofKind {
     pub name: String,
     pub about: String,
     pub run: String,
@@ -31,82 +31,82 @@ pub struct Kind {
     #[serde(default)]
     pub alone: bool,
     #[serde(default)]
-    needs: Vec<Need>,
+    needs: Vec<Prerequisite>,
     #[serde(default)]
-    pub figures: Vec<Figure>,
+    pub figures: Vec<Metric>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Figure {
+pub struct Metric {
     pub key: String,
     pub what: String,
     pub peer: Option<String>,
-    pub bar: Option<Limit>,
-    pub goal: Option<Limit>,
+    pub bar: Option<Threshold>,
+    pub goal: Option<Threshold>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
 #[serde(try_from = "String")]
-pub enum Limit {
+pub enum Threshold {
     AtMost(f64),
     AtLeast(f64),
 }
 
-impl Kind {
+impl ProofKind {
     /// The profile of nextest, if this kind is a set of tests.
     pub fn nextest_profile(&self) -> Option<&str> {
         self.run.strip_prefix("nextest ")
     }
 
     /// Whether it runs `cargo xtask COMMAND KIND`.
-    pub fn runs(&self, command: &str, kind: &str) -> bool {
+    pub fn runs_command(&self, command: &str, kind: &str) -> bool {
         self.run.split(' ').take(2).eq([command, kind])
     }
 
-    pub fn needs(&self) -> Vec<Need> {
-        let implied: &[Need] = match self.run.split(' ').next() {
+    pub fn needs(&self) -> Vec<Prerequisite> {
+        let implied: &[Prerequisite] = match self.run.split(' ').next() {
             Some("sim" | "scenario") => &[],
-            Some("nextest") => &[Need::Lab, Need::Nextest],
-            _ => &[Need::Lab],
+            Some("nextest") => &[Prerequisite::Lab, Prerequisite::Nextest],
+            _ => &[Prerequisite::Lab],
         };
         [implied, &self.needs].concat()
     }
 }
 
 /// What `cargo xtask COMMAND KIND` needs.
-pub fn needs_of(command: &str, kind: &str) -> Vec<Need> {
-    let declared = KINDS.iter().filter(|declared| declared.runs(command, kind));
-    declared.flat_map(Kind::needs).collect()
+pub fn command_needs(command: &str, kind: &str) -> Vec<Prerequisite> {
+    let declared = KINDS.iter().filter(|declared| declared.runs_command(command, kind));
+    declared.flat_map(ProofKind::needs).collect()
 }
 
-impl Limit {
-    pub fn holds_for(self, value: f64) -> bool {
+impl Threshold {
+    pub fn is_met_by(self, value: f64) -> bool {
         match self {
-            Limit::AtMost(limit) => value <= limit,
-            Limit::AtLeast(limit) => value >= limit,
+            Threshold::AtMost(limit) => value <= limit,
+            Threshold::AtLeast(limit) => value >= limit,
         }
     }
 }
 
-impl TryFrom<String> for Limit {
+impl TryFrom<String> for Threshold {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
         match text.split_once(' ').map(|(sign, number)| (sign, number.parse())) {
-            Some(("<=", Ok(limit))) => Ok(Limit::AtMost(limit)),
-            Some((">=", Ok(limit))) => Ok(Limit::AtLeast(limit)),
+            Some(("<=", Ok(limit))) => Ok(Threshold::AtMost(limit)),
+            Some((">=", Ok(limit))) => Ok(Threshold::AtLeast(limit)),
             _ => Err(format!("{text:?} is no limit: write \"<= 8\" or \">= 0.5\"")),
         }
     }
 }
 
-impl fmt::Display for Limit {
+impl fmt::Display for Threshold {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Limit::AtMost(0.0) => f.write_str("0"),
-            Limit::AtMost(limit) => write!(f, "at most {limit}"),
-            Limit::AtLeast(limit) => write!(f, "at least {limit}"),
+            Threshold::AtMost(0.0) => f.write_str("0"),
+            Threshold::AtMost(limit) => write!(f, "at most {limit}"),
+            Threshold::AtLeast(limit) => write!(f, "at least {limit}"),
         }
     }
 }

@@ -13,7 +13,7 @@ pub struct Checkout {
     pub target: PathBuf,
 }
 
-fn root_above(directory: &Path) -> Option<&Path> {
+fn find_root(directory: &Path) -> Option<&Path> {
     directory
         .ancestors()
         .find(|candidate| candidate.join("xtask/Cargo.toml").is_file())
@@ -27,7 +27,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    pub fn of(release: bool) -> Self {
+    pub fn from_release_flag(release: bool) -> Self {
         if release { Profile::Release } else { Profile::Dev }
     }
 
@@ -46,7 +46,7 @@ impl Checkout {
     /// because the environment or a configuration file may have changed it.
     pub fn find() -> Result<Self> {
         let here = std::env::current_dir().context("there is no current directory")?;
-        let root = root_above(&here)
+        let root = find_root(&here)
             .with_context(|| format!("{} is in no checkout of PlasmaVMC", here.display()))?
             .to_owned();
         let metadata = cargo_metadata::MetadataCommand::new()
@@ -70,31 +70,31 @@ impl Checkout {
     }
 
     /// The tools that `setup` fetched. They are always in the target directory, so that removing it removes everything.
-    pub fn tools(&self) -> PathBuf {
+    pub fn tools_dir(&self) -> PathBuf {
         self.target.join("tools")
     }
 
     /// The guests that `guest-image` built.
-    pub fn guests(&self) -> PathBuf {
+    pub fn guests_dir(&self) -> PathBuf {
         self.target.join("guests")
     }
 
     /// Where tests and proofs write. nextest ignores a target directory in another place.
-    pub fn outputs(&self) -> [PathBuf; 2] {
+    pub fn output_dirs(&self) -> [PathBuf; 2] {
         [self.target.clone(), self.root.join("target/nextest")]
     }
 
     /// A cargo command that runs in the root of the checkout.
     pub fn cargo(&self, arguments: &[&str]) -> Command {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-        let mut command = self.build_tool(cargo);
+        let mut command = self.build_tool_command(cargo);
         command.args(arguments);
         command
     }
 
     /// Cargo, or a program that calls it, without the variables in which `cargo run` describes the package xtask.
     /// Build scripts watch some of them, so with them all would be compiled again after each plain `cargo build`.
-    pub fn build_tool(&self, program: impl AsRef<OsStr>) -> Command {
+    pub fn build_tool_command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         for (name, _) in std::env::vars_os() {
             let starts_with = |prefix: &str| name.as_encoded_bytes().starts_with(prefix.as_bytes());
@@ -115,7 +115,7 @@ mod tests {
     fn cargo_does_not_inherit_the_description_of_this_package() {
         assert!(std::env::var_os("CARGO_PKG_NAME").is_some());
         let (root, target) = ("/".into(), "/target".into());
-        let output = Checkout { root, target }.build_tool("env").output().unwrap();
+        let output = Checkout { root, target }.build_tool_command("env").output().unwrap();
         let variables = String::from_utf8_lossy(&output.stdout);
         assert!(variables.contains("PATH="), "{variables}");
         assert!(!variables.contains("CARGO_PKG_NAME=") && !variables.contains("CARGO_MANIFEST_DIR="));
@@ -126,10 +126,10 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let deep = directory.path().join("chainfire/src");
         std::fs::create_dir_all(&deep).unwrap();
-        assert_eq!(root_above(&deep), None);
+        assert_eq!(find_root(&deep), None);
         std::fs::create_dir(directory.path().join("xtask")).unwrap();
         std::fs::write(directory.path().join("xtask/Cargo.toml"), "").unwrap();
-        assert_eq!(root_above(&deep), Some(directory.path()));
-        assert_eq!(root_above(directory.path()), Some(directory.path()));
+        assert_eq!(find_root(&deep), Some(directory.path()));
+        assert_eq!(find_root(directory.path()), Some(directory.path()));
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Set by SIGINT, SIGHUP or SIGTERM, so that waiting code can clean up.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ impl Interrupt {
             if begun.elapsed() >= within {
                 bail!("{what}: not within {} s: {reason}", within.as_secs_f32());
             }
-            pause(LOOK_INTERVAL);
+            pause(POLL_INTERVAL);
         }
     }
 
@@ -59,7 +59,7 @@ impl Interrupt {
             if let Some(reason) = ended() {
                 return Some(reason);
             }
-            pause(LOOK_INTERVAL);
+            pause(POLL_INTERVAL);
         }
         None
     }

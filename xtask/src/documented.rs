@@ -10,13 +10,13 @@ use crate::checkout::{Checkout, Profile};
 use crate::{Cli, remote, tidy};
 
 /// In halves, so that this file names no command by accident.
-const PREFIX: &str = concat!("cargo ", "xtask ");
+const COMMAND_PREFIX: &str = concat!("cargo ", "xtask ");
 
 /// The arguments of each command in a text, up to the first placeholder. In backticks, a command may span lines.
-fn commands_in(text: &str) -> Vec<Vec<&str>> {
+fn extract_commands(text: &str) -> Vec<Vec<&str>> {
     let arguments = |(at, _)| {
         let quoted = text[..at].ends_with('`');
-        let rest: &str = &text[at + PREFIX.len()..];
+        let rest: &str = &text[at + COMMAND_PREFIX.len()..];
         let ends = if quoted { ['`', '`'] } else { ['\n', '"'] };
         let rest = rest.split(ends).next().unwrap_or_default();
         let rest = if quoted {
@@ -33,18 +33,19 @@ fn commands_in(text: &str) -> Vec<Vec<&str>> {
         };
         words.take_while(is_literal).collect()
     };
-    text.match_indices(PREFIX).map(arguments).collect()
+    text.match_indices(COMMAND_PREFIX).map(arguments).collect()
 }
 
 /// Runs a program that a command is passed on to.
-fn help_of(checkout: &Checkout, name: &str, arguments: &[&str]) -> Result<String, String> {
+fn forwarded_help(checkout: &Checkout, name: &str, arguments: &[&str]) -> Result<String, String> {
     let arguments: Vec<OsString> = arguments
         .iter()
         .filter(|word| **word != "help")
         .chain(&["--help"])
         .map(OsString::from)
         .collect();
-    let mut command = remote::command(checkout, Profile::Dev, name, &arguments).map_err(|error| error.to_string())?;
+    let mut command =
+        remote::forwarded_command(checkout, Profile::Dev, name, &arguments).map_err(|error| error.to_string())?;
     let output = command
         .output()
         .expect("`cargo xtask check` builds the programs of the tests");
@@ -56,10 +57,10 @@ fn help_of(checkout: &Checkout, name: &str, arguments: &[&str]) -> Result<String
 }
 
 /// A parser refuses what it does not know before it reaches `--help` at the end.
-fn check(checkout: &Checkout, words: &[&str]) -> Result<(), String> {
+fn check_command_exists(checkout: &Checkout, words: &[&str]) -> Result<(), String> {
     if let [name @ ("torture" | "bench" | "sim" | "scenario"), arguments @ ..] = words {
         let arguments = arguments.strip_prefix(&["--release"]).unwrap_or(arguments);
-        return help_of(checkout, name, arguments).map(drop);
+        return forwarded_help(checkout, name, arguments).map(drop);
     }
     match Cli::try_parse_from([&["xtask"], words, &["--help"]].concat()) {
         Err(error) if error.kind() != ErrorKind::DisplayHelp => Err(error.to_string()),
@@ -75,12 +76,12 @@ fn every_command_that_a_document_names_exists() {
         // Markdown may also break a line between the two words. Help texts end their lines with an escape.
         let text = source
             .text
-            .replace("cargo\nxtask", PREFIX.trim_end())
+            .replace("cargo\nxtask", COMMAND_PREFIX.trim_end())
             .replace("xtask\n", "xtask ")
             .replace("\\n", "\n");
-        for words in commands_in(&text) {
+        for words in extract_commands(&text) {
             count += 1;
-            let error = check(&checkout, &words).err();
+            let error = check_command_exists(&checkout, &words).err();
             wrong.extend(error.map(|error| format!("{}: {}: {error}", source.path, words.join(" "))));
         }
     }
@@ -102,8 +103,11 @@ fn commands_kinds_and_options_that_do_not_exist_are_found() {
         "bench disk --nothing",
         "sim nothing",
     ] {
-        let text = format!("Run `{PREFIX}{line}` first.");
-        assert!(check(&checkout, &commands_in(&text)[0]).is_err(), "{line}");
+        let text = format!("Run `{COMMAND_PREFIX}{line}` first.");
+        assert!(
+            check_command_exists(&checkout, &extract_commands(&text)[0]).is_err(),
+            "{line}"
+        );
     }
 }
 
@@ -112,7 +116,11 @@ fn every_proof_runs_a_command_that_exists() {
     let checkout = Checkout::find().unwrap();
     for kind in KINDS.iter().filter(|kind| kind.nextest_profile().is_none()) {
         for line in kind.quick.iter().chain([&kind.run]) {
-            assert_eq!(check(&checkout, &line.split(' ').collect::<Vec<_>>()), Ok(()), "{line}");
+            assert_eq!(
+                check_command_exists(&checkout, &line.split(' ').collect::<Vec<_>>()),
+                Ok(()),
+                "{line}"
+            );
         }
     }
 }
@@ -121,7 +129,7 @@ fn every_proof_runs_a_command_that_exists() {
 fn every_torture_and_benchmark_is_a_proof() {
     let checkout = Checkout::find().unwrap();
     for command in ["torture", "bench"] {
-        let help = help_of(&checkout, command, &[]).unwrap();
+        let help = forwarded_help(&checkout, command, &[]).unwrap();
         let listed = help
             .lines()
             .skip_while(|line| *line != "Commands:")
@@ -131,7 +139,7 @@ fn every_torture_and_benchmark_is_a_proof() {
         let names: Vec<&str> = names.filter(|name| !["", "help", "lab"].contains(name)).collect();
         assert!(names.len() > 5, "{help}");
         for name in names {
-            let is_declared = KINDS.iter().any(|kind| kind.runs(command, name));
+            let is_declared = KINDS.iter().any(|kind| kind.runs_command(command, name));
             assert!(is_declared, "add `{command} {name}` to tests/proofs.toml");
         }
     }

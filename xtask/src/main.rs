@@ -114,12 +114,12 @@ enum Command {
     #[command(
         after_help = "`cargo xtask bench help` lists the kinds, and `cargo xtask bench disk --help` the options of one."
     )]
-    Bench(Forwarded),
+    Bench(ForwardedCommand),
     /// Break things on purpose and check that nothing was lost; the last line is one JSON object
     #[command(
         after_help = "`cargo xtask torture help` lists the kinds, and `cargo xtask torture ha --help` the options of one."
     )]
-    Torture(Forwarded),
+    Torture(ForwardedCommand),
     /// Pack what is installed on a host: a Debian package and a tarball, in target/package
     Package {
         /// Pack the build of the tests as it is, in target/debug/package
@@ -143,11 +143,11 @@ enum Command {
         after_help = "Examples:\n  cargo xtask sim --seeds 20000\n  cargo xtask sim --seed 7 --trace\n  \
                             cargo xtask sim --seeds 20000 --break no-guard\n  cargo xtask sim breaks\n  cargo xtask sim plan"
     )]
-    Sim(Arguments),
+    Sim(PassthroughArgs),
     /// Play scenario files, or directories of them; the last line is one JSON object
     #[command(after_help = "tests/scenarios/README.md describes the format.\n\nExamples:\n  \
                             cargo xtask scenario tests/scenarios\n  cargo xtask scenario --log MY.scenario")]
-    Scenario(Arguments),
+    Scenario(PassthroughArgs),
     /// Build a guest for the tests out of Debian packages, or find it cached
     #[command(
         long_about = "Builds a guest under target/guests/KIND out of Debian packages, which are unpacked and never \
@@ -156,13 +156,13 @@ enum Command {
     )]
     GuestImage {
         /// Which one
-        kind: guest::Kind,
+        kind: guest::GuestKind,
     },
 }
 
 /// A kind, and the arguments for the binary that implements it.
 #[derive(clap::Args)]
-struct Forwarded {
+struct ForwardedCommand {
     /// Use an optimised build instead of the build of the tests
     #[arg(long)]
     release: bool,
@@ -175,7 +175,7 @@ struct Forwarded {
 
 /// Arguments that are passed on unchanged.
 #[derive(clap::Args)]
-struct Arguments {
+struct PassthroughArgs {
     /// Use an optimised build instead of the build of the tests
     #[arg(long)]
     release: bool,
@@ -195,13 +195,15 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<ExitCode> {
     let checkout = Checkout::find()?;
-    let in_lab = |name,
-                  Forwarded {
-                      release,
-                      kind_and_options,
-                  }| remote::in_lab(&checkout, Profile::of(release), name, &kind_and_options);
-    let simulate =
-        |name, Arguments { release, options }| remote::simulate(&checkout, Profile::of(release), name, &options);
+    let in_lab =
+        |name,
+         ForwardedCommand {
+             release,
+             kind_and_options,
+         }| remote::run_in_lab(&checkout, Profile::from_release_flag(release), name, &kind_and_options);
+    let simulate = |name, PassthroughArgs { release, options }| {
+        remote::simulate(&checkout, Profile::from_release_flag(release), name, &options)
+    };
     match command {
         Command::Demo { check } => demo::run(&checkout, check),
         Command::Check => test::run(&checkout, Tier::Check, &[]),
@@ -212,7 +214,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Tidy => tidy::run(&checkout),
         Command::Bench(forwarded) => in_lab("bench", forwarded),
         Command::Torture(forwarded) => in_lab("torture", forwarded),
-        Command::Package { debug } => package::run(&checkout, Profile::of(!debug)),
+        Command::Package { debug } => package::run(&checkout, Profile::from_release_flag(!debug)),
         Command::Setup { bench } => setup::run(&checkout, bench),
         Command::Sim(arguments) => simulate("sim", arguments),
         Command::Scenario(arguments) => simulate("scenario", arguments),

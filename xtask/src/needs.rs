@@ -5,11 +5,11 @@ use serde::Deserialize;
 
 use crate::checkout::Checkout;
 use crate::guest;
-use crate::setup::{self, Purpose};
+use crate::setup::{self, ToolGroup};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Need {
+pub enum Prerequisite {
     /// QEMU, the micro guest, and the tools for hosts in namespaces.
     Lab,
     /// The Debian guest.
@@ -22,19 +22,19 @@ pub enum Need {
     Nextest,
 }
 
-pub fn ensure(checkout: &Checkout, needs: &[Need]) -> Result<()> {
+pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
     needs.iter().try_for_each(|need| match need {
-        Need::Lab => setup::ensure(checkout, Purpose::Lab).and_then(|()| guest::ensure_micro(checkout)),
-        Need::Debian => guest::ensure_debian(checkout),
-        Need::Mirror => guest::ensure_mirror(checkout),
-        Need::Browser => setup::ensure(checkout, Purpose::Browser),
-        Need::Libvirt => setup::ensure(checkout, Purpose::Libvirt),
-        Need::Nextest => setup::ensure(checkout, Purpose::Nextest),
+        Prerequisite::Lab => setup::ensure_tools(checkout, ToolGroup::Lab).and_then(|()| guest::ensure_micro(checkout)),
+        Prerequisite::Debian => guest::ensure_debian(checkout),
+        Prerequisite::Mirror => guest::ensure_mirror(checkout),
+        Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
+        Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),
+        Prerequisite::Nextest => setup::ensure_tools(checkout, ToolGroup::Nextest),
     })
 }
 
 /// Runs `install`, which mostly waits for downloads, while `compile` uses the processors.
-pub fn while_compiling<T>(
+pub fn install_while_compiling<T>(
     install: impl FnOnce() -> Result<()> + Send,
     compile: impl FnOnce() -> Result<T>,
 ) -> Result<T> {

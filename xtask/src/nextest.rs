@@ -28,7 +28,7 @@ impl<'a> Nextest<'a> {
             &metadata,
         )?;
         let binaries = checkout.binary(profile, "test-binaries.json");
-        let mut list = checkout.build_tool(&program);
+        let mut list = checkout.build_tool_command(&program);
         list.args(["nextest", "list", "--workspace", "--tests", "--cargo-quiet"])
             .args(["--cargo-profile", profile.name()])
             .args(["--list-type=binaries-only", "--message-format=json"]);
@@ -44,8 +44,8 @@ impl<'a> Nextest<'a> {
     }
 
     /// Packs the one Debian package that all tests install.
-    pub fn pack(&mut self) -> Result<()> {
-        self.package = Some(package::for_tests(self.checkout, self.profile)?);
+    pub fn build_package(&mut self) -> Result<()> {
+        self.package = Some(package::build_test_package(self.checkout, self.profile)?);
         Ok(())
     }
 
@@ -60,12 +60,12 @@ impl<'a> Nextest<'a> {
             .arg("--binaries-metadata")
             .arg(&self.binaries)
             .envs(self.package.iter().map(|package| ("PLASMAVMC_PACKAGE", package)));
-        build::export(self.checkout, self.profile, &mut command);
+        build::export_build_paths(self.checkout, self.profile, &mut command);
         command
     }
 
     /// Where a run with this profile records its tests. nextest ignores a target directory in another place.
-    pub fn record(&self, profile: &str) -> PathBuf {
+    pub fn junit_path(&self, profile: &str) -> PathBuf {
         self.checkout
             .root
             .join("target/nextest")
@@ -88,7 +88,7 @@ fn save_output(mut command: Command, file: &Path) -> Result<()> {
 }
 
 /// Reads a record. Returns the number of tests that passed, and the names of the others.
-pub fn read_record(junit: &str) -> (u64, Vec<String>) {
+pub fn parse_junit(junit: &str) -> (u64, Vec<String>) {
     let (mut passed, mut failed) = (0, Vec::new());
     for case in junit.split("<testcase name=\"").skip(1) {
         // The output of a test is escaped, so it cannot contain these.
@@ -111,6 +111,6 @@ mod tests {
             <testcase name="a::good" time="1"><system-out>&lt;failure</system-out></testcase>
             <testcase name="a::bad" time="2"><failure type="test timeout"/></testcase>
             <testcase name="b::good" time="3"/></testsuite>"#;
-        assert_eq!(read_record(junit), (2, vec!["a::bad".to_owned()]));
+        assert_eq!(parse_junit(junit), (2, vec!["a::bad".to_owned()]));
     }
 }

@@ -9,12 +9,12 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, bail};
 
-use crate::build::PRODUCT;
+use crate::build::PRODUCT_BINARIES;
 use crate::checkout::{Checkout, Profile};
 use crate::step;
 
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
-const SHELLS: [(&str, &str); 3] = [
+const SHELL_COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/plasmavmc"),
     ("zsh", "usr/share/zsh/vendor-completions/_plasmavmc"),
     ("fish", "usr/share/fish/vendor_completions.d/plasmavmc.fish"),
@@ -24,7 +24,7 @@ const SHELLS: [(&str, &str); 3] = [
 /// paths of the files.
 pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
     let audience = match profile {
-        Profile::Release => build(checkout).map(|()| Audience::Users)?,
+        Profile::Release => build_release(checkout).map(|()| Audience::Users)?,
         Profile::Dev => Audience::Tests,
     };
     for file in pack(checkout, profile, audience)? {
@@ -34,7 +34,7 @@ pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
 }
 
 /// Packs the programs of the tests as they are, and returns the Debian package.
-pub fn for_tests(checkout: &Checkout, profile: Profile) -> Result<PathBuf> {
+pub fn build_test_package(checkout: &Checkout, profile: Profile) -> Result<PathBuf> {
     let [package, _tarball] = pack(checkout, profile, Audience::Tests)?;
     Ok(package)
 }
@@ -48,7 +48,7 @@ enum Audience {
 fn pack(checkout: &Checkout, profile: Profile, audience: Audience) -> Result<[PathBuf; 2]> {
     let scratch = tempfile::tempdir_in(&checkout.target).context("cannot make a directory to pack in")?;
     let files = scratch.path().join("files");
-    lay_out(checkout, profile, &files)?;
+    stage_files(checkout, profile, &files)?;
     // Tests wait for their package, and nobody downloads it. It has a directory of its own, because its store can be
     // told to fail.
     let (output, level) = match audience {
@@ -68,14 +68,14 @@ fn pack(checkout: &Checkout, profile: Profile, audience: Audience) -> Result<[Pa
 
 /// Builds without the tests, because their features (a store that fails on purpose) must not be installed. A debug
 /// build belongs to the tests and is packed as it is: a build here would replace it while they run.
-fn build(checkout: &Checkout) -> Result<()> {
+fn build_release(checkout: &Checkout) -> Result<()> {
     let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
     step::run(
         "build what is packaged",
         checkout
             .cargo(&["build", "--release"])
             .args(packages)
-            .args(PRODUCT.map(|name| format!("--bin={name}"))),
+            .args(PRODUCT_BINARIES.map(|name| format!("--bin={name}"))),
     )?;
     // Guests have other libraries, or none, so the agent brings its own.
     step::run(
@@ -96,16 +96,16 @@ fn add_agent(checkout: &Checkout, files: &Path) -> Result<()> {
     let directory = files.join("usr/share/plasmavmc/guest");
     let built = checkout.target.join(guest_target()).join("release/plasmavmc-agent");
     let agent = directory.join("plasmavmc-agent");
-    copy(&built, &agent, 0o755)?;
+    copy_file(&built, &agent, 0o755)?;
     step::run("strip", Command::new("strip").arg(&agent))
 }
 
 /// Creates the directory tree as it is on a host.
-fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
-    for program in PRODUCT {
+fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
+    for program in PRODUCT_BINARIES {
         let target = files.join("usr/bin").join(program);
-        copy(&checkout.binary(profile, program), &target, 0o755)?;
-        output_of(Command::new("strip").arg("--strip-debug").arg(&target))?;
+        copy_file(&checkout.binary(profile, program), &target, 0o755)?;
+        command_output(Command::new("strip").arg("--strip-debug").arg(&target))?;
     }
     let packaging = checkout.root.join("packaging");
     for (from, to) in [
@@ -122,21 +122,21 @@ fn lay_out(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
         ("default", "etc/default/plasmavmc-server"),
         ("uefi/OVMF_VARS_4M.ms.fd", "usr/share/plasmavmc/OVMF_VARS_4M.ms.fd"),
     ] {
-        copy(&packaging.join(from), &files.join(to), 0o644)?;
+        copy_file(&packaging.join(from), &files.join(to), 0o644)?;
     }
     let documents = files.join("usr/share/doc/plasmavmc");
     for name in ["README.md", "CHANGELOG.md", "LICENSE-MIT", "LICENSE-APACHE"] {
-        copy(&checkout.root.join(name), &documents.join(name), 0o644)?;
+        copy_file(&checkout.root.join(name), &documents.join(name), 0o644)?;
     }
     let licenses = checkout.root.join("web/dist/licenses.txt");
-    copy(&licenses, &documents.join("LICENSES-OF-THE-WEB-PAGE"), 0o644)?;
+    copy_file(&licenses, &documents.join("LICENSES-OF-THE-WEB-PAGE"), 0o644)?;
     copy_directory(&checkout.root.join("runbooks"), &documents.join("runbooks"))?;
     let cli = checkout.binary(profile, "plasmavmc");
-    for (shell, path) in SHELLS {
-        let script = output_of(Command::new(&cli).args(["completions", shell]))?;
-        write(&files.join(path), script.as_bytes(), 0o644)?;
+    for (shell, path) in SHELL_COMPLETIONS {
+        let script = command_output(Command::new(&cli).args(["completions", shell]))?;
+        write_file(&files.join(path), script.as_bytes(), 0o644)?;
     }
-    output_of(Command::new(&cli).arg("man").arg(files.join("usr/share/man/man1"))).map(drop)
+    command_output(Command::new(&cli).arg("man").arg(files.join("usr/share/man/man1"))).map(drop)
 }
 
 fn debian_package(
@@ -150,17 +150,17 @@ fn debian_package(
     let tree = scratch.join("debian");
     copy_directory(files, &tree)?;
     let source = checkout.root.join("packaging/debian");
-    let size = output_of(Command::new("du").args(["--summarize", "--block-size=1K"]).arg(files))?;
+    let size = command_output(Command::new("du").args(["--summarize", "--block-size=1K"]).arg(files))?;
     let size = size.split_whitespace().next().unwrap_or("0").to_owned();
-    let architecture = output_of(Command::new("dpkg").arg("--print-architecture"))?;
+    let architecture = command_output(Command::new("dpkg").arg("--print-architecture"))?;
     let control = std::fs::read_to_string(source.join("control"))?
         .replace("@VERSION@", version)
         .replace("@ARCHITECTURE@", architecture.trim())
         .replace("@SIZE@", &size);
-    write(&tree.join("DEBIAN/control"), control.as_bytes(), 0o644)?;
-    copy(&source.join("conffiles"), &tree.join("DEBIAN/conffiles"), 0o644)?;
+    write_file(&tree.join("DEBIAN/control"), control.as_bytes(), 0o644)?;
+    copy_file(&source.join("conffiles"), &tree.join("DEBIAN/conffiles"), 0o644)?;
     for script in SCRIPTS {
-        copy(&source.join(script), &tree.join("DEBIAN").join(script), 0o755)?;
+        copy_file(&source.join(script), &tree.join("DEBIAN").join(script), 0o755)?;
     }
     let name = format!("plasmavmc_{version}_{}.deb", architecture.trim());
     let packed = scratch.join(&name);
@@ -190,9 +190,9 @@ fn tarball(
     let tree = scratch.join(&name);
     copy_directory(files, &tree.join("files"))?;
     let packaging = checkout.root.join("packaging");
-    copy(&packaging.join("install.sh"), &tree.join("install.sh"), 0o755)?;
+    copy_file(&packaging.join("install.sh"), &tree.join("install.sh"), 0o755)?;
     for script in SCRIPTS {
-        copy(
+        copy_file(
             &packaging.join("debian").join(script),
             &tree.join("scripts").join(script),
             0o755,
@@ -225,7 +225,7 @@ fn version(checkout: &Checkout) -> Result<String> {
     Ok(server.context("there is no plasmavmc-server")?.version.to_string())
 }
 
-fn output_of(command: &mut Command) -> Result<String> {
+fn command_output(command: &mut Command) -> Result<String> {
     let what = command.get_program().display().to_string();
     let output = command.output().with_context(|| format!("cannot start {what}"))?;
     if !output.status.success() {
@@ -238,12 +238,12 @@ fn output_of(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn copy(from: &Path, to: &Path, mode: u32) -> Result<()> {
+fn copy_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
     let content = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-    write(to, &content, mode)
+    write_file(to, &content, mode)
 }
 
-fn write(to: &Path, content: &[u8], mode: u32) -> Result<()> {
+fn write_file(to: &Path, content: &[u8], mode: u32) -> Result<()> {
     let make = || -> std::io::Result<()> {
         std::fs::create_dir_all(to.parent().unwrap_or(Path::new(".")))?;
         std::fs::write(to, content)?;
@@ -260,7 +260,7 @@ fn copy_directory(from: &Path, to: &Path) -> Result<()> {
             copy_directory(&entry.path(), &target)?;
         } else {
             let mode = entry.metadata()?.permissions().mode();
-            copy(&entry.path(), &target, mode & 0o755)?;
+            copy_file(&entry.path(), &target, mode & 0o755)?;
         }
     }
     Ok(())
@@ -280,11 +280,11 @@ mod tests {
         let calls = directory.path().join("calls");
         for name in ["systemctl", "kill", "rm", "find", "useradd", "usermod"] {
             let text = format!("#!/bin/sh\necho {name} \"$@\" >>{}\n", calls.display());
-            write(&directory.path().join(name), text.as_bytes(), 0o755).unwrap();
+            write_file(&directory.path().join(name), text.as_bytes(), 0o755).unwrap();
         }
         // The fake `pgrep` finds a running VM, and the fake `getent` finds every name.
-        write(&directory.path().join("pgrep"), b"#!/bin/sh\necho 1\n", 0o755).unwrap();
-        write(&directory.path().join("getent"), b"#!/bin/sh\nexit 0\n", 0o755).unwrap();
+        write_file(&directory.path().join("pgrep"), b"#!/bin/sh\necho 1\n", 0o755).unwrap();
+        write_file(&directory.path().join("getent"), b"#!/bin/sh\nexit 0\n", 0o755).unwrap();
         let search = format!("{}:/usr/bin:/bin", directory.path().display());
         let status = Command::new("/bin/sh")
             .arg(packaging().join("debian").join(script))

@@ -10,13 +10,13 @@ use anyhow::{Result, bail};
 
 use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
-use crate::root::Root;
+use crate::root::RootAccess;
 use crate::{catalog, needs, step};
 
 const SIMULATOR: &str = "plasmavmc-sim";
 
 /// The program and its arguments for a command of xtask, such as `torture ha --quick`.
-pub fn command(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<Command> {
+pub fn forwarded_command(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<Command> {
     let has_subcommand = arguments
         .first()
         .is_some_and(|first| !first.as_encoded_bytes().starts_with(b"-"));
@@ -33,20 +33,20 @@ pub fn command(checkout: &Checkout, profile: Profile, name: &str, arguments: &[O
 }
 
 /// Runs a torture or a benchmark.
-pub fn in_lab(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
-    let root = Root::require()?;
+pub fn run_in_lab(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
+    let root = RootAccess::require()?;
     let kind = arguments.first().map(|kind| kind.to_string_lossy()).unwrap_or_default();
-    let needs = catalog::needs_of(name, &kind);
-    needs::while_compiling(
+    let needs = catalog::command_needs(name, &kind);
+    needs::install_while_compiling(
         || needs::ensure(checkout, &needs),
         || build::run(checkout, profile, Targets::AllPrograms),
     )?;
-    let mut command = command(checkout, profile, name, arguments)?;
-    build::export(checkout, profile, &mut command);
-    root.finish(command, checkout)
+    let mut command = forwarded_command(checkout, profile, name, arguments)?;
+    build::export_build_paths(checkout, profile, &mut command);
+    root.run_final_command(command, checkout)
 }
 
 pub fn simulate(checkout: &Checkout, profile: Profile, name: &str, arguments: &[OsString]) -> Result<ExitCode> {
     build::run(checkout, profile, Targets::Programs(&[SIMULATOR]))?;
-    step::exec(command(checkout, profile, name, arguments)?)
+    step::exec(forwarded_command(checkout, profile, name, arguments)?)
 }

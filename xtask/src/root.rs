@@ -32,22 +32,22 @@ const USER_DIRECTORIES: [&str; 5] = [
 
 /// A way to get root privileges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Root {
+pub enum RootAccess {
     Already,
     Sudo,
 }
 
-impl Root {
+impl RootAccess {
     /// In a terminal, the first call lets sudo ask for a password.
     pub fn find() -> Option<Self> {
-        static FOUND: OnceLock<Option<Root>> = OnceLock::new();
+        static FOUND: OnceLock<Option<RootAccess>> = OnceLock::new();
         *FOUND.get_or_init(|| {
             if getuid().is_root() {
-                Some(Root::Already)
+                Some(RootAccess::Already)
             } else {
                 (sudo_works() || log_in_to_sudo()).then(|| {
                     keep_sudo_logged_in();
-                    Root::Sudo
+                    RootAccess::Sudo
                 })
             }
         })
@@ -61,8 +61,8 @@ impl Root {
     }
 
     /// The same command, with its environment and working directory, as root.
-    pub fn wrap(self, command: Command) -> Command {
-        if self == Root::Already {
+    pub fn wrap_command(self, command: Command) -> Command {
+        if self == RootAccess::Already {
             return command;
         }
         let mut sudo = Command::new("sudo");
@@ -85,12 +85,12 @@ impl Root {
     }
 
     /// Runs the last command of this program as root. It may write to the target directory.
-    pub fn finish(self, command: Command, checkout: &Checkout) -> Result<ExitCode> {
-        if self == Root::Already {
+    pub fn run_final_command(self, command: Command, checkout: &Checkout) -> Result<ExitCode> {
+        if self == RootAccess::Already {
             return step::exec(command);
         }
-        let run = |_: &AtomicBool| self.wrap(command).status().context("cannot start sudo");
-        let status = self.returning_files(&checkout.outputs(), run)?;
+        let run = |_: &AtomicBool| self.wrap_command(command).status().context("cannot start sudo");
+        let status = self.with_ownership_restored(&checkout.output_dirs(), run)?;
         let code = status.code().and_then(|code| u8::try_from(code).ok());
         Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
     }
@@ -98,9 +98,13 @@ impl Root {
     /// Does `work`, and gives the files that root has written back to the user, so that `cargo clean` can remove them.
     ///
     /// Meanwhile, Ctrl-C ends only the commands that run. It sets the argument of `work`, which must then start no more.
-    pub fn returning_files<T>(self, directories: &[PathBuf], work: impl FnOnce(&AtomicBool) -> Result<T>) -> Result<T> {
+    pub fn with_ownership_restored<T>(
+        self,
+        directories: &[PathBuf],
+        work: impl FnOnce(&AtomicBool) -> Result<T>,
+    ) -> Result<T> {
         let is_interrupted = Arc::<AtomicBool>::default();
-        if self == Root::Already {
+        if self == RootAccess::Already {
             return work(&is_interrupted);
         }
         // A handler stays registered, so those of earlier calls must see this call's value.
@@ -114,7 +118,7 @@ impl Root {
             let mut chown = Command::new("chown");
             // The directory may be a link, so that one is followed, and none of those in it.
             chown.args(["--recursive", "--from=0", &owner]).arg(directory.join("."));
-            if !step::succeeds(&mut self.wrap(chown)) {
+            if !step::succeeds(&mut self.wrap_command(chown)) {
                 eprintln!("warning: some files in {} still belong to root", directory.display());
             }
         }
@@ -157,7 +161,7 @@ mod tests {
                 signal_hook::low_level::raise(SIGINT)?;
                 Ok(is_interrupted.load(Ordering::Relaxed))
             };
-            assert!(Root::Sudo.returning_files(&[], interrupt).unwrap());
+            assert!(RootAccess::Sudo.with_ownership_restored(&[], interrupt).unwrap());
         }
     }
 
@@ -165,7 +169,7 @@ mod tests {
     fn a_command_keeps_its_variables_arguments_and_directory_under_sudo() {
         let mut command = Command::new("program");
         command.arg("two words").env("NAME", "a value").current_dir("/tmp");
-        let sudo = Root::Sudo.wrap(command);
+        let sudo = RootAccess::Sudo.wrap_command(command);
         let arguments: Vec<_> = sudo.get_args().collect();
         assert_eq!(
             arguments[arguments.len() - 3..],

@@ -9,19 +9,19 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
 
-const REAPER: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/src/lab/reaper.sh"));
+const REAPER_SCRIPT: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/src/lab/reaper.sh"));
 
-pub struct Site {
+pub struct Sandbox {
     directory: PathBuf,
     reaper: Child,
 }
 
-impl Site {
-    pub fn below(parent: &Path, prefix: &str) -> Result<Self> {
+impl Sandbox {
+    pub fn new_in(parent: &Path, prefix: &str) -> Result<Self> {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot make {}", parent.display()))?;
         let directory = tempfile::Builder::new().prefix(prefix).tempdir_in(parent)?.keep();
         let reaper = Command::new("bash")
-            .args(["-c", REAPER, "plasmavmc-reaper"])
+            .args(["-c", REAPER_SCRIPT, "plasmavmc-reaper"])
             .env("DIRECTORY", &directory)
             .env("KEEP", "")
             .stdin(Stdio::piped())
@@ -38,7 +38,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for Sandbox {
     fn drop(&mut self) {
         drop(self.reaper.stdin.take());
         // The script ends by itself, because all its loops are bounded.

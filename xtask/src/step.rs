@@ -44,10 +44,10 @@ pub fn succeeds(command: &mut Command) -> bool {
 /// search path of other users.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    find_in(name, &path).or_else(|| find_in(name, OsStr::new("/usr/local/sbin:/usr/sbin:/sbin")))
+    find_in_path(name, &path).or_else(|| find_in_path(name, OsStr::new("/usr/local/sbin:/usr/sbin:/sbin")))
 }
 
-fn find_in(name: &str, path: &OsStr) -> Option<PathBuf> {
+fn find_in_path(name: &str, path: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(path)
         .map(|directory| directory.join(name))
         .find(|candidate| candidate.is_file())

@@ -6,10 +6,10 @@ use anyhow::Result;
 
 use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
-use crate::needs::{self, Need};
+use crate::needs::{self, Prerequisite};
 use crate::nextest::Nextest;
-use crate::root::Root;
-use crate::setup::{self, Purpose};
+use crate::root::RootAccess;
+use crate::setup::{self, ToolGroup};
 use crate::{step, verify};
 
 /// Each has a profile of the same name in `.config/nextest.toml`, which selects its tests.
@@ -21,30 +21,38 @@ pub enum Tier {
 
 /// With `names`, runs only the tests that contain one of them, from any tier, and no static checks.
 pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode> {
-    let root = Root::require()?;
-    let (profile, needs): (_, &[Need]) = match tier {
-        Tier::Check => ("check", &[Need::Lab, Need::Nextest]),
-        Tier::Test => ("test", &[Need::Lab, Need::Nextest, Need::Browser, Need::Debian]),
+    let root = RootAccess::require()?;
+    let (profile, needs): (_, &[Prerequisite]) = match tier {
+        Tier::Check => ("check", &[Prerequisite::Lab, Prerequisite::Nextest]),
+        Tier::Test => (
+            "test",
+            &[
+                Prerequisite::Lab,
+                Prerequisite::Nextest,
+                Prerequisite::Browser,
+                Prerequisite::Debian,
+            ],
+        ),
     };
     let verifies = names.is_empty();
-    needs::while_compiling(
-        || setup::ensure(checkout, Purpose::Verify).and_then(|()| needs::ensure(checkout, needs)),
+    needs::install_while_compiling(
+        || setup::ensure_tools(checkout, ToolGroup::Verify).and_then(|()| needs::ensure(checkout, needs)),
         || {
             if verifies {
-                verify::rust(checkout)?;
+                verify::check_rust(checkout)?;
             }
             build::run(checkout, Profile::Dev, Targets::ProgramsAndTests)
         },
     )?;
     if verifies {
-        verify::dependencies_and_page(checkout)?;
+        verify::check_deps_and_web(checkout)?;
     }
     if verifies && tier == Tier::Check {
-        verify::advisories(checkout)?;
+        verify::check_advisories(checkout)?;
     }
     let mut nextest = Nextest::prepare(checkout, Profile::Dev)?;
     if tier == Tier::Test {
-        nextest.pack()?;
+        nextest.build_package()?;
     }
     step::announce(&format!(
         "run the tests; their times go to target/nextest/{profile}/junit.xml"
@@ -54,7 +62,7 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
         runner.args(["--ignore-default-filter", "--no-tests=fail"]);
         runner.args(names.iter().map(|name| as_module_path(name)));
     }
-    root.finish(runner, checkout)
+    root.run_final_command(runner, checkout)
 }
 
 /// The documentation names tests by their files, and nextest by their modules.

@@ -10,13 +10,13 @@ use anyhow::{Context, Result, ensure};
 
 use crate::build::Targets;
 use crate::checkout::{Checkout, Profile};
-use crate::setup::{self, Purpose};
+use crate::setup::{self, ToolGroup};
 use crate::step;
 
 const SOURCES: [&str; 5] = ["page", "tests", "*.mjs", "tsconfig.json", "!page/gen"];
 
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {
-    setup::ensure(checkout, Purpose::Web)?;
+    setup::ensure_tools(checkout, ToolGroup::Web)?;
     build(checkout, "--write", &checkout.root.join("web/dist"))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -25,7 +25,7 @@ pub fn run(checkout: &Checkout) -> Result<ExitCode> {
 pub fn check(checkout: &Checkout) -> Result<()> {
     let built = checkout.target.join("page");
     build(checkout, "--check", &built)?;
-    let is_current = files_in(&built)? == files_in(&checkout.root.join("web/dist"))?;
+    let is_current = read_files(&built)? == read_files(&checkout.root.join("web/dist"))?;
     ensure!(
         is_current,
         "web/dist is not what its sources give: run `cargo xtask web`"
@@ -59,7 +59,7 @@ fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
     step::run("bundle the page", node("build.mjs").arg(into))
 }
 
-fn files_in(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
+fn read_files(directory: &Path) -> Result<BTreeMap<OsString, Vec<u8>>> {
     let files = fs::read_dir(directory)?.flatten();
     files
         .map(|file| Ok((file.file_name(), fs::read(file.path())?)))

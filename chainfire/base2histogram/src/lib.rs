@@ -11,11 +11,11 @@
 #![forbid(unsafe_code)]
 
 /// Buckets to a power of two.
-const GROUP: usize = 4;
+const BUCKETS_PER_GROUP: usize = 4;
 /// Bits of a value below its highest that choose its bucket.
-const BITS: u32 = GROUP.trailing_zeros();
-/// One group for what is below [`GROUP`], and one for each higher power of two.
-const BUCKETS: usize = GROUP * (1 + (u64::BITS - BITS) as usize);
+const BUCKET_BITS: u32 = BUCKETS_PER_GROUP.trailing_zeros();
+/// One group for what is below [`BUCKETS_PER_GROUP`], and one for each higher power of two.
+const BUCKETS: usize = BUCKETS_PER_GROUP * (1 + (u64::BITS - BUCKET_BITS) as usize);
 
 /// How often values occurred; what it says of them is at most an eighth off.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ impl Histogram {
         for (bucket, count) in self.buckets.iter().enumerate() {
             below += u128::from(*count);
             if *count > 0 && below >= rank {
-                let (first, last) = bounds_of(bucket);
+                let (first, last) = bucket_bounds(bucket);
                 return first + (last - first) / 2;
             }
         }
@@ -70,22 +70,22 @@ impl Histogram {
 }
 
 fn bucket_of(value: u64) -> usize {
-    let Some(highest_bit) = value.checked_ilog2().filter(|bit| *bit >= BITS) else {
+    let Some(highest_bit) = value.checked_ilog2().filter(|bit| *bit >= BUCKET_BITS) else {
         return usize::try_from(value).unwrap_or(0);
     };
-    let shift = highest_bit - BITS;
+    let shift = highest_bit - BUCKET_BITS;
     // The highest bit and the two below it: 4 to 7.
-    let leading = usize::try_from(value >> shift).unwrap_or(GROUP);
-    GROUP * shift as usize + leading
+    let leading = usize::try_from(value >> shift).unwrap_or(BUCKETS_PER_GROUP);
+    BUCKETS_PER_GROUP * shift as usize + leading
 }
 
 /// The least and the greatest value of a bucket.
-fn bounds_of(bucket: usize) -> (u64, u64) {
-    if bucket < GROUP {
+fn bucket_bounds(bucket: usize) -> (u64, u64) {
+    if bucket < BUCKETS_PER_GROUP {
         return (bucket as u64, bucket as u64);
     }
-    let shift = bucket / GROUP - 1;
-    let first = ((GROUP + bucket % GROUP) as u64) << shift;
+    let shift = bucket / BUCKETS_PER_GROUP - 1;
+    let first = ((BUCKETS_PER_GROUP + bucket % BUCKETS_PER_GROUP) as u64) << shift;
     (first, first + ((1_u64 << shift) - 1))
 }
 
@@ -97,7 +97,7 @@ mod tests {
     fn buckets_follow_one_another_without_gap_or_overlap() {
         let mut next = 0_u64;
         for bucket in 0..BUCKETS {
-            let (first, last) = bounds_of(bucket);
+            let (first, last) = bucket_bounds(bucket);
             assert_eq!(first, next, "bucket {bucket}");
             assert_eq!((bucket_of(first), bucket_of(last)), (bucket, bucket));
             assert!(last - first <= first / 4, "bucket {bucket} is too wide");

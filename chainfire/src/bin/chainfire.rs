@@ -69,15 +69,15 @@ fn main() -> anyhow::Result<()> {
         .init();
     chainfire::fd_limit::raise_limit();
     let (for_clients, for_replication) = thread_counts();
-    let clients = runtime("chainfire-client", for_clients)?;
-    let replication = runtime("chainfire-raft", for_replication)?;
+    let clients = build_runtime("chainfire-client", for_clients)?;
+    let replication = build_runtime("chainfire-raft", for_replication)?;
     let outcome = clients.block_on(serve(args, replication.handle().clone()));
     replication.shutdown_timeout(Duration::from_millis(100));
     clients.shutdown_timeout(Duration::from_millis(100));
     outcome
 }
 
-fn runtime(name: &str, threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {
+fn build_runtime(name: &str, threads: usize) -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(threads)
         .thread_name(name)

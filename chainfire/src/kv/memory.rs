@@ -17,7 +17,7 @@ use super::{
 };
 
 /// A watch batch ends after this many events. Its last revision is still delivered completely.
-const BATCH_EVENTS: usize = 1000;
+const MAX_BATCH_EVENTS: usize = 1000;
 
 /// A watch without matching changes gets a bookmark after this many revisions.
 const BOOKMARK_REVISIONS: u64 = 100;
@@ -61,7 +61,7 @@ impl Kv for MemoryKv {
         let history = self.history.lock();
         Ok(GetResult {
             revision: history.revision,
-            kv: history.at(&key, history.revision).cloned(),
+            kv: history.row_at(&key, history.revision).cloned(),
         })
     }
 
@@ -73,7 +73,7 @@ impl Kv for MemoryKv {
     async fn txn(&self, txn: Txn) -> Result<TxnResult, KvError> {
         self.limits.check_txn(&txn)?;
         let mut history = self.history.lock();
-        let answer = history.run(&txn);
+        let answer = history.apply_txn(&txn);
         // Publish under the lock, so that revisions reach watches in order.
         self.latest_revision.send_replace(history.revision);
         Ok(answer)
@@ -88,7 +88,7 @@ impl Kv for MemoryKv {
                 limit: self.limits.watches,
             })?;
         let latest_revision = self.latest_revision.subscribe();
-        let next = self.history.lock().watch_start(from)?;
+        let next = self.history.lock().first_watch_revision(from)?;
         let watcher = Watcher {
             history: Arc::clone(&self.history),
             latest_revision,
@@ -97,7 +97,7 @@ impl Kv for MemoryKv {
             bookmarked: None,
             _permit: permit,
         };
-        Ok(stream::unfold(Some(watcher), Watcher::step).boxed())
+        Ok(stream::unfold(Some(watcher), Watcher::next_stream_item).boxed())
     }
 }
 
@@ -120,7 +120,7 @@ struct History {
 }
 
 impl History {
-    fn at(&self, key: &Key, revision: Revision) -> Option<&KeyValue> {
+    fn row_at(&self, key: &Key, revision: Revision) -> Option<&KeyValue> {
         let versions = self.versions.get(key)?;
         versions.iter().rfind(|version| version.since <= revision)?.row.as_ref()
     }
@@ -158,7 +158,9 @@ impl History {
             if !key.starts_with(&query.prefix) || (!query.after.is_empty() && *key <= query.after) {
                 continue;
             }
-            let Some(row) = self.at(key, revision) else { continue };
+            let Some(row) = self.row_at(key, revision) else {
+                continue;
+            };
             let mut row = row.clone();
             if query.keys_only {
                 row.value = Value::new();
@@ -173,19 +175,19 @@ impl History {
         Ok(page)
     }
 
-    fn run(&mut self, txn: &Txn) -> TxnResult {
+    fn apply_txn(&mut self, txn: &Txn) -> TxnResult {
         let succeeded = txn
             .compares
             .iter()
-            .all(|compare| compare.holds(self.at(&compare.key, self.revision)));
+            .all(|compare| compare.holds(self.row_at(&compare.key, self.revision)));
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let mut draft = TxnOverlay {
             history: self,
             revision: self.revision + 1,
             rows: BTreeMap::new(),
         };
-        let results = ops.iter().map(|op| draft.run(op)).collect();
-        let (rows, events) = draft.finish();
+        let results = ops.iter().map(|op| draft.apply_op(op)).collect();
+        let (rows, events) = draft.into_changes();
         if !events.is_empty() {
             self.revision += 1;
             for (key, row) in rows {
@@ -201,7 +203,7 @@ impl History {
         }
     }
 
-    fn watch_start(&self, from: Revision) -> Result<Revision, KvError> {
+    fn first_watch_revision(&self, from: Revision) -> Result<Revision, KvError> {
         let next = self.revision + 1;
         if from > next {
             return Err(KvError::FutureRevision {
@@ -249,20 +251,20 @@ struct TxnOverlay<'a> {
 }
 
 impl TxnOverlay<'_> {
-    fn committed(&self, key: &Key) -> Option<&KeyValue> {
-        self.history.at(key, self.history.revision)
+    fn committed_row(&self, key: &Key) -> Option<&KeyValue> {
+        self.history.row_at(key, self.history.revision)
     }
 
-    fn current(&self, key: &Key) -> Option<&KeyValue> {
+    fn current_row(&self, key: &Key) -> Option<&KeyValue> {
         match self.rows.get(key) {
             Some(row) => row.as_ref(),
-            None => self.committed(key),
+            None => self.committed_row(key),
         }
     }
 
-    fn run(&mut self, op: &Op) -> OpResult {
+    fn apply_op(&mut self, op: &Op) -> OpResult {
         match op {
-            Op::Get { key } => OpResult::Read(self.current(key).cloned()),
+            Op::Get { key } => OpResult::Read(self.current_row(key).cloned()),
             Op::Put { key, value } => {
                 self.put(key, value);
                 OpResult::Affected(1)
@@ -279,7 +281,7 @@ impl TxnOverlay<'_> {
     }
 
     fn put(&mut self, key: &Key, value: &Value) {
-        let (create_revision, version) = match self.current(key) {
+        let (create_revision, version) = match self.current_row(key) {
             None => (self.revision, 1),
             // Two puts in one transaction count as one change.
             Some(row) if row.mod_revision == self.revision => (row.create_revision, row.version),
@@ -296,7 +298,7 @@ impl TxnOverlay<'_> {
     }
 
     fn delete(&mut self, key: &Key) -> u64 {
-        if self.current(key).is_none() {
+        if self.current_row(key).is_none() {
             return 0;
         }
         self.rows.insert(key.clone(), None);
@@ -304,9 +306,9 @@ impl TxnOverlay<'_> {
     }
 
     /// The changed rows and their events, both by key.
-    fn finish(self) -> (BTreeMap<Key, Option<KeyValue>>, Vec<Event>) {
+    fn into_changes(self) -> (BTreeMap<Key, Option<KeyValue>>, Vec<Event>) {
         let mut rows = self.rows;
-        rows.retain(|key, row| row.is_some() || self.history.at(key, self.history.revision).is_some());
+        rows.retain(|key, row| row.is_some() || self.history.row_at(key, self.history.revision).is_some());
         let events = rows
             .iter()
             .map(|(key, row)| match row {
@@ -342,7 +344,7 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn step(watcher: Option<Self>) -> Option<(Result<WatchBatch, KvError>, Option<Self>)> {
+    async fn next_stream_item(watcher: Option<Self>) -> Option<(Result<WatchBatch, KvError>, Option<Self>)> {
         let mut watcher = watcher?;
         loop {
             match watcher.poll_history() {
@@ -357,7 +359,7 @@ impl Watcher {
     fn poll_history(&mut self) -> Result<Option<WatchBatch>, KvError> {
         self.latest_revision.mark_unchanged();
         let Some(bookmarked) = self.bookmarked else {
-            return Ok(Some(self.batch(Vec::new())));
+            return Ok(Some(self.make_batch(Vec::new())));
         };
         let history = Arc::clone(&self.history);
         let history = history.lock();
@@ -372,15 +374,15 @@ impl Watcher {
             let ours = changes.iter().filter(|event| event.kv.key.starts_with(&self.prefix));
             events.extend(ours.cloned());
             self.next = revision + 1;
-            if events.len() >= BATCH_EVENTS {
+            if events.len() >= MAX_BATCH_EVENTS {
                 break;
             }
         }
         let should_send = !events.is_empty() || self.next >= bookmarked + BOOKMARK_REVISIONS;
-        Ok(should_send.then(|| self.batch(events)))
+        Ok(should_send.then(|| self.make_batch(events)))
     }
 
-    fn batch(&mut self, events: Vec<Event>) -> WatchBatch {
+    fn make_batch(&mut self, events: Vec<Event>) -> WatchBatch {
         self.bookmarked = Some(self.next);
         WatchBatch {
             events,

@@ -22,7 +22,7 @@ const FORMAT_PREFIX: &str = "chainfire-log ";
 /// How many of the newest chunks may be damaged. A new chunk begins only after the previous one was synced, but the
 /// newest may itself have been truncated and followed by a new one.
 const SUSPECT_CHUNKS: usize = 2;
-const COPY_BYTES: usize = 256 * 1024;
+const REWRITE_BUFFER_BYTES: usize = 256 * 1024;
 
 /// A directory that this process has locked until this value is dropped.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl LogDirectory {
     /// Locks the directory, creating it if it is new, and checks its format.
     pub fn acquire(path: &Path) -> Result<Self, OpenError> {
         let in_directory = |error| OpenError::from_io(path, error);
-        create_durably(path).map_err(in_directory)?;
+        create_dir_durably(path).map_err(in_directory)?;
         let lock = OpenOptions::new()
             .read(true)
             .write(true)
@@ -53,7 +53,7 @@ impl LogDirectory {
     }
 
     /// The directory for the files of the underlying log.
-    pub fn chunks(&self) -> PathBuf {
+    pub fn chunks_dir(&self) -> PathBuf {
         self.path.join("chunks")
     }
 
@@ -64,9 +64,9 @@ impl LogDirectory {
         };
         let content = match fs::read(self.path.join("FORMAT")) {
             Ok(content) => content,
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.chunks().exists() => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !self.chunks_dir().exists() => {
                 return self
-                    .create_format()
+                    .create_format_file()
                     .map_err(|error| OpenError::from_io(&self.path, error));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -89,13 +89,13 @@ impl LogDirectory {
         }
     }
 
-    fn create_format(&self) -> io::Result<()> {
+    fn create_format_file(&self) -> io::Result<()> {
         let fresh = self.path.join("FORMAT.new");
         let mut file = File::create(&fresh)?;
         writeln!(file, "{FORMAT_PREFIX}{FORMAT_VERSION}")?;
         file.sync_all()?;
         fs::rename(&fresh, self.path.join("FORMAT"))?;
-        fs::create_dir(self.chunks())?;
+        fs::create_dir(self.chunks_dir())?;
         File::open(&self.path)?.sync_all()
     }
 
@@ -106,7 +106,7 @@ impl LogDirectory {
     /// reports the failure.
     pub fn rewrite_suspect_chunks(&self) -> io::Result<()> {
         let mut chunks = Vec::new();
-        match fs::read_dir(self.chunks()) {
+        match fs::read_dir(self.chunks_dir()) {
             Ok(entries) => {
                 for entry in entries {
                     let path = entry?.path();
@@ -116,21 +116,21 @@ impl LogDirectory {
                 }
             }
             // The machine stopped right after FORMAT was written.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir(self.chunks())?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => fs::create_dir(self.chunks_dir())?,
             Err(error) => return Err(error),
         }
         chunks.sort();
         for chunk in chunks.iter().rev().take(SUSPECT_CHUNKS) {
-            rewrite(chunk)?;
+            rewrite_in_place(chunk)?;
         }
-        File::open(self.chunks())?.sync_all()?;
+        File::open(self.chunks_dir())?.sync_all()?;
         File::open(&self.path)?.sync_all()
     }
 }
 
-fn rewrite(path: &Path) -> io::Result<()> {
+fn rewrite_in_place(path: &Path) -> io::Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let mut buffer = vec![0; COPY_BYTES];
+    let mut buffer = vec![0; REWRITE_BUFFER_BYTES];
     let mut offset = 0;
     loop {
         let count = file.read_at(&mut buffer, offset)?;
@@ -142,7 +142,7 @@ fn rewrite(path: &Path) -> io::Result<()> {
     }
 }
 
-fn create_durably(directory: &Path) -> io::Result<()> {
+fn create_dir_durably(directory: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = directory
         .ancestors()
         .take_while(|directory| !directory.as_os_str().is_empty() && !directory.exists())

@@ -84,7 +84,7 @@ pub fn append_without_sync(
     callback: LogFlushed<TypeConfig>,
 ) -> io::Result<()> {
     const MIN_DELAY: Duration = Duration::from_millis(50);
-    writer.submit(None, |log| log.append(entries).map(drop))?;
+    writer.submit_write(None, |log| log.append(entries).map(drop))?;
     callback.log_io_completed(Ok(()));
     if !writer.faults().write_is_due.swap(true, Ordering::AcqRel) {
         let writer = Arc::clone(writer);
@@ -92,7 +92,7 @@ pub fn append_without_sync(
             std::thread::sleep(writer.faults().delay.max(MIN_DELAY));
             writer.faults().write_is_due.store(false, Ordering::Release);
             let (answer, _) = tokio::sync::oneshot::channel();
-            writer.submit(Some(SyncWaiter::Caller(answer)), |_| Ok(()))
+            writer.submit_write(Some(SyncWaiter::Caller(answer)), |_| Ok(()))
         });
     }
     Ok(())

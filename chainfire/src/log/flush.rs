@@ -46,7 +46,7 @@ pub struct FlushGroup {
 }
 
 impl FlushGroup {
-    fn finish(&mut self, result: io::Result<()>) {
+    fn complete_flush(&mut self, result: io::Result<()>) {
         let result = result.and_then(|()| self.writer.record_synced(self.mark, self.started_at));
         if let Err(error) = &result {
             self.writer.fail(error);
@@ -64,7 +64,7 @@ impl FlushGroup {
 /// Runs on the thread that made the sync.
 impl raft_log::Callback for FlushGroup {
     fn send(mut self, result: Result<(), io::Error>) {
-        self.finish(result);
+        self.complete_flush(result);
     }
 }
 
@@ -72,7 +72,7 @@ impl raft_log::Callback for FlushGroup {
 impl Drop for FlushGroup {
     fn drop(&mut self) {
         if !self.is_finished {
-            self.finish(Err(io::Error::other("the log was closed before it was synced")));
+            self.complete_flush(Err(io::Error::other("the log was closed before it was synced")));
         }
     }
 }

@@ -54,23 +54,23 @@ pub(super) fn open(options: LogOptions) -> Result<LogWriter, OpenError> {
     let directory = LogDirectory::acquire(path)?;
     let watermark = match Watermark::load(&options.watermark) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Err(rolled_back(path, RollbackEvidence::WatermarkUnreadable));
+            return Err(rollback_error(path, RollbackEvidence::WatermarkUnreadable));
         }
         loaded => loaded.map_err(in_directory)?,
     };
     directory.rewrite_suspect_chunks().map_err(in_directory)?;
-    let config = config(&directory.chunks(), options.chunk_bytes).map_err(in_directory)?;
+    let config = raft_log_config(&directory.chunks_dir(), options.chunk_bytes).map_err(in_directory)?;
     let mut raft_log = RaftLog::<LogTypes>::open(Arc::new(config)).map_err(in_directory)?;
 
     check_entries(path, &raft_log)?;
     let mark = log_position(&raft_log);
     let mut watermark = match watermark {
-        Some(watermark) => match watermark.mark().regression(&mark) {
-            Some(evidence) => return Err(rolled_back(path, evidence)),
+        Some(watermark) => match watermark.position().detect_rollback(&mark) {
+            Some(evidence) => return Err(rollback_error(path, evidence)),
             None => watermark,
         },
         None if mark == DurablePosition::default() => Watermark::create(&options.watermark).map_err(in_directory)?,
-        None => return Err(rolled_back(path, RollbackEvidence::WatermarkMissing)),
+        None => return Err(rollback_error(path, RollbackEvidence::WatermarkMissing)),
     };
     // The process that wrote this data may not have synced it.
     raft_log.flush(true, None).map_err(in_directory)?;
@@ -79,14 +79,14 @@ pub(super) fn open(options: LogOptions) -> Result<LogWriter, OpenError> {
     Ok(LogWriter::new(raft_log, directory, watermark, options.observe_sync))
 }
 
-fn rolled_back(directory: &Path, evidence: RollbackEvidence) -> OpenError {
+fn rollback_error(directory: &Path, evidence: RollbackEvidence) -> OpenError {
     OpenError::RolledBack {
         directory: directory.to_path_buf(),
         evidence,
     }
 }
 
-fn config(chunks: &Path, chunk_bytes: usize) -> io::Result<raft_log::Config> {
+fn raft_log_config(chunks: &Path, chunk_bytes: usize) -> io::Result<raft_log::Config> {
     let chunks = chunks
         .to_str()
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the log path must be valid UTF-8"))?;

@@ -19,8 +19,8 @@ use crate::types::{EncodedCommands, Entry, LogId, Membership, TypeConfig, Vote};
 /// The largest payload of an entry. Far above the limits of the store.
 pub const MAX_ENTRY_BYTES: usize = 4 * 1024 * 1024;
 
-const LOG_ID_MARK: u8 = b'L';
-const VOTE_MARK: u8 = b'V';
+const LOG_ID_TAG: u8 = b'L';
+const VOTE_TAG: u8 = b'V';
 /// The memory that an entry needs besides its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 96;
 
@@ -50,9 +50,9 @@ pub struct StoredLogId(pub LogId);
 
 impl Encode for StoredLogId {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
-        write_marked(
+        write_tagged_u64s(
             &mut to,
-            LOG_ID_MARK,
+            LOG_ID_TAG,
             [self.0.leader_id.term, self.0.leader_id.node_id, self.0.index],
         )
     }
@@ -60,7 +60,7 @@ impl Encode for StoredLogId {
 
 impl Decode for StoredLogId {
     fn decode<R: Read>(from: R) -> io::Result<Self> {
-        let [term, leader, index] = read_marked(from, LOG_ID_MARK, "log id")?;
+        let [term, leader, index] = read_tagged_u64s(from, LOG_ID_TAG, "log id")?;
         Ok(Self(LogId::new(CommittedLeaderId::new(term, leader), index)))
     }
 }
@@ -72,9 +72,9 @@ pub struct StoredVote(pub Vote);
 impl Encode for StoredVote {
     fn encode<W: Write>(&self, mut to: W) -> io::Result<usize> {
         let leader = self.0.leader_id;
-        write_marked(
+        write_tagged_u64s(
             &mut to,
-            VOTE_MARK,
+            VOTE_TAG,
             [leader.term, leader.node_id, u64::from(self.0.committed)],
         )
     }
@@ -82,7 +82,7 @@ impl Encode for StoredVote {
 
 impl Decode for StoredVote {
     fn decode<R: Read>(from: R) -> io::Result<Self> {
-        match read_marked(from, VOTE_MARK, "vote")? {
+        match read_tagged_u64s(from, VOTE_TAG, "vote")? {
             [term, node, 0] => Ok(Self(Vote::new(term, node))),
             [term, node, 1] => Ok(Self(Vote::new_committed(term, node))),
             _ => Err(corrupt_error("vote")),
@@ -90,7 +90,7 @@ impl Decode for StoredVote {
     }
 }
 
-fn write_marked<W: Write>(to: &mut W, mark: u8, numbers: [u64; 3]) -> io::Result<usize> {
+fn write_tagged_u64s<W: Write>(to: &mut W, mark: u8, numbers: [u64; 3]) -> io::Result<usize> {
     to.write_all(&[mark])?;
     for number in numbers {
         to.write_all(&number.to_be_bytes())?;
@@ -98,7 +98,7 @@ fn write_marked<W: Write>(to: &mut W, mark: u8, numbers: [u64; 3]) -> io::Result
     Ok(1 + 3 * 8)
 }
 
-fn read_marked<R: Read>(mut from: R, mark: u8, what: &str) -> io::Result<[u64; 3]> {
+fn read_tagged_u64s<R: Read>(mut from: R, mark: u8, what: &str) -> io::Result<[u64; 3]> {
     // Read the mark alone first: a short record of another type must fail by its mark, not by its length.
     if read_bytes::<1, _>(&mut from)? != [mark] {
         return Err(corrupt_error(what));

@@ -92,7 +92,7 @@ impl LogStore {
 
     /// The size of the chunks on disk; 0 once the log is closed.
     pub fn bytes_on_disk(&self) -> u64 {
-        self.writer().query(|log| log.on_disk_size()).unwrap_or(0)
+        self.writer().with_log(|log| log.on_disk_size()).unwrap_or(0)
     }
 
     fn writer(&self) -> &Arc<LogWriter> {
@@ -100,12 +100,12 @@ impl LogStore {
     }
 
     fn vote(&self) -> io::Result<Option<Vote>> {
-        self.writer().query(|log| log.log_state().vote().map(|vote| vote.0))
+        self.writer().with_log(|log| log.log_state().vote().map(|vote| vote.0))
     }
 
     /// The positions of the last purged, the last, and the last committed entry.
-    fn positions(&self) -> io::Result<[Option<LogId>; 3]> {
-        self.writer().query(|log| {
+    fn boundary_log_ids(&self) -> io::Result<[Option<LogId>; 3]> {
+        self.writer().with_log(|log| {
             let state = log.log_state();
             [state.purged(), state.last(), state.committed()].map(|id| id.map(|id| id.0))
         })
@@ -113,8 +113,8 @@ impl LogStore {
 
     /// Checks entries before any of them is written. Skips purged entries that are sent again, since they were
     /// committed.
-    fn prepare(&self, entries: impl Iterator<Item = Entry>) -> io::Result<Vec<(StoredLogId, StoredPayload)>> {
-        let [purged, ..] = self.positions()?;
+    fn prepare_entries(&self, entries: impl Iterator<Item = Entry>) -> io::Result<Vec<(StoredLogId, StoredPayload)>> {
+        let [purged, ..] = self.boundary_log_ids()?;
         let mut total_bytes = 0;
         let mut prepared = Vec::with_capacity(entries.size_hint().0);
         for entry in entries.filter(|entry| purged.is_none_or(|purged| entry.log_id.index > purged.index)) {
@@ -149,9 +149,9 @@ impl LogStore {
             return super::faults::append_without_sync(writer, entries, callback);
         }
         let Some(pending) = self.try_early_ack(&entries)? else {
-            return writer.submit(Some(SyncWaiter::Append(callback)), |log| log.append(entries).map(drop));
+            return writer.submit_write(Some(SyncWaiter::Append(callback)), |log| log.append(entries).map(drop));
         };
-        writer.submit(Some(SyncWaiter::EarlyAck(pending)), |log| log.append(entries).map(drop))?;
+        writer.submit_write(Some(SyncWaiter::EarlyAck(pending)), |log| log.append(entries).map(drop))?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
@@ -178,14 +178,14 @@ impl LogStore {
     }
 
     async fn truncate_from(&self, index: u64) -> io::Result<()> {
-        let [purged, last, _] = self.positions()?;
+        let [purged, last, _] = self.boundary_log_ids()?;
         if last.is_none_or(|last| last.index < index) {
             return Ok(());
         }
         let kept = match index.checked_sub(1) {
             None => None,
             Some(kept) if purged.is_some_and(|purged| purged.index == kept) => purged,
-            Some(kept) => match self.writer().read(kept, index, 0)?.first() {
+            Some(kept) => match self.writer().read_entries(kept, index, 0)?.first() {
                 Some(entry) => Some(entry.log_id),
                 None => {
                     return Err(io::Error::other(format!(
@@ -201,14 +201,14 @@ impl LogStore {
     }
 
     fn record_committed(&self, committed: LogId) -> io::Result<()> {
-        let [_, last, recorded] = self.positions()?;
+        let [_, last, recorded] = self.boundary_log_ids()?;
         // This is only a hint for the next start. The log cannot record the position of an entry that it does not have
         // yet.
         if Some(committed) <= recorded || Some(committed) > last {
             return Ok(());
         }
         self.writer()
-            .submit(None, |log| log.commit(StoredLogId(committed)).map(drop))
+            .submit_write(None, |log| log.commit(StoredLogId(committed)).map(drop))
     }
 }
 
@@ -217,13 +217,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
-        let (mut from, to) = half_open(&range);
+        let (mut from, to) = half_open_bounds(&range);
         let mut entries = Vec::new();
         // Read in parts, so that a long range does not block appends.
         loop {
             let batch = self
                 .writer()
-                .read(from, to, MAX_REPLICATION_BYTES)
+                .read_entries(from, to, MAX_REPLICATION_BYTES)
                 .map_err(|error| StorageIOError::read_logs(&error))?;
             match batch.last() {
                 Some(last) => from = last.log_id.index + 1,
@@ -236,13 +236,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
         let entries = self
             .writer()
-            .read(start, end, MAX_REPLICATION_BYTES)
+            .read_entries(start, end, MAX_REPLICATION_BYTES)
             .map_err(|error| StorageIOError::read_logs(&error))?;
         Ok(entries)
     }
 }
 
-fn half_open(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(index) => *index,
         Bound::Excluded(index) => index.saturating_add(1),
@@ -260,8 +260,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        let [last_purged_log_id, last_log_id, _] =
-            self.positions().map_err(|error| StorageIOError::read_logs(&error))?;
+        let [last_purged_log_id, last_log_id, _] = self
+            .boundary_log_ids()
+            .map_err(|error| StorageIOError::read_logs(&error))?;
         Ok(LogState {
             last_purged_log_id,
             last_log_id,
@@ -301,7 +302,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let [_, last, committed] = self.positions().map_err(|error| StorageIOError::read_logs(&error))?;
+        let [_, last, committed] = self
+            .boundary_log_ids()
+            .map_err(|error| StorageIOError::read_logs(&error))?;
         let known = (*self.handle.known_committed.lock()).filter(|known| Some(*known) <= last);
         Ok(committed.max(known))
     }
@@ -311,7 +314,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.prepare(entries.into_iter())
+        self.prepare_entries(entries.into_iter())
             .and_then(|entries| self.append_prepared(entries, callback))
             .map_err(|error| StorageIOError::write_logs(&error))?;
         Ok(())

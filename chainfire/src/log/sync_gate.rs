@@ -34,7 +34,7 @@ struct UnsyncedTail {
 }
 
 impl UnsyncedTail {
-    fn covers(&self, index: u64) -> bool {
+    fn contains_index(&self, index: u64) -> bool {
         self.first.is_some_and(|first| index >= first)
     }
 }
@@ -55,16 +55,16 @@ impl Default for SyncGate {
 
 impl SyncGate {
     /// Waits until the entry is synced. Fails if its sync failed.
-    pub async fn wait(&self, index: u64) -> io::Result<()> {
+    pub async fn wait_until_synced(&self, index: u64) -> io::Result<()> {
         if self.is_synced(index) {
             return Ok(());
         }
         let mut receiver = self.unsynced.subscribe();
         let ended = receiver
-            .wait_for(|unsynced| !unsynced.covers(index) || unsynced.has_failed)
+            .wait_for(|unsynced| !unsynced.contains_index(index) || unsynced.has_failed)
             .await
             .map_err(io::Error::other)?;
-        if ended.covers(index) {
+        if ended.contains_index(index) {
             Err(io::Error::other(format!("entry {index} was not synced")))
         } else {
             Ok(())
@@ -72,7 +72,7 @@ impl SyncGate {
     }
 
     pub fn is_synced(&self, index: u64) -> bool {
-        !self.unsynced.borrow().covers(index)
+        !self.unsynced.borrow().contains_index(index)
     }
 
     /// Records entries that are about to be acknowledged early. `None` if too much is already unsynced.
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     fn is_waiting(gate: &SyncGate, index: u64) -> bool {
-        gate.wait(index).now_or_never().is_none()
+        gate.wait_until_synced(index).now_or_never().is_none()
     }
 
     #[test]
@@ -163,8 +163,8 @@ mod tests {
         let second = gate.track_unsynced(7, 9, 10).unwrap();
         first.confirm();
         drop(second);
-        assert!(gate.wait(6).now_or_never().unwrap().is_ok());
-        let error = gate.wait(8).now_or_never().unwrap().unwrap_err();
+        assert!(gate.wait_until_synced(6).now_or_never().unwrap().is_ok());
+        let error = gate.wait_until_synced(8).now_or_never().unwrap().unwrap_err();
         assert!(error.to_string().contains("entry 8"), "{error}");
         assert!(gate.track_unsynced(10, 10, 1).is_none());
     }

@@ -44,7 +44,7 @@ pub struct DurablePosition {
 
 impl DurablePosition {
     /// Returns evidence of a rollback if `log` is behind this position.
-    pub fn regression(&self, log: &DurablePosition) -> Option<RollbackEvidence> {
+    pub fn detect_rollback(&self, log: &DurablePosition) -> Option<RollbackEvidence> {
         let regression =
             |what, found: String, durable: String| Some(RollbackEvidence::Regressed { what, found, durable });
         if log.last < self.last {
@@ -136,14 +136,14 @@ impl Watermark {
             dirty: false,
             synced_at: Instant::now(),
         };
-        watermark.write_both(DurablePosition::default())?;
+        watermark.write_both_slots(DurablePosition::default())?;
         watermark.file.sync_all()?;
         fs::rename(&fresh, path)?;
         sync_parent(path)?;
         Ok(watermark)
     }
 
-    pub fn mark(&self) -> DurablePosition {
+    pub fn position(&self) -> DurablePosition {
         self.slot.mark
     }
 
@@ -155,17 +155,17 @@ impl Watermark {
     /// Increments the epoch when the log is opened, and records what is durable by then.
     pub fn begin_epoch(&mut self, mark: DurablePosition) -> io::Result<()> {
         self.slot.epoch += 1;
-        self.write_both(mark)?;
+        self.write_both_slots(mark)?;
         self.sync()
     }
 
     /// Records what has become durable. A new vote is in both slots and synced when this returns.
     pub fn raise(&mut self, mark: DurablePosition) -> io::Result<()> {
         if mark.vote != self.slot.mark.vote {
-            self.write_both(mark)?;
+            self.write_both_slots(mark)?;
             return self.sync();
         }
-        self.write_next(mark)
+        self.write_next_slot(mark)
     }
 
     /// Durably lowers the watermark to `last`, so that the log may be truncated.
@@ -173,7 +173,7 @@ impl Watermark {
         if self.slot.mark.last <= last {
             return Ok(());
         }
-        self.write_both(DurablePosition { last, ..self.slot.mark })?;
+        self.write_both_slots(DurablePosition { last, ..self.slot.mark })?;
         self.sync()
     }
 
@@ -194,12 +194,12 @@ impl Watermark {
         Ok(())
     }
 
-    fn write_both(&mut self, mark: DurablePosition) -> io::Result<()> {
-        self.write_next(mark)?;
-        self.write_next(mark)
+    fn write_both_slots(&mut self, mark: DurablePosition) -> io::Result<()> {
+        self.write_next_slot(mark)?;
+        self.write_next_slot(mark)
     }
 
-    fn write_next(&mut self, mark: DurablePosition) -> io::Result<()> {
+    fn write_next_slot(&mut self, mark: DurablePosition) -> io::Result<()> {
         self.slot.sequence += 1;
         self.slot.mark = mark;
         let offset = self.slot.sequence % 2 * SLOT_STRIDE;
@@ -325,7 +325,7 @@ mod tests {
         for index in 1..=5 {
             watermark.raise(mark(3, index)).unwrap();
             let read = Watermark::load(&path).unwrap().unwrap();
-            assert_eq!((read.mark(), read.epoch()), (mark(3, index), 1));
+            assert_eq!((read.position(), read.epoch()), (mark(3, index), 1));
         }
     }
 
@@ -342,7 +342,7 @@ mod tests {
                 .file
                 .write_all_at(&[0xff; SLOT_BYTES], slot * SLOT_STRIDE)
                 .unwrap();
-            let read = Watermark::load(&path).unwrap().unwrap().mark();
+            let read = Watermark::load(&path).unwrap().unwrap().position();
             assert_eq!((read.last, read.vote), (Some(id(3, 4)), mark(3, 9).vote));
             fs::write(&path, whole).unwrap();
         }
@@ -364,9 +364,9 @@ mod tests {
     #[test]
     fn older_logs_are_told_from_newer_ones() {
         let durable = mark(3, 7);
-        let none = |log: DurablePosition| assert_eq!(durable.regression(&log), None);
+        let none = |log: DurablePosition| assert_eq!(durable.detect_rollback(&log), None);
         let older = |log: DurablePosition, what: &str| {
-            let evidence = durable.regression(&log).unwrap().to_string();
+            let evidence = durable.detect_rollback(&log).unwrap().to_string();
             assert!(evidence.starts_with(what), "{evidence}");
         };
         none(durable);

@@ -91,7 +91,7 @@ impl LogWriter {
     }
 
     /// Queries the log without waiting for pending writes.
-    pub fn query<T>(&self, query: impl FnOnce(&RaftLog<LogTypes>) -> T) -> io::Result<T> {
+    pub fn with_log<T>(&self, query: impl FnOnce(&RaftLog<LogTypes>) -> T) -> io::Result<T> {
         let running = self.running.read();
         let running = running.as_ref().ok_or_else(closed_error)?;
         Ok(query(&running.raft_log))
@@ -99,8 +99,8 @@ impl LogWriter {
 
     /// Reads entries from `from` up to but excluding `to`. Returns at least one if there is one, and stops before
     /// `budget_bytes` are exceeded.
-    pub fn read(&self, from: u64, to: u64, budget_bytes: usize) -> io::Result<Vec<Entry>> {
-        self.query(|raft_log| {
+    pub fn read_entries(&self, from: u64, to: u64, budget_bytes: usize) -> io::Result<Vec<Entry>> {
+        self.with_log(|raft_log| {
             let mut entries = Vec::new();
             let mut bytes = 0;
             if from >= to {
@@ -120,7 +120,7 @@ impl LogWriter {
 
     /// Submits a write. With a waiter, the write is synced and the waiter notified. Without one, it is synced together
     /// with the next write that has a waiter.
-    pub fn submit(
+    pub fn submit_write(
         self: &Arc<Self>,
         waiter: Option<SyncWaiter>,
         write: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
@@ -144,7 +144,7 @@ impl LogWriter {
         write: impl FnOnce(&mut RaftLog<LogTypes>) -> io::Result<()>,
     ) -> io::Result<()> {
         let (reply, durable) = oneshot::channel();
-        self.submit(Some(SyncWaiter::Caller(reply)), write)?;
+        self.submit_write(Some(SyncWaiter::Caller(reply)), write)?;
         durable.await.unwrap_or_else(|_| Err(closed_error()))
     }
 
@@ -156,14 +156,14 @@ impl LogWriter {
     /// Stops all writes permanently. Keeps the first reason.
     pub fn fail(&self, error: &io::Error) {
         // The underlying log returns either the original error with its kind, or `Other` because its thread is gone.
-        self.stop(LogFailure::from_io(error), error.kind() == io::ErrorKind::Other);
+        self.record_failure(LogFailure::from_io(error), error.kind() == io::ErrorKind::Other);
     }
 
     pub fn fail_with(&self, reason: LogFailure) {
-        self.stop(reason, false);
+        self.record_failure(reason, false);
     }
 
-    fn stop(&self, reason: LogFailure, is_indirect: bool) {
+    fn record_failure(&self, reason: LogFailure, is_indirect: bool) {
         let mut failure = self.failure.lock();
         if failure.is_none() {
             tracing::error!(kind = ?reason.kind, detail = %reason.detail, "the log stopped");
@@ -178,7 +178,7 @@ impl LogWriter {
             return;
         }
         // This does not block: the thread is gone and has already stored its error.
-        if let Ok(Err(error)) = self.query(|raft_log| raft_log.wait_worker_idle()) {
+        if let Ok(Err(error)) = self.with_log(|raft_log| raft_log.wait_worker_idle()) {
             let reason = LogFailure::from_io(&error);
             tracing::error!(kind = ?reason.kind, detail = %reason.detail, "cause of the log failure");
             *self.failure.lock() = Some(RecordedFailure {

@@ -12,11 +12,11 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::claim::{Claim, ClaimError, claim};
+use crate::claim::{DirectoryLock, DirectoryLockError, claim};
 use crate::files;
 
 /// The layout that this version writes.
-const FORMAT: u32 = 2;
+const FORMAT_VERSION: u32 = 2;
 /// How many quarantined stores are kept for inspection.
 const MAX_QUARANTINES: usize = 2;
 
@@ -27,7 +27,7 @@ pub enum DirectoryError {
     #[error("{path} is in use by another server: stop that server or use a different directory")]
     Locked { path: PathBuf },
     #[error(
-        "{path} was written by another version (format {found}, this version reads {FORMAT}): start that version, nothing \
+        "{path} was written by another version (format {found}, this version reads {FORMAT_VERSION}): start that version, nothing \
          was changed"
     )]
     UnsupportedFormat { path: PathBuf, found: u32 },
@@ -45,7 +45,7 @@ pub struct DataDirectory {
 
 impl DataDirectory {
     /// Locks a directory, and creates it if needed. Blocks for a moment while another process holds the lock.
-    pub fn acquire(root: &Path) -> Result<(Self, Claim), DirectoryError> {
+    pub fn acquire(root: &Path) -> Result<(Self, DirectoryLock), DirectoryError> {
         let directory = Self { root: root.to_owned() };
         std::fs::create_dir_all(root).map_err(|source| directory.io_error(source))?;
         // Other local users must not be able to read the store.
@@ -53,8 +53,8 @@ impl DataDirectory {
             tracing::warn!(%error, directory = %root.display(), "the store may be readable by other users on this host");
         }
         let held = claim(&root.join("LOCK")).map_err(|error| match error {
-            ClaimError::Io(source) => directory.io_error(source),
-            ClaimError::Held => DirectoryError::Locked { path: root.to_owned() },
+            DirectoryLockError::Io(source) => directory.io_error(source),
+            DirectoryLockError::Held => DirectoryError::Locked { path: root.to_owned() },
         })?;
         directory.check_format()?;
         Ok((directory, held))
@@ -64,15 +64,15 @@ impl DataDirectory {
         let path = self.root.join("FORMAT");
         match std::fs::read_to_string(&path) {
             Ok(text) => match text.trim().parse::<u32>() {
-                Ok(FORMAT) => Ok(()),
+                Ok(FORMAT_VERSION) => Ok(()),
                 Ok(found) => Err(DirectoryError::UnsupportedFormat { path, found }),
-                // The log has its own version and refuses unknown ones, so it is safe to rewrite the `FORMAT` file of a
+                // The log has its own version and refuses unknown ones, so it is safe to rewrite the `FORMAT_VERSION` file of a
                 // directory that certainly belongs to ChainFire.
-                Err(_) if self.identity().exists() => self.write_format(&path),
+                Err(_) if self.identity_file().exists() => self.write_format(&path),
                 Err(_) => Err(DirectoryError::Format { path }),
             },
             // The file is not valid UTF-8: treat it as damaged, like text that is not a number.
-            Err(error) if error.kind() == io::ErrorKind::InvalidData && self.identity().exists() => {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData && self.identity_file().exists() => {
                 self.write_format(&path)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => self.write_format(&path),
@@ -81,26 +81,27 @@ impl DataDirectory {
     }
 
     fn write_format(&self, path: &Path) -> Result<(), DirectoryError> {
-        files::replace(path, format!("{FORMAT}\n").as_bytes()).map_err(|source| self.io_error(source))
+        files::replace_atomically(path, format!("{FORMAT_VERSION}\n").as_bytes())
+            .map_err(|source| self.io_error(source))
     }
 
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    pub fn log(&self) -> PathBuf {
+    pub fn log_dir(&self) -> PathBuf {
         self.root.join("log")
     }
 
-    pub fn watermark(&self) -> PathBuf {
+    pub fn watermark_file(&self) -> PathBuf {
         self.root.join("watermark")
     }
 
-    pub fn identity(&self) -> PathBuf {
+    pub fn identity_file(&self) -> PathBuf {
         self.root.join("identity.json")
     }
 
-    pub fn peers(&self) -> PathBuf {
+    pub fn peers_file(&self) -> PathBuf {
         self.root.join("peers.json")
     }
 

@@ -42,7 +42,7 @@ impl Housekeeper {
             tokio::select! {
                 () = stop.cancelled() => return,
                 // The runtime has already reported a panic of this task.
-                _ = tokio::task::spawn_blocking(move || disk.poll()) => {}
+                _ = tokio::task::spawn_blocking(move || disk.poll_space()) => {}
             }
             self.record_leader(&mut last_leader);
             self.set_gauges();
@@ -72,7 +72,7 @@ impl Housekeeper {
             raft.snapshot_index
                 .set(gauge_value(metrics.snapshot.map_or(0, |id| id.index)));
         }
-        let boundary = self.state.boundary();
+        let boundary = self.state.last_entry_boundary();
         raft.applied_index
             .set(gauge_value(boundary.applied.map_or(0, |id| id.index)));
         let state = &self.metrics.state;
@@ -95,7 +95,7 @@ impl Housekeeper {
             return;
         }
         let now = KnownPeers { addresses };
-        match identity::write(&self.peers_file, &now) {
+        match identity::write_checksummed(&self.peers_file, &now) {
             Ok(()) => *known = now,
             Err(error) => tracing::warn!(%error, "failed to write the member list"),
         }

@@ -45,7 +45,7 @@ struct ChecksumEnvelope {
 }
 
 /// Reads a file with a checksum; `None` if there is none.
-pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError> {
+pub fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError> {
     let damaged = || IdentityError::Damaged { path: path.to_owned() };
     let text = match std::fs::read(path) {
         Ok(text) => text,
@@ -67,7 +67,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError
 }
 
 /// Writes a file with a checksum, and syncs it.
-pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
+pub fn write_checksummed<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> {
     let context = |source| IdentityError::Io {
         path: path.to_owned(),
         source,
@@ -78,7 +78,7 @@ pub fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), IdentityError> 
         content,
     };
     let text = serde_json::to_vec_pretty(&envelope).map_err(|error| context(error.into()))?;
-    files::replace(path, &text).map_err(context)
+    files::replace_atomically(path, &text).map_err(context)
 }
 
 fn checksum(content: &serde_json::Value) -> u32 {
@@ -93,7 +93,7 @@ mod tests {
     fn an_altered_identity_is_damaged_whatever_was_altered() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("identity.json");
-        assert!(read::<MemberIdentity>(&path).unwrap().is_none());
+        assert!(read_checksummed::<MemberIdentity>(&path).unwrap().is_none());
         let identity = MemberIdentity {
             cluster_id: "c".to_owned(),
             member_id: 3,
@@ -101,15 +101,18 @@ mod tests {
             replaces: None,
             founded: true,
         };
-        write(&path, &identity).unwrap();
-        assert_eq!(read::<MemberIdentity>(&path).unwrap(), Some(identity.clone()));
+        write_checksummed(&path, &identity).unwrap();
+        assert_eq!(
+            read_checksummed::<MemberIdentity>(&path).unwrap(),
+            Some(identity.clone())
+        );
         let text = std::fs::read(&path).unwrap();
         for at in 0..text.len() {
             for bit in 0..8 {
                 let mut altered = text.clone();
                 altered[at] ^= 1 << bit;
                 std::fs::write(&path, &altered).unwrap();
-                match read::<MemberIdentity>(&path) {
+                match read_checksummed::<MemberIdentity>(&path) {
                     Ok(Some(same)) => assert_eq!(same, identity, "byte {at}"),
                     Ok(None) => panic!("byte {at}"),
                     Err(_) => {}

@@ -142,7 +142,7 @@ async fn become_voter(member: &Member, options: &NodeOptions, identity_file: &Pa
         founded: true,
         ..identity
     };
-    if let Err(error) = identity::write(identity_file, &settled) {
+    if let Err(error) = identity::write_checksummed(identity_file, &settled) {
         // At the next start, the member finds that it is a voter and writes the file then.
         tracing::warn!(%error, "failed to write the member identity");
     }
@@ -242,7 +242,7 @@ async fn bootstrap(member: &Member, options: &NodeOptions) {
             return;
         }
     }
-    while member.state().boundary().settings.cluster_id.is_empty() {
+    while member.state().last_entry_boundary().settings.cluster_id.is_empty() {
         let command = proto::command::Command::Found(proto::Found {
             cluster_id: member.cluster_id().to_owned(),
             level: FEATURE_LEVEL,

@@ -19,7 +19,7 @@ use crate::log::{LogFailureKind, LogOptions, LogStore};
 use crate::metrics::Metrics;
 use crate::raft::contact::LeaderContact;
 use crate::raft::election::ElectionDriver;
-use crate::raft::network::{Network, PeerPool};
+use crate::raft::network::{PeerNetworkFactory, PeerPool};
 use crate::raft::proposer::{ProposalQueue, Proposer};
 use crate::raft::reads::{ReadBarrier, ReadIndexWorker};
 use crate::raft::rollback::RollbackDetector;
@@ -38,9 +38,9 @@ pub struct Member {
     state: AppliedState,
     snapshots: SnapshotStore,
     proposals: ProposalQueue,
-    reads: ReadBarrier,
+    read_barrier: ReadBarrier,
     peers: Arc<PeerPool>,
-    contact: Arc<LeaderContact>,
+    leader_contact: Arc<LeaderContact>,
     disk: Arc<DiskMonitor>,
     repair_reason: Option<String>,
     rollback_detector: RollbackDetector,
@@ -89,12 +89,12 @@ impl Member {
             options.tls.clone(),
             options.shares_port,
         ));
-        let contact = Arc::new(LeaderContact::default());
+        let leader_contact = Arc::new(LeaderContact::default());
         let (state, snapshots) = (opened.state, opened.machine.snapshots());
-        let network = Network {
+        let network = PeerNetworkFactory {
             peers: Arc::clone(&peers),
             gate: log.sync_gate(),
-            contact: Arc::clone(&contact),
+            contact: Arc::clone(&leader_contact),
             state: state.clone(),
         };
         let raft = start_raft(identity.member_id, options, network, &log, opened.machine).await?;
@@ -122,9 +122,9 @@ impl Member {
             state,
             snapshots,
             proposals: proposer.spawn(call_deadline, queued, stop.clone()),
-            reads: reader.spawn(call_deadline, queued, stop.clone()),
+            read_barrier: reader.spawn(call_deadline, queued, stop.clone()),
             peers,
-            contact,
+            leader_contact,
             disk,
             repair_reason,
             stop,
@@ -142,7 +142,7 @@ impl Member {
             raft: self.raft.clone(),
             log: self.log.clone(),
             peers: Arc::clone(&self.peers),
-            contact: Arc::clone(&self.contact),
+            contact: Arc::clone(&self.leader_contact),
             disk: Arc::clone(&self.disk),
             timing: self.timing,
             metrics: Arc::clone(&metrics.raft),
@@ -154,7 +154,7 @@ impl Member {
             state: self.state.clone(),
             metrics: Arc::clone(metrics),
             disk: Arc::clone(&self.disk),
-            peers_file: directory.peers(),
+            peers_file: directory.peers_file(),
             own_id: self.identity.member_id,
         };
         self.tasks.spawn(housekeeper.run(self.stop.clone()));
@@ -200,21 +200,21 @@ impl Member {
         &self.proposals
     }
 
-    pub fn reads(&self) -> &ReadBarrier {
-        &self.reads
+    pub fn read_barrier(&self) -> &ReadBarrier {
+        &self.read_barrier
     }
 
     pub fn peers(&self) -> &Arc<PeerPool> {
         &self.peers
     }
 
-    pub fn contact(&self) -> &LeaderContact {
-        &self.contact
+    pub fn leader_contact(&self) -> &LeaderContact {
+        &self.leader_contact
     }
 
     /// Whether another member should lead: the disk is full or slow, or the controller is stalled.
     pub fn is_unfit_to_lead(&self) -> bool {
-        self.disk.check().is_err() || self.disk.is_slow() || self.contact.is_stalled()
+        self.disk.check_free_space().is_err() || self.disk.is_slow() || self.leader_contact.is_stalled()
     }
 
     /// Why the applied state was rebuilt when this member was opened, if it was.
@@ -251,15 +251,15 @@ impl Member {
         // The server metrics change rarely; the full metrics change with every entry.
         let mut metrics_rx = self.raft.server_metrics();
         loop {
-            if let Some(reason) = self.state.damage() {
-                return self.classify(reason, true);
+            if let Some(reason) = self.state.damage_reason() {
+                return self.classify_failure(reason, true);
             }
             if let Some(reason) = self.fatal_error() {
-                return self.classify(reason, false);
+                return self.classify_failure(reason, false);
             }
             // The log of a leader can fail after the leader has responded.
             if self.log.last_failure().is_some() {
-                return self.classify("the log has stopped".to_owned(), false);
+                return self.classify_failure("the log has stopped".to_owned(), false);
             }
             // Neither a log failure nor damage found by a read triggers a notification, so check periodically.
             match tokio::time::timeout(Duration::from_millis(500), metrics_rx.changed()).await {
@@ -268,7 +268,7 @@ impl Member {
                     let reason = self
                         .fatal_error()
                         .unwrap_or_else(|| "replication has stopped".to_owned());
-                    return self.classify(reason, false);
+                    return self.classify_failure(reason, false);
                 }
             }
         }
@@ -280,7 +280,7 @@ impl Member {
         metrics.running_state.as_ref().err().map(ToString::to_string)
     }
 
-    fn classify(&self, reason: String, damaged: bool) -> MemberFailure {
+    fn classify_failure(&self, reason: String, damaged: bool) -> MemberFailure {
         match self.log.last_failure() {
             Some(failure) if failure.kind == LogFailureKind::DiskFull => MemberFailure::DiskFull(failure.to_string()),
             Some(failure) => MemberFailure::Failed(format!("{reason}: {failure}")),
@@ -309,7 +309,7 @@ impl Member {
 
     /// Takes a snapshot of the currently applied state and returns its index.
     pub async fn take_snapshot(&self) -> Result<u64, KvError> {
-        let target_index = self.state.boundary().applied.map_or(0, |id| id.index);
+        let target_index = self.state.last_entry_boundary().applied.map_or(0, |id| id.index);
         let mut metrics_rx = self.raft.metrics();
         let taken = |metrics: &openraft::RaftMetrics<MemberId, Peer>| metrics.snapshot.map_or(0, |id| id.index);
         if taken(&metrics_rx.borrow()) < target_index {
@@ -345,7 +345,7 @@ impl Member {
 async fn start_raft(
     id: MemberId,
     options: &NodeOptions,
-    network: Network,
+    network: PeerNetworkFactory,
     log: &LogStore,
     machine: StateMachine,
 ) -> Result<Raft, StartError> {
@@ -372,7 +372,7 @@ async fn open_storage(
     disk: &Arc<DiskMonitor>,
 ) -> Result<(LogStore, state::OpenedState), StartError> {
     use openraft::storage::RaftLogStorage;
-    let mut log_options = LogOptions::new(directory.log(), directory.watermark());
+    let mut log_options = LogOptions::new(directory.log_dir(), directory.watermark_file());
     let (observe, disk) = (metrics.fsync_observer(), Arc::clone(disk));
     log_options.observe_sync = Arc::new(move |took| {
         observe(took);

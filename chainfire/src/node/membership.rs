@@ -64,7 +64,10 @@ pub struct MemberAssignment {
 }
 
 /// Adds a learner. A repeated request gets the same id.
-pub async fn add(member: &Member, request: &proto::MemberAddRequest) -> Result<MemberAssignment, MembershipError> {
+pub async fn add_learner(
+    member: &Member,
+    request: &proto::MemberAddRequest,
+) -> Result<MemberAssignment, MembershipError> {
     check_request(member, &request.cluster_id, &request.address)?;
     let membership = member.membership();
     let mut replaces = None;
@@ -129,12 +132,12 @@ async fn allocate_id(member: &Member) -> Result<MemberId, MembershipError> {
 /// Makes a learner a voter.
 pub async fn promote(member: &Member, id: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    check_exists(&membership, id)?;
+    check_is_member(&membership, id)?;
     if membership.voter_ids().any(|voter| voter == id) {
         return Err(MembershipError::AlreadyVoter { id });
     }
     check_caught_up(member, id)?;
-    let voters = changed_voters(&voters(&membership), Some(id), None);
+    let voters = voters_after_change(&voters(&membership), Some(id), None);
     check_quorum(member, &voters, &format!("promoting member {id}")).await?;
     change_members(member, ChangeMembers::AddVoterIds([id].into()), true).await
 }
@@ -142,7 +145,7 @@ pub async fn promote(member: &Member, id: MemberId) -> Result<(), MembershipErro
 /// Removes a member.
 pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    check_exists(&membership, id)?;
+    check_is_member(&membership, id)?;
     let before = voters(&membership);
     if !before.contains(&id) {
         return change_members(member, ChangeMembers::RemoveNodes([id].into()), true).await;
@@ -150,7 +153,7 @@ pub async fn remove(member: &Member, id: MemberId) -> Result<(), MembershipError
     if before.len() == 1 {
         return Err(MembershipError::LastVoter { id });
     }
-    let after = changed_voters(&before, None, Some(id));
+    let after = voters_after_change(&before, None, Some(id));
     check_quorum(member, &after, &format!("removing member {id}")).await?;
     change_members(member, ChangeMembers::RemoveVoters([id].into()), false).await
 }
@@ -185,15 +188,15 @@ pub async fn change_address(member: &Member, request: &proto::MemberMoveRequest)
 }
 
 /// Replaces a dead voter by a learner, in one change.
-pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Result<(), MembershipError> {
+pub async fn replace_voter(member: &Member, dead: MemberId, learner: MemberId) -> Result<(), MembershipError> {
     let membership = member.membership();
-    check_exists(&membership, learner)?;
+    check_is_member(&membership, learner)?;
     let before = voters(&membership);
     if before.contains(&learner) && membership.get_node(&dead).is_none() {
         return Ok(());
     }
     check_caught_up(member, learner)?;
-    let after = changed_voters(&before, Some(learner), Some(dead));
+    let after = voters_after_change(&before, Some(learner), Some(dead));
     check_quorum(member, &after, &format!("replacing member {dead} with {learner}")).await?;
     let change = ChangeMembers::ReplaceAllVoters(after);
     change_members(member, change, false).await
@@ -202,7 +205,7 @@ pub async fn replace(member: &Member, dead: MemberId, learner: MemberId) -> Resu
 /// Rejects a feature level unless every member reports that it supports it.
 pub async fn check_feature_level(member: &Member, level: u32) -> Result<(), MembershipError> {
     for (id, peer) in member.membership().nodes().filter(|(id, _)| **id != member.id()) {
-        let known = supported_level(member, &peer.address).await;
+        let known = query_feature_level(member, &peer.address).await;
         let reason = match known {
             Ok(known) if known >= level => continue,
             Ok(known) => format!("supports up to level {known}"),
@@ -213,7 +216,7 @@ pub async fn check_feature_level(member: &Member, level: u32) -> Result<(), Memb
     Ok(())
 }
 
-async fn supported_level(member: &Member, address: &str) -> Result<u32, String> {
+async fn query_feature_level(member: &Member, address: &str) -> Result<u32, String> {
     let channel = member
         .peers()
         .channel(address)
@@ -231,7 +234,7 @@ fn voters(membership: &Membership) -> BTreeSet<MemberId> {
     membership.voter_ids().collect()
 }
 
-fn changed_voters(
+fn voters_after_change(
     before: &BTreeSet<MemberId>,
     added: Option<MemberId>,
     removed: Option<MemberId>,
@@ -244,7 +247,7 @@ fn changed_voters(
         .collect()
 }
 
-fn check_exists(membership: &Membership, id: MemberId) -> Result<(), MembershipError> {
+fn check_is_member(membership: &Membership, id: MemberId) -> Result<(), MembershipError> {
     match membership.get_node(&id) {
         Some(_) => Ok(()),
         None => Err(MembershipError::Unknown { id }),

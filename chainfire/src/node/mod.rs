@@ -32,7 +32,7 @@ use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::claim::Claim;
+use crate::claim::DirectoryLock;
 use crate::kv::{KvError, KvLimits};
 use crate::metrics::Metrics;
 use crate::raft::timing::RaftTiming;
@@ -77,11 +77,11 @@ pub enum StartMode {
 /// A running node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Node {
-    inner: Arc<Inner>,
+    inner: Arc<NodeInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct NodeInner {
     options: NodeOptions,
     metrics: Arc<Metrics>,
     replication: tokio::runtime::Handle,
@@ -90,7 +90,7 @@ struct Inner {
     stop: CancellationToken,
     supervisor: Mutex<Option<tokio::task::JoinHandle<()>>>,
     /// Locks the directory while this node uses it.
-    lock: Mutex<Option<Claim>>,
+    lock: Mutex<Option<DirectoryLock>>,
 }
 
 /// The current phase of a node.
@@ -142,7 +142,7 @@ impl Node {
     }
 
     /// The runtime that replication runs on.
-    pub fn replication(&self) -> &tokio::runtime::Handle {
+    pub fn replication_runtime(&self) -> &tokio::runtime::Handle {
         &self.inner.replication
     }
 

@@ -25,7 +25,7 @@ use rustls::ClientConfig;
 
 use super::directory::{DataDirectory, DirectoryError};
 use super::identity::{self, IdentityError, MemberIdentity};
-use crate::claim::Claim;
+use crate::claim::DirectoryLock;
 use crate::files;
 use crate::kv::{KvError, KvLimits};
 use crate::log::{LogOptions, LogStore, OpenError};
@@ -83,7 +83,7 @@ pub struct FormerMember {
 #[derive(Debug)]
 pub struct ClusterRecovery {
     directory: DataDirectory,
-    _lock: Claim,
+    _lock: DirectoryLock,
     source: RecoverySource,
     meta: proto::StateMeta,
     own_id: Option<MemberId>,
@@ -104,7 +104,7 @@ pub fn resume_recovery(root: &Path) -> Result<Option<String>, RecoverError> {
     if !directory.recovery_file().exists() {
         return Ok(None);
     }
-    finish(&directory).map(Some)
+    commit_recovery(&directory).map(Some)
 }
 
 impl ClusterRecovery {
@@ -115,12 +115,13 @@ impl ClusterRecovery {
             return Err(RecoverError::NoMember { directory });
         }
         let (directory, lock) = DataDirectory::acquire(root)?;
-        let identity =
-            identity::read::<MemberIdentity>(&directory.identity())?.ok_or_else(|| RecoverError::NoMember {
+        let identity = identity::read_checksummed::<MemberIdentity>(&directory.identity_file())?.ok_or_else(|| {
+            RecoverError::NoMember {
                 directory: root.to_owned(),
-            })?;
-        let (log, state) = replay(&directory, limits).await?;
-        let meta = state.boundary().to_meta();
+            }
+        })?;
+        let (log, state) = replay_log(&directory, limits).await?;
+        let meta = state.last_entry_boundary().to_meta();
         Ok(Self {
             directory,
             _lock: lock,
@@ -188,7 +189,7 @@ impl ClusterRecovery {
     }
 
     /// All stored keys and values.
-    pub fn values(&self) -> Result<BTreeMap<Bytes, Bytes>, RecoverError> {
+    pub fn key_values(&self) -> Result<BTreeMap<Bytes, Bytes>, RecoverError> {
         let mut values = BTreeMap::new();
         self.for_each_row(|key, row| {
             values.insert(key, row.value);
@@ -200,7 +201,7 @@ impl ClusterRecovery {
     fn for_each_row(&self, mut take: impl FnMut(Bytes, Row) -> Result<(), RecoverError>) -> Result<(), RecoverError> {
         match &self.source {
             RecoverySource::Member { state, .. } => {
-                for row in state.pin(0)?.rows() {
+                for row in state.pin_revision(0)?.rows() {
                     let (key, row) = row?;
                     take(key, row)?;
                 }
@@ -255,7 +256,7 @@ impl ClusterRecovery {
             ..
         } = self;
         drop(source);
-        finish(&directory)
+        commit_recovery(&directory)
     }
 }
 
@@ -292,11 +293,11 @@ fn single_member_meta(before: &proto::StateMeta, name: &str, advertise: &str) ->
 }
 
 /// Opens the store and applies every entry of the log.
-async fn replay(directory: &DataDirectory, limits: KvLimits) -> Result<(LogStore, AppliedState), RecoverError> {
+async fn replay_log(directory: &DataDirectory, limits: KvLimits) -> Result<(LogStore, AppliedState), RecoverError> {
     let failed = |error: &dyn std::fmt::Display| RecoverError::Replay {
         reason: error.to_string(),
     };
-    let mut log = LogStore::open(LogOptions::new(directory.log(), directory.watermark()))?;
+    let mut log = LogStore::open(LogOptions::new(directory.log_dir(), directory.watermark_file()))?;
     let log_state = log.get_log_state().await.map_err(|error| failed(&error))?;
     let extent = state::LogExtent {
         purged: log_state.last_purged_log_id,
@@ -310,7 +311,7 @@ async fn replay(directory: &DataDirectory, limits: KvLimits) -> Result<(LogStore
     let metrics = Arc::new(Metrics::default());
     let state::OpenedState { mut machine, state, .. } = state::open(&options, extent, Arc::clone(&metrics.state))?;
     let end = log_state.last_log_id.map_or(0, |last| last.index + 1);
-    let mut next = state.boundary().applied.map_or(0, |at| at.index + 1);
+    let mut next = state.last_entry_boundary().applied.map_or(0, |at| at.index + 1);
     while next < end {
         let upto = end.min(next + REPLAY_BATCH_SIZE);
         let entries = log
@@ -337,7 +338,7 @@ async fn is_reachable(address: &str, options: &transport::ConnectOptions, cluste
 }
 
 /// Replaces the old cluster by the new one. The old cluster cannot be resumed after this point.
-fn finish(directory: &DataDirectory) -> Result<String, RecoverError> {
+fn commit_recovery(directory: &DataDirectory) -> Result<String, RecoverError> {
     let recovered = directory.recovery_file();
     let file = SnapshotFile::open_checked(&recovered)?;
     let membership = file.membership().map_err(|error| RecoverError::Members {
@@ -360,11 +361,11 @@ fn finish(directory: &DataDirectory) -> Result<String, RecoverError> {
         })
     };
     // Write the new id first: without its log, the new member has promised nothing to anyone.
-    identity::write(&directory.identity(), &identity)?;
+    identity::write_checksummed(&directory.identity_file(), &identity)?;
     let aside = directory.quarantine()?;
     tracing::info!(aside = %aside.display(), "moved the old cluster's store aside");
     // The addresses of the lost members are no longer useful.
-    let _ = std::fs::remove_file(directory.peers());
+    let _ = std::fs::remove_file(directory.peers_file());
     let snapshots = directory.root().join("snapshots");
     std::fs::create_dir_all(&snapshots).map_err(io)?;
     std::fs::rename(&recovered, SnapshotStore::snapshot_path(&snapshots, &file.meta)).map_err(io)?;

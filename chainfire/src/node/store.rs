@@ -35,7 +35,7 @@ impl Kv for RaftKv {
         self.node.options().limits.check_key(&key)?;
         let member = self.node.member()?;
         if consistency == Consistency::Linearizable {
-            member.reads().linearize().await?;
+            member.read_barrier().linearize().await?;
         }
         member.state().get(&key)
     }
@@ -44,7 +44,7 @@ impl Kv for RaftKv {
         self.node.options().limits.check_range(&query)?;
         let member = self.node.member()?;
         if query.consistency == Consistency::Linearizable {
-            member.reads().linearize().await?;
+            member.read_barrier().linearize().await?;
         }
         // A page may be long and may be read from the disk, so do not block the async runtime.
         let state = member.state().clone();
@@ -75,7 +75,7 @@ impl Kv for RaftKv {
         // A lagging member must catch up first, or it would start a "from now" watch in the past, or reject an existing
         // revision as a future one.
         if from == 0 || from > member.state().revision() + 1 {
-            member.reads().linearize().await?;
+            member.read_barrier().linearize().await?;
         }
         member.state().watch(prefix, from)
     }

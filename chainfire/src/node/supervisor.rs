@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::directory::{DataDirectory, DirectoryError};
 use super::identity::{self, IdentityError, KnownPeers, MemberIdentity};
 use super::member::{Member, MemberFailure};
-use super::{Inner, Node, NodeOptions, NodePhase, StartMode, join};
+use super::{Node, NodeInner, NodeOptions, NodePhase, StartMode, join};
 use crate::disk::DiskMonitor;
 use crate::kv::KvError;
 use crate::log::OpenError;
@@ -129,7 +129,7 @@ pub async fn start(
     });
     let stop = CancellationToken::new();
     // Kept in a file, because a slow cluster may elect no leader with the default timings.
-    let kept = identity::read::<u32>(&directory.root().join(TIMING_SCALE_FILE))
+    let kept = identity::read_checksummed::<u32>(&directory.root().join(TIMING_SCALE_FILE))
         .ok()
         .flatten();
     let timing_scale = watch::Sender::new(kept.unwrap_or(1).max(1));
@@ -156,7 +156,7 @@ pub async fn start(
         }
     }
     Ok(Node {
-        inner: Arc::new(Inner {
+        inner: Arc::new(NodeInner {
             options,
             metrics,
             replication: runtime,
@@ -179,12 +179,12 @@ impl Supervisor {
             (None, Ok(())) => {}
         };
         while !self.stop.is_cancelled() {
-            let problem = match self.open().await {
+            let problem = match self.open_member().await {
                 Ok(member) => {
                     report(Ok(()));
-                    self.serve(member).await
+                    self.run_member(member).await
                 }
-                Err(error) => match self.heal(error).await {
+                Err(error) => match self.handle_start_error(error).await {
                     Ok(problem) => {
                         report(Ok(()));
                         problem
@@ -201,14 +201,14 @@ impl Supervisor {
             if let Some(problem) = problem {
                 tracing::warn!(%problem, "this member is unavailable");
                 self.mark_down(problem);
-                self.pause(RETRY_INTERVAL).await;
+                self.sleep_unless_stopped(RETRY_INTERVAL).await;
             }
         }
         self.phase.send_replace(NodePhase::Stopped);
     }
 
-    async fn open(&self) -> Result<Arc<Member>, StartError> {
-        let identity = self.identity().await?;
+    async fn open_member(&self) -> Result<Arc<Member>, StartError> {
+        let identity = self.load_or_create_identity().await?;
         let options = NodeOptions {
             timing: self.timing(),
             ..self.options.clone()
@@ -248,7 +248,7 @@ impl Supervisor {
         }
         let pace = *pace.borrow();
         tracing::info!(pace, "restarting this member with new timings");
-        if let Err(error) = identity::write(&self.directory.root().join(TIMING_SCALE_FILE), &pace) {
+        if let Err(error) = identity::write_checksummed(&self.directory.root().join(TIMING_SCALE_FILE), &pace) {
             tracing::warn!(%error, "failed to save the timings; the next start uses the previous ones");
         }
         self.mark_down(KvError::Unavailable {
@@ -257,8 +257,8 @@ impl Supervisor {
     }
 
     /// Reads the identity from the directory, or obtains a new one in the way that the start option requests.
-    async fn identity(&self) -> Result<MemberIdentity, StartError> {
-        if let Some(identity) = identity::read::<MemberIdentity>(&self.directory.identity())? {
+    async fn load_or_create_identity(&self) -> Result<MemberIdentity, StartError> {
+        if let Some(identity) = identity::read_checksummed::<MemberIdentity>(&self.directory.identity_file())? {
             return Ok(identity);
         }
         let identity = match &self.options.start {
@@ -287,16 +287,16 @@ impl Supervisor {
                 identity
             }
         };
-        identity::write(&self.directory.identity(), &identity)?;
+        identity::write_checksummed(&self.directory.identity_file(), &identity)?;
         Ok(identity)
     }
 
     /// Runs a member until it stops. Returns the reason, or `None` after a requested stop, a reseed or a timing change.
-    async fn serve(&self, member: Arc<Member>) -> Option<KvError> {
+    async fn run_member(&self, member: Arc<Member>) -> Option<KvError> {
         let join_task = tokio::spawn(join::finish_join(
             Arc::clone(&member),
             self.options.clone(),
-            self.directory.identity(),
+            self.directory.identity_file(),
         ));
         self.phase.send_replace(NodePhase::Serving(Arc::clone(&member)));
         let ending = tokio::select! {
@@ -323,7 +323,7 @@ impl Supervisor {
     }
 
     /// Handles a member that does not open. Returns the problem to report to clients in the meantime.
-    async fn heal(&self, error: StartError) -> Result<Option<KvError>, StartError> {
+    async fn handle_start_error(&self, error: StartError) -> Result<Option<KvError>, StartError> {
         match error.repair_action() {
             RepairAction::Abort => Err(error),
             RepairAction::Retry => Ok(Some(KvError::Unavailable {
@@ -348,7 +348,7 @@ impl Supervisor {
     /// id, the member reopens its store: if the report is true, the others repeat it before this member votes or
     /// acknowledges anything.
     async fn reseed(&self, reason: &str, cause: ReseedCause) -> Result<(), StartError> {
-        let known = identity::read::<KnownPeers>(&self.directory.peers())
+        let known = identity::read_checksummed::<KnownPeers>(&self.directory.peers_file())
             .ok()
             .flatten()
             .unwrap_or_default();
@@ -362,7 +362,7 @@ impl Supervisor {
                 reason: reason.to_owned(),
             });
         }
-        let old = identity::read::<MemberIdentity>(&self.directory.identity())
+        let old = identity::read_checksummed::<MemberIdentity>(&self.directory.identity_file())
             .ok()
             .flatten();
         self.mark_down(KvError::Unavailable {
@@ -392,12 +392,12 @@ impl Supervisor {
                     // Move the store first: after a crash between the two steps, the member asks for a new id again.
                     let aside = self.directory.quarantine()?;
                     tracing::warn!(aside = %aside.display(), id = identity.member_id, "moved the store aside");
-                    identity::write(&self.directory.identity(), &identity)?;
+                    identity::write_checksummed(&self.directory.identity_file(), &identity)?;
                     return Ok(());
                 }
                 Err(error) => tracing::warn!(%error, "failed to rejoin the cluster"),
             }
-            self.pause(RETRY_INTERVAL).await;
+            self.sleep_unless_stopped(RETRY_INTERVAL).await;
             if cause == ReseedCause::RolledBack {
                 tracing::warn!("no quorum to rejoin the cluster: reopening the existing store");
                 return Ok(());
@@ -413,12 +413,12 @@ impl Supervisor {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 // The runtime has already reported a panic of this task.
-                _ = tokio::task::spawn_blocking(move || disk.poll()) => {}
+                _ = tokio::task::spawn_blocking(move || disk.poll_space()) => {}
             }
             if self.disk.has_space_again() {
                 return;
             }
-            self.pause(crate::disk::POLL_INTERVAL).await;
+            self.sleep_unless_stopped(crate::disk::POLL_INTERVAL).await;
         }
     }
 
@@ -426,7 +426,7 @@ impl Supervisor {
         self.phase.send_replace(NodePhase::Down { problem });
     }
 
-    async fn pause(&self, span: Duration) {
+    async fn sleep_unless_stopped(&self, span: Duration) {
         tokio::select! {
             () = self.stop.cancelled() => {}
             () = tokio::time::sleep(span) => {}

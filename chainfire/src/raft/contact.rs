@@ -29,7 +29,7 @@ pub struct LeaderContact {
 pub struct CounterGuard<'a>(&'a AtomicUsize);
 
 impl<'a> CounterGuard<'a> {
-    fn begin(count: &'a AtomicUsize) -> Self {
+    fn increment(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::AcqRel);
         Self(count)
     }
@@ -80,7 +80,7 @@ impl LeaderContact {
 
     /// Records that a vote for another member is being written to disk. Meanwhile, this member does not campaign.
     pub fn begin_voting(&self) -> CounterGuard<'_> {
-        CounterGuard::begin(&self.voting)
+        CounterGuard::increment(&self.voting)
     }
 
     pub fn is_voting(&self) -> bool {
@@ -89,7 +89,7 @@ impl LeaderContact {
 
     /// Records that this member is a candidate. Until the outcome is known, it grants no pre-votes.
     pub fn begin_campaign(&self) -> CounterGuard<'_> {
-        CounterGuard::begin(&self.campaigning)
+        CounterGuard::increment(&self.campaigning)
     }
 
     pub fn is_campaigning(&self) -> bool {
@@ -98,7 +98,7 @@ impl LeaderContact {
 
     /// Stops messages from this leader, because any message would prevent the others from electing a new one.
     pub fn begin_step_down(&self) -> CounterGuard<'_> {
-        CounterGuard::begin(&self.stepping_down)
+        CounterGuard::increment(&self.stepping_down)
     }
 
     pub fn is_stepping_down(&self) -> bool {

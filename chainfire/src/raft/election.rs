@@ -88,7 +88,7 @@ impl ElectionDriver {
                 continue;
             }
             let alone = state.membership.voter_ids().count() == 1;
-            let election_timeout = self.timing.lease + delay + self.unfit_delay();
+            let election_timeout = self.timing.lease + delay + self.unhealthy_extra_delay();
             let silence = self.contact.since_last_contact();
             if !alone && silence < election_timeout {
                 if state.has_leader {
@@ -122,8 +122,8 @@ impl ElectionDriver {
     }
 
     /// An extra delay for a member that is unfit to lead, so that healthy members campaign first.
-    fn unfit_delay(&self) -> Duration {
-        match self.disk.check() {
+    fn unhealthy_extra_delay(&self) -> Duration {
+        match self.disk.check_free_space() {
             Ok(()) if !self.contact.is_stalled() => Duration::ZERO,
             _ => self.timing.lease * 2,
         }
@@ -133,7 +133,7 @@ impl ElectionDriver {
     fn campaign_delay(&self, membership: &Membership, failures: u32) -> Duration {
         let rank = membership.voter_ids().filter(|id| *id < self.id).count();
         let rank = u32::try_from(rank).unwrap_or(0);
-        let stagger = RaftTiming::backoff(self.timing.stagger, failures);
+        let stagger = RaftTiming::election_backoff(self.timing.stagger, failures);
         stagger * rank + stagger.mul_f64(rand::rng().random_range(0.1..0.9))
     }
 
@@ -163,7 +163,7 @@ impl ElectionDriver {
         let term_saved = matches!(tokio::time::timeout(TERM_SYNC_TIMEOUT, term_saved).await, Ok(Ok(_)));
         // The others must also sync their votes, and then this member must sync that it has won.
         let syncs = began.elapsed() * 2;
-        let timeout = RaftTiming::backoff(self.timing.vote_timeout, failures) + syncs;
+        let timeout = RaftTiming::election_backoff(self.timing.vote_timeout, failures) + syncs;
         let decided = metrics_rx.wait_for(|metrics| metrics.current_leader.is_some());
         term_saved && matches!(tokio::time::timeout(timeout, decided).await, Ok(Ok(_)))
     }
@@ -176,7 +176,7 @@ impl ElectionDriver {
             .since_quorum_ack
             .is_none_or(|silence| silence < self.timing.lease * 2);
         self.raft.runtime_config().heartbeat(true);
-        let is_healthy = self.disk.check().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
+        let is_healthy = self.disk.check_free_space().is_ok() && !self.disk.is_slow() && !self.contact.is_stalled();
         if alone || (quorum_responds && is_healthy) {
             tokio::time::sleep(POLL_INTERVAL).await;
         } else if !quorum_responds {

@@ -178,7 +178,7 @@ impl PeerPool {
 
 /// Creates the clients with which openraft calls other members.
 #[derive(Debug, Clone)]
-pub struct Network {
+pub struct PeerNetworkFactory {
     pub peers: Arc<PeerPool>,
     /// Delays commit notifications until this member has synced the entry.
     pub gate: SyncGate,
@@ -187,7 +187,7 @@ pub struct Network {
     pub state: AppliedState,
 }
 
-impl RaftNetworkFactory<TypeConfig> for Network {
+impl RaftNetworkFactory<TypeConfig> for PeerNetworkFactory {
     type Network = PeerNetwork;
 
     async fn new_client(&mut self, target: MemberId, node: &Peer) -> PeerNetwork {
@@ -220,9 +220,9 @@ impl PeerNetwork {
 
     /// The commit index to send. Waits briefly for a slow disk; after that, the follower learns the index from the next
     /// message.
-    async fn synced_commit(&self, committed: Option<LogId>) -> Option<LogId> {
+    async fn synced_commit_index(&self, committed: Option<LogId>) -> Option<LogId> {
         let committed = committed?;
-        let waiting = self.gate.wait(committed.index);
+        let waiting = self.gate.wait_until_synced(committed.index);
         match tokio::time::timeout(COMMIT_SYNC_TIMEOUT, waiting).await {
             Ok(Ok(())) => Some(committed),
             Ok(Err(_)) | Err(_) => None,
@@ -230,9 +230,9 @@ impl PeerNetwork {
     }
 
     /// Rejects a response with an implausible term.
-    fn check_response(&self, sent: Vote, received: Option<proto::Vote>) -> Result<(), Status> {
+    fn check_response_term(&self, sent: Vote, received: Option<proto::Vote>) -> Result<(), Status> {
         let vote = Vote::from(received.unwrap_or_default());
-        terms::check(sent.leader_id.term, &vote, None).map_err(|implausible| {
+        terms::check_plausible(sent.leader_id.term, &vote, None).map_err(|implausible| {
             tracing::warn!(member = self.target, address = self.address, %implausible, "rejected an invalid response");
             Status::unavailable(implausible.to_string())
         })
@@ -246,10 +246,10 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<MemberId>, AppendError> {
         if self.contact.is_stepping_down() {
-            return Err(unreachable(Status::unavailable("this leader is stepping down")));
+            return Err(unreachable_error(Status::unavailable("this leader is stepping down")));
         }
         let deadline = Instant::now() + option.hard_ttl();
-        let committed = self.synced_commit(rpc.leader_commit).await;
+        let committed = self.synced_commit_index(rpc.leader_commit).await;
         let request = proto::AppendRequest {
             cluster_id: self.peers.cluster_id.clone(),
             to: self.target,
@@ -259,14 +259,15 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             committed: committed.map(proto::LogId::from),
             must_have: self.required_log_id(),
         };
-        let mut client = self.peers.client(&self.address).map_err(unreachable)?;
+        let mut client = self.peers.client(&self.address).map_err(unreachable_error)?;
         let reply = self
             .peers
             .call_with_deadline(&self.address, deadline, client.append(request))
             .await
             .map_err(rpc_error)?;
-        self.check_response(rpc.vote, reply.vote).map_err(unreachable)?;
-        append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
+        self.check_response_term(rpc.vote, reply.vote)
+            .map_err(unreachable_error)?;
+        decode_append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
     }
 
     async fn vote(
@@ -281,14 +282,15 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             last: rpc.last_log_id.map(proto::LogId::from),
             must_have: self.required_log_id(),
         };
-        let mut client = self.peers.client(&self.address).map_err(unreachable)?;
+        let mut client = self.peers.client(&self.address).map_err(unreachable_error)?;
         let deadline = Instant::now() + option.hard_ttl();
         let reply = self
             .peers
             .call_with_deadline(&self.address, deadline, client.vote(request))
             .await
             .map_err(rpc_error)?;
-        self.check_response(rpc.vote, reply.vote).map_err(unreachable)?;
+        self.check_response_term(rpc.vote, reply.vote)
+            .map_err(unreachable_error)?;
         Ok(VoteResponse {
             vote: Vote::from(reply.vote.unwrap_or_default()),
             vote_granted: reply.granted,
@@ -320,7 +322,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             reply = self.peers.call_with_deadline(&self.address, deadline, sending) => reply.map_err(unreachable)?,
         };
-        self.check_response(vote, reply.vote).map_err(unreachable)?;
+        self.check_response_term(vote, reply.vote).map_err(unreachable)?;
         Ok(SnapshotResponse {
             vote: Vote::from(reply.vote.unwrap_or_default()),
         })
@@ -332,7 +334,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
     }
 }
 
-fn append_reply(reply: proto::AppendReply) -> Result<AppendEntriesResponse<MemberId>, Status> {
+fn decode_append_reply(reply: proto::AppendReply) -> Result<AppendEntriesResponse<MemberId>, Status> {
     use proto::append_reply::Outcome;
     let matching: Option<LogId> = reply.matching.map(LogId::from);
     match Outcome::try_from(reply.outcome) {
@@ -346,7 +348,7 @@ fn append_reply(reply: proto::AppendReply) -> Result<AppendEntriesResponse<Membe
     }
 }
 
-fn unreachable(status: Status) -> AppendError {
+fn unreachable_error(status: Status) -> AppendError {
     RPCError::Unreachable(Unreachable::new(&status))
 }
 
@@ -354,6 +356,6 @@ fn unreachable(status: Status) -> AppendError {
 fn rpc_error(status: Status) -> AppendError {
     match status.code() {
         Code::DeadlineExceeded => RPCError::Network(NetworkError::new(&status)),
-        _ => unreachable(status),
+        _ => unreachable_error(status),
     }
 }

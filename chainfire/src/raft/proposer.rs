@@ -45,7 +45,7 @@ const SMALL_COMMAND_BYTES: usize = 16 << 10;
 /// The size limit of one proposal. An entry that exceeds the limit of the log would stop the log.
 const MAX_PROPOSAL_BYTES: usize = MAX_ENTRY_BYTES / 2;
 /// How often an entry records how far each member has synced the log.
-const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+const SYNC_POSITION_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Hands commands to the proposer.
 #[derive(Debug, Clone)]
@@ -159,14 +159,14 @@ impl Proposer {
                 Some(()) = in_flight.next() => {}
                 first = waiting.recv(), if has_capacity => {
                     let Some(first) = first else { return };
-                    in_flight.push(Arc::clone(&self).process_batch(collect_batch(first, &mut waiting)));
+                    in_flight.push(Arc::clone(&self).commit_and_reply(collect_batch(first, &mut waiting)));
                 }
             }
             queued.set(gauge_value(waiting.len()));
         }
     }
 
-    async fn process_batch(self: Arc<Self>, batch: Vec<PendingProposal>) {
+    async fn commit_and_reply(self: Arc<Self>, batch: Vec<PendingProposal>) {
         let started = Instant::now();
         let Some(deadline) = batch.iter().map(|pending| pending.deadline).max() else {
             return;
@@ -251,10 +251,10 @@ impl Proposer {
     }
 
     async fn propose_locally(&self, commands: Vec<proto::Command>, deadline: Instant) -> ProposalOutcome {
-        if let Err(full) = self.disk.check() {
+        if let Err(full) = self.disk.check_free_space() {
             return ProposalOutcome::Final(Err(full));
         }
-        let entry = EncodedCommands(encode_commands(commands, self.progress()));
+        let entry = EncodedCommands(encode_commands(commands, self.sync_positions_if_due()));
         let answered = match self.raft.client_write_ff(entry).await {
             Ok(answered) => answered,
             Err(fatal) => {
@@ -277,9 +277,9 @@ impl Proposer {
     }
 
     /// How far each member has synced the log, if the next record is due; see [`super::setback`].
-    fn progress(&self) -> Vec<proto::Progress> {
+    fn sync_positions_if_due(&self) -> Vec<proto::Progress> {
         let mut recorded_at = self.progress_recorded_at.lock();
-        if recorded_at.is_some_and(|recorded_at| recorded_at.elapsed() < PROGRESS_INTERVAL) {
+        if recorded_at.is_some_and(|recorded_at| recorded_at.elapsed() < SYNC_POSITION_INTERVAL) {
             return Vec::new();
         }
         *recorded_at = Some(Instant::now());
@@ -314,7 +314,7 @@ impl Proposer {
             }
         };
         match outcome {
-            Ok(reply) => ProposalOutcome::Final(reply.answers.into_iter().map(answer_from_proto).collect()),
+            Ok(reply) => ProposalOutcome::Final(reply.answers.into_iter().map(result_from_proto).collect()),
             Err(status) => match wire::error_from_status(&status, CallKind::Write) {
                 error @ (KvError::NoLeader { .. } | KvError::Unavailable { .. }) => {
                     ProposalOutcome::NotAccepted(error.to_string())
@@ -362,7 +362,7 @@ fn collect_batch(first: PendingProposal, waiting: &mut mpsc::Receiver<PendingPro
 }
 
 /// Encodes an answer for the member that forwarded the command.
-pub fn answer_to_proto(answer: CommandResult) -> proto::CommandAnswer {
+pub fn result_to_proto(answer: CommandResult) -> proto::CommandAnswer {
     use proto::command_answer::Answer as Wire;
     proto::CommandAnswer {
         answer: Some(match answer {
@@ -375,7 +375,7 @@ pub fn answer_to_proto(answer: CommandResult) -> proto::CommandAnswer {
     }
 }
 
-fn answer_from_proto(answer: proto::CommandAnswer) -> Result<CommandResult, KvError> {
+fn result_from_proto(answer: proto::CommandAnswer) -> Result<CommandResult, KvError> {
     use proto::command_answer::Answer as Wire;
     match answer.answer {
         Some(Wire::Txn(answer)) => Ok(CommandResult::Txn(wire::decode_txn_response(answer)?)),

@@ -19,7 +19,7 @@ use crate::types::{MemberId, Raft};
 use crate::wire::{self, CallKind};
 
 /// The number of concurrent rounds.
-const MAX_ROUNDS: usize = 2;
+const MAX_CONCURRENT_ROUNDS: usize = 2;
 /// The maximum number of reads per round.
 const MAX_ROUND_READS: usize = 4096;
 
@@ -83,7 +83,7 @@ impl ReadIndexWorker {
         let mut in_flight = FuturesUnordered::new();
         let mut round = Vec::new();
         loop {
-            let has_capacity = in_flight.len() < MAX_ROUNDS;
+            let has_capacity = in_flight.len() < MAX_CONCURRENT_ROUNDS;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -92,26 +92,26 @@ impl ReadIndexWorker {
                     if count == 0 {
                         return;
                     }
-                    in_flight.push(Arc::clone(&self).run_round(std::mem::take(&mut round)));
+                    in_flight.push(Arc::clone(&self).run_quorum_round(std::mem::take(&mut round)));
                 }
             }
         }
     }
 
-    async fn run_round(self: Arc<Self>, reads: Vec<PendingRead>) {
+    async fn run_quorum_round(self: Arc<Self>, reads: Vec<PendingRead>) {
         self.metrics.read_rounds.inc();
         self.metrics.reads.inc_by(reads.len() as u64);
         let Some(deadline) = reads.iter().map(|read| read.deadline).max() else {
             return;
         };
-        let outcome = self.confirm(deadline).await;
+        let outcome = self.wait_for_read_index(deadline).await;
         for read in reads {
             // The caller may have gone away.
             let _ = read.ready.send(outcome.clone());
         }
     }
 
-    async fn confirm(&self, deadline: Instant) -> Result<(), KvError> {
+    async fn wait_for_read_index(&self, deadline: Instant) -> Result<(), KvError> {
         #[cfg(feature = "faults")]
         if crate::faults::stale_reads() {
             return Ok(());
@@ -150,7 +150,7 @@ impl ReadIndexWorker {
         };
         match leader {
             None => Err("no leader elected".to_owned()),
-            Some((id, _)) if id == self.id => confirmed_index(&self.raft).await.map_err(|error| error.to_string()),
+            Some((id, _)) if id == self.id => leader_read_index(&self.raft).await.map_err(|error| error.to_string()),
             Some((id, address)) => {
                 // A leader that has just crashed must not block the reads until their deadline.
                 let attempt = deadline.min(Instant::now() + Duration::from_millis(500));
@@ -164,7 +164,7 @@ impl ReadIndexWorker {
 }
 
 /// On the leader: the index that a read must see if it arrived before this call. A quorum confirms it.
-pub async fn confirmed_index(raft: &Raft) -> Result<u64, KvError> {
+pub async fn leader_read_index(raft: &Raft) -> Result<u64, KvError> {
     match raft.get_read_log_id().await {
         Ok((read, _)) => Ok(read.map_or(0, |id| id.index)),
         Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(error))) => Err(KvError::NoLeader {

@@ -35,7 +35,7 @@ use crate::types::LogId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RollbackError {
     #[error("the log previously reached {had} but now ends at {ends}: the disk was rolled back to an \
-         older state", ends = ends(.last))]
+         older state", ends = format_last_log_id(.last))]
     Local { had: LogId, last: Option<LogId> },
     #[error(
         "this member applied {applied}, but a majority has {theirs} at that position: members of \
@@ -44,7 +44,7 @@ pub enum RollbackError {
     Majority { applied: LogId, theirs: LogId },
 }
 
-fn ends(last: &Option<LogId>) -> String {
+fn format_last_log_id(last: &Option<LogId>) -> String {
     last.map_or_else(|| "nothing".to_owned(), |last| last.to_string())
 }
 
@@ -67,12 +67,12 @@ impl RollbackDetector {
 
     /// Refuses a request if its sender knows that this member once had more, or sends entries that contradict the
     /// applied ones. From then on, this member refuses all requests.
-    pub async fn check(
+    pub async fn check_request(
         &self,
         must_have: Option<proto::LogId>,
         sent: impl IntoIterator<Item = LogId>,
     ) -> Result<(), Status> {
-        let applied = self.state.boundary().applied;
+        let applied = self.state.last_entry_boundary().applied;
         let log = self.log.clone().get_log_state().await;
         let log = log.map_err(|error| Status::unavailable(error.to_string()))?;
         // Entries that arrived as a snapshot are not in the log.

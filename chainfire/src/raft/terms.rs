@@ -19,7 +19,7 @@ pub enum ImplausibleTerm {
 
 /// Checks the vote in a message against this member's term, and the log entries that the message names against the
 /// vote.
-pub fn check(ours: u64, vote: &Vote, named: impl IntoIterator<Item = LogId>) -> Result<(), ImplausibleTerm> {
+pub fn check_plausible(ours: u64, vote: &Vote, named: impl IntoIterator<Item = LogId>) -> Result<(), ImplausibleTerm> {
     let theirs = vote.leader_id.term;
     if theirs.saturating_sub(ours) > MAX_TERM_JUMP {
         return Err(ImplausibleTerm::TooFarAhead { theirs, ours });
@@ -69,7 +69,7 @@ mod tests {
                 Err(ImplausibleTerm::EntryAheadOfVote { entry: 7, vote: 6 }),
             ),
         ] {
-            assert_eq!(check(5, &Vote::new(theirs, 2), named), expected);
+            assert_eq!(check_plausible(5, &Vote::new(theirs, 2), named), expected);
         }
     }
 }

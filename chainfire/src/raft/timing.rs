@@ -36,7 +36,7 @@ impl Default for RaftTiming {
 }
 
 /// The wait for an election grows to at most 2^4 times the first wait.
-const MAX_DOUBLINGS: u32 = 4;
+const MAX_BACKOFF_DOUBLINGS: u32 = 4;
 /// A new election begins only after the new term of the previous one is on the disk, or after this timeout.
 pub const TERM_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -54,8 +54,8 @@ impl RaftTiming {
     }
 
     /// A duration after this many consecutive failed elections.
-    pub fn backoff(span: Duration, failures: u32) -> Duration {
-        span * (1 << failures.min(MAX_DOUBLINGS))
+    pub fn election_backoff(span: Duration, failures: u32) -> Duration {
+        span * (1 << failures.min(MAX_BACKOFF_DOUBLINGS))
     }
 
     /// How long a member does not campaign after granting a pre-vote.

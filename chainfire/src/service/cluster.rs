@@ -38,7 +38,7 @@ enum LeaderRoute<T> {
     Forward(Box<ClusterClient<Channel>>, Request<T>),
 }
 
-fn route<T>(member: &Member, request: Request<T>) -> Result<LeaderRoute<T>, Status> {
+fn route_to_leader<T>(member: &Member, request: Request<T>) -> Result<LeaderRoute<T>, Status> {
     if member.is_leader() {
         return Ok(LeaderRoute::Local(request.into_inner()));
     }
@@ -99,7 +99,7 @@ fn state_name(state: ServerState) -> &'static str {
 }
 
 /// Why a running member accepts no writes, or an empty string.
-fn problem_text(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
+fn unwritable_reason(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>) -> String {
     let silent = metrics.millis_since_quorum_ack.map(std::time::Duration::from_millis);
     match metrics.current_leader {
         None => "no leader is known: check that a majority of voters is running and reachable".to_owned(),
@@ -111,8 +111,8 @@ fn problem_text(member: &Member, metrics: &openraft::RaftMetrics<MemberId, Peer>
 }
 
 fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
-    let boundary = member.state().boundary();
-    let compacted_revision = member.state().floor();
+    let boundary = member.state().last_entry_boundary();
+    let compacted_revision = member.state().oldest_revision();
     let members = members_to_proto(&member.membership());
     let (leader_id, leader_address) = member.leader().unwrap_or_default();
     let metrics = member.raft().metrics();
@@ -146,7 +146,7 @@ fn member_status(node: &Node, member: &Member) -> proto::StatusResponse {
         state: state_name(metrics.state).to_owned(),
         members,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        problem: problem_text(member, &metrics),
+        problem: unwritable_reason(member, &metrics),
         repaired: member.repair_reason().unwrap_or_default().to_owned(),
         matched_index: metrics
             .replication
@@ -196,11 +196,11 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::MemberAddRequest>,
     ) -> Result<Response<proto::MemberAddResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_add(request).await,
         };
-        let assignment = membership::add(&member, &request).await?;
+        let assignment = membership::add_learner(&member, &request).await?;
         Ok(Response::new(proto::MemberAddResponse {
             cluster_id: member.cluster_id().to_owned(),
             member_id: assignment.id,
@@ -214,7 +214,7 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::MemberPromoteRequest>,
     ) -> Result<Response<proto::MemberPromoteResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_promote(request).await,
         };
@@ -229,7 +229,7 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::MemberRemoveRequest>,
     ) -> Result<Response<proto::MemberRemoveResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_remove(request).await,
         };
@@ -244,11 +244,11 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::MemberReplaceRequest>,
     ) -> Result<Response<proto::MemberReplaceResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_replace(request).await,
         };
-        membership::replace(&member, request.dead_id, request.learner_id).await?;
+        membership::replace_voter(&member, request.dead_id, request.learner_id).await?;
         Ok(Response::new(proto::MemberReplaceResponse {
             members: members_to_proto(&member.membership()),
         }))
@@ -259,7 +259,7 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::MemberMoveRequest>,
     ) -> Result<Response<proto::MemberMoveResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.member_move(request).await,
         };
@@ -272,7 +272,7 @@ impl cluster_server::Cluster for ClusterService {
         request: Request<proto::SetFeatureLevelRequest>,
     ) -> Result<Response<proto::SetFeatureLevelResponse>, Status> {
         let member = self.node.member()?;
-        let request = match route(&member, request)? {
+        let request = match route_to_leader(&member, request)? {
             LeaderRoute::Local(request) => request,
             LeaderRoute::Forward(mut leader, request) => return leader.set_feature_level(request).await,
         };
@@ -305,7 +305,7 @@ impl cluster_server::Cluster for ClusterService {
     async fn backup(&self, _: Request<proto::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
         let member = self.node.member()?;
         // The backup must contain everything that was acknowledged before this call.
-        member.reads().linearize().await?;
+        member.read_barrier().linearize().await?;
         let (state, snapshots) = (member.state().clone(), member.snapshots().clone());
         let file = tokio::task::spawn_blocking(move || snapshots.create_unlinked(&state))
             .await

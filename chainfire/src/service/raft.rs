@@ -14,8 +14,8 @@ use crate::kv::KvError;
 use crate::node::{Member, Node};
 use crate::proto::{self, raft_server};
 use crate::raft::election::PreVoteCheck;
-use crate::raft::proposer::answer_to_proto;
-use crate::raft::reads::confirmed_index;
+use crate::raft::proposer::result_to_proto;
+use crate::raft::reads::leader_read_index;
 use crate::raft::terms;
 use crate::state::{SnapshotError, check_commands};
 use crate::types::{Entry, LogId, MemberId, StoredMembership, TypeConfig, Vote};
@@ -33,7 +33,7 @@ impl RaftService {
     }
 
     /// The running member, if the call is addressed to it.
-    fn member(&self, cluster_id: &str, to: MemberId) -> Result<Arc<Member>, Status> {
+    fn addressed_member(&self, cluster_id: &str, to: MemberId) -> Result<Arc<Member>, Status> {
         let member = self.node.member().map_err(|error| wire::status_from_error(&error))?;
         if cluster_id != member.cluster_id() {
             return Err(Status::failed_precondition(format!(
@@ -59,7 +59,7 @@ fn validate_vote(
 ) -> Result<Vote, Status> {
     let vote = Vote::from(vote.unwrap_or_default());
     let term = member.raft().metrics().borrow().current_term;
-    terms::check(term, &vote, log_ids).map_err(|implausible| {
+    terms::check_plausible(term, &vote, log_ids).map_err(|implausible| {
         let sender = vote.leader_id.node_id;
         let address = member.membership().get_node(&sender).map(|peer| peer.address.clone());
         tracing::warn!(sender, address, %implausible, "rejected an invalid message claiming to be from a member");
@@ -72,13 +72,13 @@ fn validate_vote(
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<proto::AppendRequest>) -> Result<Response<proto::AppendReply>, Status> {
         let request = request.into_inner();
-        let member = self.member(&request.cluster_id, request.to)?;
+        let member = self.addressed_member(&request.cluster_id, request.to)?;
         let entries = request
             .entries
             .into_iter()
-            .map(|entry| Entry::try_from(detach_payload(entry)))
+            .map(|entry| Entry::try_from(copy_payload(entry)))
             .collect::<Result<Vec<_>, _>>()
-            .map_err(malformed)?;
+            .map_err(malformed_status)?;
         let (prev_log_id, leader_commit) = (request.prev.map(LogId::from), request.committed.map(LogId::from));
         let ends = [prev_log_id, leader_commit].into_iter().flatten();
         let log_ids = entries.iter().map(|entry| entry.log_id).chain(ends);
@@ -92,27 +92,30 @@ impl raft_server::Raft for RaftService {
             .prev_log_id
             .into_iter()
             .chain(rpc.entries.iter().map(|entry| entry.log_id));
-        member.rollback_detector().check(request.must_have, sent).await?;
+        member
+            .rollback_detector()
+            .check_request(request.must_have, sent)
+            .await?;
         let response = member.raft().append_entries(rpc).await.map_err(raft_error)?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-            member.contact().record_contact();
+            member.leader_contact().record_contact();
         }
-        Ok(Response::new(append_reply(response)))
+        Ok(Response::new(encode_append_reply(response)))
     }
 
     async fn vote(&self, request: Request<proto::VoteRequest>) -> Result<Response<proto::VoteReply>, Status> {
         let request = request.into_inner();
-        let member = self.member(&request.cluster_id, request.to)?;
+        let member = self.addressed_member(&request.cluster_id, request.to)?;
         let last_log_id = request.last.map(LogId::from);
         let rpc = VoteRequest {
             vote: validate_vote(&member, request.vote, last_log_id)?,
             last_log_id,
         };
-        member.rollback_detector().check(request.must_have, []).await?;
-        let voting = member.contact().begin_voting();
+        member.rollback_detector().check_request(request.must_have, []).await?;
+        let voting = member.leader_contact().begin_voting();
         let response = member.raft().vote(rpc).await.map_err(raft_error)?;
         if response.vote_granted {
-            member.contact().record_contact();
+            member.leader_contact().record_contact();
         }
         drop(voting);
         Ok(Response::new(proto::VoteReply {
@@ -124,7 +127,7 @@ impl raft_server::Raft for RaftService {
 
     async fn pre_vote(&self, request: Request<proto::PreVoteRequest>) -> Result<Response<proto::PreVoteReply>, Status> {
         let request = request.into_inner();
-        let member = self.member(&request.cluster_id, request.to)?;
+        let member = self.addressed_member(&request.cluster_id, request.to)?;
         let my_last = member
             .log()
             .get_log_state()
@@ -139,13 +142,13 @@ impl raft_server::Raft for RaftService {
                 .membership()
                 .get_node(&request.candidate)
                 .is_some();
-            let leads = metrics.state == ServerState::Leader && !member.contact().is_stepping_down();
+            let leads = metrics.state == ServerState::Leader && !member.leader_contact().is_stepping_down();
             (leads, metrics.current_term, known)
         };
         let question = PreVoteCheck {
             is_leader,
-            is_candidate: member.contact().is_campaigning(),
-            since_last_contact: member.contact().since_last_contact(),
+            is_candidate: member.leader_contact().is_campaigning(),
+            since_last_contact: member.leader_contact().since_last_contact(),
             lease: member.timing().lease,
             my_last,
             candidate_last: request.last.map(LogId::from),
@@ -156,7 +159,9 @@ impl raft_server::Raft for RaftService {
             Err(format!("member {} has been removed", request.candidate))
         };
         if answer.is_ok() {
-            member.contact().record_pre_vote(member.timing().pre_vote_holdoff());
+            member
+                .leader_contact()
+                .record_pre_vote(member.timing().pre_vote_holdoff());
         }
         Ok(Response::new(proto::PreVoteReply {
             granted: answer.is_ok(),
@@ -177,9 +182,9 @@ impl raft_server::Raft for RaftService {
                 "a snapshot stream must begin with its metadata",
             ));
         };
-        let member = self.member(&start.cluster_id, start.to)?;
+        let member = self.addressed_member(&start.cluster_id, start.to)?;
         let vote = validate_vote(&member, start.vote, start.last.map(LogId::from))?;
-        member.contact().record_contact();
+        member.leader_contact().record_contact();
         let (path, file) = member.snapshots().begin_receiving().map_err(snapshot_status)?;
         let received = receive_snapshot(&member, tokio::fs::File::from_std(file), &mut parts, start.bytes).await;
         if let Err(status) = received {
@@ -188,16 +193,16 @@ impl raft_server::Raft for RaftService {
             return Err(status);
         }
         let snapshots = member.snapshots().clone();
-        let adopted = tokio::task::spawn_blocking(move || snapshots.adopt(&path))
+        let adopted = tokio::task::spawn_blocking(move || snapshots.adopt_received(&path))
             .await
             .map_err(|error| Status::internal(error.to_string()))?
             .map_err(snapshot_status)?;
-        member.contact().record_contact();
+        member.leader_contact().record_contact();
         let last_membership = start
             .membership
             .map(StoredMembership::try_from)
             .transpose()
-            .map_err(malformed)?
+            .map_err(malformed_status)?
             .unwrap_or_default();
         let snapshot = Snapshot {
             meta: SnapshotMeta {
@@ -211,7 +216,7 @@ impl raft_server::Raft for RaftService {
             .raft()
             .install_full_snapshot(vote, snapshot)
             .await
-            .map_err(fatal)?;
+            .map_err(fatal_status)?;
         Ok(Response::new(proto::InstallSnapshotReply {
             vote: Some(response.vote.into()),
         }))
@@ -222,8 +227,8 @@ impl raft_server::Raft for RaftService {
         request: Request<proto::ReadIndexRequest>,
     ) -> Result<Response<proto::ReadIndexReply>, Status> {
         let request = request.into_inner();
-        let member = self.member(&request.cluster_id, request.to)?;
-        let index = confirmed_index(member.raft())
+        let member = self.addressed_member(&request.cluster_id, request.to)?;
+        let index = leader_read_index(member.raft())
             .await
             .map_err(|error| wire::status_from_error(&error))?;
         Ok(Response::new(proto::ReadIndexReply { index }))
@@ -231,7 +236,7 @@ impl raft_server::Raft for RaftService {
 
     async fn propose(&self, request: Request<proto::ProposeRequest>) -> Result<Response<proto::ProposeReply>, Status> {
         let request = request.into_inner();
-        let member = self.member(&request.cluster_id, request.to)?;
+        let member = self.addressed_member(&request.cluster_id, request.to)?;
         if !member.is_leader() {
             // Do not forward the call again: the caller retries when it knows the leader.
             return Err(wire::status_from_error(&KvError::NoLeader {
@@ -245,7 +250,7 @@ impl raft_server::Raft for RaftService {
             .await
             .map_err(|error| wire::status_from_error(&error))?;
         Ok(Response::new(proto::ProposeReply {
-            answers: answers.into_iter().map(answer_to_proto).collect(),
+            answers: answers.into_iter().map(result_to_proto).collect(),
         }))
     }
 }
@@ -264,7 +269,7 @@ async fn receive_snapshot(
         };
         written += data.len() as u64;
         file.write_all(&data).await.map_err(|error| io_status(&error))?;
-        member.contact().record_contact();
+        member.leader_contact().record_contact();
     }
     if written != expected {
         return Err(Status::data_loss(format!(
@@ -276,14 +281,14 @@ async fn receive_snapshot(
 
 /// Copies an entry into its own buffer. Otherwise the in-memory history would keep the whole request buffer for as long
 /// as it keeps the smallest value from it.
-fn detach_payload(mut entry: proto::Entry) -> proto::Entry {
+fn copy_payload(mut entry: proto::Entry) -> proto::Entry {
     if let Some(proto::entry::Payload::Commands(commands)) = &mut entry.payload {
         *commands = bytes::Bytes::copy_from_slice(commands);
     }
     entry
 }
 
-fn append_reply(response: AppendEntriesResponse<MemberId>) -> proto::AppendReply {
+fn encode_append_reply(response: AppendEntriesResponse<MemberId>) -> proto::AppendReply {
     use proto::append_reply::Outcome;
     let mut reply = proto::AppendReply::default();
     let outcome = match response {
@@ -302,7 +307,7 @@ fn append_reply(response: AppendEntriesResponse<MemberId>) -> proto::AppendReply
     reply
 }
 
-fn malformed(error: CodecError) -> Status {
+fn malformed_status(error: CodecError) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
@@ -316,11 +321,11 @@ fn snapshot_status(error: SnapshotError) -> Status {
 
 fn raft_error(error: RaftError<MemberId>) -> Status {
     match error {
-        RaftError::Fatal(error) => fatal(error),
+        RaftError::Fatal(error) => fatal_status(error),
         RaftError::APIError(never) => match never {},
     }
 }
 
-fn fatal(error: Fatal<MemberId>) -> Status {
+fn fatal_status(error: Fatal<MemberId>) -> Status {
     Status::unavailable(format!("this member has stopped: {error}"))
 }

@@ -71,7 +71,7 @@ impl Server {
         let address = listener.local_addr()?;
         let stop = CancellationToken::new();
         let max_clients = node.options().limits.clients;
-        let replication = node.replication().clone();
+        let replication = node.replication_runtime().clone();
         let port = PortServer {
             accepts,
             app: router(node, &stop),
@@ -189,13 +189,13 @@ pub async fn serve_local_connections(
         };
         let app = app.clone();
         tasks.spawn(async move {
-            serve_with_ticket(ticket, &connection, || {
+            serve_via_auth_queue(ticket, &connection, || {
                 serve_stream(stream, remote, app, &connection, IDLE_TIMEOUTS)
             })
             .await;
         });
     }
-    drain(tasks).await;
+    drain_connections(tasks).await;
 }
 
 /// The next connection; `None` after `stop`.
@@ -215,7 +215,7 @@ async fn accept<T, F: Future<Output = std::io::Result<T>>>(
     }
 }
 
-async fn drain(tasks: TaskTracker) {
+async fn drain_connections(tasks: TaskTracker) {
     tasks.close();
     if tokio::time::timeout(DRAIN_TIMEOUT, tasks.wait()).await.is_err() {
         tracing::warn!("timed out waiting for connections to close");
@@ -223,7 +223,7 @@ async fn drain(tasks: TaskTracker) {
 }
 
 /// A connection without a ticket needs no authentication.
-async fn serve_with_ticket<F: Future<Output = Result<(), ConnectionError>>>(
+async fn serve_via_auth_queue<F: Future<Output = Result<(), ConnectionError>>>(
     ticket: Option<QueueTicket>,
     connection: &Connection,
     serve: impl FnOnce() -> F,
@@ -234,7 +234,7 @@ async fn serve_with_ticket<F: Future<Output = Result<(), ConnectionError>>>(
         }
     };
     match ticket {
-        Some(ticket) => ticket.serve(connection, serve).await,
+        Some(ticket) => ticket.serve_with_permit(connection, serve).await,
         None => {
             connection.authenticated.set();
             Box::pin(serve()).await;
@@ -280,10 +280,10 @@ impl PortServer {
             let connection = admitted.unwrap_or_else(|| Arc::new(Connection::new(&stop)));
             tasks.spawn(async move {
                 let serve = || port.dispatch_to_runtime(stream, peer, Arc::clone(&connection));
-                let _ = tokio::time::timeout(max_lifetime, serve_with_ticket(ticket, &connection, serve)).await;
+                let _ = tokio::time::timeout(max_lifetime, serve_via_auth_queue(ticket, &connection, serve)).await;
             });
         }
-        drain(tasks).await;
+        drain_connections(tasks).await;
     }
 
     async fn dispatch_to_runtime(

@@ -26,7 +26,7 @@ use super::connections::Connection;
 use crate::transport::client_network;
 
 /// How many unauthenticated connections are served concurrently.
-const PERMITS: usize = 32;
+const CONNECTION_PERMITS: usize = 32;
 const PERMITS_PER_ADDRESS: usize = 16;
 /// Additional permits for addresses that have at most `RESERVED_PER_ADDRESS` connections.
 const RESERVED_PERMITS: usize = 64;
@@ -45,7 +45,7 @@ const MIN_PERMIT_HOLD: Duration = Duration::from_millis(500);
 pub const MAX_CALLS: usize = 64;
 const MAX_BYTES: usize = 64 << 10;
 /// HTTP/2 creates all streams of a read before they can be counted, and a dozen bytes make one.
-const READ_BYTES: usize = 256;
+const READ_CHUNK_BYTES: usize = 256;
 
 /// The unauthenticated connections of a port, owned by the task that accepts them.
 #[derive(Debug)]
@@ -70,7 +70,7 @@ fn ticket_count(permits: &Arc<Semaphore>) -> usize {
 impl AuthQueue {
     pub fn new() -> Self {
         Self {
-            global: Arc::new(Semaphore::new(PERMITS)),
+            global: Arc::new(Semaphore::new(CONNECTION_PERMITS)),
             reserved: Arc::new(Semaphore::new(RESERVED_PERMITS)),
             by_address: HashMap::new(),
         }
@@ -102,7 +102,7 @@ impl QueueTicket {
     }
 
     /// Waits for a permit, then serves the connection until it ends or authentication times out.
-    pub async fn serve<F: Future<Output = ()>>(self, connection: &Connection, serve: impl FnOnce() -> F) {
+    pub async fn serve_with_permit<F: Future<Output = ()>>(self, connection: &Connection, serve: impl FnOnce() -> F) {
         let permit = async { (self.per_address.acquire().await, self.permits().acquire().await) };
         let Some(permit) = connection.close.run_until_cancelled(permit).await else {
             return;
@@ -114,7 +114,7 @@ impl QueueTicket {
             biased;
             () = connection.authenticated.wait() => false,
             () = &mut serving => true,
-            () = self.expire(connection, began) => true,
+            () = self.enforce_auth_timeout(connection, began) => true,
         };
         if has_ended {
             drop(serving);
@@ -128,7 +128,7 @@ impl QueueTicket {
         serving.await;
     }
 
-    async fn expire(&self, connection: &Connection, began: Instant) {
+    async fn enforce_auth_timeout(&self, connection: &Connection, began: Instant) {
         sleep(CONTENDED_AUTH_TIMEOUT).await;
         let others_wait =
             || ticket_count(&self.per_address) > PERMITS_PER_ADDRESS || self.permits().available_permits() == 0;
@@ -184,8 +184,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for BudgetedStream<S> {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        let mut piece = [0; READ_BYTES];
-        let mut piece = ReadBuf::new(&mut piece[..READ_BYTES.min(buffer.remaining())]);
+        let mut piece = [0; READ_CHUNK_BYTES];
+        let mut piece = ReadBuf::new(&mut piece[..READ_CHUNK_BYTES.min(buffer.remaining())]);
         ready!(Pin::new(stream).poll_read(context, &mut piece))?;
         budget.remaining_bytes = budget.remaining_bytes.saturating_sub(piece.filled().len());
         budget.has_just_read = true;
@@ -240,7 +240,8 @@ mod tests {
         let user = IpAddr::from([10, 0, 0, 100]);
         let mut attackers = (0..4).cycle().map(|last| IpAddr::from([10, 0, 0, last]));
         let tickets = std::iter::from_fn(|| strangers.enqueue(attackers.next()?));
-        let hold = |ticket: QueueTicket| tokio::spawn(async move { ticket.serve(&connection(), pending).await });
+        let hold =
+            |ticket: QueueTicket| tokio::spawn(async move { ticket.serve_with_permit(&connection(), pending).await });
         let mut flood: Vec<_> = tickets.map(hold).collect();
         assert_eq!(flood.len(), 4 * MAX_QUEUED_PER_ADDRESS);
         for _ in 0..flood.len() {
@@ -253,7 +254,7 @@ mod tests {
             own.authenticated.set();
             sleep(2 * AUTH_TIMEOUT).await;
         };
-        ticket.serve(&own, session).await;
+        ticket.serve_with_permit(&own, session).await;
         assert!(began.elapsed() >= 2 * AUTH_TIMEOUT && !own.close.is_cancelled());
         assert!(flood.remove(0).is_finished());
     }

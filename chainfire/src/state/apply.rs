@@ -20,7 +20,7 @@ use crate::{proto, wire};
 /// How many allocated member ids are remembered for retried requests.
 const MAX_ALLOCATED_IDS: usize = 64;
 /// The number of keys that a prefix delete reads at a time.
-const DELETE_CHUNK: usize = 512;
+const DELETE_BATCH_KEYS: usize = 512;
 
 /// Why an entry cannot be applied. Each of these errors stops the member, because it would otherwise diverge from the
 /// others.
@@ -71,7 +71,7 @@ pub fn apply_commands(
         answers.push(unknown(error.to_string()));
         proto::CommandBatch::default()
     });
-    tip.merge_progress(batch.progress);
+    tip.merge_sync_positions(batch.progress);
     for command in batch.commands {
         use proto::command::Command;
         // Other members may already know what this version would skip.
@@ -91,15 +91,15 @@ pub fn apply_commands(
         });
     }
     tip.applied = Some(at);
-    window.close_entry(tip);
+    window.finish_log_entry(tip);
     Ok(answers)
 }
 
 /// Applies an empty entry, which only marks a new term.
-pub fn apply_blank(window: &mut HistoryWindow, at: LogId) {
+pub fn apply_blank_entry(window: &mut HistoryWindow, at: LogId) {
     let mut tip = window.tip().clone();
     tip.applied = Some(at);
-    window.close_entry(tip);
+    window.finish_log_entry(tip);
 }
 
 /// Applies a change of membership.
@@ -115,7 +115,7 @@ pub fn apply_membership(window: &mut HistoryWindow, at: LogId, membership: Store
     settings.membership = membership;
     tip.retain_voter_progress();
     tip.applied = Some(at);
-    window.close_entry(tip);
+    window.finish_log_entry(tip);
 }
 
 /// The effect of the transaction so far on one key.
@@ -152,12 +152,12 @@ fn apply_txn(window: &mut HistoryWindow, tip: &mut EntryBoundary, txn: &Txn) -> 
     };
     let mut results = Vec::with_capacity(branch.len());
     for op in branch {
-        results.push(executor.run(op)?);
+        results.push(executor.apply_op(op)?);
     }
     let changes = executor.into_changes(tip);
     if !changes.is_empty() {
         tip.revision += 1;
-        window.push(tip.revision, changes);
+        window.push_revision(tip.revision, changes);
     }
     Ok(TxnResult {
         succeeded,
@@ -167,7 +167,7 @@ fn apply_txn(window: &mut HistoryWindow, tip: &mut EntryBoundary, txn: &Txn) -> 
 }
 
 impl TxnExecutor<'_> {
-    fn run(&mut self, op: &Op) -> Result<OpResult, BaseError> {
+    fn apply_op(&mut self, op: &Op) -> Result<OpResult, BaseError> {
         match op {
             Op::Put { key, value } => {
                 self.put(key, value)?;
@@ -185,7 +185,7 @@ impl TxnExecutor<'_> {
         }
     }
 
-    fn touch(&mut self, key: &Key) -> Result<&mut KeyChange, BaseError> {
+    fn key_change_mut(&mut self, key: &Key) -> Result<&mut KeyChange, BaseError> {
         match self.touched.entry(key.clone()) {
             Entry::Occupied(touched) => Ok(touched.into_mut()),
             Entry::Vacant(untouched) => {
@@ -201,7 +201,7 @@ impl TxnExecutor<'_> {
 
     fn put(&mut self, key: &Key, value: &Bytes) -> Result<(), BaseError> {
         let revision = self.revision;
-        let touched = self.touch(key)?;
+        let touched = self.key_change_mut(key)?;
         let (create_revision, version) = match &touched.before {
             Some(before) if !touched.was_deleted => (before.create_revision, before.version + 1),
             _ => (revision, 1),
@@ -217,7 +217,7 @@ impl TxnExecutor<'_> {
 
     /// Deletes a key. Returns whether it existed.
     fn delete(&mut self, key: &Key) -> Result<bool, BaseError> {
-        let touched = self.touch(key)?;
+        let touched = self.key_change_mut(key)?;
         touched.was_deleted = true;
         Ok(touched.after.take().is_some())
     }
@@ -234,7 +234,7 @@ impl TxnExecutor<'_> {
         loop {
             let (rows, more) = self
                 .window
-                .scan(prefix, &after, end.as_deref(), Revision::MAX, DELETE_CHUNK)?;
+                .scan(prefix, &after, end.as_deref(), Revision::MAX, DELETE_BATCH_KEYS)?;
             to_delete.extend(rows.into_iter().map(|(key, _)| key));
             match more {
                 Some(last) => after = last,

@@ -1,7 +1,7 @@
 //! The base: a sled tree with one row per key as of one log id, and a metadata record that names this id.
 //!
 //! sled does not sync its writes to the disk (its flush is `sync_file_range`), so after a power failure the tree may be
-//! older, torn or unreadable. The member does not depend on it: [`BaseTree::verify`] reads every row at the start, and a
+//! older, torn or unreadable. The member does not depend on it: [`BaseTree::verify_digest`] reads every row at the start, and a
 //! base whose rows do not match its record is replaced by one that is built from the last snapshot file and the log.
 //! The checksums of sled cover later reads.
 
@@ -18,7 +18,7 @@ use prost::Message;
 use super::row::{Row, StateDigest};
 use crate::proto;
 
-const TREE: &str = "rows";
+const TREE_NAME: &str = "rows";
 /// The prefix of all row keys, so that none equals the key of the metadata record.
 const ROW_PREFIX: u8 = b'r';
 const META_KEY: &[u8] = b"m";
@@ -64,17 +64,17 @@ impl BaseTree {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         let db = loop {
             match config.open() {
-                Err(error) if is_still_open(&error) && Instant::now() < deadline => pause(),
+                Err(error) if is_file_locked(&error) && Instant::now() < deadline => sleep_before_retry(),
                 opened => break opened?,
             }
         };
-        let tree = db.open_tree(TREE)?;
+        let tree = db.open_tree(TREE_NAME)?;
         Ok(Self { tree, _db: db })
     }
 
     /// Reads every row, compares their digest with the record, and returns the record. This takes about 0.2 s for
     /// 100,000 keys.
-    pub fn verify(&self) -> Result<proto::StateMeta, BaseError> {
+    pub fn verify_digest(&self) -> Result<proto::StateMeta, BaseError> {
         let meta = match self.tree.get(META_KEY)? {
             None => proto::StateMeta::default(),
             Some(bytes) => proto::StateMeta::decode(&bytes[..])?,
@@ -154,7 +154,7 @@ fn row_key(key: &[u8]) -> Vec<u8> {
 }
 
 /// Whether sled has not closed the file yet. No other process can have it open, because the parent directory is locked.
-fn is_still_open(error: &sled::Error) -> bool {
+fn is_file_locked(error: &sled::Error) -> bool {
     matches!(error, sled::Error::Io(error) if error.to_string().contains("could not acquire lock"))
 }
 
@@ -162,7 +162,7 @@ fn is_still_open(error: &sled::Error) -> bool {
     clippy::disallowed_methods,
     reason = "opening blocks anyhow; bounded by its deadline"
 )]
-fn pause() {
+fn sleep_before_retry() {
     std::thread::sleep(OPEN_RETRY_INTERVAL);
 }
 

@@ -34,7 +34,7 @@ pub struct EntryBoundary {
 
 impl EntryBoundary {
     /// Merges the sync positions of members that an entry reports. A new leader knows less than its predecessor.
-    pub fn merge_progress(&mut self, reported: Vec<proto::Progress>) {
+    pub fn merge_sync_positions(&mut self, reported: Vec<proto::Progress>) {
         if reported.is_empty() {
             return;
         }

@@ -74,7 +74,7 @@ impl StateMachine {
         match entry.payload {
             EntryPayload::Normal(commands) => apply::apply_commands(&mut window, at, commands.0),
             EntryPayload::Blank => {
-                apply::apply_blank(&mut window, at);
+                apply::apply_blank_entry(&mut window, at);
                 Ok(CommandResults::new())
             }
             EntryPayload::Membership(membership) => {
@@ -88,12 +88,12 @@ impl StateMachine {
     async fn wait_for_capacity(&self) -> Result<(), StorageError> {
         let begun = tokio::time::Instant::now();
         loop {
-            let flushed = self.state.flushed().notified();
+            let flushed = self.state.flush_done_signal().notified();
             let bytes = self.state.window_bytes();
             if bytes > self.flush_limits.high_water_bytes {
-                self.state.flush_requested().notify_one();
+                self.state.flush_request_signal().notify_one();
             }
-            if let Some(reason) = self.state.damage() {
+            if let Some(reason) = self.state.damage_reason() {
                 return Err(write_error(&std::io::Error::other(reason)));
             }
             if bytes <= self.flush_limits.stall_bytes {
@@ -114,7 +114,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        let boundary = self.state.boundary();
+        let boundary = self.state.last_entry_boundary();
         Ok((boundary.applied, boundary.settings.membership.clone()))
     }
 
@@ -126,7 +126,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut answers = Vec::new();
         for entry in entries {
             let at = entry.log_id;
-            self.gate.wait(at.index).await.map_err(|error| write_error(&error))?;
+            self.gate
+                .wait_until_synced(at.index)
+                .await
+                .map_err(|error| write_error(&error))?;
             let answer = self.apply_entry(entry).map_err(|error| {
                 tracing::error!(%error, index = at.index, "failed to apply an entry");
                 if let ApplyError::Base(error) = &error {
@@ -136,7 +139,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             })?;
             let unknown = answer.iter().filter(|answer| matches!(answer, CommandResult::Unknown));
             self.metrics.commands_unknown.inc_by(unknown.count() as u64);
-            self.state.publish();
+            self.state.notify_applied();
             self.wait_for_capacity().await?;
             answers.push(answer);
         }
@@ -171,14 +174,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         tracing::info!(snapshot = %meta.snapshot_id, bytes = snapshot.bytes, "installing a snapshot");
         let directory = self.directory.clone();
         let file = (*snapshot).clone();
-        let loaded = tokio::task::spawn_blocking(move || open::load_base(&directory, &file))
+        let loaded = tokio::task::spawn_blocking(move || open::base_from_snapshot(&directory, &file))
             .await
             .map_err(|error| write_error(&std::io::Error::other(error)))?;
         let (base, tip, generation) = loaded.map_err(|error| snapshot_error(meta, &error))?;
-        self.state.window_mut().replace(base, tip);
-        self.state.publish_replaced();
+        self.state.window_mut().replace_base(base, tip);
+        self.state.notify_state_replaced();
         self.directory.remove_other_generations(generation);
-        self.snapshots.keep_only(&snapshot);
+        self.snapshots.delete_all_except(&snapshot);
         self.state.set_snapshot_bytes(snapshot.bytes);
         self.current.lock().replace(*snapshot);
         self.metrics.snapshots_installed.inc();
@@ -214,7 +217,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             .map_err(|error| write_error(&error))?;
         self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
         self.metrics.snapshots_built.inc();
-        self.snapshots.keep_only(&file);
+        self.snapshots.delete_all_except(&file);
         self.state.set_snapshot_bytes(file.bytes);
         self.current.lock().replace(file.clone());
         to_snapshot(file)
@@ -222,7 +225,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 }
 
 fn write_snapshot(state: &AppliedState, snapshots: &SnapshotStore) -> Result<SnapshotFile, SnapshotError> {
-    let pinned = state.pin(0)?;
+    let pinned = state.pin_revision(0)?;
     let rows = pinned.rows().map(|row| row.map_err(SnapshotError::from));
     snapshots.create(pinned.boundary().to_meta(), rows)
 }

@@ -108,7 +108,7 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
         // A snapshot that is newer than the log was received or restored, but not loaded yet.
         Ok(_) if newest.as_ref().is_some_and(|file| file.last_log_id() > log.last) => {
             let reason = "a snapshot is newer than the log".to_owned();
-            let rebuilt = rebuild(&directory, newest.as_ref(), log.purged, &reason)?;
+            let rebuilt = rebuild_base(&directory, newest.as_ref(), log.purged, &reason)?;
             (rebuilt, OpenReport::Intact)
         }
         Ok(sound) => (sound, OpenReport::Intact),
@@ -116,7 +116,7 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
         Err(error) => {
             let reason = error.to_string();
             tracing::warn!(%reason, "the applied state is not usable; rebuilding it");
-            let rebuilt = rebuild(&directory, newest.as_ref(), log.purged, &reason)?;
+            let rebuilt = rebuild_base(&directory, newest.as_ref(), log.purged, &reason)?;
             (rebuilt, OpenReport::Rebuilt { reason })
         }
     };
@@ -140,9 +140,9 @@ pub fn open(options: &StateOptions, log: LogExtent, metrics: Arc<StateMetrics>) 
 }
 
 fn open_base(directory: &StateDirectory, purged: Option<LogId>) -> Result<(Arc<BaseTree>, EntryBoundary), StateError> {
-    let generation = directory.current()?;
+    let generation = directory.current_generation()?;
     let base = BaseTree::open(&directory.generation_path(generation))?;
-    let meta = base.verify()?;
+    let meta = base.verify_digest()?;
     let tip = EntryBoundary::from_meta(meta)?;
     if tip.applied < purged {
         return Err(StateError::NeedsReseed {
@@ -153,7 +153,7 @@ fn open_base(directory: &StateDirectory, purged: Option<LogId>) -> Result<(Arc<B
     Ok((Arc::new(base), tip))
 }
 
-fn rebuild(
+fn rebuild_base(
     directory: &StateDirectory,
     newest: Option<&SnapshotFile>,
     purged: Option<LogId>,
@@ -162,13 +162,13 @@ fn rebuild(
     directory.quarantine_generations()?;
     match newest {
         Some(file) if file.last_log_id() >= purged => {
-            let (base, tip, _) = load_base(directory, file)?;
+            let (base, tip, _) = base_from_snapshot(directory, file)?;
             Ok((base, tip))
         }
         _ if purged.is_none() => {
             let generation = directory.next_generation()?;
             let base = BaseTree::open(&directory.generation_path(generation))?;
-            directory.set_current(generation)?;
+            directory.set_current_generation(generation)?;
             Ok((Arc::new(base), EntryBoundary::default()))
         }
         _ => Err(StateError::NeedsReseed {
@@ -178,7 +178,7 @@ fn rebuild(
 }
 
 /// Creates a new base from a snapshot and makes it the current one.
-pub fn load_base(
+pub fn base_from_snapshot(
     directory: &StateDirectory,
     file: &SnapshotFile,
 ) -> Result<(Arc<BaseTree>, EntryBoundary, u64), StateError> {
@@ -197,7 +197,7 @@ pub fn load_base(
     base.write(&rows, Some(reader.meta()))?;
     base.flush()?;
     let tip = EntryBoundary::from_meta(reader.into_meta())?;
-    directory.set_current(generation)?;
+    directory.set_current_generation(generation)?;
     Ok((Arc::new(base), tip, generation))
 }
 
@@ -219,14 +219,14 @@ impl StateDirectory {
     }
 
     /// The generation in use; 1 in a new directory.
-    fn current(&self) -> Result<u64, StateError> {
+    fn current_generation(&self) -> Result<u64, StateError> {
         match std::fs::read_to_string(self.root.join("CURRENT")) {
             Ok(text) => text.trim().parse().map_err(|_| StateError::NeedsReseed {
                 reason: "the CURRENT file is unreadable".to_owned(),
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if self.generations().is_empty() {
-                    self.set_current(1)?;
+                    self.set_current_generation(1)?;
                     return Ok(1);
                 }
                 Err(StateError::NeedsReseed {
@@ -237,15 +237,15 @@ impl StateDirectory {
         }
     }
 
-    fn set_current(&self, generation: u64) -> Result<(), StateError> {
-        files::replace(&self.root.join("CURRENT"), format!("{generation}\n").as_bytes())
+    fn set_current_generation(&self, generation: u64) -> Result<(), StateError> {
+        files::replace_atomically(&self.root.join("CURRENT"), format!("{generation}\n").as_bytes())
             .map_err(|source| self.io_error(source))
     }
 
     /// A generation number that has not been used here.
     fn next_generation(&self) -> Result<u64, StateError> {
         let highest = self.generations().into_iter().max().unwrap_or(0);
-        let generation = highest.max(self.current().unwrap_or(0)) + 1;
+        let generation = highest.max(self.current_generation().unwrap_or(0)) + 1;
         Ok(generation)
     }
 

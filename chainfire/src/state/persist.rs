@@ -29,7 +29,7 @@ impl Default for FlushLimits {
 }
 
 /// The number of distinct keys per step.
-const STEP_ROWS: usize = 128;
+const ROWS_PER_FLUSH: usize = 128;
 
 /// The running flusher. Dropping it ends the thread after the current step.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Flusher {
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("chainfire-flush".to_owned())
-            .spawn(move || run(&state, limits, &stopped))?;
+            .spawn(move || run_flusher(&state, limits, &stopped))?;
         Ok(Self {
             stop,
             thread: Some(thread),
@@ -62,7 +62,7 @@ impl Drop for Flusher {
     }
 }
 
-fn run(state: &AppliedState, limits: FlushLimits, stop: &CancellationToken) {
+fn run_flusher(state: &AppliedState, limits: FlushLimits, stop: &CancellationToken) {
     let runtime = match tokio::runtime::Builder::new_current_thread().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -72,17 +72,17 @@ fn run(state: &AppliedState, limits: FlushLimits, stop: &CancellationToken) {
     };
     while !stop.is_cancelled() {
         if state.window_bytes() > limits.high_water_bytes {
-            drain(state, limits.low_water_bytes, stop);
+            flush_to_low_water(state, limits.low_water_bytes, stop);
             flush_to_kernel(state);
         }
-        if state.window_bytes() > limits.high_water_bytes && state.damage().is_none() {
+        if state.window_bytes() > limits.high_water_bytes && state.damage_reason().is_none() {
             // A pin blocks the flush. The end of the pin or the next entry wakes this thread.
             tracing::debug!("history is held by a reader");
         }
         runtime.block_on(async {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = state.flush_requested().notified() => {}
+                () = state.flush_request_signal().notified() => {}
             }
         });
     }
@@ -97,19 +97,19 @@ fn flush_to_kernel(state: &AppliedState) {
     }
 }
 
-fn drain(state: &AppliedState, low_water_bytes: usize, stop: &CancellationToken) {
+fn flush_to_low_water(state: &AppliedState, low_water_bytes: usize, stop: &CancellationToken) {
     while state.window_bytes() > low_water_bytes && !stop.is_cancelled() {
-        let Some(flush) = state.window_mut().begin_flush(STEP_ROWS, low_water_bytes) else {
+        let Some(flush) = state.window_mut().begin_flush(ROWS_PER_FLUSH, low_water_bytes) else {
             return;
         };
         if let Err(error) = flush.base.write(&flush.rows, Some(&flush.target.to_meta())) {
             tracing::error!(%error, "failed to persist the applied state");
             state.mark_damaged(&error);
-            state.flushed().notify_waiters();
+            state.flush_done_signal().notify_waiters();
             return;
         }
         state.window_mut().finish_flush(&flush);
-        state.flushed().notify_waiters();
+        state.flush_done_signal().notify_waiters();
     }
 }
 
@@ -117,12 +117,12 @@ fn drain(state: &AppliedState, low_water_bytes: usize, stop: &CancellationToken)
 impl AppliedState {
     /// Drops the history below a revision, as the flusher does when the window is full.
     pub fn compact(&self, revision: crate::kv::Revision) -> Result<(), crate::kv::KvError> {
-        if revision < self.floor() {
+        if revision < self.oldest_revision() {
             return Ok(());
         }
-        let _pinned = self.pin(revision)?;
+        let _pinned = self.pin_revision(revision)?;
         loop {
-            let Some(flush) = self.window_mut().begin_flush(STEP_ROWS, 0) else {
+            let Some(flush) = self.window_mut().begin_flush(ROWS_PER_FLUSH, 0) else {
                 return Ok(());
             };
             flush

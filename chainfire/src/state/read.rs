@@ -16,7 +16,7 @@ use crate::kv::{GetResult, Key, KvError, KvLimits, RangePage, RangeQuery, Revisi
 use crate::types::{LogId, MemberId};
 
 /// The number of keys that a scan visits before it releases the lock for the applier.
-const SCAN_CHUNK: usize = 256;
+const SCAN_BATCH_KEYS: usize = 256;
 
 /// The last position that this member has applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ impl AppliedState {
     pub(super) fn new(window: HistoryWindow, limits: KvLimits) -> Self {
         let (applied, _) = channel::channel(applied_position(window.tip()));
         let hub = WatchHub::default();
-        hub.notify_replaced(window.revision());
+        hub.notify_state_replaced(window.revision());
         Self {
             shared: Arc::new(StateInner {
                 window: RwLock::new(window),
@@ -77,7 +77,7 @@ impl AppliedState {
     pub fn range(&self, query: &RangeQuery) -> Result<RangePage, KvError> {
         let limits = &self.shared.limits;
         let limit = limits.check_range(query)?;
-        let pinned = self.pin(query.revision)?;
+        let pinned = self.pin_revision(query.revision)?;
         let end = prefix_end(&query.prefix);
         let mut answer = RangePage {
             revision: pinned.revision(),
@@ -87,7 +87,7 @@ impl AppliedState {
         let mut bytes = 0;
         let mut after = query.after.clone();
         loop {
-            let chunk_size = (limit + 1 - answer.kvs.len()).min(SCAN_CHUNK);
+            let chunk_size = (limit + 1 - answer.kvs.len()).min(SCAN_BATCH_KEYS);
             let (rows, more) = pinned.scan(&query.prefix, &after, end.as_deref(), chunk_size)?;
             for (key, row) in rows {
                 bytes += key.len() + if query.keys_only { 0 } else { row.value.len() };
@@ -128,7 +128,7 @@ impl AppliedState {
     }
 
     /// The state after the last applied entry.
-    pub fn boundary(&self) -> EntryBoundary {
+    pub fn last_entry_boundary(&self) -> EntryBoundary {
         self.window().tip().clone()
     }
 
@@ -144,7 +144,7 @@ impl AppliedState {
     }
 
     /// The oldest revision that can still be read.
-    pub fn floor(&self) -> Revision {
+    pub fn oldest_revision(&self) -> Revision {
         self.window().floor()
     }
 
@@ -153,7 +153,7 @@ impl AppliedState {
     }
 
     pub fn watch_count(&self) -> usize {
-        self.shared.hub.count()
+        self.shared.hub.watcher_count()
     }
 
     /// Ends every watch, for a shutdown.
@@ -162,7 +162,7 @@ impl AppliedState {
     }
 
     /// Why this state is unusable, if it is.
-    pub fn damage(&self) -> Option<String> {
+    pub fn damage_reason(&self) -> Option<String> {
         self.shared.damage.lock().clone()
     }
 
@@ -176,7 +176,7 @@ impl AppliedState {
     }
 
     /// Keeps a revision (0: the current one) readable until the guard is dropped.
-    pub fn pin(&self, revision: Revision) -> Result<PinnedRevision, KvError> {
+    pub fn pin_revision(&self, revision: Revision) -> Result<PinnedRevision, KvError> {
         let mut window = self.window_mut();
         let current = window.revision();
         if revision > current {
@@ -209,20 +209,20 @@ impl AppliedState {
         self.shared.window.write()
     }
 
-    pub(super) fn hub(&self) -> &WatchHub {
+    pub(super) fn watch_hub(&self) -> &WatchHub {
         &self.shared.hub
     }
 
-    pub(super) fn flush_requested(&self) -> &Notify {
+    pub(super) fn flush_request_signal(&self) -> &Notify {
         &self.shared.flush_requested
     }
 
-    pub(super) fn flushed(&self) -> &Notify {
+    pub(super) fn flush_done_signal(&self) -> &Notify {
         &self.shared.flushed
     }
 
     /// Notifies watchers and waiting tasks of newly applied entries.
-    pub(super) fn publish(&self) {
+    pub(super) fn notify_applied(&self) {
         let applied = {
             let window = self.window();
             self.shared.hub.publish(&window, window.revision());
@@ -231,9 +231,9 @@ impl AppliedState {
         self.shared.applied.send_replace(applied);
     }
 
-    pub(super) fn publish_replaced(&self) {
+    pub(super) fn notify_state_replaced(&self) {
         let applied = applied_position(self.window().tip());
-        self.shared.hub.notify_replaced(applied.revision);
+        self.shared.hub.notify_state_replaced(applied.revision);
         self.shared.applied.send_replace(applied);
     }
 
@@ -295,7 +295,7 @@ impl PinnedRevision {
                 if let Some(row) = chunk.next() {
                     return Some(Ok(row));
                 }
-                match self.scan(b"", &after.take()?, None, SCAN_CHUNK) {
+                match self.scan(b"", &after.take()?, None, SCAN_BATCH_KEYS) {
                     Ok((rows, more)) => {
                         chunk = rows.into_iter();
                         after = more;

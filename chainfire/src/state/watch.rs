@@ -17,8 +17,8 @@ use super::window::HistoryWindow;
 use crate::kv::{Event, Key, KvError, Revision, WatchBatch, WatchStream};
 
 /// The size limits of a batch. It ends at the next whole revision.
-const BATCH_EVENTS: usize = 512;
-const BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_EVENTS: usize = 512;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// How often an idle watch gets a bookmark with its position.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -76,7 +76,7 @@ impl WatchHub {
     }
 
     /// Wakes all watchers after the whole state was replaced, so that each one checks whether it can continue.
-    pub fn notify_replaced(&self, tip: Revision) {
+    pub fn notify_state_replaced(&self, tip: Revision) {
         let mut registry = self.inner.lock();
         let first_missed = registry.published + 1;
         registry.published = tip;
@@ -96,7 +96,7 @@ impl WatchHub {
         }
     }
 
-    pub fn count(&self) -> usize {
+    pub fn watcher_count(&self) -> usize {
         self.inner.lock().count
     }
 
@@ -148,7 +148,7 @@ struct WatchCursor {
 
 impl Drop for WatchCursor {
     fn drop(&mut self) {
-        self.state.hub().unregister(&self.watcher);
+        self.state.watch_hub().unregister(&self.watcher);
     }
 }
 
@@ -161,7 +161,7 @@ pub fn watch(state: AppliedState, prefix: Key, from: Revision, limit: usize) -> 
         first_unread: Mutex::new(Some(from).filter(|from| *from != 0)),
         wake: Notify::new(),
     });
-    let published = state.hub().register(&watcher, limit)?;
+    let published = state.watch_hub().register(&watcher, limit)?;
     let cursor = WatchCursor {
         next: if from == 0 { published + 1 } else { from },
         state,
@@ -200,7 +200,7 @@ impl WatchCursor {
             return Some(Ok(self.bookmark()));
         }
         loop {
-            if self.state.hub().closed.load(Ordering::Acquire) {
+            if self.state.watch_hub().closed.load(Ordering::Acquire) {
                 return None;
             }
             let unread = self.watcher.first_unread.lock().take();
@@ -215,7 +215,7 @@ impl WatchCursor {
                 },
                 None => {
                     let woken = tokio::time::timeout(BOOKMARK_INTERVAL, self.watcher.wake.notified()).await;
-                    if woken.is_err() && self.advance() {
+                    if woken.is_err() && self.skip_to_published() {
                         return Some(Ok(self.bookmark()));
                     }
                 }
@@ -231,8 +231,8 @@ impl WatchCursor {
     }
 
     /// Moves past everything that was published, if nothing is unread.
-    fn advance(&mut self) -> bool {
-        let registry = self.state.hub().inner.lock();
+    fn skip_to_published(&mut self) -> bool {
+        let registry = self.state.watch_hub().inner.lock();
         if self.watcher.first_unread.lock().is_some() {
             return false;
         }
@@ -254,12 +254,12 @@ impl WatchCursor {
         let mut revision = from;
         while revision <= window.revision() {
             let seen = events.len();
-            window.events(revision, &self.watcher.prefix, &mut events);
+            window.collect_events(revision, &self.watcher.prefix, &mut events);
             #[cfg(feature = "faults")]
             crate::faults::skip_an_event(&mut events, seen);
             bytes += events[seen..].iter().map(|event| event.kv.value.len()).sum::<usize>();
             revision += 1;
-            if events.len() >= BATCH_EVENTS || bytes >= BATCH_BYTES {
+            if events.len() >= MAX_BATCH_EVENTS || bytes >= MAX_BATCH_BYTES {
                 break;
             }
         }

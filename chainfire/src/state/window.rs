@@ -17,7 +17,7 @@ use crate::kv::{Event, EventKind, Key, KeyValue, Revision};
 const CHANGE_OVERHEAD_BYTES: usize = 256;
 
 /// A flush takes at most about this many revisions, however few keys they touch.
-const MAX_STEP_REVISIONS: u64 = 2048;
+const MAX_FLUSH_REVISIONS: u64 = 2048;
 
 /// The keys that one revision changed, in order.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl HistoryWindow {
 
     /// Replaces the whole state by another base, whose state is `tip`. Existing pins become invalid, which their
     /// holders detect.
-    pub fn replace(&mut self, base: Arc<BaseTree>, tip: EntryBoundary) {
+    pub fn replace_base(&mut self, base: Arc<BaseTree>, tip: EntryBoundary) {
         let generation = self.generation + 1;
         *self = Self {
             generation,
@@ -117,7 +117,7 @@ impl HistoryWindow {
     }
 
     /// Records one revision: the changed keys and their new rows.
-    pub fn push(&mut self, revision: Revision, rows: Vec<(Key, Option<Row>)>) {
+    pub fn push_revision(&mut self, revision: Revision, rows: Vec<(Key, Option<Row>)>) {
         debug_assert_eq!(revision, self.tip.revision + 1);
         let mut bytes = 0;
         let mut keys = Vec::with_capacity(rows.len());
@@ -139,7 +139,7 @@ impl HistoryWindow {
 
     /// Completes an entry. Between two calls the window is not at a boundary. No reader sees this, since the applier
     /// holds the lock.
-    pub fn close_entry(&mut self, tip: EntryBoundary) {
+    pub fn finish_log_entry(&mut self, tip: EntryBoundary) {
         debug_assert_eq!(tip.revision, self.tip.revision);
         if self.boundaries.back().is_some_and(|last| last.revision == tip.revision) {
             self.boundaries.pop_back();
@@ -149,7 +149,7 @@ impl HistoryWindow {
     }
 
     /// The keys of one revision, if it is in the window.
-    fn change(&self, revision: Revision) -> Option<&RevisionChange> {
+    fn change_at(&self, revision: Revision) -> Option<&RevisionChange> {
         let offset = revision.checked_sub(self.first_revision())?;
         self.changes.get(usize::try_from(offset).ok()?)
     }
@@ -160,11 +160,11 @@ impl HistoryWindow {
 
     /// The keys that a revision changed.
     pub fn changed_keys(&self, revision: Revision) -> &[Key] {
-        self.change(revision).map_or(&[], |change| &change.keys)
+        self.change_at(revision).map_or(&[], |change| &change.keys)
     }
 
     /// The events of one revision under a prefix.
-    pub fn events(&self, revision: Revision, prefix: &[u8], out: &mut Vec<Event>) {
+    pub fn collect_events(&self, revision: Revision, prefix: &[u8], out: &mut Vec<Event>) {
         for key in self.changed_keys(revision) {
             if !key.starts_with(prefix) {
                 continue;
@@ -259,12 +259,12 @@ impl HistoryWindow {
         let mut target = None;
         let mut next = self.first_revision();
         for (index, boundary) in self.boundaries.iter().enumerate() {
-            let enough = keys.len() >= max_rows || next - self.first_revision() >= MAX_STEP_REVISIONS;
+            let enough = keys.len() >= max_rows || next - self.first_revision() >= MAX_FLUSH_REVISIONS;
             if boundary.revision > ceiling || enough || left_bytes <= keep_bytes {
                 break;
             }
             while next <= boundary.revision {
-                left_bytes = left_bytes.saturating_sub(self.change(next).map_or(0, |change| change.bytes));
+                left_bytes = left_bytes.saturating_sub(self.change_at(next).map_or(0, |change| change.bytes));
                 keys.extend(self.changed_keys(next));
                 next += 1;
             }

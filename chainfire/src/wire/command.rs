@@ -5,7 +5,7 @@
 use crate::kv::{Compare, CompareTarget, KeyValue, KvError, Op, OpResult, Txn, TxnResult};
 use crate::proto;
 
-use super::kv::{malformed, relation_from_number, relation_to_number, translate_all};
+use super::kv::{convert_repeated, malformed_error, relation_from_number, relation_to_number};
 
 /// Encodes a transaction as a command.
 pub fn txn_to_command(txn: Txn) -> proto::TxnCommand {
@@ -19,9 +19,9 @@ pub fn txn_to_command(txn: Txn) -> proto::TxnCommand {
 /// Decodes the transaction of a command.
 pub fn txn_from_command(command: proto::TxnCommand) -> Result<Txn, KvError> {
     Ok(Txn {
-        compares: translate_all("compares", command.compares, compare_from_command)?,
-        success: translate_all("success", command.success, op_from_command)?,
-        failure: translate_all("failure", command.failure, op_from_command)?,
+        compares: convert_repeated("compares", command.compares, compare_from_command)?,
+        success: convert_repeated("success", command.success, op_from_command)?,
+        failure: convert_repeated("failure", command.failure, op_from_command)?,
     })
 }
 
@@ -39,7 +39,7 @@ pub fn decode_txn_response(answer: proto::TxnResponseRef) -> Result<TxnResult, K
     Ok(TxnResult {
         succeeded: answer.succeeded,
         revision: answer.revision,
-        results: translate_all("results", answer.results, decode_op_result)?,
+        results: convert_repeated("results", answer.results, decode_op_result)?,
     })
 }
 
@@ -67,7 +67,7 @@ fn compare_from_command(command: proto::CompareCommand) -> Result<Compare, KvErr
             Some(Target::ModRevision(operand)) => CompareTarget::ModRevision(operand),
             Some(Target::Version(operand)) => CompareTarget::Version(operand),
             Some(Target::Value(operand)) => CompareTarget::Value(operand),
-            None => return Err(malformed("target", "is missing")),
+            None => return Err(malformed_error("target", "is missing")),
         },
         key: command.key,
     })
@@ -95,7 +95,7 @@ fn op_from_command(command: proto::OpCommand) -> Result<Op, KvError> {
         Some(Command::Delete(key)) => Ok(Op::Delete { key }),
         Some(Command::DeletePrefix(prefix)) => Ok(Op::DeletePrefix { prefix }),
         Some(Command::Get(key)) => Ok(Op::Get { key }),
-        None => Err(malformed("op", "is missing")),
+        None => Err(malformed_error("op", "is missing")),
     }
 }
 
@@ -130,8 +130,8 @@ fn decode_op_result(message: proto::TxnResultRef) -> Result<OpResult, KvError> {
             mod_revision: row.mod_revision,
             version: row.version,
         }))),
-        Some(Message::Got(proto::RowRef { row: None, .. })) => Err(malformed("got.row", "is missing")),
-        None => Err(malformed("result", "is missing")),
+        Some(Message::Got(proto::RowRef { row: None, .. })) => Err(malformed_error("got.row", "is missing")),
+        None => Err(malformed_error("result", "is missing")),
     }
 }
 

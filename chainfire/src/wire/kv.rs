@@ -7,14 +7,14 @@ use crate::kv::{
 use crate::proto;
 
 /// The error for a missing or invalid field.
-pub(super) fn malformed(field: &str, problem: &str) -> KvError {
+pub(super) fn malformed_error(field: &str, problem: &str) -> KvError {
     KvError::Malformed {
         reason: format!("{field} {problem}"),
     }
 }
 
 /// Converts each item of a repeated field. An error names the invalid item.
-pub(super) fn translate_all<M, T>(
+pub(super) fn convert_repeated<M, T>(
     field: &str,
     messages: Vec<M>,
     translate: impl Fn(M) -> Result<T, KvError>,
@@ -46,7 +46,7 @@ pub(super) fn relation_from_number(number: i32) -> Result<Relation, KvError> {
         Ok(proto::compare::Relation::NotEqual) => Ok(Relation::NotEqual),
         Ok(proto::compare::Relation::Greater) => Ok(Relation::Greater),
         Ok(proto::compare::Relation::Less) => Ok(Relation::Less),
-        Err(_) => Err(malformed("relation", &format!("{number} is unknown"))),
+        Err(_) => Err(malformed_error("relation", &format!("{number} is unknown"))),
     }
 }
 
@@ -130,7 +130,7 @@ impl TryFrom<proto::Compare> for Compare {
                 Some(Target::ModRevision(operand)) => CompareTarget::ModRevision(operand),
                 Some(Target::Version(operand)) => CompareTarget::Version(operand),
                 Some(Target::Value(operand)) => CompareTarget::Value(operand),
-                None => return Err(malformed("target", "is missing")),
+                None => return Err(malformed_error("target", "is missing")),
             },
             key: message.key,
         })
@@ -149,7 +149,7 @@ impl TryFrom<proto::Op> for Op {
             }),
             Some(Message::Delete(delete)) => Ok(delete.into()),
             Some(Message::Get(get)) => Ok(Op::Get { key: get.key }),
-            None => Err(malformed("op", "is missing")),
+            None => Err(malformed_error("op", "is missing")),
         }
     }
 }
@@ -171,9 +171,9 @@ impl TryFrom<proto::TxnRequest> for Txn {
 
     fn try_from(request: proto::TxnRequest) -> Result<Self, KvError> {
         Ok(Self {
-            compares: translate_all("compares", request.compares, Compare::try_from)?,
-            success: translate_all("success", request.success, Op::try_from)?,
-            failure: translate_all("failure", request.failure, Op::try_from)?,
+            compares: convert_repeated("compares", request.compares, Compare::try_from)?,
+            success: convert_repeated("success", request.success, Op::try_from)?,
+            failure: convert_repeated("failure", request.failure, Op::try_from)?,
         })
     }
 }

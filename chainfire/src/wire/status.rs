@@ -54,7 +54,7 @@ impl MetadataField for usize {
 
 impl MetadataField for String {
     fn write(&self, name: &'static str, metadata: &mut MetadataMap) {
-        let value = MetadataValue::from_bytes(truncate(self).as_bytes());
+        let value = MetadataValue::from_bytes(truncate_text(self).as_bytes());
         // Building the key only fails for names that are not lower-case ASCII; ours are literals below.
         if let Ok(key) = tonic::metadata::BinaryMetadataKey::from_bytes(format!("{name}-bin").as_bytes()) {
             metadata.insert_bin(key, value);
@@ -85,7 +85,7 @@ impl MetadataField for &'static str {
     }
 }
 
-fn truncate(text: &str) -> &str {
+fn truncate_text(text: &str) -> &str {
     let mut end = text.len().min(MAX_TEXT_BYTES);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -149,7 +149,7 @@ pub fn status_from_error(error: &KvError) -> Status {
     let mut metadata = MetadataMap::new();
     metadata.insert(REASON_KEY, MetadataValue::from_static(reason));
     write_fields(error, &mut metadata);
-    Status::with_metadata(code, truncate(&error.to_string()), metadata)
+    Status::with_metadata(code, truncate_text(&error.to_string()), metadata)
 }
 
 impl From<KvError> for Status {
@@ -163,12 +163,12 @@ pub fn error_from_status(status: &Status, kind: CallKind) -> KvError {
     let metadata = status.metadata();
     let reason = metadata.get(REASON_KEY).and_then(|value| value.to_str().ok());
     match reason {
-        Some(reason) => read_error(reason, metadata).unwrap_or_else(|| foreign_error(status, kind)),
-        None => foreign_error(status, kind),
+        Some(reason) => read_error(reason, metadata).unwrap_or_else(|| from_generic_status(status, kind)),
+        None => from_generic_status(status, kind),
     }
 }
 
-fn foreign_error(status: &Status, kind: CallKind) -> KvError {
+fn from_generic_status(status: &Status, kind: CallKind) -> KvError {
     let reason = message_with_cause(status);
     if was_never_sent(status) || was_refused(status.code()) {
         return KvError::Unavailable { reason };

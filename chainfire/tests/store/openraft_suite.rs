@@ -10,9 +10,9 @@ use chainfire::types::{StorageError, TypeConfig};
 use openraft::testing::{StoreBuilder, Suite};
 use tempfile::TempDir;
 
-struct Builder;
+struct TestStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TestStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         let directory = tempfile::tempdir().expect("a directory");
         let options = LogOptions::new(directory.path().join("log"), directory.path().join("watermark"));
@@ -30,5 +30,5 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 
 #[test]
 fn openrafts_suite_passes() {
-    Suite::test_all(Builder).expect("every test of the suite");
+    Suite::test_all(TestStoreBuilder).expect("every test of the suite");
 }

@@ -63,9 +63,9 @@ fn a_payload_may_contain_the_magic_and_arrive_byte_by_byte() {
 }
 
 /// xorshift64*: the same streams in every run.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -105,7 +105,7 @@ fn no_stream_hides_a_good_frame_or_fills_the_memory() {
     let streams = std::env::var(STREAMS_ENV).map_or(STREAMS, |count| count.parse().unwrap());
     let mut decoder = Decoder::default();
     for stream in 1..=streams {
-        let mut dice = Dice(stream);
+        let mut dice = SeededRng(stream);
         let mut bytes: Vec<u8> = (0..dice.below(4)).flat_map(|_| dice.garbage()).collect();
         let good = [b"good ".to_vec(), stream.to_be_bytes().to_vec()].concat();
         bytes.extend(encode(&good).unwrap());

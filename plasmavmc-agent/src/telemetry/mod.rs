@@ -27,32 +27,32 @@ impl Collector {
     /// Samples the CPU times once, because otherwise the first report would cover the whole time since boot.
     pub fn new() -> Self {
         let mut collector = Self::default();
-        let cpu_times = collector.read("/proc/stat", parse::cpu_times);
+        let cpu_times = collector.parse_file("/proc/stat", parse::cpu_times);
         Self { cpu_times, ..collector }
     }
 
-    pub fn report(&mut self) -> Report {
-        let processors = self.read("/proc/stat", parse::cpu_times);
+    pub fn collect_report(&mut self) -> Report {
+        let processors = self.parse_file("/proc/stat", parse::cpu_times);
         let before = std::mem::replace(&mut self.cpu_times, processors);
-        let memory = self.read("/proc/meminfo", parse::memory);
+        let memory = self.parse_file("/proc/meminfo", parse::memory);
         truncate_report(Report {
-            hostname: self.read("/proc/sys/kernel/hostname", |name| name.trim().to_owned()),
-            uptime_s: self.read("/proc/uptime", parse::whole_seconds),
-            cpu_permille: processors.permille_since(before),
-            load_percent: self.read("/proc/loadavg", parse::load_percent),
+            hostname: self.parse_file("/proc/sys/kernel/hostname", |name| name.trim().to_owned()),
+            uptime_s: self.parse_file("/proc/uptime", parse::uptime_seconds),
+            cpu_permille: processors.busy_permille_since(before),
+            load_percent: self.parse_file("/proc/loadavg", parse::load_percent),
             processes: process_count(),
             memory_kb: memory.total_kb,
             memory_used_kb: memory.total_kb.saturating_sub(memory.available_kb),
             swap_kb: memory.swap_kb,
             swap_used_kb: memory.swap_kb.saturating_sub(memory.swap_free_kb),
-            file_systems: self.read("/proc/self/mounts", file_systems),
-            network_cards: self.read("/proc/net/dev", network_cards),
-            failed_units: self.units.failed(),
+            file_systems: self.parse_file("/proc/self/mounts", file_systems),
+            network_cards: self.parse_file("/proc/net/dev", network_cards),
+            failed_units: self.units.failed_units(),
         })
     }
 
     /// Parses the beginning of a file; an empty text if it cannot be read.
-    fn read<T>(&mut self, path: &str, parse: impl FnOnce(&str) -> T) -> T {
+    fn parse_file<T>(&mut self, path: &str, parse: impl FnOnce(&str) -> T) -> T {
         self.buffer.clear();
         if let Ok(file) = File::open(path) {
             // What was read before an error is still right.
@@ -86,7 +86,7 @@ fn file_systems(mounts: &str) -> Vec<FileSystem> {
 /// The cards that have a device. What goes through bridges and containers also goes through these.
 fn network_cards(counters: &str) -> Vec<NetworkCard> {
     let has_device = |name: &str| Path::new("/sys/class/net").join(name).join("device").exists();
-    let mut cards: BTreeMap<String, NetworkCard> = parse::cards(counters)
+    let mut cards: BTreeMap<String, NetworkCard> = parse::network_cards(counters)
         .filter(|card| has_device(&card.name))
         .map(|card| (card.name.clone(), card))
         .collect();
@@ -113,7 +113,7 @@ mod tests {
     fn a_report_describes_this_machine() {
         let mut collector = Collector::new();
         assert_ne!(collector.cpu_times, CpuTimes::default());
-        let report = collector.report();
+        let report = collector.collect_report();
         assert!(
             report.memory_kb > report.memory_used_kb && report.memory_used_kb > 0,
             "{report:?}"
@@ -123,6 +123,6 @@ mod tests {
             "{report:?}"
         );
         assert!(report.cpu_permille <= 1000, "{report:?}");
-        assert!(collector.report().cpu_permille <= 1000);
+        assert!(collector.collect_report().cpu_permille <= 1000);
     }
 }

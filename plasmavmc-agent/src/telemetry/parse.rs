@@ -12,7 +12,7 @@ pub struct CpuTimes {
 }
 
 impl CpuTimes {
-    pub fn permille_since(self, before: Self) -> u32 {
+    pub fn busy_permille_since(self, before: Self) -> u32 {
         let busy = self.busy.saturating_sub(before.busy);
         let total = self.total.saturating_sub(before.total);
         let permille = busy.saturating_mul(1000).checked_div(total).unwrap_or(0);
@@ -24,7 +24,7 @@ impl CpuTimes {
 pub fn cpu_times(stat: &str) -> CpuTimes {
     let line = stat.lines().next().unwrap_or_default();
     // Time of guests, which comes behind these, is also part of `user` and `nice`.
-    let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).map(number).collect();
+    let ticks: Vec<u64> = line.split_whitespace().skip(1).take(8).map(number_or_zero).collect();
     let total: u64 = ticks.iter().sum();
     // `idle`, and `iowait`, in which a processor is idle as well.
     let idle: u64 = ticks.iter().skip(3).take(2).sum();
@@ -53,13 +53,13 @@ pub fn memory(meminfo: &str) -> MemInfo {
             Some("SwapFree:") => &mut memory.swap_free_kb,
             _ => continue,
         };
-        *field = words.next().map_or(0, number);
+        *field = words.next().map_or(0, number_or_zero);
     }
     memory
 }
 
-pub fn whole_seconds(uptime: &str) -> u64 {
-    uptime.split('.').next().map_or(0, number)
+pub fn uptime_seconds(uptime: &str) -> u64 {
+    uptime.split('.').next().map_or(0, number_or_zero)
 }
 
 /// `0.25 0.10 ...` is 25: the kernel always writes two decimals.
@@ -76,22 +76,22 @@ pub fn disk_mounts(mounts: &str) -> Vec<String> {
         let (device, path) = (words.next()?, words.next()?);
         // Loop devices are files on other disks, and those of snaps are always full.
         let is_disk = device.starts_with("/dev/") && !device.starts_with("/dev/loop");
-        (is_disk && seen.insert(device)).then(|| unescaped(&path))
+        (is_disk && seen.insert(device)).then(|| unescape_mount_path(&path))
     };
     mounts.lines().filter_map(disk).collect()
 }
 
 /// The kernel writes white space and backslashes as octal numbers.
-fn unescaped(path: &str) -> String {
+fn unescape_mount_path(path: &str) -> String {
     let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
     let replace = |path: String, (escape, text): (&str, &str)| path.replace(escape, text);
     escapes.into_iter().fold(path.to_owned(), replace)
 }
 
-pub fn cards(dev: &str) -> impl Iterator<Item = NetworkCard> {
+pub fn network_cards(dev: &str) -> impl Iterator<Item = NetworkCard> {
     dev.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;
-        let counters: Vec<u64> = counters.split_whitespace().map(number).collect();
+        let counters: Vec<u64> = counters.split_whitespace().map(number_or_zero).collect();
         Some(NetworkCard {
             name: name.trim().to_owned(),
             received_bytes: *counters.first()?,
@@ -101,7 +101,7 @@ pub fn cards(dev: &str) -> impl Iterator<Item = NetworkCard> {
     })
 }
 
-fn number(text: &str) -> u64 {
+fn number_or_zero(text: &str) -> u64 {
     text.parse().unwrap_or(0)
 }
 
@@ -113,10 +113,10 @@ mod tests {
     fn the_use_of_processors_is_that_between_two_reports() {
         let before = cpu_times("cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 2 3\n");
         assert_eq!(before, CpuTimes { busy: 200, total: 1000 });
-        assert_eq!(before.permille_since(CpuTimes::default()), 200);
+        assert_eq!(before.busy_permille_since(CpuTimes::default()), 200);
         let after = cpu_times("cpu  150 0 125 725 100 0 0 0 50 0\n");
-        assert_eq!(after.permille_since(before), 750);
-        assert_eq!(before.permille_since(before), 0);
+        assert_eq!(after.busy_permille_since(before), 750);
+        assert_eq!(before.busy_permille_since(before), 0);
         assert_eq!(cpu_times(""), CpuTimes::default());
     }
 
@@ -131,7 +131,7 @@ mod tests {
         };
         assert_eq!(memory(text), expected);
         assert_eq!(load_percent("12.05 0.10 0.01 1/99 1234\n"), 1205);
-        assert_eq!(whole_seconds("350735.47 234388.90\n"), 350_735);
+        assert_eq!(uptime_seconds("350735.47 234388.90\n"), 350_735);
     }
 
     #[test]
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn the_counters_of_network_cards_are_found() {
         let dev = "Inter-|   Receive  |  Transmit\n face |bytes packets errs\n  eth0: 5000 40 0 0 0 0 0 0 700 30 0 0 0 0 0 0\n";
-        let found: Vec<NetworkCard> = cards(dev).collect();
+        let found: Vec<NetworkCard> = network_cards(dev).collect();
         assert_eq!(found.len(), 1);
         assert_eq!((found[0].received_bytes, found[0].sent_bytes), (5000, 700));
     }

@@ -15,20 +15,20 @@ const MAX_OUTPUT_BYTES: u64 = 64 * 1024;
 pub struct UnitMonitor {
     queried_at: Option<Instant>,
     pending_query: Option<Child>,
-    failed: Vec<String>,
+    failed_units: Vec<String>,
 }
 
 impl UnitMonitor {
-    pub fn failed(&mut self) -> Vec<String> {
-        self.poll_query();
+    pub fn failed_units(&mut self) -> Vec<String> {
+        self.poll_systemctl();
         if self.pending_query.is_none() && self.queried_at.is_none_or(|at| at.elapsed() >= QUERY_INTERVAL) {
             self.queried_at = Some(Instant::now());
-            self.pending_query = spawn_query();
+            self.pending_query = spawn_systemctl();
         }
-        self.failed.clone()
+        self.failed_units.clone()
     }
 
-    fn poll_query(&mut self) {
+    fn poll_systemctl(&mut self) {
         let Some(mut child) = self.pending_query.take() else {
             return;
         };
@@ -44,7 +44,7 @@ impl UnitMonitor {
                 let mut text = String::new();
                 let answer = child.stdout.take().map(|answer| answer.take(MAX_OUTPUT_BYTES));
                 if answer.is_some_and(|mut answer| answer.read_to_string(&mut text).is_ok()) {
-                    self.failed = parse_units(&text);
+                    self.failed_units = parse_units(&text);
                 }
             }
             Ok(Some(_)) | Err(_) => {}
@@ -52,7 +52,7 @@ impl UnitMonitor {
     }
 }
 
-fn spawn_query() -> Option<Child> {
+fn spawn_systemctl() -> Option<Child> {
     if !Path::new("/run/systemd/system").exists() {
         return None;
     }

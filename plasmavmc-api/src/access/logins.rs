@@ -74,7 +74,7 @@ impl PasswordChecker {
     }
 
     /// Fails unless the user exists and has this password.
-    async fn check<T>(
+    async fn verify<T>(
         &self,
         request: &Request<T>,
         name: &str,
@@ -82,7 +82,7 @@ impl PasswordChecker {
         password: &str,
     ) -> Result<(), ApiError> {
         let limit_key = [
-            RateLimitKey::Address(address_of(request)),
+            RateLimitKey::Address(client_address(request)),
             RateLimitKey::User(UserName::new(name).ok()),
         ];
         limit_key
@@ -126,7 +126,7 @@ impl PasswordChecker {
     }
 }
 
-fn address_of<T>(request: &Request<T>) -> IpAddr {
+fn client_address<T>(request: &Request<T>) -> IpAddr {
     client_network(
         request
             .remote_addr()
@@ -134,22 +134,22 @@ fn address_of<T>(request: &Request<T>) -> IpAddr {
     )
 }
 
-fn new_id() -> Result<TokenId, ApiError> {
+fn new_token_id() -> Result<TokenId, ApiError> {
     Ok(TokenId::new(&Uuid::new_v4().simple().to_string()[..16])?)
 }
 
-fn user_named(view: &ClusterView, name: &str) -> Option<(UserName, User)> {
+fn find_user(view: &ClusterView, name: &str) -> Option<(UserName, User)> {
     let name = UserName::new(name).ok()?;
     let user = view.users.get(&name)?.value.clone();
     Some((name, user))
 }
 
-fn owner(name: UserName, user: &User) -> LoginOwner {
+fn login_owner(name: UserName, user: &User) -> LoginOwner {
     let created_at_ms = user.created_at_ms;
     LoginOwner::User { name, created_at_ms }
 }
 
-fn identity<T>(request: &Request<T>) -> Result<&Identity, ApiError> {
+fn caller_identity<T>(request: &Request<T>) -> Result<&Identity, ApiError> {
     request.extensions().get().ok_or(ApiError::NotLoggedIn)
 }
 
@@ -158,7 +158,7 @@ pub async fn set_password(
     passwords: &PasswordChecker,
     request: &Request<SetPasswordRequest>,
 ) -> Result<(), ApiError> {
-    let (caller, browser) = (identity(request)?, request.extensions().get::<BrowserLogin>());
+    let (caller, browser) = (caller_identity(request)?, request.extensions().get::<BrowserLogin>());
     let SetPasswordRequest {
         name,
         password,
@@ -168,31 +168,34 @@ pub async fn set_password(
         return Err(Rejection::needs_admin("set another user's password".to_owned()).into());
     }
     if !password.is_empty() && !PASSWORD_LENGTH.contains(&password.chars().count()) {
-        return Err(ApiError::field("password", "must have 8 to 256 characters"));
+        return Err(ApiError::invalid_field("password", "must have 8 to 256 characters"));
     }
     member.backend.catch_up().await?;
     let unknown = || ApiError::UserNotFound(name.clone());
-    let (name, user) = member.backend.read(|view| user_named(view, name)).ok_or_else(unknown)?;
+    let (name, user) = member
+        .backend
+        .read_view(|view| find_user(view, name))
+        .ok_or_else(unknown)?;
     if browser.is_some() && caller.name == name.as_str() && user.password_hash.is_some() {
         match passwords
-            .check(request, name.as_str(), Some(&user), current_password)
+            .verify(request, name.as_str(), Some(&user), current_password)
             .await
         {
             Err(ApiError::Browser(BrowserLoginError::WrongPassword)) => {
-                return Err(ApiError::field("current_password", "is incorrect"));
+                return Err(ApiError::invalid_field("current_password", "is incorrect"));
             }
             checked => checked?,
         }
     }
     if caller.role < Role::Admin {
         // Rate-limited, because hashing delays other callers.
-        passwords.count_attempt(&RateLimitKey::Address(address_of(request)))?;
+        passwords.count_attempt(&RateLimitKey::Address(client_address(request)))?;
     }
     let password_hash = match password.as_str() {
         "" => None,
         password => Some(passwords.hash(password).await?),
     };
-    let owner = owner(name.clone(), &user);
+    let owner = login_owner(name.clone(), &user);
     let ends = |login: &Login| login.owner == owner && browser.is_none_or(|own| own.login.browser != login.browser);
     let changed = member.backend.change(|view| {
         let stored = view
@@ -215,12 +218,12 @@ pub async fn set_password(
 }
 
 pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<LoginLink, ApiError> {
-    let (caller, browser) = (identity(request)?, request.extensions().get::<BrowserLogin>());
-    let (id, secret, authority) = (new_id()?, Secret::generate(), member.ca_fingerprint());
+    let (caller, browser) = (caller_identity(request)?, request.extensions().get::<BrowserLogin>());
+    let (id, secret, authority) = (new_token_id()?, Secret::generate(), member.ca_fingerprint());
     let created = member.backend.change_returning(|view| {
         // Whoever has the old key could get a login that outlives it.
         super::authority::check_no_key_rotation(view)?;
-        let mut write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
+        let mut write = Transaction::new().expect_unchanged(Key::CONFIG, view.config.get(&SingletonId));
         let link = match browser {
             Some(BrowserLogin { id, login }) => {
                 // The login is rewritten, so that a concurrent revocation notices the new link and revokes it too.
@@ -237,8 +240,8 @@ pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<Log
             None => Login {
                 // The names of root and of hosts have a space, and those of users none.
                 owner: match UserName::new(caller.name.as_str()) {
-                    Ok(_) => user_named(view, &caller.name)
-                        .map(|(name, user)| owner(name, &user))
+                    Ok(_) => find_user(view, &caller.name)
+                        .map(|(name, user)| login_owner(name, &user))
                         .ok_or(ApiError::LoginRefused)?,
                     Err(_) => LoginOwner::Root(caller.name.clone()),
                 },
@@ -249,7 +252,7 @@ pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<Log
                 authority: authority.clone(),
             },
         };
-        Ok((Some(logins::add(view, &id, &link, write)), link.expires_at_ms))
+        Ok((Some(logins::add_login(view, &id, &link, write)), link.expires_at_ms))
     });
     let expires_at_ms = created.await?;
     let code = format!("{id}.{}", secret.reveal());
@@ -269,18 +272,18 @@ pub async fn log_in(
     request: &Request<LogInRequest>,
 ) -> Result<Response<LogInResponse>, ApiError> {
     let LogInRequest { name, password, code } = request.get_ref();
-    let (id, for_page, for_cookie) = (new_id()?, Secret::generate(), Secret::generate());
+    let (id, for_page, for_cookie) = (new_token_id()?, Secret::generate(), Secret::generate());
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
     if code.is_empty() {
         member.backend.catch_up().await?;
-        let found = member.backend.read(|view| user_named(view, name));
+        let found = member.backend.read_view(|view| find_user(view, name));
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));
         passwords
-            .check(request, name, found.as_ref().map(|(_, user)| user), password)
+            .verify(request, name, found.as_ref().map(|(_, user)| user), password)
             .await?;
         let (name, user) = found.ok_or(BrowserLoginError::WrongPassword)?;
         let login = Login {
-            owner: owner(name.clone(), &user),
+            owner: login_owner(name.clone(), &user),
             kind: LoginKind::Browser,
             secret_sha256,
             expires_at_ms: wall_ms() + BROWSER_TTL_MS,
@@ -294,7 +297,7 @@ pub async fn log_in(
                 Key::User(name.clone()),
                 stored.ok_or(BrowserLoginError::WrongPassword)?.revision,
             );
-            Ok(Some(logins::add(view, &id, &login, write)))
+            Ok(Some(logins::add_login(view, &id, &login, write)))
         });
         added.await?;
     } else {
@@ -302,7 +305,7 @@ pub async fn log_in(
         let exchanged = member.backend.change(|view| {
             let link =
                 find_link(view, code).filter(|link| logins::principal(view, link, &authority, wall_ms()).is_some());
-            let write = link.and_then(|link| logins::exchange(view, link, &id, secret_sha256, wall_ms()));
+            let write = link.and_then(|link| logins::redeem_link(view, link, &id, secret_sha256, wall_ms()));
             write.map(Some).ok_or(BrowserLoginError::LinkRefused.into())
         });
         exchanged.await?;
@@ -372,7 +375,7 @@ mod tests {
         let passwords = PasswordChecker::default();
         let alice = RateLimitKey::User(UserName::new("alice").ok());
         assert!((0..MAX_ATTEMPTS_PER_USER).all(|_| passwords.count_attempt(&alice).is_ok()));
-        let refused = passwords.check(&Request::new(()), "alice", None, "guess").await;
+        let refused = passwords.verify(&Request::new(()), "alice", None, "guess").await;
         assert_eq!(refused, Err(BrowserLoginError::TooManyAttempts.into()));
     }
 }

@@ -20,7 +20,7 @@ use tonic::{Request, Response};
 
 use crate::access::{authority, logins};
 use crate::caller::Identity;
-use crate::error::{ApiError, RpcResult, respond};
+use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member};
 
 fn user_to_api(name: &UserName, user: &User) -> api::User {
@@ -47,7 +47,7 @@ fn limits_to_api(limits: &UserScope) -> api::Limits {
 
 fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError> {
     if role == Role::Admin {
-        return Err(ApiError::field(
+        return Err(ApiError::invalid_field(
             "only",
             "cannot be set for an admin: choose the role operator or viewer",
         ));
@@ -78,7 +78,7 @@ fn create_transaction(view: &ClusterView, name: &UserName, user: &User) -> Resul
     if let Some(unknown) = networks.find(|network| !view.networks.contains_key(*network)) {
         return Err(ApiError::NetworkNotFound(unknown.to_string()));
     }
-    let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
+    let write = Transaction::new().expect_unchanged(Key::CONFIG, view.config.get(&SingletonId));
     Ok(write.create(Entry::User(name.clone(), user.clone())))
 }
 
@@ -132,14 +132,14 @@ async fn delete(member: &Member, name: &str) -> Result<(), ApiError> {
 #[tonic::async_trait]
 impl UserService for Api {
     async fn create_user(&self, request: Request<CreateUserRequest>) -> RpcResult<CreateUserResponse> {
-        respond(create(&*self.member()?, request.get_ref()).await)
+        to_rpc_result(create(&*self.member()?, request.get_ref()).await)
     }
 
     async fn list_users(&self, _: Request<ListUsersRequest>) -> RpcResult<ListUsersResponse> {
         let member = self.member()?;
         let backend = &member.backend;
         backend.catch_up().await?;
-        let users = backend.read(|view| {
+        let users = backend.read_view(|view| {
             let users = view.users.iter();
             users.map(|(name, user)| user_to_api(name, &user.value)).collect()
         });
@@ -155,13 +155,13 @@ impl UserService for Api {
         let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
         let only = match &identity.scope {
             Scope::All => None,
-            Scope::Limited { user, .. } => self.member()?.backend.read(|view| {
+            Scope::Limited { user, .. } => self.member()?.backend.read_view(|view| {
                 let stored = view.users.get(user)?;
                 stored.value.only.as_ref().map(limits_to_api)
             }),
         };
         let has_password = self.member().is_ok_and(|member| {
-            member.backend.read(|view| {
+            member.backend.read_view(|view| {
                 let user = UserName::new(identity.name.as_str())
                     .ok()
                     .and_then(|name| view.users.get(&name));
@@ -182,7 +182,7 @@ impl UserService for Api {
     }
 
     async fn create_login_link(&self, request: Request<api::CreateLoginLinkRequest>) -> RpcResult<api::LoginLink> {
-        respond(logins::create_link(&*self.member()?, &request).await)
+        to_rpc_result(logins::create_link(&*self.member()?, &request).await)
     }
 
     async fn log_in(&self, request: Request<api::LogInRequest>) -> RpcResult<api::LogInResponse> {

@@ -46,10 +46,10 @@ fn alerts_to_api(alerts: Alerts) -> api::Alerts {
     }
 }
 
-fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
+fn update_config(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
     if let Some(webhook) = request.webhook {
         if !webhook.is_empty() && webhook_origin(&webhook).is_none() {
-            return Err(ApiError::field(
+            return Err(ApiError::invalid_field(
                 "webhook",
                 "must be a URL that starts with https:// or http://",
             ));
@@ -70,7 +70,7 @@ fn apply_request(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
     if let Some(mail) = &alerts.mail
         && let Err((field, problem)) = prepare_mail(mail, &AlertMessage::default())
     {
-        return Err(ApiError::field(format!("mail.{field}"), problem));
+        return Err(ApiError::invalid_field(format!("mail.{field}"), problem));
     }
     if alerts.webhook.is_none() && alerts.mail.is_none() {
         alerts.open.clear();
@@ -84,14 +84,14 @@ impl AlertService for Api {
     async fn get_alerts(&self, request: Request<GetAlertsRequest>) -> RpcResult<api::Alerts> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        Ok(Response::new(alerts_to_api(backend.read(stored_config))))
+        Ok(Response::new(alerts_to_api(backend.read_view(stored_config))))
     }
 
     async fn set_alerts(&self, request: Request<SetAlertsRequest>) -> RpcResult<api::Alerts> {
         let backend = self.backend(&request)?;
         let set = backend.change_returning(|view| {
-            let next = apply_request(stored_config(view), request.get_ref().clone())?;
-            let write = Transaction::new().expect_seen(Key::Alerts(SingletonId), view.alerts.get(&SingletonId));
+            let next = update_config(stored_config(view), request.get_ref().clone())?;
+            let write = Transaction::new().expect_unchanged(Key::Alerts(SingletonId), view.alerts.get(&SingletonId));
             Ok((Some(write.put(Entry::Alerts(SingletonId, next.clone()))), next))
         });
         Ok(Response::new(alerts_to_api(set.await?)))
@@ -100,7 +100,7 @@ impl AlertService for Api {
     async fn test_alerts(&self, request: Request<TestAlertsRequest>) -> RpcResult<TestAlertsResponse> {
         let backend = self.backend(&request)?;
         backend.catch_up().await?;
-        let (config, host) = backend.read(|view| (stored_config(view), view.host_name(backend.host)));
+        let (config, host) = backend.read_view(|view| (stored_config(view), view.host_name(backend.host)));
         let firing = vec!["this is a test alert; no action is required".to_owned()];
         let message = AlertMessage {
             host,
@@ -133,10 +133,10 @@ mod tests {
                 to: vec!["me@example.org".to_owned()],
             }),
         };
-        let first = apply_request(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
+        let first = update_config(Alerts::default(), request("smtps://one.lan", "rosebud")).unwrap();
         assert!(!format!("{:?}", alerts_to_api(first.clone())).contains("rosebud"));
         let password = |server| {
-            apply_request(first.clone(), request(server, ""))
+            update_config(first.clone(), request(server, ""))
                 .unwrap()
                 .mail
                 .unwrap()
@@ -147,7 +147,7 @@ mod tests {
             ["rosebud", ""]
         );
         for wrong in ["one.lan", "smtps://me:rosebud@one.lan"] {
-            assert!(apply_request(first.clone(), request(wrong, "")).is_err(), "{wrong}");
+            assert!(update_config(first.clone(), request(wrong, "")).is_err(), "{wrong}");
         }
     }
 }

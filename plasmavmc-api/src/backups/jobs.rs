@@ -28,9 +28,9 @@ pub async fn submit(
                 ..
             }
         );
-        let mut write = backend.admit(view, id, task, host)?;
+        let mut write = backend.admit_operation(view, id, task, host)?;
         if let Some(vm) = vm.filter(|_| is_snapshot) {
-            write = backend.scope.charge_snapshot(view, vm, write)?;
+            write = backend.scope.charge_snapshot_quota(view, vm, write)?;
         }
         let write = vm.into_iter().fold(write, |write, vm| key.record(write, vm, Some(id)));
         Ok((Some(write), id))
@@ -51,6 +51,6 @@ pub async fn submit_for_vm(
 }
 
 pub fn disk_task(view: &ClusterView, vm: VmId, work: DiskTask) -> Result<Task, ApiError> {
-    let name = VmDisks::resolve(view, vm)?.record.value.spec().name.clone();
+    let name = VmDisks::for_vm(view, vm)?.record.value.spec().name.clone();
     Ok(Task::Disks { vm, name, work })
 }

@@ -34,7 +34,7 @@ fn failed_precondition(reason: &'static str, message: impl Into<String>) -> ApiE
 }
 
 pub fn parse_name(field: &str, text: &str) -> Result<ShortName, ApiError> {
-    ShortName::new(text).map_err(|invalid: ValidationError| ApiError::field(field, format!("is an {invalid}")))
+    ShortName::new(text).map_err(|invalid: ValidationError| ApiError::invalid_field(field, format!("is an {invalid}")))
 }
 
 /// Formats a size for messages.
@@ -43,6 +43,6 @@ pub fn format_mib(bytes: u64) -> String {
 }
 
 /// A transaction that requires a key to be as the view shows it.
-fn unchanged(view: &ClusterView, key: &Key) -> Transaction {
+fn expect_unchanged(view: &ClusterView, key: &Key) -> Transaction {
     Transaction::new().expect(key.clone(), view.revision_of(key))
 }

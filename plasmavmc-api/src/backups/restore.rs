@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::{Predecessor, RestoreMode};
+use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
@@ -26,14 +26,14 @@ use crate::vms::vm_record;
 use crate::{ApiError, Backend, LocalHost, find_optional_host};
 
 /// The metadata of a backup, without disk contents.
-pub async fn describe(
+pub async fn read_manifest(
     host: &dyn LocalHost,
     backend: &Backend,
     target: &str,
     id: &str,
 ) -> Result<(ShortName, BackupManifest), ApiError> {
     backend.catch_up().await?;
-    let (target, _) = backend.read(|view| targets::find(view, target))?;
+    let (target, _) = backend.read_view(|view| targets::find(view, target))?;
     if id.is_empty() {
         return Err(rejection_error(
             Code::NotFound,
@@ -44,15 +44,20 @@ pub async fn describe(
     let mut saved = host
         .describe_backup(&targets::repository(backend, &target)?, id.to_owned())
         .await?;
-    saved.backup.vm = backend.read(|view| restored::current_id(view, saved.backup.vm));
+    saved.backup.vm = backend.read_view(|view| restored::current_vm_id(view, saved.backup.vm));
     Ok((target, saved))
 }
 
 /// A VM that is about to be created, switched off.
-pub fn new_record(view: &ClusterView, id: VmId, spec: VmSpec, number: Option<VmNumber>) -> Result<VmRecord, ApiError> {
+pub fn new_vm_record(
+    view: &ClusterView,
+    id: VmId,
+    spec: VmSpec,
+    number: Option<VmNumber>,
+) -> Result<VmRecord, ApiError> {
     restored::check_no_conflicts(view, id, &spec)?;
-    let number =
-        restored::choose_number(view, number).ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
+    let number = restored::choose_vm_number(view, number)
+        .ok_or_else(|| ApiError::Internal("all vmids are in use".to_owned()))?;
     Ok(VmRecord::from_fields(VmRecordFields {
         power: DesiredPower::Off,
         created_at_ms: wall_ms(),
@@ -67,7 +72,7 @@ pub struct VmRestore<'a> {
     name: &'a VmName,
     purpose: RestoreMode,
     /// The VM that it replaces.
-    pub predecessor: Option<&'a Predecessor>,
+    pub predecessor: Option<&'a ReplacedVm>,
     /// Whether its disks and drives may use images of the cluster.
     pub uses_images: bool,
 }
@@ -83,12 +88,16 @@ impl<'a> VmRestore<'a> {
         }
     }
 
-    pub fn with_predecessor(self, predecessor: Option<&'a Predecessor>) -> Self {
+    pub fn with_predecessor(self, predecessor: Option<&'a ReplacedVm>) -> Self {
         Self { predecessor, ..self }
     }
 
     /// The record of the restored VM, and notes on how it differs from the backup.
-    pub fn record(self, view: &ClusterView, saved: &BackupManifest) -> Result<(VmRecord, Vec<String>), ApiError> {
+    pub fn build_vm_record(
+        self,
+        view: &ClusterView,
+        saved: &BackupManifest,
+    ) -> Result<(VmRecord, Vec<String>), ApiError> {
         let mut view = Cow::Borrowed(view);
         if let Some(record) = self.vm_to_delete(&view) {
             check_deletion_protection(record.spec())?;
@@ -99,7 +108,7 @@ impl<'a> VmRestore<'a> {
             view.to_mut().images.clear();
         }
         restored::check_name_free(&view, self.name)?;
-        let old = settings::saved_record(saved)?;
+        let old = settings::backed_up_vm_record(saved)?;
         let spec = match self.predecessor {
             Some(predecessor) => predecessor.successor_spec(old.spec())?,
             None => old.spec().clone(),
@@ -107,7 +116,7 @@ impl<'a> VmRestore<'a> {
         let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
         let adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
         let number = (self.purpose == RestoreMode::Original).then_some(old.number());
-        let record = new_record(&view, self.id, adapted.spec, number)?;
+        let record = new_vm_record(&view, self.id, adapted.spec, number)?;
         let is_temporary = matches!(self.purpose, RestoreMode::Test | RestoreMode::Open);
         Ok((
             if is_temporary { record.into_temporary() } else { record },
@@ -142,15 +151,15 @@ pub fn check_disks_fit(vm_disks: &VmDisks<'_>, saved: &BackupManifest) -> Result
     }
 }
 
-pub async fn begin(
+pub async fn begin_restore(
     host: &dyn LocalHost,
     backend: &Backend,
     mut request: RestoreBackupRequest,
 ) -> Result<api::Operation, ApiError> {
     let key = IdempotencyKey::new("RestoreBackup", &std::mem::take(&mut request.request_id), &request)?;
-    let (target, saved) = describe(host, backend, &request.target, &request.id).await?;
+    let (target, saved) = read_manifest(host, backend, &request.target, &request.id).await?;
     if request.temporary && request.new_name.is_empty() {
-        return Err(ApiError::field("new_name", "is required for a temporary VM"));
+        return Err(ApiError::invalid_field("new_name", "is required for a temporary VM"));
     }
     let new_id = VmId::from_uuid(Uuid::new_v4());
     let heartbeat_ages = backend.read_with_heartbeats(|_, heartbeat_ages| heartbeat_ages.clone());
@@ -165,7 +174,7 @@ pub async fn begin(
             Some(old) => {
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
-                    check_disks_fit(&VmDisks::resolve(view, old_id)?, &saved)?;
+                    check_disks_fit(&VmDisks::for_vm(view, old_id)?, &saved)?;
                     let task = jobs::disk_task(view, old_id, DiskTask::Restore { target, backup })?;
                     return Ok((task, backend.host));
                 }
@@ -182,10 +191,10 @@ pub async fn begin(
                 succeeds,
             },
         };
-        let predecessor = succeeds.then(|| Predecessor::of(view, old_id));
+        let predecessor = succeeds.then(|| ReplacedVm::from_view(view, old_id));
         let (record, _) = VmRestore::new((vm, &name), purpose)
             .with_predecessor(predecessor.as_ref())
-            .record(view, &saved)?;
+            .build_vm_record(view, &saved)?;
         let only = find_optional_host(view, &request.host)?;
         let host = restored::choose_host(view, &heartbeat_ages, &record, only)?;
         Ok((Task::Disks { vm, name, work }, host))
@@ -207,7 +216,7 @@ fn check_replaceable(
              or specify that VM to replace its disks"
         );
         return Err(rejection(Code::FailedPrecondition, "VM_EXISTS", message)
-            .with("vm", name)
+            .with_detail("vm", name)
             .into());
     }
     let (host, is_online) = host_status(view, old.id());
@@ -226,7 +235,7 @@ fn check_replaceable(
         _ => return Ok(()),
     };
     Err(rejection(Code::FailedPrecondition, reason, message)
-        .with("vm", name)
+        .with_detail("vm", name)
         .into())
 }
 

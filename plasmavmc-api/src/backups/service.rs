@@ -21,7 +21,7 @@ use tonic::{Request, Response};
 
 use super::jobs::{submit, submit_for_vm};
 use super::{restore, settings, targets};
-use crate::error::{RpcResult, respond};
+use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::{Api, ApiError, Backend, LocalHost};
 
@@ -29,13 +29,13 @@ use crate::{Api, ApiError, Backend, LocalHost};
 pub const SHORT_ID_LEN: usize = 8;
 
 /// Changes nothing if the VM is deleted.
-pub fn edit_state(
+pub fn edit_backup_state(
     view: &ClusterView,
     vm: VmId,
     target: &ShortName,
     change: impl FnOnce(&mut BackupState),
 ) -> Transaction {
-    snapshots::edit(view, vm, |points| {
+    snapshots::edit_restore_points(view, vm, |points| {
         change(points.backups.entry(target.clone()).or_default())
     })
     .unwrap_or_default()
@@ -44,17 +44,17 @@ pub fn edit_state(
 /// The backups in a target, oldest first.
 pub async fn list(host: &dyn LocalHost, backend: &Backend, target: &str) -> Result<(ShortName, Vec<Backup>), ApiError> {
     backend.catch_up().await?;
-    let (name, target) = backend.read(|view| targets::find(view, target))?;
+    let (name, target) = backend.read_view(|view| targets::find(view, target))?;
     let mut backups = host.list_backups(&target.repository).await?;
     for backup in &mut backups {
-        backup.vm = backend.read(|view| restored::current_id(view, backup.vm));
+        backup.vm = backend.read_view(|view| restored::current_vm_id(view, backup.vm));
     }
     Ok((name, backups))
 }
 
 fn backup_states(view: &ClusterView, record: &VmRecord, problems: &BySubject<Problem>) -> Vec<api::BackupState> {
     let vm = record.id();
-    let plans = backups::plans_of(view, record);
+    let plans = backups::plans_for_vm(view, record);
     let mut states = snapshots::restore_points(view, vm).backups;
     let blank = api::BackupState {
         vm_id: vm.to_string(),
@@ -98,21 +98,21 @@ impl Api {
     ) -> RpcResult<BackupSettings> {
         let backend = &self.member()?.backend;
         backend.change(|view| decide(view).map(Some)).await?;
-        Ok(Response::new(backend.read(targets::settings)))
+        Ok(Response::new(backend.read_view(targets::settings_to_api)))
     }
 }
 
 #[tonic::async_trait]
 impl BackupService for Api {
     async fn add_backup_target(&self, request: Request<AddBackupTargetRequest>) -> RpcResult<AddBackupTargetResponse> {
-        respond(targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
     }
 
     async fn confirm_backup_key(&self, request: Request<ConfirmBackupKeyRequest>) -> RpcResult<api::BackupTarget> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
-        self.change_backup_settings(|view| targets::confirm_key(view, name, key))
+        self.change_backup_settings(|view| targets::confirm_repository_key(view, name, key))
             .await?;
-        let (name, target) = self.member()?.backend.read(|view| targets::find(view, name))?;
+        let (name, target) = self.member()?.backend.read_view(|view| targets::find(view, name))?;
         Ok(Response::new(targets::target_to_api(&name, &target)))
     }
 
@@ -129,11 +129,11 @@ impl BackupService for Api {
                 reads_data: request.reads_data,
             };
             // This server may be a witness.
-            let hosts = peers::hosts(view).map(|(host, ..)| host);
+            let hosts = peers::vm_host_addresses(view).map(|(host, ..)| host);
             let host = hosts.min_by_key(|host| *host != backend.host).unwrap_or(backend.host);
             Ok((Task::Repository { target, work }, host))
         };
-        respond(submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await)
+        to_rpc_result(submit(&backend, &IdempotencyKey::new("", "", &())?, choose).await)
     }
 
     async fn set_backup_plan(&self, request: Request<api::BackupPlan>) -> RpcResult<BackupSettings> {
@@ -149,10 +149,10 @@ impl BackupService for Api {
     async fn get_backup_settings(&self, request: Request<GetBackupSettingsRequest>) -> RpcResult<BackupSettings> {
         let backend = self.backend(&request)?;
         if backend.scope.is_limited() {
-            return Err(ApiError::from(Rejection::needs_full_view("view backup targets and plans")).into());
+            return Err(ApiError::from(Rejection::needs_all_vm_access("view backup targets and plans")).into());
         }
         backend.catch_up().await?;
-        Ok(Response::new(backend.read(targets::settings)))
+        Ok(Response::new(backend.read_view(targets::settings_to_api)))
     }
 
     async fn list_backup_states(
@@ -161,11 +161,11 @@ impl BackupService for Api {
     ) -> RpcResult<ListBackupStatesResponse> {
         let (backend, id) = (self.backend(&request)?, &request.get_ref().id);
         backend.catch_up().await?;
-        let mut states: Vec<api::BackupState> = backend.read(|view| {
+        let mut states: Vec<api::BackupState> = backend.read_view(|view| {
             let only = backend.find_optional_vm(view, id)?;
             let matches_filter = |record: &&VmRecord| {
                 let is_visible =
-                    backend.scope.can_see(view, record.id()) && only.is_none_or(|only| only == record.id());
+                    backend.scope.can_see_vm(view, record.id()) && only.is_none_or(|only| only == record.id());
                 is_visible && backups::has_data_to_back_up(record)
             };
             let problems = backups::problems(view, wall_ms());
@@ -188,13 +188,13 @@ impl BackupService for Api {
             backend.scope.require_no_disk_quota(view, "create backups")?;
             Ok(DiskTask::Backup { target, plan: None })
         };
-        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
     }
 
     async fn list_backups(&self, request: Request<ListBackupsRequest>) -> RpcResult<ListBackupsResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let (target, mut backups) = list(&*self.member()?.local, &backend, &request.target).await?;
-        backend.read(|view| {
+        backend.read_view(|view| {
             let id = request.id.as_str();
             let known = backend.find_vm(view, id).ok();
             // Also those of an earlier VM with this name.
@@ -203,7 +203,7 @@ impl BackupService for Api {
                     .iter()
                     .any(|it| it == id)
             };
-            let is_visible = |backup: &Backup| !backend.scope.is_limited() || backend.scope.can_see(view, backup.vm);
+            let is_visible = |backup: &Backup| !backend.scope.is_limited() || backend.scope.can_see_vm(view, backup.vm);
             backups.retain(|backup| is_visible(backup) && (known == Some(backup.vm) || matches_filter(backup)));
         });
         let shown = |backup: Backup| VmBackup {
@@ -223,7 +223,8 @@ impl BackupService for Api {
 
     async fn delete_backup(&self, request: Request<DeleteBackupRequest>) -> RpcResult<DeleteBackupResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
-        let (target, saved) = restore::describe(&*self.member()?.local, &backend, &request.target, &request.id).await?;
+        let (target, saved) =
+            restore::read_manifest(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, &target)?;
         self.member()?.local.delete_backup(&repository, id.clone()).await?;
@@ -233,7 +234,7 @@ impl BackupService for Api {
         };
         let exists = |view: &ClusterView| snapshots::restore_points(view, vm).backups.contains_key(&target);
         backend
-            .change(|view| Ok(exists(view).then(|| edit_state(view, vm, &target, forget))))
+            .change(|view| Ok(exists(view).then(|| edit_backup_state(view, vm, &target, forget))))
             .await?;
         Ok(Response::new(DeleteBackupResponse {}))
     }
@@ -247,15 +248,17 @@ impl BackupService for Api {
             backend.scope.require_no_disk_quota(view, "test backups")?;
             Ok(DiskTask::Test { target })
         };
-        respond(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), work).await)
     }
 
     async fn restore_backup(&self, request: Request<RestoreBackupRequest>) -> RpcResult<Operation> {
-        respond(restore::begin(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(
+            restore::begin_restore(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await,
+        )
     }
 
     async fn restore_settings(&self, request: Request<RestoreSettingsRequest>) -> RpcResult<RestoreSettingsResponse> {
         let backend = self.backend(&request)?;
-        respond(settings::restore(&*self.member()?.local, &backend, &request.get_ref().name).await)
+        to_rpc_result(settings::restore(&*self.member()?.local, &backend, &request.get_ref().name).await)
     }
 }

@@ -14,9 +14,9 @@ use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
 use plasmavmc_types::{BackupManifest, DesiredPower, Network, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
-use super::restore::{describe, new_record};
+use super::restore::{new_vm_record, read_manifest};
 use super::service::list;
-use super::{failed_precondition, rejection_error, unchanged};
+use super::{expect_unchanged, failed_precondition, rejection_error};
 use crate::vms::vm_record;
 use crate::{ApiError, Backend, LocalHost};
 
@@ -29,7 +29,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let record = vm_record(view, vm)?.with_spec(spec.clone())?;
     let vms = view
         .vm_records()
-        .filter(|record| !record.is_deleted() && !backups::is_temporary(record));
+        .filter(|record| !record.is_deleted() && !backups::is_temporary_vm(record));
     let keys = [Key::CONFIG, Key::Alerts(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
@@ -57,7 +57,7 @@ fn parse_file<T: serde::de::DeserializeOwned>(saved: &BackupManifest, file: &str
     serde_json::from_slice(bytes).map_err(|error| failed_precondition("REPOSITORY_DAMAGED", format!("{file}: {error}")))
 }
 
-pub fn saved_record(saved: &BackupManifest) -> Result<VmRecord, ApiError> {
+pub fn backed_up_vm_record(saved: &BackupManifest) -> Result<VmRecord, ApiError> {
     parse_file(saved, VM_FILE)
 }
 
@@ -74,7 +74,7 @@ pub async fn restore(
             format!("backup target {target} contains no backups"),
         )
     };
-    let (_, saved) = describe(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
+    let (_, saved) = read_manifest(host, backend, target.as_str(), &all.last().ok_or_else(none)?.id).await?;
     let (mut entries, mut answer) = (Vec::new(), RestoreSettingsResponse::default());
     for (key, value) in parse_file::<BTreeMap<String, Value>>(&saved, CLUSTER_FILE)? {
         match Key::parse(key.as_bytes()).and_then(|key| key.decode(value.to_string().as_bytes()).ok()) {
@@ -89,7 +89,7 @@ pub async fn restore(
         match entry {
             Entry::VmRecord(vm, record) if !record.spec().own_volumes().is_empty() => {
                 let newest = all.iter().rfind(|backup| backup.vm == vm);
-                if backend.read(|view| !view.vms.contains_key(&vm)) {
+                if backend.read_view(|view| !view.vms.contains_key(&vm)) {
                     answer.vms.push(MissingVm {
                         name: record.spec().name.to_string(),
                         backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
@@ -124,7 +124,10 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
                 return Ok((None, None));
             }
             config.ssh_keys.clone_from(&old.ssh_keys);
-            (unchanged(view, &key).put(config), "the SSH keys for new VMs".to_owned())
+            (
+                expect_unchanged(view, &key).put(config),
+                "the SSH keys for new VMs".to_owned(),
+            )
         }
         Entry::Network(name, network) => {
             let Some(write) = restore_network(view, network)? else {
@@ -154,7 +157,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
                 ),
                 None => (old.power(), "has no disks"),
             };
-            let record = new_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
+            let record = new_vm_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
             (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
         }
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
@@ -175,7 +178,8 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         nics.any(|nic| matches!(&nic.network, plasmavmc_types::NicNetwork::Named(named) if named == name))
     };
     // Bridged networks are kept: their bridges depend on the new hosts.
-    let stays = |existing: &Network| existing == network || network.private().is_none() || view.vm_records().any(uses);
+    let stays =
+        |existing: &Network| existing == network || network.as_private().is_none() || view.vm_records().any(uses);
     if view.networks.get(name).is_some_and(|existing| stays(&existing.value)) {
         return Ok(None);
     }
@@ -185,7 +189,7 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
         .map(|other| &other.value)
         .filter(|other| other.name != *name);
     let collides = |other: &&Network| {
-        let both = other.private().zip(network.private());
+        let both = other.as_private().zip(network.as_private());
         both.is_some_and(|(one, other)| {
             one.number == other.number || one.subnet.contains(&other.subnet) || other.subnet.contains(&one.subnet)
         })
@@ -195,6 +199,6 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
             "NETWORK_CONFLICT",
             format!("conflicts with network {}", other.name),
         )),
-        None => Ok(Some(unchanged(view, &key).put(network.clone()))),
+        None => Ok(Some(expect_unchanged(view, &key).put(network.clone()))),
     }
 }

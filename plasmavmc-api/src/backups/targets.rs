@@ -15,7 +15,7 @@ use plasmavmc_types::{
 };
 use rand::distr::{Alphanumeric, SampleString};
 
-use super::{failed_precondition, parse_name, rejection_error, unchanged};
+use super::{expect_unchanged, failed_precondition, parse_name, rejection_error};
 use crate::{ApiError, Backend, LocalHost};
 
 /// 190 bits.
@@ -42,7 +42,7 @@ pub fn find(view: &ClusterView, text: &str) -> Result<(ShortName, BackupTarget),
 }
 
 pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, ApiError> {
-    Ok(backend.read(|view| find(view, target.as_str()))?.1.repository)
+    Ok(backend.read_view(|view| find(view, target.as_str()))?.1.repository)
 }
 
 pub fn target_to_api(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
@@ -55,11 +55,14 @@ pub fn target_to_api(name: &ShortName, target: &BackupTarget) -> api::BackupTarg
     }
 }
 
-pub fn settings(view: &ClusterView) -> BackupSettings {
+pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
     let plan = |(name, plan): (&ShortName, &BackupPlan)| api::BackupPlan {
         name: name.to_string(),
         target: plan.target.to_string(),
-        vms: backups::named_vms(view, plan).iter().map(ToString::to_string).collect(),
+        vms: backups::plan_vm_names(view, plan)
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         labels: plan
             .labels
             .iter()
@@ -115,17 +118,21 @@ pub async fn add(
         existing => Ok(existing.map(|existing| existing.revision)),
     };
     backend.catch_up().await?;
-    let is_new = backend.read(check)?.is_none();
-    open_or_create(host, &repository, is_given).await?;
+    let is_new = backend.read_view(check)?.is_none();
+    ensure_repository(host, &repository, is_given).await?;
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
         vms.filter(|vm| is_new && snapshots::restore_points(view, *vm).backups.contains_key(&name))
             .collect()
     };
     // An earlier target of this name may have been another repository.
-    for vm in backend.read(stale) {
+    for vm in backend.read_view(stale) {
         backend
-            .change(|view| Ok(snapshots::edit(view, vm, |points| drop(points.backups.remove(&name)))))
+            .change(|view| {
+                Ok(snapshots::edit_restore_points(view, vm, |points| {
+                    drop(points.backups.remove(&name))
+                }))
+            })
             .await?;
     }
     let target = BackupTarget {
@@ -147,7 +154,7 @@ pub async fn add(
     })
 }
 
-async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
+async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_key: bool) -> Result<(), ApiError> {
     // A given key implies an existing repository. A typo must not create an empty one.
     let opened = if has_key {
         host.list_backups(repository).await.map(drop)
@@ -166,7 +173,7 @@ async fn open_or_create(host: &dyn LocalHost, repository: &Repository, has_key: 
     }
 }
 
-pub fn confirm_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
+pub fn confirm_repository_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {
     let (name, target) = find(view, name)?;
     match target.repository.key == key {
         true => Ok(backups::edit_target(view, &name, Transaction::new(), |target| {
@@ -181,16 +188,16 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let mut plans = view.backup_plans.iter();
     let why = match plans.find(|(_, plan)| plan.value.target == name) {
         Some((plan, _)) => format!("backup target {name} is in use by backup plan {plan}: delete the plan first"),
-        None if backups::is_in_use(view, &name) => {
+        None if backups::is_target_in_use(view, &name) => {
             format!("backup target {name} is in use by an operation: wait for it to finish")
         }
-        None => return Ok(delete(view, Key::BackupTarget(name))),
+        None => return Ok(delete_store_key(view, Key::BackupTarget(name))),
     };
     Err(failed_precondition("TARGET_IN_USE", why))
 }
 
-fn delete(view: &ClusterView, key: Key) -> Transaction {
-    unchanged(view, &key).delete(key)
+fn delete_store_key(view: &ClusterView, key: Key) -> Transaction {
+    expect_unchanged(view, &key).delete(key)
 }
 
 pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Transaction, ApiError> {
@@ -211,7 +218,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
     let label = |(key, value): (&String, &String)| {
         LabelKey::new(key.as_str()).and_then(|key| Ok((key, LabelValue::new(value.as_str())?)))
     };
-    let labels = checks.take("labels", requested.labels.iter().map(label).collect());
+    let labels = checks.ok_or_record("labels", requested.labels.iter().map(label).collect());
     let keep = Retention {
         last: requested.keep_last,
         daily: requested.keep_daily,
@@ -228,7 +235,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
     if requested.parallel > MAX_CONCURRENCY {
         checks.reject("parallel", format!("must be at most {MAX_CONCURRENCY}"));
     }
-    let plan = checks.finish(BackupPlan {
+    let plan = checks.into_result(BackupPlan {
         target: target.clone(),
         vms: vm_ids.keys().cloned().collect(),
         vm_ids,
@@ -272,7 +279,7 @@ pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiErr
     let name = parse_name("name", name)?;
     let message = format!("backup plan {name} not found");
     match view.backup_plans.contains_key(&name) {
-        true => Ok(delete(view, Key::BackupPlan(name))),
+        true => Ok(delete_store_key(view, Key::BackupPlan(name))),
         false => Err(rejection_error(Code::NotFound, "PLAN_NOT_FOUND", message)),
     }
 }

@@ -57,7 +57,7 @@ pub async fn apply(
     }
     if let Some(needs) = plan.changes.iter().find(|change| !change.summary.needs.is_empty()) {
         let error = EnvironmentError::OptionRequired {
-            what: title(needs),
+            what: change_title(needs),
             needs: needs.summary.needs.clone(),
             reason: needs.summary.reason.clone(),
         };
@@ -71,7 +71,7 @@ pub async fn apply(
         return Ok(stream::iter([Ok(first)]).boxed());
     }
     let permit = backend.watch_permit()?;
-    let running = begin(&backend, &plan, &caller.name).await?;
+    let running = begin_operation(&backend, &plan, &caller.name).await?;
     let id = running.id;
     let run = ApplyRun {
         running,
@@ -95,16 +95,16 @@ pub async fn apply(
 }
 
 /// A change in a few words: `vm web`.
-fn title(change: &RenderedChange) -> String {
+fn change_title(change: &RenderedChange) -> String {
     format!("{} {}", change.summary.kind, change.summary.name)
 }
 
 /// Stores the operation and the objects that it is about to create, so that none is orphaned if this server dies.
-async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<RunningOperation, ApiError> {
-    if backend.read(|view| view.hosts.get(&backend.host).is_some_and(|host| host.is_witness())) {
+async fn begin_operation(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<RunningOperation, ApiError> {
+    if backend.read_view(|view| view.hosts.get(&backend.host).is_some_and(|host| host.is_witness())) {
         return Err(ApiError::Witness);
     }
-    let begins = backend.engine.begin(|view, id| {
+    let begins = backend.engine.begin_local_operation(|view, id| {
         check_apply_limits(backend, view)?;
         let is_same = |task: &Task| matches!(task, Task::ApplyEnvironment { environment } if *environment == plan.name);
         let mut jobs = view.operations.values().map(|job| &job.value);
@@ -127,7 +127,7 @@ async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<Runn
         let task = Task::ApplyEnvironment {
             environment: plan.name.clone(),
         };
-        let write = backend.admit(view, id, task, backend.host)?;
+        let write = backend.admit_operation(view, id, task, backend.host)?;
         let mut next = match existing {
             Some(existing) => without_missing_objects(view, &existing.value),
             None => Environment {
@@ -141,7 +141,7 @@ async fn begin(backend: &Backend, plan: &RenderedPlan, who: &str) -> Result<Runn
         next.objects.extend(plan.creates.iter().cloned());
         (next.applied_at_ms, next.applied_by) = (wall_ms(), who.to_owned());
         Ok(write
-            .expect_seen(Key::Environment(plan.name.clone()), existing)
+            .expect_unchanged(Key::Environment(plan.name.clone()), existing)
             .put(next))
     });
     begins.await
@@ -170,7 +170,7 @@ fn belongs_to_others(view: &ClusterView, scope: &Scope, existing: &Environment) 
         EnvironmentObject::Vm { id, .. } => Some(*id),
         _ => None,
     });
-    vms.clone().next().is_some() && !vms.any(|vm| scope.can_see(view, vm))
+    vms.clone().next().is_some() && !vms.any(|vm| scope.can_see_vm(view, vm))
 }
 
 /// The work on one environment.
@@ -195,7 +195,7 @@ impl ApplyRun {
         let work = async {
             self.report_progress();
             self.apply_stages().await;
-            self.outcome()?;
+            self.check_no_failures()?;
             Ok(String::new())
         };
         let ended = self
@@ -203,11 +203,11 @@ impl ApplyRun {
             .run(work)
             .await
             .map_err(|error| match error.reason.as_str() {
-                operations::CANCELLED => EnvironmentError::Cancelled(self.name.to_string()).into(),
-                operations::HOST_LOST => EnvironmentError::HostLost(self.name.to_string()).into(),
+                operations::REASON_CANCELLED => EnvironmentError::Cancelled(self.name.to_string()).into(),
+                operations::REASON_HOST_LOST => EnvironmentError::HostLost(self.name.to_string()).into(),
                 _ => ApiError::Failed(error),
             });
-        self.progress.end(ended.map(drop).map_err(Status::from));
+        self.progress.close_streams(ended.map(drop).map_err(Status::from));
     }
 
     fn report_progress(&self) {
@@ -216,10 +216,10 @@ impl ApplyRun {
             self.progress.finished_count(),
             self.changes.len()
         );
-        self.running.reporter.step(step, 0);
+        self.running.reporter.begin_step(step, 0);
     }
 
-    fn outcome(&self) -> Result<(), ApiError> {
+    fn check_no_failures(&self) -> Result<(), ApiError> {
         let failures = self.progress.failures();
         let Some((first, why)) = failures.first() else {
             return Ok(());
@@ -228,7 +228,7 @@ impl ApplyRun {
             1 => String::new(),
             count => format!(" (and {} more)", count - 1),
         };
-        let failed = format!("{}: {why}{more}", title(&self.changes[*first]));
+        let failed = format!("{}: {why}{more}", change_title(&self.changes[*first]));
         let environment = self.name.to_string();
         Err(EnvironmentError::Incomplete { environment, failed }.into())
     }
@@ -237,10 +237,10 @@ impl ApplyRun {
         for stage in 0..=2 {
             let has_failed = !self.progress.failures().is_empty();
             let changes = self.changes.iter().enumerate();
-            let changes = changes.filter(|(_, change)| change.action.stage() == stage);
+            let changes = changes.filter(|(_, change)| change.action.apply_stage() == stage);
             if has_failed {
                 let why = "not deleted because other changes failed";
-                changes.for_each(|(index, _)| self.progress.report(index, State::Skipped, why));
+                changes.for_each(|(index, _)| self.progress.set_change_state(index, State::Skipped, why));
                 continue;
             }
             let works: Vec<_> = changes
@@ -252,18 +252,21 @@ impl ApplyRun {
 
     async fn apply_change(&self, index: usize, change: &RenderedChange) {
         if let Err(failed) = self.progress.wait_for_prerequisites(&change.after).await {
-            let why = format!("{} failed", title(&self.changes[failed]));
-            self.progress.report(index, State::Skipped, why);
+            let why = format!("{} failed", change_title(&self.changes[failed]));
+            self.progress.set_change_state(index, State::Skipped, why);
             return;
         }
-        self.progress.report(index, State::Running, "");
+        self.progress.set_change_state(index, State::Running, "");
         let outcome = match &change.action {
             ApiAction::RunScript(script) => self.run_script(index, script).await,
-            work => self.execute_action(index, work).await.map_err(scripts::without_output),
+            work => self
+                .execute_action(index, work)
+                .await
+                .map_err(scripts::failure_without_output),
         };
         match outcome {
-            Ok(text) => self.progress.report(index, State::Done, text),
-            Err((status, output)) => self.progress.fail(index, &status, output),
+            Ok(text) => self.progress.set_change_state(index, State::Done, text),
+            Err((status, output)) => self.progress.mark_failed(index, &status, output),
         }
         self.report_progress();
     }

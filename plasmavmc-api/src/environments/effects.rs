@@ -26,11 +26,11 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(90);
 
 #[async_trait]
 pub trait ApplyEffects: Debug + Send + Sync {
-    /// Refuses what [`Self::pull`] would refuse.
+    /// Refuses what [`Self::pull_image`] would refuse.
     fn preview_pull(&self, request: &PullImageRequest) -> Result<ExpectedImage, ApiError>;
 
     /// Begins to pull an image.
-    async fn pull(&self, request: PullImageRequest) -> Result<api::Operation, Status>;
+    async fn pull_image(&self, request: PullImageRequest) -> Result<api::Operation, Status>;
 
     /// Runs a script as root in a guest. `log`: the file there that keeps its output.
     async fn run_script(
@@ -58,7 +58,7 @@ pub struct ApiEffects {
 }
 
 impl ApiEffects {
-    fn request<T>(&self, message: T) -> Request<T> {
+    fn request_as_caller<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.extensions_mut().insert(self.identity.clone());
         request
@@ -66,7 +66,7 @@ impl ApiEffects {
 }
 
 /// The arguments of the shell that runs a script.
-fn arguments(script: String, log: Option<String>) -> Vec<String> {
+fn shell_arguments(script: String, log: Option<String>) -> Vec<String> {
     let words = ["-c", WRAPPER_SCRIPT, "sh"].map(str::to_owned);
     words.into_iter().chain([log.unwrap_or_default(), script]).collect()
 }
@@ -77,8 +77,8 @@ impl ApplyEffects for ApiEffects {
         images::preview_pull(&*self.api.member()?, self.identity.role, request.clone())
     }
 
-    async fn pull(&self, request: PullImageRequest) -> Result<api::Operation, Status> {
-        Ok(self.api.pull_image(self.request(request)).await?.into_inner())
+    async fn pull_image(&self, request: PullImageRequest) -> Result<api::Operation, Status> {
+        Ok(self.api.pull_image(self.request_as_caller(request)).await?.into_inner())
     }
 
     async fn run_script(
@@ -91,12 +91,16 @@ impl ApplyEffects for ApiEffects {
         let request = ExecInGuestRequest {
             id: vm,
             program: "/bin/sh".to_owned(),
-            arguments: arguments(script, log),
+            arguments: shell_arguments(script, log),
             input: Vec::new(),
             timeout_s,
         };
         let ran = async {
-            let mut answer = self.api.exec_in_guest(self.request(request)).await?.into_inner();
+            let mut answer = self
+                .api
+                .exec_in_guest(self.request_as_caller(request))
+                .await?
+                .into_inner();
             let (mut output, mut has_succeeded) = (Vec::new(), false);
             while let Some(message) = answer.next().await {
                 let message = message?;
@@ -122,10 +126,10 @@ mod tests {
     use std::path::Path;
     use std::process::{Child, Command, Stdio};
 
-    use super::arguments;
+    use super::shell_arguments;
 
     fn begin(script: &str, log: &Path) -> Child {
-        let arguments = arguments(script.to_owned(), Some(log.display().to_string()));
+        let arguments = shell_arguments(script.to_owned(), Some(log.display().to_string()));
         let mut shell = Command::new("/bin/sh");
         shell.args(arguments).stdout(Stdio::piped()).spawn().unwrap()
     }

@@ -31,12 +31,12 @@ use tonic::{Request, Response};
 use crate::Api;
 use crate::backend::Backend;
 use crate::caller::Identity;
-use crate::error::{ApiError, EnvironmentError, RpcResult, respond};
+use crate::error::{ApiError, EnvironmentError, RpcResult, to_rpc_result};
 use crate::vms::service::redact_spec;
 
 pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, ApiError> {
     backend.catch_up().await?;
-    let environments = backend.read(|view| {
+    let environments = backend.read_view(|view| {
         let environments = view.environments.values();
         environments
             .filter_map(|stored| environment_to_api(&backend.scope, view, &stored.value))
@@ -48,7 +48,7 @@ pub(super) async fn list(backend: &Backend) -> Result<ListEnvironmentsResponse, 
 /// Whether an object is visible to the caller. Only VMs have owners.
 fn is_visible(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> bool {
     match object {
-        EnvironmentObject::Vm { id, .. } => scope.can_see(view, *id),
+        EnvironmentObject::Vm { id, .. } => scope.can_see_vm(view, *id),
         EnvironmentObject::Network(_) | EnvironmentObject::Image(_) => true,
     }
 }
@@ -102,7 +102,7 @@ pub(super) async fn forget(backend: &Backend, name: &str) -> Result<(), ApiError
         let is_vm = |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { .. });
         next.objects
             .retain(|object| !(is_vm(object) && is_visible(&backend.scope, view, object)));
-        next.scripts.retain(|done| !backend.scope.can_see(view, done.vm));
+        next.scripts.retain(|done| !backend.scope.can_see_vm(view, done.vm));
         Ok(Some(write.put(next)))
     });
     forgets.await
@@ -135,7 +135,7 @@ impl Api {
 impl EnvironmentService for Api {
     async fn plan_environment(&self, request: Request<PlanEnvironmentRequest>) -> RpcResult<EnvironmentPlan> {
         let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
-        respond(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
+        to_rpc_result(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
     }
 
     type ApplyEnvironmentStream = apply::ApplyStream;
@@ -146,14 +146,14 @@ impl EnvironmentService for Api {
     ) -> RpcResult<Self::ApplyEnvironmentStream> {
         let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
         let caller = effects.identity.clone();
-        respond(apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await)
+        to_rpc_result(apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await)
     }
 
     async fn list_environments(
         &self,
         request: Request<ListEnvironmentsRequest>,
     ) -> RpcResult<ListEnvironmentsResponse> {
-        respond(list(&self.backend(&request)?).await)
+        to_rpc_result(list(&self.backend(&request)?).await)
     }
 
     async fn forget_environment(

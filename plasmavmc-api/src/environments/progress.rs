@@ -40,7 +40,7 @@ struct ChangeStatus {
 }
 
 impl ChangeStatus {
-    fn has_reached(&self, until: ChangeStage) -> bool {
+    fn has_reached_stage(&self, until: ChangeStage) -> bool {
         self.state == State::Done || (self.is_created && until == ChangeStage::Created)
     }
 
@@ -74,7 +74,7 @@ impl ApplyTracker {
         }))
     }
 
-    fn update(&self, change: usize, edit: impl FnOnce(&mut ChangeStatus)) {
+    fn edit_status(&self, change: usize, edit: impl FnOnce(&mut ChangeStatus)) {
         self.0.send_modify(|latest| {
             latest.version += 1;
             let version = latest.version;
@@ -85,23 +85,23 @@ impl ApplyTracker {
         });
     }
 
-    pub fn report(&self, change: usize, state: State, text: impl Into<String>) {
+    pub fn set_change_state(&self, change: usize, state: State, text: impl Into<String>) {
         let text = text.into();
         let is_changed = |entry: &ChangeStatus| entry.state != state || entry.text != text;
         if self.0.borrow().changes.get(change).is_some_and(is_changed) {
-            self.update(change, |entry| (entry.state, entry.text) = (state, text));
+            self.edit_status(change, |entry| (entry.state, entry.text) = (state, text));
         }
     }
 
     /// Says that the object exists now.
     pub fn mark_created(&self, change: usize) {
-        self.update(change, |entry| entry.is_created = true);
+        self.edit_status(change, |entry| entry.is_created = true);
     }
 
     /// `output`: what a script wrote last.
-    pub fn fail(&self, change: usize, status: &Status, output: String) {
+    pub fn mark_failed(&self, change: usize, status: &Status, output: String) {
         let error = to_operation_error(status);
-        self.update(change, |entry| {
+        self.edit_status(change, |entry| {
             (entry.state, entry.text) = (State::Failed, output);
             entry.error = Some(error);
         });
@@ -110,7 +110,7 @@ impl ApplyTracker {
     /// Waits for the changes that have to come first. If one of them fails, returns it.
     pub async fn wait_for_prerequisites(&self, after: &[Prerequisite]) -> Result<(), usize> {
         let verdict = |latest: &ApplyTrackerState| {
-            let lacks = |after: &&Prerequisite| !latest.changes[after.change].has_reached(after.until);
+            let lacks = |after: &&Prerequisite| !latest.changes[after.change].has_reached_stage(after.until);
             let mut lacking = after.iter().filter(lacks).peekable();
             if lacking.peek().is_none() {
                 return Some(Ok(()));
@@ -140,7 +140,7 @@ impl ApplyTracker {
     }
 
     /// Ends the streams of all clients.
-    pub fn end(&self, end: Result<(), Status>) {
+    pub fn close_streams(&self, end: Result<(), Status>) {
         self.0.send_modify(|latest| latest.end = Some(end));
     }
 
@@ -225,11 +225,11 @@ mod tests {
         assert!(client.next().await.unwrap().is_ok());
         assert!(client.next().now_or_never().is_none());
         for step in 0..1000 {
-            progress.report(0, State::Running, format!("step {step}"));
+            progress.set_change_state(0, State::Running, format!("step {step}"));
         }
-        progress.report(0, State::Done, "");
-        progress.fail(1, &Status::aborted("no"), String::new());
-        progress.end(Err(Status::aborted("one has failed")));
+        progress.set_change_state(0, State::Done, "");
+        progress.mark_failed(1, &Status::aborted("no"), String::new());
+        progress.close_streams(Err(Status::aborted("one has failed")));
         let rest: Vec<_> = client.collect().await;
         let entry = |index: usize| rest[index].as_ref().map(|entry| (entry.change, entry.state())).unwrap();
         assert_eq!(rest.len(), 3);
@@ -246,10 +246,10 @@ mod tests {
         progress.mark_created(0);
         progress.mark_created(1);
         assert!(progress.wait_for_prerequisites(&after).now_or_never().is_none());
-        progress.report(1, State::Done, "");
+        progress.set_change_state(1, State::Done, "");
         assert_eq!(progress.wait_for_prerequisites(&after).await, Ok(()));
         // It exists, although its start has failed since.
-        progress.fail(0, &Status::aborted("no"), String::new());
+        progress.mark_failed(0, &Status::aborted("no"), String::new());
         assert_eq!(progress.wait_for_prerequisites(&after).await, Ok(()));
         let done = [Prerequisite {
             change: 0,

@@ -29,7 +29,7 @@ const MAX_MESSAGE_BYTES: usize = 1024;
 /// The longest description of all fields together.
 const MAX_VIOLATIONS_BYTES: usize = 4096;
 /// The domain of the reasons.
-pub const DOMAIN: &str = "plasmavmc";
+pub const ERROR_DOMAIN: &str = "plasmavmc";
 const NO_QUORUM_REMEDY: &str = "start the servers that are down, or repair the network between them; use `stale` to read \
      this server's last known state";
 /// When to retry a call to a server that has just started.
@@ -44,8 +44,8 @@ pub enum ApiError {
     Starting,
     #[error("{0}")]
     Invalid(#[from] ValidationError),
-    #[error("{field} {problem}")]
-    Field { field: String, problem: String },
+    #[error("{invalid_field} {problem}")]
+    Field { invalid_field: String, problem: String },
     #[error("VM {0} not found")]
     VmNotFound(String),
     #[error("host {0} not found")]
@@ -71,7 +71,7 @@ pub enum ApiError {
     Forwarded(OperationError, Bytes),
     #[error("pool {0} not found, or its host is unreachable")]
     PoolNotFound(PoolName),
-    #[error("{}: {}", .0.title(), error_of(.0).map_or("the operation was cancelled", |error| &error.message))]
+    #[error("{}: {}", .0.title(), operation_error(.0).map_or("the operation was cancelled", |error| &error.message))]
     OperationEnded(Box<Operation>),
     #[error("operation {operation} is still in progress ({step}): wait for it to finish")]
     StillInProgress { operation: OperationId, step: String },
@@ -139,7 +139,7 @@ pub enum ApiError {
     AlertNotSent(String),
     #[error(
         "permission denied: the role {needed} is required, but {who} has the role {role}. {}",
-        role_remedy(*needed, who)
+        missing_role_remedy(*needed, who)
     )]
     RoleTooLow { who: String, role: Role, needed: Role },
     #[error("user {0} not found")]
@@ -332,7 +332,7 @@ impl ClusterError {
 }
 
 /// The remedy for a missing role. Nobody has to become an admin for a single call.
-fn role_remedy(role: Role, who: &str) -> String {
+fn missing_role_remedy(role: Role, who: &str) -> String {
     match role {
         Role::Admin => "Ask an admin, or run this as root on a host".to_owned(),
         role => format!("An admin can add {who} again with the role {role}"),
@@ -358,13 +358,13 @@ fn unreachable_hosts_note(unreachable_hosts: &[String]) -> String {
 }
 
 fn operation_code_and_reason(operation: &Operation) -> (Code, &str) {
-    match error_of(operation) {
-        Some(error) => (code_of(error.code), &error.reason),
+    match operation_error(operation) {
+        Some(error) => (code_from_number(error.code), &error.reason),
         None => (Code::Aborted, "OPERATION_CANCELLED"),
     }
 }
 
-fn error_of(operation: &Operation) -> Option<&OperationError> {
+fn operation_error(operation: &Operation) -> Option<&OperationError> {
     match &operation.state {
         OperationState::Failed(error) => Some(error),
         _ => None,
@@ -393,14 +393,14 @@ fn kv_code_and_reason(error: &KvError) -> (Code, &'static str) {
 
 pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
 
-pub fn respond<T>(result: Result<T, impl Into<Status>>) -> RpcResult<T> {
+pub fn to_rpc_result<T>(result: Result<T, impl Into<Status>>) -> RpcResult<T> {
     result.map(tonic::Response::new).map_err(Into::into)
 }
 
 impl ApiError {
-    pub fn field(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        let (field, problem) = (field.into(), problem.into());
-        Self::Field { field, problem }
+    pub fn invalid_field(invalid_field: impl Into<String>, problem: impl Into<String>) -> Self {
+        let (invalid_field, problem) = (invalid_field.into(), problem.into());
+        Self::Field { invalid_field, problem }
     }
 
     /// The table: code and reason of each error.
@@ -416,10 +416,10 @@ impl ApiError {
             ApiError::NetworkNameTaken(_) | ApiError::UserNameTaken(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             ApiError::NetworkInUse { .. } => (Code::FailedPrecondition, "NETWORK_IN_USE"),
             ApiError::RequestIdReused(_) => (Code::AlreadyExists, "REQUEST_ID_REUSED"),
-            ApiError::Rejected(rejection) => (code_of(rejection.code.number()), rejection.reason),
+            ApiError::Rejected(rejection) => (code_from_number(rejection.code.grpc_number()), rejection.reason),
             ApiError::OperationEnded(operation) => operation_code_and_reason(operation),
             ApiError::PoolNotFound(_) => (Code::NotFound, "POOL_NOT_FOUND"),
-            ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_of(error.code), &error.reason),
+            ApiError::Failed(error) | ApiError::Forwarded(error, _) => (code_from_number(error.code), &error.reason),
             ApiError::StillInProgress { .. } => (Code::DeadlineExceeded, "STILL_IN_PROGRESS"),
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
             ApiError::Kv(error) => kv_code_and_reason(error),
@@ -513,13 +513,13 @@ impl ApiError {
                 .iter()
                 .map(|problem| (problem.field.clone(), problem.problem.clone()))
                 .collect(),
-            ApiError::Field { field, problem } => vec![(field.clone(), problem.clone())],
+            ApiError::Field { invalid_field, problem } => vec![(invalid_field.clone(), problem.clone())],
             _ => Vec::new(),
         }
     }
 }
 
-fn code_of(number: u32) -> Code {
+fn code_from_number(number: u32) -> Code {
     i32::try_from(number).map_or(Code::Unknown, Code::from_i32)
 }
 
@@ -557,7 +557,7 @@ impl From<ApiError> for Status {
             return Status::with_details(code, &refusal.message, details.clone());
         }
         let metadata: HashMap<_, _> = error.metadata().into_iter().collect();
-        let mut details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+        let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
         if matches!(error, ApiError::Starting) {
             details.set_retry_info(Some(STARTUP_RETRY_DELAY));
         }
@@ -596,7 +596,10 @@ impl From<AdmissionError> for ApiError {
     fn from(error: AdmissionError) -> Self {
         match error {
             AdmissionError::Invalid(invalid) => Self::Invalid(invalid),
-            AdmissionError::Field { field, problem } => Self::Field { field, problem },
+            AdmissionError::Field {
+                field: invalid_field,
+                problem,
+            } => Self::Field { invalid_field, problem },
             AdmissionError::Rejected(rejection) => Self::Rejected(rejection),
         }
     }

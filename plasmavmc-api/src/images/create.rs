@@ -6,13 +6,13 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::CreateImageRequest;
 use plasmavmc_store::peers::NodeRpcClient;
 
-use super::forward;
+use super::forward_to_host;
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
 
-pub fn find_source(backend: &Backend, request: &CreateImageRequest) -> Result<SourceDisk, ApiError> {
-    backend.read(|view| {
+pub fn find_source_disk(backend: &Backend, request: &CreateImageRequest) -> Result<SourceDisk, ApiError> {
+    backend.read_view(|view| {
         let vm = backend.find_vm(view, &request.vm)?;
         let requested = request.generation;
         let current = view.vm_record(vm).map_or(0, |record| record.generation().get());
@@ -24,13 +24,13 @@ pub fn find_source(backend: &Backend, request: &CreateImageRequest) -> Result<So
 }
 
 /// Forwards the call to the host that has the disk.
-pub async fn dispatch(
+pub async fn forward_to_disk_host(
     member: &Member,
     backend: &Backend,
     request: CreateImageRequest,
 ) -> Result<api::Operation, ApiError> {
     backend.catch_up().await?;
-    let holder = find_source(backend, &request)?.host;
+    let holder = find_source_disk(backend, &request)?.host;
     let call = |mut server: NodeRpcClient| async move { server.create_image(backend.forwarded_request(request)).await };
-    forward(member, holder, call).await
+    forward_to_host(member, holder, call).await
 }

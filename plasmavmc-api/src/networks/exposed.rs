@@ -14,7 +14,7 @@ use std::{io, mem};
 use chainfire::transport;
 use chainfire::transport::{Address as Listen, BindError};
 use futures::{Stream, StreamExt, future};
-use plasmavmc_core::networks::exposed::{ForwardTarget, targets};
+use plasmavmc_core::networks::exposed::{ForwardTarget, forward_targets};
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -77,9 +77,9 @@ impl PortForwarder {
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
             revision.borrow_and_update();
-            let desired = self.member.backend.read(targets);
+            let desired = self.member.backend.read_view(forward_targets);
             if desired != applied || retry.is_some_and(|retry| Instant::now() >= retry) {
-                let warnings = self.apply(&desired).await;
+                let warnings = self.reconcile_listeners(&desired).await;
                 retry = (!warnings.is_empty()).then(|| Instant::now() + BIND_RETRY_INTERVAL);
                 self.set_warnings(warnings);
                 applied = desired;
@@ -92,7 +92,7 @@ impl PortForwarder {
     }
 
     /// Closes and opens ports. Returns what cannot be opened, and why.
-    async fn apply(&mut self, desired: &BTreeMap<NonZeroU16, ForwardTarget>) -> Vec<String> {
+    async fn reconcile_listeners(&mut self, desired: &BTreeMap<NonZeroU16, ForwardTarget>) -> Vec<String> {
         let open = mem::take(&mut self.open).into_iter();
         let (open, closed): (BTreeMap<_, _>, BTreeMap<_, _>) =
             open.partition(|(number, port)| desired.get(number) == Some(&port.target));
@@ -109,11 +109,11 @@ impl PortForwarder {
             match self.bind(*number).await {
                 Ok(listener) => {
                     let mut task = JoinSet::new();
-                    task.spawn(task::boxed(accept(Arc::clone(&self.member), listener, *target)));
+                    task.spawn(task::boxed(accept_clients(Arc::clone(&self.member), listener, *target)));
                     self.open.insert(*number, PortListener { target: *target, task });
                 }
                 Err(error) => {
-                    let vm = self.member.backend.read(|view| view.vm_name(target.vm));
+                    let vm = self.member.backend.read_view(|view| view.vm_name(target.vm));
                     warnings.push(format!("cannot forward port {number} to VM {vm} on this host: {error}"));
                 }
             }
@@ -138,7 +138,7 @@ impl PortForwarder {
 }
 
 /// Accepts the clients of one port.
-async fn accept(member: Arc<Member>, listener: TcpListener, target: ForwardTarget) {
+async fn accept_clients(member: Arc<Member>, listener: TcpListener, target: ForwardTarget) {
     let permits = PermitPool::new(MAX_CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
@@ -150,7 +150,7 @@ async fn accept(member: Arc<Member>, listener: TcpListener, target: ForwardTarge
             Ok((client, address)) => {
                 // The connection of a client that is over its limit is closed.
                 if let Some(permit) = permits.try_acquire(Some(address)) {
-                    connections.spawn(task::boxed(serve(Arc::clone(&member), permit, target, client)));
+                    connections.spawn(task::boxed(serve_client(Arc::clone(&member), permit, target, client)));
                 }
             }
             Err(error) => {
@@ -162,32 +162,34 @@ async fn accept(member: Arc<Member>, listener: TcpListener, target: ForwardTarge
 }
 
 /// Serves one client to its end. Its permit lasts until both sides have closed.
-async fn serve(member: Arc<Member>, _permit: ClientPermit, target: ForwardTarget, client: TcpStream) {
+async fn serve_client(member: Arc<Member>, _permit: ClientPermit, target: ForwardTarget, client: TcpStream) {
     transport::set_socket_options(&client);
     let (sender, input) = mpsc::channel(QUEUE_DEPTH);
-    let ended = match connect::open_exposed(&member, client.peer_addr().ok(), target, ReceiverStream::new(input)).await
-    {
-        Ok(output) => copy(client, sender, output).await.map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
-    };
+    let ended =
+        match connect::open_exposed_port(&member, client.peer_addr().ok(), target, ReceiverStream::new(input)).await {
+            Ok(output) => copy_both_ways(client, sender, output)
+                .await
+                .map_err(|error| error.to_string()),
+            Err(error) => Err(error.to_string()),
+        };
     if let Err(error) = ended {
         tracing::debug!(vm = %target.vm, port = %target.port, %error, "connection on a forwarded port closed");
     }
 }
 
 /// Copies bytes both ways. Returns once both sides have closed, or one is gone.
-async fn copy(
+async fn copy_both_ways(
     client: impl AsyncRead + AsyncWrite,
     guest: mpsc::Sender<ConnectRequest>,
     output: impl Stream<Item = Result<ConnectResponse, Status>> + Unpin,
 ) -> io::Result<()> {
     let (from_client, to_client) = tokio::io::split(client);
-    future::try_join(receive(from_client, guest), send(to_client, output)).await?;
+    future::try_join(copy_to_guest(from_client, guest), copy_to_client(to_client, output)).await?;
     Ok(())
 }
 
 /// From the client to the guest, which sees the end when `guest` is dropped.
-async fn receive(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<ConnectRequest>) -> io::Result<()> {
+async fn copy_to_guest(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<ConnectRequest>) -> io::Result<()> {
     let guest_left = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
@@ -206,7 +208,7 @@ async fn receive(mut client: impl AsyncRead + Unpin, guest: mpsc::Sender<Connect
     }
 }
 
-async fn send(
+async fn copy_to_client(
     mut client: impl AsyncWrite + Unpin,
     mut guest: impl Stream<Item = Result<ConnectResponse, Status>> + Unpin,
 ) -> io::Result<()> {
@@ -231,7 +233,7 @@ mod tests {
         let (mut client, ours) = tokio::io::duplex(64);
         let (to_guest, mut guest) = mpsc::channel(QUEUE_DEPTH);
         let (guest_says, output) = mpsc::channel(QUEUE_DEPTH);
-        let copied = tokio::spawn(copy(ours, to_guest, ReceiverStream::new(output)));
+        let copied = tokio::spawn(copy_both_ways(ours, to_guest, ReceiverStream::new(output)));
         let mut received = Vec::new();
         if client_closes_first {
             client.write_all(b"question").await.unwrap();
@@ -265,7 +267,7 @@ mod tests {
         let (_client, ours) = tokio::io::duplex(64);
         let (to_guest, guest) = mpsc::channel(QUEUE_DEPTH);
         drop(guest);
-        let copied = timeout(SOON, copy(ours, to_guest, futures::stream::pending()));
+        let copied = timeout(SOON, copy_both_ways(ours, to_guest, futures::stream::pending()));
         assert_eq!(copied.await.unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

@@ -19,11 +19,11 @@ use tonic::{Request, Response};
 
 use crate::Api;
 use crate::backend::Backend;
-use crate::error::{ApiError, RpcResult, respond};
+use crate::error::{ApiError, RpcResult, to_rpc_result};
 
 pub(super) async fn list(backend: &Backend, stale: bool) -> Result<ListNetworksResponse, ApiError> {
-    backend.catch_up_unless(stale).await?;
-    let networks = backend.read(|view| {
+    backend.catch_up_unless_stale(stale).await?;
+    let networks = backend.read_view(|view| {
         let networks = view.networks.values();
         networks.map(|network| network_to_api(view, &network.value)).collect()
     });
@@ -51,7 +51,7 @@ fn network_to_api(view: &ClusterView, network: &Network) -> api::Network {
 }
 
 /// Commits a change based on the existing network of this name; `None` changes nothing.
-async fn change(
+async fn change_network(
     backend: &Backend,
     name: &ShortName,
     decide: impl Fn(&ClusterView, Option<&Stored<Network>>) -> Result<Option<Transaction>, ApiError> + Send + Sync,
@@ -60,14 +60,14 @@ async fn change(
         .change(|view| {
             let existing = view.networks.get(name);
             let write = decide(view, existing)?;
-            Ok(write.map(|write| write.expect_seen(Key::Network(name.clone()), existing)))
+            Ok(write.map(|write| write.expect_unchanged(Key::Network(name.clone()), existing)))
         })
         .await
 }
 
 pub(super) async fn create(backend: &Backend, requested: api::Network) -> Result<api::Network, ApiError> {
     let name = ShortName::new(requested.name.as_str())?;
-    change(backend, &name, |view, existing| {
+    change_network(backend, &name, |view, existing| {
         let network = parse(view, requested.clone())?;
         match existing {
             Some(existing) if existing.value == network => return Ok(None),
@@ -78,7 +78,7 @@ pub(super) async fn create(backend: &Backend, requested: api::Network) -> Result
         // Writing the settings as well lets only one network be created at a time, so that none gets the number, the
         // subnet or the VLAN of another.
         let settings = view.config.get(&SingletonId);
-        Ok(Some(write.expect_seen(Key::CONFIG, settings).put(view.settings())))
+        Ok(Some(write.expect_unchanged(Key::CONFIG, settings).put(view.settings())))
     })
     .await?;
     find(backend, &name).ok_or(ApiError::NetworkNotFound(requested.name))
@@ -87,7 +87,7 @@ pub(super) async fn create(backend: &Backend, requested: api::Network) -> Result
 /// Parses a network, keeping the values that the cluster assigned to an existing one of the same name.
 pub(super) fn parse(view: &ClusterView, requested: api::Network) -> Result<Network, ValidationError> {
     let existing = view.networks.iter().find(|(name, _)| name.as_str() == requested.name);
-    let free = || match existing.and_then(|(_, existing)| existing.value.private()) {
+    let free = || match existing.and_then(|(_, existing)| existing.value.as_private()) {
         Some(private) => Ok(private.clone()),
         None => allocate_private_network(view),
     };
@@ -105,7 +105,7 @@ pub(super) fn update_request(old: &api::Network, new: &api::Network) -> UpdateNe
 }
 
 fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
-    backend.read(|view| {
+    backend.read_view(|view| {
         let network = view.networks.get(name)?;
         Some(network_to_api(view, &network.value))
     })
@@ -115,13 +115,13 @@ fn find(backend: &Backend, name: &ShortName) -> Option<api::Network> {
 pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> Result<api::Network, ApiError> {
     let unknown = || ApiError::NetworkNotFound(request.name.clone());
     let name = ShortName::new(request.name.as_str()).map_err(|_| unknown())?;
-    change(backend, &name, |view, existing| {
+    change_network(backend, &name, |view, existing| {
         let existing = &existing.ok_or_else(unknown)?.value;
-        if existing.private().is_some() {
+        if existing.as_private().is_some() {
             let problem = format!(
                 "cannot be set: network {name} is a private (NAT) network, whose bridge is managed automatically"
             );
-            return Err(ApiError::field("bridge", problem));
+            return Err(ApiError::invalid_field("bridge", problem));
         }
         let mut next = api::Network::from(existing);
         if !request.bridge.is_empty() {
@@ -144,9 +144,9 @@ pub(super) async fn update(backend: &Backend, request: UpdateNetworkRequest) -> 
 pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError> {
     let unknown = || ApiError::NetworkNotFound(name.to_owned());
     let network = ShortName::new(name).map_err(|_| unknown())?;
-    change(backend, &network, |view, existing| {
+    change_network(backend, &network, |view, existing| {
         existing.ok_or_else(unknown)?;
-        match vm_using(view, &network) {
+        match vm_using_network(view, &network) {
             Some(vm) => Err(ApiError::NetworkInUse {
                 network: network.to_string(),
                 vm,
@@ -158,7 +158,7 @@ pub(super) async fn delete(backend: &Backend, name: &str) -> Result<(), ApiError
 }
 
 /// A VM that uses this network.
-fn vm_using(view: &ClusterView, network: &ShortName) -> Option<String> {
+fn vm_using_network(view: &ClusterView, network: &ShortName) -> Option<String> {
     let mut records = view.vm_records().filter(|record| !record.is_deleted());
     let uses = |network_of_nic: &NicNetwork| matches!(network_of_nic, NicNetwork::Named(name) if name == network);
     let user = records.find(|record| record.spec().nics.iter().any(|nic| uses(&nic.network)));
@@ -168,17 +168,17 @@ fn vm_using(view: &ClusterView, network: &ShortName) -> Option<String> {
 #[tonic::async_trait]
 impl NetworkService for Api {
     async fn list_networks(&self, request: Request<ListNetworksRequest>) -> RpcResult<ListNetworksResponse> {
-        respond(list(&self.backend(&request)?, request.get_ref().stale).await)
+        to_rpc_result(list(&self.backend(&request)?, request.get_ref().stale).await)
     }
 
     async fn create_network(&self, request: Request<CreateNetworkRequest>) -> RpcResult<api::Network> {
         let backend = self.backend(&request)?;
         let network = request.into_inner().network.unwrap_or_default();
-        respond(create(&backend, network).await)
+        to_rpc_result(create(&backend, network).await)
     }
 
     async fn update_network(&self, request: Request<UpdateNetworkRequest>) -> RpcResult<api::Network> {
-        respond(update(&self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(update(&self.backend(&request)?, request.into_inner()).await)
     }
 
     async fn delete_network(&self, request: Request<DeleteNetworkRequest>) -> RpcResult<DeleteNetworkResponse> {

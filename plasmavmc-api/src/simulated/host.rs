@@ -8,41 +8,41 @@ use std::time::Duration;
 use chainfire::kv::Kv;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::{ClusterView, Stored, VmView};
-use plasmavmc_core::vms::lifecycle::{AdmissionVerdict, verdict};
+use plasmavmc_core::vms::lifecycle::{AdmissionVerdict, admission_verdict};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, WriteError, commit};
 use plasmavmc_types::{
-    AttemptId, BootId, Capacity, DesiredPower, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo,
-    HostMode, InstanceNonce, ObservedState, Operation, OperationKind, OperationState, PauseCause, PoolName,
+    AttemptId, BootId, DesiredPower, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId,
+    HostInfo, HostMode, InstanceNonce, ObservedState, Operation, OperationKind, OperationState, PauseCause, PoolName,
     QemuProcess, Session, SessionState, Usage, VmId, VmRecord, VmStatus,
 };
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::Book;
+use super::RunningVms;
 
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
-pub struct Host {
+pub struct SimulatedHost {
     id: HostId,
     kv: Arc<dyn Kv>,
     cache: Cache,
-    book: Book,
+    running_vms: RunningVms,
     session: Session,
     session_revision: u64,
     sequence: u64,
 }
 
 /// The next step for one VM.
-struct Step {
+struct VmStep {
     write: Transaction,
     /// Whether its QEMU runs afterwards.
     runs: bool,
 }
 
-impl Host {
-    pub async fn open(id: HostId, kv: Arc<dyn Kv>, cache: Cache, book: Book) -> Self {
+impl SimulatedHost {
+    pub async fn open_session(id: HostId, kv: Arc<dyn Kv>, cache: Cache, running_vms: RunningVms) -> Self {
         let session = Session {
             epoch: Epoch::FIRST,
             instance: InstanceNonce::from_uuid(Uuid::new_v4()),
@@ -53,7 +53,7 @@ impl Host {
             id,
             kv,
             cache,
-            book,
+            running_vms,
             session,
             session_revision: 0,
             sequence: 1,
@@ -64,7 +64,7 @@ impl Host {
             .create(Entry::Heartbeat(id, host.heartbeat()));
         host.session_revision = commit(&*host.kv, write).await.unwrap().revision;
         host.cache
-            .wait_for_revision(host.session_revision, super::SOON)
+            .wait_for_revision(host.session_revision, super::WAIT_TIMEOUT)
             .await
             .unwrap();
         host
@@ -78,7 +78,7 @@ impl Host {
             sequence: HeartbeatSequence(self.sequence),
             lease_ms: 4000,
             failover_ms: 6000,
-            capacity: Capacity {
+            capacity: HostCapacity {
                 vcpus: 32,
                 memory_mb: 16_384,
             },
@@ -93,7 +93,7 @@ impl Host {
 
     pub async fn run(mut self, stop: CancellationToken) {
         let mut revision = self.cache.revision();
-        let mut heartbeats = tokio::time::interval(HEARTBEAT);
+        let mut heartbeats = tokio::time::interval(HEARTBEAT_INTERVAL);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -102,7 +102,7 @@ impl Host {
                 changed = revision.changed() => if changed.is_err() { return },
             }
             revision.borrow_and_update();
-            self.look().await;
+            self.reconcile_vms().await;
         }
     }
 
@@ -114,22 +114,26 @@ impl Host {
             .unwrap();
     }
 
-    async fn look(&self) {
+    async fn reconcile_vms(&self) {
         let placed: BTreeSet<VmId> = self.cache.read(|view| {
             let vms = view.vms.iter();
             let here = vms.filter(|(_, vm)| vm.placement.as_ref().is_some_and(|at| at.value.host == self.id));
             here.map(|(id, _)| *id).collect()
         });
         for id in placed {
-            let Some(Step { write, runs }) = self.cache.read(|view| self.step(view, id)) else {
+            let Some(VmStep { write, runs }) = self.cache.read(|view| self.next_vm_step(view, id)) else {
                 continue;
             };
             // A process ends before its end is reported, and starts after the VM was claimed.
-            let had = if runs { None } else { self.book.lock().remove(&id) };
+            let had = if runs {
+                None
+            } else {
+                self.running_vms.lock().remove(&id)
+            };
             assert!(had.is_none_or(|host| host == self.id), "VM {id} ran elsewhere");
             match commit(&*self.kv, write).await {
                 Ok(_) if runs => {
-                    let before = self.book.lock().insert(id, self.id);
+                    let before = self.running_vms.lock().insert(id, self.id);
                     assert!(before.is_none_or(|host| host == self.id), "VM {id} runs twice");
                 }
                 Ok(_) | Err(WriteError::Conflict) => {}
@@ -138,26 +142,26 @@ impl Host {
         }
     }
 
-    fn step(&self, view: &ClusterView, id: VmId) -> Option<Step> {
+    fn next_vm_step(&self, view: &ClusterView, id: VmId) -> Option<VmStep> {
         let vm = view.vms.get(&id)?;
         let record = vm.record.as_ref()?;
         let host = view.hosts.get(&self.id)?.record.as_ref()?;
         let guarded = Transaction::new()
             .expect(Key::Session(self.id), self.session_revision)
-            .expect_seen(Key::Placement(id), vm.placement.as_ref())
-            .expect_seen(Key::Status(id), vm.status.as_ref());
+            .expect_unchanged(Key::Placement(id), vm.placement.as_ref())
+            .expect_unchanged(Key::Status(id), vm.status.as_ref());
         let open = view.open_operations(id);
         let orders = open.iter().filter(|operation| {
             let operation = &operation.value;
-            operation.has_action(OperationKind::is_host_command)
+            operation.lifecycle_kind_matches(OperationKind::is_host_command)
                 && operation.state == OperationState::Pending
                 && !operation.cancel_requested
         });
-        let first =
-            orders.min_by_key(|operation| operation.value.action() != Some(OperationKind::Stop { force: true }));
+        let first = orders
+            .min_by_key(|operation| operation.value.lifecycle_kind() != Some(OperationKind::Stop { force: true }));
         let is_deleted = record.value.is_deleted();
         if let Some(order) = first.filter(|_| !is_deleted && vm.current_status().is_some()) {
-            return Some(self.ordered(vm, record, order, guarded));
+            return Some(self.step_for_operation(vm, record, order, guarded));
         }
         let is_wanted = record.value.power() == DesiredPower::On && !is_deleted;
         let next = match (vm.current_status().map(|status| &status.value.state), is_wanted) {
@@ -172,25 +176,35 @@ impl Host {
             write = write.expect(Key::VmRecord(id), record.revision);
         }
         if next == ObservedState::Running {
-            let starts = |operation: &&&Stored<Operation>| !operation.value.has_action(OperationKind::is_host_command);
+            let starts = |operation: &&&Stored<Operation>| {
+                !operation.value.lifecycle_kind_matches(OperationKind::is_host_command)
+            };
             let starts = open
                 .iter()
                 .filter(starts)
-                .filter(|start| start.value.action() != Some(OperationKind::Delete));
-            write = starts.fold(write, |write, start| end(write, start, OperationState::Done, "it runs"));
+                .filter(|start| start.value.lifecycle_kind() != Some(OperationKind::Delete));
+            write = starts.fold(write, |write, start| {
+                finish_operation(write, start, OperationState::Done, "it runs")
+            });
         }
         let runs = next != ObservedState::Stopped;
-        let write = write.put(Entry::Status(id, status(vm, next)?));
-        Some(Step { write, runs })
+        let write = write.put(Entry::Status(id, next_vm_status(vm, next)?));
+        Some(VmStep { write, runs })
     }
 
-    fn ordered(&self, vm: &VmView, record: &Stored<VmRecord>, order: &Stored<Operation>, guarded: Transaction) -> Step {
-        let (id, kind) = order.value.lifecycle().unwrap();
+    fn step_for_operation(
+        &self,
+        vm: &VmView,
+        record: &Stored<VmRecord>,
+        order: &Stored<Operation>,
+        guarded: Transaction,
+    ) -> VmStep {
+        let (id, kind) = order.value.as_lifecycle().unwrap();
         let state = vm.current_status().map(|status| status.value.state.vm_state());
         let state = state.unwrap_or(plasmavmc_types::VmState::Pending);
-        let runs_now = self.book.lock().contains_key(&id);
+        let runs_now = self.running_vms.lock().contains_key(&id);
         let is_stop = matches!(kind, OperationKind::Stop { .. });
-        let (next, ending) = match verdict(kind, state) {
+        let (next, ending) = match admission_verdict(kind, state) {
             AdmissionVerdict::Refused(reason, text) => {
                 let error = Code::FailedPrecondition.error(reason, text);
                 (None, OperationState::Failed(error))
@@ -210,7 +224,7 @@ impl Host {
                 (next, OperationState::Done)
             }
         };
-        let mut write = end(guarded, order, ending.clone(), "as it was asked");
+        let mut write = finish_operation(guarded, order, ending.clone(), "as it was asked");
         if is_stop && ending == OperationState::Done && record.value.power() == DesiredPower::On {
             let off = record.value.with_desired_power(DesiredPower::Off).unwrap();
             write = write.expect(Key::VmRecord(id), record.revision).put(off.clone());
@@ -219,14 +233,19 @@ impl Host {
             Some(next) => *next != ObservedState::Stopped,
             None => runs_now,
         };
-        if let Some(status) = next.and_then(|next| status(vm, next)) {
+        if let Some(status) = next.and_then(|next| next_vm_status(vm, next)) {
             write = write.put(Entry::Status(id, status));
         }
-        Step { write, runs }
+        VmStep { write, runs }
     }
 }
 
-fn end(write: Transaction, operation: &Stored<Operation>, state: OperationState, step: &str) -> Transaction {
+fn finish_operation(
+    write: Transaction,
+    operation: &Stored<Operation>,
+    state: OperationState,
+    step: &str,
+) -> Transaction {
     let ended = operation.value.with_state(state, step, wall_ms());
     write
         .expect(Key::Operation(ended.id), operation.revision)
@@ -234,7 +253,7 @@ fn end(write: Transaction, operation: &Stored<Operation>, state: OperationState,
 }
 
 /// A start is a new attempt; every other state belongs to the attempt that was claimed.
-fn status(vm: &VmView, state: ObservedState) -> Option<VmStatus> {
+fn next_vm_status(vm: &VmView, state: ObservedState) -> Option<VmStatus> {
     let placement = vm.placement.as_ref()?.value;
     let generation = vm.record.as_ref()?.value.generation().get();
     let claimed = vm.current_status().filter(|_| state != ObservedState::Starting);

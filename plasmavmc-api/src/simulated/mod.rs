@@ -28,12 +28,12 @@ use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction, commit};
 pub use plasmavmc_store::link::{FaultyLink, TxnFault};
 
 /// By the clock of the test, which skips ahead when all tasks are idle.
-pub const SOON: Duration = Duration::from_secs(120);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Which VM really runs on which host.
-pub type Book = Arc<Mutex<BTreeMap<VmId, HostId>>>;
+pub type RunningVms = Arc<Mutex<BTreeMap<VmId, HostId>>>;
 
-pub struct Played {
+pub struct SimulatedCluster {
     pub store: Arc<MemoryKv>,
     /// The connection from the API to the store.
     pub link: Arc<FaultyLink>,
@@ -41,15 +41,15 @@ pub struct Played {
     cache_link: Arc<FaultyLink>,
     pub backend: Backend,
     pub hosts: Vec<HostId>,
-    pub book: Book,
+    pub book: RunningVms,
     pub stop: CancellationToken,
     hosts_stop: CancellationToken,
     _stops: DropGuard,
 }
 
-impl Played {
+impl SimulatedCluster {
     /// Creates a cluster without a controller. Its hosts have 8 processors and 16 GB.
-    pub async fn of_hosts(count: usize) -> Self {
+    pub async fn with_hosts(count: usize) -> Self {
         let stop = CancellationToken::new();
         let store = Arc::new(MemoryKv::default());
         let kv: Arc<dyn Kv> = Arc::clone(&store) as Arc<dyn Kv>;
@@ -67,40 +67,42 @@ impl Played {
             cache_link,
             hosts: ids.clone(),
 
-            book: Book::default(),
+            book: RunningVms::default(),
             hosts_stop: stop.child_token(),
             _stops: stop.clone().drop_guard(),
             stop,
         };
-        cluster.write(Transaction::new().create(ClusterConfig::default())).await;
+        cluster
+            .commit_txn(Transaction::new().create(ClusterConfig::default()))
+            .await;
         for (number, id) in (1..).zip(ids) {
             let name = HostName::new(format!("h{number}")).unwrap();
             let address: Address = format!("127.0.0.{number}:50051").parse().unwrap();
             let record = HostRecord::new(id, name, vec![address.clone()]).unwrap();
             let record = record.with_cluster_address(Some(address));
             cluster
-                .write(
+                .commit_txn(
                     Transaction::new()
                         .expect_absent(Key::HostRecord(id))
                         .put(record.clone()),
                 )
                 .await;
             let (kv, cache, book) = (Arc::clone(&kv), cluster.cache.clone(), Arc::clone(&cluster.book));
-            let host = host::Host::open(id, kv, cache, book).await;
+            let host = host::SimulatedHost::open_session(id, kv, cache, book).await;
             tokio::spawn(host.run(cluster.hosts_stop.clone()));
         }
         cluster
     }
 
-    /// Like [`Self::of_hosts`], with a leader.
-    pub async fn led(count: usize) -> (Self, DropGuard) {
-        let cluster = Self::of_hosts(count).await;
-        let leader = cluster.lead();
+    /// Like [`Self::with_hosts`], with a leader.
+    pub async fn with_leader(count: usize) -> (Self, DropGuard) {
+        let cluster = Self::with_hosts(count).await;
+        let leader = cluster.start_controller();
         (cluster, leader)
     }
 
     /// Commits what `plan` decides, until the returned value is dropped.
-    pub fn lead(&self) -> DropGuard {
+    pub fn start_controller(&self) -> DropGuard {
         let (store, cache, stop) = (Arc::clone(&self.store), self.cache.clone(), self.stop.child_token());
         let since = Instant::now();
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
@@ -127,7 +129,7 @@ impl Played {
     }
 
     /// Makes the cache miss what happens in `work`, so that it lists everything again.
-    pub async fn behind_its_back<F: Future<Output = ()>>(&self, work: impl FnOnce() -> F) {
+    pub async fn with_watch_gap<F: Future<Output = ()>>(&self, work: impl FnOnce() -> F) {
         let before = self.cache.stats().listings;
         let reason = "the link is cut".to_owned();
         self.cache_link.set_down(Some(KvError::Unavailable { reason }));
@@ -143,29 +145,29 @@ impl Played {
     }
 
     /// Stops all hosts.
-    pub fn hosts_leave(&self) {
+    pub fn stop_hosts(&self) {
         self.hosts_stop.cancel();
     }
 
-    pub async fn write(&self, write: Transaction) -> u64 {
+    pub async fn commit_txn(&self, write: Transaction) -> u64 {
         let revision = commit(&*self.store, write).await.unwrap().revision;
-        self.cache.wait_for_revision(revision, SOON).await.unwrap();
+        self.cache.wait_for_revision(revision, WAIT_TIMEOUT).await.unwrap();
         revision
     }
 
     /// Waits until the stored data is as wanted.
     #[track_caller]
-    pub fn until<'a, T: 'a>(
+    pub fn wait_for_view<'a, T: 'a>(
         &'a self,
         what: &'a str,
         look: impl Fn(&ClusterView) -> Option<T> + 'a,
     ) -> impl Future<Output = T> + 'a {
-        self.until_cache(what, move |cache| cache.read(&look))
+        self.wait_for_cache(what, move |cache| cache.read(&look))
     }
 
-    /// Like [`Self::until`], for everything that the cache shows.
+    /// Like [`Self::wait_for_view`], for everything that the cache shows.
     #[track_caller]
-    pub fn until_cache<'a, T: 'a>(
+    pub fn wait_for_cache<'a, T: 'a>(
         &'a self,
         what: &'a str,
         look: impl Fn(&Cache) -> Option<T> + 'a,
@@ -182,13 +184,13 @@ impl Played {
                     revision.changed().await.unwrap();
                 }
             };
-            let found = tokio::time::timeout(SOON, wait).await;
-            found.unwrap_or_else(|_| panic!("{caller}: not {what}: {}", self.told()))
+            let found = tokio::time::timeout(WAIT_TIMEOUT, wait).await;
+            found.unwrap_or_else(|_| panic!("{caller}: not {what}: {}", self.dump_state()))
         }
     }
 
     /// The current state as text, to find out why a test failed.
-    pub fn told(&self) -> String {
+    pub fn dump_state(&self) -> String {
         self.cache.read(|view| {
             let open = view
                 .operations

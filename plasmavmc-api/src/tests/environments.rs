@@ -33,17 +33,17 @@ use crate::operations;
 
 /// Guests that run everything, except what begins with `fail`, `hang` or `stay`. There are no publishers of images.
 #[derive(Debug, Default)]
-struct Guests {
+struct FakeGuests {
     ran: Mutex<Vec<String>>,
 }
 
 #[async_trait]
-impl ApplyEffects for Guests {
+impl ApplyEffects for FakeGuests {
     fn preview_pull(&self, _: &api::PullImageRequest) -> Result<ExpectedImage, ApiError> {
         Ok(ExpectedImage::default())
     }
 
-    async fn pull(&self, _: api::PullImageRequest) -> Result<api::Operation, Status> {
+    async fn pull_image(&self, _: api::PullImageRequest) -> Result<api::Operation, Status> {
         Err(Status::unavailable("nobody answers"))
     }
 
@@ -107,7 +107,7 @@ fn script(name: &str, run: &str, check: &str) -> api::GuestScript {
 }
 
 async fn plan(backend: &Backend, request: &PlanEnvironmentRequest) -> Result<api::EnvironmentPlan, ApiError> {
-    preview_plan(backend, Role::Admin, &Guests::default(), request).await
+    preview_plan(backend, Role::Admin, &FakeGuests::default(), request).await
 }
 
 /// The changes as words: `create vm web`.
@@ -120,7 +120,7 @@ fn words(plan: &api::EnvironmentPlan) -> Vec<String> {
 }
 
 /// What a client hears until the end.
-struct Heard {
+struct ApplyTranscript {
     operation: String,
     plan: api::EnvironmentPlan,
     last: Vec<(State, String)>,
@@ -129,7 +129,7 @@ struct Heard {
 
 async fn begun(
     backend: &Backend,
-    guests: &Arc<Guests>,
+    guests: &Arc<FakeGuests>,
     request: &PlanEnvironmentRequest,
 ) -> Result<ApplyStream, ApiError> {
     let who = if backend.scope.is_limited() { "bob" } else { "ann" };
@@ -146,11 +146,11 @@ async fn begun(
     apply(backend.clone(), &caller, outside, request).await
 }
 
-async fn applied(backend: &Backend, guests: &Arc<Guests>, request: &PlanEnvironmentRequest) -> Heard {
+async fn applied(backend: &Backend, guests: &Arc<FakeGuests>, request: &PlanEnvironmentRequest) -> ApplyTranscript {
     let mut answers = begun(backend, guests, request).await.unwrap();
     let first = answers.next().await.unwrap().unwrap();
     let plan = first.plan.unwrap();
-    let mut heard = Heard {
+    let mut heard = ApplyTranscript {
         operation: first.operation,
         last: vec![(State::Unspecified, String::new()); plan.changes.len()],
         plan,
@@ -191,7 +191,7 @@ fn written(view: &ClusterView) -> ClusterView {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let web = api::CreateVmRequest {
         depends_on: needs("db"),
@@ -230,7 +230,7 @@ async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
 
 #[tokio::test(start_paused = true)]
 async fn no_network_gets_the_subnet_that_another_one_declares() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let mut request = shop([]);
     request.environment.as_mut().unwrap().networks = vec![private("any", ""), private("first", "10.90.1.0/24")];
     let expected = ["create network first", "create network any"];
@@ -240,7 +240,7 @@ async fn no_network_gets_the_subnet_that_another_one_declares() {
 
 #[tokio::test(start_paused = true)]
 async fn only_what_it_has_created_is_pruned() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     made(&cluster, "own").await;
     assert_eq!(done(backend, &shop([off("own"), off("web"), off("db")])).await.len(), 2);
@@ -260,7 +260,7 @@ async fn only_what_it_has_created_is_pruned() {
 
 #[tokio::test(start_paused = true)]
 async fn a_guest_powers_off_before_its_vm_is_deleted_without_its_disks() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let with_disk = api::CreateVmRequest {
         disks: vec![made_from("", 8)],
@@ -273,14 +273,14 @@ async fn a_guest_powers_off_before_its_vm_is_deleted_without_its_disks() {
     let is_stop = |view: &ClusterView| {
         view.operations
             .values()
-            .any(|operation| operation.value.action() == Some(STOP))
+            .any(|operation| operation.value.lifecycle_kind() == Some(STOP))
     };
     assert!(cluster.cache.read(is_stop));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_running_vm_says_what_waits_and_is_restarted_only_if_allowed() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     done(backend, &shop([small("web")])).await;
     let bigger = api::CreateVmRequest {
@@ -299,7 +299,7 @@ async fn a_running_vm_says_what_waits_and_is_restarted_only_if_allowed() {
         let kinds = view
             .operations
             .values()
-            .filter_map(|operation| operation.value.action());
+            .filter_map(|operation| operation.value.lifecycle_kind());
         kinds
             .filter(|kind| *kind == OperationKind::Restart { force: false })
             .count()
@@ -309,16 +309,16 @@ async fn a_running_vm_says_what_waits_and_is_restarted_only_if_allowed() {
 }
 
 /// Says which volumes of a VM exist.
-pub async fn with_volumes(cluster: &Played, vm: VmId, volumes: BTreeSet<Volume>) {
+pub async fn with_volumes(cluster: &SimulatedCluster, vm: VmId, volumes: BTreeSet<Volume>) {
     let seen = cluster.cache.read(|view| view.revision_of(&Key::Status(vm)));
-    let status = samples::status().edit(|fields| fields.volumes = volumes).unwrap();
+    let status = samples::vm_status().edit(|fields| fields.volumes = volumes).unwrap();
     let write = Transaction::new().expect(Key::Status(vm), seen);
-    cluster.write(write.put(Entry::Status(vm, status))).await;
+    cluster.commit_txn(write.put(Entry::Status(vm, status))).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_is_replaced_only_if_the_vm_is_named_and_the_vm_keeps_its_addresses() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let image = samples::image();
     let alpine = Image {
@@ -326,7 +326,9 @@ async fn a_disk_is_replaced_only_if_the_vm_is_named_and_the_vm_keeps_its_address
         digest: ImageDigest::new([1; 32]),
         ..image.clone()
     };
-    cluster.write(Transaction::new().create(image).create(alpine)).await;
+    cluster
+        .commit_txn(Transaction::new().create(image).create(alpine))
+        .await;
     create_network(backend, private("blue", "")).await.unwrap();
     let with_disk = |size_mb| api::CreateVmRequest {
         disks: vec![made_from("debian-12", size_mb)],
@@ -366,7 +368,7 @@ async fn a_disk_is_replaced_only_if_the_vm_is_named_and_the_vm_keeps_its_address
     request.rebuild = vec!["web".to_owned()];
     let host = async {
         let is_deleted = |view: &ClusterView| view.vms[&old.id()].record.as_ref()?.value.is_deleted().then_some(());
-        cluster.until("deleted", is_deleted).await;
+        cluster.wait_for_view("deleted", is_deleted).await;
         with_volumes(&cluster, old.id(), BTreeSet::new()).await;
     };
     tokio::join!(done(backend, &request), host);
@@ -379,9 +381,9 @@ async fn a_disk_is_replaced_only_if_the_vm_is_named_and_the_vm_keeps_its_address
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_could_not_be_created_again_is_not_deleted() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
-    cluster.write(Transaction::new().create(samples::image())).await;
+    cluster.commit_txn(Transaction::new().create(samples::image())).await;
     let with_disk = |size_mb| {
         let web = api::CreateVmRequest {
             disks: vec![made_from("debian-12", size_mb)],
@@ -404,7 +406,7 @@ async fn a_vm_that_could_not_be_created_again_is_not_deleted() {
 
 #[tokio::test(start_paused = true)]
 async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     let circle = [("a", "b"), ("b", "c"), ("c", "a")].map(|(vm, needed)| api::CreateVmRequest {
         depends_on: needs(needed),
@@ -434,7 +436,7 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
         plan: Some(shop([off("web"), off("db")])),
         digest: shown.digest,
     };
-    let refused = apply(backend.clone(), &caller, Arc::new(Guests::default()), other).await;
+    let refused = apply(backend.clone(), &caller, Arc::new(FakeGuests::default()), other).await;
     check(
         refused.map(drop),
         Code::Aborted,
@@ -450,7 +452,7 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
 
 #[tokio::test(start_paused = true)]
 async fn what_needs_a_failed_change_is_skipped_and_the_rest_goes_on() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let from_image = api::CreateVmRequest {
         disks: vec![made_from("alpine", 8)],
         ..off("db")
@@ -482,9 +484,9 @@ async fn what_needs_a_failed_change_is_skipped_and_the_rest_goes_on() {
 
 #[tokio::test(start_paused = true)]
 async fn scripts_run_in_order_until_they_succeed_and_then_no_more() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
-    let guests = Arc::<Guests>::default();
+    let guests = Arc::<FakeGuests>::default();
     let with = |scripts: Vec<api::GuestScript>| {
         let mut request = shop([small("web")]);
         request.environment.as_mut().unwrap().vms[0].scripts = scripts;
@@ -527,8 +529,8 @@ async fn scripts_run_in_order_until_they_succeed_and_then_no_more() {
 
 #[tokio::test(start_paused = true)]
 async fn a_script_that_still_runs_is_not_started_again() {
-    let (cluster, _controller) = Played::led(1).await;
-    let guests = Arc::<Guests>::default();
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let guests = Arc::<FakeGuests>::default();
     let mut request = shop([small("web")]);
     request.environment.as_mut().unwrap().vms[0].scripts = vec![script("slow", "stay", "")];
     let heard = applied(&cluster.backend, &guests, &request).await;
@@ -538,7 +540,7 @@ async fn a_script_that_still_runs_is_not_started_again() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_waits_for_the_scripts_of_those_that_it_needs() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let web = api::CreateVmRequest {
         depends_on: needs("db"),
         ..small("web")
@@ -553,14 +555,14 @@ async fn a_vm_waits_for_the_scripts_of_those_that_it_needs() {
 
 #[tokio::test(start_paused = true)]
 async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let mut request = shop([small("web")]);
     request.environment.as_mut().unwrap().vms[0].scripts = vec![script("slow", "hang", "")];
     let mut answers = begun(backend, &Arc::default(), &request).await.unwrap();
     let operation = answers.next().await.unwrap().unwrap().operation;
     cluster
-        .until("created", |view| (view.vms.len() == 1).then_some(()))
+        .wait_for_view("created", |view| (view.vms.len() == 1).then_some(()))
         .await;
     let second = begun(backend, &Arc::default(), &request).await.map(drop);
     let remedy = format!("operation {operation}");
@@ -576,7 +578,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_applies_to_own_vms_only() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let mut hers = shop([off("hers")]);
@@ -606,13 +608,13 @@ async fn a_limited_user_applies_to_own_vms_only() {
 
     let mut network = shop([]);
     network.environment.as_mut().unwrap().networks = vec![private("blue", "")];
-    let refused = preview_plan(&bob, Role::Operator, &Guests::default(), &network).await;
+    let refused = preview_plan(&bob, Role::Operator, &FakeGuests::default(), &network).await;
     check(refused, Code::PermissionDenied, "NEEDS_ADMIN", "create network blue");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let slow = |at: u32| {
         let mut request = shop([small(&format!("web{at}"))]);
@@ -629,7 +631,7 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
     done(&cluster.backend, &shop([off("hers")])).await;
 
     cluster
-        .until("created", |view| (view.vms.len() == 5).then_some(()))
+        .wait_for_view("created", |view| (view.vms.len() == 5).then_some(()))
         .await;
     let takeover = plan(&cluster.backend, &shop([small("web0")])).await;
     check(
@@ -642,7 +644,7 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
 
 #[tokio::test(start_paused = true)]
 async fn few_plans_wait_for_their_turn() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let (backend, request) = (&cluster.backend, shop([off("web")]));
     let turn = backend.plan_lock.lock().await;
     let mut waiting = Box::pin(futures::future::join_all((0..16).map(|_| plan(backend, &request))));

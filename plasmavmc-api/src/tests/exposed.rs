@@ -43,7 +43,7 @@ async fn expose(backend: &Backend, name: &str, ports: Vec<api::ExposedPort>) -> 
 
 #[tokio::test(start_paused = true)]
 async fn a_port_leads_to_one_vm_until_that_gives_it_up() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     create_exposing(backend, "web", 8080).await.unwrap();
@@ -63,12 +63,12 @@ async fn a_port_leads_to_one_vm_until_that_gives_it_up() {
 
 #[tokio::test(start_paused = true)]
 async fn whoever_is_second_at_a_port_is_told_so() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     let vm = VmId::from_uuid(Uuid::from_u128(7));
     let rival = Entry::ExposedPort(NonZeroU16::new(8080).unwrap(), vm);
     let put = Txn::put(kv_key(&rival.key()), rival.encode());
-    cluster.link.inject(TxnFault::PrecededBy(put));
+    cluster.link.inject_fault(TxnFault::PrecededBy(put));
     check_fields(create_exposing(backend, "web", 8080).await, &["exposed_ports[0].port"]);
 }

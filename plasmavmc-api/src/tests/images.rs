@@ -30,8 +30,8 @@ pub fn made_from(image: &str, size_mb: u64) -> api::Disk {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_is_a_clone_of_the_image_that_it_names() {
-    let cluster = Played::of_hosts(1).await;
-    cluster.write(Transaction::new().create(samples::image())).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    cluster.commit_txn(Transaction::new().create(samples::image())).await;
     let create = |image: &str, size_mb| {
         let request = api::CreateVmRequest {
             powered_off: true,
@@ -56,12 +56,12 @@ async fn a_disk_is_a_clone_of_the_image_that_it_names() {
     let Some(Location::Volume(base)) = spec.disks[0].backing[0].location.clone().unwrap().location else {
         panic!("{:#?}", spec.disks);
     };
-    assert_eq!(base.volume, samples::image().digest.volume().as_str());
+    assert_eq!(base.volume, samples::image().digest.volume_name().as_str());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let iso = |name: &str, digest| Image {
         name: ImageName::new(name).unwrap(),
         digest: ImageDigest::new([digest; 32]),
@@ -69,7 +69,7 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
         ..samples::image()
     };
     for image in [samples::image(), iso("win11", 1), iso("drivers", 2)] {
-        cluster.write(Transaction::new().create(image)).await;
+        cluster.commit_txn(Transaction::new().create(image)).await;
     }
     let drives = |iso: &str| {
         let name = "cd0".to_owned();
@@ -105,7 +105,7 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
             other => format!("{other:?}"),
         }
     };
-    let in_pool = |digest| format!("default/{}", ImageDigest::new([digest; 32]).volume());
+    let in_pool = |digest| format!("default/{}", ImageDigest::new([digest; 32]).volume_name());
     assert_eq!(file(create("", "win11").await.unwrap()), in_pool(1));
     let update = async |cdroms: Vec<api::Cdrom>| {
         let spec = api::VmSpec {
@@ -117,7 +117,9 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
     let newer = iso("win11", 3);
     let seen = cluster.cache.read(|view| view.images[&newer.name].revision);
     let key = Key::Image(newer.name.clone());
-    cluster.write(Transaction::new().expect(key, seen).put(newer)).await;
+    cluster
+        .commit_txn(Transaction::new().expect(key, seen).put(newer))
+        .await;
     for (iso, expected) in [("win11", in_pool(1)), ("drivers", in_pool(2)), ("", "None".to_owned())] {
         assert_eq!(update(drives(iso)).await, expected, "{iso}");
     }
@@ -125,13 +127,13 @@ async fn a_drive_keeps_the_iso_image_that_it_names_until_it_names_another() {
 
 #[tokio::test(start_paused = true)]
 async fn a_clone_is_like_its_original_but_has_its_own_name_address_and_disk() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let copied = Image {
         name: ImageName::new("copy").unwrap(),
         ..samples::image()
     };
     let write = Transaction::new().create(samples::image()).create(copied);
-    cluster.write(write).await;
+    cluster.commit_txn(write).await;
     let request = api::CreateVmRequest {
         powered_off: true,
         disks: vec![made_from("debian-12", 4096)],

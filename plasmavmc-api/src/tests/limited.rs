@@ -16,7 +16,7 @@ use crate::vms::{clone, read, update, watch};
 use crate::{Backend, events, images, operations};
 
 /// What Bob's calls work with, who sees only VMs with the label `owner=bob`.
-pub async fn bob(cluster: &Played, quota: QuotaAmounts) -> Backend {
+pub async fn bob(cluster: &SimulatedCluster, quota: QuotaAmounts) -> Backend {
     let name = UserName::new("bob").unwrap();
     let limits = UserScope {
         networks: Vec::new(),
@@ -33,7 +33,9 @@ pub async fn bob(cluster: &Played, quota: QuotaAmounts) -> Backend {
         only: Some(limits),
     };
     let scope = Scope::for_user(&name, &user);
-    cluster.write(Transaction::new().create(Entry::User(name, user))).await;
+    cluster
+        .commit_txn(Transaction::new().create(Entry::User(name, user)))
+        .await;
     cluster.backend.clone().with_scope(scope)
 }
 
@@ -66,7 +68,7 @@ async fn change_as(backend: &Backend, vm: &str, path: &str, spec: api::VmSpec) -
 
 #[tokio::test(start_paused = true)]
 async fn vms_of_others_do_not_exist_for_a_limited_user() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let other = made(&cluster, "other").await;
     let his = made_by(&bob, "his").await.unwrap();
@@ -106,7 +108,7 @@ async fn vms_of_others_do_not_exist_for_a_limited_user() {
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     made(&cluster, "other").await;
     let taken = made_by(&bob, "other").await;
@@ -128,13 +130,13 @@ async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
     check_fields(refused, &["labels.owner"]);
     let mut order = VmActionRequest::new("his".to_owned(), OperationKind::Delete, false, 0);
     order.keep_disks = true;
-    let refused = act(&bob, order, anonymous(), patient()).await;
+    let refused = run_action(&bob, order, anonymous(), patient()).await;
     check(refused, Code::PermissionDenied, "NEEDS_FULL_VIEW", "ask an admin");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let image = samples::image();
     let copy = Image {
@@ -142,7 +144,7 @@ async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
         ..image.clone()
     };
     let write = Transaction::new().create(image).create(copy);
-    cluster.write(write).await;
+    cluster.commit_txn(write).await;
     for (backend, expected) in [(&bob, 1), (&cluster.backend, 2)] {
         assert_eq!(images::list(backend, false).await.unwrap().images.len(), expected);
     }
@@ -163,7 +165,7 @@ async fn a_limited_user_does_not_see_the_copy_of_a_disk_while_a_vm_is_cloned() {
 
 #[tokio::test(start_paused = true)]
 async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs() {
-    let (cluster, controller) = Played::led(1).await;
+    let (cluster, controller) = SimulatedCluster::with_leader(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     made(&cluster, "alices").await;
     for name in ["kept", "given", "gone"] {
@@ -181,7 +183,7 @@ async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs()
         delete(&cluster, name, true, 0).await.unwrap();
     }
     let are_gone = |view: &plasmavmc_core::view::ClusterView| (view.vms.len() == 2).then_some(());
-    cluster.until("gone", are_gone).await;
+    cluster.wait_for_view("gone", are_gone).await;
 
     let request = api::WatchVmsRequest {
         from_revision,
@@ -222,10 +224,10 @@ async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs()
 
 #[tokio::test(start_paused = true)]
 async fn a_console_of_a_limited_user_ends_when_somebody_else_gets_the_vm() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let vm = made_by(&bob, "his").await.unwrap().id.parse().unwrap();
-    let mut console = bob.while_visible(vm, stream::pending::<()>().boxed());
+    let mut console = bob.stream_while_visible(vm, stream::pending::<()>().boxed());
     assert!(console.next().now_or_never().is_none());
     change(&cluster, "his", &["labels"], owned("alice")).await.unwrap();
     let ended = tokio::time::timeout(PATIENCE, console.next()).await;
@@ -234,7 +236,7 @@ async fn a_console_of_a_limited_user_ends_when_somebody_else_gets_the_vm() {
 
 #[tokio::test(start_paused = true)]
 async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let most = QuotaAmounts {
         vms: 3,
         memory_mb: 256,
@@ -264,7 +266,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let other = made(&cluster, "other").await;
     made_by(&bob, "his").await.unwrap();
@@ -298,8 +300,8 @@ async fn a_limited_user_makes_no_rule_about_a_vm_of_somebody_else() {
 
 #[tokio::test(start_paused = true)]
 async fn a_limited_user_reads_images_and_no_other_files_of_a_pool() {
-    let cluster = Played::of_hosts(1).await;
-    cluster.write(Transaction::new().create(samples::image())).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    cluster.commit_txn(Transaction::new().create(samples::image())).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     made_by(&bob, "his").await.unwrap();
     let with_disk = |disk| {

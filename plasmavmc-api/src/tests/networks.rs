@@ -43,7 +43,7 @@ pub fn plugged(name: &str, network: &str, address: &str) -> api::CreateVmRequest
 
 #[tokio::test(start_paused = true)]
 async fn a_network_is_there_as_long_as_a_vm_names_it() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     create_network(backend, lan("br0")).await.unwrap();
     create_network(backend, lan("br0")).await.unwrap();
@@ -99,7 +99,7 @@ async fn a_network_is_there_as_long_as_a_vm_names_it() {
 
 #[tokio::test(start_paused = true)]
 async fn private_networks_are_there_on_every_host_and_never_overlap() {
-    let cluster = Played::of_hosts(2).await;
+    let cluster = SimulatedCluster::with_hosts(2).await;
     let backend = &cluster.backend;
     let blue = create_network(backend, private("blue", "")).await.unwrap();
     assert_eq!((blue.subnet.as_str(), blue.hosts.len()), ("10.90.1.0/24", 2));
@@ -122,7 +122,7 @@ async fn private_networks_are_there_on_every_host_and_never_overlap() {
         made.unwrap();
     }
     cluster.cache.read(|view| {
-        let networks = view.networks.values().filter_map(|network| network.value.private());
+        let networks = view.networks.values().filter_map(|network| network.value.as_private());
         let (numbers, subnets): (BTreeSet<_>, BTreeSet<_>) =
             networks.map(|private| (private.number, private.subnet)).unzip();
         assert_eq!((numbers.len(), subnets.len()), (6, 6), "{numbers:?} {subnets:?}");
@@ -131,7 +131,7 @@ async fn private_networks_are_there_on_every_host_and_never_overlap() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vlan_is_one_network_only() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     let vlan = |name: &str, vlan: u32| api::Network {
         name: name.to_owned(),
@@ -154,14 +154,14 @@ async fn a_vlan_is_one_network_only() {
 
 #[tokio::test(start_paused = true)]
 async fn whoever_is_second_at_an_address_gets_another_one_unless_it_asked_for_that_one() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     let taken_first = |address: &str| {
         let vm = VmId::from_uuid(Uuid::from_u128(7));
         let rival = Entry::Address(format!("blue/{address}").parse().unwrap(), vm);
         let put = Txn::put(kv_key(&rival.key()), rival.encode());
-        cluster.link.inject(TxnFault::PrecededBy(put));
+        cluster.link.inject_fault(TxnFault::PrecededBy(put));
     };
     taken_first("10.90.1.10");
     let vm = create::create(backend, plugged("web", "blue", ""), patient())
@@ -175,7 +175,7 @@ async fn whoever_is_second_at_an_address_gets_another_one_unless_it_asked_for_th
 
 #[tokio::test(start_paused = true)]
 async fn many_vms_that_are_created_at_once_all_get_addresses() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     let at_once = (0..50).map(|number| create::create(backend, plugged(&format!("vm{number}"), "blue", ""), patient()));

@@ -9,7 +9,7 @@ use crate::vms::read;
 
 #[tokio::test(start_paused = true)]
 async fn who_waits_too_long_is_told_what_goes_on() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let request = api::CreateVmRequest {
         wait: true,
         ..small("web")
@@ -33,17 +33,17 @@ async fn who_waits_too_long_is_told_what_goes_on() {
         .unwrap()
         .operations;
     assert_eq!(open.len(), 1);
-    let controller = cluster.lead();
+    let controller = cluster.start_controller();
     let operation = plasmavmc_types::OperationId::from_uuid(open[0].id.parse().unwrap());
     let ended =
         |view: &plasmavmc_core::view::ClusterView| view.operations[&operation].value.is_finished().then_some(());
-    cluster.until("ended", ended).await;
+    cluster.wait_for_view("ended", ended).await;
     drop(controller);
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_has_not_begun_is_called_off() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     create::create(&cluster.backend, small("web"), patient()).await.unwrap();
     let open = operations::list(&cluster.backend, Default::default())
         .await
@@ -56,7 +56,7 @@ async fn what_has_not_begun_is_called_off() {
     // A caller that waits for the operation learns of its end.
     let id = plasmavmc_types::OperationId::from_uuid(open[0].id.parse().unwrap());
     let waits = crate::operations::wait_for_success(&cluster.backend, id, patient());
-    let controls = async { cluster.lead() };
+    let controls = async { cluster.start_controller() };
     let (waited, controller) = tokio::join!(waits, controls);
     check(waited, Code::Aborted, "OPERATION_CANCELLED", "cancelled");
     let cancelled = operations::get(&cluster.backend, &open[0].id).await.unwrap();
@@ -68,7 +68,7 @@ async fn what_has_not_begun_is_called_off() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_whose_creation_is_called_off_does_not_start_later() {
-    let (cluster, controller) = Played::led(1).await;
+    let (cluster, controller) = SimulatedCluster::with_leader(1).await;
     running(&cluster, "other").await;
     let huge = api::CreateVmRequest {
         memory_mb: 16_384,
@@ -91,14 +91,14 @@ async fn a_vm_whose_creation_is_called_off_does_not_start_later() {
 
 #[tokio::test(start_paused = true)]
 async fn every_change_of_an_operation_is_shown_until_it_has_ended() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     create::create(&cluster.backend, small("web"), patient()).await.unwrap();
     let open = operations::list(&cluster.backend, Default::default())
         .await
         .unwrap()
         .operations;
     let mut changes = operations::watch(cluster.backend.clone(), &open[0].id).await.unwrap();
-    let controller = cluster.lead();
+    let controller = cluster.start_controller();
     let mut states = Vec::new();
     while let Some(change) = changes.recv().await {
         states.push(change.unwrap());
@@ -115,7 +115,7 @@ async fn every_change_of_an_operation_is_shown_until_it_has_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn the_newest_operations_come_first_in_pages() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     for number in 0..5 {
         made(&cluster, &format!("vm{number}")).await;
         // Operations use the wall clock, which does not skip ahead with the test's clock.
@@ -152,13 +152,13 @@ async fn the_newest_operations_come_first_in_pages() {
 
 #[tokio::test(start_paused = true)]
 async fn a_job_is_found_and_called_off_like_an_operation() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let job = plasmavmc_types::Operation {
         cancel_requested: false,
-        ..samples::job()
+        ..samples::pull_image_operation()
     };
-    cluster.write(Transaction::new().create(job.clone())).await;
+    cluster.commit_txn(Transaction::new().create(job.clone())).await;
     let open = operations::list(&cluster.backend, Default::default()).await.unwrap();
     let [shown] = open.operations.as_slice() else {
         panic!("{open:#?}");
@@ -179,16 +179,16 @@ async fn a_job_is_found_and_called_off_like_an_operation() {
 #[tokio::test(start_paused = true)]
 async fn only_an_admin_cancels_an_upgrade() {
     use plasmavmc_types::{Operation, Requester, Role, Task, Workflow, WorkflowKind};
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let task = Task::Workflow(Workflow {
         kind: WorkflowKind::Upgrade,
         subject: String::new(),
         parallel: 1,
         items: Vec::new(),
     });
-    let id = samples::job().id;
+    let id = samples::pull_image_operation().id;
     cluster
-        .write(Transaction::new().create(Operation::new(id, task, 0, 0)))
+        .commit_txn(Transaction::new().create(Operation::new(id, task, 0, 0)))
         .await;
     for (role, may) in [(Role::Operator, false), (Role::Admin, true)] {
         let backend = cluster.backend.clone().with_requester(Some(Requester {
@@ -201,16 +201,18 @@ async fn only_an_admin_cancels_an_upgrade() {
 
 #[tokio::test(start_paused = true)]
 async fn an_operation_fails_if_its_record_gets_too_large() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let backend = &cluster.backend;
     let environment = plasmavmc_types::ShortName::new("lab").unwrap();
     let task = plasmavmc_types::Task::ApplyEnvironment { environment };
-    let begin = backend
-        .engine
-        .begin::<crate::ApiError>(|view, id| backend.admit(view, id, task.clone(), backend.host));
+    let begin = backend.engine.begin_local_operation::<crate::ApiError>(|view, id| {
+        backend.admit_operation(view, id, task.clone(), backend.host)
+    });
     let running = begin.await.unwrap();
     let work = async {
-        running.update(|operation| operation.step = "x".repeat(8 << 20)).await;
+        running
+            .update_record(|operation| operation.step = "x".repeat(8 << 20))
+            .await;
         std::future::pending().await
     };
     let result = tokio::time::timeout(Duration::from_secs(30), running.run(work))

@@ -7,13 +7,13 @@ use super::*;
 use crate::vms::{read, update};
 use crate::{hosts, operations};
 
-async fn create(cluster: &Played, request: api::CreateVmRequest) -> Result<api::Vm, ApiError> {
+async fn create(cluster: &SimulatedCluster, request: api::CreateVmRequest) -> Result<api::Vm, ApiError> {
     create::create(&cluster.backend, request, patient()).await
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_cannot_be_is_refused_with_every_field_that_is_wrong() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let before = cluster.cache.read(|view| view.vms.len());
     let named = |name: &str| create(&cluster, small(name));
     for name in ["", "7up", "Web", "web_1", "web-", &"a".repeat(64), NOBODY] {
@@ -57,7 +57,7 @@ async fn a_vm_that_cannot_be_is_refused_with_every_field_that_is_wrong() {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let first = made(&cluster, "web").await;
     for vmid in [0, first.vmid] {
         check(
@@ -102,7 +102,7 @@ async fn what_is_taken_is_refused_and_the_rest_of_it_undone() {
 
 #[tokio::test(start_paused = true)]
 async fn who_is_not_there_is_told_where_to_look() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let get = |id: &str| {
         let id = id.to_owned();
         read::get(&cluster.backend, api::GetVmRequest { id, stale: false })
@@ -168,7 +168,7 @@ async fn who_is_not_there_is_told_where_to_look() {
 
 #[tokio::test(start_paused = true)]
 async fn lists_are_asked_for_in_words_that_there_are() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let page_token = || "somewhere".to_owned();
     let vms = |request| read::list(&cluster.backend, request);
     let bad_token = api::ListVmsRequest {
@@ -190,7 +190,7 @@ async fn lists_are_asked_for_in_words_that_there_are() {
 
 #[tokio::test(start_paused = true)]
 async fn what_makes_no_sense_in_a_state_is_refused_with_what_to_do_first() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let refused = Code::FailedPrecondition;
     made(&cluster, "off").await;
     for kind in [
@@ -228,7 +228,7 @@ async fn what_makes_no_sense_in_a_state_is_refused_with_what_to_do_first() {
     );
 
     // This cluster has no controller, so nothing carries out orders.
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let gone = made(&cluster, "gone").await.id;
     delete(&cluster, "gone", false, 0).await.unwrap();
     check(
@@ -258,11 +258,11 @@ async fn what_makes_no_sense_in_a_state_is_refused_with_what_to_do_first() {
 
 #[tokio::test(start_paused = true)]
 async fn orders_do_not_run_into_each_other() {
-    let (cluster, controller) = Played::led(1).await;
+    let (cluster, controller) = SimulatedCluster::with_leader(1).await;
     let vm = running(&cluster, "web").await;
     // From now on, nothing carries out orders.
     drop(controller);
-    cluster.hosts_leave();
+    cluster.stop_hosts();
     let under_way = order(&cluster, "web", OperationKind::Reboot).await.unwrap();
     let second = order(&cluster, "web", OperationKind::Reset).await;
     let status = Status::from(second.clone().unwrap_err());
@@ -276,7 +276,7 @@ async fn orders_do_not_run_into_each_other() {
 
 #[tokio::test(start_paused = true)]
 async fn an_old_generation_is_refused_with_the_one_there_is() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let change = |generation| api::UpdateVmRequest {
         id: "web".to_owned(),
@@ -310,7 +310,7 @@ async fn an_old_generation_is_refused_with_the_one_there_is() {
 
 #[tokio::test(start_paused = true)]
 async fn changes_and_times_are_asked_for_in_words_that_there_are() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let change = |spec: Option<api::VmSpec>, paths: &[&str]| api::UpdateVmRequest {
         id: "web".to_owned(),
@@ -328,11 +328,13 @@ async fn changes_and_times_are_asked_for_in_words_that_there_are() {
     check_fields(update(zero).await, &["vcpus", "memory_mb"]);
     let mut late = VmActionRequest::new("web".to_owned(), STOP, false, 24 * 3600 + 1);
     check_fields(
-        act(&cluster.backend, late.clone(), anonymous(), patient()).await,
+        run_action(&cluster.backend, late.clone(), anonymous(), patient()).await,
         &["timeout_s"],
     );
     late.timeout_s = 24 * 3600;
-    act(&cluster.backend, late, anonymous(), patient()).await.unwrap();
+    run_action(&cluster.backend, late, anonymous(), patient())
+        .await
+        .unwrap();
     cluster.cache.read(|view| {
         let record = view.vms.values().next().unwrap().record.as_ref().unwrap();
         assert_eq!(record.value.spec().memory_mb, 64);
@@ -341,7 +343,7 @@ async fn changes_and_times_are_asked_for_in_words_that_there_are() {
 
 #[tokio::test(start_paused = true)]
 async fn without_room_the_caller_is_told_what_every_host_lacks() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     for name in ["one", "other"] {
         running(&cluster, name).await;
     }
@@ -369,7 +371,7 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
     assert!(explained.summary.contains("no suitable host"), "{}", explained.summary);
     // A caller that waits for it gets the error that it can never start.
     let start = VmActionRequest::new("huge".to_owned(), OperationKind::Start, true, 0);
-    let waits = act(&cluster.backend, start, anonymous(), patient());
+    let waits = run_action(&cluster.backend, start, anonymous(), patient());
     let deletes = async {
         let joined = |view: &plasmavmc_core::view::ClusterView| {
             let open = view
@@ -378,17 +380,19 @@ async fn without_room_the_caller_is_told_what_every_host_lacks() {
                 .filter(|operation| !operation.value.is_finished());
             (open.count() == 2).then_some(())
         };
-        cluster.until("joined", joined).await;
+        cluster.wait_for_view("joined", joined).await;
         delete(&cluster, "huge", false, 0).await.unwrap()
     };
     let (waited, _) = tokio::join!(waits, deletes);
     check(waited, Code::Aborted, "VM_DELETED", "deleted during the operation");
-    cluster.until("gone", |view| (view.vms.len() == 2).then_some(())).await;
+    cluster
+        .wait_for_view("gone", |view| (view.vms.len() == 2).then_some(()))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_no_host_could_ever_run_is_refused_at_once() {
-    let cluster = Played::of_hosts(2).await;
+    let cluster = SimulatedCluster::with_hosts(2).await;
     let wide = api::CreateVmRequest {
         vcpus: 99,
         ..small("web")
@@ -420,7 +424,7 @@ async fn what_no_host_could_ever_run_is_refused_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn an_operator_uses_a_vm_with_a_kernel_of_the_host_but_cannot_give_it_another_one() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let operator = Caller {
         role: Role::Operator,
         ..patient()

@@ -16,7 +16,7 @@ fn named(name: &str, request_id: &str) -> api::CreateVmRequest {
 
 #[tokio::test(start_paused = true)]
 async fn the_same_request_makes_one_vm() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let create = |request| create::create(&cluster.backend, request, patient());
     let first = create(named("web", "r1")).await.unwrap();
     let waits = api::CreateVmRequest {
@@ -40,7 +40,7 @@ async fn the_same_request_makes_one_vm() {
 
 #[tokio::test(start_paused = true)]
 async fn many_that_want_one_name_or_number_get_it_once() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let create = |request| create::create(&cluster.backend, request, patient());
     let many = futures::future::join_all((0..16).map(|_| create(small("web")))).await;
     assert_eq!(many.iter().filter(|answered| answered.is_ok()).count(), 1);
@@ -64,7 +64,7 @@ async fn many_that_want_one_name_or_number_get_it_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_repeated_create_is_answered_whatever_became_of_what_it_named() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     made(&cluster, "db").await;
     let request = || api::CreateVmRequest {
         depends_on: vec![api::Dependency {
@@ -75,27 +75,31 @@ async fn a_repeated_create_is_answered_whatever_became_of_what_it_named() {
     };
     let first = create::create(&cluster.backend, request(), patient()).await.unwrap();
     delete(&cluster, "db", false, 0).await.unwrap();
-    cluster.until("gone", |view| (view.vms.len() == 1).then_some(())).await;
+    cluster
+        .wait_for_view("gone", |view| (view.vms.len() == 1).then_some(()))
+        .await;
     let again = create::create(&cluster.backend, request(), patient()).await.unwrap();
     assert_eq!(again.id, first.id);
 
     delete(&cluster, "web", false, 0).await.unwrap();
-    cluster.until("gone", |view| view.vms.is_empty().then_some(())).await;
+    cluster
+        .wait_for_view("gone", |view| view.vms.is_empty().then_some(()))
+        .await;
     let outlived = create::create(&cluster.backend, request(), patient()).await;
     check(outlived, Code::NotFound, "VM_NOT_FOUND", "has since been deleted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_order_is_begun_once() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let ask = |kind, content: u32| {
         let asked = IdempotencyKey::new("StartVm", "r1", &content).unwrap();
         let order = VmActionRequest::new("web".to_owned(), kind, false, 0);
         let backend = &cluster.backend;
-        async move { act(backend, order, asked, patient()).await }
+        async move { run_action(backend, order, asked, patient()).await }
     };
-    cluster.link.inject(TxnFault::ResponseLost);
+    cluster.link.inject_fault(TxnFault::ResponseLost);
     let first = ask(OperationKind::Start, 0).await.unwrap();
     let many = futures::future::join_all((0..8).map(|_| ask(OperationKind::Start, 0))).await;
     assert!(many.into_iter().all(|again| again.unwrap().id == first.id));
@@ -110,7 +114,7 @@ async fn an_order_is_begun_once() {
 
 #[tokio::test(start_paused = true)]
 async fn an_update_that_changed_nothing_is_not_made_later() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let change = |memory_mb, request_id: &str| api::UpdateVmRequest {
         id: vm.id.clone(),

@@ -7,15 +7,15 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_new_guest_gets_the_keys_of_the_cluster_unless_its_creator_gives_others() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let (ours, own) = ("ssh-ed25519 AAAA us", "ssh-ed25519 BBBB me");
     let config = ClusterConfig {
         ssh_keys: vec![SshKey::new(ours).unwrap()],
         ..ClusterConfig::default()
     };
-    let seen = cluster.cache.config().unwrap().revision;
+    let seen = cluster.cache.cluster_config().unwrap().revision;
     cluster
-        .write(Transaction::new().expect(Key::CONFIG, seen).put(config))
+        .commit_txn(Transaction::new().expect(Key::CONFIG, seen).put(config))
         .await;
     for (name, given, expected) in [("one", None, ours), ("two", Some(own), own)] {
         let cloud_init = api::CloudInit {

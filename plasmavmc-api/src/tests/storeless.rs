@@ -61,12 +61,12 @@ fn troubles() -> Vec<(KvError, Code, &'static str, &'static str)> {
 
 #[tokio::test(start_paused = true)]
 async fn whatever_keeps_the_store_from_writing_is_said_and_nothing_is_half_made() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
-    cluster.hosts_leave();
+    cluster.stop_hosts();
     let before = cluster.cache.read(|view| view.vms.clone());
     for (trouble, code, reason, remedy) in troubles() {
-        let fails = || cluster.link.inject(TxnFault::Refused(trouble.clone()));
+        let fails = || cluster.link.inject_fault(TxnFault::Refused(trouble.clone()));
         fails();
         check(
             create::create(&cluster.backend, small("db"), patient()).await,
@@ -112,7 +112,7 @@ async fn whatever_keeps_the_store_from_writing_is_said_and_nothing_is_half_made(
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_is_cut_off_answers_only_what_may_be_stale() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let get = |stale| {
         let id = "web".to_owned();
@@ -148,17 +148,17 @@ async fn a_server_that_is_cut_off_answers_only_what_may_be_stale() {
 
 #[tokio::test(start_paused = true)]
 async fn a_lost_answer_is_looked_for() {
-    let cluster = Played::of_hosts(1).await;
-    cluster.link.inject(TxnFault::ResponseLost);
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    cluster.link.inject_fault(TxnFault::ResponseLost);
     let vm = made(&cluster, "web").await;
-    cluster.link.inject(TxnFault::ResponseLost);
+    cluster.link.inject_fault(TxnFault::ResponseLost);
     let stopped = order(&cluster, &vm.id, STOP).await.unwrap();
     assert_eq!(stopped.state(), api::operation::State::Done);
 
-    cluster.link.inject(TxnFault::RequestLost);
+    cluster.link.inject_fault(TxnFault::RequestLost);
     made(&cluster, "sent-twice").await;
 
-    (0..6).for_each(|_| cluster.link.inject(TxnFault::RequestLost));
+    (0..6).for_each(|_| cluster.link.inject_fault(TxnFault::RequestLost));
     let lost = create::create(&cluster.backend, small("db"), patient()).await;
     check(
         lost,
@@ -182,7 +182,7 @@ async fn a_lost_answer_is_looked_for() {
 
 #[tokio::test(start_paused = true)]
 async fn an_update_whose_answer_got_lost_counts_once() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let change = || api::UpdateVmRequest {
         id: vm.id.clone(),
@@ -194,7 +194,7 @@ async fn an_update_whose_answer_got_lost_counts_once() {
         }),
         ..Default::default()
     };
-    cluster.link.inject(TxnFault::ResponseLost);
+    cluster.link.inject_fault(TxnFault::ResponseLost);
     let lost = update::update(&cluster.backend, change(), patient()).await;
     assert_eq!(lost.unwrap().generation, vm.generation + 1);
     let again = update::update(&cluster.backend, change(), patient()).await.unwrap();
@@ -205,7 +205,7 @@ async fn an_update_whose_answer_got_lost_counts_once() {
 }
 
 /// A transaction that writes the record of a VM again, unchanged.
-async fn touch(cluster: &Played, vm: &api::Vm) -> Txn {
+async fn touch(cluster: &SimulatedCluster, vm: &api::Vm) -> Txn {
     let key = plasmavmc_store::kv_key(&plasmavmc_store::Key::VmRecord(vm.id.parse().unwrap()));
     let kv = chainfire::kv::Kv::get(&*cluster.store, key.clone(), Default::default())
         .await
@@ -219,7 +219,7 @@ async fn touch(cluster: &Played, vm: &api::Vm) -> Txn {
 
 #[tokio::test(start_paused = true)]
 async fn who_is_always_too_late_gives_up() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let change = |memory_mb| api::UpdateVmRequest {
         id: vm.id.clone(),
@@ -231,10 +231,10 @@ async fn who_is_always_too_late_gives_up() {
     };
     let update = |memory_mb| update::update(&cluster.backend, change(memory_mb), patient());
     let touched = touch(&cluster, &vm).await;
-    (0..3).for_each(|_| cluster.link.inject(TxnFault::PrecededBy(touched.clone())));
+    (0..3).for_each(|_| cluster.link.inject_fault(TxnFault::PrecededBy(touched.clone())));
     assert_eq!(update(128).await.unwrap().generation, vm.generation + 1);
     let touched = touch(&cluster, &vm).await;
-    (0..100).for_each(|_| cluster.link.inject(TxnFault::PrecededBy(touched.clone())));
+    (0..100).for_each(|_| cluster.link.inject_fault(TxnFault::PrecededBy(touched.clone())));
     check(update(256).await, Code::Aborted, "CONTENDED", "try again");
     check(
         order(&cluster, "web", OperationKind::Start).await,

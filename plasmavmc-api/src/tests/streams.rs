@@ -9,7 +9,7 @@ use crate::{events, operations};
 
 #[tokio::test(start_paused = true)]
 async fn streams_begin_where_there_is_something() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let now = cluster.cache.read(|view| view.revision);
     let vms = |from_revision, id: &str| {
@@ -73,7 +73,7 @@ async fn streams_begin_where_there_is_something() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_have_a_bound() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let attach = || watch::watch(cluster.backend.clone(), api::WatchVmsRequest::default());
     let mut open = Vec::new();
     while let Ok(stream) = attach().await {

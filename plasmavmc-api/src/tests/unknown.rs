@@ -8,7 +8,7 @@ use crate::vms::update;
 
 #[tokio::test(start_paused = true)]
 async fn a_pool_and_a_network_that_no_host_has_are_refused_with_those_there_are() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let disk = |pool: &str| api::Disk {
         name: "root".to_owned(),
         size_mb: 8,

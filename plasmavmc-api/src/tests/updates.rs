@@ -15,7 +15,12 @@ use crate::hosts;
 use crate::networks::create as create_network;
 use crate::vms::{read, update};
 
-pub async fn change(cluster: &Played, vm: &str, paths: &[&str], spec: api::VmSpec) -> Result<api::Vm, ApiError> {
+pub async fn change(
+    cluster: &SimulatedCluster,
+    vm: &str,
+    paths: &[&str],
+    spec: api::VmSpec,
+) -> Result<api::Vm, ApiError> {
     let request = api::UpdateVmRequest {
         id: vm.to_owned(),
         spec: Some(spec),
@@ -37,9 +42,9 @@ fn nic(name: &str) -> api::Nic {
 
 #[tokio::test(start_paused = true)]
 async fn the_name_and_the_number_of_a_deleted_vm_are_free_while_its_host_is_dead() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let old = running(&cluster, "web").await;
-    cluster.hosts_leave();
+    cluster.stop_hosts();
     delete(&cluster, "web", true, 0).await.unwrap();
     let request = api::CreateVmRequest {
         vmid: old.vmid,
@@ -62,7 +67,7 @@ async fn the_name_and_the_number_of_a_deleted_vm_are_free_while_its_host_is_dead
 
 #[tokio::test(start_paused = true)]
 async fn a_mask_says_which_fields_count() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let request = api::CreateVmRequest {
         priority: Some(7),
         powered_off: true,
@@ -106,9 +111,9 @@ async fn a_mask_says_which_fields_count() {
 
 #[tokio::test(start_paused = true)]
 async fn an_update_keeps_the_password_the_address_and_the_image_that_it_leaves_out() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let image = samples::image();
-    let seen = cluster.write(Transaction::new().create(image.clone())).await;
+    let seen = cluster.commit_txn(Transaction::new().create(image.clone())).await;
     create_network(&cluster.backend, private("blue", "")).await.unwrap();
     let keys = api::CloudInit {
         ssh_keys: vec!["ssh-ed25519 AAAA".to_owned()],
@@ -142,7 +147,9 @@ async fn an_update_keeps_the_password_the_address_and_the_image_that_it_leaves_o
         ..image
     };
     let key = Key::Image(newer.name.clone());
-    cluster.write(Transaction::new().expect(key, seen).put(newer)).await;
+    cluster
+        .commit_txn(Transaction::new().expect(key, seen).put(newer))
+        .await;
     // From a client that sends back what it was shown, and from one that repeats what it asked for at first.
     change(&cluster, "web", &[], vm.spec.unwrap()).await.unwrap();
     assert_eq!(stored(), before);
@@ -164,7 +171,7 @@ async fn an_update_keeps_the_password_the_address_and_the_image_that_it_leaves_o
 
 #[tokio::test(start_paused = true)]
 async fn the_address_of_a_vm_that_is_on_stays() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     create_network(&cluster.backend, private("blue", "")).await.unwrap();
     let request = api::CreateVmRequest {
         powered_off: false,
@@ -185,7 +192,7 @@ async fn the_address_of_a_vm_that_is_on_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn a_name_is_changed_with_all_that_knows_it() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let web = made(&cluster, "web").await;
     made(&cluster, "db").await;
     let named = |name: &str| api::VmSpec {
@@ -211,7 +218,7 @@ async fn a_name_is_changed_with_all_that_knows_it() {
 
 #[tokio::test(start_paused = true)]
 async fn of_many_that_change_one_generation_one_does() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm = made(&cluster, "web").await;
     let changes = (0..16).map(|number| {
         let request = api::UpdateVmRequest {
@@ -235,7 +242,7 @@ async fn of_many_that_change_one_generation_one_does() {
 
 #[tokio::test(start_paused = true)]
 async fn pages_together_are_the_list() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     for number in 0..7 {
         running(&cluster, &format!("on{number}")).await;
     }
@@ -278,7 +285,7 @@ async fn pages_together_are_the_list() {
 
 #[tokio::test(start_paused = true)]
 async fn a_host_is_emptied_of_what_is_stopped_and_taken_back() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let vm = running(&cluster, "web").await;
     done(&cluster, "web", STOP).await;
     let drained = hosts::set_mode(&cluster.backend, &vm.host, HostMode::Draining, 0)
@@ -287,7 +294,7 @@ async fn a_host_is_emptied_of_what_is_stopped_and_taken_back() {
     assert_eq!(drained.mode(), api::host::Mode::Draining);
     let id: plasmavmc_types::VmId = vm.id.parse().unwrap();
     cluster
-        .until("moved", |view| {
+        .wait_for_view("moved", |view| {
             let placement = view.vms.get(&id)?.placement.as_ref()?;
             (view.host_name(placement.value.host) != vm.host).then_some(())
         })
@@ -308,7 +315,7 @@ async fn a_host_is_emptied_of_what_is_stopped_and_taken_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let prepare = async |id: &str, timeout_ms, vms: Vms| {
         let request = api::PrepareHostShutdownRequest {
             id: id.to_owned(),
@@ -353,7 +360,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
     let fence = Transaction::new()
         .expect(Key::Session(id), session.revision)
         .put(Entry::Session(id, session.value.fenced()));
-    cluster.write(fence).await;
+    cluster.commit_txn(fence).await;
     check(
         prepare("h2", 0, Vms::Unspecified).await,
         Code::FailedPrecondition,
@@ -364,7 +371,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
 
 #[tokio::test(start_paused = true)]
 async fn disks_are_told_apart_by_name() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let disk = |name: &str, size_mb| api::Disk {
         name: name.to_owned(),
         size_mb,
@@ -408,7 +415,7 @@ async fn disks_are_told_apart_by_name() {
 
 #[tokio::test(start_paused = true)]
 async fn a_large_request_is_refused_before_it_is_looked_at() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     made(&cluster, "web").await;
     let repeated = change(&cluster, "web", &["notes"; 2500], api::VmSpec::default()).await;
     check_fields(repeated, &["update_mask.paths"]);
@@ -427,7 +434,7 @@ async fn a_large_request_is_refused_before_it_is_looked_at() {
 
 #[tokio::test(start_paused = true)]
 async fn a_disk_does_not_shrink_while_it_is_read_only() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let vm: plasmavmc_types::VmId = made(&cluster, "web").await.id.parse().unwrap();
     let with_disk = |size_mb, read_only| {
         let disk = super::images::made_from("", size_mb);

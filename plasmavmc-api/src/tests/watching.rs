@@ -15,7 +15,7 @@ use crate::vms::watch;
 
 /// The state that a client builds from a stream of VMs.
 #[derive(Debug, Default)]
-struct Follower {
+struct WatchClientState {
     vms: BTreeMap<String, api::Vm>,
     from: u64,
     is_current: bool,
@@ -23,8 +23,8 @@ struct Follower {
 
 type Stream = Receiver<Result<api::WatchVmsResponse, Status>>;
 
-impl Follower {
-    async fn attach(&mut self, cluster: &Played) -> Stream {
+impl WatchClientState {
+    async fn attach(&mut self, cluster: &SimulatedCluster) -> Stream {
         if self.from == 0 {
             self.vms.clear();
         }
@@ -61,7 +61,7 @@ impl Follower {
     }
 }
 
-async fn something(cluster: &Played, rng: &mut StdRng) {
+async fn something(cluster: &SimulatedCluster, rng: &mut StdRng) {
     let name = format!("vm{}", rng.random_range(0..6));
     match rng.random_range(0..4) {
         0 => drop(create::create(&cluster.backend, small(&name), patient()).await),
@@ -74,9 +74,9 @@ async fn something(cluster: &Played, rng: &mut StdRng) {
 #[tokio::test(start_paused = true)]
 async fn a_stream_of_vms_resumes_without_a_gap() {
     for seed in 0..6 {
-        let (cluster, controller) = Played::led(2).await;
+        let (cluster, controller) = SimulatedCluster::with_leader(2).await;
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut steady, mut roaming) = (Follower::default(), Follower::default());
+        let (mut steady, mut roaming) = (WatchClientState::default(), WatchClientState::default());
         let mut steady_stream = steady.attach(&cluster).await;
         let mut stream = Some(roaming.attach(&cluster).await);
         for _ in 0..120 {
@@ -94,7 +94,7 @@ async fn a_stream_of_vms_resumes_without_a_gap() {
                 _ => tokio::time::sleep(Duration::from_millis(rng.random_range(0..40))).await,
             }
             if rng.random_bool(0.05) {
-                cluster.behind_its_back(|| something(&cluster, &mut rng)).await;
+                cluster.with_watch_gap(|| something(&cluster, &mut rng)).await;
             }
         }
         let mut stream = match stream {
@@ -122,11 +122,11 @@ async fn a_stream_of_vms_resumes_without_a_gap() {
 
 #[tokio::test(start_paused = true)]
 async fn what_is_sent_in_parts_resumes_from_before_all_of_it() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     for number in 0..450 {
         made(&cluster, &format!("vm{number}")).await;
     }
-    let mut stream = Follower::default().attach(&cluster).await;
+    let mut stream = WatchClientState::default().attach(&cluster).await;
     let mut parts = Vec::new();
     while parts.last().is_none_or(|last: &api::WatchVmsResponse| !last.is_current) {
         parts.push(stream.recv().await.unwrap().unwrap());
@@ -152,7 +152,7 @@ fn essence(event: &api::Event) -> (u64, String, String, String) {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_of_events_resumes_without_a_gap() {
-    let (cluster, controller) = Played::led(2).await;
+    let (cluster, controller) = SimulatedCluster::with_leader(2).await;
     let begin = cluster.cache.read(|view| view.revision);
     let attach = |from_revision| {
         let request = api::WatchEventsRequest {

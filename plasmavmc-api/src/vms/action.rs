@@ -8,7 +8,7 @@ use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::{Rejection, admit, admit_delete, rejection};
+use plasmavmc_core::vms::lifecycle::{Rejection, admit_delete, admit_operation, rejection};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
@@ -72,7 +72,7 @@ impl VmActionRequest {
         Self::new(vm.to_string(), kind, false, 0)
     }
 
-    fn migration(
+    fn migration_request(
         &self,
         view: &ClusterView,
         vm: VmId,
@@ -88,22 +88,22 @@ impl VmActionRequest {
     }
 }
 
-pub async fn act(
+pub async fn run_action(
     backend: &Backend,
     order: VmActionRequest,
-    asked: IdempotencyKey,
+    idempotency_key: IdempotencyKey,
     caller: Caller,
 ) -> Result<api::Operation, ApiError> {
     if order.timeout_s > MAX_TIMEOUT_S {
-        return Err(ApiError::field(
+        return Err(ApiError::invalid_field(
             "timeout_s",
             format!("must be at most {MAX_TIMEOUT_S}, not {}", order.timeout_s),
         ));
     }
     if order.keep_disks && backend.scope.is_limited() {
-        return Err(Rejection::needs_full_view("keep the disks when deleting a VM").into());
+        return Err(Rejection::needs_all_vm_access("keep the disks when deleting a VM").into());
     }
-    let id = begin_operation(backend, &order, &asked).await?;
+    let id = begin_operation(backend, &order, &idempotency_key).await?;
     if order.wait {
         wait_for_success(backend, id, caller).await?;
     }
@@ -114,36 +114,36 @@ pub async fn act(
 async fn begin_operation(
     backend: &Backend,
     order: &VmActionRequest,
-    asked: &IdempotencyKey,
+    idempotency_key: &IdempotencyKey,
 ) -> Result<OperationId, ApiError> {
     let id = OperationId::from_uuid(Uuid::new_v4());
     let store = backend.with_failpoint(failpoint::ORDER);
     let begun = store.change(|view, heartbeat_ages| {
-        if let Some(first) = asked.previous_operation(view, &backend.scope)? {
+        if let Some(first) = idempotency_key.previous_operation(view, &backend.scope)? {
             return Ok((None, first));
         }
         let vm = backend.find_vm(view, &order.vm)?;
-        let write = match decide(backend, view, heartbeat_ages, order, id) {
+        let write = match action_transaction(backend, view, heartbeat_ages, order, id) {
             Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
-                let to = order.migration(view, vm, id)?.to;
-                let workflow = plans::cold_migration(
+                let to = order.migration_request(view, vm, id)?.to;
+                let workflow = plans::cold_migration_workflow(
                     WorkflowBuilder::new(&mut new_operation_id),
                     view,
                     vm,
                     to,
                     order.timeout_s,
                 );
-                backend.admit(view, id, Task::Workflow(workflow), backend.host)?
+                backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?
             }
             decided => decided?.requested_by(backend.requester.as_ref()),
         };
-        Ok((Some(asked.record(write, vm, Some(id))), id))
+        Ok((Some(idempotency_key.record(write, vm, Some(id))), id))
     });
     begun.await
 }
 
 /// Returns the transaction that begins an action, as the operation with this id.
-pub fn decide(
+pub fn action_transaction(
     backend: &Backend,
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
@@ -153,7 +153,7 @@ pub fn decide(
     let id = backend.find_vm(view, &order.vm)?;
     let now_ms = wall_ms();
     if order.is_cold {
-        let request = order.migration(view, id, operation)?;
+        let request = order.migration_request(view, id, operation)?;
         let visible = backend.scope.redacted_view(view);
         return Ok(plan::migrate_cold(&visible, heartbeat_ages, request, now_ms)?);
     }
@@ -162,26 +162,26 @@ pub fn decide(
     let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
     let now = record.generation().get();
     if order.generation != 0 && order.generation != now {
-        let asked = order.generation;
-        return Err(Rejection::stale_generation(asked, now).into());
+        let idempotency_key = order.generation;
+        return Err(Rejection::stale_generation(idempotency_key, now).into());
     }
     let (open, shown) = (view.open_operations(id), visible::vm(view, heartbeat_ages, id));
     let mut admission = match order.kind {
         OperationKind::Delete => admit_delete(order.force_delete, vm, &open, &shown)?,
-        kind => admit(kind, vm, &open, &shown)?,
+        kind => admit_operation(kind, vm, &open, &shown)?,
     };
     if matches!(order.kind, OperationKind::Restart { .. }) {
         check_restartable(view, id, &record.spec().name)?;
     }
     if order.keep_disks {
-        admission.record = admission.record.map(VmRecord::keeping_disks);
+        admission.record = admission.record.map(VmRecord::with_disks_kept);
     }
     let mut migration = None;
     if order.kind == OperationKind::Migrate {
-        let request = order.migration(view, id, operation)?;
+        let request = order.migration_request(view, id, operation)?;
         let visible = backend.scope.redacted_view(view);
-        let prepared = migration.insert(migration::prepare(&visible, heartbeat_ages, request)?);
-        admission.step = migration::first_step(view, id, prepared);
+        let prepared = migration.insert(migration::prepare_record(&visible, heartbeat_ages, request)?);
+        admission.step = migration::first_step_text(view, id, prepared);
     }
     let mut operation = admission.operation(operation, order.kind, id, record.spec().name.clone(), now_ms);
     if order.timeout_s > 0 {

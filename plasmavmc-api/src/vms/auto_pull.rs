@@ -17,7 +17,7 @@ use crate::caller::Caller;
 use crate::operations::wait_for_success;
 use crate::{ApiError, Backend, Member, images};
 
-pub async fn create(
+pub async fn pull_and_create_vm(
     member: &Member,
     backend: &Backend,
     mut request: api::CreateVmRequest,
@@ -31,7 +31,7 @@ pub async fn create(
     let idempotency_key = create::idempotency_key(&request)?;
     backend.catch_up().await?;
     let is_repeated = backend
-        .read(|view| idempotency_key.previous_request(view, &backend.scope))?
+        .read_view(|view| idempotency_key.previous_request(view, &backend.scope))?
         .is_some();
     let missing = if is_repeated {
         Vec::new()
@@ -53,9 +53,9 @@ pub async fn create(
         for (image, _) in &missing {
             draft.put(image.clone().into(), 0);
         }
-        drop(VmCreation::new(backend, caller.role, vm, id).decide(&draft, &request)?);
-        let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), vm, &request, &missing);
-        let write = backend.admit(view, id, Task::Workflow(workflow), backend.host)?;
+        drop(VmCreation::new(backend, caller.role, vm, id).build_transaction(&draft, &request)?);
+        let workflow = plan_workflow(WorkflowBuilder::new(&mut new_operation_id), vm, &request, &missing);
+        let write = backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?;
         Ok((Some(idempotency_key.record(write, vm, Some(id))), id))
     });
     let operation = submitted.await?;
@@ -82,7 +82,7 @@ fn missing_images(
         let location = disk.location.as_ref().and_then(|it| it.location.as_ref());
         // The checks of the request report all other cases.
         if let (Ok(name), Some(Location::Volume(volume))) = (ImageName::new(disk.image.as_str()), location)
-            && !member.backend.read(|view| view.images.contains_key(&name))
+            && !member.backend.read_view(|view| view.images.contains_key(&name))
         {
             let pull = api::PullImageRequest {
                 name: disk.image.clone(),
@@ -98,7 +98,7 @@ fn missing_images(
     Ok(missing)
 }
 
-fn plan(
+fn plan_workflow(
     mut items: WorkflowBuilder<'_>,
     vm: VmId,
     request: &api::CreateVmRequest,
@@ -109,19 +109,19 @@ fn plan(
             image: image.name.clone(),
             pool: pool.clone(),
         };
-        items.then(&image.name, pull);
+        items.add_next_stage(&image.name, pull);
     }
     let create = WorkAction::CreateVm {
         vm,
         request: BASE64_STANDARD.encode(request.encode_to_vec()),
     };
-    let operation = items.then(&request.name, create).id;
-    items.then(&request.name, WorkAction::Await { operation });
+    let operation = items.add_next_stage(&request.name, create).id;
+    items.add_next_stage(&request.name, WorkAction::Await { operation });
     items.build(WorkflowKind::Lifecycle(OperationKind::Create), &request.name, 1)
 }
 
 /// Reads the request of a [`WorkAction::CreateVm`].
-pub fn stored_request(text: &str) -> Result<api::CreateVmRequest, ApiError> {
+pub fn decode_create_request(text: &str) -> Result<api::CreateVmRequest, ApiError> {
     let request = BASE64_STANDARD
         .decode(text)
         .ok()

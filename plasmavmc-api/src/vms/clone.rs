@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_core::admission::check_name;
+use plasmavmc_core::admission::check_name_free;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::view::ClusterView;
@@ -25,7 +25,7 @@ use crate::images::ExpectedImage;
 const MAX_CLONES: u32 = 100;
 
 /// Checks everything that can be checked before a disk is copied.
-pub fn plan(
+pub fn plan_workflow(
     items: WorkflowBuilder<'_>,
     backend: &Backend,
     view: &ClusterView,
@@ -35,7 +35,7 @@ pub fn plan(
     let source = backend.find_vm(view, &request.id)?;
     let mut checks = Validator::new("clone");
     checks.require_range("count", request.count, 0..=MAX_CLONES);
-    checks.finish(())?;
+    checks.into_result(())?;
     let names = match request.count {
         0 | 1 => vec![VmName::new(request.name.as_str())?],
         count => (1..=count)
@@ -46,15 +46,15 @@ pub fn plan(
     let placeholder = ExpectedImage::default().placeholder(ImageName::temporary(new_operation_id()), String::new());
     let first = create_request(view, source, names[0].as_str(), |_| Some(&placeholder))?;
     let vm = VmId::from_uuid(Uuid::new_v4());
-    drop(VmCreation::new(backend, role, vm, new_operation_id()).decide(view, &first)?);
+    drop(VmCreation::new(backend, role, vm, new_operation_id()).build_transaction(view, &first)?);
     names
         .iter()
-        .try_for_each(|name| check_name(&backend.scope, view, vm, name))?;
+        .try_for_each(|name| check_name_free(&backend.scope, view, vm, name))?;
     let record = vm_record(view, source)?;
     backend
         .scope
-        .check_clones(view, vm, record.spec(), names.len() as u64)?;
-    Ok(plans::clone(items, view, record, &names, request.powered_off)?)
+        .check_clone_quota(view, vm, record.spec(), names.len() as u64)?;
+    Ok(plans::clone_workflow(items, view, record, &names, request.powered_off)?)
 }
 
 /// The request that creates one clone. `copy_of` returns the image with the data of a disk.
@@ -101,7 +101,7 @@ fn request_from_spec<'a>(
         hash.reveal().clone_into(&mut cloud_init.password_hash);
     }
     for (index, (disk, original)) in cloned.disks.iter_mut().zip(&spec.disks).enumerate() {
-        let refuse = |problem: String| ApiError::field(format!("disks[{index}]"), problem);
+        let refuse = |problem: String| ApiError::invalid_field(format!("disks[{index}]"), problem);
         if original.read_only {
             if is_created_for_vm(original, created) {
                 let (vm, disk) = (&spec.name, &original.name);

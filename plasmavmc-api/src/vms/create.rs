@@ -1,7 +1,7 @@
 //! CreateVm.
 
-use plasmavmc_core::access::scope::{Scope, find_referenced};
-use plasmavmc_core::admission::{NewVm, check_name};
+use plasmavmc_core::access::scope::{Scope, find_referenced_vm};
+use plasmavmc_core::admission::{NewVm, check_name_free};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Admission;
 use plasmavmc_proto::api;
@@ -14,7 +14,7 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::images::{apply_defaults, resolve_images};
+use super::images::{resolve_images, set_default_resources};
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
 use crate::caller::Caller;
@@ -30,7 +30,7 @@ pub async fn create(backend: &Backend, mut request: api::CreateVmRequest, caller
     add_scope_label(&backend.scope, &mut request);
     let waits = request.wait;
     let id = VmId::from_uuid(Uuid::new_v4());
-    let (vm, operation) = begin(backend, request, caller.role, id).await?;
+    let (vm, operation) = begin_creation(backend, request, caller.role, id).await?;
     if waits {
         wait_for_success(backend, operation, caller).await?;
     }
@@ -39,7 +39,7 @@ pub async fn create(backend: &Backend, mut request: api::CreateVmRequest, caller
 
 /// The VM and the operation that starts it, created by this call or by an earlier one with the same request id. A new
 /// VM gets this id, which no other VM has had.
-pub async fn begin(
+pub async fn begin_creation(
     backend: &Backend,
     request: api::CreateVmRequest,
     role: Role,
@@ -56,7 +56,7 @@ pub async fn begin(
         if let Some(first) = idempotency.previous_request(view, &backend.scope)? {
             return Ok((None, previous_result(view, &idempotency, &first)?));
         }
-        let write = creation.decide(view, &request)?;
+        let write = creation.build_transaction(view, &request)?;
         Ok((Some(idempotency.record(write, id, Some(operation))), (id, operation)))
     });
     begun.await
@@ -86,7 +86,11 @@ impl<'a> VmCreation<'a> {
     }
 
     /// Checks a request, and returns the transaction that creates the VM and its operation.
-    pub fn decide(&mut self, view: &ClusterView, request: &api::CreateVmRequest) -> Result<Transaction, ApiError> {
+    pub fn build_transaction(
+        &mut self,
+        view: &ClusterView,
+        request: &api::CreateVmRequest,
+    ) -> Result<Transaction, ApiError> {
         let scope = &self.backend.scope;
 
         // Keeps concurrent creations from repeatedly competing for the same next address.
@@ -96,9 +100,12 @@ impl<'a> VmCreation<'a> {
             skipped_addresses: skipped as usize,
             ..parse_new_vm(&visible, request)?
         };
-        let (spec, number, write) = self.backend.admitter(self.role).create(view, &visible, self.vm, new)?;
-        check_name(scope, view, self.vm, &spec.name)?;
-        let number = self.allocate_number(view, number)?;
+        let (spec, number, write) = self
+            .backend
+            .admission_control(self.role)
+            .admit_create(view, &visible, self.vm, new)?;
+        check_name_free(scope, view, self.vm, &spec.name)?;
+        let number = self.allocate_vmid(view, number)?;
         self.conflicts += 1;
 
         let (power, state, step) = if request.powered_off {
@@ -131,7 +138,7 @@ impl<'a> VmCreation<'a> {
             .requested_by(self.backend.requester.as_ref()))
     }
 
-    fn allocate_number(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
+    fn allocate_vmid(&mut self, view: &ClusterView, requested: Option<VmNumber>) -> Result<VmNumber, ApiError> {
         if let Some(number) = requested {
             return Ok(number);
         }
@@ -156,7 +163,7 @@ pub(super) fn idempotency_key(request: &api::CreateVmRequest) -> Result<Idempote
 pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec, ValidationError> {
     let mut spec = super::update::spec_of(request);
     check_size(&spec)?;
-    apply_defaults(&mut spec);
+    set_default_resources(&mut spec);
     Ok(spec)
 }
 
@@ -177,12 +184,12 @@ pub(crate) fn parse_new_vm(view: &ClusterView, request: &api::CreateVmRequest) -
     }
     let spec = spec_from_api(
         spec,
-        |reference| find_referenced(view, reference, None),
+        |reference| find_referenced_vm(view, reference, None),
         || new_mac(view),
     );
     let number = match request.vmid {
         0 => None,
-        vmid => checks.take("vmid", VmNumber::new(vmid)),
+        vmid => checks.ok_or_record("vmid", VmNumber::new(vmid)),
     };
     Ok(NewVm {
         spec,

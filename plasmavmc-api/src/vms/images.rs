@@ -8,9 +8,9 @@ use plasmavmc_types::{Image, ImageName, VmDefaults};
 use crate::images::DEFAULT_POOL;
 
 /// The guest user if the image specifies none.
-const DEFAULT_USER: &str = "cloud";
+const DEFAULT_GUEST_USER: &str = "cloud";
 /// How many images an error lists.
-const MAX_LISTED: usize = 10;
+const MAX_IMAGES_IN_ERROR: usize = 10;
 
 /// Resolves the images of a specification. Returns the invalid fields, with the reason.
 pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
@@ -43,7 +43,7 @@ pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String
         }
     }
     if let Some(cloud_init) = spec.cloud_init.as_mut().filter(|cloud_init| cloud_init.user.is_empty()) {
-        cloud_init.user = user.unwrap_or_else(|| DEFAULT_USER.to_owned());
+        cloud_init.user = user.unwrap_or_else(|| DEFAULT_GUEST_USER.to_owned());
     }
     problems
 }
@@ -85,7 +85,7 @@ fn resolve_isos(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, Stri
 pub fn image_location(image: &Image, pool: String) -> api::DiskLocation {
     let file = api::Volume {
         pool,
-        volume: image.digest.volume().to_string(),
+        volume: image.digest.volume_name().to_string(),
     };
     api::DiskLocation {
         location: Some(Location::Volume(file)),
@@ -134,7 +134,7 @@ fn unknown_image_message(view: &ClusterView, name: &str, is_iso: bool) -> String
     // Hide temporary clone images: their names give access to other users' disks.
     let images = images.filter(|image| !image.value.name.is_temporary());
     let mut names = images.map(|image| image.value.name.as_str());
-    let available: Vec<&str> = names.by_ref().take(MAX_LISTED).collect();
+    let available: Vec<&str> = names.by_ref().take(MAX_IMAGES_IN_ERROR).collect();
     let available = match (available.is_empty(), names.next()) {
         (true, _) => "none available".to_owned(),
         (false, None) => format!("available: {}", available.join(", ")),
@@ -148,7 +148,7 @@ fn unknown_image_message(view: &ClusterView, name: &str, is_iso: bool) -> String
 }
 
 /// Sets the default vCPUs and memory, where unspecified, of a new VM with an image or an ISO.
-pub fn apply_defaults(spec: &mut api::VmSpec) {
+pub fn set_default_resources(spec: &mut api::VmSpec) {
     if spec.disks.iter().all(|disk| disk.image.is_empty()) && spec.cdroms.iter().all(|drive| drive.iso.is_empty()) {
         return;
     }

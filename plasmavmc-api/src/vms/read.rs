@@ -23,7 +23,7 @@ const MAX_PAGE_BYTES: usize = 3 << 20;
 const MAX_EXPLAIN_ENTRIES: usize = 20;
 
 pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::Vm, ApiError> {
-    backend.catch_up_unless(request.stale).await?;
+    backend.catch_up_unless_stale(request.stale).await?;
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let id = match backend.find_vm(view, &request.id) {
             Ok(id) => id,
@@ -41,13 +41,13 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
     };
     for (index, state) in request.states.iter().enumerate() {
         if api::vm::State::try_from(*state).is_err() {
-            return Err(ApiError::field(
+            return Err(ApiError::invalid_field(
                 format!("states[{index}]"),
                 format!("must be a valid VM state, not {state}"),
             ));
         }
     }
-    backend.catch_up_unless(request.stale).await?;
+    backend.catch_up_unless_stale(request.stale).await?;
     let size = match request.page_size {
         0 => MAX_PAGE_SIZE,
         size => size.min(MAX_PAGE_SIZE),
@@ -62,7 +62,7 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
         let mut bytes = 0;
         let mut last = None;
         for (number, Stored { value: id, .. }) in view.numbers.range((after, Bound::Unbounded)) {
-            if !backend.scope.can_see(view, *id) {
+            if !backend.scope.can_see_vm(view, *id) {
                 continue;
             }
             let placed = view.vms.get(id).and_then(|vm| vm.placement.as_ref());
@@ -101,7 +101,7 @@ fn page_token(number: VmNumber) -> String {
 fn parse_page_token(token: &str) -> Result<VmNumber, ApiError> {
     let number = token.strip_prefix("vmid-").and_then(|number| number.parse().ok());
     let number = number.and_then(|number| VmNumber::new(number).ok());
-    number.ok_or_else(|| ApiError::field("page_token", "is invalid: omit it to start from the first page"))
+    number.ok_or_else(|| ApiError::invalid_field("page_token", "is invalid: omit it to start from the first page"))
 }
 
 pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Result<api::ExplainVmResponse, ApiError> {
@@ -123,8 +123,8 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
         operations.sort_by_key(|operation| std::cmp::Reverse((operation.created_at_ms, operation.id)));
         Ok(api::ExplainVmResponse {
             vm: VmPresenter::new(view, heartbeat_ages).vm(id),
-            summary: explain::summary(view, heartbeat_ages, id, voters, wall_ms()),
-            decisions: decisions.take(MAX_EXPLAIN_ENTRIES).map(show::decision).collect(),
+            summary: explain::vm_state_summary(view, heartbeat_ages, id, voters, wall_ms()),
+            decisions: decisions.take(MAX_EXPLAIN_ENTRIES).map(show::decision_to_api).collect(),
             hosts: verdicts
                 .into_iter()
                 .map(|verdict| api::HostVerdict {
@@ -145,7 +145,7 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
 
 /// A VM that an operation of the caller is going to create.
 fn pending_vm(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
-    let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.can_list(view, operation));
+    let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.can_list_operation(view, operation));
     let (vm, name, operation) = planned.find(|(vm, name, _)| *name == reference || vm.to_string() == reference)?;
     Some(api::Vm {
         id: vm.to_string(),

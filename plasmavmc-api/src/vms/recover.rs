@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::replicas::accept::accept;
+use plasmavmc_core::replicas::accept::accept_stale_replica;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
@@ -22,10 +22,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn recover(member: &Member, backend: &Backend, request: api::RecoverVmRequest) -> Result<api::Vm, ApiError> {
     backend.catch_up().await?;
-    let vm = backend.read(|view| backend.find_vm(view, &request.id))?;
+    let vm = backend.read_view(|view| backend.find_vm(view, &request.id))?;
     let files = query_replica_epoch(member, &request.from_replica, vm).await?;
     backend
-        .change(|view| Ok(Some(decide(view, vm, files, &request)?)))
+        .change(|view| Ok(Some(recovery_transaction(view, vm, files, &request)?)))
         .await?;
     current_vm(backend, vm).ok_or(ApiError::VmNotFound(request.id))
 }
@@ -36,9 +36,9 @@ fn rejection(reason: &'static str, message: String) -> Rejection {
 
 /// Asks a host for the epoch of its replica files: the record does not show whether they were deleted or restored.
 async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Option<ReplicaEpoch>, Rejection> {
-    let address = member.backend.read(|view| {
+    let address = member.backend.read_view(|view| {
         let named = view.host_named(host);
-        let (.., address) = peers::hosts(view).find(|(id, ..)| Some(*id) == named)?;
+        let (.., address) = peers::vm_host_addresses(view).find(|(id, ..)| Some(*id) == named)?;
         Some(address.clone())
     });
     let Some(address) = address else { return Ok(None) };
@@ -55,19 +55,20 @@ async fn query_replica_epoch(member: &Member, host: &str, vm: VmId) -> Result<Op
     Ok(found.copy.map(ReplicaEpoch::from_raw))
 }
 
-fn decide(
+fn recovery_transaction(
     view: &ClusterView,
     vm: VmId,
     files: Option<ReplicaEpoch>,
     request: &api::RecoverVmRequest,
 ) -> Result<Transaction, Rejection> {
     let (name, from) = (view.vm_name(vm), &request.from_replica);
-    let replica_set = ReplicaSet::of(view, vm).filter(|replica_set| !replica_set.is_deleted());
+    let replica_set = ReplicaSet::for_vm(view, vm).filter(|replica_set| !replica_set.is_deleted());
     let replica_set =
         replica_set.ok_or_else(|| rejection("NO_REPLICA", format!("the disks of VM {name} are not replicated")))?;
     let host = view.host_named(from);
     let host = host.ok_or_else(|| rejection("NO_REPLICA", format!("host {from} not found")))?;
-    let write = accept(&replica_set, host, files).map_err(|error| rejection("NO_REPLICA", error.to_string()))?;
+    let write =
+        accept_stale_replica(&replica_set, host, files).map_err(|error| rejection("NO_REPLICA", error.to_string()))?;
     let since = match replica_set.replica(host) {
         Some(replica) => format_time(replica.left_at_ms),
         None => "the backup that its pool was restored from".to_owned(),

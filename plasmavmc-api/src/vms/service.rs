@@ -20,10 +20,10 @@ use plasmavmc_types::{OperationKind, ReadinessProbe, Role, Validator};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::action::{MAX_TIMEOUT_S, VmActionRequest, act};
+use super::action::{MAX_TIMEOUT_S, VmActionRequest, run_action};
 use super::{auto_pull, read, recover, update, watch};
 use crate::caller::Caller;
-use crate::error::{RpcResult, respond};
+use crate::error::{RpcResult, to_rpc_result};
 use crate::requests::IdempotencyKey;
 use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, ApiError, connect, console, telemetry, vms};
@@ -36,7 +36,7 @@ macro_rules! vm_action {
         let (request_id, wait) = (take(&mut content.request_id), take(&mut content.wait));
         let key = IdempotencyKey::new($method, &request_id, &content)?;
         let defaults = VmActionRequest::new(content.id, $kind, wait, 0);
-        respond(act(&backend, VmActionRequest { $($option,)* ..defaults }, key, caller).await)
+        to_rpc_result(run_action(&backend, VmActionRequest { $($option,)* ..defaults }, key, caller).await)
     }};
 }
 
@@ -59,28 +59,33 @@ pub fn redact_spec(role: Role, spec: &mut api::VmSpec) {
 impl VmService for Api {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
-        respond(auto_pull::create(&*self.member()?, &self.backend(&request)?, request.into_inner(), caller).await)
+        to_rpc_result(
+            auto_pull::pull_and_create_vm(&*self.member()?, &self.backend(&request)?, request.into_inner(), caller)
+                .await,
+        )
     }
 
     async fn clone_vm(&self, request: Request<CloneVmRequest>) -> RpcResult<Operation> {
         let call = WorkflowCall::new(self, "CloneVm", request, |it| (&mut it.request_id, &mut it.wait))?;
-        call.begin(|items, view, _| vms::clone::plan(items, &call.backend, view, call.caller.role, &call.request))
-            .await
+        call.submit_workflow(|items, view, _| {
+            vms::clone::plan_workflow(items, &call.backend, view, call.caller.role, &call.request)
+        })
+        .await
     }
 
     async fn power_vms(&self, request: Request<api::PowerVmsRequest>) -> RpcResult<Operation> {
         let call = WorkflowCall::new(self, "PowerVms", request, |it| (&mut it.request_id, &mut it.wait))?;
         let options = power_options(&call.request)?;
-        call.begin(|items, view, _| {
+        call.submit_workflow(|items, view, _| {
             let vms = select_vms(&call.backend, view, &call.request.vms, &call.request.labels)?;
-            Ok(plans::power(items, view, vms, &options))
+            Ok(plans::power_workflow(items, view, vms, &options))
         })
         .await
     }
 
     async fn get_vm_defaults(&self, request: Request<api::GetVmDefaultsRequest>) -> RpcResult<api::VmDefaults> {
         let backend = self.backend(&request)?;
-        let defaults = backend.read(|view| backend.scope.vm_defaults(view));
+        let defaults = backend.read_view(|view| backend.scope.vm_defaults(view));
         Ok(Response::new(api::VmDefaults {
             vcpus: defaults.vcpus,
             memory_mb: defaults.memory_mb,
@@ -109,12 +114,12 @@ impl VmService for Api {
 
     async fn update_vm(&self, request: Request<UpdateVmRequest>) -> RpcResult<Vm> {
         let caller = Caller::from_request(&request);
-        respond(update::update(&self.backend(&request)?, request.into_inner(), caller).await)
+        to_rpc_result(update::update(&self.backend(&request)?, request.into_inner(), caller).await)
     }
 
     async fn preview_vm_update(&self, request: Request<UpdateVmRequest>) -> RpcResult<api::VmUpdatePreview> {
         let role = Caller::from_request(&request).role;
-        respond(update::preview(&self.backend(&request)?, request.get_ref(), role).await)
+        to_rpc_result(update::preview(&self.backend(&request)?, request.get_ref(), role).await)
     }
 
     async fn delete_vm(&self, request: Request<DeleteVmRequest>) -> RpcResult<Operation> {
@@ -174,7 +179,7 @@ impl VmService for Api {
     }
 
     async fn recover_vm(&self, request: Request<api::RecoverVmRequest>) -> RpcResult<Vm> {
-        respond(recover::recover(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(recover::recover(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
     }
 
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;
@@ -208,25 +213,25 @@ impl VmService for Api {
     async fn get_vm_telemetry(&self, request: Request<GetVmTelemetryRequest>) -> RpcResult<api::agent::Telemetry> {
         let backend = self.backend(&request)?;
         let member = self.member()?;
-        respond(telemetry::fetch(&member, &backend, request.get_ref()).await)
+        to_rpc_result(telemetry::fetch(&member, &backend, request.get_ref()).await)
     }
 
     type ConnectStream = connect::ConnectOutputStream;
 
     async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
         let backend = self.client_backend(&request)?;
-        respond(connect::open(self.member()?, &backend, request.into_inner()).await)
+        to_rpc_result(connect::open(self.member()?, &backend, request.into_inner()).await)
     }
 
     type ConsoleStream = BoxStream<'static, Result<ConsoleOutput, Status>>;
 
     async fn console(&self, request: Request<Streaming<ConsoleInput>>) -> RpcResult<Self::ConsoleStream> {
         let backend = self.client_backend(&request)?;
-        respond(console::open(self.member()?, &backend, request.into_inner()).await)
+        to_rpc_result(console::open(self.member()?, &backend, request.into_inner()).await)
     }
 }
 
-const MAX_CHECKS: usize = 16;
+const MAX_READINESS_PROBES: usize = 16;
 
 const DEFAULT_CHECK_TIMEOUT_S: u32 = 300;
 
@@ -241,13 +246,13 @@ fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiErro
     });
     checks.require_range("timeout_s", request.timeout_s, 0..=MAX_TIMEOUT_S);
     checks.require_range("check_timeout_s", request.check_timeout_s, 0..=MAX_TIMEOUT_S);
-    checks.require_at_most(
+    checks.require_max_entries(
         "checks",
         request.checks.len(),
         if request.action() == Action::Stop {
             0
         } else {
-            MAX_CHECKS
+            MAX_READINESS_PROBES
         },
     );
     let probes: Option<Vec<ReadinessProbe>> = request.checks.iter().map(|text| parse_probe(text)).collect();
@@ -255,7 +260,7 @@ fn power_options(request: &api::PowerVmsRequest) -> Result<PowerOptions, ApiErro
         "must each be agent, ip, cloud-init, port=NUMBER or service=UNIT".to_owned()
     });
     let force = request.force;
-    Ok(checks.finish(PowerOptions {
+    Ok(checks.into_result(PowerOptions {
         kind: match request.action() {
             Action::Unspecified | Action::Start => OperationKind::Start,
             Action::Stop => OperationKind::Stop { force },

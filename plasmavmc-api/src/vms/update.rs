@@ -1,6 +1,6 @@
 //! UpdateVm: changes the specification of a VM. A running VM stays as it was started; the next start uses the new one.
 
-use plasmavmc_core::access::scope::find_referenced;
+use plasmavmc_core::access::scope::find_referenced_vm;
 use plasmavmc_core::admission::{AdmissionError, check_generation};
 use plasmavmc_core::backups;
 use plasmavmc_core::view::{ClusterView, Stored};
@@ -100,7 +100,7 @@ pub async fn preview(
 ) -> Result<api::VmUpdatePreview, ApiError> {
     check_request_size(request)?;
     backend.catch_up().await?;
-    let (stored, spec) = backend.read(|view| next_spec(backend, view, role, request))?;
+    let (stored, spec) = backend.read_view(|view| next_spec(backend, view, role, request))?;
     let (vm, old) = (stored.value.id(), stored.value.spec());
     let runs = current_vm(backend, vm).is_some_and(|vm| vm.pid != 0);
     let later = runs.then(|| SpecDiff::between(old, &spec).needs_restart);
@@ -114,8 +114,8 @@ fn check_request_size(request: &api::UpdateVmRequest) -> Result<(), ApiError> {
     request.spec.iter().try_for_each(check_size)?;
     let mut checks = Validator::new("update");
     let paths = request.update_mask.as_ref().map_or(0, |mask| mask.paths.len());
-    checks.require_at_most("update_mask.paths", paths, 2 * FIELDS.len());
-    Ok(checks.finish(())?)
+    checks.require_max_entries("update_mask.paths", paths, 2 * FIELDS.len());
+    Ok(checks.into_result(())?)
 }
 
 enum UpdateOutcome {
@@ -156,8 +156,8 @@ async fn commit_update(
         let record = stored.value.with_spec(spec.clone())?;
         let write = backend
             .scope
-            .charge_vm(view, vm, &spec, write.update_vm(&stored.value, record.clone()))?;
-        let write = backups::follow_rename(view, &stored.value, &spec.name, write);
+            .charge_vm_quota(view, vm, &spec, write.update_vm(&stored.value, record.clone()))?;
+        let write = backups::rename_vm_in_plans(view, &stored.value, &spec.name, write);
         Ok((Some(write), UpdateOutcome::Applied(Box::new(record))))
     });
     updated.await
@@ -181,14 +181,14 @@ fn next_spec(
     role: Role,
     request: &api::UpdateVmRequest,
 ) -> Result<(Stored<VmRecord>, VmSpec), ApiError> {
-    let admitter = backend.admitter(role);
+    let admitter = backend.admission_control(role);
     let visible = backend.scope.redacted_view(view);
     let id = backend.find_vm(&visible, &request.id)?;
     let record = view.vms.get(&id).and_then(|vm| vm.record.clone());
     let record = record.ok_or_else(|| ApiError::VmNotFound(request.id.clone()))?;
     check_generation(&record.value, request.generation)?;
     let spec = parse_update(&visible, record.value.spec(), request)?;
-    let spec = admitter.update(view, &visible, &record.value, &spec)?;
+    let spec = admitter.admit_update(view, &visible, &record.value, &spec)?;
     Ok((record, spec))
 }
 
@@ -198,19 +198,19 @@ pub(crate) fn parse_update(
     old: &VmSpec,
     request: &api::UpdateVmRequest,
 ) -> Result<VmSpec, AdmissionError> {
-    let mut merged = merge(old, request)?;
+    let mut merged = merge_masked_fields(old, request)?;
     if let Some((field, problem)) = resolve_images(view, &mut merged).into_iter().next() {
         return Err(AdmissionError::Field { field, problem });
     }
     let spec = spec_from_api(
         merged,
-        |reference| find_referenced(view, reference, Some(old)),
+        |reference| find_referenced_vm(view, reference, Some(old)),
         || new_mac(view),
     )?;
     Ok(spec)
 }
 
-fn merge(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec, AdmissionError> {
+fn merge_masked_fields(current: &VmSpec, request: &api::UpdateVmRequest) -> Result<api::VmSpec, AdmissionError> {
     let current = api::VmSpec::from(current);
     let field = |field: &str, problem: String| AdmissionError::Field {
         field: field.to_owned(),

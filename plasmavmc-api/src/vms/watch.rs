@@ -40,11 +40,11 @@ type WatchResult = Result<api::WatchVmsResponse, Status>;
 pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mpsc::Receiver<WatchResult>, ApiError> {
     let permit = backend.watch_permit()?;
     backend.catch_up().await?;
-    let vm_filter = backend.read(|view| backend.find_optional_vm(view, &request.id))?;
+    let vm_filter = backend.read_view(|view| backend.find_optional_vm(view, &request.id))?;
     let heartbeat_ages = backend.cache.heartbeat_ages(Instant::now());
     let ((vm_batch, now), changes) = backend.cache.read_and_subscribe(|view| {
         let presenter = VmPresenter::new(view, &heartbeat_ages);
-        let ids = view.vms.keys().filter(|id| backend.scope.can_see(view, **id));
+        let ids = view.vms.keys().filter(|id| backend.scope.can_see_vm(view, **id));
         let rows = ids.map(|id| (*id, presenter.vm(*id)));
         let rows = rows
             .filter(|(id, _)| vm_filter.is_none_or(|vm_filter| vm_filter == *id))
@@ -53,14 +53,14 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
             revision: view.revision,
             rows,
         };
-        (vm_batch, VisibleVms::current(&backend.scope, view))
+        (vm_batch, VisibleVms::from_view(&backend.scope, view))
     });
     let past = match request.from_revision {
         0 => None,
         from => {
             let changes = history::changes_between(&backend, from, vm_batch.revision).await?;
             let mut touched = affected_vms(&changes);
-            let then = now.clone().rewind(&changes);
+            let then = now.clone().before_changes(&changes);
             // Other VMs were never visible to the client, so their removal is not reported.
             touched.retain(|vm| then.contains(Some(*vm)) || now.contains(Some(*vm)));
             Some((from, touched))
@@ -101,7 +101,7 @@ impl VmWatcher {
     async fn run(mut self, vm_batch: VmBatch, past: Option<BTreeSet<VmId>>, changes: ChangeStream) {
         let client = self.client.clone();
         let stop = self.backend.stop.clone();
-        client.serve(&stop, self.stream(vm_batch, past, changes)).await;
+        client.serve_stream(&stop, self.stream(vm_batch, past, changes)).await;
     }
 
     async fn stream(
@@ -157,7 +157,7 @@ impl VmWatcher {
         first: Option<Arc<Vec<CacheChange>>>,
     ) -> Result<VmBatch, ChangeStreamError> {
         let heartbeat_ages = self.backend.cache.heartbeat_ages(Instant::now());
-        self.backend.cache.catch_up(changes, |view, more| {
+        self.backend.cache.read_with_changes(changes, |view, more| {
             let batches = first.iter().chain(more);
             let mut ids: BTreeSet<VmId> = batches.flat_map(|batch| affected_vms(batch)).collect();
             if first.is_none() {
@@ -174,7 +174,7 @@ impl VmWatcher {
             }
             let presenter = VmPresenter::new(view, &heartbeat_ages);
             let scope = &self.backend.scope;
-            let row = |id| scope.can_see(view, id).then(|| presenter.vm(id)).flatten();
+            let row = |id| scope.can_see_vm(view, id).then(|| presenter.vm(id)).flatten();
             let rows = ids.into_iter().map(|id| (id, row(id))).collect();
             VmBatch { revision, rows }
         })

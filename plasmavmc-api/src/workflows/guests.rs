@@ -12,8 +12,8 @@ use tonic::{Code, Response, Status};
 
 use super::item::{ItemContext, PollResult, precondition_error};
 use crate::ApiError;
-use crate::console::{locate_cached, no_connection};
-use crate::guests::forward;
+use crate::console::{locate_vm_cached, no_connection_error};
+use crate::guests::forward_to_vm_host;
 
 const HOST_TIMEOUT: Duration = Duration::from_secs(60);
 /// apt needs half a minute to plan an update on a slow machine.
@@ -44,11 +44,11 @@ async fn call_vm_host<T, F: Future<Output = Result<Response<T>, Status>> + Send>
     vm: VmId,
     call: impl FnOnce(NodeRpcClient) -> F,
 ) -> Result<T, Status> {
-    let owner = locate_cached(&item.backend, &vm.to_string(), no_connection)?;
-    forward(item.member, &owner, HOST_TIMEOUT, call).await
+    let owner = locate_vm_cached(&item.backend, &vm.to_string(), no_connection_error)?;
+    forward_to_vm_host(item.member, &owner, HOST_TIMEOUT, call).await
 }
 
-pub async fn health(item: &ItemContext<'_>, vm: VmId) -> PollResult<api::GuestHealth> {
+pub async fn query_health(item: &ItemContext<'_>, vm: VmId) -> PollResult<api::GuestHealth> {
     let request = api::CheckGuestRequest { id: vm.to_string() };
     to_poll_result(call_vm_host(item, vm, |mut server| async move { server.check_guest(request).await }).await)
 }
@@ -88,7 +88,7 @@ pub async fn exec(
     to_poll_result(ended.unwrap_or_else(|_| Err(Status::unavailable("the VM's host did not respond"))))
 }
 
-async fn connect(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<()> {
+async fn probe_port(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<()> {
     let first = api::ConnectRequest {
         id: vm.to_string(),
         target: Some(connect_request::Target::Port(port.into())),
@@ -99,7 +99,7 @@ async fn connect(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<()> 
 }
 
 /// Waits until a guest passes a check.
-pub async fn probe(
+pub async fn wait_until_ready(
     item: &ItemContext<'_>,
     vm: VmId,
     probe: &ReadinessProbe,
@@ -117,20 +117,20 @@ pub async fn probe(
             .await?
             .map_err(|why| format!("{name} is not ready: {why}")))
     };
-    item.poll(Duration::from_secs(timeout_s.into()), check).await?;
+    item.poll_until(Duration::from_secs(timeout_s.into()), check).await?;
     Ok(format!("{name} is ready"))
 }
 
 async fn probe_once(item: &ItemContext<'_>, vm: VmId, probe: &ReadinessProbe) -> PollResult<()> {
     match probe {
-        ReadinessProbe::Port(port) => return connect(item, vm, port.get()).await,
+        ReadinessProbe::Port(port) => return probe_port(item, vm, port.get()).await,
         ReadinessProbe::Service(unit) => {
             return Ok(exec(item, vm, "systemctl", &["is-active", "--", unit], "")
                 .await?
                 .map(drop));
         }
         // The guest may have no agent.
-        ReadinessProbe::Address if matches!(connect(item, vm, SSH_PORT).await, Ok(Ok(()))) => return Ok(Ok(())),
+        ReadinessProbe::Address if matches!(probe_port(item, vm, SSH_PORT).await, Ok(Ok(()))) => return Ok(Ok(())),
         ReadinessProbe::Agent | ReadinessProbe::Address | ReadinessProbe::CloudInit => {}
     }
     // Until the agent answers, the status may still have the facts from before a reboot.
@@ -140,12 +140,12 @@ async fn probe_once(item: &ItemContext<'_>, vm: VmId, probe: &ReadinessProbe) ->
             .iter()
             .any(|part| part.name == "agent" && part.state() == guest_part::State::Ok)
     };
-    if !health(item, vm).await?.is_ok_and(answers) {
+    if !query_health(item, vm).await?.is_ok_and(answers) {
         return Ok(Err("no response from the guest".to_owned()));
     }
     let facts = item
         .backend
-        .read(|view| Some(view.vms.get(&vm)?.current_status()?.value.guest.clone()))
+        .read_view(|view| Some(view.vms.get(&vm)?.current_status()?.value.guest.clone()))
         .unwrap_or_default();
     match (probe, facts.cloud_init_errors) {
         (ReadinessProbe::Address, _) if facts.addresses.is_empty() => Ok(Err("the guest has no IP address".to_owned())),

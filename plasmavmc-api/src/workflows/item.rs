@@ -27,9 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_RETRIES: u32 = 60;
 
 pub async fn run(member: &Member, running: &RunningOperation, id: OperationId, is_cleanup: bool) {
-    let is_retryable =
-        |error: &OperationError| workflow::is_transient(error) || is_cleanup && workflow::delays_cleanup(error);
-    edit(running, id, |item| item.state = OperationState::Running).await;
+    let is_retryable = |error: &OperationError| {
+        workflow::is_transient_error(error) || is_cleanup && workflow::should_retry_cleanup(error)
+    };
+    edit_item(running, id, |item| item.state = OperationState::Running).await;
     let mut retries = 0..MAX_RETRIES;
     let outcome = loop {
         let attempt = async { ItemContext::load(member, running, id)?.execute().await };
@@ -38,14 +39,14 @@ pub async fn run(member: &Member, running: &RunningOperation, id: OperationId, i
             outcome => break outcome,
         }
         // Waits for a quorum, so that an outage does not use up the retries.
-        running.update(|_| ()).await;
+        running.update_record(|_| ()).await;
     };
-    edit(running, id, |item| workflow::end_item(item, &outcome)).await;
+    edit_item(running, id, |item| workflow::end_item(item, &outcome)).await;
 }
 
-async fn edit(running: &RunningOperation, id: OperationId, edit: impl Fn(&mut WorkItem) + Sync) {
+async fn edit_item(running: &RunningOperation, id: OperationId, edit: impl Fn(&mut WorkItem) + Sync) {
     running
-        .update(|operation| workflow::item_mut(operation, id).into_iter().for_each(&edit))
+        .update_record(|operation| workflow::item_mut(operation, id).into_iter().for_each(&edit))
         .await;
 }
 
@@ -67,16 +68,16 @@ pub struct ItemContext<'a> {
 
 impl<'a> ItemContext<'a> {
     fn load(member: &'a Member, running: &'a RunningOperation, id: OperationId) -> Result<Self, ApiError> {
-        member.backend.read(|view| {
-            let operation = &running.stored(view)?.value;
+        member.backend.read_view(|view| {
+            let operation = &running.owned_record(view)?.value;
             let record = operation
                 .workflow()
                 .and_then(|workflow| workflow.items.iter().find(|item| item.id == id))
-                .ok_or_else(operations::interrupted)?
+                .ok_or_else(operations::host_lost_error)?
                 .clone();
             // A VM must not stay off because its user was removed.
             let requester = operation.requester.as_ref().filter(|_| !record.is_cleanup);
-            let (role, scope) = workflow::permissions(view, requester, wall_ms())?;
+            let (role, scope) = workflow::requester_permissions(view, requester, wall_ms())?;
             let backend = member
                 .backend
                 .clone()
@@ -96,7 +97,7 @@ impl<'a> ItemContext<'a> {
         let id = self.record.id;
         match &self.record.action {
             WorkAction::Lifecycle { vm, kind, timeout_s } => {
-                self.run_action(id, VmActionRequest::new(vm.to_string(), *kind, false, *timeout_s))
+                self.run_vm_action(id, VmActionRequest::new(vm.to_string(), *kind, false, *timeout_s))
                     .await
             }
             WorkAction::Migrate { vm, to, is_cold } => self.migrate(id, *vm, *to, *is_cold).await,
@@ -119,11 +120,16 @@ impl<'a> ItemContext<'a> {
                     replace: false,
                     generation: *generation,
                 };
-                self.ensure_image(&image, images::create::dispatch(self.member, &self.backend, request))
-                    .await?;
+                self.ensure_image(
+                    &image,
+                    images::create::forward_to_disk_host(self.member, &self.backend, request),
+                )
+                .await?;
                 Ok(format!("copied disk {disk}"))
             }
-            WorkAction::CreateVm { vm, request } => self.create_vm(*vm, |_| auto_pull::stored_request(request)).await,
+            WorkAction::CreateVm { vm, request } => {
+                self.create_vm(*vm, |_| auto_pull::decode_create_request(request)).await
+            }
             WorkAction::CloneVm {
                 vm,
                 source,
@@ -134,18 +140,19 @@ impl<'a> ItemContext<'a> {
             }
             WorkAction::Await { operation } => self.await_child(*operation).await,
             WorkAction::Probe { vm, probe, timeout_s } => {
-                self.interruptible(guests::probe(self, *vm, probe, *timeout_s)).await
+                self.run_interruptible(guests::wait_until_ready(self, *vm, probe, *timeout_s))
+                    .await
             }
-            WorkAction::Patch(guest) => self.interruptible(patch::run(self, guest.clone())).await,
-            WorkAction::Upgrade(host) => self.interruptible(upgrade::run(self, host.clone())).await,
+            WorkAction::Patch(guest) => self.run_interruptible(patch::run(self, guest.clone())).await,
+            WorkAction::Upgrade(host) => self.run_interruptible(upgrade::run(self, host.clone())).await,
         }
     }
 
     /// Shows what the item is doing.
-    pub fn report(&self, text: &str) {
-        let is_alone = self.backend.read(|view| {
+    pub fn report_progress(&self, text: &str) {
+        let is_alone = self.backend.read_view(|view| {
             self.running
-                .stored(view)
+                .owned_record(view)
                 .is_ok_and(|it| it.value.task.subject() == self.record.subject)
         });
         let step = if is_alone {
@@ -153,36 +160,44 @@ impl<'a> ItemContext<'a> {
         } else {
             format!("{}: {text}", self.record.subject)
         };
-        self.running.reporter.step(one_line(&step, 512), 0);
+        self.running.reporter.begin_step(one_line(&step, 512), 0);
     }
 
     /// Stores the progress of the action, from which it resumes after a crash.
     pub async fn checkpoint(&self, action: WorkAction) -> Result<(), ApiError> {
-        edit(self.running, self.record.id, |item| item.action = action.clone()).await;
-        self.backend.read(|view| self.guard(view)).map(drop)
+        edit_item(self.running, self.record.id, |item| item.action = action.clone()).await;
+        self.backend.read_view(|view| self.check_may_continue(view)).map(drop)
     }
 
     /// Fails if the item must not continue. Otherwise returns the comparison that its commits include.
-    fn guard(&self, view: &ClusterView) -> Result<Transaction, ApiError> {
+    fn check_may_continue(&self, view: &ClusterView) -> Result<Transaction, ApiError> {
         if self.record.is_cleanup {
-            let stored = self.running.stored(view)?;
+            let stored = self.running.owned_record(view)?;
             return Ok(Transaction::new().expect(Key::for_operation(&stored.value), stored.revision));
         }
-        workflow::permissions(view, self.backend.requester.as_ref(), wall_ms())?;
-        Ok(operations::guard(view, self.running.id, self.backend.host, wall_ms())?)
+        workflow::requester_permissions(view, self.backend.requester.as_ref(), wall_ms())?;
+        Ok(operations::commit_precondition(
+            view,
+            self.running.id,
+            self.backend.host,
+            wall_ms(),
+        )?)
     }
 
     /// Drops the work as soon as the item must not continue.
-    async fn interruptible<T>(&self, work: impl Future<Output = Result<T, ApiError>> + Send) -> Result<T, ApiError> {
+    async fn run_interruptible<T>(
+        &self,
+        work: impl Future<Output = Result<T, ApiError>> + Send,
+    ) -> Result<T, ApiError> {
         tokio::select! {
             biased;
-            error = self.backend.wait_for(|view| self.guard(view).err()) => Err(error?),
+            error = self.backend.wait_for(|view| self.check_may_continue(view).err()) => Err(error?),
             outcome = task::boxed(work) => outcome,
         }
     }
 
     /// Begins another operation with this id, unless an earlier attempt has.
-    pub async fn begin_child(
+    pub async fn begin_child_operation(
         &self,
         id: OperationId,
         mut decide: impl FnMut(&ClusterView, &HeartbeatAges) -> Result<Transaction, ApiError> + Send,
@@ -192,15 +207,15 @@ impl<'a> ItemContext<'a> {
             if view.operations.contains_key(&id) {
                 return Ok((None, ()));
             }
-            let guard = self.guard(view)?;
-            let write = decide(view, heartbeat_ages)?.and(guard);
+            let guard = self.check_may_continue(view)?;
+            let write = decide(view, heartbeat_ages)?.merge(guard);
             Ok((Some(write.requested_by(self.backend.requester.as_ref())), ()))
         });
         begun.await
     }
 
     /// Shows the steps of another operation until it ends, which it does by its deadline.
-    async fn follow(&self, id: OperationId) -> Result<String, ApiError> {
+    async fn follow_operation(&self, id: OperationId) -> Result<String, ApiError> {
         let mut revision = 0;
         loop {
             let changed = self.backend.wait_for(|view| match view.operations.get(&id) {
@@ -211,11 +226,11 @@ impl<'a> ItemContext<'a> {
                 .await?
                 .ok_or_else(|| ApiError::OperationNotFound(id.to_string()))?;
             revision = stored.revision;
-            if let Some(outcome) = operations::outcome(&stored.value) {
+            if let Some(outcome) = operations::operation_result(&stored.value) {
                 return Ok(outcome?);
             }
             if !stored.value.step.is_empty() {
-                self.report(&stored.value.step);
+                self.report_progress(&stored.value.step);
                 self.running.reporter.set_progress(stored.value.progress);
             }
         }
@@ -223,24 +238,27 @@ impl<'a> ItemContext<'a> {
 
     /// Waits for an operation that this workflow has begun, and passes a cancellation on to it.
     pub async fn await_child(&self, id: OperationId) -> Result<String, ApiError> {
-        if self.interruptible(self.follow(id)).await.is_err() {
+        if self.run_interruptible(self.follow_operation(id)).await.is_err() {
             let cancellation = |view: &ClusterView| {
                 let child = view.operations.get(&id).filter(|child| !child.value.is_finished())?;
                 // If another host has taken the workflow over, it still needs the child.
-                self.running.stored(view).ok().and(self.guard(view).err())?;
+                self.running
+                    .owned_record(view)
+                    .ok()
+                    .and(self.check_may_continue(view).err())?;
                 cancel::cancel(child, view.vms.get(&child.value.vm()?), wall_ms()).ok()
             };
             self.backend.change(|view| Ok(cancellation(view))).await?;
         }
-        self.follow(id).await
+        self.follow_operation(id).await
     }
 
-    pub async fn run_action(&self, id: OperationId, order: VmActionRequest) -> Result<String, ApiError> {
-        let begun = self.begin_child(id, |view, heartbeat_ages| {
+    pub async fn run_vm_action(&self, id: OperationId, order: VmActionRequest) -> Result<String, ApiError> {
+        let begun = self.begin_child_operation(id, |view, heartbeat_ages| {
             if self.record.is_cleanup
                 && workflow::is_stopped_by_others(
                     view,
-                    &self.running.stored(view)?.value,
+                    &self.running.owned_record(view)?.value,
                     self.backend.find_vm(view, &order.vm)?,
                 )
             {
@@ -249,7 +267,7 @@ impl<'a> ItemContext<'a> {
                     "the VM was stopped by another request and will not be started",
                 ));
             }
-            action::decide(&self.backend, view, heartbeat_ages, &order, id)
+            action::action_transaction(&self.backend, view, heartbeat_ages, &order, id)
         });
         begun.await?;
         self.await_child(id).await
@@ -267,7 +285,7 @@ impl<'a> ItemContext<'a> {
             is_cold,
             ..VmActionRequest::for_vm(vm, OperationKind::Migrate)
         };
-        self.run_action(id, order).await
+        self.run_vm_action(id, order).await
     }
 
     /// A pull is not cancelled with the workflow, because others may have joined it.
@@ -277,16 +295,16 @@ impl<'a> ItemContext<'a> {
         begin: impl Future<Output = Result<api::Operation, ApiError>> + Send,
     ) -> Result<(), ApiError> {
         self.backend.catch_up().await?;
-        if self.backend.read(|view| view.images.contains_key(image)) {
+        if self.backend.read_view(|view| view.images.contains_key(image)) {
             return Ok(());
         }
         let ready = async {
             let operation = begin.await?.id.parse()?;
             // Another server may have stored it.
             self.backend.catch_up().await?;
-            self.follow(operation).await.map(drop)
+            self.follow_operation(operation).await.map(drop)
         };
-        self.interruptible(ready).await
+        self.run_interruptible(ready).await
     }
 
     async fn create_vm(
@@ -295,8 +313,10 @@ impl<'a> ItemContext<'a> {
         request: impl Fn(&ClusterView) -> Result<api::CreateVmRequest, ApiError> + Sync,
     ) -> Result<String, ApiError> {
         let mut creation = VmCreation::new(&self.backend, self.role, vm, self.record.id);
-        self.begin_child(self.record.id, |view, _| creation.decide(view, &request(view)?))
-            .await?;
+        self.begin_child_operation(self.record.id, |view, _| {
+            creation.build_transaction(view, &request(view)?)
+        })
+        .await?;
         Ok("created".to_owned())
     }
 
@@ -306,7 +326,7 @@ impl<'a> ItemContext<'a> {
         source: VmId,
         powered_off: bool,
     ) -> Result<api::CreateVmRequest, ApiError> {
-        let workflow = self.running.stored(view)?.value.workflow();
+        let workflow = self.running.owned_record(view)?.value.workflow();
         let copy_of = |name: &ShortName| {
             let copy = workflow?
                 .items
@@ -321,7 +341,7 @@ impl<'a> ItemContext<'a> {
     }
 
     /// Repeats a check of something that the store does not show, and reports what it waits for.
-    pub async fn poll<T, F: Future<Output = PollResult<T>> + Send>(
+    pub async fn poll_until<T, F: Future<Output = PollResult<T>> + Send>(
         &self,
         timeout: Duration,
         check: impl Fn() -> F,
@@ -340,7 +360,7 @@ impl<'a> ItemContext<'a> {
                 ));
             }
             if blocker != reported {
-                self.report(&blocker);
+                self.report_progress(&blocker);
                 reported = blocker;
             }
             sleep(POLL_INTERVAL).await;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use plasmavmc_core::operations::workflow::WorkflowDecision;
-use plasmavmc_core::operations::{OperationResult, interrupted, workflow};
+use plasmavmc_core::operations::{OperationResult, host_lost_error, workflow};
 use plasmavmc_store::RunningOperation;
 use plasmavmc_store::clock::wall_ms;
 
@@ -24,17 +24,17 @@ pub async fn run(member: Arc<Member>, running: RunningOperation) {
     // Each item handles a cancellation itself, and cleanups follow it.
     running.make_irrevocable();
     // The record of the operation has the outcome.
-    let _ = running.run(drive(&member, &running)).await;
+    let _ = running.run(run_items(&member, &running)).await;
 }
 
-async fn drive(member: &Member, running: &RunningOperation) -> OperationResult {
+async fn run_items(member: &Member, running: &RunningOperation) -> OperationResult {
     let mut begun = BTreeSet::new();
     let mut active = FuturesUnordered::new();
     loop {
-        let next = member.backend.read(|view| {
+        let next = member.backend.read_view(|view| {
             running
-                .stored(view)
-                .map(|stored| workflow::next(&stored.value, wall_ms()))
+                .owned_record(view)
+                .map(|stored| workflow::decide_next_items(&stored.value, wall_ms()))
         });
         match next? {
             WorkflowDecision::End(outcome) => return outcome,
@@ -43,6 +43,6 @@ async fn drive(member: &Member, running: &RunningOperation) -> OperationResult {
                 active.extend(new.map(|item| item::run(member, running, item.id, item.is_cleanup)));
             }
         }
-        active.next().await.ok_or_else(interrupted)?;
+        active.next().await.ok_or_else(host_lost_error)?;
     }
 }

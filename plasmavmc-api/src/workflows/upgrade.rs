@@ -23,7 +23,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(900);
 /// For a server to start, and for the cluster to notice that.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A drain copies whole disks.
-const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const DISK_COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String, ApiError> {
     loop {
@@ -34,16 +34,16 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
                     return Err(upgrade_failed("the host has not received the package"));
                 }
                 _ => {
-                    item.poll(RECOVERY_TIMEOUT, || check_safe_to_restart(item, &host))
+                    item.poll_until(RECOVERY_TIMEOUT, || check_safe_to_restart(item, &host))
                         .await?
                 }
             },
-            UpgradePhase::Drain => evacuate(item, host.host).await?,
-            UpgradePhase::Install => install(item, &host).await?,
+            UpgradePhase::Drain => drain_host(item, host.host).await?,
+            UpgradePhase::Install => install_package(item, &host).await?,
             UpgradePhase::Return => migrate_vms_back(item, &host).await?,
             UpgradePhase::Resync => {
                 let timeout = if host.progress.evacuated.is_some() {
-                    COPY_TIMEOUT
+                    DISK_COPY_TIMEOUT
                 } else {
                     INSTALL_TIMEOUT
                 };
@@ -59,7 +59,9 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
                 ));
             }
         }
-        host.progress = item.backend.read(|view| upgrade::advance(view, &host));
+        host.progress = item
+            .backend
+            .read_view(|view| upgrade::progress_after_phase(view, &host));
         item.checkpoint(WorkAction::Upgrade(host.clone())).await?;
     }
 }
@@ -69,7 +71,7 @@ fn handle_already_upgraded(item: &ItemContext<'_>, host: &HostUpgrade) -> Result
         view.host_records()
             .any(|it| it.id() == host.host && it.mode() == HostMode::Draining)
     };
-    if host.drain && !host.force && item.backend.read(is_drained) {
+    if host.drain && !host.force && item.backend.read_view(is_drained) {
         return Err(upgrade_failed(
             "the package is installed, but the host's VMs have not been moved back",
         ));
@@ -82,13 +84,13 @@ async fn wait_until_unblocked(
     timeout: Duration,
     blocker: impl Fn(&ClusterView, &HeartbeatAges) -> Option<String> + Sync,
 ) -> Result<(), ApiError> {
-    item.poll(timeout, || async {
+    item.poll_until(timeout, || async {
         Ok(item.backend.read_with_heartbeats(&blocker).map_or(Ok(()), Err))
     })
     .await
 }
 
-fn request(host: &HostUpgrade) -> PackageRequest {
+fn package_request(host: &HostUpgrade) -> PackageRequest {
     PackageRequest {
         id: host.host.to_string(),
         sha256: host.sha256.clone(),
@@ -97,20 +99,20 @@ fn request(host: &HostUpgrade) -> PackageRequest {
 
 async fn package_status(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<HostPackage, ApiError> {
     let get = || async {
-        let call = |mut server: peers::NodeRpcClient| async move { server.get_package(request(host)).await };
+        let call = |mut server: peers::NodeRpcClient| async move { server.get_package(package_request(host)).await };
         let answer = call_host(item.member, &host.host.to_string(), CALL_TIMEOUT, call).await;
         Ok(answer
             .map(tonic::Response::into_inner)
             .map_err(|_| "the server is not responding".to_owned()))
     };
-    item.poll(RECOVERY_TIMEOUT, get).await
+    item.poll_until(RECOVERY_TIMEOUT, get).await
 }
 
 async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> PollResult<()> {
     let peers = peer_statuses(item.member).await?;
     let voters = || peers.iter().filter(|peer| peer.is_voter);
     let others = voters().filter(|peer| peer.is_online && peer.host != host.host).count();
-    let blocker = item.backend.read(|view| {
+    let blocker = item.backend.read_view(|view| {
         let items = view
             .unfinished_operations()
             .filter_map(Operation::workflow)
@@ -120,7 +122,7 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
             _ => None,
         });
         let offline = upgraded.find(|host| peers.iter().any(|peer| peer.host == *host && !peer.is_online));
-        let risk = upgrade::risk(view, voters().count(), others).filter(|_| !host.force);
+        let risk = upgrade::host_loss_risk(view, voters().count(), others).filter(|_| !host.force);
         offline
             .map(|host| format!("host {} is offline", view.host_name(host)))
             .or(risk.map(|risk| format!("{risk} (force the upgrade to accept this risk)")))
@@ -129,7 +131,7 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
 }
 
 /// VMs that cannot migrate stay, as they would without a drain.
-async fn evacuate(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError> {
+async fn drain_host(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError> {
     hosts::set_mode(
         &item.backend,
         &host.to_string(),
@@ -137,7 +139,7 @@ async fn evacuate(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError> 
         drain::DEFAULT_PARALLELISM,
     )
     .await?;
-    wait_until_unblocked(item, COPY_TIMEOUT, |view, heartbeat_ages| {
+    wait_until_unblocked(item, DISK_COPY_TIMEOUT, |view, heartbeat_ages| {
         let left = drain::vm_states(view, heartbeat_ages, host, wall_ms())
             .into_iter()
             .filter(|(_, fate)| !matches!(fate, drain::DrainState::Blocked(_)))
@@ -147,9 +149,10 @@ async fn evacuate(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError> 
     .await
 }
 
-async fn install(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiError> {
+async fn install_package(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiError> {
     if package_status(item, host).await?.state() == State::Received {
-        let call = |mut server: peers::NodeRpcClient| async move { server.install_package(request(host)).await };
+        let call =
+            |mut server: peers::NodeRpcClient| async move { server.install_package(package_request(host)).await };
         call_host(item.member, &host.host.to_string(), CALL_TIMEOUT, call).await?;
     }
     let ended = || async {
@@ -158,7 +161,7 @@ async fn install(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiEr
             _ => Ok(()),
         })
     };
-    item.poll(INSTALL_TIMEOUT, ended).await?;
+    item.poll_until(INSTALL_TIMEOUT, ended).await?;
     let runs = || async {
         let package = package_status(item, host).await?;
         match package.state() {
@@ -168,10 +171,10 @@ async fn install(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiEr
             _ => Err(upgrade_failed("the installation was interrupted")),
         }
     };
-    item.poll(RECOVERY_TIMEOUT, runs).await?;
+    item.poll_until(RECOVERY_TIMEOUT, runs).await?;
     // Until its first heartbeat, the host counts as alive because of the last one of the old server.
     let heartbeat = Key::Heartbeat(host.host);
-    let last = item.backend.read(|view| view.revision_of(&heartbeat));
+    let last = item.backend.read_view(|view| view.revision_of(&heartbeat));
     wait_until_unblocked(item, RECOVERY_TIMEOUT, |view, heartbeat_ages| {
         if view.revision_of(&heartbeat) == last && !view.hosts.get(&host.host)?.is_witness() {
             return Some("the upgraded server has not sent a heartbeat yet".to_owned());

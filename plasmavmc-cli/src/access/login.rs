@@ -12,14 +12,14 @@ use crate::logins;
 use crate::show::{limits_text, role_name};
 
 /// More than any invitation needs.
-const MAX_BYTES: u64 = 64 * 1024;
+const MAX_INVITATION_BYTES: u64 = 64 * 1024;
 
 /// Reads an invitation from the command line, or for `-` a line of standard input.
 pub fn read_invitation(argument: &str) -> Result<Invitation, Failure> {
     let mut text = argument.to_owned();
     if argument == "-" {
         text.clear();
-        let read = std::io::stdin().lock().take(MAX_BYTES).read_line(&mut text);
+        let read = std::io::stdin().lock().take(MAX_INVITATION_BYTES).read_line(&mut text);
         read.map_err(|error| Failure::io("read the invitation from standard input", error))?;
     }
     text.parse().map_err(Failure::Usage)
@@ -38,14 +38,14 @@ pub async fn login(context: &Context, invitation: &str) -> Result<(), Failure> {
     saved.retain(|old| old.authority != login.authority);
     saved.push(login);
     logins::save(&saved)?;
-    show(context, &me)
+    print_identity(context, &me)
 }
 
 /// Prints a link that logs a browser in.
-pub async fn web(context: &Context) -> Result<(), Failure> {
+pub async fn print_web_login_link(context: &Context) -> Result<(), Failure> {
     let link = context.call("create a login link", CreateLoginLinkRequest {}).await?;
     context.print(&link, || link.urls.first().cloned().unwrap_or_default())?;
-    context.note(
+    context.print_note(
         "This link works once and expires in 15 minutes. Your browser will show a warning because \
          the certificate is issued by the cluster's own CA.",
     );
@@ -56,17 +56,17 @@ pub async fn web(context: &Context) -> Result<(), Failure> {
 pub fn logout(context: &Context) -> Result<(), Failure> {
     let mut saved = logins::load()?;
     let Some(login) = saved.pop() else {
-        context.note("you are not logged in");
+        context.print_note("you are not logged in");
         return Ok(());
     };
     logins::save(&saved)?;
-    context.note(&format!(
+    context.print_note(&format!(
         "logged out. The invitation stays valid while the user exists; an admin can revoke it \
          with: plasmavmc user remove {}",
         login.id
     ));
     if let Some(server) = saved.last().and_then(|login| login.servers.first()) {
-        context.note(&format!(
+        context.print_note(&format!(
             "now using the cluster of {server}, where you are also logged in"
         ));
     }
@@ -75,10 +75,10 @@ pub fn logout(context: &Context) -> Result<(), Failure> {
 
 pub async fn whoami(context: &Context) -> Result<(), Failure> {
     let me = context.call("get the current user", WhoAmIRequest {}).await?;
-    show(context, &me)
+    print_identity(context, &me)
 }
 
-fn show(context: &Context, me: &WhoAmIResponse) -> Result<(), Failure> {
+fn print_identity(context: &Context, me: &WhoAmIResponse) -> Result<(), Failure> {
     context.print(me, || match context.screen.quiet {
         true => me.name.clone(),
         false => match &me.only {

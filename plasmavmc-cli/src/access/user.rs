@@ -26,15 +26,15 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
                 name,
                 role: role.into(),
                 valid_s: valid.map_or(0, |valid| valid.as_secs()),
-                only: only.map(|label| limits(label, quota)),
+                only: only.map(|label| limits_from_args(label, quota)),
             };
-            add(context, request).await
+            add_user(context, request).await
         }
         UserCommand::List => {
             let users = context.call("list users", ListUsersRequest {}).await?.users;
             context.print_table(&users, users_table)?;
             if users.is_empty() {
-                context.note("no users; root on a cluster host does not need to log in");
+                context.print_note("no users; root on a cluster host does not need to log in");
             }
             Ok(())
         }
@@ -50,20 +50,20 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             } else {
                 "can now log in to the web UI with this password"
             };
-            context.note(&format!("{name} {now}"));
+            context.print_note(&format!("{name} {now}"));
             Ok(())
         }
         UserCommand::Remove { name } => {
             let doing = format!("remove user {name}");
             let request = DeleteUserRequest { name: name.clone() };
             context.call(&doing, request).await?;
-            context.note(&format!("removed user {name}"));
+            context.print_note(&format!("removed user {name}"));
             Ok(())
         }
     }
 }
 
-fn limits((key, value): (String, String), quota: QuotaArgs) -> Limits {
+fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits {
     Limits {
         key,
         value,
@@ -74,7 +74,7 @@ fn limits((key, value): (String, String), quota: QuotaArgs) -> Limits {
     }
 }
 
-async fn add(context: &Context, request: CreateUserRequest) -> Result<(), Failure> {
+async fn add_user(context: &Context, request: CreateUserRequest) -> Result<(), Failure> {
     let name = request.name.clone();
     let made = context.call(&format!("add user {name}"), request).await?;
     if context.screen.quiet {

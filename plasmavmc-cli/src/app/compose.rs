@@ -41,7 +41,7 @@ pub enum ReferencedPath {
 
 impl PublishedPort {
     /// The form that follows an address and a colon.
-    pub fn text(&self) -> String {
+    pub fn port_text(&self) -> String {
         let range = match self.first == self.last {
             true => self.first.to_string(),
             false => format!("{}-{}", self.first, self.last),
@@ -62,11 +62,11 @@ pub fn exposed_ports(ports: &[PublishedPort]) -> Vec<ExposedPort> {
 }
 
 /// Reads a Compose file. The error has everything that makes it impossible to run it in a VM.
-pub fn read(text: &str, variables: &Variables) -> Result<ComposeFile, String> {
+pub fn parse_compose_file(text: &str, variables: &Variables) -> Result<ComposeFile, String> {
     let mut file: Node = serde_yaml_ng::from_str(text).map_err(|error| error.to_string())?;
     file.apply_merge().map_err(|error| error.to_string())?;
     let missing = variables.interpolate(&mut file);
-    let services = entries(file.get("services"));
+    let services = mapping_entries(file.get("services"));
     if services.is_empty() {
         return Err("has no services, so it is not a valid Compose file".to_owned());
     }
@@ -91,7 +91,7 @@ pub fn read(text: &str, variables: &Variables) -> Result<ComposeFile, String> {
         compose.add_service(name, service);
     }
     for part in ["configs", "secrets"] {
-        let files = entries(file.get(part))
+        let files = mapping_entries(file.get(part))
             .into_iter()
             .map(|(_, of)| scalar_text(of.get("file")));
         let files = files.filter(|file| !file.is_empty());
@@ -116,7 +116,7 @@ fn include_error(what: &str) -> String {
 
 impl ComposeFile {
     fn add_service(&mut self, name: &str, service: &Node) {
-        let items = |key: &str| list(service.get(key));
+        let items = |key: &str| list_items(service.get(key));
         for file in items("env_file") {
             let is_optional = file.get("required").and_then(Node::as_bool) == Some(false);
             let path = scalar_text(file.get("path").or(Some(file)));
@@ -125,7 +125,8 @@ impl ComposeFile {
                 false => ReferencedPath::File(path),
             });
         }
-        self.paths.extend(items("volumes").into_iter().filter_map(mount));
+        self.paths
+            .extend(items("volumes").into_iter().filter_map(bind_mount_path));
         if scalar_text(service.get("network_mode")) == "host" {
             self.notes.push(format!(
                 "{name} uses the network of the VM directly: its ports are unknown, so --expose does not forward them"
@@ -139,7 +140,7 @@ impl ComposeFile {
                 "{name} is privileged: it has full access to the VM, but not to the host"
             ));
         }
-        let devices: Vec<String> = items("devices").into_iter().map(device).collect();
+        let devices: Vec<String> = items("devices").into_iter().map(device_host_path).collect();
         if !devices.is_empty() {
             let devices = devices.join(", ");
             self.notes
@@ -149,13 +150,13 @@ impl ComposeFile {
 }
 
 /// The host's part of `/dev/ttyUSB0:/dev/ttyUSB0:rwm`.
-fn device(node: &Node) -> String {
+fn device_host_path(node: &Node) -> String {
     let text = scalar_text(node.get("source").or(Some(node)));
     text.split(':').next().unwrap_or_default().to_owned()
 }
 
 /// `./conf:/etc/app:ro`, or the same in several fields. Volumes that Docker manages have no path.
-fn mount(node: &Node) -> Option<ReferencedPath> {
+fn bind_mount_path(node: &Node) -> Option<ReferencedPath> {
     let source = match node {
         Node::String(text) => text.split_once(':')?.0.to_owned(),
         _ if scalar_text(node.get("type")) == "bind" => scalar_text(node.get("source")),
@@ -207,7 +208,7 @@ fn scalar_text(node: Option<&Node>) -> String {
 }
 
 /// A list, which Compose also accepts as a single item.
-fn list(node: Option<&Node>) -> Vec<&Node> {
+fn list_items(node: Option<&Node>) -> Vec<&Node> {
     match node {
         Some(Node::Sequence(items)) => items.iter().collect(),
         Some(Node::Null) | None => Vec::new(),
@@ -215,7 +216,7 @@ fn list(node: Option<&Node>) -> Vec<&Node> {
     }
 }
 
-fn entries(node: Option<&Node>) -> Vec<(String, &Node)> {
+fn mapping_entries(node: Option<&Node>) -> Vec<(String, &Node)> {
     let fields = node.and_then(Node::as_mapping).into_iter().flatten();
     fields.map(|(name, value)| (scalar_text(Some(name)), value)).collect()
 }
@@ -225,9 +226,9 @@ mod tests {
     use super::*;
 
     fn read_with(services: &str) -> Result<ComposeFile, String> {
-        read(
+        parse_compose_file(
             &format!("services:\n  web:\n    image: nginx\n{services}"),
-            &Variables::read("PORT=8081"),
+            &Variables::parse_env_file("PORT=8081"),
         )
     }
 
@@ -253,7 +254,7 @@ mod tests {
         ];
         for (port, expected) in table {
             let compose = read_with(&format!("    ports:\n      - {port}\n")).unwrap();
-            let ports: Vec<String> = compose.ports.iter().map(PublishedPort::text).collect();
+            let ports: Vec<String> = compose.ports.iter().map(PublishedPort::port_text).collect();
             assert_eq!(ports.join(" "), expected, "{port}");
         }
     }
@@ -290,7 +291,7 @@ mod tests {
             ("image: x\nsecrets: {key: {file: ./key}}", vec![file("./key")]),
         ];
         for (part, expected) in table {
-            let compose = read(&format!("services:\n  web:\n    {part}\n"), &Variables::default());
+            let compose = parse_compose_file(&format!("services:\n  web:\n    {part}\n"), &Variables::default());
             assert_eq!(compose.unwrap().paths, expected, "{part}");
         }
     }
@@ -298,7 +299,7 @@ mod tests {
     #[test]
     fn anchors_and_merge_keys_are_followed() {
         let text = "x-base: &base\n  ports: [\"80:80\"]\nservices:\n  web:\n    <<: *base\n    image: nginx\n";
-        assert_eq!(read(text, &Variables::default()).unwrap().ports.len(), 1);
+        assert_eq!(parse_compose_file(text, &Variables::default()).unwrap().ports.len(), 1);
     }
 
     #[test]
@@ -318,7 +319,7 @@ mod tests {
             ),
         ];
         for (text, says) in table {
-            let error = read(text, &Variables::default()).unwrap_err();
+            let error = parse_compose_file(text, &Variables::default()).unwrap_err();
             assert!(error.contains(says), "{text}: {error}");
         }
     }

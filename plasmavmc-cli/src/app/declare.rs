@@ -15,7 +15,7 @@ const DEFAULT_IMAGE: &str = "debian-13";
 const DEFAULT_DISK_MB: u64 = 20 * 1024;
 const MAX_NAME_LEN: usize = 63;
 /// The label with the name of the application.
-pub const LABEL: &str = "app";
+pub const APP_LABEL: &str = "app";
 
 /// The environment of an application. People give the name of the VM to environments of their own, whose `--prune` must
 /// not delete the VM.
@@ -30,8 +30,8 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
     let image = image.unwrap_or(DEFAULT_IMAGE).to_owned();
     let mut vm = CreateVmRequest {
         name: name.to_owned(),
-        disks: vec![DiskArg::root(image, Some(DEFAULT_DISK_MB), None).into_disk(name, 0, None)],
-        labels: [(LABEL.to_owned(), name.to_owned())].into(),
+        disks: vec![DiskArg::root_disk(image, Some(DEFAULT_DISK_MB), None).into_disk(name, 0, None)],
+        labels: [(APP_LABEL.to_owned(), name.to_owned())].into(),
         cloud_init: Some(CloudInit::default()),
         ..CreateVmRequest::default()
     };
@@ -40,7 +40,7 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
 }
 
 /// Changes a VM, new or not, to what the options say. `is_new` allows a smaller disk.
-pub fn apply_options(
+pub fn apply_vm_options(
     vm: &mut CreateVmRequest,
     is_new: bool,
     args: &AppArgs,
@@ -88,16 +88,16 @@ pub fn environment_file(vm: &CreateVmRequest, scripts: &[GuestScript]) -> Node {
         (script.name.as_str(), Node::Mapping(parts))
     });
     let mut declared = declared_fields(vm, name);
-    declared.insert("scripts".into(), fields(scripts));
-    let images = vm.disks.iter().map(|disk| (disk.image.as_str(), fields([])));
-    fields([
+    declared.insert("scripts".into(), mapping_node(scripts));
+    let images = vm.disks.iter().map(|disk| (disk.image.as_str(), mapping_node([])));
+    mapping_node([
         ("environment", environment_name(name).into()),
-        ("images", fields(images)),
-        ("vms", fields([(name, Node::Mapping(declared))])),
+        ("images", mapping_node(images)),
+        ("vms", mapping_node([(name, Node::Mapping(declared))])),
     ])
 }
 
-fn fields<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Node {
+fn mapping_node<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Node {
     let entries = entries.into_iter().map(|(name, value)| (name.into(), value));
     Node::Mapping(entries.collect())
 }
@@ -107,20 +107,20 @@ mod tests {
     use plasmavmc_proto::api::{DeclaredVm, ExposedPort};
 
     use super::*;
-    use crate::app::compose::read;
+    use crate::app::compose::parse_compose_file;
     use crate::app::tests::args;
     use crate::app::variables::Variables;
     use crate::environments::tests::reading::environment as declared_in;
 
     fn compose(text: &str) -> ComposeFile {
         let text = format!("{text}services: {{web: {{image: nginx, ports: [\"8080:80\"]}}}}");
-        read(&text, &Variables::default()).unwrap()
+        parse_compose_file(&text, &Variables::default()).unwrap()
     }
 
     #[test]
     fn options_change_a_vm_and_what_they_do_not_name_stays() {
         let mut vm = new_vm("shop", None);
-        apply_options(&mut vm, true, &args("--disk 5G --memory 4G --expose"), &compose("")).unwrap();
+        apply_vm_options(&mut vm, true, &args("--disk 5G --memory 4G --expose"), &compose("")).unwrap();
         assert_eq!((vm.vcpus, vm.memory_mb, vm.disks[0].size_mb), (2, 4096, 5120));
         let port = ExposedPort {
             port: 8080,
@@ -129,9 +129,9 @@ mod tests {
         assert_eq!(vm.exposed_ports, [port]);
 
         let before = vm.clone();
-        apply_options(&mut vm, false, &args(""), &compose("")).unwrap();
+        apply_vm_options(&mut vm, false, &args(""), &compose("")).unwrap();
         assert_eq!(vm, before);
-        apply_options(
+        apply_vm_options(
             &mut vm,
             false,
             &args("--nic network=lan --nic user --vcpus 1"),
@@ -149,18 +149,18 @@ mod tests {
             ("--disk 10G", "", "'plasmavmc vm delete shop' deletes this VM"),
         ];
         for (options, text, says) in table {
-            let error = apply_options(&mut new_vm("shop", None), false, &args(options), &compose(text)).unwrap_err();
+            let error = apply_vm_options(&mut new_vm("shop", None), false, &args(options), &compose(text)).unwrap_err();
             assert!(error.contains(says), "{options}: {error}");
         }
         let mut old = new_vm("shop", Some("debian-12"));
-        let error = apply_options(&mut old, true, &args("--image debian-12"), &compose("name: shop\n")).unwrap_err();
+        let error = apply_vm_options(&mut old, true, &args("--image debian-12"), &compose("name: shop\n")).unwrap_err();
         assert!(error.contains("--image debian-13"), "{error}");
     }
 
     #[test]
     fn the_environment_file_declares_the_same() {
         let mut vm = new_vm("shop", None);
-        apply_options(&mut vm, true, &args("--expose"), &compose("")).unwrap();
+        apply_vm_options(&mut vm, true, &args("--expose"), &compose("")).unwrap();
         let script = GuestScript {
             name: "docker".to_owned(),
             run: "set -e\napt-get install docker\n".to_owned(),

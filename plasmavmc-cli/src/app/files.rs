@@ -38,7 +38,7 @@ pub struct AppFile {
 }
 
 /// Adds the needed files that are in this directory. Returns the folders that are empty in a new VM.
-pub fn add_referenced(
+pub fn add_referenced_files(
     files: &mut Vec<AppFile>,
     directory: &Path,
     needs: &[ReferencedPath],
@@ -52,7 +52,7 @@ pub fn add_referenced(
             continue;
         }
         match (inner.filter(|inner| directory.join(inner).is_file()), need) {
-            (Some(inner), _) => files.push(file(directory, inner)?),
+            (Some(inner), _) => files.push(read_app_file(directory, inner)?),
             (None, ReferencedPath::Optional(_)) => {}
             (None, ReferencedPath::Mount(_)) if is_system_path(path) => {}
             (None, ReferencedPath::Mount(_)) if !directory.join(path).is_file() => {
@@ -72,7 +72,7 @@ pub fn add_referenced(
     }
 }
 
-fn file(directory: &Path, path: String) -> Result<AppFile, Failure> {
+fn read_app_file(directory: &Path, path: String) -> Result<AppFile, Failure> {
     let full_path = directory.join(&path);
     let metadata = std::fs::metadata(&full_path);
     let metadata = metadata.map_err(|error| Failure::io(format!("read {}", full_path.display()), error))?;
@@ -136,7 +136,7 @@ mod tests {
                 text: String::new(),
             };
             let mut files = vec![env];
-            let empty = add_referenced(&mut files, &directory, std::slice::from_ref(&need));
+            let empty = add_referenced_files(&mut files, &directory, std::slice::from_ref(&need));
             let added: Vec<&str> = files[1..].iter().map(|file| file.text.as_str()).collect();
             match (empty, expected) {
                 (Ok(empty), Ok(expected)) => {

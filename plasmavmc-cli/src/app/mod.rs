@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use compose::{ComposeFile, PublishedPort, exposed_ports};
-use declare::{LABEL, apply_options, environment_file, environment_name, new_vm};
-use files::{AppFile, add_referenced};
+use declare::{APP_LABEL, apply_vm_options, environment_file, environment_name, new_vm};
+use files::{AppFile, add_referenced_files};
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, PullImageRequest, Vm,
 };
@@ -28,7 +28,7 @@ use crate::environments::apply_declared;
 use crate::failure::Failure;
 use crate::fields::{merge, to_node};
 use crate::show::private_addresses;
-use crate::vms::{choose_keys, fetch_vm, note_exposed_ports, read_text};
+use crate::vms::{choose_ssh_keys, fetch_vm, note_exposed_ports, read_text};
 
 /// An application, as its files describe it.
 struct App {
@@ -43,11 +43,11 @@ pub async fn run(context: &Context, command: AppCommand) -> Result<(), Failure> 
     let AppCommand::Create(args) = command;
     let app = App::read(&args)?;
     for note in &app.compose.notes {
-        context.note(&format!("note: {note}"));
+        context.print_note(&format!("note: {note}"));
     }
     match args.print {
-        true => print(context, &app, &args),
-        false => create(context, app, &args).await,
+        true => print_environment_file(context, &app, &args),
+        false => deploy_app(context, app, &args).await,
     }
 }
 
@@ -59,7 +59,7 @@ impl App {
         let default_env_file = Some(directory.join(".env")).filter(|file| file.is_file());
         let env_file = args.env_file.clone().or(default_env_file);
         let env = env_file.as_deref().map(read_text).transpose()?.unwrap_or_default();
-        let compose = compose::read(&text, &Variables::read(&env)).map_err(wrong)?;
+        let compose = compose::parse_compose_file(&text, &Variables::parse_env_file(&env)).map_err(wrong)?;
         let name = match &args.name {
             Some(name) => name.clone(),
             None => app_name(&compose.name, &args.file).map_err(Failure::Usage)?,
@@ -72,8 +72,8 @@ impl App {
                 text,
             })
             .into();
-        let empty_dirs = add_referenced(&mut files, directory, &compose.paths)?;
-        let scripts = scripts::scripts(&name, &files, &scripts::daemon_config(args)).map_err(wrong)?;
+        let empty_dirs = add_referenced_files(&mut files, directory, &compose.paths)?;
+        let scripts = scripts::guest_scripts(&name, &files, &scripts::daemon_config(args)).map_err(wrong)?;
         Ok(Self {
             name,
             compose,
@@ -84,8 +84,8 @@ impl App {
 
     fn warn_empty_dirs(&self, context: &Context) {
         if !self.empty_dirs.is_empty() {
-            let (folder, empty) = (scripts::folder(&self.name), self.empty_dirs.join(", "));
-            context.note(&format!(
+            let (folder, empty) = (scripts::guest_app_dir(&self.name), self.empty_dirs.join(", "));
+            context.print_note(&format!(
                 "note: these directories are not copied and start empty in a new VM: {empty}. \
                  Relative paths are under {folder}; copy files with 'plasmavmc guest cp'"
             ));
@@ -114,27 +114,27 @@ fn app_name(named: &str, file: &Path) -> Result<String, String> {
         .map_err(|_| format!("{found:?} is not a valid VM name: specify one with --name"))
 }
 
-fn print(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
+fn print_environment_file(context: &Context, app: &App, args: &AppArgs) -> Result<(), Failure> {
     app.warn_empty_dirs(context);
     let mut vm = new_vm(&app.name, args.image.as_deref());
-    apply_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
+    apply_vm_options(&mut vm, true, args, &app.compose).map_err(Failure::Usage)?;
     let file = environment_file(&vm, &app.scripts);
-    context.note("note: the output includes the contents of the Compose file and .env, including any passwords");
+    context.print_note("note: the output includes the contents of the Compose file and .env, including any passwords");
     context.print_value(&file, || serde_yaml_ng::to_string(&file).unwrap_or_default())
 }
 
-async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failure> {
+async fn deploy_app(context: &Context, app: App, args: &AppArgs) -> Result<(), Failure> {
     let found = existing_vm(context, &app.name).await?;
     let is_new = found.is_none();
     let mut vm = found.unwrap_or_else(|| new_vm(&app.name, args.image.as_deref()));
-    apply_options(&mut vm, is_new, args, &app.compose).map_err(Failure::Usage)?;
+    apply_vm_options(&mut vm, is_new, args, &app.compose).map_err(Failure::Usage)?;
     let mut images: BTreeSet<String> = vm.disks.iter().map(|disk| disk.image.clone()).collect();
     if is_new {
         app.warn_empty_dirs(context);
-        choose_keys(context, vm.cloud_init.get_or_insert_default()).await?;
+        choose_ssh_keys(context, vm.cloud_init.get_or_insert_default()).await?;
     } else {
         // An image stays declared as long as it exists. One that was deleted is not needed again.
-        let known = crate::images::list_images(context).await?;
+        let known = crate::images::fetch_images(context).await?;
         images.retain(|name| known.iter().any(|image| image.name == *name));
     }
     let images = images.into_iter().map(|name| PullImageRequest {
@@ -158,7 +158,7 @@ async fn create(context: &Context, app: App, args: &AppArgs) -> Result<(), Failu
     apply_declared(context, declared, &options).await?;
     let vm = fetch_vm(context, &format!("get vm {}", app.name), &app.name).await?;
     for line in endpoint_lines(&vm, &app.compose.ports) {
-        context.note(&line);
+        context.print_note(&line);
     }
     note_exposed_ports(context, &vm).await;
     Ok(())
@@ -171,9 +171,9 @@ async fn existing_vm(context: &Context, name: &str) -> Result<Option<CreateVmReq
         answered => answered?,
     };
     let spec = vm.spec.unwrap_or_default();
-    if spec.labels.get(LABEL).is_none_or(|app| app != name) {
+    if spec.labels.get(APP_LABEL).is_none_or(|app| app != name) {
         return Err(Failure::Usage(format!(
-            "VM {name} already exists and does not have the label {LABEL}={name}: choose another name with --name"
+            "VM {name} already exists and does not have the label {APP_LABEL}={name}: choose another name with --name"
         )));
     }
     merge(&CreateVmRequest::default(), &to_node(&spec))
@@ -194,7 +194,7 @@ fn endpoint_lines(vm: &Vm, ports: &[PublishedPort]) -> Vec<String> {
     };
     let mut lines: Vec<String> = ports
         .iter()
-        .map(|port| format!("{}: {address}:{}", port.service, port.text()))
+        .map(|port| format!("{}: {address}:{}", port.service, port.port_text()))
         .collect();
     let open = vm.spec.iter().flat_map(|spec| &spec.exposed_ports);
     let open: Vec<u32> = open.map(|exposed| exposed.guest_port).collect();

@@ -7,10 +7,10 @@ use super::files::AppFile;
 use crate::args::AppArgs;
 use crate::vms::shell_quote;
 
-const INSTALL: &str = include_str!("guest/install.sh");
-const IS_INSTALLED: &str = "docker info >/dev/null 2>&1 && (docker compose version || docker-compose version)";
-const WRITE: &str = include_str!("guest/write.sh");
-const START: &str = include_str!("guest/start.sh");
+const INSTALL_DOCKER_SCRIPT: &str = include_str!("guest/install.sh");
+const DOCKER_CHECK_SCRIPT: &str = "docker info >/dev/null 2>&1 && (docker compose version || docker-compose version)";
+const WRITE_FILES_SCRIPT: &str = include_str!("guest/write.sh");
+const START_APP_SCRIPT: &str = include_str!("guest/start.sh");
 /// Linux refuses longer arguments of a program, and the agent passes the script as one.
 const MAX_SCRIPT_BYTES: usize = 128 * 1024 - 1;
 const INSTALL_TIMEOUT_S: u32 = 30 * 60;
@@ -18,16 +18,16 @@ const INSTALL_TIMEOUT_S: u32 = 30 * 60;
 const START_TIMEOUT_S: u32 = 60 * 60;
 
 /// Where the files are in the guest.
-pub fn folder(name: &str) -> String {
+pub fn guest_app_dir(name: &str) -> String {
     format!("/opt/{name}")
 }
 
 /// The scripts for a VM, in their order. The second one changes with every file, and so runs again.
-pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestScript>, String> {
+pub fn guest_scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestScript>, String> {
     let run = format!(
-        "name={name}\ndaemon={}\n{}\n{START}",
+        "name={name}\ndaemon={}\n{}\n{START_APP_SCRIPT}",
         shell_quote(daemon),
-        write_files_script(&folder(name), files)
+        write_files_script(&guest_app_dir(name), files)
     );
     if run.len() > MAX_SCRIPT_BYTES {
         let (has, most) = (run.len() / 1024, MAX_SCRIPT_BYTES / 1024);
@@ -38,8 +38,8 @@ pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestS
     }
     let install = GuestScript {
         name: "docker".to_owned(),
-        run: INSTALL.to_owned(),
-        check: IS_INSTALLED.to_owned(),
+        run: INSTALL_DOCKER_SCRIPT.to_owned(),
+        check: DOCKER_CHECK_SCRIPT.to_owned(),
         tries: 0,
         timeout_s: INSTALL_TIMEOUT_S,
     };
@@ -55,7 +55,7 @@ pub fn scripts(name: &str, files: &[AppFile], daemon: &str) -> Result<Vec<GuestS
 }
 
 fn write_files_script(folder: &str, files: &[AppFile]) -> String {
-    let mut script = format!("folder={}\n{WRITE}\n", shell_quote(folder));
+    let mut script = format!("folder={}\n{WRITE_FILES_SCRIPT}\n", shell_quote(folder));
     for AppFile { path, mode, text } in files {
         script.push_str(&format!("put {} {mode:o} {}\n", shell_quote(path), shell_quote(text)));
     }
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn the_scripts_are_valid() {
         let files = [file("compose.yaml", "a: 'b'\n"), file("it's", "\\ $(false) ` \"")];
-        for script in scripts("shop", &files, "{\"registry-mirrors\":[\"http://m\"]}").unwrap() {
+        for script in guest_scripts("shop", &files, "{\"registry-mirrors\":[\"http://m\"]}").unwrap() {
             for text in [&script.run, &script.check] {
                 shell(&["-n", "-c", text]);
             }
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn files_that_are_too_large_for_a_script_are_refused() {
-        let error = scripts("shop", &[file("a", &"a".repeat(MAX_SCRIPT_BYTES))], "").unwrap_err();
+        let error = guest_scripts("shop", &[file("a", &"a".repeat(MAX_SCRIPT_BYTES))], "").unwrap_err();
         assert!(error.contains("the limit is 127 KiB"), "{error}");
     }
 }

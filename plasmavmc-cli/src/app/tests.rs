@@ -3,11 +3,11 @@ use plasmavmc_proto::api::{Nic, VmSpec};
 use tonic::Status;
 
 use super::*;
-use crate::args::{Cli, Command, Global};
-use crate::fake::{Fake, one};
+use crate::args::{Cli, Command, GlobalArgs};
+use crate::fake::{FakeServer, single_response};
 use crate::show::Printer;
 
-fn parsed(options: &str) -> (Global, AppArgs) {
+fn parsed(options: &str) -> (GlobalArgs, AppArgs) {
     let line = format!("plasmavmc app create {options}");
     let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
     match cli.command {
@@ -54,7 +54,7 @@ fn the_files_of_an_application_become_its_scripts() {
         file.display()
     ));
     let app = App::read(&args).unwrap();
-    assert_eq!(app.compose.ports[0].text(), "8080");
+    assert_eq!(app.compose.ports[0].port_text(), "8080");
     assert_eq!(app.empty_dirs, ["./b"]);
     let [_, start] = app.scripts.as_slice() else {
         panic!("{:?}", app.scripts);
@@ -74,7 +74,7 @@ fn the_example_in_the_documentation_is_accepted() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples/compose.yaml");
     let app = App::read(&parsed(file).1).unwrap();
     assert_eq!(
-        (app.name.as_str(), app.compose.ports[0].text().as_str()),
+        (app.name.as_str(), app.compose.ports[0].port_text().as_str()),
         ("examples", "8080")
     );
     assert!(app.compose.notes.is_empty() && app.empty_dirs.is_empty());
@@ -82,7 +82,7 @@ fn the_example_in_the_documentation_is_accepted() {
 
 #[test]
 fn services_are_shown_with_the_address_where_they_answer() {
-    let ports = compose::read(
+    let ports = compose::parse_compose_file(
         "services: {web: {ports: [\"8080:80\", \"443:443\"]}, dns: {ports: [\"53:53/udp\"]}}",
         &Variables::default(),
     );
@@ -141,11 +141,11 @@ async fn a_vm_that_is_not_of_this_application_is_left_alone() {
     };
     let (own, other) = (vm("shop"), vm("blog"));
     for (answer, expected) in [
-        (one(&own), Ok(Some(3))),
-        (one(&other), Err("choose another name with --name")),
+        (single_response(&own), Ok(Some(3))),
+        (single_response(&other), Err("choose another name with --name")),
         (Err(Status::not_found("no vm shop")), Ok(None)),
     ] {
-        let fake = Fake::answering(move |_, _| answer.clone()).await;
+        let fake = FakeServer::with_responses(move |_, _| answer.clone()).await;
         let (global, _) = parsed(&format!("compose.yaml --server {}", fake.address));
         let context = Context::new(&global, Printer::new(&global)).unwrap();
         match (existing_vm(&context, "shop").await, expected) {

@@ -12,7 +12,7 @@ pub struct Variables {
 }
 
 impl Variables {
-    pub fn read(text: &str) -> Self {
+    pub fn parse_env_file(text: &str) -> Self {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
         let values = lines.filter_map(|line| {
             let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
@@ -49,11 +49,11 @@ impl Variables {
             filled.push_str(before);
             let expression = match after.strip_prefix('{') {
                 Some(inner) => closing_brace(inner).map(|end| (&inner[..end], &inner[end + 1..])),
-                None => Some(after.split_at(name_bytes(after))).filter(|(name, _)| !name.is_empty()),
+                None => Some(after.split_at(variable_name_len(after))).filter(|(name, _)| !name.is_empty()),
             };
             match expression {
                 Some((expression, after)) => {
-                    filled.push_str(&self.evaluate(expression, missing));
+                    filled.push_str(&self.evaluate_expression(expression, missing));
                     rest = after;
                 }
                 // `$$` is a dollar sign.
@@ -67,8 +67,8 @@ impl Variables {
     }
 
     /// The value of `NAME`, `NAME:-default`, `NAME:?error` or `NAME:+other`. Without the colon, an empty value counts.
-    fn evaluate(&self, expression: &str, missing: &mut BTreeSet<String>) -> String {
-        let (name, rest) = expression.split_at(name_bytes(expression));
+    fn evaluate_expression(&self, expression: &str, missing: &mut BTreeSet<String>) -> String {
+        let (name, rest) = expression.split_at(variable_name_len(expression));
         let (counts_empty, rest) = match rest.strip_prefix(':') {
             Some(rest) => (false, rest),
             None => (true, rest),
@@ -97,7 +97,7 @@ fn unquoted(value: &str) -> &str {
     value.split_once(" #").map_or(value, |(value, _)| value.trim_end())
 }
 
-fn name_bytes(text: &str) -> usize {
+fn variable_name_len(text: &str) -> usize {
     let is_inner = |c: char| c.is_ascii_alphanumeric() || c == '_';
     match text.starts_with(|c: char| c.is_ascii_digit()) {
         true => 0,
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn variables_have_the_values_that_compose_gives_them() {
-        let variables = Variables::read(
+        let variables = Variables::parse_env_file(
             "# a comment\nPORT=8080\nexport TAG = '1.2 #3' \nEMPTY=\nDIR=\"/srv\" # where\nHOST=web # who\nno value\n",
         );
         let table = [

@@ -137,7 +137,7 @@ pub enum BackupCommand {
     /// The original VM is not affected. The temporary VM has no network, needs the same resources
     /// as the original, and is deleted after one day.
     #[command(after_help = "Examples:\n  plasmavmc backup open web\n  plasmavmc backup open web --backup 1a2b3c4d")]
-    Open(WhichBackup),
+    Open(BackupSelector),
     /// Restore the networks, users, backup plans and VMs of a lost cluster into a new one
     ///
     /// Add the backup target first, with its key. Existing objects are not replaced, so the command
@@ -152,7 +152,7 @@ pub enum BackupCommand {
         #[arg(short, long, value_name = "NAME")]
         target: Option<String>,
         #[command(flatten)]
-        access: AccessArgs,
+        access: RepositoryAccessArgs,
         /// Do not start VMs that have disks
         #[arg(long)]
         no_start: bool,
@@ -171,7 +171,7 @@ pub enum BackupCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct WhichBackup {
+pub struct BackupSelector {
     /// Name, vmid or ID of an existing or deleted VM
     pub vm: String,
     /// Backup ID, as shown by `backup list` [default: the latest backup]
@@ -184,7 +184,7 @@ pub struct WhichBackup {
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
-    pub which: WhichBackup,
+    pub which: BackupSelector,
     /// Restore as a new VM with this name and new network addresses; the original is not affected
     #[arg(long = "as", value_name = "NAME")]
     pub new_name: Option<String>,
@@ -206,7 +206,7 @@ pub struct RestoreArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct AccessArgs {
+pub struct RepositoryAccessArgs {
     /// Key file of an existing repository, or - for standard input
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
@@ -237,7 +237,7 @@ pub enum TargetCommand {
         /// A directory mounted on every host, rest:URL, s3:URL/BUCKET or sftp:USER@HOST:PATH
         url: String,
         #[command(flatten)]
-        access: AccessArgs,
+        access: RepositoryAccessArgs,
     },
     /// Confirm that you have saved the key. Prompts for the key, or reads it from standard input
     #[command(after_help = "Example:\n  plasmavmc backup target confirm nas")]
@@ -369,11 +369,11 @@ pub enum ImportCommand {
     #[command(
         after_help = "Examples:\n  plasmavmc import file appliance.ova\n  plasmavmc import file web.xml\n  plasmavmc import file system.vmdk data.vmdk --name shop --memory 4G --uefi"
     )]
-    File(FileArgs),
+    File(ImportFileArgs),
 }
 
 #[derive(Debug, Args)]
-pub struct FileArgs {
+pub struct ImportFileArgs {
     /// One .ova, .ovf or .xml (from 'virsh dumpxml'), or the disks of one VM: .vmdk, .vdi, .vhd,
     /// .vhdx, .qcow2, .raw, .img
     #[arg(value_name = "FILE", required = true)]
@@ -391,7 +391,7 @@ pub struct FileArgs {
     #[arg(long)]
     pub virtio: bool,
     #[command(flatten)]
-    pub arrival: ArrivalArgs,
+    pub arrival: ImportedVmArgs,
 }
 
 #[derive(Debug, Args)]
@@ -402,7 +402,7 @@ pub struct ProxmoxArgs {
     /// VM ID in Proxmox
     pub id: u32,
     #[command(flatten)]
-    pub arrival: ArrivalArgs,
+    pub arrival: ImportedVmArgs,
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
@@ -410,7 +410,7 @@ pub struct ProxmoxArgs {
 
 /// Settings of the imported VM.
 #[derive(Debug, Args)]
-pub struct ArrivalArgs {
+pub struct ImportedVmArgs {
     /// Name of the new VM [default: the original name]
     #[arg(long)]
     pub name: Option<String>,

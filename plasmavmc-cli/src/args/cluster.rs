@@ -66,7 +66,7 @@ pub enum HostCommand {
         this_host: bool,
         /// Whether VMs move to other hosts or wait for this host to return
         #[arg(long, value_enum, default_value = "move", env = "PLASMAVMC_ON_SHUTDOWN")]
-        vms: LeavingVms,
+        vms: ShutdownVmPolicy,
         /// Time limit for migrations, after which the remaining VMs are shut down; 0s disables
         /// migration
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time_or_zero, env = "PLASMAVMC_MIGRATE_FOR")]
@@ -172,7 +172,7 @@ pub enum NetworkCommand {
 
 /// What happens to the VMs of a host that is shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LeavingVms {
+pub enum ShutdownVmPolicy {
     Move,
     Stay,
 }
@@ -193,7 +193,7 @@ pub enum ClusterCommand {
     },
     /// Create a join token and print the command to run on new hosts
     #[command(after_help = "Examples:\n  plasmavmc cluster token\n  plasmavmc cluster token --valid 10m --uses 2 -q")]
-    Token(TokenArgs),
+    Token(JoinTokenArgs),
     /// Show the cluster status
     #[command(after_help = "Example:\n  plasmavmc cluster status")]
     Status,
@@ -231,7 +231,7 @@ pub enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  plasmavmc cluster remove h3\n  plasmavmc cluster remove h3 --dead\n  plasmavmc cluster remove h3 --stolen"
     )]
-    Remove(RemoveArgs),
+    Remove(RemoveHostArgs),
     /// Rotate the cluster's CA key on all hosts, without downtime
     ///
     /// Removed hosts can no longer use the old key. All hosts must be online. Remote users need a
@@ -320,7 +320,7 @@ pub struct TimingsArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct TokenArgs {
+pub struct JoinTokenArgs {
     /// Token lifetime
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "1h")]
     pub valid: Duration,
@@ -330,7 +330,7 @@ pub struct TokenArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct RemoveArgs {
+pub struct RemoveHostArgs {
     /// Host name or ID
     #[arg(value_parser = parse_host)]
     pub host: String,

@@ -30,24 +30,24 @@ pub use access::{QuotaArgs, RoleArg, UserCommand};
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backups::{
-    AccessArgs, ArrivalArgs, BackupCommand, FileArgs, ImportCommand, PlanArgs, PlanCommand, ProxmoxArgs, RestoreArgs,
-    SnapshotCommand, TargetCommand, WhichBackup,
+    BackupCommand, BackupSelector, ImportCommand, ImportFileArgs, ImportedVmArgs, PlanArgs, PlanCommand, ProxmoxArgs,
+    RepositoryAccessArgs, RestoreArgs, SnapshotCommand, TargetCommand,
 };
 pub use cluster::{
-    ClusterCommand, HostCommand, LeavingVms, NetworkCommand, PoolCommand, RemoveArgs, SshKeysArgs, TimingsArgs,
-    TokenArgs, UpgradeArgs,
+    ClusterCommand, HostCommand, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs, ShutdownVmPolicy,
+    SshKeysArgs, TimingsArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
 pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
 pub use guests::GuestCommand;
 pub use images::{ImageArgs, ImageCommand, ImportArgs};
-pub use patch::{PatchArgs, RebootWhen};
-pub use spec::{BoardArgs, CreateArgs, GuestArgs, VmPolicyArgs};
+pub use patch::{PatchArgs, RebootPolicyArg};
+pub use spec::{CreateArgs, GuestArgs, HardwareArgs, VmPolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
 pub use vms::{
-    CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, Milestone, PowerArgs, ProxyArgs, QuickArgs,
-    RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UntilArgs, UpdateArgs, VmArg,
-    VmCommand, WaitArgs, WatchArgs,
+    BootMilestone, CloneArgs, ConsoleArgs, DeleteArgs, GetArgs, ListArgs, MigrateArgs, MilestoneArgs, PowerArgs,
+    ProxyArgs, RebootArgs, RecoverArgs, RestartArgs, ScreenArgs, SshArgs, StartArgs, StopArgs, UpdateArgs,
+    VmActionArgs, VmArg, VmCommand, WaitArgs, WatchArgs,
 };
 pub use volume::VolumeCommand;
 
@@ -70,13 +70,13 @@ Examples:
 )]
 pub struct Cli {
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
 #[derive(Debug, Clone, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Servers to connect to; any server in the cluster works, and the next is tried if one does
     /// not respond
     ///
@@ -117,7 +117,7 @@ pub struct Global {
         default_value = "table",
         help_heading = "Global options"
     )]
-    pub output: Form,
+    pub output: OutputFormat,
     /// Disable colored output (same as NO_COLOR)
     #[arg(long, global = true, action = ArgAction::SetTrue, help_heading = "Global options")]
     pub no_color: bool,
@@ -138,7 +138,7 @@ fn parse_request_id(text: &str) -> Result<String, String> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Form {
+pub enum OutputFormat {
     /// Human-readable output
     Table,
     /// A JSON object or list; streaming commands (watch, events) print one object per line
@@ -287,7 +287,7 @@ pub enum Command {
 
 impl Command {
     /// Whether it concerns the host that it runs on, and not the cluster that the user is logged in to.
-    pub fn is_about_this_host(&self) -> bool {
+    pub fn targets_local_host(&self) -> bool {
         matches!(
             self,
             Command::Cluster(ClusterCommand::Init | ClusterCommand::Join { .. })

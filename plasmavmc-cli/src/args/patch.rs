@@ -24,13 +24,13 @@ pub struct PatchArgs {
     pub snapshot: bool,
     /// When to reboot the guests
     #[arg(long, value_enum, value_name = "WHEN", default_value = "if-needed")]
-    pub reboot: RebootWhen,
+    pub reboot: RebootPolicyArg,
     #[command(flatten)]
     pub wait: WaitArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum RebootWhen {
+pub enum RebootPolicyArg {
     /// If an update requires a reboot, such as a new kernel
     IfNeeded,
     /// Do not reboot; the report lists the VMs that require a reboot

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use plasmavmc_proto::api::{AgentPolicy, Dependency, Display, ExposedPort, HaPolicy, Nic, ReadyWhen, RestartPolicy};
 
-use super::{UntilArgs, WaitArgs};
+use super::{MilestoneArgs, WaitArgs};
 use crate::parse::{
     DiskArg, integer_parser, parse_allowed_ports, parse_dependency, parse_disk, parse_duration, parse_exposed_port,
     parse_image, parse_label, parse_nic, parse_ready_when, parse_restart, parse_size_mb, parse_vm,
@@ -93,7 +93,7 @@ pub struct CreateArgs {
     #[arg(long, value_name = "PORTS", value_parser = parse_allowed_ports)]
     pub allow: Option<String>,
     /// Attach an ISO file on the host as a CD-ROM (repeatable)
-    #[arg(long = "cdrom", value_name = "/ISO", value_parser = parse_file_of_host)]
+    #[arg(long = "cdrom", value_name = "/ISO", value_parser = parse_host_path)]
     pub cdroms: Vec<String>,
     /// Label for selecting VMs, such as env=prod (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
@@ -110,11 +110,11 @@ pub struct CreateArgs {
     #[command(flatten)]
     pub wait: WaitArgs,
     #[command(flatten)]
-    pub until: UntilArgs,
+    pub until: MilestoneArgs,
     #[command(flatten)]
     pub guest: GuestArgs,
     #[command(flatten)]
-    pub board: BoardArgs,
+    pub board: HardwareArgs,
     #[command(flatten)]
     pub policy: VmPolicyArgs,
 }
@@ -138,12 +138,12 @@ pub struct GuestArgs {
 
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 #[command(next_help_heading = "Hardware and boot")]
-pub struct BoardArgs {
+pub struct HardwareArgs {
     /// Kernel file on the host, for direct kernel boot
-    #[arg(long, value_name = "/FILE", value_parser = parse_file_of_host)]
+    #[arg(long, value_name = "/FILE", value_parser = parse_host_path)]
     pub kernel: Option<String>,
     /// Initrd for --kernel
-    #[arg(long, value_name = "/FILE", requires = "kernel", value_parser = parse_file_of_host)]
+    #[arg(long, value_name = "/FILE", requires = "kernel", value_parser = parse_host_path)]
     pub initrd: Option<String>,
     /// Kernel command line
     #[arg(long, value_name = "TEXT", requires = "kernel")]
@@ -236,7 +236,7 @@ pub struct VmPolicyArgs {
     pub prefer_together_with: Vec<String>,
 }
 
-pub(super) fn parse_file_of_host(text: &str) -> Result<String, String> {
+pub(super) fn parse_host_path(text: &str) -> Result<String, String> {
     if text.starts_with('/') {
         Ok(text.to_owned())
     } else {

@@ -221,6 +221,6 @@ fn global_options_may_stand_anywhere() {
     assert_eq!(cli.global.servers, ["h1:1", "h2:2"]);
     assert_eq!(
         (cli.global.output, cli.global.timeout),
-        (Form::Json, Some(Duration::from_secs(5)))
+        (OutputFormat::Json, Some(Duration::from_secs(5)))
     );
 }

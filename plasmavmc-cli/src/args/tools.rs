@@ -17,25 +17,25 @@ pub enum OpCommand {
     /// Show details of an operation
     #[command(after_help = "Example:\n  plasmavmc op get 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Get {
-        #[arg(value_parser = parse_op)]
+        #[arg(value_parser = parse_operation_id)]
         id: String,
     },
     /// Cancel a migration, an image pull or a queued operation; a cancelled start leaves the VM
     /// stopped
     #[command(after_help = "Example:\n  plasmavmc op cancel 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Cancel {
-        #[arg(value_parser = parse_op)]
+        #[arg(value_parser = parse_operation_id)]
         id: String,
     },
     /// Wait for an operation to finish, and exit with its result
     #[command(after_help = "Example:\n  plasmavmc op wait 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11 --timeout 5m")]
     Wait {
-        #[arg(value_parser = parse_op)]
+        #[arg(value_parser = parse_operation_id)]
         id: String,
     },
 }
 
-fn parse_op(text: &str) -> Result<String, String> {
+fn parse_operation_id(text: &str) -> Result<String, String> {
     let id = uuid::Uuid::try_parse(text);
     id.map(|id| id.to_string())
         .map_err(|_| "expected an operation ID; see plasmavmc op list".to_owned())

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand, ValueEnum};
 use plasmavmc_proto::api::{ExposedPort, Nic};
 
 use super::cluster::parse_host;
-use super::spec::parse_file_of_host;
-use super::{BoardArgs, CreateArgs, VmPolicyArgs};
+use super::spec::parse_host_path;
+use super::{CreateArgs, HardwareArgs, VmPolicyArgs};
 use crate::parse::{
     DiskArg, RebootCheck, integer_parser, parse_allowed_ports, parse_bandwidth_mb, parse_check, parse_disk,
     parse_duration, parse_exposed_port, parse_image, parse_label, parse_label_change, parse_nic, parse_port,
@@ -59,13 +59,13 @@ pub enum VmCommand {
     Restart(RestartArgs),
     /// Hard reset a VM, like the reset button
     #[command(after_help = "Example:\n  plasmavmc vm reset web")]
-    Reset(QuickArgs),
+    Reset(VmActionArgs),
     /// Pause a VM
     #[command(after_help = "Example:\n  plasmavmc vm pause web")]
-    Pause(QuickArgs),
+    Pause(VmActionArgs),
     /// Resume a paused VM
     #[command(after_help = "Example:\n  plasmavmc vm resume web")]
-    Resume(QuickArgs),
+    Resume(VmActionArgs),
     /// Live migrate a VM to another host
     ///
     /// The guest keeps its memory, addresses and connections, and pauses for a fraction of a
@@ -215,15 +215,15 @@ pub struct WaitArgs {
 }
 
 #[derive(Debug, Clone, Copy, Args)]
-pub struct UntilArgs {
+pub struct MilestoneArgs {
     /// Wait until the guest reaches this boot stage, for up to 10 minutes or --timeout
     #[arg(long = "wait", value_enum, value_name = "UNTIL", conflicts_with = "no_wait")]
-    pub until: Option<Milestone>,
+    pub until: Option<BootMilestone>,
 }
 
 /// A boot stage of a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Milestone {
+pub enum BootMilestone {
     /// QEMU is running (the default)
     Running,
     /// The guest agent reports an address, or the SSH port responds
@@ -239,7 +239,7 @@ pub struct StartArgs {
     #[command(flatten)]
     pub power: PowerArgs,
     #[command(flatten)]
-    pub until: UntilArgs,
+    pub until: MilestoneArgs,
 }
 
 #[derive(Debug, Args)]
@@ -271,13 +271,13 @@ pub struct RebootArgs {
     #[command(flatten)]
     pub power: PowerArgs,
     #[command(flatten)]
-    pub until: UntilArgs,
+    pub until: MilestoneArgs,
     #[command(flatten)]
-    pub check: CheckArgs,
+    pub check: HealthCheckArgs,
 }
 
 #[derive(Debug, Args)]
-pub struct CheckArgs {
+pub struct HealthCheckArgs {
     /// Check that must pass afterwards, within 5 minutes or --timeout: port=80 or service=nginx
     /// (repeatable)
     #[arg(long = "check", value_name = "CHECK", value_parser = parse_check, conflicts_with = "no_wait")]
@@ -289,16 +289,16 @@ pub struct RestartArgs {
     #[command(flatten)]
     pub power: PowerArgs,
     #[command(flatten)]
-    pub until: UntilArgs,
+    pub until: MilestoneArgs,
     #[command(flatten)]
-    pub check: CheckArgs,
+    pub check: HealthCheckArgs,
     /// Kill the VM instead of shutting it down gracefully
     #[arg(long)]
     pub force: bool,
 }
 
 #[derive(Debug, Args)]
-pub struct QuickArgs {
+pub struct VmActionArgs {
     /// VM name, vmid or ID
     #[arg(value_parser = parse_vm)]
     pub vm: String,
@@ -395,7 +395,7 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     pub iso: Option<String>,
     /// Add a CD-ROM drive with an ISO file on the host (repeatable)
-    #[arg(long = "cdrom", value_name = "/ISO", value_parser = parse_file_of_host)]
+    #[arg(long = "cdrom", value_name = "/ISO", value_parser = parse_host_path)]
     pub cdroms: Vec<String>,
     /// Eject the disc from this CD-ROM drive (repeatable)
     #[arg(long, value_name = "DRIVE")]
@@ -416,8 +416,8 @@ pub struct UpdateArgs {
     /// Disable deletion protection
     #[arg(long, conflicts_with_all = ["file", "deletion_protection"])]
     pub no_deletion_protection: bool,
-    /// Complete VM spec in JSON or YAML, or - for standard input
-    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "BoardArgs", "VmPolicyArgs"])]
+    /// Replace the whole VM spec with this JSON or YAML file, or - for standard input
+    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "HardwareArgs", "VmPolicyArgs"])]
     pub file: Option<PathBuf>,
     /// Proceed only if the VM is still at this generation
     #[arg(long, value_name = "N")]
@@ -426,7 +426,7 @@ pub struct UpdateArgs {
     #[arg(long)]
     pub no_wait: bool,
     #[command(flatten)]
-    pub board: BoardArgs,
+    pub board: HardwareArgs,
     #[command(flatten)]
     pub policy: VmPolicyArgs,
 }

@@ -7,16 +7,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::client::Server;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_BYTES: u64 = 16 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The text at `/metrics`, or why it could not be read.
 pub async fn fetch(server: &Server) -> Result<String, String> {
-    let answer = tokio::time::timeout(FETCH_TIMEOUT, get(server)).await;
+    let answer = tokio::time::timeout(FETCH_TIMEOUT, http_get_metrics(server)).await;
     let answer = answer.map_err(|_| format!("timed out after {} s", FETCH_TIMEOUT.as_secs()))?;
-    body_of(&answer.map_err(|error| error.to_string())?)
+    http_body(&answer.map_err(|error| error.to_string())?)
 }
 
-async fn get(server: &Server) -> std::io::Result<String> {
+async fn http_get_metrics(server: &Server) -> std::io::Result<String> {
     let address = server.address();
     let access = server.access().ok_or_else(|| std::io::Error::other("not logged in"))?;
     // With HTTP/1.0 the server closes the connection after the response and does not send it in chunks.
@@ -25,11 +25,11 @@ async fn get(server: &Server) -> std::io::Result<String> {
     let mut stream = access.connect_for_http_1(address).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut answer = Vec::new();
-    stream.take(MAX_BYTES).read_to_end(&mut answer).await?;
+    stream.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).await?;
     Ok(String::from_utf8_lossy(&answer).into_owned())
 }
 
-fn body_of(answer: &str) -> Result<String, String> {
+fn http_body(answer: &str) -> Result<String, String> {
     let (head, body) = answer.split_once("\r\n\r\n").ok_or("invalid HTTP response")?;
     let status = head.lines().next().unwrap_or_default();
     if status.split(' ').nth(1) == Some("200") {
@@ -46,10 +46,10 @@ mod tests {
     #[test]
     fn only_a_good_answer_is_taken() {
         assert_eq!(
-            body_of("HTTP/1.0 200 OK\r\nX: y\r\n\r\nup 1\n"),
+            http_body("HTTP/1.0 200 OK\r\nX: y\r\n\r\nup 1\n"),
             Ok("up 1\n".to_owned())
         );
-        assert!(body_of("HTTP/1.1 404 Not Found\r\n\r\n").unwrap_err().contains("404"));
-        assert!(body_of("garbage").is_err());
+        assert!(http_body("HTTP/1.1 404 Not Found\r\n\r\n").unwrap_err().contains("404"));
+        assert!(http_body("garbage").is_err());
     }
 }

@@ -35,13 +35,13 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
         modified_s: now_ms / 1000,
         missing: Vec::new(),
     };
-    bundle.collect(context).await;
+    bundle.collect_diagnostics(context).await;
     let missing = bundle.missing.len();
     let failure = |error| Failure::io(format!("write {}", to.display()), error);
-    let bytes = bundle.finish().map_err(failure)?;
+    let bytes = bundle.into_tar().map_err(failure)?;
     tokio::fs::write(&to, bytes).await.map_err(failure)?;
     if missing > 0 {
-        context.note(&format!(
+        context.print_note(&format!(
             "{missing} parts could not be collected; see missing.txt in the bundle"
         ));
     }
@@ -57,7 +57,7 @@ struct Bundle {
 }
 
 impl Bundle {
-    async fn collect(&mut self, context: &Context) {
+    async fn collect_diagnostics(&mut self, context: &Context) {
         let client = &context.client;
         let servers: Vec<&str> = client.servers().iter().map(|server| server.address()).collect();
         let version = format!(
@@ -65,7 +65,7 @@ impl Bundle {
             env!("CARGO_PKG_VERSION"),
             servers.join(",")
         );
-        self.add("version.txt", &version);
+        self.add_file("version.txt", &version);
         let status = client.call("get the cluster status", ClusterStatusRequest {}).await;
         self.add_json("status.json", status.map(|status| to_node(&status)));
         // With `stale`, a server that is cut off still returns what it knows.
@@ -78,7 +78,7 @@ impl Bundle {
         for server in client.servers() {
             let name = format!("metrics-{}.txt", server.address().replace([':', '/', '[', ']'], "_"));
             match metrics::fetch(server).await {
-                Ok(text) => self.add(&name, &text),
+                Ok(text) => self.add_file(&name, &text),
                 Err(why) => self.missing.push(format!("{name}: {why}")),
             }
         }
@@ -105,10 +105,10 @@ impl Bundle {
     }
 
     async fn add_events(&mut self, context: &Context) {
-        match events::history(context, &EventsArgs::default(), None, EVENTS_IDLE_TIMEOUT).await {
+        match events::fetch_history(context, &EventsArgs::default(), None, EVENTS_IDLE_TIMEOUT).await {
             Ok(events) => {
                 let lines: String = events.iter().map(|event| format!("{}\n", event_line(event))).collect();
-                self.add("events.txt", &lines);
+                self.add_file("events.txt", &lines);
             }
             Err(failure) => self.missing.push(format!("events.txt: {failure}")),
         }
@@ -122,13 +122,13 @@ impl Bundle {
         match node {
             Ok(node) => {
                 let text = serde_json::to_string_pretty(&redacted(&node)).unwrap_or_default();
-                self.add(name, &text);
+                self.add_file(name, &text);
             }
             Err(failure) => self.missing.push(format!("{name}: {failure}")),
         }
     }
 
-    fn add(&mut self, name: &str, text: &str) {
+    fn add_file(&mut self, name: &str, text: &str) {
         let mut header = tar::Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o644);
@@ -139,9 +139,9 @@ impl Bundle {
         }
     }
 
-    fn finish(mut self) -> std::io::Result<Vec<u8>> {
+    fn into_tar(mut self) -> std::io::Result<Vec<u8>> {
         if !self.missing.is_empty() {
-            self.add("missing.txt", &format!("{}\n", self.missing.join("\n")));
+            self.add_file("missing.txt", &format!("{}\n", self.missing.join("\n")));
         }
         self.archive.into_inner()
     }

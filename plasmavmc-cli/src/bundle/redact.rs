@@ -3,7 +3,7 @@
 
 use crate::fields::Node;
 
-const HIDDEN: &str = "(removed)";
+const REDACTED_TEXT: &str = "(removed)";
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "user_data"];
 
 /// Returns the tree without secrets.
@@ -11,9 +11,11 @@ pub fn redacted(node: &Node) -> Node {
     match node {
         Node::Mapping(fields) => {
             let field = |(name, value): (&Node, &Node)| match (name.as_str().unwrap_or_default(), value) {
-                ("script" | "notes", Node::String(text)) if !text.is_empty() => (name.clone(), HIDDEN.into()),
-                ("cmdline", Node::String(text)) => (name.clone(), without_secrets(text).into()),
-                (secret, Node::String(text)) if is_secret(secret) && !text.is_empty() => (name.clone(), HIDDEN.into()),
+                ("script" | "notes", Node::String(text)) if !text.is_empty() => (name.clone(), REDACTED_TEXT.into()),
+                ("cmdline", Node::String(text)) => (name.clone(), redact_cmdline(text).into()),
+                (secret, Node::String(text)) if is_secret(secret) && !text.is_empty() => {
+                    (name.clone(), REDACTED_TEXT.into())
+                }
                 _ => (name.clone(), redacted(value)),
             };
             Node::Mapping(fields.iter().map(field).collect())
@@ -28,11 +30,11 @@ fn is_secret(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-fn without_secrets(cmdline: &str) -> String {
+fn redact_cmdline(cmdline: &str) -> String {
     let word = |word: &str| match word.split_once('=') {
-        Some((name, _)) if is_secret(name) => format!("{name}={HIDDEN}"),
+        Some((name, _)) if is_secret(name) => format!("{name}={REDACTED_TEXT}"),
         // A URL contains the user's password before the host.
-        Some((name, value)) if value.contains("://") && value.contains('@') => format!("{name}={HIDDEN}"),
+        Some((name, value)) if value.contains("://") && value.contains('@') => format!("{name}={REDACTED_TEXT}"),
         _ => word.to_owned(),
     };
     cmdline.split(' ').map(word).collect::<Vec<_>>().join(" ")

@@ -36,7 +36,7 @@ use crate::loopback::is_loopback;
 #[derive(Debug, Clone, Default)]
 pub struct ServerAccess {
     transport: Transport,
-    bearer: Bearer,
+    bearer: BearerInterceptor,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -51,12 +51,12 @@ enum Transport {
 }
 
 /// A connection of any kind.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait TransportStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> TransportStream for T {}
 
 impl Transport {
-    async fn open(self, address: String) -> io::Result<Box<dyn Stream>> {
+    async fn open(self, address: String) -> io::Result<Box<dyn TransportStream>> {
         Ok(match self {
             Self::Plain => Box::new(TcpStream::connect(address).await?),
             Self::Tls(tls) => Box::new(connect_tls(&address, tls).await?),
@@ -90,9 +90,9 @@ async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixSt
 
 /// Adds the secret of a user to each call.
 #[derive(Debug, Clone, Default)]
-pub struct Bearer(Option<AsciiMetadataValue>);
+pub struct BearerInterceptor(Option<AsciiMetadataValue>);
 
-impl Interceptor for Bearer {
+impl Interceptor for BearerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(secret) = &self.0 {
             request.metadata_mut().insert("authorization", secret.clone());
@@ -102,7 +102,11 @@ impl Interceptor for Bearer {
 }
 
 /// Decides how to reach a server. `None`: the user is not logged in there. The last login is the current one.
-pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Result<Option<ServerAccess>, Failure> {
+pub fn choose_server_access(
+    address: &str,
+    logins: &[Invitation],
+    authority: &Path,
+) -> Result<Option<ServerAccess>, Failure> {
     let has_server = |login: &&Invitation| login.servers.iter().any(|server| server.as_str() == address);
     if let Some(login) = logins.iter().rev().find(has_server) {
         return ServerAccess::from_login(login).map(Some);
@@ -111,7 +115,7 @@ pub fn access_to(address: &str, logins: &[Invitation], authority: &Path) -> Resu
         let owner = authority.metadata().ok().map(|keys| keys.uid());
         return Ok(Some(ServerAccess {
             transport: Transport::Local { owner },
-            bearer: Bearer::default(),
+            bearer: BearerInterceptor::default(),
         }));
     }
     if let Some(access) = ServerAccess::from_host_keys(authority)? {
@@ -148,7 +152,7 @@ impl ServerAccess {
         secret.set_sensitive(true);
         Ok(Self {
             transport: Transport::Tls(tls),
-            bearer: Bearer(Some(secret)),
+            bearer: BearerInterceptor(Some(secret)),
         })
     }
 
@@ -166,11 +170,11 @@ impl ServerAccess {
         let tls = authority.host_tls(read_host_id(directory), &[]).map_err(tls_failure)?;
         Ok(Some(Self {
             transport: Transport::Tls(tls.client_config),
-            bearer: Bearer::default(),
+            bearer: BearerInterceptor::default(),
         }))
     }
 
-    pub(super) fn bearer(&self) -> Bearer {
+    pub(super) fn bearer(&self) -> BearerInterceptor {
         self.bearer.clone()
     }
 
@@ -181,7 +185,7 @@ impl ServerAccess {
     }
 
     /// For a request without gRPC.
-    pub async fn connect_for_http_1(&self, address: &str) -> io::Result<Box<dyn Stream>> {
+    pub async fn connect_for_http_1(&self, address: &str) -> io::Result<Box<dyn TransportStream>> {
         let mut transport = self.transport.clone();
         if let Transport::Tls(tls) = &mut transport {
             Arc::make_mut(tls).alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -241,21 +245,21 @@ mod tests {
     use super::*;
     use crate::client::{Client, parse_server};
     use crate::failure::ExitKind;
-    use crate::fake::{Fake, one};
+    use crate::fake::{FakeServer, single_response};
 
     /// Calls a server the way that is decided for it.
     async fn call(address: &str, logins: &[Invitation], authority: &Path) -> ExitKind {
-        let access = access_to(address, logins, authority).unwrap();
+        let access = choose_server_access(address, logins, authority).unwrap();
         let server = parse_server(address).unwrap().with_access(access);
         let client = Client::new(vec![server], Duration::from_secs(10));
         let answer = client.call("ask who calls", WhoAmIRequest {}).await;
-        answer.map_or_else(|failure| failure.exit(), |_| ExitKind::Ok)
+        answer.map_or_else(|failure| failure.exit_kind(), |_| ExitKind::Ok)
     }
 
-    async fn server_of(authority: &Authority) -> (Fake, String) {
-        let mut fake = Fake::answering(|_, _| one(&WhoAmIResponse::default())).await;
+    async fn server_of(authority: &Authority) -> (FakeServer, String) {
+        let mut fake = FakeServer::with_responses(|_, _| single_response(&WhoAmIResponse::default())).await;
         let tls = authority.host_tls(HostId::from_uuid(Uuid::nil()), &[]).unwrap();
-        let address = fake.secured(tls.client_port).await;
+        let address = fake.listen_with_tls(tls.client_port).await;
         (fake, address)
     }
 
@@ -277,7 +281,10 @@ mod tests {
             let called = call(address, slice::from_ref(&login), Path::new("/nowhere")).await;
             assert_eq!(called, exit, "{address}");
         }
-        assert_eq!(own.callers(), [format!("Bearer alice.{}", login.secret.reveal())]);
+        assert_eq!(
+            own.authorization_headers(),
+            [format!("Bearer alice.{}", login.secret.reveal())]
+        );
         assert!(thief.calls().is_empty());
     }
 
@@ -312,6 +319,6 @@ mod tests {
         assert_eq!(call(&elsewhere, &[], &keys).await, ExitKind::Ok);
         assert_eq!(call(&elsewhere, &[], Path::new("/nowhere")).await, ExitKind::Denied);
         assert_eq!(call(&fake.address, &[], Path::new("/nowhere")).await, ExitKind::Ok);
-        assert_eq!(fake.callers(), ["", ""]);
+        assert_eq!(fake.authorization_headers(), ["", ""]);
     }
 }

@@ -16,7 +16,7 @@ use super::Channel;
 /// A page of VMs with large specifications can exceed gRPC's default limit of 4 MiB.
 pub const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
+async fn ready_client(channel: Channel) -> Result<Grpc<Channel>, Status> {
     let mut client = Grpc::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
     let ready = client.ready().await;
     ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
@@ -24,17 +24,24 @@ async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
 }
 
 /// Tells the server how long the client waits.
-pub async fn send<Q: UnaryCall>(message: Q, channel: Channel, timeout: Duration) -> Result<Q::Answer, Status> {
+pub async fn send_unary<Q: UnaryCall>(message: Q, channel: Channel, timeout: Duration) -> Result<Q::Answer, Status> {
     let mut request = Request::new(message);
     request.set_timeout(timeout);
     let path = PathAndQuery::from_static(Q::PATH);
     let codec = ProstCodec::<Q, Q::Answer>::default();
-    Ok(ready(channel).await?.unary(request, path, codec).await?.into_inner())
+    Ok(ready_client(channel)
+        .await?
+        .unary(request, path, codec)
+        .await?
+        .into_inner())
 }
 
-pub async fn open<Q: StreamingCall>(message: Q, channel: Channel) -> Result<Streaming<Q::Item>, Status> {
+pub async fn open_stream<Q: StreamingCall>(message: Q, channel: Channel) -> Result<Streaming<Q::Item>, Status> {
     let (request, path) = (Request::new(message), PathAndQuery::from_static(Q::PATH));
     let codec = ProstCodec::<Q, Q::Item>::default();
-    let response = ready(channel).await?.server_streaming(request, path, codec).await?;
+    let response = ready_client(channel)
+        .await?
+        .server_streaming(request, path, codec)
+        .await?;
     Ok(response.into_inner())
 }

@@ -19,7 +19,7 @@ use tonic::{Code, Status, Streaming};
 
 use crate::failure::{ErrorResponse, FailedAttempt, Failure, FailureCause};
 
-pub use access::{ServerAccess, access_to};
+pub use access::{ServerAccess, choose_server_access};
 pub use calls::MAX_RESPONSE_BYTES;
 pub use plasmavmc_proto::{StreamingCall, UnaryCall};
 pub use server::{Channel, Server, parse_server};
@@ -55,7 +55,7 @@ impl Client {
     }
 
     /// Returns the only server of the list. For calls that must reach one specific server.
-    pub fn only_server(&self, action: &str) -> Result<&Server, Failure> {
+    pub fn require_single_server(&self, action: &str) -> Result<&Server, Failure> {
         match self.servers.as_slice() {
             [server] => Ok(server),
             servers => Err(Failure::Usage(format!(
@@ -69,7 +69,7 @@ impl Client {
     pub async fn call<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
         self.try_servers(action, request_id, |channel, limit| {
-            calls::send(request.clone(), channel, limit)
+            calls::send_unary(request.clone(), channel, limit)
         })
         .await
     }
@@ -78,15 +78,15 @@ impl Client {
     /// so that no other server starts the same work.
     pub async fn call_slow<Q: UnaryCall>(&self, action: &str, request: Q) -> Result<Q::Answer, Failure> {
         let request_id = request.request_id().map(str::to_owned);
-        let attempt = |channel, limit| boxed(calls::send(request.clone(), channel, limit));
+        let attempt = |channel, limit| erase_response_type(calls::send_unary(request.clone(), channel, limit));
         self.retry(action, request_id, TimeoutBudget::AllForFirst, &attempt)
             .await
-            .map(unboxed)
+            .map(downcast_response)
     }
 
     /// Opens a stream on one server.
     pub async fn open_stream<Q: StreamingCall>(&self, action: &str, request: Q) -> Result<Streaming<Q::Item>, Failure> {
-        self.try_servers(action, None, |channel, _| calls::open(request.clone(), channel))
+        self.try_servers(action, None, |channel, _| calls::open_stream(request.clone(), channel))
             .await
     }
 
@@ -103,10 +103,10 @@ impl Client {
         A: Fn(Channel, Duration) -> F,
         F: Future<Output = Result<T, Status>>,
     {
-        let attempt = |channel, limit| boxed(attempt(channel, limit));
+        let attempt = |channel, limit| erase_response_type(attempt(channel, limit));
         self.retry(action, request_id, TimeoutBudget::Shared, &attempt)
             .await
-            .map(unboxed)
+            .map(downcast_response)
     }
 
     /// The only retry loop. It does not know the type of the answer, so it is compiled once and not for every call.
@@ -115,7 +115,7 @@ impl Client {
         action: &str,
         request_id: Option<String>,
         budget: TimeoutBudget,
-        attempt: &Attempt<'_, '_>,
+        attempt: &AttemptFn<'_, '_>,
     ) -> Result<AnyResponse, Failure> {
         let started = Instant::now();
         loop {
@@ -131,12 +131,12 @@ impl Client {
                     TimeoutBudget::AllForFirst => left,
                 };
                 let server = &self.servers[index];
-                match attempt_on(server, share, attempt).await {
+                match try_server(server, share, attempt).await {
                     Ok(answer) => {
                         self.preferred.store(index, Ordering::Relaxed);
                         return Ok(answer);
                     }
-                    Err(AttemptError::Final(status)) => return Err(Failure::refused(action, &status)),
+                    Err(AttemptError::Final(status)) => return Err(Failure::from_status(action, &status)),
                     Err(AttemptError::Retryable(cause)) => tried.push(FailedAttempt {
                         server: server.to_string(),
                         cause,
@@ -166,14 +166,14 @@ enum TimeoutBudget {
 }
 
 type AnyResponse = Box<dyn Any>;
-type Call<'call> = LocalBoxFuture<'call, Result<AnyResponse, Status>>;
-type Attempt<'a, 'call> = dyn Fn(Channel, Duration) -> Call<'call> + 'a;
+type CallFuture<'call> = LocalBoxFuture<'call, Result<AnyResponse, Status>>;
+type AttemptFn<'a, 'call> = dyn Fn(Channel, Duration) -> CallFuture<'call> + 'a;
 
-fn boxed<'call, T: 'static>(call: impl Future<Output = Result<T, Status>> + 'call) -> Call<'call> {
+fn erase_response_type<'call, T: 'static>(call: impl Future<Output = Result<T, Status>> + 'call) -> CallFuture<'call> {
     Box::pin(async move { call.await.map(|answer| Box::new(answer) as AnyResponse) })
 }
 
-fn unboxed<T: 'static>(answer: AnyResponse) -> T {
+fn downcast_response<T: 'static>(answer: AnyResponse) -> T {
     *answer
         .downcast()
         .expect("the retry loop returns what the attempt has boxed")
@@ -186,7 +186,11 @@ enum AttemptError {
     Retryable(FailureCause),
 }
 
-async fn attempt_on(server: &Server, limit: Duration, attempt: &Attempt<'_, '_>) -> Result<AnyResponse, AttemptError> {
+async fn try_server(
+    server: &Server,
+    limit: Duration,
+    attempt: &AttemptFn<'_, '_>,
+) -> Result<AnyResponse, AttemptError> {
     let started = Instant::now();
     let channel = server.channel(limit.min(CONNECT_TIMEOUT)).await;
     let channel = channel.map_err(AttemptError::Retryable)?;

@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 
-use super::access::{Bearer, ServerAccess};
+use super::access::{BearerInterceptor, ServerAccess};
 use super::root_cause;
 use crate::failure::FailureCause;
 use crate::show::millis;
@@ -16,7 +16,7 @@ use crate::show::millis;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection whose calls carry the caller's credentials.
-pub type Channel = InterceptedService<transport::Channel, Bearer>;
+pub type Channel = InterceptedService<transport::Channel, BearerInterceptor>;
 
 /// A server from the command line's list.
 #[derive(Debug)]

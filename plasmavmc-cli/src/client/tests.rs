@@ -9,7 +9,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use super::*;
 use crate::failure::ExitKind;
-use crate::fake::{Fake, nobody, one};
+use crate::fake::{FakeServer, single_response, unreachable_address};
 
 fn client_of(addresses: &[&str], within: Duration) -> Client {
     Client::new(
@@ -35,9 +35,9 @@ fn stop() -> StopVmRequest {
     }
 }
 
-async fn good() -> Fake {
-    Fake::answering(|_, _| {
-        one(&Vm {
+async fn good() -> FakeServer {
+    FakeServer::with_responses(|_, _| {
+        single_response(&Vm {
             name: "web".to_owned(),
             ..Vm::default()
         })
@@ -45,13 +45,13 @@ async fn good() -> Fake {
     .await
 }
 
-async fn failing(status: Status) -> Fake {
-    Fake::answering(move |_, _| Err(status.clone())).await
+async fn failing(status: Status) -> FakeServer {
+    FakeServer::with_responses(move |_, _| Err(status.clone())).await
 }
 
 #[tokio::test]
 async fn a_refused_connection_moves_on_and_the_one_that_answered_is_asked_next_time() {
-    let (dead, good) = (nobody().await, good().await);
+    let (dead, good) = (unreachable_address().await, good().await);
     let client = client_of(&[&dead, &good.address], TIMEOUT);
     for _ in 0..2 {
         assert_eq!(client.call("look", get()).await.unwrap().name, "web");
@@ -86,7 +86,7 @@ async fn a_server_without_room_moves_on_and_a_cluster_without_room_is_final() {
         .call("stop", stop())
         .await;
     assert_eq!(
-        (failure.unwrap_err().exit(), good.calls().len()),
+        (failure.unwrap_err().exit_kind(), good.calls().len()),
         (ExitKind::Refused, 1)
     );
 }
@@ -96,7 +96,7 @@ async fn an_answer_is_final() {
     let (missing, good) = (failing(Status::not_found("there is no vm web")).await, good().await);
     let client = client_of(&[&missing.address, &good.address], TIMEOUT);
     let failure = client.call("look", get()).await.unwrap_err();
-    assert_eq!((failure.exit(), good.calls().len()), (ExitKind::NotFound, 0));
+    assert_eq!((failure.exit_kind(), good.calls().len()), (ExitKind::NotFound, 0));
 }
 
 #[tokio::test]
@@ -123,13 +123,13 @@ async fn a_silent_server_gets_its_share_of_the_time_only() {
     assert_eq!(both.call("look", get()).await.unwrap().name, "web");
     let alone = client_of(&[&address], Duration::from_millis(300));
     let failure = alone.call("stop", stop()).await.unwrap_err();
-    assert_eq!(failure.exit(), ExitKind::TimedOut);
+    assert_eq!(failure.exit_kind(), ExitKind::TimedOut);
     assert!(failure.to_text().contains("--request-id r-1"), "{}", failure.to_text());
 }
 
 #[tokio::test]
 async fn a_server_that_works_on_a_request_is_not_given_up_for_another_one() {
-    let slow = Fake::streaming(|_| {
+    let slow = FakeServer::with_stream_handler(|_| {
         let answer = async {
             // More than half of the client's time passes at once.
             tokio::time::pause();
@@ -147,13 +147,13 @@ async fn a_server_that_works_on_a_request_is_not_given_up_for_another_one() {
 
 #[tokio::test]
 async fn if_nobody_answers_everybody_who_was_asked_is_named() {
-    let (dead, other) = (nobody().await, nobody().await);
+    let (dead, other) = (unreachable_address().await, unreachable_address().await);
     let failure = client_of(&[&dead, &other], TIMEOUT)
         .call("look", get())
         .await
         .unwrap_err();
     let text = failure.to_text();
-    assert_eq!(failure.exit(), ExitKind::Unavailable);
+    assert_eq!(failure.exit_kind(), ExitKind::Unavailable);
     assert!(
         text.contains(&dead) && text.contains(&other) && text.contains("refused"),
         "{text}"
@@ -164,7 +164,7 @@ async fn if_nobody_answers_everybody_who_was_asked_is_named() {
 async fn a_cluster_that_says_when_to_come_back_is_asked_again() {
     let count = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&count);
-    let electing = Fake::answering(move |_, _| {
+    let electing = FakeServer::with_responses(move |_, _| {
         if counted.fetch_add(1, Ordering::Relaxed) < 2 {
             let details = ErrorDetails::with_retry_info(Some(Duration::from_millis(10)));
             return Err(Status::with_error_details(
@@ -173,7 +173,7 @@ async fn a_cluster_that_says_when_to_come_back_is_asked_again() {
                 details,
             ));
         }
-        one(&Vm::default())
+        single_response(&Vm::default())
     })
     .await;
     client_of(&[&electing.address], TIMEOUT)
@@ -199,7 +199,7 @@ async fn no_quorum_anywhere_is_said_with_its_reason() {
         .await
         .unwrap_err();
     let text = failure.to_text();
-    assert_eq!(failure.exit(), ExitKind::Unavailable);
+    assert_eq!(failure.exit_kind(), ExitKind::Unavailable);
     assert!(
         text.contains("there is no quorum (NO_QUORUM)") && text.contains("-> start h2"),
         "{text}"
@@ -208,9 +208,13 @@ async fn no_quorum_anywhere_is_said_with_its_reason() {
 
 #[test]
 fn what_is_about_one_host_takes_one_server() {
-    assert!(client_of(&["h1:1"], TIMEOUT).only_server("cluster init").is_ok());
+    assert!(
+        client_of(&["h1:1"], TIMEOUT)
+            .require_single_server("cluster init")
+            .is_ok()
+    );
     let failure = client_of(&["h1:1", "h2:1"], TIMEOUT)
-        .only_server("cluster init")
+        .require_single_server("cluster init")
         .unwrap_err();
-    assert_eq!(failure.exit(), ExitKind::Usage);
+    assert_eq!(failure.exit_kind(), ExitKind::Usage);
 }

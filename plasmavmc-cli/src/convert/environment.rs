@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::names;
-use crate::fields::{Mapping, Node, fields};
+use crate::fields::{Mapping, Node, field_mapping};
 
 /// The bridge that Proxmox makes for the network of its hosts. Every cluster has this network as `lan`.
 const MAIN_BRIDGE: &str = "vmbr0";
-pub const LAN: &str = "lan";
+pub const LAN_NETWORK: &str = "lan";
 /// The other network that every cluster has.
-pub const PRIVATE: &str = "private";
+pub const PRIVATE_NETWORK: &str = "private";
 /// VMs with an order start before those without one, which have the priority 100.
-const FIRST_PRIORITY: u64 = 200;
+const FIRST_START_PRIORITY: u64 = 200;
 const MAX_START_ORDER: u64 = 99;
 
 #[derive(Debug, Default)]
@@ -42,7 +42,7 @@ impl ConvertedEnvironment {
     pub fn new_vm(&self, given: &str, vmid: Option<u32>) -> ConvertedVm {
         let is_taken = |name: &str| self.vms.iter().any(|vm| vm.name == name);
         let mut vm = ConvertedVm {
-            name: names::unique(&names::sanitize(given, "vm"), is_taken),
+            name: names::unique_name(&names::sanitize(given, "vm"), is_taken),
             ..ConvertedVm::default()
         };
         if vm.name != given {
@@ -54,15 +54,15 @@ impl ConvertedEnvironment {
             vm.differences
                 .push(format!("vmid {vmid} is already in use; a new one will be assigned"));
         } else {
-            vm.set("vmid", number);
+            vm.set_field("vmid", number);
         }
         vm
     }
 
     /// The network that replaces a bridge of the old hosts, with a VLAN unless it is 0. Declares it if necessary.
-    pub fn network(&mut self, bridge: &str, vlan: u64) -> String {
+    pub fn network_for_bridge(&mut self, bridge: &str, vlan: u64) -> String {
         if bridge == MAIN_BRIDGE && vlan == 0 {
-            return LAN.to_owned();
+            return LAN_NETWORK.to_owned();
         }
         let mut fields = Mapping::new();
         if bridge != MAIN_BRIDGE {
@@ -80,8 +80,8 @@ impl ConvertedEnvironment {
             (bridge, 0) => names::sanitize(bridge, "net"),
             (bridge, vlan) => names::sanitize(&format!("{bridge}-vlan{vlan}"), "net"),
         };
-        let is_taken = |name: &str| [LAN, PRIVATE].contains(&name) || self.networks.contains_key(name);
-        let name = names::unique(&preferred, is_taken);
+        let is_taken = |name: &str| [LAN_NETWORK, PRIVATE_NETWORK].contains(&name) || self.networks.contains_key(name);
+        let name = names::unique_name(&preferred, is_taken);
         if bridge != MAIN_BRIDGE {
             self.remarks.push(format!(
                 "network {name}: each host that runs its VMs needs the bridge {bridge}; list \
@@ -99,7 +99,7 @@ impl ConvertedEnvironment {
             .flat_map(Mapping::values)
             .filter_map(|disk| disk.get("image"))
             .collect();
-        names::unique(&names::joined(vm, disk), |name| {
+        names::unique_name(&names::join_with_hyphen(vm, disk), |name| {
             images.iter().any(|image| **image == name)
         })
     }
@@ -108,11 +108,11 @@ impl ConvertedEnvironment {
     pub fn to_yaml(&self) -> String {
         let mut text = String::new();
         for remark in &self.remarks {
-            comment(&mut text, 0, remark);
+            write_comment(&mut text, 0, remark);
         }
         for (name, objects) in [("images", &self.images), ("networks", &self.networks)] {
             if !objects.is_empty() {
-                text.push_str(&entry(name, &Node::Mapping(objects.clone())));
+                text.push_str(&yaml_entry(name, &Node::Mapping(objects.clone())));
             }
         }
         if self.vms.is_empty() {
@@ -121,7 +121,7 @@ impl ConvertedEnvironment {
         }
         text.push_str("vms:\n");
         for vm in &self.vms {
-            vm.write(&mut text);
+            vm.write_yaml(&mut text);
         }
         text
     }
@@ -143,12 +143,12 @@ impl ConvertedEnvironment {
 }
 
 impl ConvertedVm {
-    pub fn set(&mut self, field: &str, value: impl Into<Node>) {
+    pub fn set_field(&mut self, field: &str, value: impl Into<Node>) {
         self.fields.insert(field.into(), value.into());
     }
 
     /// Adds a device to `disks`, `cdroms` or `nics`, or an entry to another map.
-    pub fn add(&mut self, group: &str, name: &str, value: impl Into<Node>) {
+    pub fn add_to_group(&mut self, group: &str, name: &str, value: impl Into<Node>) {
         let group = self.fields.entry(group.into()).or_insert(Node::Mapping(Mapping::new()));
         if let Node::Mapping(entries) = group {
             entries.insert(name.into(), value.into());
@@ -156,83 +156,83 @@ impl ConvertedVm {
     }
 
     /// The names in one of these groups.
-    pub fn names(&self, group: &str) -> Vec<String> {
+    pub fn names_in_group(&self, group: &str) -> Vec<String> {
         let entries = self.fields.get(group).and_then(Node::as_mapping);
         let names = entries.into_iter().flat_map(Mapping::keys).filter_map(Node::as_str);
         names.map(str::to_owned).collect()
     }
 
     /// Records a setting that has no equivalent, and the consequence.
-    pub fn add_difference(&mut self, setting: &str, reason: &str) {
+    pub fn report_unsupported(&mut self, setting: &str, reason: &str) {
         self.differences.push(format!("`{setting}`: {reason}"));
     }
 
     /// Whether the value of a setting is valid here. If not, records why.
-    pub fn accepts<T>(&mut self, setting: &str, checked: Result<T, impl ToString>) -> bool {
+    pub fn validate_setting<T>(&mut self, setting: &str, checked: Result<T, impl ToString>) -> bool {
         if let Err(invalid) = &checked {
-            self.add_difference(setting, &invalid.to_string());
+            self.report_unsupported(setting, &invalid.to_string());
         }
         checked.is_ok()
     }
 
     /// The place in the order in which VMs start: 1 comes first.
     pub fn set_start_order(&mut self, order: u64) {
-        self.set("priority", FIRST_PRIORITY - order.min(MAX_START_ORDER));
+        self.set_field("priority", FIRST_START_PRIORITY - order.min(MAX_START_ORDER));
     }
 
-    fn write(&self, text: &mut String) {
+    fn write_yaml(&self, text: &mut String) {
         for line in &self.comments {
-            comment(text, 1, line);
+            write_comment(text, 1, line);
         }
         if !self.differences.is_empty() {
-            comment(text, 1, "Differences from the original:");
+            write_comment(text, 1, "Differences from the original:");
         }
         for lost in &self.differences {
-            comment(text, 1, &format!("- {lost}"));
+            write_comment(text, 1, &format!("- {lost}"));
         }
         if !self.omitted.is_empty() {
-            comment(text, 1, &format!("Omitted (not needed): {}", self.omitted.join(", ")));
+            write_comment(text, 1, &format!("Omitted (not needed): {}", self.omitted.join(", ")));
         }
-        indented(text, 1, &format!("{}:", scalar(&self.name)));
+        write_indented(text, 1, &format!("{}:", yaml_scalar(&self.name)));
         for (field, value) in &self.fields {
             let field = field.as_str().unwrap_or_default();
             match value {
                 Node::Mapping(disks) if field == "disks" => self.write_disks(text, disks),
-                _ => indented(text, 2, &entry(field, value)),
+                _ => write_indented(text, 2, &yaml_entry(field, value)),
             }
         }
     }
 
     fn write_disks(&self, text: &mut String, disks: &Mapping) {
-        indented(text, 2, "disks:");
+        write_indented(text, 2, "disks:");
         for (name, disk) in disks {
             let name = name.as_str().unwrap_or_default();
             for line in self.import_instructions.get(name).into_iter().flatten() {
-                comment(text, 3, line);
+                write_comment(text, 3, line);
             }
-            indented(text, 3, &entry(name, disk));
+            write_indented(text, 3, &yaml_entry(name, disk));
         }
     }
 }
 
 /// One field with its value, as YAML.
-pub fn entry(name: &str, value: &Node) -> String {
+pub fn yaml_entry(name: &str, value: &Node) -> String {
     // A tree of texts and numbers has a YAML form.
-    serde_yaml_ng::to_string(&fields([(name, value.clone())])).unwrap_or_default()
+    serde_yaml_ng::to_string(&field_mapping([(name, value.clone())])).unwrap_or_default()
 }
 
 /// A name, in quotes if YAML would take it for something else.
-fn scalar(name: &str) -> String {
+fn yaml_scalar(name: &str) -> String {
     serde_yaml_ng::to_string(name).unwrap_or_default().trim_end().to_owned()
 }
 
-fn comment(text: &mut String, depth: usize, line: &str) {
+fn write_comment(text: &mut String, depth: usize, line: &str) {
     // YAML also ends a line, and so the comment, at these characters.
     let is_end = |letter: char| letter.is_control() || matches!(letter, '\u{2028}' | '\u{2029}' | '\u{feff}');
-    indented(text, depth, format!("# {}", line.replace(is_end, " ")).trim_end());
+    write_indented(text, depth, format!("# {}", line.replace(is_end, " ")).trim_end());
 }
 
-fn indented(text: &mut String, depth: usize, lines: &str) {
+fn write_indented(text: &mut String, depth: usize, lines: &str) {
     for line in lines.lines() {
         if !line.is_empty() {
             text.push_str(&"  ".repeat(depth));

@@ -10,7 +10,7 @@ use serde_yaml_ng::value::{Tag, TaggedValue};
 
 use super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::{ConvertError, names};
-use crate::fields::{Mapping, Node, describe_value, fields};
+use crate::fields::{Mapping, Node, describe_value, field_mapping};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote;
 
@@ -26,8 +26,8 @@ const KNOWN_IMAGES: &[(&str, &str)] = &[
     ("debian-12", "debian-12"),
 ];
 /// Settings on which nothing depends here.
-const UNNEEDED: &[&str] = &["storage_pool", "template", "template_image", "clone_from_vmid"];
-const ROOT: &str = "root";
+const IGNORED_SETTINGS: &[&str] = &["storage_pool", "template", "template_image", "clone_from_vmid"];
+const ROOT_DISK: &str = "root";
 
 /// One VM, with the settings that are taken out of `fields` when they are read.
 #[derive(Debug, Clone)]
@@ -38,8 +38,8 @@ struct VmDefinition<'a> {
     fields: Mapping,
 }
 
-pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
-    let definitions = read(environment, text)?;
+pub fn convert_vms(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
+    let definitions = parse_definitions(environment, text)?;
     let (templates, vms): (Vec<_>, Vec<_>) = definitions
         .iter()
         .partition(|definition| definition.fields.get("is_template").and_then(Node::as_bool) == Some(true));
@@ -63,20 +63,23 @@ pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Re
         vm.comments.push(format!("VM {} of {file}.", definition.vmid));
         let mut own = definition.clone();
         own.fields.shift_remove("name");
-        own.convert_size(&mut vm)?;
+        own.convert_cpu_and_memory(&mut vm)?;
         own.convert_disks(environment, &mut vm, &definitions)?;
         own.convert_network(environment, &mut vm);
         own.convert_user(&mut vm);
         own.convert_features(&mut vm, &definitions);
         own.convert_start_order(&mut vm, &named)?;
-        own.report_remaining(&mut vm);
+        own.report_unconverted(&mut vm);
         environment.vms[index] = vm;
     }
     Ok(())
 }
 
 /// The definitions of the file, completed with its defaults.
-fn read<'a>(environment: &mut ConvertedEnvironment, text: &'a str) -> Result<Vec<VmDefinition<'a>>, ConvertError> {
+fn parse_definitions<'a>(
+    environment: &mut ConvertedEnvironment,
+    text: &'a str,
+) -> Result<Vec<VmDefinition<'a>>, ConvertError> {
     let root: Node = serde_json::from_str(text).map_err(|error| ConvertError {
         line: error.line(),
         problem: error.to_string(),
@@ -111,7 +114,7 @@ fn read<'a>(environment: &mut ConvertedEnvironment, text: &'a str) -> Result<Vec
                 problem: problem.to_owned(),
             });
         };
-        let number = number_of(&vmid).and_then(|vmid| VmNumber::new(vmid.try_into().ok()?).ok());
+        let number = parse_number(&vmid).and_then(|vmid| VmNumber::new(vmid.try_into().ok()?).ok());
         let vmid = number
             .ok_or_else(|| type_error(text, "vmid", &vmid, "a number from 1 to 999999999"))?
             .get();
@@ -121,33 +124,35 @@ fn read<'a>(environment: &mut ConvertedEnvironment, text: &'a str) -> Result<Vec
 }
 
 impl VmDefinition<'_> {
-    fn take(&mut self, key: &str) -> Option<Node> {
+    fn take_field(&mut self, key: &str) -> Option<Node> {
         self.fields.shift_remove(key).filter(|value| !value.is_null())
     }
 
     fn take_number(&mut self, key: &str) -> Result<Option<u64>, ConvertError> {
-        let Some(value) = self.take(key) else { return Ok(None) };
-        let number = number_of(&value).ok_or_else(|| type_error(self.text, key, &value, "a whole number"))?;
+        let Some(value) = self.take_field(key) else {
+            return Ok(None);
+        };
+        let number = parse_number(&value).ok_or_else(|| type_error(self.text, key, &value, "a whole number"))?;
         Ok(Some(number))
     }
 
-    fn convert_size(&mut self, vm: &mut ConvertedVm) -> Result<(), ConvertError> {
-        vm.set("vcpus", self.take_number("cores")?.unwrap_or(1));
-        vm.set(
+    fn convert_cpu_and_memory(&mut self, vm: &mut ConvertedVm) -> Result<(), ConvertError> {
+        vm.set_field("vcpus", self.take_number("cores")?.unwrap_or(1));
+        vm.set_field(
             "memory_mb",
             format_size_mb(self.take_number("memory_mb")?.unwrap_or(2048)),
         );
         if let Some(count) = self.take_number("count")?.filter(|count| *count > 1) {
             vm.fields.shift_remove("vmid");
-            vm.set("count", count);
+            vm.set_field("count", count);
         }
         Ok(())
     }
 
     /// This VM, the one that it was cloned from, and so on.
-    fn ancestry<'a>(&'a self, all: &'a [VmDefinition<'a>]) -> Vec<&'a VmDefinition<'a>> {
+    fn clone_ancestry<'a>(&'a self, all: &'a [VmDefinition<'a>]) -> Vec<&'a VmDefinition<'a>> {
         let mut ancestry = vec![self];
-        while let Some(parent) = ancestry.last().and_then(|child| child.parent()) {
+        while let Some(parent) = ancestry.last().and_then(|child| child.clone_source_vmid()) {
             let found = all.iter().find(|definition| definition.vmid == parent);
             // A VM that is its own ancestor has no image.
             match found.filter(|found| ancestry.iter().all(|known| known.vmid != found.vmid)) {
@@ -158,8 +163,8 @@ impl VmDefinition<'_> {
         ancestry
     }
 
-    fn parent(&self) -> Option<u32> {
-        number_of(self.fields.get("clone_from_vmid")?)?.try_into().ok()
+    fn clone_source_vmid(&self) -> Option<u32> {
+        parse_number(self.fields.get("clone_from_vmid")?)?.try_into().ok()
     }
 
     fn convert_disks(
@@ -169,12 +174,15 @@ impl VmDefinition<'_> {
         all: &[VmDefinition<'_>],
     ) -> Result<(), ConvertError> {
         let mut root = Mapping::new();
-        let oldest = self.ancestry(all).pop().map(|oldest| (oldest.parent(), oldest.image()));
+        let oldest = self
+            .clone_ancestry(all)
+            .pop()
+            .map(|oldest| (oldest.clone_source_vmid(), oldest.image()));
         match oldest {
             Some((Some(vmid), _)) => {
                 root.insert("image".into(), format!("vm-{vmid}").into());
                 vm.import_instructions.insert(
-                    ROOT.to_owned(),
+                    ROOT_DISK.to_owned(),
                     vec![
                         format!(
                             "The disk of VM {vmid}, which is not in this file. For import \
@@ -197,8 +205,8 @@ impl VmDefinition<'_> {
         if let Some(size_mb) = size_gb.and_then(|gb| gb.checked_mul(1024)) {
             root.insert("size_mb".into(), format_size_mb(size_mb).into());
         }
-        vm.add("disks", ROOT, root);
-        let volumes = self.take("volumes");
+        vm.add_to_group("disks", ROOT_DISK, root);
+        let volumes = self.take_field("volumes");
         for volume in volumes.iter().filter_map(Node::as_sequence).flatten() {
             add_volume(vm, volume);
         }
@@ -214,44 +222,44 @@ impl VmDefinition<'_> {
     }
 
     fn convert_network(&mut self, environment: &mut ConvertedEnvironment, vm: &mut ConvertedVm) {
-        let bridge = self.take("network_bridge");
+        let bridge = self.take_field("network_bridge");
         let bridge = bridge.as_ref().and_then(Node::as_str).unwrap_or("vmbr0");
-        let network = environment.network(bridge, 0);
-        vm.add("nics", "net0", fields([("named", network.as_str().into())]));
-        let config = self.take("network_config");
+        let network = environment.network_for_bridge(bridge, 0);
+        vm.add_to_group("nics", "net0", field_mapping([("named", network.as_str().into())]));
+        let config = self.take_field("network_config");
         if let Some(config) = config.filter(|config| config.get("ip").is_some_and(|address| *address != "dhcp")) {
             let why =
                 format!("in {network}, addresses are assigned by your router; add a DHCP reservation for this address");
-            vm.add_difference(&format!("network_config: {}", format_value(&config)), &why);
+            vm.report_unsupported(&format!("network_config: {}", format_value(&config)), &why);
         }
     }
 
     fn convert_user(&mut self, vm: &mut ConvertedVm) {
         let mut settings = Mapping::new();
-        let mut config = match self.take("user_config") {
+        let mut config = match self.take_field("user_config") {
             Some(Node::Mapping(config)) => config,
             _ => Mapping::new(),
         };
         let mut take = |key: &str| config.shift_remove(key)?.as_str().map(str::to_owned);
         if let Some(user) = take("username")
-            && vm.accepts(&format!("user_config.username: {user}"), UserName::new(user.as_str()))
+            && vm.validate_setting(&format!("user_config.username: {user}"), UserName::new(user.as_str()))
         {
             settings.insert("user".into(), user.into());
         }
         if let Some(key) = take("ssh_public_key")
-            && vm.accepts("user_config.ssh_public_key", SshKey::new(key.trim()))
+            && vm.validate_setting("user_config.ssh_public_key", SshKey::new(key.trim()))
         {
             settings.insert("ssh_keys".into(), vec![key.trim()].into());
         }
         if let Some(hash) = take("password_hash")
-            && vm.accepts("user_config.password_hash", PasswordHash::new(hash.as_str()))
+            && vm.validate_setting("user_config.password_hash", PasswordHash::new(hash.as_str()))
         {
             settings.insert("password_hash".into(), hash.into());
         }
         for key in config.keys().filter_map(Node::as_str) {
-            vm.add_difference(&format!("user_config.{key}"), "not supported");
+            vm.report_unsupported(&format!("user_config.{key}"), "not supported");
         }
-        vm.set("cloud_init", settings);
+        vm.set_field("cloud_init", settings);
     }
 
     fn convert_features(&mut self, vm: &mut ConvertedVm, all: &[VmDefinition<'_>]) {
@@ -260,8 +268,8 @@ impl VmDefinition<'_> {
             let names = features.into_iter().flatten().filter_map(Node::as_str);
             names.map(str::to_owned).collect::<Vec<_>>()
         };
-        let features: Vec<String> = self.ancestry(all).iter().rev().flat_map(features_of).collect();
-        self.take("features");
+        let features: Vec<String> = self.clone_ancestry(all).iter().rev().flat_map(features_of).collect();
+        self.take_field("features");
         let mut files = Vec::new();
         for feature in features {
             let file = format!("{}.sh", feature.replace('/', "-"));
@@ -269,8 +277,8 @@ impl VmDefinition<'_> {
                 tag: Tag::new("file"),
                 value: file.as_str().into(),
             };
-            let script = fields([("run", Node::Tagged(Box::new(text)))]);
-            vm.add("scripts", &names::sanitize(&feature, "feature"), script);
+            let script = field_mapping([("run", Node::Tagged(Box::new(text)))]);
+            vm.add_to_group("scripts", &names::sanitize(&feature, "feature"), script);
             if !files.contains(&file) {
                 files.push(file);
             }
@@ -290,47 +298,47 @@ impl VmDefinition<'_> {
         }
         if let Some(delay) = self.take_number("boot_delay")? {
             let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
-            vm.add_difference(&format!("boot_delay: {delay}"), why);
+            vm.report_unsupported(&format!("boot_delay: {delay}"), why);
         }
-        if self.take("start_at_boot") == Some(Node::Bool(false)) {
-            vm.add_difference(
+        if self.take_field("start_at_boot") == Some(Node::Bool(false)) {
+            vm.report_unsupported(
                 "start_at_boot: false",
                 "a running VM is always restarted after its host reboots",
             );
         }
-        let given = self.take("dependencies");
+        let given = self.take_field("dependencies");
         let mut needed = Vec::new();
         for dependency in given.iter().filter_map(Node::as_sequence).flatten() {
-            let vmid = number_of(dependency).and_then(|vmid| u32::try_from(vmid).ok());
+            let vmid = parse_number(dependency).and_then(|vmid| u32::try_from(vmid).ok());
             match vmid.and_then(|vmid| named.get(&vmid)) {
-                Some(name) => needed.push(fields([("vm", name.as_str().into())])),
-                None => vm.add_difference(
+                Some(name) => needed.push(field_mapping([("vm", name.as_str().into())])),
+                None => vm.report_unsupported(
                     &format!("dependencies: {}", format_value(dependency)),
                     "VM not found in this file",
                 ),
             }
         }
         if !needed.is_empty() {
-            vm.set("depends_on", needed);
+            vm.set_field("depends_on", needed);
         }
         Ok(())
     }
 
     /// Reports the settings that were not consumed.
-    fn report_remaining(self, vm: &mut ConvertedVm) {
+    fn report_unconverted(self, vm: &mut ConvertedVm) {
         for (key, value) in &self.fields {
             let key = key.as_str().unwrap_or_default();
-            if UNNEEDED.contains(&key) {
+            if IGNORED_SETTINGS.contains(&key) {
                 vm.omitted.push(key.to_owned());
             } else if key == "firewall" {
-                vm.add_difference(
+                vm.report_unsupported(
                     key,
                     "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`",
                 );
             } else if key == "description" {
                 vm.comments.push(format_value(value));
             } else if key != "is_template" {
-                vm.add_difference(&format!("{key}: {}", format_value(value)), "not supported");
+                vm.report_unsupported(&format!("{key}: {}", format_value(value)), "not supported");
             }
         }
     }
@@ -340,11 +348,15 @@ impl VmDefinition<'_> {
 fn add_volume(vm: &mut ConvertedVm, volume: &Node) {
     let text = |key: &str| volume.get(key).and_then(Node::as_str).unwrap_or_default();
     let (name, mount_point) = (names::sanitize(text("name"), "disk"), text("mount_point"));
-    let size_mb = volume.get("size_gb").and_then(|gb| number_of(gb)?.checked_mul(1024));
-    let is_free = !vm.names("disks").contains(&name);
+    let size_mb = volume.get("size_gb").and_then(|gb| parse_number(gb)?.checked_mul(1024));
+    let is_free = !vm.names_in_group("disks").contains(&name);
     let why = match size_mb.filter(|_| is_free) {
         Some(size_mb) => {
-            vm.add("disks", &name, fields([("size_mb", format_size_mb(size_mb).into())]));
+            vm.add_to_group(
+                "disks",
+                &name,
+                field_mapping([("size_mb", format_size_mb(size_mb).into())]),
+            );
             format!("the disk is empty; format it, and mount it at {mount_point}")
         }
         None => format!(
@@ -353,7 +365,7 @@ fn add_volume(vm: &mut ConvertedVm, volume: &Node) {
             text("path")
         ),
     };
-    vm.add_difference(&format!("volumes: {name}"), &why);
+    vm.report_unsupported(&format!("volumes: {name}"), &why);
 }
 
 /// The image for the file of a cloud image: one that the cluster finds by itself, or one that people have to import.
@@ -370,7 +382,7 @@ fn image(environment: &mut ConvertedEnvironment, vm: &mut ConvertedVm, file: &st
     let name = names::sanitize(stem, "image");
     let format = if file.ends_with(".img") { " --format qcow2" } else { "" };
     vm.import_instructions.insert(
-        ROOT.to_owned(),
+        ROOT_DISK.to_owned(),
         vec![
             "Import the image:".to_owned(),
             format!("  plasmavmc image import {} --name {name}{format}", shell_quote(file)),
@@ -380,7 +392,7 @@ fn image(environment: &mut ConvertedEnvironment, vm: &mut ConvertedVm, file: &st
 }
 
 /// A number, also if it is written as a text.
-fn number_of(value: &Node) -> Option<u64> {
+fn parse_number(value: &Node) -> Option<u64> {
     value.as_u64().or_else(|| value.as_str()?.trim().parse().ok())
 }
 

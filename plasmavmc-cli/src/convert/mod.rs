@@ -17,7 +17,7 @@ use crate::show::Printer;
 use crate::vms::read_text;
 use environment::ConvertedEnvironment;
 
-pub use environment::{LAN, PRIVATE};
+pub use environment::{LAN_NETWORK, PRIVATE_NETWORK};
 pub use names::sanitize as allowed_name;
 
 /// What is wrong with a file, and in which line.
@@ -33,7 +33,7 @@ pub fn run(args: &ConvertArgs, screen: Printer) -> Result<(), Failure> {
         let file = path
             .file_name()
             .map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-        let added = add(&mut environment, &file, &read_text(path)?, args.from);
+        let added = convert_file(&mut environment, &file, &read_text(path)?, args.from);
         added.map_err(|ConvertError { line, problem }| {
             Failure::Usage(format!("{}:{line}: {problem}", path.display()))
         })?;
@@ -65,22 +65,22 @@ pub struct ProxmoxImport {
 pub fn prepare_import(id: u32, text: &str) -> Result<ProxmoxImport, String> {
     let describe = |ConvertError { line, problem }| format!("line {line}: {problem}");
     let mut environment = ConvertedEnvironment::default();
-    proxmox::add(&mut environment, &format!("{id}.conf"), text).map_err(describe)?;
+    proxmox::convert_vm(&mut environment, &format!("{id}.conf"), text).map_err(describe)?;
     let notes = environment.vms.iter().flat_map(|vm| vm.differences.clone()).collect();
     let vm = crate::environments::parse_single_vm(&environment.to_yaml())?;
     proxmox::prepare_import(vm, notes, text).map_err(describe)
 }
 
 /// Adds the VMs of one file.
-fn add(
+fn convert_file(
     environment: &mut ConvertedEnvironment,
     file: &str,
     text: &str,
     kind: Option<DefinitionKind>,
 ) -> Result<(), ConvertError> {
     match kind.or_else(|| detect_kind(text)) {
-        Some(DefinitionKind::Proxmox) => proxmox::add(environment, file, text),
-        Some(DefinitionKind::Json) => json::add(environment, file, text),
+        Some(DefinitionKind::Proxmox) => proxmox::convert_vm(environment, file, text),
+        Some(DefinitionKind::Json) => json::convert_vms(environment, file, text),
         None => Err(ConvertError {
             line: 1,
             problem: "expected a Proxmox VM configuration (/etc/pve/qemu-server/ID.conf) or JSON; \

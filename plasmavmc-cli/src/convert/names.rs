@@ -2,7 +2,7 @@
 
 use plasmavmc_types::{LabelKey, ShortName};
 
-const MAX_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// The closest name that is allowed for VMs, networks, disks and images. `prefix` comes first if the text does not
 /// begin with a letter.
@@ -18,39 +18,39 @@ pub fn sanitize(text: &str, prefix: &str) -> String {
             name.push('-');
         }
     }
-    let name = truncate(&name, MAX_BYTES);
+    let name = truncate(&name, MAX_NAME_BYTES);
     match ShortName::new(name) {
         Ok(name) => name.into(),
-        Err(_) => truncate(&format!("{prefix}-{name}"), MAX_BYTES).to_owned(),
+        Err(_) => truncate(&format!("{prefix}-{name}"), MAX_NAME_BYTES).to_owned(),
     }
 }
 
 /// This name, or if it is taken, `name-2`, `name-3` and so on.
-pub fn unique(preferred: &str, is_taken: impl Fn(&str) -> bool) -> String {
-    let mut name = truncate(preferred, MAX_BYTES).to_owned();
+pub fn unique_name(preferred: &str, is_taken: impl Fn(&str) -> bool) -> String {
+    let mut name = truncate(preferred, MAX_NAME_BYTES).to_owned();
     let mut count = 1;
     while is_taken(&name) {
         count += 1;
         let end = format!("-{count}");
-        name = format!("{}{end}", truncate(preferred, MAX_BYTES - end.len()));
+        name = format!("{}{end}", truncate(preferred, MAX_NAME_BYTES - end.len()));
     }
     name
 }
 
 /// Both names, with a hyphen between them. Only the first one may become shorter.
-pub fn joined(first: &str, last: &str) -> String {
-    let space = MAX_BYTES.saturating_sub(last.len() + 1);
+pub fn join_with_hyphen(first: &str, last: &str) -> String {
+    let space = MAX_NAME_BYTES.saturating_sub(last.len() + 1);
     format!("{}-{last}", truncate(first, space))
 }
 
 /// The closest key of a label, if there is one.
-pub fn label(text: &str) -> Option<String> {
+pub fn sanitize_label_key(text: &str) -> Option<String> {
     let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_');
     let key: String = text
         .chars()
         .map(|letter| if is_allowed(letter) { letter } else { '-' })
         .skip_while(|letter| !letter.is_ascii_alphanumeric())
-        .take(MAX_BYTES)
+        .take(MAX_NAME_BYTES)
         .collect();
     LabelKey::new(key).ok().map(String::from)
 }
@@ -94,16 +94,16 @@ mod tests {
     #[test]
     fn a_taken_name_gets_a_number_and_stays_short_enough() {
         let long = "x".repeat(63);
-        assert_eq!(unique("web", |_| false), "web");
-        assert_eq!(unique("web", |name| ["web", "web-2"].contains(&name)), "web-3");
-        assert_eq!(unique(&long, |name| name == long), format!("{}-2", &long[..61]));
+        assert_eq!(unique_name("web", |_| false), "web");
+        assert_eq!(unique_name("web", |name| ["web", "web-2"].contains(&name)), "web-3");
+        assert_eq!(unique_name(&long, |name| name == long), format!("{}-2", &long[..61]));
     }
 
     #[test]
     fn the_images_of_two_disks_have_different_names() {
         let long = "x".repeat(63);
-        assert_eq!(joined("web", "scsi0"), "web-scsi0");
-        assert_eq!(joined(&long, "scsi0"), format!("{}-scsi0", &long[..57]));
+        assert_eq!(join_with_hyphen("web", "scsi0"), "web-scsi0");
+        assert_eq!(join_with_hyphen(&long, "scsi0"), format!("{}-scsi0", &long[..57]));
     }
 
     #[test]
@@ -115,7 +115,7 @@ mod tests {
             ("__", None),
         ];
         for (tag, expected) in table {
-            assert_eq!(label(tag).as_deref(), expected, "{tag}");
+            assert_eq!(sanitize_label_key(tag).as_deref(), expected, "{tag}");
         }
     }
 }

@@ -16,7 +16,7 @@ const JSON: (&str, &str) = ("vms.json", include_str!("tests/vms.json"));
 fn converted(files: &[(&str, &str)]) -> (String, Node, String) {
     let mut environment = ConvertedEnvironment::default();
     for (file, text) in files {
-        add(&mut environment, file, text, None).unwrap_or_else(|problem| panic!("{file}: {problem:?}"));
+        convert_file(&mut environment, file, text, None).unwrap_or_else(|problem| panic!("{file}: {problem:?}"));
     }
     let text = environment.to_yaml();
     let tree = serde_yaml_ng::from_str(&text).unwrap_or_else(|error| panic!("{error}:\n{text}"));
@@ -271,7 +271,7 @@ fn what_cannot_be_read_is_told_with_its_line() {
         ("[{\"vmid\": 0}]", 1, "from 1 to 999999999"),
     ];
     for (text, line, says) in table {
-        let problem = add(&mut ConvertedEnvironment::default(), "7.conf", text, None).expect_err(text);
+        let problem = convert_file(&mut ConvertedEnvironment::default(), "7.conf", text, None).expect_err(text);
         assert!(
             problem.line == line && problem.problem.contains(says),
             "{text}: {problem:?}"

@@ -5,9 +5,9 @@
 
 use std::path::Path;
 
-use super::{Finding, output_of};
+use super::{Finding, program_output};
 
-const CHECK: &str = "clock";
+const CHECK_NAME: &str = "clock";
 
 pub async fn findings() -> Vec<Finding> {
     vec![
@@ -21,24 +21,27 @@ pub async fn findings() -> Vec<Finding> {
 async fn check_sync() -> Finding {
     // systemd-timesyncd creates this file after its first synchronization.
     if Path::new("/run/systemd/timesync/synchronized").exists() {
-        return Finding::good(CHECK, "synchronised by systemd-timesyncd");
+        return Finding::good(CHECK_NAME, "synchronised by systemd-timesyncd");
     }
     // The state that the kernel reports (adjtimex), regardless of which program synchronizes the clock.
-    let output = output_of("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
+    let output = program_output("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await;
     match output.as_deref() {
-        Some("yes") => return Finding::good(CHECK, "synchronised"),
-        Some("no") => return unsynchronised("not synchronised, according to the kernel"),
+        Some("yes") => return Finding::good(CHECK_NAME, "synchronised"),
+        Some("no") => return unsynced_warning("not synchronised, according to the kernel"),
         _ => {}
     }
-    match output_of("chronyc", &["-c", "tracking"]).await {
+    match program_output("chronyc", &["-c", "tracking"]).await {
         Some(tracking) => chrony_finding(&tracking),
-        None => Finding::warning(CHECK, "synchronisation status not available from systemd or chrony")
-            .with_remedy("apt-get install chrony, on every host"),
+        None => Finding::warning(
+            CHECK_NAME,
+            "synchronisation status not available from systemd or chrony",
+        )
+        .with_remedy("apt-get install chrony, on every host"),
     }
 }
 
-fn unsynchronised(message: &str) -> Finding {
-    Finding::warning(CHECK, message).with_remedy("timedatectl set-ntp true, or apt-get install chrony")
+fn unsynced_warning(message: &str) -> Finding {
+    Finding::warning(CHECK_NAME, message).with_remedy("timedatectl set-ntp true, or apt-get install chrony")
 }
 
 /// The fields of `chronyc -c tracking`: the fifth is the offset, the last is `Normal` once the clock is synchronized.
@@ -49,10 +52,10 @@ fn chrony_finding(tracking: &str) -> Finding {
         fields.get(4).and_then(|offset| offset.parse::<f64>().ok()),
     ) {
         (Some(&"Normal"), Some(offset)) => Finding::good(
-            CHECK,
+            CHECK_NAME,
             format!("synchronised by chrony, offset {:.3} ms", offset.abs() * 1000.0),
         ),
-        _ => unsynchronised("chrony is running, but the clock is not synchronised"),
+        _ => unsynced_warning("chrony is running, but the clock is not synchronised"),
     }
 }
 

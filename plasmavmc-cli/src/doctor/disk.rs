@@ -7,27 +7,28 @@ use std::time::{Duration, Instant};
 
 use super::{CheckStatus, Finding};
 
-const CHECK: &str = "fsync";
-const WRITES: usize = 100;
+const CHECK_NAME: &str = "fsync";
+const FSYNC_SAMPLES: usize = 100;
 /// Stops the measurement early on a very slow disk.
-const MAX_DURATION: Duration = Duration::from_secs(5);
+const MAX_MEASURE_TIME: Duration = Duration::from_secs(5);
 /// An ordinary SSD without power-loss protection takes 1 to 5 ms.
-const SLOW: Duration = Duration::from_millis(20);
+const FSYNC_WARN_LATENCY: Duration = Duration::from_millis(20);
 /// Close to the lease time, and the host has other writes as well.
-const TOO_SLOW: Duration = Duration::from_millis(500);
+const FSYNC_ERROR_LATENCY: Duration = Duration::from_millis(500);
 
-pub async fn finding(dir: &Path) -> Finding {
+pub async fn check_fsync_latency(dir: &Path) -> Finding {
     let Some(dir) = existing_ancestor(dir) else {
-        return Finding::note(CHECK, format!("not measured: {} does not exist", dir.display()));
+        return Finding::note(CHECK_NAME, format!("not measured: {} does not exist", dir.display()));
     };
     let measured_dir = dir.clone();
-    match tokio::task::spawn_blocking(move || measure(&measured_dir)).await {
+    match tokio::task::spawn_blocking(move || measure_fsync(&measured_dir)).await {
         Ok(Ok(times)) => latency_finding(&dir, times),
         Ok(Err(error)) => {
             let message = format!("not measured in {}: {error}", dir.display());
-            Finding::note(CHECK, message).with_remedy("run as the server's user, or specify a directory with --dir")
+            Finding::note(CHECK_NAME, message)
+                .with_remedy("run as the server's user, or specify a directory with --dir")
         }
-        Err(error) => Finding::note(CHECK, format!("not measured: {error}")),
+        Err(error) => Finding::note(CHECK_NAME, format!("not measured: {error}")),
     }
 }
 
@@ -37,11 +38,11 @@ fn existing_ancestor(dir: &Path) -> Option<PathBuf> {
 }
 
 /// The duration of each write, shortest first.
-fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
+fn measure_fsync(dir: &Path) -> io::Result<Vec<Duration>> {
     let mut probe = tempfile::tempfile_in(dir)?;
     let begun = Instant::now();
     let mut times = Vec::new();
-    while times.len() < WRITES && begun.elapsed() < MAX_DURATION {
+    while times.len() < FSYNC_SAMPLES && begun.elapsed() < MAX_MEASURE_TIME {
         let before = Instant::now();
         probe.write_all(&[0x5a; 4096])?;
         probe.sync_data()?;
@@ -54,25 +55,25 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
 fn latency_finding(dir: &Path, times: Vec<Duration>) -> Finding {
     let at = |percent: usize| times.get((times.len() * percent / 100).min(times.len() - 1)).copied();
     let (Some(median), Some(worst)) = (at(50), at(99)) else {
-        return Finding::note(CHECK, "not measured");
+        return Finding::note(CHECK_NAME, "not measured");
     };
     let ms = |duration: Duration| format!("{:.2} ms", duration.as_secs_f64() * 1000.0);
     let message = format!("{} median, {} p99, 4 KiB in {}", ms(median), ms(worst), dir.display());
-    let (verdict, remedy) = if worst >= TOO_SLOW {
+    let (verdict, remedy) = if worst >= FSYNC_ERROR_LATENCY {
         (
             CheckStatus::Bad,
             "this disk is too slow for the cluster store, so the host would appear offline; move \
              the directory to an SSD",
         )
-    } else if worst >= SLOW {
+    } else if worst >= FSYNC_WARN_LATENCY {
         (
             CheckStatus::Warning,
             "this latency delays every cluster change; an SSD with power-loss protection is recommended",
         )
     } else {
-        return Finding::good(CHECK, message);
+        return Finding::good(CHECK_NAME, message);
     };
-    Finding::new(CHECK, verdict, message).with_remedy(remedy)
+    Finding::new(CHECK_NAME, verdict, message).with_remedy(remedy)
 }
 
 #[cfg(test)]
@@ -96,7 +97,7 @@ mod tests {
     #[tokio::test]
     async fn it_is_measured_where_the_directory_will_be_and_leaves_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let finding = finding(&dir.path().join("not/yet")).await;
+        let finding = check_fsync_latency(&dir.path().join("not/yet")).await;
         assert!(
             finding.says.contains(&format!("4 KiB in {}", dir.path().display())),
             "{}",

@@ -23,7 +23,7 @@ pub fn findings() -> Vec<Finding> {
             MIN_PROCESSES,
             "TasksMax=infinity in the unit; ulimit -Hu",
         ),
-        core_size(getrlimit(Resource::Core)),
+        check_core_dump_limit(getrlimit(Resource::Core)),
     ]
 }
 
@@ -40,7 +40,7 @@ fn check_limit(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding
 }
 
 /// A core dump of QEMU is as large as the memory of its guest.
-fn core_size(limit: Rlimit) -> Finding {
+fn check_core_dump_limit(limit: Rlimit) -> Finding {
     let check = "core dumps";
     match limit.current {
         Some(0) => Finding::good(check, "off"),

@@ -80,7 +80,7 @@ pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     let mut findings = devices::findings();
     findings.extend(clock::findings().await);
     findings.extend(limits::findings());
-    findings.push(disk::finding(&args.dir).await);
+    findings.push(disk::check_fsync_latency(&args.dir).await);
     findings.extend(network::findings());
     if !args.local {
         findings.extend(servers::findings(context).await);
@@ -95,10 +95,10 @@ pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
 
 fn status_label(verdict: CheckStatus) -> Cell {
     match verdict {
-        CheckStatus::Good => Cell::styled("ok", CellStyle::Good),
-        CheckStatus::Note => Cell::styled("note", CellStyle::Plain),
-        CheckStatus::Warning => Cell::styled("warning", CellStyle::Warning),
-        CheckStatus::Bad => Cell::styled("bad", CellStyle::Bad),
+        CheckStatus::Good => Cell::to_styled_cell("ok", CellStyle::Good),
+        CheckStatus::Note => Cell::to_styled_cell("note", CellStyle::Plain),
+        CheckStatus::Warning => Cell::to_styled_cell("warning", CellStyle::Warning),
+        CheckStatus::Bad => Cell::to_styled_cell("bad", CellStyle::Bad),
     }
 }
 
@@ -120,7 +120,7 @@ fn format_findings(findings: &[Finding], colours: bool) -> String {
 }
 
 /// The output of a program, if it is installed and exits successfully in time.
-pub(super) async fn output_of(program: &str, arguments: &[&str]) -> Option<String> {
+pub(super) async fn program_output(program: &str, arguments: &[&str]) -> Option<String> {
     let mut command = tokio::process::Command::new(program);
     command
         .args(arguments)
@@ -163,8 +163,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_program_that_is_not_there_says_nothing() {
-        assert_eq!(output_of("/nowhere/program", &[]).await, None);
-        assert_eq!(output_of("false", &[]).await, None);
-        assert_eq!(output_of("echo", &["yes"]).await.as_deref(), Some("yes"));
+        assert_eq!(program_output("/nowhere/program", &[]).await, None);
+        assert_eq!(program_output("false", &[]).await, None);
+        assert_eq!(program_output("echo", &["yes"]).await.as_deref(), Some("yes"));
     }
 }

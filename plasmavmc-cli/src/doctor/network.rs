@@ -7,10 +7,10 @@ use plasmavmc_types::{BridgeName, is_unmanaged_bridge};
 use super::Finding;
 
 pub fn findings() -> Vec<Finding> {
-    vec![bridges(Path::new("/sys/class/net"))]
+    vec![check_bridges(Path::new("/sys/class/net"))]
 }
 
-fn bridges(devices: &Path) -> Finding {
+fn check_bridges(devices: &Path) -> Finding {
     let names = std::fs::read_dir(devices).into_iter().flatten().flatten();
     let names = names.filter(|entry| entry.path().join("bridge").is_dir());
     let names = names.filter_map(|entry| BridgeName::new(entry.file_name().into_string().ok()?).ok());
@@ -39,10 +39,10 @@ mod tests {
         for directory in ["pn1/bridge", "pb30/bridge"] {
             std::fs::create_dir_all(dir.path().join(directory)).unwrap();
         }
-        assert_eq!(bridges(dir.path()).verdict, CheckStatus::Note);
+        assert_eq!(check_bridges(dir.path()).verdict, CheckStatus::Note);
         for directory in ["lo", "br1/bridge", "br0/bridge"] {
             std::fs::create_dir_all(dir.path().join(directory)).unwrap();
         }
-        assert_eq!(bridges(dir.path()).says, "br0, br1");
+        assert_eq!(check_bridges(dir.path()).says, "br0, br1");
     }
 }

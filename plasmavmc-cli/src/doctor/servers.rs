@@ -53,7 +53,7 @@ fn status_error_finding(failure: &Failure) -> Finding {
         return Finding::note("cluster", "this host is not in a cluster yet")
             .with_remedy("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }
-    let remedy = match failure.exit() {
+    let remedy = match failure.exit_kind() {
         ExitKind::Denied => LOGIN_HINT,
         _ => "start plasmavmc-server, specify another server with --server, or check only this machine with --local",
     };
@@ -125,7 +125,7 @@ mod tests {
         let refused = |reason: &str| {
             let details = ErrorDetails::with_error_info(reason, "plasmavmc", HashMap::<String, String>::new());
             let status = Status::with_error_details(Code::FailedPrecondition, "why", details);
-            status_error_finding(&Failure::refused("ask", &status))
+            status_error_finding(&Failure::from_status("ask", &status))
         };
         let new = refused("NOT_IN_A_CLUSTER");
         assert_eq!(new.verdict, CheckStatus::Note);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use plasmavmc_proto::api::{CreateVmRequest, DeclaredEnvironment, nic};
 
 /// The cloud-init keys for plain-text passwords.
-const PLAIN_PASSWORDS: [&str; 3] = ["password:", "chpasswd:", "plain_text_passwd:"];
+const PLAIN_PASSWORD_KEYS: [&str; 3] = ["password:", "chpasswd:", "plain_text_passwd:"];
 
 /// The path in the message, and what is wrong there.
 type FieldIssue = (String, String);
@@ -20,8 +20,11 @@ pub fn validate(environment: &DeclaredEnvironment) -> ValidationReport {
     let vms = environment.vms.iter().filter_map(|declared| declared.vm.as_ref());
     let vms: Vec<&CreateVmRequest> = vms.collect();
     ValidationReport {
-        errors: find_duplicates(&vms).into_iter().chain(find_cycle(&vms)).collect(),
-        warnings: plain_passwords(&vms),
+        errors: find_duplicates(&vms)
+            .into_iter()
+            .chain(find_dependency_cycle(&vms))
+            .collect(),
+        warnings: find_plain_passwords(&vms),
     }
 }
 
@@ -63,7 +66,7 @@ fn find_duplicates(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
 }
 
 /// VMs that wait for each other would never start.
-fn find_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
+fn find_dependency_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
     let mut left: Vec<usize> = (0..vms.len()).collect();
     let next = |from: usize, left: &[usize]| {
         let mut needed = vms[from].depends_on.iter();
@@ -93,7 +96,7 @@ fn find_cycle(vms: &[&CreateVmRequest]) -> Option<FieldIssue> {
     }
 }
 
-fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
+fn find_plain_passwords(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
     let mut findings = Vec::new();
     for (index, vm) in vms.iter().enumerate() {
         let user_data = vm
@@ -101,7 +104,7 @@ fn plain_passwords(vms: &[&CreateVmRequest]) -> Vec<FieldIssue> {
             .as_ref()
             .map_or("", |cloud_init| cloud_init.user_data.as_str());
         let lines = user_data.lines().map(|line| line.trim_start().trim_start_matches("- "));
-        let found = PLAIN_PASSWORDS
+        let found = PLAIN_PASSWORD_KEYS
             .iter()
             .find(|word| lines.clone().any(|line| line.starts_with(**word)));
         if let Some(word) = found {

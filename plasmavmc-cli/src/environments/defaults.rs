@@ -25,7 +25,7 @@ pub fn strip_defaults(spec: &VmSpec) -> VmSpec {
             complete: complete.map_or(Node::Null, |spec| to_node(&spec)),
         }
     });
-    let left = strip_matching(&to_node(spec), &defaults.complete, &defaults.required);
+    let left = strip_default_fields(&to_node(spec), &defaults.complete, &defaults.required);
     // An enum value from a newer server cannot be read back.
     merge(&VmSpec::default(), &left).unwrap_or_else(|_| spec.clone())
 }
@@ -52,7 +52,7 @@ fn minimal_spec() -> VmSpec {
 }
 
 /// Leaves out the fields that are as in `defaults`, except those that have to be given.
-fn strip_matching(node: &Node, defaults: &Node, given: &Node) -> Node {
+fn strip_default_fields(node: &Node, defaults: &Node, given: &Node) -> Node {
     match (node, defaults) {
         (Node::Mapping(fields), Node::Mapping(_)) => {
             let mut left = Mapping::new();
@@ -62,7 +62,7 @@ fn strip_matching(node: &Node, defaults: &Node, given: &Node) -> Node {
                     continue;
                 }
                 let value = match defaults {
-                    Some(defaults) => strip_matching(value, defaults, given.unwrap_or(&Node::Null)),
+                    Some(defaults) => strip_default_fields(value, defaults, given.unwrap_or(&Node::Null)),
                     None => value.clone(),
                 };
                 if value.as_mapping().is_none_or(|fields| !fields.is_empty()) {
@@ -76,7 +76,7 @@ fn strip_matching(node: &Node, defaults: &Node, given: &Node) -> Node {
             let given = given.get(0).unwrap_or(&Node::Null);
             items
                 .iter()
-                .map(|item| strip_matching(item, &defaults[0], given))
+                .map(|item| strip_default_fields(item, &defaults[0], given))
                 .collect()
         }
         _ => node.clone(),

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::fields::{ApiMessage, Node, descriptor, explicit_fields, to_node};
 use crate::parse::format_size_mb;
-use crate::show::printable;
+use crate::show::printable_text;
 
 /// Longer texts, such as scripts, are not shown.
 const MAX_TEXT_LEN: usize = 60;
@@ -18,12 +18,12 @@ pub struct Difference {
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", label(&self.field), self.text)
+        write!(f, "{}: {}", field_label(&self.field), self.text)
     }
 }
 
 /// A value that is not the default, with its path in a file.
-struct Leaf {
+struct LeafField {
     field: String,
     content: LeafContent,
     /// The disk or network card that it belongs to.
@@ -39,24 +39,24 @@ enum LeafContent {
 }
 
 /// Everything that a new object has, except what `without` names.
-pub fn contents<M: ApiMessage>(message: &M, without: &[&str]) -> Vec<String> {
-    let leaves = leaves_of(Some(message)).into_iter();
+pub fn describe_new_object<M: ApiMessage>(message: &M, without: &[&str]) -> Vec<String> {
+    let leaves = leaf_fields(Some(message)).into_iter();
     let leaves = leaves.filter(|leaf| leaf.device.is_none() && !without.contains(&leaf.field.as_str()));
-    let text = |leaf: Leaf| format!("{}: {}", label(&leaf.field), leaf.text());
+    let text = |leaf: LeafField| format!("{}: {}", field_label(&leaf.field), leaf.text());
     leaves.map(text).collect()
 }
 
 pub fn differences<M: ApiMessage>(before: Option<&M>, after: Option<&M>) -> Vec<Difference> {
-    let (before, after) = (leaves_of(before), leaves_of(after));
-    let has = |leaves: &[Leaf], field: &str| leaves.iter().any(|leaf| leaf.field == field);
+    let (before, after) = (leaf_fields(before), leaf_fields(after));
+    let has = |leaves: &[LeafField], field: &str| leaves.iter().any(|leaf| leaf.field == field);
     let removed = before.iter().filter(|leaf| !has(&after, &leaf.field));
     // The others are reported with their device.
-    let is_reported = |leaf: &&Leaf| {
+    let is_reported = |leaf: &&LeafField| {
         let device = leaf.device.as_ref();
         device.is_none_or(|device| has(&before, device) && has(&after, device))
     };
     let differences = after.iter().chain(removed).filter(is_reported).filter_map(|leaf| {
-        let find = |leaves: &[Leaf]| leaves.iter().position(|known| known.field == leaf.field);
+        let find = |leaves: &[LeafField]| leaves.iter().position(|known| known.field == leaf.field);
         let before = find(&before).map(|at| &before[at]);
         let after = find(&after).map(|at| &after[at]);
         let text = describe_change(before, after)?;
@@ -67,14 +67,14 @@ pub fn differences<M: ApiMessage>(before: Option<&M>, after: Option<&M>) -> Vec<
 }
 
 /// Describes the change of a field.
-fn describe_change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String> {
+fn describe_change(before: Option<&LeafField>, after: Option<&LeafField>) -> Option<String> {
     match (before.map(|leaf| &leaf.content), after.map(|leaf| &leaf.content)) {
         (Some(LeafContent::Device(_)), Some(LeafContent::Device(_))) => None,
         (Some(LeafContent::Device(gone)), _) => Some(format!("- {gone}")),
         (_, Some(LeafContent::Device(new))) => Some(format!("+ {new}")),
         (Some(LeafContent::Value(old)), Some(LeafContent::Value(new))) if old == new => None,
         (Some(LeafContent::Entries(_)), _) | (_, Some(LeafContent::Entries(_))) => {
-            let (old, new) = (entries(before), entries(after));
+            let (old, new) = (leaf_entries(before), leaf_entries(after));
             let gone = old.iter().filter(|entry| !new.contains(entry));
             let added = new.iter().filter(|entry| !old.contains(entry));
             let gone = gone.map(|entry| format!("- {entry}"));
@@ -82,7 +82,7 @@ fn describe_change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String
             (!changes.is_empty()).then(|| changes.join(", "))
         }
         _ => {
-            let text = |leaf: Option<&Leaf>| leaf.map_or_else(|| "(default)".to_owned(), Leaf::text);
+            let text = |leaf: Option<&LeafField>| leaf.map_or_else(|| "(default)".to_owned(), LeafField::text);
             let (old, new) = (text(before), text(after));
             Some(match old == new {
                 // Two long texts can look alike.
@@ -93,14 +93,14 @@ fn describe_change(before: Option<&Leaf>, after: Option<&Leaf>) -> Option<String
     }
 }
 
-fn entries(leaf: Option<&Leaf>) -> &[String] {
+fn leaf_entries(leaf: Option<&LeafField>) -> &[String] {
     match leaf.map(|leaf| &leaf.content) {
         Some(LeafContent::Entries(entries)) => entries,
         _ => &[],
     }
 }
 
-impl Leaf {
+impl LeafField {
     fn text(&self) -> String {
         match &self.content {
             LeafContent::Value(node) => format_value(node, &self.field),
@@ -111,7 +111,7 @@ impl Leaf {
 }
 
 /// Lists that are shown as prose get a readable label.
-fn label(field: &str) -> &str {
+fn field_label(field: &str) -> &str {
     match field {
         "exposed_ports" => "exposed ports",
         "depends_on" => "depends on",
@@ -119,15 +119,15 @@ fn label(field: &str) -> &str {
     }
 }
 
-fn leaves_of<M: ApiMessage>(message: Option<&M>) -> Vec<Leaf> {
+fn leaf_fields<M: ApiMessage>(message: Option<&M>) -> Vec<LeafField> {
     let mut leaves = Vec::new();
     if let (Some(message), Some(descriptor)) = (message, descriptor(M::NAME)) {
-        collect(&explicit_fields(&to_node(message), &descriptor), "", &mut leaves);
+        collect_leaves(&explicit_fields(&to_node(message), &descriptor), "", &mut leaves);
     }
     leaves
 }
 
-fn collect(node: &Node, path: &str, leaves: &mut Vec<Leaf>) {
+fn collect_leaves(node: &Node, path: &str, leaves: &mut Vec<LeafField>) {
     let join = |name: &str| match path {
         "" => name.to_owned(),
         _ => format!("{path}.{name}"),
@@ -135,7 +135,7 @@ fn collect(node: &Node, path: &str, leaves: &mut Vec<Leaf>) {
     let content = match node {
         Node::Mapping(fields) if !fields.is_empty() => {
             for (name, value) in fields {
-                collect(value, &join(name.as_str().unwrap_or_default()), leaves);
+                collect_leaves(value, &join(name.as_str().unwrap_or_default()), leaves);
             }
             return;
         }
@@ -151,24 +151,24 @@ fn collect(node: &Node, path: &str, leaves: &mut Vec<Leaf>) {
         }
         _ => LeafContent::Value(node.clone()),
     };
-    leaves.push(Leaf {
-        field: printable(path),
+    leaves.push(LeafField {
+        field: printable_text(path),
         content,
         device: None,
     });
 }
 
-fn collect_device(device: &Node, path: &str, leaves: &mut Vec<Leaf>) {
+fn collect_device(device: &Node, path: &str, leaves: &mut Vec<LeafField>) {
     let mut inner = Vec::new();
-    collect(device, "", &mut inner);
+    collect_leaves(device, "", &mut inner);
     inner.retain(|leaf| leaf.field != "name");
-    let path = printable(path);
-    leaves.push(Leaf {
+    let path = printable_text(path);
+    leaves.push(LeafField {
         field: path.clone(),
         content: LeafContent::Device(device_text(&inner)),
         device: None,
     });
-    leaves.extend(inner.into_iter().map(|leaf| Leaf {
+    leaves.extend(inner.into_iter().map(|leaf| LeafField {
         field: format!("{path}.{}", leaf.field),
         device: Some(path.clone()),
         ..leaf
@@ -176,7 +176,7 @@ fn collect_device(device: &Node, path: &str, leaves: &mut Vec<Leaf>) {
 }
 
 /// `10G, from debian-12`, or `network private`.
-fn device_text(fields: &[Leaf]) -> String {
+fn device_text(fields: &[LeafField]) -> String {
     let parts = fields.iter().filter_map(|leaf| {
         let value = leaf.text();
         Some(match leaf.field.as_str() {
@@ -203,8 +203,8 @@ fn device_text(fields: &[Leaf]) -> String {
 
 fn entry_text(entry: &Node, path: &str) -> String {
     let mut fields = Vec::new();
-    collect(entry, "", &mut fields);
-    let get = |name: &str| fields.iter().find(|leaf| leaf.field == name).map(Leaf::text);
+    collect_leaves(entry, "", &mut fields);
+    let get = |name: &str| fields.iter().find(|leaf| leaf.field == name).map(LeafField::text);
     match (path, get("port"), get("guest_port"), get("vm"), get("until")) {
         ("exposed_ports", Some(port), Some(guest_port), ..) => format!("{port} -> {guest_port}"),
         ("depends_on", _, _, Some(vm), None) => vm,
@@ -224,12 +224,12 @@ fn format_value(node: &Node, path: &str) -> String {
         },
         // A key ends with the name of its owner.
         Node::String(key) if path.ends_with("ssh_keys") && key.split_whitespace().count() > 2 => {
-            printable(key.split_whitespace().next_back().unwrap_or_default())
+            printable_text(key.split_whitespace().next_back().unwrap_or_default())
         }
         Node::String(text) if text.contains('\n') || text.len() > MAX_TEXT_LEN => {
             format!("({} characters)", text.chars().count())
         }
-        Node::String(text) => printable(text),
+        Node::String(text) => printable_text(text),
         Node::Sequence(items) => {
             let items: Vec<String> = items.iter().map(|item| format_value(item, path)).collect();
             format!("[{}]", items.join(", "))

@@ -14,16 +14,16 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
 use crate::parse::{format_of_file, format_size_mb};
-use crate::show::{print, printable};
+use crate::show::{print, printable_text};
 use crate::vms::all_vms;
 
-const KINDS: [&str; 3] = ["vm", "network", "image"];
-const NO_SCRIPTS: &str = "scripts omitted: the cluster does not store their contents";
+const OBJECT_KINDS: [&str; 3] = ["vm", "network", "image"];
+const SCRIPTS_OMITTED_NOTE: &str = "scripts omitted: the cluster does not store their contents";
 
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
     let mut requested = ExportFilter::read(objects).map_err(Failure::Usage)?;
     let client = &context.client;
-    let images = crate::images::list_images(context).await?;
+    let images = crate::images::fetch_images(context).await?;
     let offers = client.call("list images", ListOffersRequest {}).await?.offers;
     let request = ListNetworksRequest { stale: false };
     let networks = client.call("list networks", request).await?.networks;
@@ -58,7 +58,7 @@ impl ExportFilter {
         let mut named = Vec::new();
         for pair in objects.chunks(2) {
             match pair {
-                [kind, name] if KINDS.contains(&kind.as_str()) => named.push((kind.clone(), name.clone())),
+                [kind, name] if OBJECT_KINDS.contains(&kind.as_str()) => named.push((kind.clone(), name.clone())),
                 _ => {
                     return Err(format!(
                         "invalid object {:?}; expected a kind and a name, such as vm web, network lan or image mine",
@@ -104,7 +104,7 @@ impl ExportFile {
                     "image {} came from {} and must be added again",
                     image.name, image.source
                 );
-                self.remarks.push(printable(&remark));
+                self.remarks.push(printable_text(&remark));
                 return;
             }
             fields.insert("url".into(), image.source.as_str().into());
@@ -123,7 +123,7 @@ impl ExportFile {
 
     fn into_yaml(mut self) -> String {
         if !self.vms.is_empty() {
-            self.remarks.push(NO_SCRIPTS.to_owned());
+            self.remarks.push(SCRIPTS_OMITTED_NOTE.to_owned());
         }
         let sections = [("images", self.images), ("networks", self.networks), ("vms", self.vms)];
         let sections = sections.into_iter().filter(|(_, objects)| !objects.is_empty());
@@ -136,7 +136,7 @@ impl ExportFile {
 }
 
 fn network_node(network: &Network) -> Node {
-    let mut fields = fields_of(network);
+    let mut fields = non_default_fields(network);
     fields.retain(|name, _| name != "name" && OUTPUT_ONLY_FIELDS.iter().all(|output| name != *output));
     Node::Mapping(fields)
 }
@@ -182,11 +182,11 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
 
 /// The fields that a file has below the name of a VM or of something that belongs to it. `vm` is the name of the VM.
 pub fn declared_fields<M: ApiMessage>(message: &M, vm: &str) -> Mapping {
-    let mut fields = fields_of(message);
+    let mut fields = non_default_fields(message);
     fields.shift_remove("name");
     for list in NAMED_LISTS {
         if let Some(Node::Sequence(items)) = fields.get(list) {
-            let named = by_name(items, vm);
+            let named = list_to_named_map(items, vm);
             fields.insert(list.into(), named);
         }
     }
@@ -204,7 +204,7 @@ fn resolve_vm_names(spec: &mut VmSpec, names: &BTreeMap<&str, &str>) {
     lists.flatten().for_each(name);
 }
 
-fn by_name(items: &[Node], vm: &str) -> Node {
+fn list_to_named_map(items: &[Node], vm: &str) -> Node {
     let named = items.iter().filter_map(|item| {
         let mut fields = item.as_mapping()?.clone();
         let name = fields.shift_remove("name")?;
@@ -223,29 +223,29 @@ fn by_name(items: &[Node], vm: &str) -> Node {
     Node::Mapping(named.collect())
 }
 
-fn fields_of<M: ApiMessage>(message: &M) -> Mapping {
+fn non_default_fields<M: ApiMessage>(message: &M) -> Mapping {
     let chosen = descriptor(M::NAME).map(|of| explicit_fields(&to_node(message), &of));
-    match chosen.map(with_units) {
+    match chosen.map(with_size_units) {
         Some(Node::Mapping(fields)) => fields,
         _ => Mapping::new(),
     }
 }
 
 /// Sizes as people write them.
-fn with_units(node: Node) -> Node {
+fn with_size_units(node: Node) -> Node {
     match node {
         Node::Mapping(fields) => {
             let fields = fields.into_iter().map(|(name, value)| {
                 let is_size = name.as_str().is_some_and(|name| name.ends_with("_mb"));
                 let value = match value.as_u64().filter(|_| is_size) {
                     Some(mb) => format_size_mb(mb).into(),
-                    None => with_units(value),
+                    None => with_size_units(value),
                 };
                 (name, value)
             });
             Node::Mapping(fields.collect())
         }
-        Node::Sequence(items) => items.into_iter().map(with_units).collect(),
+        Node::Sequence(items) => items.into_iter().map(with_size_units).collect(),
         other => other,
     }
 }

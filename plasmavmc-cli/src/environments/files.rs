@@ -23,19 +23,19 @@ pub fn read_all(given: &[PathBuf]) -> Result<ParsedFiles, Failure> {
         documents: Vec::new(),
         errors: Vec::new(),
         default_name: match given {
-            [one] => name_for(one),
+            [one] => default_environment_name(one),
             _ => None,
         },
     };
     for path in given {
-        for file in files_in(path)? {
-            read_one(&file, &mut source)?;
+        for file in list_files(path)? {
+            parse_file(&file, &mut source)?;
         }
     }
     Ok(source)
 }
 
-fn read_one(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
+fn parse_file(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
     let text = read_text(path)?;
     let name: Arc<str> = match path == Path::new(STDIN) {
         true => Arc::from("standard input"),
@@ -71,7 +71,7 @@ fn read_one(path: &Path, source: &mut ParsedFiles) -> Result<(), Failure> {
 
 /// The files of a folder in the order of their names, or the file itself. Folders in folders are left out, and so are
 /// hidden files: editors and git leave some.
-fn files_in(path: &Path) -> Result<Vec<PathBuf>, Failure> {
+fn list_files(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
@@ -98,7 +98,7 @@ fn files_in(path: &Path) -> Result<Vec<PathBuf>, Failure> {
 }
 
 /// The name of the file or folder, in letters that the name of an environment may have.
-fn name_for(path: &Path) -> Option<String> {
+fn default_environment_name(path: &Path) -> Option<String> {
     if path == Path::new(STDIN) {
         return Some("stdin".to_owned());
     }
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(source.default_name.as_deref(), Some("my-shop"));
         let current = parent.path().join("current");
         std::os::unix::fs::symlink(&folder, &current).unwrap();
-        assert_eq!(name_for(&current).as_deref(), Some("current"));
+        assert_eq!(default_environment_name(&current).as_deref(), Some("current"));
         let both = read_all(&[folder.join("a.json"), folder.join("b.yml")]).unwrap();
         assert_eq!(both.default_name, None);
     }

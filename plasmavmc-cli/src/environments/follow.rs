@@ -11,15 +11,15 @@ use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse, Operation, PlannedChange};
 use serde::Serialize;
 
-use super::plan::title;
+use super::plan::change_title;
 use crate::client::is_retryable;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::show::{Printer, printable};
+use crate::show::{Printer, printable_text};
 
 /// Applies without --timeout. Images and scripts of many VMs can take hours.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
-const TICK: Duration = Duration::from_millis(120);
+const SPINNER_INTERVAL: Duration = Duration::from_millis(120);
 
 /// How one change ended.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -46,7 +46,7 @@ pub async fn apply_and_follow(
     let limit = context.timeout.unwrap_or(DEFAULT_TIMEOUT);
     let mut work = ApplyProgress::new(name, changes, &context.screen);
     let ended = tokio::select! {
-        ended = tokio::time::timeout(limit, watch(context, &mut work, request)) => ended.ok(),
+        ended = tokio::time::timeout(limit, stream_apply_progress(context, &mut work, request)) => ended.ok(),
         _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
     };
     let operation = Box::new(work.as_operation());
@@ -60,7 +60,7 @@ pub async fn apply_and_follow(
         }),
         Some(Err(Failure::Interrupted { operation })) => {
             let hint = "if the operation has started, it continues in the cluster: see plasmavmc op list";
-            context.note(hint);
+            context.print_note(hint);
             Err(Failure::Interrupted { operation })
         }
         Some(ended) => ended,
@@ -68,7 +68,11 @@ pub async fn apply_and_follow(
     (work.outcomes, ended)
 }
 
-async fn watch(context: &Context, work: &mut ApplyProgress, request: ApplyEnvironmentRequest) -> Result<(), Failure> {
+async fn stream_apply_progress(
+    context: &Context,
+    work: &mut ApplyProgress,
+    request: ApplyEnvironmentRequest,
+) -> Result<(), Failure> {
     let action = format!("apply environment {}", work.name);
     let mut stream = context.open_stream(&action, request).await?;
     loop {
@@ -80,7 +84,7 @@ async fn watch(context: &Context, work: &mut ApplyProgress, request: ApplyEnviro
                 return Err(Failure::StreamBroken { action, why });
             }
             // Also if a change has failed: then this is the last message.
-            Err(status) => return Err(Failure::refused(action, &status)),
+            Err(status) => return Err(Failure::from_status(action, &status)),
         }
     }
 }
@@ -107,7 +111,7 @@ impl ApplyProgress {
         Self {
             name: name.to_owned(),
             operation: String::new(),
-            titles: changes.iter().map(title).collect(),
+            titles: changes.iter().map(change_title).collect(),
             outcomes: changes.iter().map(outcome).collect(),
             lines: ProgressLines::new(screen),
         }
@@ -133,21 +137,24 @@ impl ApplyProgress {
         let text = match state {
             State::Unspecified | State::Waiting => return,
             State::Running if outcome.text.is_empty() => title.clone(),
-            State::Running => format!("{title}: {}", printable(&outcome.text)),
+            State::Running => format!("{title}: {}", printable_text(&outcome.text)),
             State::Done => format!("{title}: done"),
-            State::Skipped => format!("{title}: skipped: {}", printable(&outcome.text)),
+            State::Skipped => format!("{title}: skipped: {}", printable_text(&outcome.text)),
             State::Failed => {
-                let output = outcome.text.lines().map(|line| format!("\n    | {}", printable(line)));
+                let output = outcome
+                    .text
+                    .lines()
+                    .map(|line| format!("\n    | {}", printable_text(line)));
                 format!(
                     "{title}: failed: {}{}",
-                    printable(&outcome.error),
+                    printable_text(&outcome.error),
                     output.collect::<String>()
                 )
             }
         };
         match state {
-            State::Running => self.lines.update(message.change, text),
-            _ => self.lines.end(message.change, &text),
+            State::Running => self.lines.update_line(message.change, text),
+            _ => self.lines.finish_line(message.change, &text),
         }
     }
 
@@ -186,12 +193,12 @@ impl ProgressLines {
         }
     }
 
-    fn update(&mut self, change: u32, text: String) {
+    fn update_line(&mut self, change: u32, text: String) {
         match &self.live {
             Some(live) => {
                 let line = self.running.entry(change).or_insert_with(|| {
                     let line = live.add(ProgressBar::new_spinner());
-                    line.enable_steady_tick(TICK);
+                    line.enable_steady_tick(SPINNER_INTERVAL);
                     line
                 });
                 line.set_message(text);
@@ -206,7 +213,7 @@ impl ProgressLines {
         }
     }
 
-    fn end(&mut self, change: u32, text: &str) {
+    fn finish_line(&mut self, change: u32, text: &str) {
         if let Some(line) = self.running.remove(&change) {
             line.finish_and_clear();
         }

@@ -27,7 +27,7 @@ use plasmavmc_proto::api::{
 use prost::Message;
 use serde::Serialize;
 
-use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, Form};
+use crate::args::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand, OutputFormat};
 use crate::context::Context;
 use crate::failure::{ErrorResponse, Failure};
 use crate::show::{Table, age, print};
@@ -94,7 +94,7 @@ pub async fn apply_declared(
     };
     let plan = context.call(&doing, request.clone()).await?;
     let screen = &context.screen;
-    let is_table = screen.format == Form::Table;
+    let is_table = screen.format == OutputFormat::Table;
     if is_table {
         print(&plan_text(&plan))?;
     }
@@ -106,8 +106,8 @@ pub async fn apply_declared(
         };
     }
     check_required_flags(&plan, &doing, &command_line(std::env::args_os().skip(1)))?;
-    if needs_keys(request.environment.as_ref(), &plan) {
-        warn_about_keys(context).await;
+    if needs_cluster_ssh_keys(request.environment.as_ref(), &plan) {
+        warn_if_no_ssh_keys(context).await;
     }
     if !options.yes {
         if !is_table || !is_interactive() {
@@ -210,7 +210,7 @@ fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<Pars
         )));
     }
     for warning in &declared.warnings {
-        context.note(&format!("warning: {warning}"));
+        context.print_note(&format!("warning: {warning}"));
     }
     Ok(declared)
 }
@@ -235,7 +235,7 @@ fn with_source_locations(mut failure: Failure, source_map: &SourceMap) -> Failur
         answer.fields.clear();
         return failure;
     }
-    failure.reworded(|text| source_map.with_locations(text))
+    failure.map_message(|text| source_map.with_locations(text))
 }
 
 fn format_errors(errors: &[SourceError]) -> String {
@@ -289,7 +289,7 @@ fn command_line(words: impl Iterator<Item = std::ffi::OsString>) -> String {
 }
 
 /// Whether people can log in to a new VM only with the keys of the cluster.
-fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) -> bool {
+fn needs_cluster_ssh_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) -> bool {
     let is_new = |name: &str| {
         let mut changes = plan.changes.iter();
         changes.any(|change| change.kind == "vm" && change.name == name && change.action() == Action::Create)
@@ -302,11 +302,11 @@ fn needs_keys(declared: Option<&DeclaredEnvironment>, plan: &EnvironmentPlan) ->
     guests.any(|guest| guest.ssh_keys.is_empty() && guest.password_hash.is_empty() && guest.user_data.is_empty())
 }
 
-async fn warn_about_keys(context: &Context) {
+async fn warn_if_no_ssh_keys(context: &Context) {
     let response = context.call("get the SSH keys", SetSshKeysRequest::default());
     // A user who may not read the keys gets no warning.
     if response.await.is_ok_and(|answer| answer.ssh_keys.is_empty()) {
-        context.note(
+        context.print_note(
             "warning: you will not be able to log in to new VMs without ssh_keys, because the cluster has no SSH keys \
              either: plasmavmc cluster ssh-keys --add ~/.ssh/id_ed25519.pub",
         );
@@ -319,7 +319,7 @@ pub async fn run(context: &Context, command: EnvironmentCommand) -> Result<(), F
         EnvironmentCommand::Forget { name } => {
             let request = ForgetEnvironmentRequest { name: name.clone() };
             context.call(&format!("forget environment {name}"), request).await?;
-            context.note(&format!(
+            context.print_note(&format!(
                 "environment {name} is no longer tracked; its objects were not deleted"
             ));
             Ok(())
@@ -345,7 +345,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
                     .collect();
                 objects.join(" ")
             });
-        table.render_or(screen.colours, "")
+        table.render_or_placeholder(screen.colours, "")
     })
 }
 

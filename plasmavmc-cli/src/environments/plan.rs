@@ -4,9 +4,9 @@ use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{EnvironmentPlan, PlannedChange, VmSpec};
 
 use super::defaults::strip_defaults;
-use super::differences::{Difference, contents, differences};
+use super::differences::{Difference, describe_new_object, differences};
 use crate::parse::format_size_mb;
-use crate::show::printable;
+use crate::show::printable_text;
 
 pub fn plan_text(plan: &EnvironmentPlan) -> String {
     let mut lines: Vec<String> = plan.changes.iter().flat_map(change_lines).collect();
@@ -22,7 +22,7 @@ pub fn plan_text(plan: &EnvironmentPlan) -> String {
     }
     if !plan.notes.is_empty() {
         lines.push(String::new());
-        lines.extend(plan.notes.iter().map(|note| format!("note: {}", printable(note))));
+        lines.extend(plan.notes.iter().map(|note| format!("note: {}", printable_text(note))));
     }
     lines.join("\n")
 }
@@ -43,7 +43,7 @@ fn summary(plan: &EnvironmentPlan) -> String {
 }
 
 /// What is done with an object, as in the first line of its change.
-pub fn title(change: &PlannedChange) -> String {
+pub fn change_title(change: &PlannedChange) -> String {
     let sign = match change.action() {
         Action::Create => "+",
         Action::Update | Action::Unspecified => "~",
@@ -51,7 +51,7 @@ pub fn title(change: &PlannedChange) -> String {
         Action::Delete => "-",
         Action::Run => ">",
     };
-    printable(&format!("{sign} {} {}", change.kind, change.name))
+    printable_text(&format!("{sign} {} {}", change.kind, change.name))
 }
 
 fn change_lines(change: &PlannedChange) -> Vec<String> {
@@ -60,18 +60,18 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
         _ if change.restarts => "  with a restart",
         _ => "",
     };
-    let mut lines = vec![format!("{}{remark}", title(change))];
-    let reason = printable(&change.reason);
+    let mut lines = vec![format!("{}{remark}", change_title(change))];
+    let reason = printable_text(&change.reason);
     match change.action() {
         _ if reason.is_empty() => {}
         // Several scripts are easier to read as one line each.
-        Action::Run => return vec![format!("{}: {reason}", title(change))],
+        Action::Run => return vec![format!("{}: {reason}", change_title(change))],
         _ => lines.push(format!("    {reason}")),
     }
     let sparse = |spec: &Option<VmSpec>| spec.as_ref().map(strip_defaults);
     if change.action() == Action::Update || change.action() == Action::Rebuild {
         let vm = differences(sparse(&change.vm_before).as_ref(), sparse(&change.vm_after).as_ref());
-        let is_known = |difference: &Difference| is_at_next_start(&difference.field, &change.at_next_start);
+        let is_known = |difference: &Difference| needs_restart(&difference.field, &change.at_next_start);
         lines.extend(vm.iter().map(|difference| {
             let when = match change.action() {
                 Action::Update if !is_known(difference) => "  immediately",
@@ -85,17 +85,17 @@ fn change_lines(change: &PlannedChange) -> Vec<String> {
     } else if let (Action::Create, Some(vm)) = (change.action(), sparse(&change.vm_after)) {
         let memory = format_size_mb(vm.memory_mb);
         lines.push(format!("    vcpus: {}, memory: {memory}", vm.vcpus));
-        let others = contents(&vm, &["name", "vcpus", "memory_mb"]);
+        let others = describe_new_object(&vm, &["name", "vcpus", "memory_mb"]);
         lines.extend(others.iter().map(|content| format!("    {content}")));
     } else if let (Action::Create, Some(network)) = (change.action(), &change.network_after) {
-        let contents = contents(network, &["name"]);
+        let contents = describe_new_object(network, &["name"]);
         lines.extend(contents.iter().map(|content| format!("    {content}")));
     }
     lines
 }
 
 /// The server names a field, or the device that it belongs to.
-fn is_at_next_start(field: &str, waiting: &[String]) -> bool {
+fn needs_restart(field: &str, waiting: &[String]) -> bool {
     waiting.iter().any(|waiting| {
         let inner = field.strip_prefix(waiting.as_str());
         let outer = waiting.strip_prefix(field);

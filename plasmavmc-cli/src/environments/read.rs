@@ -15,7 +15,7 @@ use super::check;
 use super::files::ParsedFiles;
 use super::source_map::SourceMap;
 use super::tree::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
-use crate::fields::{ApiMessage, Mapping, Node, descriptor, fields, merge_all, with_suggestion};
+use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::apply_defaults;
 
@@ -31,8 +31,8 @@ pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
 /// Sets of mutually exclusive fields.
 const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume", "path"]];
 /// A map whose keys the user chooses.
-const LABELS: &str = "labels";
-const MAX_COUNT: u64 = 100;
+const LABELS_FIELD: &str = "labels";
+const MAX_VM_COUNT: u64 = 100;
 
 /// An environment, and where each part of it is written.
 #[derive(Debug)]
@@ -57,12 +57,12 @@ pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<S
     let is_named = sections.name.is_some();
     let name = sections.name.take().map(|(name, _)| name).or(source.default_name);
     if let (None, Some(at)) = (&name, &first) {
-        reader.error(at, "", "the environment has no name; add environment: NAME");
+        reader.add_error(at, "", "the environment has no name; add environment: NAME");
     }
-    let environment = reader.environment(name.unwrap_or_default(), sections);
+    let environment = reader.read_environment(name.unwrap_or_default(), sections);
     let found = check::validate(&environment);
     for (path, problem) in found.errors {
-        reader.error_at_path(&path, problem);
+        reader.add_error_at_path(&path, problem);
     }
     if !reader.errors.is_empty() {
         reader.errors.sort_by(|one, other| one.at.cmp(&other.at));
@@ -70,7 +70,7 @@ pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<S
     }
     // There are no errors, so all that the reader collects from here on are warnings.
     for (path, problem) in found.warnings {
-        reader.error_at_path(&path, problem);
+        reader.add_error_at_path(&path, problem);
     }
     Ok(ParsedEnvironment {
         environment,
@@ -99,7 +99,7 @@ struct EnvironmentReader {
 
 impl EnvironmentReader {
     /// Several VMs can have the same mistake, from a template or an alias.
-    fn error(&mut self, at: &SourceLocation, field: &str, problem: impl Into<String>) {
+    fn add_error(&mut self, at: &SourceLocation, field: &str, problem: impl Into<String>) {
         let problem = problem.into();
         let last = |field: &str| field.rsplit('.').next().map(str::to_owned);
         let is_known =
@@ -113,24 +113,24 @@ impl EnvironmentReader {
         }
     }
 
-    fn error_at_path(&mut self, path: &str, problem: String) {
-        if let Some((at, field)) = self.source_map.find(path) {
+    fn add_error_at_path(&mut self, path: &str, problem: String) {
+        if let Some((at, field)) = self.source_map.find_location(path) {
             let at = at.clone();
-            self.error(&at, &field, problem);
+            self.add_error(&at, &field, problem);
         }
     }
 
     fn add_document(&mut self, document: YamlTree, sections: &mut Sections) {
-        let kind = document.kind();
+        let kind = document.describe_type();
         let TreeValue::Map(entries) = document.value else {
             let problem = format!("the file is {kind}; expected the sections {}", SECTIONS.join(", "));
-            self.error(&document.at, "", problem);
+            self.add_error(&document.at, "", problem);
             return;
         };
         let defaults = entries.iter().find(|entry| entry.name == "defaults");
         let defaults = defaults.map(|entry| self.key_lists_by_name(entry.tree.clone(), "defaults"));
         if let Some(defaults) = &defaults {
-            self.request(defaults, "defaults", "defaults");
+            self.read_create_request(defaults, "defaults", "defaults");
         }
         for TreeEntry { name, at, tree } in entries {
             match name.as_str() {
@@ -150,7 +150,7 @@ impl EnvironmentReader {
                 }
                 // Extension keys, used to define YAML anchors.
                 _ if name.starts_with("x-") => {}
-                _ => self.error(
+                _ => self.add_error(
                     &at,
                     &name,
                     with_suggestion(&name, "is unknown", &SECTIONS.map(str::to_owned)),
@@ -162,11 +162,15 @@ impl EnvironmentReader {
     fn set_name(&mut self, at: &SourceLocation, tree: &YamlTree, sections: &mut Sections) {
         let known = sections.name.clone();
         match (tree.text(), &known) {
-            (None, _) => self.error(at, "environment", format!("is {}; expected a name", tree.kind())),
+            (None, _) => self.add_error(
+                at,
+                "environment",
+                format!("is {}; expected a name", tree.describe_type()),
+            ),
             (Some(name), Some((known, first))) if name != known => {
                 let problem =
                     format!("is {name:?}, but {known:?} in {first}; all files must specify the same environment");
-                self.error(at, "environment", problem);
+                self.add_error(at, "environment", problem);
             }
             (Some(name), _) => sections.name = Some((name.to_owned(), at.clone())),
         }
@@ -178,7 +182,7 @@ impl EnvironmentReader {
             match known.iter().find(|known| known.name == entry.name) {
                 Some(first) => {
                     let problem = format!("is declared twice, first in {}", first.at);
-                    self.error(&entry.at, &field, problem);
+                    self.add_error(&entry.at, &field, problem);
                 }
                 None if matches!(section, "vms" | "templates") => known.push(TreeEntry {
                     tree: self.key_lists_by_name(entry.tree, &field),
@@ -191,11 +195,11 @@ impl EnvironmentReader {
 
     /// The entries of a group by name, or of a list whose entries have a `name`, as the API prints it.
     fn named_entries(&mut self, tree: YamlTree, field: &str) -> Vec<TreeEntry> {
-        let kind = tree.kind();
+        let kind = tree.describe_type();
         match tree.value {
             TreeValue::Map(entries) => entries
                 .into_iter()
-                .map(|entry| self.without_name(entry, field))
+                .map(|entry| self.strip_name_field(entry, field))
                 .collect(),
             TreeValue::List(items) => {
                 let mut entries = Vec::new();
@@ -203,9 +207,9 @@ impl EnvironmentReader {
                     match tree.get("name").and_then(YamlTree::text).map(str::to_owned) {
                         Some(name) => {
                             let at = tree.at.clone();
-                            entries.push(self.without_name(TreeEntry { name, at, tree }, field));
+                            entries.push(self.strip_name_field(TreeEntry { name, at, tree }, field));
                         }
-                        None => self.error(&tree.at, field, "has an entry without a name; add name: NAME"),
+                        None => self.add_error(&tree.at, field, "has an entry without a name; add name: NAME"),
                     }
                 }
                 entries
@@ -213,17 +217,17 @@ impl EnvironmentReader {
             TreeValue::Leaf(Node::Null) => Vec::new(),
             TreeValue::Leaf(_) => {
                 let problem = format!("is {kind}; expected a mapping of names to fields");
-                self.error(&tree.at, field, problem);
+                self.add_error(&tree.at, field, problem);
                 Vec::new()
             }
         }
     }
 
-    fn without_name(&mut self, mut entry: TreeEntry, field: &str) -> TreeEntry {
+    fn strip_name_field(&mut self, mut entry: TreeEntry, field: &str) -> TreeEntry {
         let name = entry.tree.get("name").and_then(YamlTree::text);
         if let Some(name) = name.filter(|name| *name != entry.name) {
             let field = format!("{field}.{}", entry.name);
-            self.error(&entry.at, &field, format!("has a conflicting name: {name:?}"));
+            self.add_error(&entry.at, &field, format!("has a conflicting name: {name:?}"));
         }
         if let TreeValue::Map(fields) = &mut entry.tree.value {
             fields.retain(|field| field.name != "name");
@@ -245,7 +249,7 @@ impl EnvironmentReader {
         tree
     }
 
-    fn environment(&mut self, name: String, sections: Sections) -> DeclaredEnvironment {
+    fn read_environment(&mut self, name: String, sections: Sections) -> DeclaredEnvironment {
         let mut environment = DeclaredEnvironment {
             name,
             ..DeclaredEnvironment::default()
@@ -253,24 +257,28 @@ impl EnvironmentReader {
         // Also finds mistakes in templates that no VM has.
         for template in &sections.templates {
             let field = format!("templates.{}", template.name);
-            self.request(&template.tree, &field, &field);
+            self.read_create_request(&template.tree, &field, &field);
             if let Some(own) = template.tree.get("template") {
                 let field = format!("{field}.template");
-                self.error(&own.at, &field, "is not allowed: templates cannot be nested");
+                self.add_error(&own.at, &field, "is not allowed: templates cannot be nested");
             }
         }
         for entry in &sections.images {
-            environment.images.extend(self.image(entry, environment.images.len()));
+            environment
+                .images
+                .extend(self.read_image(entry, environment.images.len()));
         }
         for entry in &sections.networks {
             let path = format!("networks[{}]", environment.networks.len());
             let node = self.entry_node(entry, &path, "networks", &OUTPUT_ONLY_FIELDS);
-            environment.networks.extend(self.message::<Network>(&node, &path));
+            environment
+                .networks
+                .extend(self.node_to_message::<Network>(&node, &path));
         }
         let mut instances = BTreeMap::new();
         for entry in &sections.vms {
             let tree = self.merged_vm(entry, &sections);
-            let names = match self.count(&tree, &entry.name) {
+            let names = match self.read_vm_count(&tree, &entry.name) {
                 None => vec![entry.name.clone()],
                 Some(count) => {
                     let names: Vec<String> = (1..=count).map(|number| format!("{}-{number}", entry.name)).collect();
@@ -279,7 +287,7 @@ impl EnvironmentReader {
                 }
             };
             for name in names {
-                let vm = self.vm(&tree, (entry.name.as_str(), name), environment.vms.len());
+                let vm = self.read_vm(&tree, (entry.name.as_str(), name), environment.vms.len());
                 environment.vms.extend(vm);
             }
         }
@@ -289,17 +297,17 @@ impl EnvironmentReader {
         environment
     }
 
-    fn image(&mut self, entry: &TreeEntry, index: usize) -> Option<PullImageRequest> {
+    fn read_image(&mut self, entry: &TreeEntry, index: usize) -> Option<PullImageRequest> {
         let path = format!("images[{index}]");
         let node = self.entry_node(entry, &path, "images", &[]);
-        let mut image: PullImageRequest = self.message(&node, &path)?;
+        let mut image: PullImageRequest = self.node_to_message(&node, &path)?;
         if !image.url.is_empty() && node.get("format").is_none() {
             match format_of_file(&image.url) {
                 Ok(format) => image.set_format(format),
                 Err(_) => {
                     let problem = "does not indicate the image format; add format: qcow2, raw, vmdk, vhdx, \
                          vdi or iso";
-                    self.error_at_path(&format!("{path}.url"), problem.to_owned());
+                    self.add_error_at_path(&format!("{path}.url"), problem.to_owned());
                 }
             }
         }
@@ -322,32 +330,35 @@ impl EnvironmentReader {
         if let Some(template) = template.filter(|tree| !tree.is_null()).cloned() {
             let name = template.text().unwrap_or_default();
             match sections.templates.iter().find(|known| known.name == name) {
-                Some(known) => tree = overlay("", tree, known.tree.clone()),
+                Some(known) => tree = merge_trees("", tree, known.tree.clone()),
                 None => {
                     let known: Vec<String> = sections.templates.iter().map(|known| known.name.clone()).collect();
-                    let prefix = format!("is {}", template.kind());
+                    let prefix = format!("is {}", template.describe_type());
                     let problem = match known.is_empty() {
                         true => format!("{prefix}, but no templates are defined; add templates: {{{name}: {{...}}}}"),
                         false => with_suggestion(name, &prefix, &known),
                     };
-                    self.error(&template.at, &format!("vms.{}.template", entry.name), problem);
+                    self.add_error(&template.at, &format!("vms.{}.template", entry.name), problem);
                 }
             }
         }
-        overlay("", tree, own)
+        merge_trees("", tree, own)
     }
 
     /// How many VMs to make, if they are to be numbered.
-    fn count(&mut self, tree: &YamlTree, name: &str) -> Option<u64> {
+    fn read_vm_count(&mut self, tree: &YamlTree, name: &str) -> Option<u64> {
         let given = tree.get("count").filter(|given| !given.is_null())?;
         let field = format!("vms.{name}");
         let count = match &given.value {
-            TreeValue::Leaf(node) => node.as_u64().filter(|count| *count <= MAX_COUNT),
+            TreeValue::Leaf(node) => node.as_u64().filter(|count| *count <= MAX_VM_COUNT),
             _ => None,
         };
         let Some(count) = count else {
-            let problem = format!("is {}; expected a number from 0 to {MAX_COUNT}", given.kind());
-            self.error(&given.at, &format!("{field}.count"), problem);
+            let problem = format!(
+                "is {}; expected a number from 0 to {MAX_VM_COUNT}",
+                given.describe_type()
+            );
+            self.add_error(&given.at, &format!("{field}.count"), problem);
             return Some(1);
         };
         let cards = tree.get("nics").map(YamlTree::entries).unwrap_or_default();
@@ -363,14 +374,14 @@ impl EnvironmentReader {
         }
         for (name, tree) in fixed {
             let problem = format!("must be unique, but count creates {count} VMs with the same value");
-            self.error(&tree.at, &format!("{field}.{name}"), problem);
+            self.add_error(&tree.at, &format!("{field}.{name}"), problem);
         }
         // One is enough to find other mistakes.
         Some(1)
     }
 
-    fn vm(&mut self, tree: &YamlTree, (declared, name): (&str, String), index: usize) -> Option<DeclaredVm> {
-        let (mut vm, scripts) = self.request(tree, &format!("vms[{index}]"), &format!("vms.{declared}"))?;
+    fn read_vm(&mut self, tree: &YamlTree, (declared, name): (&str, String), index: usize) -> Option<DeclaredVm> {
+        let (mut vm, scripts) = self.read_create_request(tree, &format!("vms[{index}]"), &format!("vms.{declared}"))?;
         vm.name = name;
         let disks = std::mem::take(&mut vm.disks).into_iter().enumerate();
         vm.disks = disks
@@ -393,14 +404,19 @@ impl EnvironmentReader {
 
     /// Reads the fields of a VM, of a template, or of the defaults. `path` leads to it in the message, and `field` in the
     /// file.
-    fn request(&mut self, tree: &YamlTree, path: &str, field: &str) -> Option<(CreateVmRequest, Vec<GuestScript>)> {
-        self.source_map.record(path, &tree.at, field);
+    fn read_create_request(
+        &mut self,
+        tree: &YamlTree,
+        path: &str,
+        field: &str,
+    ) -> Option<(CreateVmRequest, Vec<GuestScript>)> {
+        self.source_map.record_location(path, &tree.at, field);
         let TreeValue::Map(entries) = &tree.value else {
             if !tree.is_null() {
-                self.error(
+                self.add_error(
                     &tree.at,
                     field,
-                    format!("is {}; expected a group of fields", tree.kind()),
+                    format!("is {}; expected a group of fields", tree.describe_type()),
                 );
             }
             return None;
@@ -412,33 +428,33 @@ impl EnvironmentReader {
             let name = entry.name.as_str();
             let (path, field) = (format!("{path}.{name}"), format!("{field}.{name}"));
             if !known.iter().any(|known| known == name) {
-                self.error(&entry.at, &field, with_suggestion(name, "is unknown", &known));
+                self.add_error(&entry.at, &field, with_suggestion(name, "is unknown", &known));
                 continue;
             }
             let value: Node = match (&entry.tree.value, name) {
                 (TreeValue::Map(named), "scripts") => {
-                    scripts = self.scripts(named, &path, &field);
+                    scripts = self.read_scripts(named, &path, &field);
                     continue;
                 }
                 (_, "template" | "count" | "scripts") => continue,
                 (TreeValue::Map(named), _) if NAMED_LISTS.contains(&name) => {
-                    self.source_map.record(&path, &entry.at, &field);
+                    self.source_map.record_location(&path, &entry.at, &field);
                     let items = named.iter().enumerate();
                     let items =
                         items.map(|(index, item)| self.entry_node(item, &format!("{path}[{index}]"), &field, &[]));
                     items.collect()
                 }
                 (TreeValue::List(_), "depends_on") => {
-                    self.node(&expand_dependencies(&entry.tree), &entry.at, &path, &field)
+                    self.tree_to_node(&expand_dependencies(&entry.tree), &entry.at, &path, &field)
                 }
-                _ => self.node(&entry.tree, &entry.at, &path, &field),
+                _ => self.tree_to_node(&entry.tree, &entry.at, &path, &field),
             };
             fields.insert(name.into(), value);
         }
-        Some((self.message(&Node::Mapping(fields), path)?, scripts))
+        Some((self.node_to_message(&Node::Mapping(fields), path)?, scripts))
     }
 
-    fn scripts(&mut self, entries: &[TreeEntry], path: &str, field: &str) -> Vec<GuestScript> {
+    fn read_scripts(&mut self, entries: &[TreeEntry], path: &str, field: &str) -> Vec<GuestScript> {
         let mut scripts = Vec::new();
         for (index, entry) in entries.iter().enumerate() {
             let path = format!("{path}[{index}]");
@@ -446,14 +462,17 @@ impl EnvironmentReader {
                 // A script that only has a text.
                 Some(text) => {
                     self.source_map
-                        .record(&path, &entry.at, &format!("{field}.{}", entry.name));
-                    Node::Mapping(fields([("name", entry.name.as_str().into()), ("run", text.into())]))
+                        .record_location(&path, &entry.at, &format!("{field}.{}", entry.name));
+                    Node::Mapping(field_mapping([
+                        ("name", entry.name.as_str().into()),
+                        ("run", text.into()),
+                    ]))
                 }
                 None => self.entry_node(entry, &path, field, &[]),
             };
-            let script: Option<GuestScript> = self.message(&node, &path);
+            let script: Option<GuestScript> = self.node_to_message(&node, &path);
             if script.as_ref().is_some_and(|script| script.run.is_empty()) {
-                self.error_at_path(&path, "has nothing to run; add run: COMMAND".to_owned());
+                self.add_error_at_path(&path, "has nothing to run; add run: COMMAND".to_owned());
             }
             scripts.extend(script);
         }
@@ -464,7 +483,7 @@ impl EnvironmentReader {
     fn entry_node(&mut self, entry: &TreeEntry, path: &str, field: &str, without: &[&str]) -> Node {
         let mut fields = Mapping::new();
         fields.insert("name".into(), entry.name.as_str().into());
-        match self.node(&entry.tree, &entry.at, path, &format!("{field}.{}", entry.name)) {
+        match self.tree_to_node(&entry.tree, &entry.at, path, &format!("{field}.{}", entry.name)) {
             Node::Mapping(given) => fields.extend(given),
             Node::Null => {}
             // The message will refuse it.
@@ -474,15 +493,15 @@ impl EnvironmentReader {
         Node::Mapping(fields)
     }
 
-    fn node(&mut self, tree: &YamlTree, at: &SourceLocation, path: &str, field: &str) -> Node {
-        self.source_map.record(path, at, field);
+    fn tree_to_node(&mut self, tree: &YamlTree, at: &SourceLocation, path: &str, field: &str) -> Node {
+        self.source_map.record_location(path, at, field);
         match &tree.value {
             TreeValue::Leaf(node) => node.clone(),
             TreeValue::List(items) => {
                 let items = items.iter().enumerate();
                 let items = items.map(|(index, item)| {
                     let index = format!("[{index}]");
-                    self.node(item, &item.at, &format!("{path}{index}"), &format!("{field}{index}"))
+                    self.tree_to_node(item, &item.at, &format!("{path}{index}"), &format!("{field}{index}"))
                 });
                 items.collect()
             }
@@ -492,15 +511,15 @@ impl EnvironmentReader {
                         .iter()
                         .filter(|entry| choice.contains(&entry.name.as_str()) && !entry.tree.is_null());
                     let given: Vec<&str> = given.map(|entry| entry.name.as_str()).collect();
-                    if given.len() > 1 && !path.ends_with(LABELS) {
+                    if given.len() > 1 && !path.ends_with(LABELS_FIELD) {
                         let problem = format!("has {}; only one of them is allowed", given.join(" and "));
-                        self.error(at, field, problem);
+                        self.add_error(at, field, problem);
                     }
                 }
                 let fields = entries.iter().map(|entry| {
                     let name = &entry.name;
                     let path = format!("{path}.{name}");
-                    let value = self.node(&entry.tree, &entry.at, &path, &format!("{field}.{name}"));
+                    let value = self.tree_to_node(&entry.tree, &entry.at, &path, &format!("{field}.{name}"));
                     (name.as_str().into(), value)
                 });
                 Node::Mapping(fields.collect())
@@ -508,14 +527,14 @@ impl EnvironmentReader {
         }
     }
 
-    fn message<M: ApiMessage>(&mut self, node: &Node, path: &str) -> Option<M> {
-        let errors = match merge_all(&M::default(), node) {
+    fn node_to_message<M: ApiMessage>(&mut self, node: &Node, path: &str) -> Option<M> {
+        let errors = match merge_with_all_errors(&M::default(), node) {
             Ok(message) => return Some(message),
             Err(errors) => errors,
         };
         for error in errors {
             let dot = if error.path.is_empty() { "" } else { "." };
-            self.error_at_path(&format!("{path}{dot}{}", error.path), error.problem);
+            self.add_error_at_path(&format!("{path}{dot}{}", error.path), error.problem);
         }
         None
     }
@@ -549,21 +568,21 @@ fn expand_dependencies(tree: &YamlTree) -> YamlTree {
 }
 
 /// Groups are combined, and everything else is replaced.
-fn overlay(name: &str, base: YamlTree, top: YamlTree) -> YamlTree {
+fn merge_trees(name: &str, base: YamlTree, top: YamlTree) -> YamlTree {
     let value = match (base.value, top.value) {
         (TreeValue::Map(mut below), TreeValue::Map(above)) => {
             for entry in above {
                 let excludes = |known: &TreeEntry| {
                     let mut choices = EXCLUSIVE_FIELDS.into_iter();
                     let both = [known.name.as_str(), entry.name.as_str()];
-                    name != LABELS
+                    name != LABELS_FIELD
                         && both[0] != both[1]
                         && choices.any(|choice| both.iter().all(|name| choice.contains(name)))
                 };
                 below.retain(|known| !excludes(known));
                 match below.iter_mut().find(|known| known.name == entry.name) {
                     Some(known) => {
-                        known.tree = overlay(&entry.name, known.tree.clone(), entry.tree);
+                        known.tree = merge_trees(&entry.name, known.tree.clone(), entry.tree);
                         known.at = entry.at;
                     }
                     None => below.push(entry),

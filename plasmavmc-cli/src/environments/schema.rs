@@ -20,9 +20,9 @@ pub fn print_schema() -> Result<(), Failure> {
 
 pub fn schema() -> Value {
     let mut messages = SchemaBuilder::default();
-    let vm = messages.vm();
-    let image = messages.named::<PullImageRequest>(&[]);
-    let network = messages.named::<Network>(&OUTPUT_ONLY_FIELDS);
+    let vm = messages.vm_schema();
+    let image = messages.named_entry_schema::<PullImageRequest>(&[]);
+    let network = messages.named_entry_schema::<Network>(&OUTPUT_ONLY_FIELDS);
     messages.definitions.insert("Vm".to_owned(), vm);
     json!({
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -35,16 +35,16 @@ pub fn schema() -> Value {
             "environment": {"type": "string", "description": "The environment name (default: the name of the file or directory)."},
             "defaults": {"$ref": "#/$defs/Vm", "description": "Default values for all VMs in this file."},
             "templates": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Vm"}},
-            "images": map_or_list(&image),
-            "networks": map_or_list(&network),
-            "vms": map_or_list(&json!({"$ref": "#/$defs/Vm"})),
+            "images": map_or_list_schema(&image),
+            "networks": map_or_list_schema(&network),
+            "vms": map_or_list_schema(&json!({"$ref": "#/$defs/Vm"})),
         },
         "$defs": messages.definitions,
     })
 }
 
 /// A map keyed by name. Lists are accepted too, because the API prints them.
-fn map_or_list(entry: &Value) -> Value {
+fn map_or_list_schema(entry: &Value) -> Value {
     json!({"anyOf": [
         {"type": "object", "additionalProperties": {"anyOf": [entry, {"type": "null"}]}},
         {"type": "array", "items": {"type": "object", "required": ["name"]}},
@@ -58,9 +58,9 @@ struct SchemaBuilder {
 }
 
 impl SchemaBuilder {
-    fn vm(&mut self) -> Value {
-        let script = self.named::<GuestScript>(&[]);
-        let mut vm = self.named::<CreateVmRequest>(&REQUEST_ONLY_FIELDS);
+    fn vm_schema(&mut self) -> Value {
+        let script = self.named_entry_schema::<GuestScript>(&[]);
+        let mut vm = self.named_entry_schema::<CreateVmRequest>(&REQUEST_ONLY_FIELDS);
         let script = json!({"anyOf": [script, {"type": "string", "description": "The script."}]});
         let own = [
             (
@@ -71,7 +71,7 @@ impl SchemaBuilder {
                 "count",
                 json!({"type": "integer", "minimum": 0, "description": "The number of VMs to create, named web-1, web-2 and so on."}),
             ),
-            ("scripts", map_or_list(&script)),
+            ("scripts", map_or_list_schema(&script)),
         ];
         if let Some(properties) = vm.get_mut("properties").and_then(Value::as_object_mut) {
             properties.extend(own.map(|(name, value)| (name.to_owned(), value)));
@@ -80,18 +80,18 @@ impl SchemaBuilder {
     }
 
     /// An entry of a group by name: its name may be repeated inside.
-    fn named<M: ApiMessage>(&mut self, without: &[&str]) -> Value {
+    fn named_entry_schema<M: ApiMessage>(&mut self, without: &[&str]) -> Value {
         match descriptor(M::NAME) {
-            Some(message) => self.message(&message, without),
+            Some(message) => self.message_schema(&message, without),
             None => json!({}),
         }
     }
 
-    fn message(&mut self, message: &MessageDescriptor, without: &[&str]) -> Value {
-        let comments = comments_of(message);
+    fn message_schema(&mut self, message: &MessageDescriptor, without: &[&str]) -> Value {
+        let comments = proto_comments(message);
         let mut properties = Map::new();
         for field in message.fields().filter(|field| !without.contains(&field.name())) {
-            let mut value = self.field(&field);
+            let mut value = self.field_schema(&field);
             if let (Some(comment), Some(value)) = (comments.get(field.path()), value.as_object_mut()) {
                 value.insert("description".to_owned(), comment.as_str().into());
             }
@@ -100,13 +100,13 @@ impl SchemaBuilder {
         json!({"type": "object", "additionalProperties": false, "properties": properties})
     }
 
-    fn field(&mut self, field: &FieldDescriptor) -> Value {
+    fn field_schema(&mut self, field: &FieldDescriptor) -> Value {
         if field.is_map() {
             return json!({"type": "object", "additionalProperties": {"type": ["string", "number", "boolean"]}});
         }
-        let value = self.value(field);
+        let value = self.value_schema(field);
         match field.is_list() {
-            true if NAMED_LISTS.contains(&field.name()) => map_or_list(&value),
+            true if NAMED_LISTS.contains(&field.name()) => map_or_list_schema(&value),
             true if field.name() == "depends_on" => {
                 let name = json!({"type": ["string", "integer"], "description": "The name of a VM."});
                 json!({"type": "array", "items": {"anyOf": [value, name]}})
@@ -117,12 +117,12 @@ impl SchemaBuilder {
         }
     }
 
-    fn value(&mut self, field: &FieldDescriptor) -> Value {
+    fn value_schema(&mut self, field: &FieldDescriptor) -> Value {
         match field.kind() {
             Kind::Message(message) => {
                 let name = message.name().to_owned();
                 if !self.definitions.contains_key(&name) {
-                    let described = self.message(&message, &[]);
+                    let described = self.message_schema(&message, &[]);
                     self.definitions.insert(name.clone(), described);
                 }
                 json!({"$ref": format!("#/$defs/{name}")})
@@ -140,7 +140,7 @@ impl SchemaBuilder {
 }
 
 /// The comments of a file of the API, by the path of what they are about.
-fn comments_of(message: &MessageDescriptor) -> BTreeMap<Vec<i32>, String> {
+fn proto_comments(message: &MessageDescriptor) -> BTreeMap<Vec<i32>, String> {
     let file = message.parent_file();
     let source = file.file_descriptor_proto().source_code_info.as_ref();
     let locations = source.iter().flat_map(|source| &source.location);

@@ -19,12 +19,12 @@ const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [
 pub struct SourceMap(BTreeMap<String, (SourceLocation, String)>);
 
 impl SourceMap {
-    pub fn record(&mut self, path: &str, at: &SourceLocation, field: &str) {
+    pub fn record_location(&mut self, path: &str, at: &SourceLocation, field: &str) {
         self.0.insert(path.to_owned(), (at.clone(), field.to_owned()));
     }
 
     /// An omitted field resolves to its closest parent.
-    pub fn find(&self, path: &str) -> Option<(&SourceLocation, String)> {
+    pub fn find_location(&self, path: &str) -> Option<(&SourceLocation, String)> {
         let mut known = path;
         loop {
             if let Some((at, field)) = self.0.get(known) {
@@ -36,13 +36,13 @@ impl SourceMap {
 
     /// Formats a server's field error with its file and line. Also returns the location, for sorting.
     pub fn format_violation(&self, field: &str, problem: &str) -> (Option<SourceLocation>, String) {
-        let path = self.as_written(&field.replace("].vm.", "]."));
+        let path = self.field_path_in_file(&field.replace("].vm.", "]."));
         let problem = FILE_SYNTAX_HINTS
             .iter()
             .fold(self.with_locations(problem), |problem, (command, file)| {
                 problem.replace(command, file)
             });
-        let Some((at, name)) = self.find(&path) else {
+        let Some((at, name)) = self.find_location(&path) else {
             return (None, format!("{field} {problem}"));
         };
         // Without a value, servers see a zero.
@@ -54,7 +54,7 @@ impl SourceMap {
     }
 
     /// Servers report a card's `network`, which in a file is one of several alternative fields.
-    fn as_written(&self, path: &str) -> String {
+    fn field_path_in_file(&self, path: &str) -> String {
         let card = path.strip_suffix(".network").unwrap_or(path);
         let fields = ["named", "bridge", "user"].map(|field| format!("{card}.{field}"));
         let written = fields.into_iter().find(|field| self.0.contains_key(field));
@@ -72,7 +72,10 @@ impl SourceMap {
             let path = word.trim_end_matches('.');
             located.push_str(before);
             // The request for a VM is a message of its own.
-            match self.find(&path.replace("].vm.", "].")).filter(|_| path.contains('[')) {
+            match self
+                .find_location(&path.replace("].vm.", "]."))
+                .filter(|_| path.contains('['))
+            {
                 Some((at, field)) => located.push_str(&format!("{field} ({at}){}", &word[path.len()..])),
                 None => located.push_str(word),
             }
@@ -100,7 +103,7 @@ mod tests {
             ("vms[0].memory_mb", "vms.db.memory_mb"),
             ("vms[0].nics[0].named", "vms.db.nics.net0.named"),
         ] {
-            spots.record(path, &at, field);
+            spots.record_location(path, &at, field);
         }
         let table = [
             (
@@ -142,8 +145,8 @@ mod tests {
             line,
         };
         let mut spots = SourceMap::default();
-        spots.record("vms[0]", &at(3), "vms.db");
-        spots.record("vms[0].disks[0]", &at(5), "vms.db.disks.root");
+        spots.record_location("vms[0]", &at(3), "vms.db");
+        spots.record_location("vms[0].disks[0]", &at(5), "vms.db.disks.root");
         let table = [
             (
                 "vms[0].disks[0].size_mb is 0",

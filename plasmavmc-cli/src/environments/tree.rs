@@ -103,7 +103,7 @@ impl YamlTree {
     }
 
     /// Describes the value for error messages.
-    pub fn kind(&self) -> String {
+    pub fn describe_type(&self) -> String {
         match &self.value {
             TreeValue::Leaf(node) => describe_value(node),
             TreeValue::List(_) => "a list".to_owned(),
@@ -111,11 +111,11 @@ impl YamlTree {
         }
     }
 
-    fn size(&self) -> usize {
+    fn node_count(&self) -> usize {
         match &self.value {
             TreeValue::Leaf(_) => 1,
-            TreeValue::List(items) => 1 + items.iter().map(YamlTree::size).sum::<usize>(),
-            TreeValue::Map(entries) => 1 + entries.iter().map(|entry| entry.tree.size()).sum::<usize>(),
+            TreeValue::List(items) => 1 + items.iter().map(YamlTree::node_count).sum::<usize>(),
+            TreeValue::Map(entries) => 1 + entries.iter().map(|entry| entry.tree.node_count()).sum::<usize>(),
         }
     }
 }
@@ -141,13 +141,13 @@ pub fn parse(
             Ok((event, span)) => builder.handle_event(event, span.start.line()),
             Err(error) => {
                 let problem = format!("invalid YAML: {}", error.info());
-                builder.error(error.marker().line(), problem);
+                builder.add_error(error.marker().line(), problem);
                 break;
             }
         }
         if builder.open.len() > MAX_DEPTH || builder.count > MAX_VALUES {
             let line = builder.open.last().map_or(1, |open| open.at.line);
-            builder.error(line, "the file is too large or too deeply nested");
+            builder.add_error(line, "the file is too large or too deeply nested");
             break;
         }
     }
@@ -161,10 +161,10 @@ pub fn parse(
 struct OpenCollection {
     at: SourceLocation,
     anchor: usize,
-    content: PartialContent,
+    content: PartialCollection,
 }
 
-enum PartialContent {
+enum PartialCollection {
     List(Vec<YamlTree>),
     Map {
         entries: Vec<TreeEntry>,
@@ -193,7 +193,7 @@ impl TreeBuilder<'_> {
         }
     }
 
-    fn error(&mut self, line: usize, problem: impl Into<String>) {
+    fn add_error(&mut self, line: usize, problem: impl Into<String>) {
         let at = self.location(line);
         self.errors.push(SourceError {
             at,
@@ -206,41 +206,41 @@ impl TreeBuilder<'_> {
         self.count += 1;
         match event {
             Event::Scalar(text, style, anchor, tag) => {
-                let node = self.scalar(&text, style, tag.as_deref(), line);
+                let node = self.parse_scalar(&text, style, tag.as_deref(), line);
                 let at = self.location(line);
                 let value = TreeValue::Leaf(node);
-                self.put(YamlTree { at, value }, anchor);
+                self.insert_value(YamlTree { at, value }, anchor);
             }
             Event::SequenceStart(anchor, tag) => {
                 self.check_tag(tag.as_deref(), line);
-                self.begin(line, anchor, PartialContent::List(Vec::new()));
+                self.open_collection(line, anchor, PartialCollection::List(Vec::new()));
             }
             Event::MappingStart(anchor, tag) => {
                 self.check_tag(tag.as_deref(), line);
-                let content = PartialContent::Map {
+                let content = PartialCollection::Map {
                     entries: Vec::new(),
                     name: None,
                     merged: Vec::new(),
                 };
-                self.begin(line, anchor, content);
+                self.open_collection(line, anchor, content);
             }
-            Event::SequenceEnd | Event::MappingEnd => self.end(),
+            Event::SequenceEnd | Event::MappingEnd => self.close_collection(),
             Event::Alias(anchor) => match self.anchors.get(&anchor).cloned() {
                 Some(tree) => {
-                    self.count += tree.size();
-                    self.put(tree, 0);
+                    self.count += tree.node_count();
+                    self.insert_value(tree, 0);
                 }
-                None => self.error(line, "recursive alias: it is inside the value that it refers to"),
+                None => self.add_error(line, "recursive alias: it is inside the value that it refers to"),
             },
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart(_) | Event::DocumentEnd => {}
         }
     }
 
-    fn scalar(&mut self, text: &str, style: ScalarStyle, tag: Option<&Tag>, line: usize) -> Node {
+    fn parse_scalar(&mut self, text: &str, style: ScalarStyle, tag: Option<&Tag>, line: usize) -> Node {
         match tag {
             Some(tag) if tag.handle == "!" && tag.suffix == "file" => match (self.included)(text) {
                 Ok(content) => return Node::String(content),
-                Err(problem) => self.error(line, problem),
+                Err(problem) => self.add_error(line, problem),
             },
             Some(tag) if tag.is_yaml_core_schema() && tag.suffix == "str" => return Node::String(text.to_owned()),
             _ => self.check_tag(tag, line),
@@ -253,28 +253,28 @@ impl TreeBuilder<'_> {
 
     fn check_tag(&mut self, tag: Option<&Tag>, line: usize) {
         if let Some(tag) = tag.filter(|tag| !tag.is_yaml_core_schema()) {
-            self.error(line, format!("unknown tag {tag}; only !file FILE is supported"));
+            self.add_error(line, format!("unknown tag {tag}; only !file FILE is supported"));
         }
     }
 
-    fn begin(&mut self, line: usize, anchor: usize, content: PartialContent) {
+    fn open_collection(&mut self, line: usize, anchor: usize, content: PartialCollection) {
         let at = self.location(line);
         self.open.push(OpenCollection { at, anchor, content });
     }
 
-    fn end(&mut self) {
+    fn close_collection(&mut self) {
         let Some(OpenCollection { at, anchor, content }) = self.open.pop() else {
             return;
         };
         let value = match content {
-            PartialContent::List(items) => TreeValue::List(items),
-            PartialContent::Map { entries, merged, .. } => TreeValue::Map(self.with_merged(entries, merged)),
+            PartialCollection::List(items) => TreeValue::List(items),
+            PartialCollection::Map { entries, merged, .. } => TreeValue::Map(self.apply_merge_keys(entries, merged)),
         };
-        self.put(YamlTree { at, value }, anchor);
+        self.insert_value(YamlTree { at, value }, anchor);
     }
 
     /// Adds the entries of the groups that `<<` names, unless the group has its own.
-    fn with_merged(&mut self, mut entries: Vec<TreeEntry>, merged: Vec<YamlTree>) -> Vec<TreeEntry> {
+    fn apply_merge_keys(&mut self, mut entries: Vec<TreeEntry>, merged: Vec<YamlTree>) -> Vec<TreeEntry> {
         let mut groups = Vec::new();
         for tree in merged {
             match tree.value {
@@ -284,7 +284,7 @@ impl TreeBuilder<'_> {
         }
         for group in groups {
             let TreeValue::Map(others) = group.value else {
-                self.error(group.at.line, "<< requires a group of fields, such as <<: *common");
+                self.add_error(group.at.line, "<< requires a group of fields, such as <<: *common");
                 continue;
             };
             for other in others {
@@ -297,26 +297,29 @@ impl TreeBuilder<'_> {
     }
 
     /// Puts a complete value where it belongs: it can be the name of the next field.
-    fn put(&mut self, tree: YamlTree, anchor: usize) {
+    fn insert_value(&mut self, tree: YamlTree, anchor: usize) {
         if anchor > 0 {
             self.anchors.insert(anchor, tree.clone());
         }
         match self.open.last_mut().map(|open| &mut open.content) {
             None => self.documents.push(tree),
-            Some(PartialContent::List(items)) => items.push(tree),
-            Some(PartialContent::Map { entries, name, merged }) => match name.take() {
-                None => match name_of(&tree) {
+            Some(PartialCollection::List(items)) => items.push(tree),
+            Some(PartialCollection::Map { entries, name, merged }) => match name.take() {
+                None => match key_text(&tree) {
                     Some(text) => *name = Some((text, tree.at)),
                     None => {
                         *name = Some((String::new(), tree.at.clone()));
-                        self.error(tree.at.line, format!("{} is not a valid field name", tree.kind()));
+                        self.add_error(
+                            tree.at.line,
+                            format!("{} is not a valid field name", tree.describe_type()),
+                        );
                     }
                 },
                 Some((name, _)) if name == "<<" => merged.push(tree),
                 Some((name, at)) => match entries.iter().find(|entry| entry.name == name) {
                     Some(first) => {
                         let problem = format!("{name} is specified twice, first on line {}", first.at.line);
-                        self.error(at.line, problem);
+                        self.add_error(at.line, problem);
                     }
                     None => entries.push(TreeEntry { name, at, tree }),
                 },
@@ -325,7 +328,7 @@ impl TreeBuilder<'_> {
     }
 }
 
-fn name_of(tree: &YamlTree) -> Option<String> {
+fn key_text(tree: &YamlTree) -> Option<String> {
     match &tree.value {
         TreeValue::Leaf(Node::String(text)) => Some(text.clone()),
         // A name that consists of digits.

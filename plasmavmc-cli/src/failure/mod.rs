@@ -13,7 +13,7 @@ use plasmavmc_proto::api::Operation;
 use tonic::{Code, Status};
 
 pub use response::ErrorResponse;
-pub use text::{LOGIN_HINT, subject_of, with_reason};
+pub use text::{LOGIN_HINT, operation_subject, with_reason};
 
 /// The exit statuses of the program. The table is part of the interface, and of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +91,7 @@ pub enum Failure {
     NotStarted {
         action: String,
         answer: Box<ErrorResponse>,
-        exit: ExitKind,
+        exit_kind: ExitKind,
     },
     /// No server could handle the request.
     #[error("cannot {action}: no server available")]
@@ -102,10 +102,10 @@ pub enum Failure {
         request_id: Option<String>,
     },
     /// An operation failed.
-    #[error("{} {}: {}", operation.kind, subject_of(operation), text::failure_message(operation))]
+    #[error("{} {}: {}", operation.kind, operation_subject(operation), text::failure_message(operation))]
     Operation { operation: Box<Operation> },
     /// The command stopped waiting, but the operation continues.
-    #[error("{} {} is still in progress after {}", operation.kind, subject_of(operation), text::format_rounded(*waited))]
+    #[error("{} {} is still in progress after {}", operation.kind, operation_subject(operation), text::format_rounded(*waited))]
     StillRunning {
         operation: Box<Operation>,
         waited: Duration,
@@ -130,11 +130,11 @@ pub enum Failure {
     VmNotReady {
         vm: String,
         message: String,
-        exit: ExitKind,
+        exit_kind: ExitKind,
     },
     /// A backup or restore failed. The text is the complete message.
     #[error("{message}")]
-    Backups { message: String, exit: ExitKind },
+    Backups { message: String, exit_kind: ExitKind },
     /// Ctrl-C.
     #[error("interrupted")]
     Interrupted { operation: Option<Box<Operation>> },
@@ -146,7 +146,7 @@ pub enum Failure {
     #[error("cannot {action}: {source}")]
     Io { action: String, source: io::Error },
     /// `diff` found changes and has already printed them.
-    #[error("{}", text::differences(*.0))]
+    #[error("{}", text::difference_count_text(*.0))]
     Differs(usize),
     /// `doctor` found problems and has already printed them.
     #[error("{0} of the checks failed")]
@@ -162,7 +162,7 @@ impl Failure {
     }
 
     /// Like `io`, for a cause that is not an error of the operating system.
-    pub fn cannot(action: impl Into<String>, why: impl ToString) -> Self {
+    pub fn action_failed(action: impl Into<String>, why: impl ToString) -> Self {
         Self::io(action, io::Error::other(why.to_string()))
     }
 
@@ -172,7 +172,7 @@ impl Failure {
     }
 
     /// Wraps a server's error response.
-    pub fn refused(action: impl Into<String>, status: &Status) -> Self {
+    pub fn from_status(action: impl Into<String>, status: &Status) -> Self {
         Failure::Rejected {
             action: action.into(),
             answer: Box::new(ErrorResponse::from_status(status)),
@@ -180,7 +180,7 @@ impl Failure {
     }
 
     /// Changes the wording of the server's message.
-    pub fn reworded(mut self, words: impl Fn(&str) -> String) -> Self {
+    pub fn map_message(mut self, words: impl Fn(&str) -> String) -> Self {
         match &mut self {
             Failure::Rejected { answer, .. } => {
                 answer.message = words(&answer.message);
@@ -198,17 +198,17 @@ impl Failure {
         self
     }
 
-    pub fn exit(&self) -> ExitKind {
+    pub fn exit_kind(&self) -> ExitKind {
         match self {
             Failure::Usage(_) => ExitKind::Usage,
             Failure::Rejected { answer, .. } => exit_for_code(answer.code),
             Failure::NoServerAvailable { tried, .. } => exit_for_attempts(tried),
-            Failure::Operation { operation } => exit_for_code(text::code_of(operation)),
+            Failure::Operation { operation } => exit_for_code(text::operation_error_code(operation)),
             Failure::DrainIncomplete { waited: None, .. } => ExitKind::Refused,
             Failure::StillRunning { .. } | Failure::DrainIncomplete { .. } => ExitKind::TimedOut,
-            Failure::NotStarted { exit, .. } | Failure::VmNotReady { exit, .. } | Failure::Backups { exit, .. } => {
-                *exit
-            }
+            Failure::NotStarted { exit_kind, .. }
+            | Failure::VmNotReady { exit_kind, .. }
+            | Failure::Backups { exit_kind, .. } => *exit_kind,
             Failure::Interrupted { .. } => ExitKind::Interrupted,
             Failure::StreamBroken { .. } => ExitKind::Unavailable,
             Failure::Differs(_) => ExitKind::Differs,

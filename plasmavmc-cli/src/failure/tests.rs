@@ -103,7 +103,7 @@ fn exit_statuses_tell_failures_apart() {
         ),
     ];
     for (failure, exit) in table {
-        assert_eq!(failure.exit(), exit, "{failure:?}");
+        assert_eq!(failure.exit_kind(), exit, "{failure:?}");
         let listed = EXIT_STATUSES.contains(&format!("\n  {}  ", exit as u8));
         assert!(listed || exit == ExitKind::Interrupted, "{exit:?} is not in --help");
     }

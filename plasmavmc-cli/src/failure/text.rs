@@ -44,7 +44,7 @@ impl Failure {
         let describe = |tried: &FailedAttempt| json!({"server": tried.server, "why": tried.cause.to_string()});
         let tried: Vec<Value> = self.attempts().iter().map(describe).collect();
         json!({"error": {
-            "exit_status": self.exit() as u8,
+            "exit_status": self.exit_kind() as u8,
             "code": self.code().map(code_name),
             "reason": self.reason(),
             "message": self.to_string(),
@@ -80,7 +80,7 @@ impl Failure {
     fn code(&self) -> Option<Code> {
         match self {
             Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => Some(answer.code),
-            Failure::Operation { operation } => Some(code_of(operation)),
+            Failure::Operation { operation } => Some(operation_error_code(operation)),
             _ => None,
         }
     }
@@ -97,10 +97,10 @@ impl Failure {
 
     fn remedies(&self) -> Vec<String> {
         match self {
-            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => remedies_of(answer),
+            Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => response_remedies(answer),
             Failure::Operation { operation } => remedies::for_operation(operation),
             Failure::NoServerAvailable { tried, request_id, .. } => {
-                no_server_remedies(tried, self.exit(), request_id.as_deref())
+                no_server_remedies(tried, self.exit_kind(), request_id.as_deref())
             }
             Failure::StillRunning { operation, .. } => vec![
                 format!(
@@ -128,7 +128,7 @@ impl Failure {
                 format!(
                     "{} {} continues in the cluster: plasmavmc op wait {}",
                     operation.kind,
-                    subject_of(operation),
+                    operation_subject(operation),
                     operation.id
                 ),
                 format!("or cancel it: plasmavmc op cancel {}", operation.id),
@@ -145,7 +145,7 @@ pub(super) fn waited_suffix(waited: Option<Duration>) -> String {
     waited.map_or_else(String::new, |waited| format!(" after {}", format_rounded(waited)))
 }
 
-fn remedies_of(answer: &ErrorResponse) -> Vec<String> {
+fn response_remedies(answer: &ErrorResponse) -> Vec<String> {
     if !answer.remedies.is_empty() {
         return answer.remedies.clone();
     }
@@ -167,7 +167,7 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
     let mut remedies = Vec::new();
     for tried in tried {
         if let FailureCause::Unavailable(answer) = &tried.cause {
-            for remedy in remedies_of(answer) {
+            for remedy in response_remedies(answer) {
                 if !remedies.contains(&remedy) {
                     remedies.push(remedy);
                 }
@@ -208,7 +208,7 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
 }
 
 /// The code an operation failed with.
-pub(super) fn code_of(operation: &Operation) -> Code {
+pub(super) fn operation_error_code(operation: &Operation) -> Code {
     if operation.state() == operation::State::Cancelled {
         return Code::Cancelled;
     }
@@ -221,7 +221,7 @@ pub(super) fn code_of(operation: &Operation) -> Code {
 }
 
 /// The name of what the operation is about. Of a VM that is deleted, only the id may be left.
-pub fn subject_of(operation: &Operation) -> &str {
+pub fn operation_subject(operation: &Operation) -> &str {
     let names = [
         &operation.subject,
         &operation.image,
@@ -253,7 +253,7 @@ pub(super) fn vm_count_text(count: usize) -> String {
     }
 }
 
-pub(super) fn differences(count: usize) -> String {
+pub(super) fn difference_count_text(count: usize) -> String {
     match count {
         1 => "the cluster differs from the configuration in 1 place".to_owned(),
         _ => format!("the cluster differs from the configuration in {count} places"),

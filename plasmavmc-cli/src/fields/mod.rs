@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 use prost_reflect::{DescriptorPool, EnumDescriptor, MessageDescriptor};
 
-pub use read::{FieldError, merge, merge_all, with_suggestion};
+pub use read::{FieldError, merge, merge_with_all_errors, with_suggestion};
 /// A value from JSON, YAML, or a flag. It keeps the order of its fields, and refuses duplicate fields.
 pub use serde_yaml_ng::{Mapping, Value as Node};
 pub use sparse::{explicit_fields, without_defaults};
@@ -52,11 +52,11 @@ pub fn descriptor(name: &str) -> Option<MessageDescriptor> {
 
 /// The names of an enum's values in files.
 pub fn enum_names(of: &EnumDescriptor) -> Vec<String> {
-    of.values().map(|value| short_name(of, value.name())).collect()
+    of.values().map(|value| short_enum_name(of, value.name())).collect()
 }
 
 /// The value of an enum in short form: `DISK_FORMAT_QCOW2` is `qcow2`, `STATE_UNSPECIFIED` is `unspecified`.
-fn short_name(of: &EnumDescriptor, value: &str) -> String {
+fn short_enum_name(of: &EnumDescriptor, value: &str) -> String {
     let mut prefix = String::new();
     for c in of.name().chars() {
         if c.is_ascii_uppercase() && !prefix.is_empty() {
@@ -82,7 +82,7 @@ pub fn describe_value(node: &Node) -> String {
 }
 
 /// A group of fields.
-pub fn fields<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Mapping {
+pub fn field_mapping<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> Mapping {
     entries.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
 
-use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_name};
+use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_enum_name};
 use crate::parse::parse_size_mb;
 
 /// What is wrong with one field.
@@ -28,11 +28,11 @@ impl FieldError {
 
 /// Sets these fields in the message and keeps the others. Groups are merged, lists are replaced.
 pub fn merge<M: ApiMessage>(message: &M, node: &Node) -> Result<M, FieldError> {
-    merge_all(message, node).map_err(|mut errors| errors.swap_remove(0))
+    merge_with_all_errors(message, node).map_err(|mut errors| errors.swap_remove(0))
 }
 
 /// The same, but returns everything that is wrong, in order: at least one error.
-pub fn merge_all<M: ApiMessage>(message: &M, node: &Node) -> Result<M, Vec<FieldError>> {
+pub fn merge_with_all_errors<M: ApiMessage>(message: &M, node: &Node) -> Result<M, Vec<FieldError>> {
     let failed = |problem: String| vec![FieldError::new("", problem)];
     let unknown = || failed(format!("no schema found for {}", M::NAME));
     let descriptor = descriptor(M::NAME).ok_or_else(unknown)?;
@@ -198,7 +198,7 @@ fn read_enum(of: &EnumDescriptor, node: &Node, path: &str) -> Result<Value, Fiel
     };
     let word = text.to_ascii_lowercase().replace('-', "_");
     let is_match = |value: &prost_reflect::EnumValueDescriptor| {
-        short_name(of, value.name()) == word || value.name().eq_ignore_ascii_case(&word)
+        short_enum_name(of, value.name()) == word || value.name().eq_ignore_ascii_case(&word)
     };
     match of.values().find(is_match) {
         Some(value) => Ok(Value::EnumNumber(value.number())),
@@ -210,7 +210,7 @@ fn read_enum(of: &EnumDescriptor, node: &Node, path: &str) -> Result<Value, Fiel
 }
 
 /// Names used by other tools or by our flags, and the matching field. The first field that is allowed wins.
-const SYNONYMS: [(&str, &str); 14] = [
+const FIELD_SYNONYMS: [(&str, &str); 14] = [
     ("network", "named"),
     ("network", "nics"),
     ("networks", "nics"),
@@ -230,7 +230,7 @@ const SYNONYMS: [(&str, &str); 14] = [
 /// Lists the allowed words, and suggests the closest one.
 pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
     let is_match = |(theirs, ours): &&(&str, &str)| *theirs == word && known.iter().any(|known| known == ours);
-    if let Some((_, suggestion)) = SYNONYMS.iter().find(is_match) {
+    if let Some((_, suggestion)) = FIELD_SYNONYMS.iter().find(is_match) {
         return format!("{prefix}; did you mean {suggestion}?");
     }
     let common = |known: &str| known.chars().zip(word.chars()).take_while(|(a, b)| a == b).count();

@@ -2,7 +2,7 @@
 
 use prost_reflect::{Kind, MessageDescriptor};
 
-use super::{Node, short_name};
+use super::{Node, short_enum_name};
 
 /// Removes fields that are empty, zero or false, and groups that contain only such fields. Enum words stay, because
 /// their text does not show whether they are the default.
@@ -42,7 +42,7 @@ pub fn explicit_fields(node: &Node, of: &MessageDescriptor) -> Node {
                 (group, is_empty)
             }
             (Kind::Enum(of), Node::String(word)) => {
-                let default_name = short_name(&of, of.default_value().name());
+                let default_name = short_enum_name(&of, of.default_value().name());
                 (value.clone(), *word == default_name && !field.supports_presence())
             }
             (_, Node::Null) => (Node::Null, true),

@@ -7,7 +7,7 @@ use prost_reflect::{
     Value,
 };
 
-use super::{ApiMessage, Node, descriptor, hex, short_name};
+use super::{ApiMessage, Node, descriptor, hex, short_enum_name};
 
 /// A message, with every field.
 pub fn to_node<M: ApiMessage>(message: &M) -> Node {
@@ -72,7 +72,7 @@ fn value_to_node(value: &Value, kind: &Kind) -> Node {
 /// A newer server may use a value that this version has no name for.
 fn enum_name(of: &EnumDescriptor, number: i32) -> String {
     match of.get_value(number) {
-        Some(value) => short_name(of, value.name()),
+        Some(value) => short_enum_name(of, value.name()),
         None => number.to_string(),
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::client;
+use super::guest_client;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::parse_vm;
@@ -48,10 +48,10 @@ pub async fn run(context: &Context, from: &str, to: &str) -> Result<(), Failure>
     let mut progress = CopyProgress::new(context, format!("copy {from} to {to}"));
     match (CopyLocation::parse(from), CopyLocation::parse(to)) {
         (CopyLocation::Local(file), CopyLocation::Guest { vm, path }) => {
-            put(context, &file, vm, path, &mut progress).await
+            copy_to_guest(context, &file, vm, path, &mut progress).await
         }
         (CopyLocation::Guest { vm, path }, CopyLocation::Local(file)) => {
-            get(context, vm, path, file, &mut progress).await
+            copy_from_guest(context, vm, path, file, &mut progress).await
         }
         _ => Err(Failure::Usage(
             "exactly one path must be in a guest and the other local: specify the guest path as VM:/PATH".to_owned(),
@@ -59,7 +59,7 @@ pub async fn run(context: &Context, from: &str, to: &str) -> Result<(), Failure>
     }
 }
 
-async fn get(
+async fn copy_from_guest(
     context: &Context,
     vm: String,
     path: String,
@@ -95,7 +95,7 @@ async fn get(
     std::fs::set_permissions(&to, permissions).map_err(not_written)
 }
 
-async fn put(
+async fn copy_to_guest(
     context: &Context,
     from: &Path,
     vm: String,
@@ -119,7 +119,7 @@ async fn put(
         data: Vec::new(),
         file_bytes: Some(found.len()),
     };
-    let mut client = client(context, &action).await?;
+    let mut client = guest_client(context, &action).await?;
     let (chunks, queue) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let to_message = |data| WriteGuestFileRequest {
         data,

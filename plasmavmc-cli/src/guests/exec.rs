@@ -9,7 +9,7 @@ use plasmavmc_proto::api::guest_service_client::GuestServiceClient;
 use plasmavmc_proto::api::{ExecInGuestRequest, ExecInGuestResponse};
 use tokio::time::timeout;
 
-use super::client;
+use super::guest_client;
 use crate::client::Channel;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
@@ -19,7 +19,7 @@ use crate::transfer::failure_from_status;
 const MAX_INPUT_BYTES: usize = 1_000_000;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Lets the server time out first and report the reason.
-const GRACE: Duration = Duration::from_secs(10);
+const CLIENT_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
 pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<(), Failure> {
     let mut words = command.into_iter();
@@ -30,15 +30,15 @@ pub async fn run(context: &Context, vm: String, command: Vec<String>) -> Result<
         id: vm,
         program,
         arguments: words.collect(),
-        input: standard_input()?,
+        input: read_stdin()?,
         timeout_s: u32::try_from(limit_s).unwrap_or(u32::MAX).max(1),
     };
-    let limit = Duration::from_secs(request.timeout_s.into()) + GRACE;
-    let client = client(context, &action).await?;
+    let limit = Duration::from_secs(request.timeout_s.into()) + CLIENT_TIMEOUT_MARGIN;
+    let client = guest_client(context, &action).await?;
     let output = timeout(limit, collect_output(client, &action, request)).await;
     let timed_out = |_| Failure::stream_broken(&action, format!("timed out after {} s", limit.as_secs()));
     let output = output.map_err(timed_out)?.map_err(with_shell_exit_code)?;
-    finish(context, &action, output)
+    relay_output_and_exit(context, &action, output)
 }
 
 /// If the guest could not start the program, the exit status distinguishes "not found" from "not executable".
@@ -46,11 +46,15 @@ fn with_shell_exit_code(failure: Failure) -> Failure {
     match failure {
         Failure::Rejected { action, answer } if answer.reason == "GUEST_REFUSED" => {
             // The guest agent says why only in words.
-            let exit = match answer.message.contains("No such file or directory") {
+            let exit_kind = match answer.message.contains("No such file or directory") {
                 true => ExitKind::ProgramNotFound,
                 false => ExitKind::NotExecutable,
             };
-            Failure::NotStarted { action, answer, exit }
+            Failure::NotStarted {
+                action,
+                answer,
+                exit_kind,
+            }
         }
         failure => failure,
     }
@@ -76,7 +80,7 @@ async fn collect_output(
 }
 
 /// The program's standard input. Empty on a terminal: interactive users use a console instead.
-fn standard_input() -> Result<Vec<u8>, Failure> {
+fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut input = Vec::new();
     if io::stdin().is_terminal() {
         return Ok(input);
@@ -100,12 +104,12 @@ fn write_output(to: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Prints what the program in the guest has printed, and ends this one in the same way.
-fn finish(context: &Context, action: &str, output: ExecInGuestResponse) -> Result<(), Failure> {
+fn relay_output_and_exit(context: &Context, action: &str, output: ExecInGuestResponse) -> Result<(), Failure> {
     write_output(&mut io::stdout().lock(), &output.stdout)?;
     write_output(&mut io::stderr().lock(), &output.stderr)?;
     let ended = output.end.unwrap_or_default();
     if ended.output_truncated {
-        context.note("the output was truncated: it exceeded the guest agent's limit");
+        context.print_note("the output was truncated: it exceeded the guest agent's limit");
     }
     match ended.end {
         Some(End::ExitCode(0)) => Ok(()),
@@ -144,8 +148,8 @@ mod tests {
         ] {
             let details = ErrorDetails::with_error_info(reason, "plasmavmc", []);
             let status = Status::with_error_details(Code::FailedPrecondition, message, details);
-            let failure = with_shell_exit_code(Failure::refused("run nginx in web", &status));
-            assert_eq!(failure.exit() as u8, exit, "{message}");
+            let failure = with_shell_exit_code(Failure::from_status("run nginx in web", &status));
+            assert_eq!(failure.exit_kind() as u8, exit, "{message}");
             assert!(failure.to_text().contains(message), "{failure}");
         }
     }

@@ -23,11 +23,11 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
 pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure> {
     match command {
         GuestCommand::Status { vm } => {
-            let (health, screen) = (check(context, vm).await?, &context.screen);
-            screen.print_one(&health, || health_text(&health, screen.colours, screen.now_ms))?;
+            let (health, screen) = (fetch_health(context, vm).await?, &context.screen);
+            screen.print_message(&health, || health_text(&health, screen.colours, screen.now_ms))?;
             require_healthy(&health)
         }
-        GuestCommand::Ensure { vm } => ensure(context, vm).await,
+        GuestCommand::Ensure { vm } => repair_guest(context, vm).await,
         GuestCommand::Info { vm } => {
             let action = format!("get guest information for {vm}");
             let request = DescribeGuestRequest { id: vm };
@@ -37,23 +37,23 @@ pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure
         GuestCommand::Exec { vm, command } => exec::run(context, vm, command).await,
         GuestCommand::Cp { from, to } => copy::run(context, &from, &to).await,
         GuestCommand::Doctor { vm } => {
-            let (health, screen) = (check(context, vm).await?, &context.screen);
-            screen.print_one(&health, || channel_text(&health, screen.now_ms))?;
+            let (health, screen) = (fetch_health(context, vm).await?, &context.screen);
+            screen.print_message(&health, || channel_text(&health, screen.now_ms))?;
             let of_channel = |name: &str| matches!(name, "port" | "agent");
             require_parts_healthy(&health, of_channel)
         }
     }
 }
 
-async fn check(context: &Context, vm: String) -> Result<GuestHealth, Failure> {
+async fn fetch_health(context: &Context, vm: String) -> Result<GuestHealth, Failure> {
     let action = format!("check the guest of {vm}");
     context.client.call_slow(&action, CheckGuestRequest { id: vm }).await
 }
 
-async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
+async fn repair_guest(context: &Context, vm: String) -> Result<(), Failure> {
     let action = format!("repair the guest of {vm}");
-    let mut client = client(context, &action).await?;
-    context.note(&format!("checking the guest of {vm}"));
+    let mut client = guest_client(context, &action).await?;
+    context.print_note(&format!("checking the guest of {vm}"));
     let Ok(answer) = timeout(REPAIR_TIMEOUT, client.repair_guest(RepairGuestRequest { id: vm })).await else {
         let why = format!("timed out after {} s", REPAIR_TIMEOUT.as_secs());
         return Err(Failure::StreamBroken { action, why });
@@ -62,7 +62,7 @@ async fn ensure(context: &Context, vm: String) -> Result<(), Failure> {
         .map_err(|status| failure_from_status(&action, &status))?
         .into_inner();
     let (health, screen) = (answer.health.clone().unwrap_or_default(), &context.screen);
-    screen.print_one(&answer, || {
+    screen.print_message(&answer, || {
         let mut lines: Vec<String> = answer.repaired.iter().map(|what| format!("repaired: {what}")).collect();
         lines.push(health_text(&health, screen.colours, screen.now_ms));
         lines.join("\n")
@@ -90,7 +90,7 @@ fn require_parts_healthy(health: &GuestHealth, is_selected: impl Fn(&str) -> boo
 }
 
 /// A client for one reachable server. Its calls are not retried on another server, which might execute them twice.
-async fn client(context: &Context, action: &str) -> Result<GuestServiceClient<Channel>, Failure> {
+async fn guest_client(context: &Context, action: &str) -> Result<GuestServiceClient<Channel>, Failure> {
     let channel = context.client.connect(action);
     Ok(GuestServiceClient::new(channel.await?).max_decoding_message_size(MAX_RESPONSE_BYTES))
 }

@@ -48,25 +48,25 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
                 generation: 0,
             };
             let operation = context.call(&action, request).await?;
-            finish(context, operation, ImageFormat::Qcow2, wait).await
+            wait_and_report(context, operation, ImageFormat::Qcow2, wait).await
         }
         ImageCommand::Delete { name } => {
             let action = format!("delete image {name}");
             let request = DeleteImageRequest { name: name.clone() };
             context.call(&action, request).await?;
-            context.note(&format!("deleted image {name}; disks created from it are not affected"));
+            context.print_note(&format!("deleted image {name}; disks created from it are not affected"));
             Ok(())
         }
     }
 }
 
-pub async fn list_images(context: &Context) -> Result<Vec<Image>, Failure> {
+pub async fn fetch_images(context: &Context) -> Result<Vec<Image>, Failure> {
     let request = ListImagesRequest { stale: false };
     Ok(context.call("list images", request).await?.images)
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
-    let images = list_images(context).await?;
+    let images = fetch_images(context).await?;
     let screen = &context.screen;
     if images.is_empty() {
         screen.print_note("no images; to list the images that you can pull: plasmavmc image list --available");
@@ -92,7 +92,7 @@ async fn pull(
         replace: args.replace,
     };
     let operation = context.call(&action, request).await?;
-    finish(context, operation, format, args.wait).await
+    wait_and_report(context, operation, format, args.wait).await
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
@@ -115,11 +115,16 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         source: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
         replace: image.replace,
     };
-    let operation = upload::send(context, path, file).await?;
-    finish(context, operation, format, image.wait).await
+    let operation = upload::upload_image(context, path, file).await?;
+    wait_and_report(context, operation, format, image.wait).await
 }
 
-async fn finish(context: &Context, operation: Operation, format: ImageFormat, wait: WaitArgs) -> Result<(), Failure> {
+async fn wait_and_report(
+    context: &Context,
+    operation: Operation,
+    format: ImageFormat,
+    wait: WaitArgs,
+) -> Result<(), Failure> {
     let options = match format {
         ImageFormat::Iso => "--size 20G --iso",
         _ => "--image",
@@ -141,7 +146,11 @@ fn needs_image(disk: &Disk) -> bool {
 /// Pulls the images of added disks that the cluster does not have.
 pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failure> {
     for disk in disks.iter().filter(|disk| needs_image(disk)) {
-        if list_images(context).await?.iter().all(|image| image.name != disk.image) {
+        if fetch_images(context)
+            .await?
+            .iter()
+            .all(|image| image.name != disk.image)
+        {
             pull_for_disk(context, disk).await?;
         }
     }
@@ -151,7 +160,7 @@ pub async fn pull_missing(context: &Context, disks: &[Disk]) -> Result<(), Failu
 /// Pulls a disk's image into the disk's pool. If a pull is already in progress, waits for it.
 async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
     let name = &disk.image;
-    context.note(&format!("image {name} not found in the cluster; pulling it first"));
+    context.print_note(&format!("image {name} not found in the cluster; pulling it first"));
     let location = disk.location.as_ref().and_then(|location| location.location.as_ref());
     let pool = match location {
         Some(Location::Volume(volume)) => volume.pool.clone(),
@@ -163,5 +172,5 @@ async fn pull_for_disk(context: &Context, disk: &Disk) -> Result<(), Failure> {
         ..PullImageRequest::default()
     };
     let operation = context.call(&format!("pull image {name}"), request).await?;
-    progress::wait_for(context, operation).await.map(drop)
+    progress::wait_for_operation(context, operation).await.map(drop)
 }

@@ -15,7 +15,7 @@ use crate::progress::ProgressLine;
 use crate::transfer::{MAX_QUEUED_CHUNKS, send_chunks};
 
 /// Sends a file. Returns the operation that makes it an image.
-pub async fn send(context: &Context, path: &Path, mut image: ImportedFile) -> Result<Operation, Failure> {
+pub async fn upload_image(context: &Context, path: &Path, mut image: ImportedFile) -> Result<Operation, Failure> {
     let action = format!("upload {}", path.display());
     let opened = File::open(path).await;
     let file = opened.map_err(|error| Failure::io(action.as_str(), error))?;
@@ -41,7 +41,7 @@ pub async fn send(context: &Context, path: &Path, mut image: ImportedFile) -> Re
         answer = client.import_image(ReceiverStream::new(queue)) => match answer {
             Ok(operation) => Ok(operation.into_inner()),
             Err(status) if is_retryable(&status) => Err(Failure::stream_broken(action, status.message())),
-            Err(status) => Err(Failure::refused(action, &status)),
+            Err(status) => Err(Failure::from_status(action, &status)),
         },
         failure = send_chunks(&action, file, chunks, first, to_message, on_progress) => Err(failure),
         _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted { operation: None }),

@@ -30,7 +30,7 @@ pub struct DiskFile {
 }
 
 impl VmDefinition {
-    pub fn named(given: &str) -> Self {
+    pub fn with_name(given: &str) -> Self {
         let mut described = Self::default();
         described.vm.name = allowed_name(given, "vm");
         // It is unknown whether the guest has an agent.
@@ -38,11 +38,11 @@ impl VmDefinition {
         described
     }
 
-    pub fn note(&mut self, note: impl Into<String>) {
+    pub fn add_note(&mut self, note: impl Into<String>) {
         self.notes.push(note.into());
     }
 
-    pub fn unsupported(&mut self, device: impl Into<String>) {
+    pub fn add_unsupported_device(&mut self, device: impl Into<String>) {
         self.unsupported_devices.push(device.into());
     }
 
@@ -65,7 +65,7 @@ impl VmDefinition {
             NicModel::E1000
         };
         if ours == NicModel::E1000 && !["", "e1000"].contains(&model.as_str()) {
-            self.note(format!("network card {name} uses e1000 instead of {model}"));
+            self.add_note(format!("network card {name} uses e1000 instead of {model}"));
         }
         self.vm.nics.push(Nic {
             name,
@@ -78,21 +78,24 @@ impl VmDefinition {
 }
 
 /// The elements with this name below a node, at any depth. Namespaces differ between programs and versions, and are ignored.
-pub fn descendants<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
+pub fn xml_descendants<'a>(node: Node<'a, 'a>, name: &'a str) -> impl Iterator<Item = Node<'a, 'a>> {
     node.descendants().filter(move |it| it.tag_name().name() == name)
 }
 
-pub fn child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
+pub fn xml_child<'a>(node: Node<'a, 'a>, name: &str) -> Option<Node<'a, 'a>> {
     node.children().find(|it| it.tag_name().name() == name)
 }
 
 /// The text of a child; empty if there is none.
-pub fn text<'a>(node: Node<'a, 'a>, name: &str) -> &'a str {
-    child(node, name).and_then(|it| it.text()).unwrap_or_default().trim()
+pub fn child_text<'a>(node: Node<'a, 'a>, name: &str) -> &'a str {
+    xml_child(node, name)
+        .and_then(|it| it.text())
+        .unwrap_or_default()
+        .trim()
 }
 
 /// Empty if there is none.
-pub fn attribute<'a>(node: impl Into<Option<Node<'a, 'a>>>, name: &str) -> &'a str {
+pub fn xml_attribute<'a>(node: impl Into<Option<Node<'a, 'a>>>, name: &str) -> &'a str {
     let found = node
         .into()
         .and_then(|node| node.attributes().find(|it| it.name() == name));

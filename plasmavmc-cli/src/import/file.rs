@@ -14,12 +14,12 @@ use super::definition::{DiskFile, VmDefinition};
 use super::image::{SEGMENT_BYTES, SourceImage};
 use super::upload::VmUpload;
 use super::{UEFI_VARS_BYTES, apply_options, imported_message, libvirt, ovf};
-use crate::args::FileArgs;
+use crate::args::ImportFileArgs;
 use crate::context::Context;
-use crate::convert::PRIVATE;
+use crate::convert::PRIVATE_NETWORK;
 use crate::failure::Failure;
 use crate::parse::format_size_mb;
-use crate::progress::{ProgressLine, interruptible};
+use crate::progress::{ProgressLine, run_until_ctrl_c};
 use crate::vms::{apply_defaults, read_text};
 
 const MAX_DESCRIPTION_BYTES: u64 = 16 << 20;
@@ -30,18 +30,18 @@ type ArchiveEntries = BTreeMap<PathBuf, (u64, u64)>;
 /// The content of each disk; `None`: it is blank.
 type SourceImages = Vec<Option<SourceImage>>;
 
-pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
-    let (mut definition, images) = open(&args.files).await?;
+pub async fn run(context: &Context, args: ImportFileArgs) -> Result<(), Failure> {
+    let (mut definition, images) = open_source_files(&args.files).await?;
     let uefi_vars = uefi_vars(&mut definition);
     let vm = &mut definition.vm;
     for (disk, image) in vm.disks.iter_mut().zip(&images) {
         let size_bytes = image.as_ref().map_or(0, |image| image.size_bytes);
         disk.size_mb = disk.size_mb.max(size_bytes.div_ceil(1 << 20));
     }
-    set_options(vm, &args);
+    apply_hardware_flags(vm, &args);
     let original = ("the VM", &definition.unsupported_devices[..], &definition.notes[..]);
     apply_options(context, vm, original, &args.arrival).await?;
-    context.note(&summary(vm));
+    context.print_note(&hardware_summary(vm));
     let sends = async {
         let mut upload = VmUpload::begin(context, vm, &definition.uuid, &args.arrival).await?;
         let mut line = ProgressLine::new(&context.screen);
@@ -57,12 +57,12 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
             .try_for_each(SourceImage::check_unchanged)
             .map(|()| upload)
     };
-    let upload = interruptible(context, "import cancelled, no VM was created", sends).await?;
+    let upload = run_until_ctrl_c(context, "import cancelled, no VM was created", sends).await?;
     let ended = upload.complete().await?;
     if vm.disks.iter().any(|disk| disk.bus() == DiskBus::Sata) {
         let hint = "if the guest cannot find its disk (cloud images have no SATA driver), import it \
              again with --virtio";
-        context.note(hint);
+        context.print_note(hint);
     }
     context.print(&ended, || {
         format!(
@@ -73,7 +73,7 @@ pub async fn run(context: &Context, args: FileArgs) -> Result<(), Failure> {
     })
 }
 
-async fn open(files: &[PathBuf]) -> Result<(VmDefinition, SourceImages), Failure> {
+async fn open_source_files(files: &[PathBuf]) -> Result<(VmDefinition, SourceImages), Failure> {
     let has_ending = |path: &Path, endings: &[&str]| {
         path.extension()
             .is_some_and(|ending| endings.iter().any(|it| ending.eq_ignore_ascii_case(it)))
@@ -120,8 +120,8 @@ pub(super) fn parse_definition(text: &str, may_be_libvirt: bool) -> Result<VmDef
     let document = roxmltree::Document::parse(text).map_err(|error| format!("invalid XML: {error}"))?;
     let root = document.root_element();
     let definition = match root.tag_name().name() {
-        "Envelope" => ovf::read(root)?,
-        "domain" if may_be_libvirt => libvirt::read(root)?,
+        "Envelope" => ovf::read_envelope(root)?,
+        "domain" if may_be_libvirt => libvirt::read_domain(root)?,
         _ => return Err("expected OVF, or a .xml file from 'virsh dumpxml'".to_owned()),
     };
     match definition.files.is_empty() {
@@ -160,7 +160,7 @@ fn read_archive(path: &Path) -> io::Result<(String, ArchiveEntries)> {
 
 async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), Failure> {
     let stem = paths.first().and_then(|path| path.file_stem()).unwrap_or_default();
-    let (mut definition, mut images) = (VmDefinition::named(&stem.to_string_lossy()), SourceImages::new());
+    let (mut definition, mut images) = (VmDefinition::with_name(&stem.to_string_lossy()), SourceImages::new());
     for path in paths {
         let image = SourceImage::open(path, None).await?;
         let (bus, card) = match image.is_qemu_format() {
@@ -168,7 +168,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), F
             false => (DiskBus::Sata, "e1000"),
         };
         if images.is_empty() {
-            definition.add_nic(PRIVATE, card, "");
+            definition.add_nic(PRIVATE_NETWORK, card, "");
         }
         let (path, format) = (path.clone(), None);
         definition.add_disk(bus, 0, Some(DiskFile { path, format }));
@@ -176,7 +176,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), F
     }
     apply_defaults(&mut definition.vm, &VmDefaults::default());
     let note = "disk images contain no VM configuration: set it with --memory, --vcpus and --uefi";
-    definition.note(note);
+    definition.add_note(note);
     Ok((definition, images))
 }
 
@@ -191,12 +191,12 @@ fn uefi_vars(definition: &mut VmDefinition) -> Vec<u8> {
     if vars.is_none() && definition.vm.firmware() != Firmware::Bios {
         let note = "UEFI boot entries are reset; if the guest does not boot, start its boot loader in \
              'vm screen'";
-        definition.note(note);
+        definition.add_note(note);
     }
     vars.unwrap_or_default()
 }
 
-fn set_options(vm: &mut CreateVmRequest, args: &FileArgs) {
+fn apply_hardware_flags(vm: &mut CreateVmRequest, args: &ImportFileArgs) {
     vm.vcpus = args.vcpus.unwrap_or(vm.vcpus);
     vm.memory_mb = args.memory.unwrap_or(vm.memory_mb);
     if args.uefi {
@@ -208,7 +208,7 @@ fn set_options(vm: &mut CreateVmRequest, args: &FileArgs) {
     }
 }
 
-fn summary(vm: &CreateVmRequest) -> String {
+fn hardware_summary(vm: &CreateVmRequest) -> String {
     let firmware = if vm.firmware() == Firmware::Bios {
         "BIOS"
     } else {
@@ -237,10 +237,10 @@ async fn upload_disk(
     for start in (0..total_bytes).step_by(SEGMENT_BYTES as usize) {
         let mut part = image.read_segment(start).await?;
         while let Some((done_bytes, data)) = part
-            .next()
+            .next_chunk()
             .map_err(|error| Failure::io("read a temporary file", error))?
         {
-            upload.write(disk, done_bytes, data).await?;
+            upload.write_disk(disk, done_bytes, data).await?;
             line.set_progress(done_bytes, total_bytes);
         }
     }

@@ -39,11 +39,11 @@ pub struct RawSegment {
     file: File,
     start: u64,
     length: u64,
-    next: u64,
+    next_chunk: u64,
 }
 
 fn read_error(path: &Path, reason: impl ToString) -> Failure {
-    Failure::cannot(format!("read {}", path.display()), reason)
+    Failure::action_failed(format!("read {}", path.display()), reason)
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {
@@ -62,13 +62,13 @@ fn read_sector(path: &Path, offset: u64) -> Result<[u8; 512], Failure> {
 
 /// Rejects images that QEMU would silently read as zeros.
 fn check_header(path: &Path, format: &str) -> Result<(), Failure> {
-    const DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
+    const VHD_DIFFERENCING_TYPE: [u8; 4] = [0, 0, 0, 4];
     let (head, length) = match format {
         "vpc" | "vdi" => (read_sector(path, 0)?, path.metadata().map_or(0, |it| it.len())),
         _ => return Ok(()),
     };
     let number = |at: usize| u64::from(u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]));
-    if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == DIFFERENCING {
+    if format == "vpc" && head.starts_with(b"conectix") && head[60..64] == VHD_DIFFERENCING_TYPE {
         let reason = "differencing disks are not supported. Merge the disk with its parent first";
         return Err(read_error(path, reason));
     }
@@ -94,7 +94,7 @@ fn is_truncated(extent: &Value) -> bool {
     (extent["format"] == "FLAT" || extent["format"] == "VMFS") && length < extent["virtual-size"].as_u64()
 }
 
-fn file_node(path: &Path) -> Result<Value, Failure> {
+fn file_blockdev(path: &Path) -> Result<Value, Failure> {
     let whole = path.canonicalize().and_then(|whole| Ok((whole.metadata()?, whole)));
     let (metadata, whole) = whole.map_err(|error| read_error(path, error))?;
     if !metadata.is_file() && !metadata.file_type().is_block_device() {
@@ -147,7 +147,7 @@ async fn qemu_img(path: &Path, command: &mut Command, reads: &Path, writes: Opti
 impl SourceImage {
     /// `trusted` is the format that the source hypervisor declares.
     pub async fn open(path: &Path, trusted: Option<&str>) -> Result<Self, Failure> {
-        let file = file_node(path)?;
+        let file = file_blockdev(path)?;
         let ending = path.extension().map(|ending| ending.to_string_lossy().to_lowercase());
         let format = match (trusted, ending.as_deref()) {
             (None, _) if path.to_string_lossy().ends_with("-flat.vmdk") => {
@@ -172,7 +172,7 @@ impl SourceImage {
             node["force_size_calc"] = "current_size".into();
         }
         check_header(path, format)?;
-        Self::from_node(path, node, trusted.is_some()).await
+        Self::from_blockdev(path, node, trusted.is_some()).await
     }
 
     /// Opens the VMDK at `offset` in an archive.
@@ -186,11 +186,11 @@ impl SourceImage {
             return Err(read_error(archive, reason));
         }
         let size = size.next_multiple_of(512);
-        let member = json!({ "driver": "raw", "offset": offset, "size": size, "file": file_node(archive)? });
-        Self::from_node(archive, json!({ "driver": "vmdk", "file": member }), false).await
+        let member = json!({ "driver": "raw", "offset": offset, "size": size, "file": file_blockdev(archive)? });
+        Self::from_blockdev(archive, json!({ "driver": "vmdk", "file": member }), false).await
     }
 
-    async fn from_node(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
+    async fn from_blockdev(path: &Path, node: Value, is_trusted: bool) -> Result<Self, Failure> {
         let whole = path.canonicalize().map_err(|error| read_error(path, error))?;
         let readable = match whole.parent() {
             _ if is_trusted => PathBuf::from("/"),
@@ -261,7 +261,7 @@ impl SourceImage {
             file: raw.into_file(),
             start,
             length,
-            next: 0,
+            next_chunk: 0,
         })
     }
 
@@ -276,14 +276,14 @@ impl SourceImage {
 
 impl RawSegment {
     /// Returns the next chunk that has data, and its offset in the disk.
-    pub fn next(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let at = match seek(&self.file, SeekFrom::Data(self.next)) {
+    pub fn next_chunk(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
+        let at = match seek(&self.file, SeekFrom::Data(self.next_chunk)) {
             Err(rustix::io::Errno::NXIO) => return Ok(None),
             found => found?,
         };
         let mut chunk = vec![0; CHUNK_BYTES.min(self.length - at) as usize];
         self.file.read_exact_at(&mut chunk, at)?;
-        self.next = at + chunk.len() as u64;
+        self.next_chunk = at + chunk.len() as u64;
         Ok(Some((self.start + at, chunk)))
     }
 }

@@ -20,7 +20,7 @@ mod upload;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateVmRequest, ListVmsRequest};
 
-use crate::args::{ArrivalArgs, ImportCommand};
+use crate::args::{ImportCommand, ImportedVmArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::vms::all_vms;
@@ -40,7 +40,7 @@ async fn apply_options(
     context: &Context,
     vm: &mut CreateVmRequest,
     (original, devices, notes): (&str, &[String], &[String]),
-    args: &ArrivalArgs,
+    args: &ImportedVmArgs,
 ) -> Result<(), Failure> {
     if !devices.is_empty() && !args.without_devices {
         let devices = devices.join(", ");
@@ -57,7 +57,7 @@ async fn apply_options(
     for (nic, network) in vm.nics.iter_mut().zip(args.network.iter().cycle()) {
         nic.network = Some(api::nic::Network::Named(network.clone()));
     }
-    let tell = |note: &String| context.note(&format!("note: {note}"));
+    let tell = |note: &String| context.print_note(&format!("note: {note}"));
     notes.iter().for_each(tell);
     let others = all_vms(context, ListVmsRequest::default()).await?;
     if others.iter().any(|other| other.vmid == vm.vmid) {

@@ -12,11 +12,11 @@ use plasmavmc_proto::api;
 use super::proxmox_host::{ProxmoxVm, RemoteVolume, VolumeFrame};
 use super::upload::VmUpload;
 use super::{UEFI_VARS_BYTES, apply_options, imported_message};
-use crate::args::{ArrivalArgs, ProxmoxArgs};
+use crate::args::{ImportedVmArgs, ProxmoxArgs};
 use crate::context::Context;
 use crate::convert::{ProxmoxImport, prepare_import};
 use crate::failure::Failure;
-use crate::progress::{ProgressLine, interruptible};
+use crate::progress::{ProgressLine, run_until_ctrl_c};
 use crate::vms::confirm;
 
 pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
@@ -40,7 +40,7 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
         args.id
     );
     let copies = copy_disks(context, &source, (&plan, &args.arrival), (is_running, &is_stopped));
-    let upload = match interruptible(context, &remains, copies).await {
+    let upload = match run_until_ctrl_c(context, &remains, copies).await {
         Ok(upload) => upload,
         Err(failure) if is_stopped.get() => {
             restart_source(context, &source, &source_label).await;
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
             "{source_label} is stopped. Start it only if VM {name} does not exist in this cluster"
         ))
     })?;
-    screen.print_one(&ended, || {
+    screen.print_message(&ended, || {
         format!(
             "{}; {source_label} is stopped and otherwise unchanged",
             imported_message(&plan.vm)
@@ -88,21 +88,21 @@ async fn restart_source(context: &Context, source: &ProxmoxVm, source_label: &st
 async fn copy_disks(
     context: &Context,
     source: &ProxmoxVm,
-    (plan, args): (&ProxmoxImport, &ArrivalArgs),
+    (plan, args): (&ProxmoxImport, &ImportedVmArgs),
     (is_running, is_stopped): (bool, &Cell<bool>),
 ) -> Result<VmUpload, Failure> {
     let mut upload = VmUpload::begin(context, &plan.vm, &plan.uuid, args).await?;
     let mut line = ProgressLine::new(&context.screen);
     let mut disks = Vec::new();
     for ((_, volume), disk) in plan.volumes.iter().zip(&plan.vm.disks) {
-        disks.push((disk, source.open(volume)?));
+        disks.push((disk, source.open_volume(volume)?));
     }
     if is_running {
         for (disk, volume) in &mut disks {
             line.set_message(format!("copying {} while the VM is running", disk.name));
             copy_pass(&mut upload, disk, volume, false, &mut line).await?;
         }
-        upload.confirm().await?;
+        upload.wait_until_written().await?;
         line.set_message("shutting down the source VM".to_owned());
         is_stopped.set(true);
         source.shut_down().await?;
@@ -116,7 +116,9 @@ async fn copy_disks(
         copy_pass(&mut upload, disk, volume, true, &mut line).await?;
     }
     if let Some(volume) = &plan.uefi_vars {
-        upload.write_uefi_vars(read_vars(source.open(volume)?).await?).await?;
+        upload
+            .write_uefi_vars(read_uefi_vars(source.open_volume(volume)?).await?)
+            .await?;
     }
     if !source.is_stopped().await? {
         is_stopped.set(false);
@@ -130,13 +132,13 @@ async fn copy_disks(
             "the disk configuration of the source VM changed during the import: import it again".to_owned(),
         ));
     }
-    upload.confirm().await.map(|()| upload)
+    upload.wait_until_written().await.map(|()| upload)
 }
 
-async fn read_vars(mut volume: RemoteVolume) -> Result<Vec<u8>, Failure> {
+async fn read_uefi_vars(mut volume: RemoteVolume) -> Result<Vec<u8>, Failure> {
     let mut vars = vec![0; UEFI_VARS_BYTES];
-    volume.begin_pass(true).await?;
-    while let VolumeFrame::Block { offset, data } = volume.next().await? {
+    volume.begin_copy_pass(true).await?;
+    while let VolumeFrame::Block { offset, data } = volume.next_frame().await? {
         let rest = vars.iter_mut().skip(usize::try_from(offset).unwrap_or(usize::MAX));
         rest.zip(data).for_each(|(byte, read)| *byte = read);
     }
@@ -151,9 +153,9 @@ async fn copy_pass(
     line: &mut ProgressLine,
 ) -> Result<(), Failure> {
     let total_bytes = disk.size_mb << 20;
-    volume.begin_pass(is_last).await?;
+    volume.begin_copy_pass(is_last).await?;
     loop {
-        let (offset, data) = match volume.next().await? {
+        let (offset, data) = match volume.next_frame().await? {
             VolumeFrame::Block { offset, data } => (offset, data),
             VolumeFrame::End { size_bytes } if size_bytes <= total_bytes => return Ok(()),
             VolumeFrame::End { .. } => {
@@ -164,6 +166,6 @@ async fn copy_pass(
             }
         };
         line.set_progress(offset, total_bytes);
-        upload.write(&disk.name, offset, data).await?;
+        upload.write_disk(&disk.name, offset, data).await?;
     }
 }

@@ -44,7 +44,7 @@ pub enum VolumeFrame {
 }
 
 impl ProxmoxVm {
-    fn ssh(&self, command: &str) -> Command {
+    fn ssh_command(&self, command: &str) -> Command {
         let mut ssh = Command::new("ssh");
         ssh.args(["-o", "ServerAliveInterval=15", "--", &self.login, command]);
         ssh.stdout(Stdio::piped()).kill_on_drop(true);
@@ -52,11 +52,11 @@ impl ProxmoxVm {
     }
 
     fn command_error(&self, command: &str, reason: impl ToString) -> Failure {
-        Failure::cannot(format!("run '{command}' on {}", self.login), reason)
+        Failure::action_failed(format!("run '{command}' on {}", self.login), reason)
     }
 
-    async fn run(&self, command: &str) -> Result<String, Failure> {
-        let ran = timeout(2 * SSH_TIMEOUT, self.ssh(command).stdin(Stdio::null()).output()).await;
+    async fn run_over_ssh(&self, command: &str) -> Result<String, Failure> {
+        let ran = timeout(2 * SSH_TIMEOUT, self.ssh_command(command).stdin(Stdio::null()).output()).await;
         let output = ran
             .map_err(|late| self.command_error(command, late))?
             .map_err(|error| self.command_error(command, error))?;
@@ -67,11 +67,12 @@ impl ProxmoxVm {
     }
 
     pub async fn config(&self) -> Result<String, Failure> {
-        self.run(&format!("cat /etc/pve/qemu-server/{}.conf", self.id)).await
+        self.run_over_ssh(&format!("cat /etc/pve/qemu-server/{}.conf", self.id))
+            .await
     }
 
     pub async fn is_stopped(&self) -> Result<bool, Failure> {
-        Ok(self.run(&format!("qm status {}", self.id)).await?.trim() == "status: stopped")
+        Ok(self.run_over_ssh(&format!("qm status {}", self.id)).await?.trim() == "status: stopped")
     }
 
     pub async fn shut_down(&self) -> Result<(), Failure> {
@@ -79,7 +80,7 @@ impl ProxmoxVm {
             format!("qm shutdown {} --timeout {}", self.id, SSH_TIMEOUT.as_secs()),
             Instant::now(),
         );
-        self.run(&command).await?;
+        self.run_over_ssh(&command).await?;
         // For an HA-managed VM, Proxmox only queues the request.
         while !self.is_stopped().await? {
             if started.elapsed() > SSH_TIMEOUT {
@@ -91,10 +92,10 @@ impl ProxmoxVm {
     }
 
     pub async fn start(&self) -> Result<(), Failure> {
-        self.run(&format!("qm start {}", self.id)).await.map(drop)
+        self.run_over_ssh(&format!("qm start {}", self.id)).await.map(drop)
     }
 
-    pub fn open(&self, volume: &str) -> Result<RemoteVolume, Failure> {
+    pub fn open_volume(&self, volume: &str) -> Result<RemoteVolume, Failure> {
         let command = format!(
             "perl -e {} -- {} {}",
             shell_quote(READ_VOLUME_SCRIPT),
@@ -102,7 +103,7 @@ impl ProxmoxVm {
             crate::convert::volume_format(volume)
         );
         let mut child = self
-            .ssh(&command)
+            .ssh_command(&command)
             .stdin(Stdio::piped())
             .spawn()
             .map_err(|error| self.command_error("perl", error))?;
@@ -120,11 +121,11 @@ impl ProxmoxVm {
 
 impl RemoteVolume {
     fn read_error(&self, reason: impl ToString) -> Failure {
-        Failure::cannot(format!("read volume {}", self.name), reason)
+        Failure::action_failed(format!("read volume {}", self.name), reason)
     }
 
     /// In the last pass, every block has to be readable.
-    pub async fn begin_pass(&mut self, is_last: bool) -> Result<(), Failure> {
+    pub async fn begin_copy_pass(&mut self, is_last: bool) -> Result<(), Failure> {
         let line: &[u8] = if is_last { b"last\n" } else { b"first\n" };
         let Some(input) = &mut self.child.stdin else {
             return Ok(());
@@ -132,7 +133,7 @@ impl RemoteVolume {
         input.write_all(line).await.map_err(|error| self.read_error(error))
     }
 
-    pub async fn next(&mut self) -> Result<VolumeFrame, Failure> {
+    pub async fn next_frame(&mut self) -> Result<VolumeFrame, Failure> {
         let output = &mut self.output;
         let read = async {
             match (output.read_u64().await?, output.read_u32().await?) {

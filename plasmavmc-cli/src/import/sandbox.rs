@@ -32,14 +32,14 @@ pub fn spawn(command: &mut Command, reads: &Path, writes: Option<&Path>) -> io::
     // Restrictions apply per thread, and child processes inherit them.
     let confined = || {
         let _inside = runtime.enter();
-        restrict(reads, writes)?;
+        restrict_access(reads, writes)?;
         command.spawn()
     };
     let spawned = std::thread::scope(|scope| scope.spawn(confined).join());
     spawned.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn restrict(reads: &Path, writes: Option<&Path>) -> io::Result<RulesetStatus> {
+fn restrict_access(reads: &Path, writes: Option<&Path>) -> io::Result<RulesetStatus> {
     let readable = SYSTEM_PATHS.map(Path::new).into_iter().chain([reads]);
     let landlock = || {
         Ruleset::default()
@@ -72,7 +72,7 @@ mod tests {
     #[tokio::test]
     async fn a_program_reaches_only_its_own_files_if_the_kernel_has_landlock() {
         let trial = std::thread::Builder::new()
-            .spawn(|| restrict(Path::new("/"), None).unwrap())
+            .spawn(|| restrict_access(Path::new("/"), None).unwrap())
             .unwrap();
         let lacks_landlock = trial.join().unwrap() == RulesetStatus::NotEnforced;
         let directory = tempfile::tempdir().unwrap();

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::args::ArrivalArgs;
+use crate::args::ImportedVmArgs;
 use crate::context::Context;
 use crate::failure::Failure;
 
@@ -22,7 +22,7 @@ pub struct VmUpload {
     responses: Streaming<ImportVmResponse>,
 }
 
-const ACTION: &str = "import the VM";
+const ERROR_CONTEXT: &str = "import the VM";
 
 impl VmUpload {
     /// Returns once the cluster has accepted the VM, and created its disks.
@@ -30,7 +30,7 @@ impl VmUpload {
         context: &Context,
         vm: &CreateVmRequest,
         uuid: &str,
-        args: &ArrivalArgs,
+        args: &ImportedVmArgs,
     ) -> Result<Self, Failure> {
         let (messages, queue) = mpsc::channel(4);
         let first = ImportVmRequest {
@@ -42,11 +42,11 @@ impl VmUpload {
         };
         // The queue is empty.
         let _ = messages.try_send(first);
-        let channel = context.client.connect(ACTION).await?;
+        let channel = context.client.connect(ERROR_CONTEXT).await?;
         let called = TransferServiceClient::new(channel)
             .import_vm(ReceiverStream::new(queue))
             .await;
-        let responses = called.map_err(|status| with_advice(&status))?.into_inner();
+        let responses = called.map_err(|status| with_network_hint(&status))?.into_inner();
         let mut upload = Self { messages, responses };
         upload.next_response().await.map(|_| upload)
     }
@@ -55,7 +55,7 @@ impl VmUpload {
         let answer = timeout(RESPONSE_TIMEOUT, self.responses.message())
             .await
             .unwrap_or(Ok(None));
-        let answer = answer.map_err(|status| Failure::refused(ACTION, &status))?;
+        let answer = answer.map_err(|status| Failure::from_status(ERROR_CONTEXT, &status))?;
         answer.and_then(|answer| answer.operation).ok_or_else(no_response_error)
     }
 
@@ -65,14 +65,14 @@ impl VmUpload {
             Ok(()) = self.messages.send(message) => Ok(()),
             // The server has stopped reading, and says why.
             answer = timeout(RESPONSE_TIMEOUT, self.responses.message()) => match answer {
-                Ok(Err(status)) => Err(Failure::refused(ACTION, &status)),
+                Ok(Err(status)) => Err(Failure::from_status(ERROR_CONTEXT, &status)),
                 _ => Err(no_response_error()),
             },
         }
     }
 
     /// A write without data is a keepalive.
-    pub async fn write(&mut self, disk: &str, offset: u64, data: Vec<u8>) -> Result<(), Failure> {
+    pub async fn write_disk(&mut self, disk: &str, offset: u64, data: Vec<u8>) -> Result<(), Failure> {
         let disk = disk.to_owned();
         self.send(ImportVmRequest {
             data: (!data.is_empty()).then_some(DiskData { disk, offset, data }),
@@ -89,7 +89,7 @@ impl VmUpload {
         .await
     }
 
-    pub async fn confirm(&mut self) -> Result<(), Failure> {
+    pub async fn wait_until_written(&mut self) -> Result<(), Failure> {
         self.send(ImportVmRequest {
             confirm: true,
             ..ImportVmRequest::default()
@@ -108,15 +108,15 @@ impl VmUpload {
     }
 }
 
-fn with_advice(status: &Status) -> Failure {
+fn with_network_hint(status: &Status) -> Failure {
     let advice = "--network private works on every host, and 'plasmavmc network list' shows the others";
-    match Failure::refused(ACTION, status) {
+    match Failure::from_status(ERROR_CONTEXT, status) {
         failure
             if ["has no network", "refers to network"]
                 .iter()
                 .any(|text| status.message().contains(text)) =>
         {
-            failure.reworded(|text| format!("{text}. {advice}"))
+            failure.map_message(|text| format!("{text}. {advice}"))
         }
         failure => failure,
     }

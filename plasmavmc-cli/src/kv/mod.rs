@@ -27,9 +27,9 @@ pub async fn run(context: &Context, command: KvCommand) -> Result<(), Failure> {
             stale,
             limit,
         } => {
-            let pairs = range(context, &prefix, keys_only, stale, limit as usize).await?;
-            let node: Node = pairs.iter().map(|pair| to_node(pair, keys_only)).collect();
-            context.print_value(&node, || table(&pairs, keys_only, context.screen.colours))
+            let pairs = fetch_range(context, &prefix, keys_only, stale, limit as usize).await?;
+            let node: Node = pairs.iter().map(|pair| pair_to_node(pair, keys_only)).collect();
+            context.print_value(&node, || pairs_table(&pairs, keys_only, context.screen.colours))
         }
     }
 }
@@ -43,13 +43,13 @@ async fn get(context: &Context, key: &str, stale: bool) -> Result<(), Failure> {
     let response = context.call(&action, request).await?;
     let Some(pair) = response.kv else {
         let status = tonic::Status::not_found(format!("key not found (at revision {})", response.revision));
-        return Err(Failure::refused(action, &status));
+        return Err(Failure::from_status(action, &status));
     };
-    let node = to_node(&pair, false);
+    let node = pair_to_node(&pair, false);
     context.print_value(&node, || serde_yaml_ng::to_string(&node).unwrap_or_default())
 }
 
-async fn range(
+async fn fetch_range(
     context: &Context,
     prefix: &str,
     keys_only: bool,
@@ -79,7 +79,7 @@ async fn range(
     }
 }
 
-fn to_node(pair: &KeyValue, keys_only: bool) -> Node {
+fn pair_to_node(pair: &KeyValue, keys_only: bool) -> Node {
     let mut fields = Mapping::from_iter([
         ("key".into(), String::from_utf8_lossy(&pair.key).into()),
         ("mod_revision".into(), pair.mod_revision.into()),
@@ -92,7 +92,7 @@ fn to_node(pair: &KeyValue, keys_only: bool) -> Node {
     fields.into()
 }
 
-fn table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
+fn pairs_table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
     let mut table = Table::new(pairs)
         .column("REVISION", |pair| Cell::number(pair.mod_revision))
         .column("VERSION", |pair| Cell::number(pair.version))
@@ -103,5 +103,5 @@ fn table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
             serde_json::to_string(&value).unwrap_or_default()
         });
     }
-    table.render_or(colours, "")
+    table.render_or_placeholder(colours, "")
 }

@@ -9,7 +9,7 @@ use super::image::parse_image;
 use super::pairs::OptionList;
 use super::size::{parse_bandwidth_mb, parse_size_mb};
 
-const KEYS: &[&str] = &[
+const OPTION_KEYS: &[&str] = &[
     "path",
     "pool",
     "volume",
@@ -60,7 +60,7 @@ pub struct DiskArg {
 
 impl DiskArg {
     /// The disk that a guest boots from, made from an image of the cluster. Without a size, the image decides.
-    pub fn root(image: String, size_mb: Option<u64>, pool: Option<String>) -> Self {
+    pub fn root_disk(image: String, size_mb: Option<u64>, pool: Option<String>) -> Self {
         Self::from_disk(Disk {
             name: "root".to_owned(),
             location: pool.map(|pool| volume_location(&pool, "")),
@@ -116,11 +116,11 @@ impl DiskArg {
 
 /// Reads one `--disk`.
 pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
-    let mut pairs = OptionList::parse(text, KEYS, &["readonly"])?;
+    let mut pairs = OptionList::parse(text, OPTION_KEYS, &["readonly"])?;
     let has_volume = pairs.has("volume");
     let has_location = pairs.has("pool") || pairs.has("path");
-    let location = location(&mut pairs)?;
-    let size_mb = size(&mut pairs)?;
+    let location = take_location(&mut pairs)?;
+    let size_mb = take_size_mb(&mut pairs)?;
     let disk = Disk {
         name: pairs.take("name").unwrap_or_default().to_owned(),
         location: Some(location),
@@ -128,21 +128,21 @@ pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
         size_mb,
         bus: pairs.take_choice("bus", BUSES)?.unwrap_or_default().into(),
         read_only: pairs.take_flag("readonly")?,
-        backing: backing(&mut pairs)?,
+        backing: take_backing_images(&mut pairs)?,
         cache: pairs.take_choice("cache", CACHE_MODES)?.unwrap_or_default().into(),
         aio: pairs.take_choice("aio", AIO_MODES)?.unwrap_or_default().into(),
         discard: pairs.take_choice("discard", DISCARD_MODES)?.unwrap_or_default().into(),
         serial: pairs.take("serial").unwrap_or_default().to_owned(),
-        kept_from: kept_from(&mut pairs, has_volume)?,
+        kept_from: take_former_vm_id(&mut pairs, has_volume)?,
         image: pairs.take("image").map(parse_image).transpose()?.unwrap_or_default(),
-        iops: iops(&mut pairs)?,
+        iops: take_iops_limit(&mut pairs)?,
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
     };
     Ok(DiskArg { disk, has_location })
 }
 
 /// The size of the disk. 0: the image decides.
-fn size(pairs: &mut OptionList<'_>) -> Result<u64, String> {
+fn take_size_mb(pairs: &mut OptionList<'_>) -> Result<u64, String> {
     let Some(size) = pairs.take("size") else {
         return match pairs.has("image") {
             true => Ok(0),
@@ -155,7 +155,7 @@ fn size(pairs: &mut OptionList<'_>) -> Result<u64, String> {
     }
 }
 
-fn iops(pairs: &mut OptionList<'_>) -> Result<u32, String> {
+fn take_iops_limit(pairs: &mut OptionList<'_>) -> Result<u32, String> {
     let Some(text) = pairs.take("iops") else {
         return Ok(0);
     };
@@ -165,7 +165,7 @@ fn iops(pairs: &mut OptionList<'_>) -> Result<u32, String> {
     })
 }
 
-fn location(pairs: &mut OptionList<'_>) -> Result<DiskLocation, String> {
+fn take_location(pairs: &mut OptionList<'_>) -> Result<DiskLocation, String> {
     let has_volume = pairs.has("volume");
     let location = match (pairs.take("path"), pairs.take("pool")) {
         (Some(_), Some(_)) => return Err("path and pool cannot be used together".to_owned()),
@@ -182,7 +182,7 @@ fn location(pairs: &mut OptionList<'_>) -> Result<DiskLocation, String> {
 }
 
 /// The id of the deleted VM that left the volume behind. An id, because the name of a deleted VM is no longer known.
-fn kept_from(pairs: &mut OptionList<'_>, has_volume: bool) -> Result<String, String> {
+fn take_former_vm_id(pairs: &mut OptionList<'_>, has_volume: bool) -> Result<String, String> {
     match pairs.take("kept-from") {
         Some(_) if !has_volume => Err("kept-from requires pool and volume of the kept disk".to_owned()),
         Some(id) if uuid::Uuid::try_parse(id).is_err() => Err(format!(
@@ -193,7 +193,7 @@ fn kept_from(pairs: &mut OptionList<'_>, has_volume: bool) -> Result<String, Str
 }
 
 /// `from=/image.qcow2`, or `from=POOL:VOLUME`.
-fn backing(pairs: &mut OptionList<'_>) -> Result<Vec<BackingImage>, String> {
+fn take_backing_images(pairs: &mut OptionList<'_>) -> Result<Vec<BackingImage>, String> {
     let format = pairs.take_choice("from-format", FORMATS)?;
     let Some(from) = pairs.take("from") else {
         return match format {

@@ -4,7 +4,7 @@
 use plasmavmc_proto::api::{Disk, DiskLocation, disk_location::Location};
 
 /// Longer names first, because the first match is used.
-const KEYS: &[(&str, &str)] = &[
+const FIELD_TO_OPTION: &[(&str, &str)] = &[
     ("backing[0].location.volume.pool", "from="),
     ("backing[0].location.volume.volume", "from="),
     ("backing[0].location.path", "from="),
@@ -54,7 +54,7 @@ pub fn with_flag_names(text: &str, disks: &[Disk]) -> String {
 fn translate_field(text: &str, disks: &[Disk]) -> Option<(String, usize)> {
     let (index, path) = text.strip_prefix(DISKS_PREFIX)?.split_once("].")?;
     let disk = disks.get(index.parse::<usize>().ok()?)?;
-    let found = KEYS.iter().find(|(field, _)| path.starts_with(field));
+    let found = FIELD_TO_OPTION.iter().find(|(field, _)| path.starts_with(field));
     let (field, key) = match found {
         Some((field, key)) => (*field, *key),
         None if path.starts_with("location") => ("location", location_key(disk.location.as_ref())),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use plasmavmc_proto::api::{Dependency, DependencyReached, RestartPolicy};
 use plasmavmc_types::VmRef;
 
-const MAX_WAIT: Duration = Duration::from_secs(7 * 24 * 3600);
+const MAX_DURATION_ARG: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A VM by id, vmid or name. Text that can be none of them is refused before anything is sent.
 pub fn parse_vm(text: &str) -> Result<String, String> {
@@ -19,7 +19,7 @@ pub fn parse_vm(text: &str) -> Result<String, String> {
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text)
         .map_err(|error| format!("{error}; expected a duration such as 500ms, 30s or 5m"))?;
-    if duration.is_zero() || duration > MAX_WAIT {
+    if duration.is_zero() || duration > MAX_DURATION_ARG {
         return Err("must be greater than zero and at most 7 days".to_owned());
     }
     Ok(duration)

@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use super::*;
-use crate::fake::{Fake, nobody, one};
+use crate::fake::{FakeServer, single_response, unreachable_address};
 
 const OP: &str = "6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11";
 
@@ -53,13 +53,13 @@ fn op(state: operation::State, error: Option<Code>) -> Operation {
 }
 
 /// A cluster whose operations end in this state.
-async fn ending(state: operation::State, error: Option<Code>) -> Fake {
-    Fake::answering(move |call, _| match call {
-        "ListVms" => one(&ListVmsResponse {
+async fn ending(state: operation::State, error: Option<Code>) -> FakeServer {
+    FakeServer::with_responses(move |call, _| match call {
+        "ListVms" => single_response(&ListVmsResponse {
             vms: vec![web()],
             ..ListVmsResponse::default()
         }),
-        "GetVm" | "CreateVm" | "UpdateVm" => one(&web()),
+        "GetVm" | "CreateVm" | "UpdateVm" => single_response(&web()),
         "WatchOperation" => {
             let under_way = op(operation::State::Running, None);
             Ok([under_way, op(state, error)]
@@ -67,7 +67,7 @@ async fn ending(state: operation::State, error: Option<Code>) -> Fake {
                 .map(prost::Message::encode_to_vec)
                 .collect())
         }
-        _ => one(&op(operation::State::Pending, None)),
+        _ => single_response(&op(operation::State::Pending, None)),
     })
     .await
 }
@@ -113,7 +113,7 @@ async fn what_a_server_answers_is_the_exit_status() {
         (Code::Internal, 1),
     ];
     for (code, exit) in table {
-        let fake = Fake::answering(move |_, _| Err(Status::new(code, "on purpose"))).await;
+        let fake = FakeServer::with_responses(move |_, _| Err(Status::new(code, "on purpose"))).await;
         for line in [
             "vm get web",
             "vm start web -o json",
@@ -124,7 +124,10 @@ async fn what_a_server_answers_is_the_exit_status() {
             assert_eq!(plasmavmc(&fake.address, line).await as u8, exit, "{line} {code:?}");
         }
     }
-    assert_eq!(plasmavmc(&nobody().await, "vm list").await, ExitKind::Unavailable);
+    assert_eq!(
+        plasmavmc(&unreachable_address().await, "vm list").await,
+        ExitKind::Unavailable
+    );
 }
 
 #[tokio::test]
@@ -133,7 +136,7 @@ async fn an_ssh_key_is_removed_by_its_comment_if_there_is_one_like_this() {
     let known = SetSshKeysResponse {
         ssh_keys: vec![key.to_owned()],
     };
-    let fake = Fake::answering(move |_, _| one(&known)).await;
+    let fake = FakeServer::with_responses(move |_, _| single_response(&known)).await;
     let remove = async |comment: &str| {
         let line = format!("cluster ssh-keys --remove {comment}");
         plasmavmc(&fake.address, &line).await
@@ -147,7 +150,7 @@ async fn an_ssh_key_is_removed_by_its_comment_if_there_is_one_like_this() {
 
 #[tokio::test]
 async fn of_timings_only_what_is_given_is_sent() {
-    let fake = Fake::answering(|call, request| {
+    let fake = FakeServer::with_responses(|call, request| {
         assert_eq!(call, "SetTimings");
         let asked = <SetTimingsRequest as prost::Message>::decode(request).unwrap();
         let expected = SetTimingsRequest {
@@ -156,7 +159,7 @@ async fn of_timings_only_what_is_given_is_sent() {
             ..SetTimingsRequest::default()
         };
         assert_eq!(asked, expected);
-        one(&SetTimingsResponse::default())
+        single_response(&SetTimingsResponse::default())
     })
     .await;
     let line = "cluster set-timings --heartbeat 500ms --failover-after 90s";
@@ -228,16 +231,16 @@ async fn every_change_carries_a_request_id() {
 #[tokio::test]
 async fn a_change_that_somebody_was_faster_with_is_looked_at_again() {
     let refused = Mutex::new(2);
-    let fake = Fake::answering(move |call, _| match call {
+    let fake = FakeServer::with_responses(move |call, _| match call {
         "UpdateVm" => {
             let mut left = refused.lock().unwrap();
             if *left > 0 {
                 *left -= 1;
                 return Err(Status::aborted("it is generation 5"));
             }
-            one(&web())
+            single_response(&web())
         }
-        _ => one(&web()),
+        _ => single_response(&web()),
     })
     .await;
     assert_eq!(
@@ -258,9 +261,9 @@ async fn a_change_that_somebody_was_faster_with_is_looked_at_again() {
 
 #[tokio::test]
 async fn an_operation_is_followed_at_another_server_when_the_first_is_lost() {
-    let losing = Fake::answering(|call, _| match call {
+    let losing = FakeServer::with_responses(|call, _| match call {
         "WatchOperation" => Err(Status::unavailable("going down")),
-        _ => one(&op(operation::State::Running, None)),
+        _ => single_response(&op(operation::State::Running, None)),
     })
     .await;
     let good = ending(operation::State::Done, None).await;
@@ -271,9 +274,9 @@ async fn an_operation_is_followed_at_another_server_when_the_first_is_lost() {
 
 #[tokio::test]
 async fn whoever_stops_waiting_is_told_that_it_goes_on() {
-    let fake = Fake::answering(|call, _| match call {
+    let fake = FakeServer::with_responses(|call, _| match call {
         "WatchOperation" => Ok(Vec::new()),
-        _ => one(&op(operation::State::Running, None)),
+        _ => single_response(&op(operation::State::Running, None)),
     })
     .await;
     assert_eq!(
@@ -303,7 +306,7 @@ fn whoever_looks_for_a_command_of_the_server_is_told_where_it_is() {
         ("plasmavmc recovery", "unrecognized subcommand"),
     ] {
         let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
-        let error = parse(&words).unwrap_err().to_string();
+        let error = parse_command_line(&words).unwrap_err().to_string();
         assert!(error.contains(says), "{error}");
     }
 }
@@ -311,7 +314,7 @@ fn whoever_looks_for_a_command_of_the_server_is_told_where_it_is() {
 #[tokio::test]
 async fn what_a_guest_said_before_its_reboot_does_not_count_afterwards() {
     let looks = Mutex::new(0);
-    let fake = Fake::answering(move |call, _| match call {
+    let fake = FakeServer::with_responses(move |call, _| match call {
         "GetVm" => {
             let mut looks = looks.lock().unwrap();
             *looks += 1;
@@ -320,10 +323,10 @@ async fn what_a_guest_said_before_its_reboot_does_not_count_afterwards() {
             // The first time, the cluster has not heard of the reboot yet.
             let agent = if *looks == 2 { "not_responding" } else { "responding" };
             web.agent = agent.to_owned();
-            one(&web)
+            single_response(&web)
         }
-        "CheckGuest" => one(&GuestHealth::default()),
-        _ => one(&op(operation::State::Done, None)),
+        "CheckGuest" => single_response(&GuestHealth::default()),
+        _ => single_response(&op(operation::State::Done, None)),
     })
     .await;
     assert_eq!(
@@ -336,7 +339,7 @@ async fn what_a_guest_said_before_its_reboot_does_not_count_afterwards() {
 #[tokio::test]
 async fn a_disk_that_the_guest_keeps_is_not_reported_as_removed() {
     let check = async |condition: &'static str, observed_generation, exit| {
-        let fake = Fake::answering(move |_, _| {
+        let fake = FakeServer::with_responses(move |_, _| {
             let mut web = web();
             let names = ["disk0", "disk1"].map(str::to_owned);
             let disks = names.map(|name| Disk {
@@ -350,7 +353,7 @@ async fn a_disk_that_the_guest_keeps_is_not_reported_as_removed() {
                 name: condition.to_owned(),
                 text: "removing disk disk1 failed".to_owned(),
             }];
-            one(&web)
+            single_response(&web)
         })
         .await;
         let line = "vm update web --remove disk1 --timeout 1s";
@@ -375,7 +378,7 @@ async fn the_file_of_an_image_arrives_whole() {
     let (_dir, path, content) = image_file();
     let received: Arc<Mutex<Vec<ImportImageRequest>>> = Arc::default();
     let noted = Arc::clone(&received);
-    let fake = Fake::streaming(move |mut requests| {
+    let fake = FakeServer::with_stream_handler(move |mut requests| {
         let noted = Arc::clone(&noted);
         let answer = async move {
             while let Some(request) = requests.message().await? {
@@ -403,7 +406,7 @@ async fn the_file_of_an_image_arrives_whole() {
 #[tokio::test]
 async fn a_file_that_the_server_refuses_is_not_sent_to_its_end() {
     let (_dir, path, _) = image_file();
-    let fake = Fake::answering(|_, _| Err(Status::failed_precondition("the pool is on another host"))).await;
+    let fake = FakeServer::with_responses(|_, _| Err(Status::failed_precondition("the pool is on another host"))).await;
     let line = format!("image import {path}");
     assert_eq!(plasmavmc(&fake.address, &line).await, ExitKind::Refused);
 }

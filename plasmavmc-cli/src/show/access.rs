@@ -48,7 +48,7 @@ pub fn users_table(users: &[User], colours: bool) -> String {
             at => format_timestamp(at),
         })
         .column("VMS", |user| limits_text(user.only.as_ref()))
-        .render_or(colours, "")
+        .render_or_placeholder(colours, "")
 }
 
 #[cfg(test)]

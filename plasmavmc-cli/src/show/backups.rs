@@ -13,9 +13,9 @@ pub fn short_id(id: &str) -> &str {
     id.get(..8).unwrap_or(id)
 }
 
-fn consistency(word: &str) -> Cell {
+fn consistency_cell(word: &str) -> Cell {
     match word {
-        "crash" => Cell::styled("crash-consistent", CellStyle::Warning),
+        "crash" => Cell::to_styled_cell("crash-consistent", CellStyle::Warning),
         "frozen" => "consistent".to_owned().into(),
         "off" => "VM was off".to_owned().into(),
         other => other.to_owned().into(),
@@ -27,13 +27,13 @@ pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> St
         .column("NAME", |snapshot| &snapshot.name)
         .column("CREATED", |snapshot| format_timestamp(snapshot.created_at_ms))
         .column("AGE", |snapshot| Cell::number(age(now_ms, snapshot.created_at_ms)))
-        .column("CONSISTENCY", |snapshot| consistency(&snapshot.consistency))
+        .column("CONSISTENCY", |snapshot| consistency_cell(&snapshot.consistency))
         .column("HOSTS", |snapshot| match snapshot.hosts.as_slice() {
-            [] => Cell::styled("none reachable", CellStyle::Bad),
+            [] => Cell::to_styled_cell("none reachable", CellStyle::Bad),
             hosts => hosts.join(",").into(),
         })
         .column("DESCRIPTION", |snapshot| &snapshot.description)
-        .render_or(colours, "no snapshots; create one with 'plasmavmc vm snapshot create'")
+        .render_or_placeholder(colours, "no snapshots; create one with 'plasmavmc vm snapshot create'")
 }
 
 pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String {
@@ -46,16 +46,16 @@ pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String
         })
         .column("CREATED", |backup| format_timestamp(backup.created_at_ms))
         .column("AGE", |backup| Cell::number(age(now_ms, backup.created_at_ms)))
-        .column("CONSISTENCY", |backup| consistency(&backup.consistency))
+        .column("CONSISTENCY", |backup| consistency_cell(&backup.consistency))
         .column("PLAN", |backup| &backup.plan)
         .column("DATA", |backup| Cell::number(format_bytes(backup.data_bytes)))
         .column("ADDED", |backup| Cell::number(format_bytes(backup.added_bytes)))
-        .render_or(colours, "no backups; create one with 'plasmavmc backup create'")
+        .render_or_placeholder(colours, "no backups; create one with 'plasmavmc backup create'")
 }
 
 pub fn backup_states_table(states: &[BackupState], colours: bool, now_ms: u64) -> String {
     let ago = |at_ms| match at_ms {
-        0 => Cell::styled("none", CellStyle::Warning),
+        0 => Cell::to_styled_cell("none", CellStyle::Warning),
         at_ms => format!("{} old", age(now_ms, at_ms)).into(),
     };
     Table::new(states)
@@ -64,8 +64,8 @@ pub fn backup_states_table(states: &[BackupState], colours: bool, now_ms: u64) -
         .column("PLAN", |state| &state.plan)
         .column("LAST BACKUP", |state| ago(state.last_at_ms))
         .column("RESTORE-TESTED", |state| ago(state.booted_at_ms))
-        .column("PROBLEM", |state| Cell::styled(&state.problem, CellStyle::Bad))
-        .render_or(colours, "no VM has disks")
+        .column("PROBLEM", |state| Cell::to_styled_cell(&state.problem, CellStyle::Bad))
+        .render_or_placeholder(colours, "no VM has disks")
 }
 
 pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
@@ -74,11 +74,13 @@ pub fn targets_table(targets: &[BackupTarget], colours: bool) -> String {
         .column("REPOSITORY", |target| &target.url)
         .column("MODE", |target| if target.is_append_only { "append-only" } else { "" })
         .column("KEY SAVED", |target| match target.is_key_confirmed {
-            true => Cell::styled("confirmed", CellStyle::Good),
-            false => Cell::styled("not confirmed", CellStyle::Bad),
+            true => Cell::to_styled_cell("confirmed", CellStyle::Good),
+            false => Cell::to_styled_cell("not confirmed", CellStyle::Bad),
         })
-        .column("PROBLEM", |target| Cell::styled(&target.problem, CellStyle::Bad))
-        .render_or(colours, "no backup targets; add one with 'plasmavmc backup target add'")
+        .column("PROBLEM", |target| {
+            Cell::to_styled_cell(&target.problem, CellStyle::Bad)
+        })
+        .render_or_placeholder(colours, "no backup targets; add one with 'plasmavmc backup target add'")
 }
 
 pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
@@ -115,7 +117,7 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
             0 => "never".to_owned(),
             seconds => time(seconds),
         })
-        .render_or(colours, "no backup plans; create one with 'plasmavmc backup plan set'")
+        .render_or_placeholder(colours, "no backup plans; create one with 'plasmavmc backup plan set'")
 }
 
 pub(super) fn coverage_text(backups: BackupCoverage, now_ms: u64) -> String {

@@ -9,8 +9,8 @@ use super::table::{Cell, CellStyle, Table};
 
 pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
     let mut detail = DetailView::default();
-    detail.line("failover", failover_text(status));
-    detail.line("cluster", &status.cluster_id);
+    detail.add_line("failover", failover_text(status));
+    detail.add_line("cluster", &status.cluster_id);
     let quorum = if status.has_quorum {
         "yes"
     } else {
@@ -22,36 +22,36 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         status.leader.as_str()
     };
     detail
-        .line("quorum", quorum)
-        .line("leader", format!("{leader} (term {})", status.term));
+        .add_line("quorum", quorum)
+        .add_line("leader", format!("{leader} (term {})", status.term));
     // Without a quorum, no heartbeats arrive, and a server that has just started knows nothing yet.
     let counted = |count: u32, all: u32, word: &str| match (status.has_quorum, all) {
         (true, _) => format!("{count} of {all} {word}"),
         (false, 0) => "unknown without a quorum".to_owned(),
         (false, _) => format!("unknown without a quorum; last known total: {all}"),
     };
-    detail.line("hosts", counted(status.hosts_online, status.hosts, "online"));
+    detail.add_line("hosts", counted(status.hosts_online, status.hosts, "online"));
     if status.witnesses > 0 {
-        detail.line("witnesses", status.witnesses.to_string());
+        detail.add_line("witnesses", status.witnesses.to_string());
     }
-    detail.line("vms", counted(status.vms_running, status.vms, "running"));
-    detail.line("revision", status.revision.to_string());
+    detail.add_line("vms", counted(status.vms_running, status.vms, "running"));
+    detail.add_line("revision", status.revision.to_string());
     if status.commit_latency_ms > 0.0 {
         let latency = format!("{:.1} ms", status.commit_latency_ms);
         let of_lease = match status.freeze_after_ms {
             0 => String::new(),
             lease_ms => format!(" (lease duration: {})", format_duration_ms(lease_ms)),
         };
-        detail.line("commit latency", latency + &of_lease);
+        detail.add_line("commit latency", latency + &of_lease);
     }
     timings_lines(&mut detail, status);
     protection_lines(&mut detail, status);
     if let Some(backups) = status.backups.filter(|backups| backups.vms > 0) {
-        detail.line("backups", super::backups::coverage_text(backups, super::now_ms()));
+        detail.add_line("backups", super::backups::coverage_text(backups, super::now_ms()));
     }
     detail
-        .line("reported by", &status.answered_by)
-        .line("version", &status.version);
+        .add_line("reported by", &status.answered_by)
+        .add_line("version", &status.version);
     detail.lines("warnings", status.warnings.iter());
     if status.members.is_empty() {
         return detail.render();
@@ -82,11 +82,11 @@ pub fn host_loss_table(fates: &[VmFate], colours: bool) -> String {
     Table::new(fates)
         .column("VM", |fate| &fate.vm)
         .column("WOULD RUN ON", |fate| match fate.host.as_str() {
-            "" => Cell::styled("nowhere", CellStyle::Bad),
-            host => Cell::styled(host, CellStyle::Good),
+            "" => Cell::to_styled_cell("nowhere", CellStyle::Bad),
+            host => Cell::to_styled_cell(host, CellStyle::Good),
         })
         .column("OUTCOME", |fate| &fate.text)
-        .render_or(colours, "no VMs would be affected")
+        .render_or_placeholder(colours, "no VMs would be affected")
 }
 
 /// The failover timings, and the hosts whose heartbeats report different ones.
@@ -95,7 +95,7 @@ fn timings_lines(detail: &mut DetailView, status: &ClusterStatus) {
     if status.heartbeat_ms > 0 {
         let [heartbeat, freeze, failover] =
             [status.heartbeat_ms, status.freeze_after_ms, status.failover_after_ms].map(format_duration_ms);
-        detail.line(
+        detail.add_line(
             "timings",
             format!("heartbeat {heartbeat}, freeze after {freeze}, failover after {failover}"),
         );
@@ -120,7 +120,7 @@ pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
         .column("OLD", |&(_, old, _)| format_duration_ms(old))
         .column("NEW", |&(_, old, new)| {
             let style = if old == new { CellStyle::Plain } else { CellStyle::Good };
-            Cell::styled(format_duration_ms(new), style)
+            Cell::to_styled_cell(format_duration_ms(new), style)
         })
         .render(colours)
 }
@@ -154,12 +154,12 @@ pub fn members_table(members: &[ClusterMember], colours: bool) -> String {
         .column("MEMBER", |member| Cell::number(member.id))
         .column("NAME", |member| &member.name)
         .column("ROLE", |member| match member.role == "leader" {
-            true => Cell::styled(role_text(member), CellStyle::Good),
-            false => Cell::styled(role_text(member), CellStyle::Plain),
+            true => Cell::to_styled_cell(role_text(member), CellStyle::Good),
+            false => Cell::to_styled_cell(role_text(member), CellStyle::Plain),
         })
         .column("REACHABLE", |member| match member.is_reachable {
-            true => Cell::styled("yes", CellStyle::Plain),
-            false => Cell::styled("no", CellStyle::Bad),
+            true => Cell::to_styled_cell("yes", CellStyle::Plain),
+            false => Cell::to_styled_cell("no", CellStyle::Bad),
         })
         .column("ADDRESS", |member| &member.address)
         .render(colours)

@@ -1,6 +1,6 @@
 //! Details of one object, one line per property.
 
-use super::table::printable;
+use super::table::printable_text;
 use crate::fields::{Node, describe_value};
 
 /// Names on the left, values aligned on the right.
@@ -11,8 +11,8 @@ pub struct DetailView {
 
 impl DetailView {
     /// Adds a line, unless the value is empty.
-    pub fn line(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
-        let value = printable(&value.into());
+    pub fn add_line(&mut self, name: &str, value: impl Into<String>) -> &mut Self {
+        let value = printable_text(&value.into());
         if !value.is_empty() {
             self.lines.push((name.to_owned(), value));
         }
@@ -21,7 +21,7 @@ impl DetailView {
 
     pub fn lines<T: Into<String>>(&mut self, name: &str, values: impl IntoIterator<Item = T>) -> &mut Self {
         for (index, value) in values.into_iter().enumerate() {
-            self.line(if index == 0 { name } else { "" }, value);
+            self.add_line(if index == 0 { name } else { "" }, value);
         }
         self
     }

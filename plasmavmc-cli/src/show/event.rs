@@ -3,7 +3,7 @@
 use plasmavmc_proto::api::Event;
 
 use super::format_timestamp;
-use super::table::printable;
+use super::table::printable_text;
 
 /// Time, kind, subject and message.
 pub fn event_line(event: &Event) -> String {
@@ -16,5 +16,5 @@ pub fn event_line(event: &Event) -> String {
         about.join("@"),
         event.text
     );
-    printable(line.trim_end())
+    printable_text(line.trim_end())
 }

@@ -5,7 +5,7 @@ use plasmavmc_proto::api::{GuestHealth, GuestInfo, GuestPart};
 
 use super::detail::DetailView;
 use super::images::format_bytes;
-use super::table::{Cell, CellStyle, Table, printable};
+use super::table::{Cell, CellStyle, Table, printable_text};
 use super::{age, format_duration_ms};
 
 /// A larger clock offset is reported.
@@ -16,9 +16,9 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     let table = Table::new(&health.parts)
         .column("PART", |part| &part.name)
         .column("STATE", |part| match part.state() {
-            State::Ok => Cell::styled("ok", CellStyle::Good),
-            State::Broken => Cell::styled("broken", CellStyle::Bad),
-            State::Unknown | State::Unspecified => Cell::styled("unknown", CellStyle::Warning),
+            State::Ok => Cell::to_styled_cell("ok", CellStyle::Good),
+            State::Broken => Cell::to_styled_cell("broken", CellStyle::Bad),
+            State::Unknown | State::Unspecified => Cell::to_styled_cell("unknown", CellStyle::Warning),
         })
         .column("PROBLEM", |part| &part.problem);
     let mut lines = vec![table.render(colours)];
@@ -26,7 +26,7 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
     let last_response = last_response_text(health, now_ms);
     lines.push(match health.boot_id.as_str() {
         "" => format!("last response: {last_response}"),
-        boot => format!("last response: {last_response}, boot {}", printable(boot)),
+        boot => format!("last response: {last_response}, boot {}", printable_text(boot)),
     });
     lines.join("\n")
 }
@@ -35,7 +35,7 @@ pub fn health_text(health: &GuestHealth, colours: bool, now_ms: u64) -> String {
 fn remedies(parts: &[GuestPart]) -> Vec<String> {
     let mut lines = Vec::new();
     for part in parts.iter().filter(|part| !part.remedy.is_empty()) {
-        let remedy = printable(&part.remedy);
+        let remedy = printable_text(&part.remedy);
         if !lines.iter().any(|line: &String| line.ends_with(&remedy)) {
             lines.push(format!("  -> {}: {remedy}", part.name));
         }
@@ -77,11 +77,11 @@ pub fn channel_text(health: &GuestHealth, now_ms: u64) -> String {
     };
     let mut detail = DetailView::default();
     detail
-        .line("server to QEMU", qemu)
-        .line("port in the guest", port)
-        .line("agent", agent)
-        .line("last response", last_response_text(health, now_ms))
-        .line("queue", queue);
+        .add_line("server to QEMU", qemu)
+        .add_line("port in the guest", port)
+        .add_line("agent", agent)
+        .add_line("last response", last_response_text(health, now_ms))
+        .add_line("queue", queue);
     let mut parts = health.parts.clone();
     parts.retain(|part| matches!(part.name.as_str(), "port" | "agent"));
     let mut lines = vec![detail.render()];
@@ -113,16 +113,16 @@ pub fn info_text(info: &GuestInfo) -> String {
     });
     let mut detail = DetailView::default();
     detail
-        .line("name", info.hostname.as_str())
-        .line("system", info.os.as_str())
-        .line("kernel", info.kernel.as_str())
-        .line("uptime", format_duration_ms(info.uptime_s.saturating_mul(1000)))
-        .line("boot", info.boot_id.as_str())
-        .line("clock", clock)
-        .line("guest agent", info.agent_version.as_str())
+        .add_line("name", info.hostname.as_str())
+        .add_line("system", info.os.as_str())
+        .add_line("kernel", info.kernel.as_str())
+        .add_line("uptime", format_duration_ms(info.uptime_s.saturating_mul(1000)))
+        .add_line("boot", info.boot_id.as_str())
+        .add_line("clock", clock)
+        .add_line("guest agent", info.agent_version.as_str())
         .lines("file systems", file_systems)
         .lines("network", interfaces)
-        .line("logged in", info.users.join(", "));
+        .add_line("logged in", info.users.join(", "));
     detail.render()
 }
 

@@ -9,25 +9,25 @@ use crate::parse::format_size_mb;
 
 fn state_cell(host: &Host) -> Cell {
     match host.state() {
-        host::State::Unspecified => Cell::styled("unspecified", CellStyle::Plain),
-        host::State::Alive => Cell::styled("online", CellStyle::Good),
-        host::State::Silent => Cell::styled(
+        host::State::Unspecified => Cell::to_styled_cell("unspecified", CellStyle::Plain),
+        host::State::Alive => Cell::to_styled_cell("online", CellStyle::Good),
+        host::State::Silent => Cell::to_styled_cell(
             format!("unreachable ({})", format_duration_ms(host.heartbeat_age_ms)),
             CellStyle::Bad,
         ),
-        host::State::New => Cell::styled("new", CellStyle::Faint),
-        host::State::Fenced => Cell::styled("fenced", CellStyle::Bad),
-        host::State::Witness => Cell::styled("witness", CellStyle::Plain),
+        host::State::New => Cell::to_styled_cell("new", CellStyle::Faint),
+        host::State::Fenced => Cell::to_styled_cell("fenced", CellStyle::Bad),
+        host::State::Witness => Cell::to_styled_cell("witness", CellStyle::Plain),
     }
 }
 
 fn mode_cell(host: &Host) -> Cell {
     match host.mode() {
-        host::Mode::Unspecified => Cell::styled("unspecified", CellStyle::Plain),
-        host::Mode::Active => Cell::styled("active", CellStyle::Plain),
-        host::Mode::Draining => Cell::styled("draining", CellStyle::Warning),
-        host::Mode::Maintenance => Cell::styled("maintenance", CellStyle::Warning),
-        host::Mode::ShuttingDown => Cell::styled("shutting down", CellStyle::Warning),
+        host::Mode::Unspecified => Cell::to_styled_cell("unspecified", CellStyle::Plain),
+        host::Mode::Active => Cell::to_styled_cell("active", CellStyle::Plain),
+        host::Mode::Draining => Cell::to_styled_cell("draining", CellStyle::Warning),
+        host::Mode::Maintenance => Cell::to_styled_cell("maintenance", CellStyle::Warning),
+        host::Mode::ShuttingDown => Cell::to_styled_cell("shutting down", CellStyle::Warning),
     }
 }
 
@@ -111,9 +111,11 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
                 None => host.clone(),
             });
             match (network.hosts.as_slice(), network.bridge.as_str()) {
-                ([], "") => Cell::styled("none", CellStyle::Warning),
-                ([], _) if network.vlan != 0 => Cell::styled("none (no network card for the VLAN)", CellStyle::Warning),
-                ([], _) => Cell::styled("none (bridge not found)", CellStyle::Warning),
+                ([], "") => Cell::to_styled_cell("none", CellStyle::Warning),
+                ([], _) if network.vlan != 0 => {
+                    Cell::to_styled_cell("none (no network card for the VLAN)", CellStyle::Warning)
+                }
+                ([], _) => Cell::to_styled_cell("none (bridge not found)", CellStyle::Warning),
                 _ => hosts.collect::<Vec<_>>().join(",").into(),
             }
         })
@@ -130,33 +132,33 @@ pub(super) fn format_space_mb(mb: u64) -> String {
 
 pub fn host_text(host: &Host) -> String {
     let mut detail = DetailView::default();
-    detail.line("name", &host.name).line("id", &host.id);
-    detail.line("state", state_cell(host).text);
-    detail.line("mode", mode_cell(host).text);
+    detail.add_line("name", &host.name).add_line("id", &host.id);
+    detail.add_line("state", state_cell(host).text);
+    detail.add_line("mode", mode_cell(host).text);
     if host.state() == host::State::Witness {
-        detail.line("addresses", host.addresses.join(", "));
+        detail.add_line("addresses", host.addresses.join(", "));
         return detail.render();
     }
-    detail.line(
+    detail.add_line(
         "last seen",
         format!("{} ago", format_duration_ms(host.heartbeat_age_ms)),
     );
     detail
-        .line("addresses", host.addresses.join(", "))
-        .line("epoch", host.epoch.to_string());
-    detail.line("vms", host.vms.to_string());
-    detail.line("vcpus", format!("{} of {} allocated", host.vcpus_used, host.vcpus));
+        .add_line("addresses", host.addresses.join(", "))
+        .add_line("epoch", host.epoch.to_string());
+    detail.add_line("vms", host.vms.to_string());
+    detail.add_line("vcpus", format!("{} of {} allocated", host.vcpus_used, host.vcpus));
     let (used, all) = (format_size_mb(host.memory_used_mb), format_size_mb(host.memory_mb));
-    detail.line("memory", format!("{used} of {all} allocated"));
+    detail.add_line("memory", format!("{used} of {all} allocated"));
     detail
-        .line("pools", host.pools.join(", "))
-        .line("shared pools", host.shared_pools.join(", "))
-        .line("bridges", host.bridges.join(", "))
-        .line("networks", host.networks.join(", "));
+        .add_line("pools", host.pools.join(", "))
+        .add_line("shared pools", host.shared_pools.join(", "))
+        .add_line("bridges", host.bridges.join(", "))
+        .add_line("networks", host.networks.join(", "));
     detail
-        .line("accelerator", &host.accelerator)
-        .line("common cpu", &host.cpu_model)
-        .line("version", &host.version);
+        .add_line("accelerator", &host.accelerator)
+        .add_line("common cpu", &host.cpu_model)
+        .add_line("version", &host.version);
     let leaving = host.leaving.iter().map(|vm: &LeavingVm| match vm.state() {
         leaving_vm::State::Stays => vm.text.clone(),
         leaving_vm::State::Migrates => format!("VM {} is migrating: {}", vm.vm, vm.text),

@@ -16,7 +16,7 @@ pub fn images_table(images: &[Image], colours: bool, now_ms: u64) -> String {
         .column("VMS", |image| Cell::number(image.vms.len()))
         .column("AGE", |image| age(now_ms, image.created_at_ms))
         .column("SOURCE", |image| &image.source)
-        .render_or(colours, "")
+        .render_or_placeholder(colours, "")
 }
 
 pub fn catalogue_table(offers: &[Offer], colours: bool) -> String {

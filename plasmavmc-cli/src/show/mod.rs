@@ -25,7 +25,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anstream::{AutoStream, ColorChoice};
 use serde::Serialize;
 
-use crate::args::{Form, Global};
+use crate::args::{GlobalArgs, OutputFormat};
 use crate::failure::Failure;
 use crate::fields::{ApiMessage, Node, to_node};
 
@@ -38,7 +38,7 @@ pub use guests::{agent_is_ok, channel_text, health_text, info_text};
 pub use host::{host_text, hosts_table, moves_table, networks_table, pools_table};
 pub use images::{catalogue_table, images_table};
 pub use operations::{item_line, operation_text, operations_table};
-pub use table::{Cell, CellStyle, Table, printable};
+pub use table::{Cell, CellStyle, Table, printable_text};
 pub use usage::usage_text;
 pub use vms::{explain_text, private_addresses, state_name, vm_line, vm_text, vms_table};
 pub use volume::volumes_table;
@@ -46,7 +46,7 @@ pub use volume::volumes_table;
 /// The output settings of this command.
 #[derive(Debug, Clone, Copy)]
 pub struct Printer {
-    pub format: Form,
+    pub format: OutputFormat,
     pub quiet: bool,
     pub colours: bool,
     /// Standard error is a terminal, so a line can be updated in place.
@@ -55,7 +55,7 @@ pub struct Printer {
 }
 
 impl Printer {
-    pub fn new(global: &Global) -> Self {
+    pub fn new(global: &GlobalArgs) -> Self {
         Self {
             format: global.output,
             quiet: global.quiet,
@@ -67,18 +67,18 @@ impl Printer {
 
     /// Whether notes and progress are printed. They are for people.
     pub fn shows_notes(&self) -> bool {
-        !self.quiet && self.format == Form::Table
+        !self.quiet && self.format == OutputFormat::Table
     }
 
     /// Whether `--quiet` reduces the result to ids. JSON and YAML are always complete.
-    pub fn is_terse(&self) -> bool {
-        self.quiet && self.format == Form::Table
+    pub fn prints_only_ids(&self) -> bool {
+        self.quiet && self.format == OutputFormat::Table
     }
 
     /// Prints one message: as text for people, otherwise in full.
-    pub fn print_one<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
+    pub fn print_message<M: ApiMessage>(&self, message: &M, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
-            Form::Table => print(&text()),
+            OutputFormat::Table => print(&text()),
             form => print(&serialize(form, &to_node(message))),
         }
     }
@@ -86,7 +86,7 @@ impl Printer {
     /// Prints a list of messages.
     pub fn print_list<M: ApiMessage>(&self, messages: &[M], text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
-            Form::Table => print(&text()),
+            OutputFormat::Table => print(&text()),
             form => print(&serialize(form, &messages.iter().map(to_node).collect::<Node>())),
         }
     }
@@ -94,16 +94,16 @@ impl Printer {
     /// Prints one message of an endless stream: as one line, or as a YAML document of its own.
     pub fn print_streamed(&self, node: impl FnOnce() -> Node, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
-            Form::Table => print(&text()),
-            Form::Json => print(&serde_json::to_string(&node()).unwrap_or_default()),
-            Form::Yaml => print(&format!("---\n{}", serialize(Form::Yaml, &node()))),
+            OutputFormat::Table => print(&text()),
+            OutputFormat::Json => print(&serde_json::to_string(&node()).unwrap_or_default()),
+            OutputFormat::Yaml => print(&format!("---\n{}", serialize(OutputFormat::Yaml, &node()))),
         }
     }
 
     /// Prints any other value.
     pub fn print_value(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
         match self.format {
-            Form::Table => print(&text()),
+            OutputFormat::Table => print(&text()),
             form => print(&serialize(form, value)),
         }
     }
@@ -118,21 +118,21 @@ impl Printer {
 
     pub fn print_error(&self, failure: &Failure) {
         let text = match self.format {
-            Form::Table => failure.to_text(),
-            Form::Json | Form::Yaml => failure.to_json().to_string(),
+            OutputFormat::Table => failure.to_text(),
+            OutputFormat::Json | OutputFormat::Yaml => failure.to_json().to_string(),
         };
         let _ = writeln!(io::stderr(), "{text}");
     }
 }
 
-fn serialize(form: Form, value: &impl Serialize) -> String {
+fn serialize(form: OutputFormat, value: &impl Serialize) -> String {
     // Plain values have a JSON and a YAML form.
     match form {
-        Form::Yaml => serde_yaml_ng::to_string(value)
+        OutputFormat::Yaml => serde_yaml_ng::to_string(value)
             .unwrap_or_default()
             .trim_end()
             .to_owned(),
-        Form::Table | Form::Json => {
+        OutputFormat::Table | OutputFormat::Json => {
             // JSON allows the control characters from U+007F on as they are, and terminals act on them.
             let json = serde_json::to_string_pretty(value).unwrap_or_default();
             ('\u{7f}'..='\u{9f}').fold(json, |json, c| json.replace(c, &format!("\\u{:04x}", u32::from(c))))

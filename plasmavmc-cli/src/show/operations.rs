@@ -8,7 +8,7 @@ use super::detail::DetailView;
 use super::images::format_bytes;
 use super::table::{Cell, CellStyle, Table};
 use super::{age, format_duration_ms, format_timestamp};
-use crate::failure::{subject_of, with_reason};
+use crate::failure::{operation_subject, with_reason};
 
 fn state_text(state: State) -> (&'static str, CellStyle) {
     match state {
@@ -64,10 +64,10 @@ pub fn operations_table(operations: &[Operation], colours: bool, now_ms: u64) ->
     Table::new(operations)
         .column("ID", |operation| &operation.id)
         .column("KIND", |operation| &operation.kind)
-        .column("NAME", subject_of)
+        .column("NAME", operation_subject)
         .column("STATE", |operation| {
             let (text, style) = state_text(operation.state());
-            Cell::styled(text, style)
+            Cell::to_styled_cell(text, style)
         })
         .column("HOST", |operation| &operation.host)
         .column("AGE", |operation| age(now_ms, operation.created_at_ms))
@@ -84,29 +84,31 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
         false => "image",
     };
     detail
-        .line("id", &operation.id)
-        .line("kind", &operation.kind)
-        .line(about, subject_of(operation));
+        .add_line("id", &operation.id)
+        .add_line("kind", &operation.kind)
+        .add_line(about, operation_subject(operation));
     let parameters = operation.parameters.iter();
     detail.lines("parameters", parameters.map(|(name, value)| format!("{name}: {value}")));
     detail
-        .line("state", state_text(operation.state()).0)
-        .line("step", step_text(operation));
+        .add_line("state", state_text(operation.state()).0)
+        .add_line("step", step_text(operation));
     if let Some(error) = &operation.error {
-        detail.line("error", &error.message).line("reason", &error.reason);
+        detail
+            .add_line("error", &error.message)
+            .add_line("reason", &error.reason);
     }
     detail
-        .line("host", &operation.host)
-        .line("requested by", &operation.requested_by);
-    detail.line("created", timestamp_with_age(now_ms, operation.created_at_ms));
+        .add_line("host", &operation.host)
+        .add_line("requested by", &operation.requested_by);
+    detail.add_line("created", timestamp_with_age(now_ms, operation.created_at_ms));
     detail.lines("items", operation.items.iter().map(item_line));
     let steps = operation.steps.iter();
     detail.lines("steps", steps.map(|step| step_line(step, operation.created_at_ms)));
     detail
-        .line("updated", format_timestamp(operation.updated_at_ms))
-        .line("deadline", format_timestamp(operation.deadline_ms));
+        .add_line("updated", format_timestamp(operation.updated_at_ms))
+        .add_line("deadline", format_timestamp(operation.deadline_ms));
     if operation.cancel_requested {
-        detail.line("cancel", "requested");
+        detail.add_line("cancel", "requested");
     }
     detail.render()
 }

@@ -21,7 +21,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    pub fn styled(text: impl Into<String>, style: CellStyle) -> Self {
+    pub fn to_styled_cell(text: impl Into<String>, style: CellStyle) -> Self {
         Self {
             text: text.into(),
             style,
@@ -41,7 +41,7 @@ impl Cell {
 
 impl<T: Into<String>> From<T> for Cell {
     fn from(text: T) -> Self {
-        Cell::styled(text, CellStyle::Plain)
+        Cell::to_styled_cell(text, CellStyle::Plain)
     }
 }
 
@@ -69,7 +69,7 @@ impl<'a, T> Table<'a, T> {
     }
 
     /// Returns `empty` if there are no rows.
-    pub fn render_or(&self, colours: bool, empty: &str) -> String {
+    pub fn render_or_placeholder(&self, colours: bool, empty: &str) -> String {
         match self.rows.is_empty() {
             true => empty.to_owned(),
             false => self.render(colours),
@@ -89,7 +89,7 @@ impl<'a, T> Table<'a, T> {
         let heading = |text: &&str| comfy_table::Cell::new(text).add_attribute(Attribute::Bold);
         table.set_header(self.headings.iter().map(heading));
         for row in &self.rows {
-            table.add_row(row.iter().map(styled));
+            table.add_row(row.iter().map(to_styled_cell));
         }
         for column in table.column_iter_mut() {
             column.set_padding((0, 2));
@@ -102,12 +102,12 @@ impl<'a, T> Table<'a, T> {
     }
 }
 
-fn styled(cell: &Cell) -> comfy_table::Cell {
+fn to_styled_cell(cell: &Cell) -> comfy_table::Cell {
     // `awk` would skip an empty value, and names from guests or disks must not move the cursor.
     let text = if cell.text.is_empty() {
         "-".to_owned()
     } else {
-        printable(&cell.text)
+        printable_text(&cell.text)
     };
     let styled = comfy_table::Cell::new(text);
     let styled = match cell.style {
@@ -125,6 +125,6 @@ fn styled(cell: &Cell) -> comfy_table::Cell {
 }
 
 /// On one line, without control characters.
-pub fn printable(text: &str) -> String {
+pub fn printable_text(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

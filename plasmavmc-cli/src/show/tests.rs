@@ -532,12 +532,12 @@ fn json_and_yaml_of_a_list() {
     };
     let list = [to_node(&member)];
     check(
-        &serialize(Form::Json, &list),
+        &serialize(OutputFormat::Json, &list),
         "[\n  {\n    \"id\": 1,\n    \"name\": \"h1\",\n    \"address\": \"\",\n    \"role\": \"\",\n    \
          \"is_reachable\": false,\n    \"is_witness\": false\n  }\n]",
     );
     check(
-        &serialize(Form::Yaml, &list),
+        &serialize(OutputFormat::Yaml, &list),
         "- id: 1\n  name: h1\n  address: ''\n  role: ''\n  is_reachable: false\n  is_witness: false",
     );
 }

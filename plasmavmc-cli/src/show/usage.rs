@@ -46,7 +46,7 @@ pub fn usage_lines(telemetry: &Telemetry) -> Vec<String> {
 }
 
 fn cpu_line(report: &Report) -> String {
-    let (cpu, load) = (percent(report.cpu_permille.into()), report.load_percent);
+    let (cpu, load) = (format_percent(report.cpu_permille.into()), report.load_percent);
     let up = age(report.uptime_s.saturating_mul(1000).saturating_add(1), 1);
     let processes = report.processes;
     format!(
@@ -71,9 +71,15 @@ pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
     };
     let table = Table::new(&windows)
         .column("LAST", |&(name, _)| name)
-        .column("CPU", average(|period| period.cpu_permille.into(), percent))
-        .column("MEMORY", average(|period| period.memory_permille.into(), percent))
-        .column("FULLEST DISK", average(|period| period.disk_permille.into(), percent))
+        .column("CPU", average(|period| period.cpu_permille.into(), format_percent))
+        .column(
+            "MEMORY",
+            average(|period| period.memory_permille.into(), format_percent),
+        )
+        .column(
+            "FULLEST DISK",
+            average(|period| period.disk_permille.into(), format_percent),
+        )
         .column("RECEIVED/S", average(|period| period.received_bytes_per_s, format_rate))
         .column("SENT/S", average(|period| period.sent_bytes_per_s, format_rate));
     match windows.is_empty() {
@@ -82,7 +88,7 @@ pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
     }
 }
 
-fn percent(permille: u64) -> String {
+fn format_percent(permille: u64) -> String {
     format!("{}%", permille.div_ceil(10))
 }
 

@@ -6,7 +6,7 @@ use plasmavmc_proto::api::{CloudInit, ExplainVmResponse, HostVerdict, Vm, VmSpec
 use super::age::timestamp_with_age;
 use super::detail::{DetailView, format_inline};
 use super::operations::operations_table;
-use super::table::{Cell, CellStyle, Table, printable};
+use super::table::{Cell, CellStyle, Table, printable_text};
 use super::usage::usage_lines;
 use super::{age, format_duration_ms};
 use crate::fields::{Node, to_node, without_defaults};
@@ -59,7 +59,7 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
         .column("STATE", |vm| {
             let awaits_restart = vm.conditions.iter().any(|condition| condition.name == "next-start");
             let pending = if awaits_restart { " (restart pending)" } else { "" };
-            Cell::styled(state_text(vm) + pending, state_style(vm.state()))
+            Cell::to_styled_cell(state_text(vm) + pending, state_style(vm.state()))
         })
         .column("HOST", |vm| &vm.host)
         .column("ADDRESS", |vm| ipv4_addresses(vm).join(","))
@@ -76,7 +76,7 @@ pub fn vms_table(vms: &[Vm], wide: bool, colours: bool, now_ms: u64) -> String {
             })
             .column("REASON", |vm| &vm.reason);
     }
-    table.render_or(colours, "")
+    table.render_or_placeholder(colours, "")
 }
 
 /// The addresses of the VM in private networks. Others come from outside the cluster.
@@ -108,34 +108,34 @@ fn ipv4_addresses(vm: &Vm) -> Vec<&str> {
 pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
     let mut detail = DetailView::default();
     detail
-        .line("name", &vm.name)
-        .line("vmid", vm.vmid.to_string())
-        .line("id", &vm.id);
+        .add_line("name", &vm.name)
+        .add_line("vmid", vm.vmid.to_string())
+        .add_line("id", &vm.id);
     detail
-        .line("state", state_text(vm))
-        .line("reason", &vm.reason)
-        .line("host", &vm.host)
+        .add_line("state", state_text(vm))
+        .add_line("reason", &vm.reason)
+        .add_line("host", &vm.host)
         .lines(
             "replicas",
             vm.replication.iter().map(|replication| &replication.summary),
         )
         .lines("address", all_addresses(vm));
-    detail.line("desired state", if vm.power_on { "running" } else { "stopped" });
+    detail.add_line("desired state", if vm.power_on { "running" } else { "stopped" });
     detail
-        .line("agent", vm.agent.replace('_', " "))
-        .line("ready", ready_text(vm, now_ms))
-        .line("qemu", qemu_text(vm))
-        .line("last exit", &vm.last_exit);
+        .add_line("agent", vm.agent.replace('_', " "))
+        .add_line("ready", ready_text(vm, now_ms))
+        .add_line("qemu", qemu_text(vm))
+        .add_line("last exit", &vm.last_exit);
     let conditions = vm.conditions.iter().map(|it| format!("{}: {}", it.name, it.text));
     detail.lines("conditions", conditions);
     let errors = vm.cloud_init.iter().flat_map(|result| &result.errors);
     detail.lines("cloud-init errors", errors);
     detail.lines("guest", vm.telemetry.iter().flat_map(usage_lines));
-    detail.line("operation", &vm.operation);
-    detail.line("generation", vm.generation.to_string());
-    detail.line("incarnation", vm.incarnation.to_string());
+    detail.add_line("operation", &vm.operation);
+    detail.add_line("generation", vm.generation.to_string());
+    detail.add_line("incarnation", vm.incarnation.to_string());
     if vm.created_at_ms > 0 {
-        detail.line("created", timestamp_with_age(now_ms, vm.created_at_ms));
+        detail.add_line("created", timestamp_with_age(now_ms, vm.created_at_ms));
     }
     if let Some(spec) = &vm.spec {
         spec_lines(&mut detail, spec);
@@ -163,8 +163,8 @@ fn qemu_text(vm: &Vm) -> String {
 
 fn spec_lines(detail: &mut DetailView, spec: &VmSpec) {
     detail
-        .line("vcpus", spec.vcpus.to_string())
-        .line("memory", format_size_mb(spec.memory_mb))
+        .add_line("vcpus", spec.vcpus.to_string())
+        .add_line("memory", format_size_mb(spec.memory_mb))
         .lines("cloud-init", spec.cloud_init.as_ref().map(cloud_init_text));
     let Node::Mapping(fields) = without_defaults(&to_node(spec)) else {
         return;
@@ -179,7 +179,7 @@ fn spec_lines(detail: &mut DetailView, spec: &VmSpec) {
         };
         match value {
             Node::Sequence(items) => detail.lines(label, items.iter().map(format_inline)),
-            value => detail.line(label, format_inline(value)),
+            value => detail.add_line(label, format_inline(value)),
         };
     }
 }
@@ -205,7 +205,7 @@ pub fn vm_line(vm: &Vm) -> String {
     if !vm.reason.is_empty() {
         line.push_str(&format!(": {}", vm.reason));
     }
-    printable(&line)
+    printable_text(&line)
 }
 
 /// Why a VM is in its state.
@@ -246,8 +246,8 @@ fn verdicts_table(verdicts: &[HostVerdict], colours: bool) -> String {
     Table::new(verdicts)
         .column("HOST", |verdict| &verdict.host)
         .column("FITS", |verdict| match verdict.fits {
-            true => Cell::styled("yes", CellStyle::Good),
-            false => Cell::styled("no", CellStyle::Bad),
+            true => Cell::to_styled_cell("yes", CellStyle::Good),
+            false => Cell::to_styled_cell("no", CellStyle::Bad),
         })
         .column("SCORE", |verdict| match verdict.fits {
             true => Cell::number(verdict.score),

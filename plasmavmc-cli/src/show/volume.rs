@@ -10,34 +10,34 @@ use crate::parse::format_size_mb;
 pub fn volumes_table(volumes: &[PoolVolume], colours: bool, now_ms: u64) -> String {
     Table::new(volumes)
         .column("POOL", |volume| &volume.pool)
-        .column("NAME", name)
+        .column("NAME", display_name)
         .column("HOST", |volume| volume.hosts.join(","))
         .column("SIZE", |volume| match volume.size_mb {
             0 => Cell::number("-"),
             mb => Cell::number(format_size_mb(mb)),
         })
         .column("USED", |volume| Cell::number(format_bytes(volume.used_bytes)))
-        .column("VM", |volume| owner(volume, now_ms))
-        .render_or(colours, "")
+        .column("VM", |volume| owner_cell(volume, now_ms))
+        .render_or_placeholder(colours, "")
 }
 
 /// Only a volume that can be deleted needs its exact name, which contains an id.
-fn name(volume: &PoolVolume) -> &str {
+fn display_name(volume: &PoolVolume) -> &str {
     match (volume.disk.as_str(), volume.name.split_once('.')) {
         ("", _) | (_, None) => &volume.name,
         (_, Some((name, _))) => name,
     }
 }
 
-fn owner(volume: &PoolVolume, now_ms: u64) -> Cell {
+fn owner_cell(volume: &PoolVolume, now_ms: u64) -> Cell {
     let PoolVolume { vm, disk, .. } = volume;
     match (vm.as_str(), disk.as_str()) {
-        ("", _) => Cell::styled("unknown", CellStyle::Warning),
+        ("", _) => Cell::to_styled_cell("unknown", CellStyle::Warning),
         (vm, "") if volume.kept_at_ms > 0 => {
             let ago = age(now_ms, volume.kept_at_ms);
-            Cell::styled(format!("kept from {vm}, deleted {ago} ago"), CellStyle::Warning)
+            Cell::to_styled_cell(format!("kept from {vm}, deleted {ago} ago"), CellStyle::Warning)
         }
-        (vm, "") => Cell::styled(format!("removed from {vm}"), CellStyle::Warning),
+        (vm, "") => Cell::to_styled_cell(format!("removed from {vm}"), CellStyle::Warning),
         (vm, disk) => format!("{vm} ({disk})").into(),
     }
 }

@@ -22,10 +22,10 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
     };
     let operation = context.call(&action, request).await?;
     if args.wait.no_wait {
-        return progress::detach(context, &operation);
+        return progress::print_wait_hint(context, &operation);
     }
     let mut vms = Vec::new();
-    let ended = progress::wait_for(context, operation).await?;
+    let ended = progress::wait_for_operation(context, operation).await?;
     for item in ended.items.iter().filter(|item| item.action == "create") {
         vms.push(fetch_vm(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
     }

@@ -14,7 +14,7 @@ use super::inspect::fetch_vm;
 use super::milestone::wait_for_milestone;
 use super::ssh::shell_quote;
 use super::{exposed_ports, guest};
-use crate::args::{BoardArgs, CreateArgs, Form, GuestArgs, Milestone, VmPolicyArgs};
+use crate::args::{BootMilestone, CreateArgs, GuestArgs, HardwareArgs, OutputFormat, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::{DiskArg, with_flag_names};
@@ -32,12 +32,12 @@ const ROOT_DISK_FLAGS: [(&str, &str); 3] = [
 pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let (no_wait, until) = (args.wait.no_wait, args.until.until);
     // Authors of files and programs know the fields by their names in the specification.
-    let uses_flags = args.file.is_none() && context.screen.format == Form::Table;
+    let uses_flags = args.file.is_none() && context.screen.format == OutputFormat::Table;
     let has_root = args.image.is_some() || !args.isos.is_empty();
     let mut files = args.guest.ssh_keys.iter().map(Path::new);
     let private_key = files.find_map(guest::private_key_path);
     let defaults = if has_root {
-        defaults(context).await?
+        fetch_vm_defaults(context).await?
     } else {
         VmDefaults::default()
     };
@@ -47,7 +47,7 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         ..build_request(args, &defaults)?
     };
     if let Some(cloud_init) = &mut request.cloud_init {
-        guest::choose_keys(context, cloud_init).await?;
+        guest::choose_ssh_keys(context, cloud_init).await?;
     }
     let (disks, drives, ports) = (request.disks.clone(), request.cdroms.len(), request.exposed_ports.len());
     let words = |text: &str| {
@@ -63,12 +63,12 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     };
     let made = create_and_wait(context, request, (no_wait, until), private_key).await;
     made.map_err(|failure| match uses_flags {
-        true => failure.reworded(words),
+        true => failure.map_message(words),
         false => failure,
     })
 }
 
-async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
+async fn fetch_vm_defaults(context: &Context) -> Result<VmDefaults, Failure> {
     let answer = context.call("get the VM defaults", GetVmDefaultsRequest {}).await;
     let answer = match answer {
         // A server that has not been upgraded yet.
@@ -88,7 +88,7 @@ async fn defaults(context: &Context) -> Result<VmDefaults, Failure> {
 async fn create_and_wait(
     context: &Context,
     request: CreateVmRequest,
-    (no_wait, until): (bool, Option<Milestone>),
+    (no_wait, until): (bool, Option<BootMilestone>),
     private_key: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let (should_start, requested_replicas) = (!request.powered_off, request.replicas);
@@ -98,7 +98,7 @@ async fn create_and_wait(
         && !no_wait
         && let Some(operation) = find_start_operation(context, &vm).await?
     {
-        progress::wait_for(context, operation).await?;
+        progress::wait_for_operation(context, operation).await?;
         vm = fetch_vm(context, &format!("get vm {}", vm.name), &vm.id).await?;
     }
     if requested_replicas == 0 {
@@ -106,14 +106,14 @@ async fn create_and_wait(
     }
     let without_ssh = vm.spec.as_ref().and_then(ssh_blocked_hint);
     if let Some(note) = &without_ssh {
-        context.note(note);
+        context.print_note(note);
     }
     if no_wait && should_start && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
         let note = format!(
             "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with 'plasmavmc op cancel'"
         );
-        context.note(&note);
+        context.print_note(&note);
     }
     if !should_start || no_wait {
         return print_created(context, &vm);
@@ -121,7 +121,7 @@ async fn create_and_wait(
     let Some(operation) = find_start_operation(context, &vm).await? else {
         return print_created(context, &vm);
     };
-    progress::wait_for(context, operation).await?;
+    progress::wait_for_operation(context, operation).await?;
     let reached = match until {
         Some(milestone) => wait_for_milestone(context, &vm.name, milestone).await,
         None => Ok(()),
@@ -147,7 +147,7 @@ async fn create_and_wait(
             true => "log in",
             false => "log in once 'plasmavmc vm list' shows its address",
         };
-        context.note(&format!("{when}: {command}"));
+        context.print_note(&format!("{when}: {command}"));
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ async fn create_and_wait(
 fn print_replication_hint(context: &Context, vm: &Vm) {
     if vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) {
         let name = &vm.name;
-        context.note(&format!(
+        context.print_note(&format!(
             "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
              vm update {name} --replicas 1' saves space and makes writes faster"
         ));
@@ -169,7 +169,7 @@ fn print_sync_hint(context: &Context, vm: &Vm) {
         .is_some_and(|replication| replication.in_sync.len() < 2)
     {
         let name = &vm.name;
-        context.note(&format!(
+        context.print_note(&format!(
             "the disks are syncing to another host: 'plasmavmc vm get {name}' shows when the VM is protected"
         ));
     }
@@ -190,7 +190,7 @@ fn ssh_blocked_hint(spec: &VmSpec) -> Option<String> {
 }
 
 pub(super) fn print_created(context: &Context, vm: &Vm) -> Result<(), Failure> {
-    if context.screen.is_terse() {
+    if context.screen.prints_only_ids() {
         return show::print(&vm.id);
     }
     context.print(vm, || format!("{}\nid {}", vm_line(vm), vm.id))
@@ -224,19 +224,19 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
             "the VM has no name; use plasmavmc vm create NAME, or set name: in the file".to_owned(),
         ));
     }
-    set(&mut request.vcpus, args.vcpus);
-    set(&mut request.memory_mb, args.memory);
-    set(&mut request.vmid, args.vmid);
+    set_if_given(&mut request.vcpus, args.vcpus);
+    set_if_given(&mut request.memory_mb, args.memory);
+    set_if_given(&mut request.vmid, args.vmid);
     request.labels.extend(args.labels);
     request.exposed_ports.extend(args.expose);
-    set(&mut request.allowed_ports, args.allow);
+    set_if_given(&mut request.allowed_ports, args.allow);
     request.powered_off |= args.stopped;
     let (has_image, has_iso) = (args.image.is_some(), !args.isos.is_empty());
     let has_disk = !request.disks.is_empty() || !args.disks.is_empty();
     if has_image || args.size.is_some() || args.pool.is_some() || (has_iso && !has_disk) {
         // Without an image, the disk needs a size.
         let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
-        let root = DiskArg::root(args.image.unwrap_or_default(), size_mb, args.pool);
+        let root = DiskArg::root_disk(args.image.unwrap_or_default(), size_mb, args.pool);
         request.disks.insert(0, root.into_disk(&request.name, 0, None));
     }
     for disk in args.disks {
@@ -257,7 +257,7 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
     }
     if has_image || args.guest != GuestArgs::default() {
         let cloud_init = request.cloud_init.get_or_insert_with(CloudInit::default);
-        guest::apply_flags(cloud_init, args.guest)?;
+        guest::apply_cloud_init_flags(cloud_init, args.guest)?;
     }
     set_hardware(&mut request, args.board);
     set_policy(&mut request, args.policy);
@@ -304,25 +304,25 @@ pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     }
 }
 
-fn set<T>(field: &mut T, given: Option<T>) {
+fn set_if_given<T>(field: &mut T, given: Option<T>) {
     if let Some(given) = given {
         *field = given;
     }
 }
 
 /// Lists that are given replace those of the request.
-fn replace<T>(list: &mut Vec<T>, given: Vec<T>) {
+fn replace_if_given<T>(list: &mut Vec<T>, given: Vec<T>) {
     if !given.is_empty() {
         *list = given;
     }
 }
 
-pub(super) fn set_hardware(request: &mut CreateVmRequest, args: BoardArgs) {
+pub(super) fn set_hardware(request: &mut CreateVmRequest, args: HardwareArgs) {
     if let Some(kernel) = args.kernel {
         let boot = request.direct_boot.get_or_insert_with(DirectBoot::default);
         boot.kernel = kernel;
-        set(&mut boot.initrd, args.initrd);
-        set(&mut boot.cmdline, args.cmdline);
+        set_if_given(&mut boot.initrd, args.initrd);
+        set_if_given(&mut boot.cmdline, args.cmdline);
     }
     if args.secure_boot {
         request.set_firmware(Firmware::UefiSecureBoot);
@@ -330,32 +330,32 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: BoardArgs) {
         request.set_firmware(Firmware::Uefi);
     }
     request.tpm |= args.tpm;
-    set(&mut request.machine, args.machine);
+    set_if_given(&mut request.machine, args.machine);
     if args.cpu.is_some() || args.sockets.is_some() {
         let cpu = request.cpu.get_or_insert_with(Cpu::default);
-        set(&mut cpu.model, args.cpu);
-        set(&mut cpu.sockets, args.sockets);
+        set_if_given(&mut cpu.model, args.cpu);
+        set_if_given(&mut cpu.sockets, args.sockets);
     }
-    replace(&mut request.boot_order, args.boot_order);
-    set(&mut request.display, args.display.map(i32::from));
+    replace_if_given(&mut request.boot_order, args.boot_order);
+    set_if_given(&mut request.display, args.display.map(i32::from));
 }
 
 pub(super) fn set_policy(request: &mut CreateVmRequest, args: VmPolicyArgs) {
-    set(&mut request.agent, args.agent.map(i32::from));
-    set(&mut request.ha, args.ha.map(i32::from));
-    set(&mut request.replicas, args.replicas);
+    set_if_given(&mut request.agent, args.agent.map(i32::from));
+    set_if_given(&mut request.ha, args.ha.map(i32::from));
+    set_if_given(&mut request.replicas, args.replicas);
     request.priority = args.priority.or(request.priority);
     request.restart = args.restart.or(request.restart);
-    replace(&mut request.depends_on, args.depends_on);
-    set(
+    replace_if_given(&mut request.depends_on, args.depends_on);
+    set_if_given(
         &mut request.start_delay_s,
         args.start_delay
             .map(|delay| u32::try_from(delay.as_secs()).unwrap_or(u32::MAX)),
     );
-    set(&mut request.ready_when, args.ready_when.map(Some));
+    set_if_given(&mut request.ready_when, args.ready_when.map(Some));
     request.start_paused |= args.start_paused;
     request.deletion_protection |= args.deletion_protection;
-    set(&mut request.notes, args.notes);
+    set_if_given(&mut request.notes, args.notes);
     let given = Affinity {
         hosts: args.hosts,
         apart_from: args.apart_from,
@@ -366,12 +366,12 @@ pub(super) fn set_policy(request: &mut CreateVmRequest, args: VmPolicyArgs) {
     };
     if given != Affinity::default() {
         let affinity = request.affinity.get_or_insert_with(Affinity::default);
-        replace(&mut affinity.hosts, given.hosts);
-        replace(&mut affinity.apart_from, given.apart_from);
-        replace(&mut affinity.together_with, given.together_with);
-        replace(&mut affinity.prefer_hosts, given.prefer_hosts);
-        replace(&mut affinity.prefer_apart_from, given.prefer_apart_from);
-        replace(&mut affinity.prefer_together_with, given.prefer_together_with);
+        replace_if_given(&mut affinity.hosts, given.hosts);
+        replace_if_given(&mut affinity.apart_from, given.apart_from);
+        replace_if_given(&mut affinity.together_with, given.together_with);
+        replace_if_given(&mut affinity.prefer_hosts, given.prefer_hosts);
+        replace_if_given(&mut affinity.prefer_apart_from, given.prefer_apart_from);
+        replace_if_given(&mut affinity.prefer_together_with, given.prefer_together_with);
     }
 }
 
@@ -386,11 +386,11 @@ mod tests {
     use tonic::Status;
 
     use super::*;
-    use crate::args::{Cli, Command, Global, VmCommand};
-    use crate::fake::{Fake, one};
+    use crate::args::{Cli, Command, GlobalArgs, VmCommand};
+    use crate::fake::{FakeServer, single_response};
     use crate::show::Printer;
 
-    fn parsed(line: &str) -> Result<(Global, CreateArgs), String> {
+    fn parsed(line: &str) -> Result<(GlobalArgs, CreateArgs), String> {
         let words = format!("plasmavmc vm create {line}");
         let cli = Cli::try_parse_from(words.split_whitespace()).map_err(|error| error.to_string())?;
         match cli.command {
@@ -646,10 +646,10 @@ mod tests {
             ..Image::default()
         };
         let images = ListImagesResponse { images: vec![image] };
-        let fake = Fake::answering(move |call, request| match call {
-            "ListImages" => one(&images),
-            "WhoAmI" => one(&plasmavmc_proto::api::WhoAmIResponse::default()),
-            "SetSshKeys" => one(&SetSshKeysResponse::default()),
+        let fake = FakeServer::with_responses(move |call, request| match call {
+            "ListImages" => single_response(&images),
+            "WhoAmI" => single_response(&plasmavmc_proto::api::WhoAmIResponse::default()),
+            "SetSshKeys" => single_response(&SetSshKeysResponse::default()),
             "CreateVm" if CreateVmRequest::decode(request).unwrap().exposed_ports.len() == 2 => {
                 Err(Status::invalid_argument("exposed_ports[1].port is 81, taken"))
             }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::{fetch_vm, shell_quote};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::progress::{ProgressLine, interruptible};
+use crate::progress::{ProgressLine, run_until_ctrl_c};
 
 /// No disk can have this name.
 const UEFI_VARS_FILE: &str = "uefi_vars.raw";
@@ -28,12 +28,12 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
         .create(directory)
         .and_then(|()| directory.canonicalize());
     let directory = created.map_err(|error| Failure::io(format!("create {}", directory.display()), error))?;
-    let export = write(context, &action, &vm, &directory);
-    let written = interruptible(context, "the partial export is deleted", export).await;
+    let export = write_export_files(context, &action, &vm, &directory);
+    let written = run_until_ctrl_c(context, "the partial export is deleted", export).await;
     // A partial disk file would look complete.
     let consistency = written.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
     if consistency != "off" {
-        context.note("the VM is running, so the export does not include later writes");
+        context.print_note("the VM is running, so the export does not include later writes");
     }
     let (name, shown) = (&vm.name, directory.display());
     context.print_value(&directory, || {
@@ -46,20 +46,20 @@ pub async fn run(context: &Context, vm: &str, directory: &Path) -> Result<(), Fa
 }
 
 /// Returns the consistency level of the export.
-async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
+async fn write_export_files(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Result<String, Failure> {
     let mut messages = context
         .open_stream(action, ExportVmRequest { id: vm.id.clone() })
         .await?;
     let mut next = async || match timeout(MESSAGE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None)) {
         Ok(Some(message)) => Ok(message),
         Ok(None) => Err(Failure::io(action, io::ErrorKind::UnexpectedEof.into())),
-        Err(status) => Err(Failure::refused(action, &status)),
+        Err(status) => Err(Failure::from_status(action, &status)),
     };
     let failed = |error| Failure::io(format!("write to {}", directory.display()), error);
     let (first, mut files) = (next().await?, BTreeMap::new());
     let mut spec = vm.spec.clone().unwrap_or_default();
     for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
-        context.note(&format!("skipping disk {}: not owned by the VM", left.name));
+        context.print_note(&format!("skipping disk {}: not owned by the VM", left.name));
     }
     for disk in &spec.disks {
         let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
@@ -97,7 +97,7 @@ async fn write(context: &Context, action: &str, vm: &Vm, directory: &Path) -> Re
 }
 
 /// The disks in the order in which the VM boots from them.
-fn in_boot_order(spec: &VmSpec) -> Vec<&Disk> {
+fn disks_in_boot_order(spec: &VmSpec) -> Vec<&Disk> {
     let mut disks: Vec<&Disk> = spec.disks.iter().collect();
     disks.sort_by_key(|disk| {
         spec.boot_order
@@ -142,7 +142,7 @@ fn proxmox_script(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
         options.push(format!("--bios ovmf --efidisk0 \"$2:{from},efitype=4m\""));
     }
     let (mut counts, mut order) = (BTreeMap::<&str, usize>::new(), Vec::new());
-    for disk in in_boot_order(spec) {
+    for disk in disks_in_boot_order(spec) {
         let bus = match disk.bus() {
             DiskBus::VirtioBlk => "virtio",
             DiskBus::VirtioScsi => "scsi",
@@ -175,7 +175,7 @@ fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> S
         .replace('<', "&lt;")
         .replace('\'', "&apos;");
     let mut devices = Vec::new();
-    for (number, disk) in in_boot_order(spec).into_iter().enumerate() {
+    for (number, disk) in disks_in_boot_order(spec).into_iter().enumerate() {
         let (prefix, bus) = match disk.bus() {
             DiskBus::VirtioBlk => ("vd", "virtio"),
             DiskBus::VirtioScsi => ("sd", "scsi"),

@@ -17,7 +17,7 @@ pub async fn print_endpoints(context: &Context, vm: &Vm) {
     if let Ok(answer) = context.call("list hosts", ListHostsRequest { stale: true }).await
         && let Some(text) = endpoints_text(spec, &answer.hosts)
     {
-        context.note(&text);
+        context.print_note(&text);
     }
 }
 

@@ -13,8 +13,8 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 pub fn merge_file<M: ApiMessage>(message: &M, path: &Path) -> Result<M, Failure> {
     let text = read(path)?;
     let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", path.display()));
-    let node = parse(&text).map_err(wrong)?;
-    merge(message, &unwrap_vm(node)).map_err(|error| wrong(error.to_string()))
+    let node = parse_json_or_yaml(&text).map_err(wrong)?;
+    merge(message, &extract_spec(node)).map_err(|error| wrong(error.to_string()))
 }
 
 /// The text of a file; `-` is standard input.
@@ -42,7 +42,7 @@ pub fn read(path: &Path) -> Result<String, Failure> {
 
 /// Text that looks like JSON is parsed as JSON, since that parser has better messages. YAML also has braces, but does
 /// not require quotes. Both errors name the line.
-fn parse(text: &str) -> Result<Node, String> {
+fn parse_json_or_yaml(text: &str) -> Result<Node, String> {
     let start = text.trim_start();
     if start.is_empty() {
         return Err("is empty".to_owned());
@@ -57,7 +57,7 @@ fn parse(text: &str) -> Result<Node, String> {
 }
 
 /// `plasmavmc vm get VM -o yaml` prints a whole VM; only its specification is used.
-fn unwrap_vm(node: Node) -> Node {
+fn extract_spec(node: Node) -> Node {
     let is_vm = node.get("state").is_some() && node.get("incarnation").is_some();
     match node.get("spec") {
         Some(spec) if is_vm => spec.clone(),

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 /// Applies the flags on top of the settings from a file.
-pub fn apply_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure> {
+pub fn apply_cloud_init_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Failure> {
     if let Some(user) = args.user {
         cloud_init.user = user;
     }
@@ -31,7 +31,7 @@ pub fn apply_flags(cloud_init: &mut CloudInit, args: GuestArgs) -> Result<(), Fa
 
 /// If neither flags nor a file specify an SSH key, the server adds the cluster's keys. If the cluster has none, the
 /// local user's keys are used.
-pub async fn choose_keys(context: &Context, cloud_init: &mut CloudInit) -> Result<(), Failure> {
+pub async fn choose_ssh_keys(context: &Context, cloud_init: &mut CloudInit) -> Result<(), Failure> {
     if !cloud_init.ssh_keys.is_empty() {
         return Ok(());
     }

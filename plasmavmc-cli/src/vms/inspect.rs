@@ -24,7 +24,7 @@ pub async fn get(context: &Context, args: GetArgs) -> Result<(), Failure> {
         stale: args.stale,
     };
     let vm = context.call(&action, request).await?;
-    if context.screen.is_terse() {
+    if context.screen.prints_only_ids() {
         return crate::show::print(&vm.id);
     }
     context.print(&vm, || vm_text(&vm, context.screen.now_ms))?;
@@ -50,7 +50,7 @@ pub async fn list(context: &Context, args: ListArgs) -> Result<(), Failure> {
             "no VMs; create one with: plasmavmc vm create web --image debian-12"
         });
     }
-    if screen.is_terse() {
+    if screen.prints_only_ids() {
         let ids: Vec<&str> = vms.iter().map(|vm| vm.id.as_str()).collect();
         return crate::show::print(&ids.join("\n"));
     }
@@ -78,10 +78,10 @@ pub async fn explain(context: &Context, args: VmArg) -> Result<(), Failure> {
     let action = format!("explain vm {}", args.vm);
     let explained = context.call(&action, ExplainVmRequest { id: args.vm }).await?;
     let screen = &context.screen;
-    screen.print_one(&explained, || explain_text(&explained, screen.colours, screen.now_ms))
+    screen.print_message(&explained, || explain_text(&explained, screen.colours, screen.now_ms))
 }
 
-pub async fn usage(context: &Context, args: VmArg) -> Result<(), Failure> {
+pub async fn print_resource_usage(context: &Context, args: VmArg) -> Result<(), Failure> {
     let action = format!("get the resource usage of vm {}", args.vm);
     let request = GetVmTelemetryRequest {
         id: args.vm,
@@ -89,5 +89,5 @@ pub async fn usage(context: &Context, args: VmArg) -> Result<(), Failure> {
     };
     let telemetry = context.call(&action, request).await?;
     let screen = &context.screen;
-    screen.print_one(&telemetry, || usage_text(&telemetry, screen.colours))
+    screen.print_message(&telemetry, || usage_text(&telemetry, screen.colours))
 }

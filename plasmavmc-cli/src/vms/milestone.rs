@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::inspect::fetch_vm;
 use super::proxy::{BOOT_TIMEOUT, wait_for_port};
-use crate::args::Milestone;
+use crate::args::BootMilestone;
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::progress::ProgressLine;
@@ -30,15 +30,15 @@ enum MilestoneStatus {
 }
 
 /// Waits until the VM has reached the milestone, and says what it has reached.
-pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: Milestone) -> Result<(), Failure> {
+pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: BootMilestone) -> Result<(), Failure> {
     let limit = context.timeout.unwrap_or(BOOT_TIMEOUT);
     let mut last = "no server responded".to_owned();
     let reached = {
         let mut line = ProgressLine::new(&context.screen);
         tokio::select! {
-            followed = timeout(limit, poll(context, vm, milestone, &mut line, &mut last)) => followed.ok(),
+            followed = timeout(limit, poll_until_reached(context, vm, milestone, &mut line, &mut last)) => followed.ok(),
             // The agent may not be installed yet.
-            () = wait_for_port(&context.client, vm, SSH_PORT), if milestone == Milestone::Ip => {
+            () = wait_for_port(&context.client, vm, SSH_PORT), if milestone == BootMilestone::Ip => {
                 Some(Ok("the guest is responding on its SSH port".to_owned()))
             }
             _ = tokio::signal::ctrl_c() => Some(Err(Failure::Interrupted { operation: None })),
@@ -49,10 +49,10 @@ pub async fn wait_for_milestone(context: &Context, vm: &str, milestone: Mileston
         Err(Failure::VmNotReady {
             vm: vm.to_owned(),
             message: format!("{last}; timed out after {limit}"),
-            exit: ExitKind::TimedOut,
+            exit_kind: ExitKind::TimedOut,
         })
     });
-    context.note(&reached?);
+    context.print_note(&reached?);
     Ok(())
 }
 
@@ -76,10 +76,10 @@ async fn agent_responds(context: &Context, vm: &str) -> bool {
     health.is_ok_and(|health| agent_is_ok(&health))
 }
 
-async fn poll(
+async fn poll_until_reached(
     context: &Context,
     vm: &str,
-    milestone: Milestone,
+    milestone: BootMilestone,
     line: &mut ProgressLine,
     last: &mut String,
 ) -> Result<String, Failure> {
@@ -91,9 +91,9 @@ async fn poll(
                     line.set_message(message.clone());
                     *last = message;
                 }
-                MilestoneStatus::Unreachable(exit, message) => {
+                MilestoneStatus::Unreachable(exit_kind, message) => {
                     let vm = vm.to_owned();
-                    return Err(Failure::VmNotReady { vm, message, exit });
+                    return Err(Failure::VmNotReady { vm, message, exit_kind });
                 }
             },
             // The only server of a small cluster may be restarting.
@@ -104,7 +104,7 @@ async fn poll(
     }
 }
 
-fn milestone_status(vm: &Vm, milestone: Milestone) -> MilestoneStatus {
+fn milestone_status(vm: &Vm, milestone: BootMilestone) -> MilestoneStatus {
     match vm.state() {
         State::Running => {}
         State::Stopped | State::Failed => return MilestoneStatus::Unreachable(ExitKind::Refused, vm_line(vm)),
@@ -112,13 +112,13 @@ fn milestone_status(vm: &Vm, milestone: Milestone) -> MilestoneStatus {
     }
     let name = &vm.name;
     match milestone {
-        Milestone::Running => MilestoneStatus::Reached(format!("{name} is running")),
-        Milestone::Ip => address_status(vm),
-        Milestone::Agent if vm.agent == "responding" => {
+        BootMilestone::Running => MilestoneStatus::Reached(format!("{name} is running")),
+        BootMilestone::Ip => address_status(vm),
+        BootMilestone::Agent if vm.agent == "responding" => {
             MilestoneStatus::Reached(format!("the guest agent of {name} is responding"))
         }
-        Milestone::Agent => no_agent_status(vm),
-        Milestone::CloudInit => cloud_init_status(vm),
+        BootMilestone::Agent => no_agent_status(vm),
+        BootMilestone::CloudInit => cloud_init_status(vm),
     }
 }
 
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_milestone_is_reached_waited_for_or_given_up_with_a_reason() {
-        use Milestone::{Agent, CloudInit, Ip, Running};
+        use BootMilestone::{Agent, CloudInit, Ip, Running};
         let private = || web(nic::Network::Named("private".to_owned()), "10.90.1.10");
         let user = web(nic::Network::User(true), "");
         let lan = web(nic::Network::Named("lan".to_owned()), "");

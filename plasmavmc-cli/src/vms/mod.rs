@@ -29,7 +29,7 @@ pub use confirm::{confirm, is_interactive};
 pub use create::apply_defaults;
 pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
-pub use guest::{choose_keys, key_comment, keys_from_arg};
+pub use guest::{choose_ssh_keys, key_comment, keys_from_arg};
 pub use inspect::{all_vms, fetch_vm, list_pages};
 pub use milestone::wait_for_milestone;
 pub use snapshots::take_before_change as snapshot_before;
@@ -59,7 +59,7 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Snapshot(command) => snapshots::run(context, command).await,
         VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,
         VmCommand::Explain(args) => inspect::explain(context, args).await,
-        VmCommand::Usage(args) => inspect::usage(context, args).await,
+        VmCommand::Usage(args) => inspect::print_resource_usage(context, args).await,
         VmCommand::Watch(args) => watch::run(context, args).await,
     }
 }

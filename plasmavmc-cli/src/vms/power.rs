@@ -12,7 +12,7 @@ use super::inspect::fetch_vm;
 use super::kept_disks::with_create_command;
 use super::rolling::{self, PowerCommand};
 use crate::args::{
-    DeleteArgs, MigrateArgs, QuickArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, WaitArgs,
+    DeleteArgs, MigrateArgs, RebootArgs, RecoverArgs, RestartArgs, StartArgs, StopArgs, VmActionArgs, WaitArgs,
 };
 use crate::client::UnaryCall;
 use crate::context::Context;
@@ -38,34 +38,34 @@ pub async fn restart(context: &Context, args: RestartArgs) -> Result<(), Failure
     rolling::run(context, switch, args.power, args.until.until, &args.check.checks).await
 }
 
-pub async fn reset(context: &Context, args: QuickArgs) -> Result<(), Failure> {
+pub async fn reset(context: &Context, args: VmActionArgs) -> Result<(), Failure> {
     let request = ResetVmRequest {
         id: args.vm.clone(),
         request_id: context.request_id(),
         wait: false,
     };
     let summary = ActionSummary::new("reset", "reset", &args.vm);
-    execute(context, summary, request, args.wait).await
+    run_vm_action(context, summary, request, args.wait).await
 }
 
-pub async fn pause(context: &Context, args: QuickArgs) -> Result<(), Failure> {
+pub async fn pause(context: &Context, args: VmActionArgs) -> Result<(), Failure> {
     let request = PauseVmRequest {
         id: args.vm.clone(),
         request_id: context.request_id(),
         wait: false,
     };
     let summary = ActionSummary::new("pause", "paused", &args.vm);
-    execute(context, summary, request, args.wait).await
+    run_vm_action(context, summary, request, args.wait).await
 }
 
-pub async fn resume(context: &Context, args: QuickArgs) -> Result<(), Failure> {
+pub async fn resume(context: &Context, args: VmActionArgs) -> Result<(), Failure> {
     let request = ResumeVmRequest {
         id: args.vm.clone(),
         request_id: context.request_id(),
         wait: false,
     };
     let summary = ActionSummary::new("resume", "resumed", &args.vm);
-    execute(context, summary, request, args.wait).await
+    run_vm_action(context, summary, request, args.wait).await
 }
 
 pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure> {
@@ -78,7 +78,7 @@ pub async fn migrate(context: &Context, args: MigrateArgs) -> Result<(), Failure
         ..MigrateVmRequest::default()
     };
     let summary = ActionSummary::new("migrate", "migrated", &args.vm);
-    execute(context, summary, request, args.wait).await
+    run_vm_action(context, summary, request, args.wait).await
 }
 
 pub async fn recover(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
@@ -117,7 +117,7 @@ pub async fn delete(context: &Context, args: DeleteArgs) -> Result<(), Failure> 
         kept_spec,
         ..ActionSummary::new("delete", "deleted", &args.vm)
     };
-    execute(context, summary, request, args.wait).await
+    run_vm_action(context, summary, request, args.wait).await
 }
 
 fn confirm_deletion(vm: &Vm, args: &DeleteArgs) -> Result<(), Failure> {
@@ -154,7 +154,7 @@ impl<'a> ActionSummary<'a> {
     }
 }
 
-async fn execute<Q: UnaryCall<Answer = Operation>>(
+async fn run_vm_action<Q: UnaryCall<Answer = Operation>>(
     context: &Context,
     summary: ActionSummary<'_>,
     request: Q,
@@ -190,13 +190,13 @@ pub async fn wait_and_report(
     };
     progress::wait_or_detach(context, operation, wait, text)
         .await
-        .map_err(with_advice)
+        .map_err(with_agent_hint)
 }
 
-pub fn with_advice(failure: Failure) -> Failure {
+pub fn with_agent_hint(failure: Failure) -> Failure {
     match failure.reason().as_deref() {
         Some("AGENT_UNRESPONSIVE") => {
-            failure.reworded(|text| format!("{text}. If the guest is still booting, wait and try again"))
+            failure.map_message(|text| format!("{text}. If the guest is still booting, wait and try again"))
         }
         _ => failure,
     }

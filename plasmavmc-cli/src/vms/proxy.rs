@@ -56,7 +56,7 @@ async fn print_wait_notice(context: &Context, args: &ProxyArgs) {
     sleep(NOTICE_DELAY).await;
     if let Some(limit) = boot_timeout(context, &args.vm).await {
         let limit = humantime::format_duration(limit);
-        context.note(&format!(
+        context.print_note(&format!(
             "{} is not responding on port {} yet; waiting for up to {limit}",
             args.vm, args.port
         ));
@@ -67,17 +67,17 @@ async fn print_wait_notice(context: &Context, args: &ProxyArgs) {
 async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<GuestTunnel, Failure> {
     let started = Instant::now();
     loop {
-        let failure = match open(&context.client, &args.vm, Target::Port(args.port.into())).await {
+        let failure = match open_tunnel(&context.client, &args.vm, Target::Port(args.port.into())).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
-        let is_transient = matches!(failure.exit(), ExitKind::Refused | ExitKind::TimedOut);
+        let is_transient = matches!(failure.exit_kind(), ExitKind::Refused | ExitKind::TimedOut);
         let Some(limit) = boot_timeout(context, &args.vm).await.filter(|_| is_transient) else {
             return Err(failure);
         };
         if started.elapsed() >= limit {
             let limit = humantime::format_duration(limit);
-            return Err(failure.reworded(|_| {
+            return Err(failure.map_message(|_| {
                 format!(
                     "the guest has not responded for {limit}, but may still be booting: \
                      'plasmavmc vm console {}' shows its progress",
@@ -91,12 +91,12 @@ async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<Guest
 
 /// Returns once the guest accepts connections at this port.
 pub async fn wait_for_port(client: &Client, vm: &str, port: u16) {
-    while open(client, vm, Target::Port(port.into())).await.is_err() {
+    while open_tunnel(client, vm, Target::Port(port.into())).await.is_err() {
         sleep(RETRY_DELAY).await;
     }
 }
 
-pub async fn open(client: &Client, vm: &str, target: Target) -> Result<GuestTunnel, Failure> {
+pub async fn open_tunnel(client: &Client, vm: &str, target: Target) -> Result<GuestTunnel, Failure> {
     let attempt = |channel, _| async move {
         let (to_guest, input) = mpsc::channel(MAX_QUEUED_CHUNKS);
         let first = ConnectRequest {
@@ -134,12 +134,12 @@ pub async fn relay(
     output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
     tokio::select! {
-        ended = receive(connection.from_guest, output) => ended,
-        failure = send(input, connection.to_guest) => Err(failure),
+        ended = relay_from_guest(connection.from_guest, output) => ended,
+        failure = relay_to_guest(input, connection.to_guest) => Err(failure),
     }
 }
 
-async fn receive(
+async fn relay_from_guest(
     mut from_guest: Streaming<ConnectResponse>,
     mut output: impl AsyncWrite + Unpin,
 ) -> Result<(), Failure> {
@@ -153,7 +153,7 @@ async fn receive(
 }
 
 /// Returns only if the input fails.
-async fn send(mut input: impl AsyncRead + Unpin, to_guest: mpsc::Sender<ConnectRequest>) -> Failure {
+async fn relay_to_guest(mut input: impl AsyncRead + Unpin, to_guest: mpsc::Sender<ConnectRequest>) -> Failure {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = match input.read(&mut buffer).await {
@@ -186,12 +186,12 @@ mod tests {
     use super::*;
     use crate::args::Cli;
     use crate::client::parse_server;
-    use crate::fake::{Fake, one};
+    use crate::fake::{FakeServer, single_response};
     use crate::show::Printer;
 
     #[tokio::test]
     async fn a_guest_that_answers_after_the_end_of_the_input_is_heard() {
-        let fake = Fake::streaming(|mut requests| {
+        let fake = FakeServer::with_stream_handler(|mut requests| {
             let answer = async move {
                 let mut data = b"got ".to_vec();
                 while let Some(request) = requests.message().await? {
@@ -204,7 +204,7 @@ mod tests {
         })
         .await;
         let client = Client::new(vec![parse_server(&fake.address).unwrap()], Duration::from_secs(10));
-        let connection = open(&client, "web", Target::Port(22)).await.unwrap();
+        let connection = open_tunnel(&client, "web", Target::Port(22)).await.unwrap();
         let mut output = Vec::new();
         relay(connection, b" hello".as_slice(), &mut output).await.unwrap();
         assert_eq!(output, b"got web hello");
@@ -226,12 +226,12 @@ mod tests {
     /// Connects to a guest that refuses the first connection, and returns how often that was tried.
     async fn tries(agent: &'static str) -> usize {
         let tried = AtomicUsize::new(0);
-        let fake = Fake::answering(move |call, _| match call {
+        let fake = FakeServer::with_responses(move |call, _| match call {
             "Connect" if tried.fetch_add(1, Ordering::Relaxed) == 0 => {
                 Err(Status::failed_precondition("nothing answers at port 22"))
             }
             "Connect" => Ok(Vec::new()),
-            _ => one(&Vm {
+            _ => single_response(&Vm {
                 agent: agent.to_owned(),
                 ..running()
             }),
@@ -266,9 +266,9 @@ mod tests {
 
     #[tokio::test]
     async fn whoever_has_waited_in_vain_is_told_how_to_look_at_the_guest() {
-        let fake = Fake::answering(|call, _| match call {
+        let fake = FakeServer::with_responses(|call, _| match call {
             "Connect" => Err(Status::failed_precondition("nothing answers at port 22")),
-            _ => one(&running()),
+            _ => single_response(&running()),
         })
         .await;
         let failure = connect(&context(&fake.address, &["--timeout", "1s"]), &ssh()).await;

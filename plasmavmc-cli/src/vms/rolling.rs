@@ -10,7 +10,7 @@ use plasmavmc_proto::api::{
 
 use super::inspect::fetch_vm;
 use super::power::{ActionSummary, wait_and_report};
-use crate::args::{Milestone, PowerArgs};
+use crate::args::{BootMilestone, PowerArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::RebootCheck;
@@ -65,7 +65,7 @@ pub async fn run(
     context: &Context,
     command: PowerCommand,
     args: PowerArgs,
-    until: Option<Milestone>,
+    until: Option<BootMilestone>,
     checks: &[RebootCheck],
 ) -> Result<(), Failure> {
     let begun = Instant::now();
@@ -99,7 +99,7 @@ fn batch_request(
     context: &Context,
     command: PowerCommand,
     args: &PowerArgs,
-    until: Option<Milestone>,
+    until: Option<BootMilestone>,
     checks: &[RebootCheck],
 ) -> PowerVmsRequest {
     let (action, force) = match command {
@@ -109,10 +109,10 @@ fn batch_request(
         PowerCommand::Restart { force } => (Action::Restart, force),
     };
     let milestone = match until {
-        None | Some(Milestone::Running) => None,
-        Some(Milestone::Agent) => Some("agent"),
-        Some(Milestone::Ip) => Some("ip"),
-        Some(Milestone::CloudInit) => Some("cloud-init"),
+        None | Some(BootMilestone::Running) => None,
+        Some(BootMilestone::Agent) => Some("agent"),
+        Some(BootMilestone::Ip) => Some("ip"),
+        Some(BootMilestone::CloudInit) => Some("cloud-init"),
     };
     let checks = checks.iter().map(|check| match check {
         RebootCheck::Port(port) => format!("port={port}"),
@@ -147,7 +147,7 @@ async fn report_stopped_vms(context: &Context, command: PowerCommand, failed: &O
         vms.extend(fetch_vm(context, "get the VM", name).await);
     }
     if let Some(text) = start_hint(&vms) {
-        context.note(&text);
+        context.print_note(&text);
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio_stream::wrappers::TcpListenerStream;
 
-use super::proxy::{open, relay};
+use super::proxy::{open_tunnel, relay};
 use crate::args::ScreenArgs;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -21,28 +21,30 @@ const MAX_VIEWERS: usize = 8;
 
 pub async fn run(context: &Context, args: ScreenArgs) -> Result<(), Failure> {
     // If the VM is off or has no screen, this says so before anybody connects.
-    drop(open(&context.client, &args.vm, Target::Screen(true)).await?);
+    drop(open_tunnel(&context.client, &args.vm, Target::Screen(true)).await?);
     let not_listening = |error| Failure::io("listen on a local port", error);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port.unwrap_or(0))).await;
     let listener = listener.map_err(not_listening)?;
     let address = listener.local_addr().map_err(not_listening)?;
     let url = format!("vnc://{address}");
     context.print_value(&url, || url.clone())?;
-    context.note("open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect");
+    context.print_note(
+        "open this address with a VNC client such as remote-viewer or vncviewer; press Ctrl-C to disconnect",
+    );
     tokio::select! {
-        served = serve(context, &args.vm, listener) => served,
+        served = accept_viewers(context, &args.vm, listener) => served,
         () = wait_for_viewer(start_viewer(address)) => Ok(()),
         interrupted = tokio::signal::ctrl_c() => interrupted.map_err(|error| Failure::io("wait for Ctrl-C", error)),
     }
 }
 
 /// Accepts viewers and connects each to the display.
-async fn serve(context: &Context, vm: &str, listener: TcpListener) -> Result<(), Failure> {
+async fn accept_viewers(context: &Context, vm: &str, listener: TcpListener) -> Result<(), Failure> {
     TcpListenerStream::new(listener)
         .map_err(|error| Failure::io("accept a connection", error))
         .try_for_each_concurrent(MAX_VIEWERS, |viewer| async move {
             if let Err(failure) = relay_viewer(context, vm, viewer).await {
-                context.note(&failure.to_string());
+                context.print_note(&failure.to_string());
             }
             Ok(())
         })
@@ -50,7 +52,7 @@ async fn serve(context: &Context, vm: &str, listener: TcpListener) -> Result<(),
 }
 
 async fn relay_viewer(context: &Context, vm: &str, viewer: TcpStream) -> Result<(), Failure> {
-    let connection = open(&context.client, vm, Target::Screen(true)).await?;
+    let connection = open_tunnel(&context.client, vm, Target::Screen(true)).await?;
     let (from_viewer, to_viewer) = viewer.into_split();
     match relay(connection, from_viewer, to_viewer).await {
         // The viewer was closed.

@@ -16,7 +16,7 @@ pub struct SpecUpdate {
 }
 
 /// Applies all changes in order.
-pub fn set_all(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, FieldError> {
+pub fn set_fields(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, FieldError> {
     let mut tree = to_node(spec);
     let mut fields: Vec<String> = Vec::new();
     for change in changes {
@@ -142,7 +142,7 @@ mod tests {
 
     fn change(changes: &[&str]) -> Result<SpecUpdate, String> {
         let changes: Vec<String> = changes.iter().map(|change| (*change).to_owned()).collect();
-        set_all(&before(), &changes).map_err(|error| error.to_string())
+        set_fields(&before(), &changes).map_err(|error| error.to_string())
     }
 
     #[test]

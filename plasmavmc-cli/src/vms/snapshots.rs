@@ -40,7 +40,7 @@ pub async fn take_before_change(context: &Context, vm: &str, command: &str) -> R
         Err(Failure::Rejected { answer, .. }) if answer.reason == "NO_DISKS" => return Ok(()),
         begun => progress::wait_silently(context, begun?).await?,
     };
-    context.note(&format!(
+    context.print_note(&format!(
         "{vm}: to roll back, run plasmavmc vm snapshot revert {vm} {name}"
     ));
     Ok(())
@@ -55,9 +55,9 @@ pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Fai
 }
 
 /// Only the last restore or revert can be undone.
-pub fn warn_of_undo(context: &Context, vm: &str, snapshots: &[Snapshot]) {
+pub fn warn_undo_replaced(context: &Context, vm: &str, snapshots: &[Snapshot]) {
     if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT) {
-        context.note(&format!(
+        context.print_note(&format!(
             "This permanently deletes the disks that {vm} had before the restore or revert {} ago. To keep those \
              instead of the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO_SNAPSHOT}",
             age(now_ms(), undo.created_at_ms)
@@ -87,7 +87,7 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
                 fetch_all(context, &vm).await?
             };
             if name != UNDO_SNAPSHOT {
-                warn_of_undo(context, &vm, &snapshots);
+                warn_undo_replaced(context, &vm, &snapshots);
                 snapshots.retain(|snapshot| snapshot.name != UNDO_SNAPSHOT);
             }
             let mut from = snapshots.iter().skip_while(|snapshot| snapshot.name != name);

@@ -16,8 +16,8 @@ use super::create::{set_hardware, set_policy};
 use super::exposed_ports;
 use super::file::merge_file;
 use super::inspect::fetch_vm;
-use super::set::{SpecUpdate, set_all};
-use crate::args::{BoardArgs, UpdateArgs, VmPolicyArgs};
+use super::set::{SpecUpdate, set_fields};
+use crate::args::{HardwareArgs, UpdateArgs, VmPolicyArgs};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
 use crate::images;
@@ -45,12 +45,12 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
         let vm = context.call(&action, request).await?;
         return wait_until_applied(context, vm, &args).await;
     }
-    let changes = changes(&args);
+    let changes = field_assignments(&args);
     let has_others =
         !args.labels.is_empty() || !args.disks.is_empty() || !args.nics.is_empty() || !args.remove.is_empty();
     let has_others = has_others || args.iso.is_some() || !args.eject.is_empty() || !args.cdroms.is_empty();
     let has_others = has_others || !args.expose.is_empty() || !args.unexpose.is_empty();
-    let has_others = has_others || args.board != BoardArgs::default() || args.policy != VmPolicyArgs::default();
+    let has_others = has_others || args.board != HardwareArgs::default() || args.policy != VmPolicyArgs::default();
     if changes.is_empty() && !has_others {
         return Err(Failure::Usage(format!(
             "nothing to change in {}; specify an option such as --memory 8G: see 'plasmavmc vm update --help'",
@@ -59,7 +59,7 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
     }
     // Reports malformed changes before anything is sent.
     if !has_list_index(&changes) {
-        apply_sets(&VmSpec::default(), &changes)?;
+        apply_assignments(&VmSpec::default(), &changes)?;
     }
     let mut attempt = 1;
     loop {
@@ -75,8 +75,8 @@ pub async fn run(context: &Context, args: UpdateArgs) -> Result<(), Failure> {
     }
 }
 
-fn apply_sets(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, Failure> {
-    set_all(spec, changes).map_err(|error| Failure::Usage(format!("--set {error}")))
+fn apply_assignments(spec: &VmSpec, changes: &[String]) -> Result<SpecUpdate, Failure> {
+    set_fields(spec, changes).map_err(|error| Failure::Usage(format!("--set {error}")))
 }
 
 /// Changes that index into a list can only be validated against the VM's actual spec.
@@ -86,7 +86,7 @@ fn has_list_index(changes: &[String]) -> bool {
         .any(|change| change.split('=').next().is_some_and(|path| path.contains('[')))
 }
 
-fn changes(args: &UpdateArgs) -> Vec<String> {
+fn field_assignments(args: &UpdateArgs) -> Vec<String> {
     let mut changes = args.sets.clone();
     changes.extend(args.vcpus.map(|vcpus| format!("vcpus={vcpus}")));
     changes.extend(args.memory.map(|mb| format!("memory_mb={mb}")));
@@ -102,7 +102,7 @@ fn changes(args: &UpdateArgs) -> Vec<String> {
 async fn try_update(context: &Context, action: &str, args: &UpdateArgs, changes: &[String]) -> Result<Vm, Failure> {
     let vm = fetch_vm(context, action, &args.vm).await?;
     let spec = vm.spec.unwrap_or_default();
-    let mut changed = apply_sets(&spec, changes)?;
+    let mut changed = apply_assignments(&spec, changes)?;
     change_devices(&mut changed, args, vm.generation)?;
     change_cdroms(&mut changed, args)?;
     change_ports(&mut changed, args)?;
@@ -168,10 +168,13 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
     };
     for name in &args.remove {
         let lists = [
-            ("disks", remove_all(&mut spec.disks, |disk| disk.name == *name)),
-            ("nics", remove_all(&mut spec.nics, |nic| nic.name == *name)),
-            ("cdroms", remove_all(&mut spec.cdroms, |cdrom| cdrom.name == *name)),
-            ("boot_order", remove_all(&mut spec.boot_order, |device| device == name)),
+            ("disks", remove_matching(&mut spec.disks, |disk| disk.name == *name)),
+            ("nics", remove_matching(&mut spec.nics, |nic| nic.name == *name)),
+            ("cdroms", remove_matching(&mut spec.cdroms, |cdrom| cdrom.name == *name)),
+            (
+                "boot_order",
+                remove_matching(&mut spec.boot_order, |device| device == name),
+            ),
         ];
         let removed: Vec<&str> = lists.iter().filter_map(|&(list, had)| had.then_some(list)).collect();
         if removed.is_empty() {
@@ -183,7 +186,7 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
         removed.into_iter().for_each(&mut is_changed);
     }
     for disk in &args.disks {
-        let index = free_index("disk", &disk_names);
+        let index = free_device_index("disk", &disk_names);
         let disk = disk
             .clone()
             .inherit_pool(&spec.disks)
@@ -195,7 +198,7 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
     for nic in &args.nics {
         let mut nic = nic.clone();
         if nic.name.is_empty() {
-            nic.name = format!("net{}", free_index("net", &nic_names));
+            nic.name = format!("net{}", free_device_index("net", &nic_names));
         }
         nic_names.push(nic.name.clone());
         spec.nics.push(nic);
@@ -230,7 +233,7 @@ fn change_cdroms(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Fail
         let names: Vec<String> = spec.cdroms.iter().map(|drive| drive.name.clone()).collect();
         let location = Some(Location::Path(file.clone()));
         spec.cdroms.push(Cdrom {
-            name: format!("cd{}", free_index("cd", &names)),
+            name: format!("cd{}", free_device_index("cd", &names)),
             image: Some(DiskLocation { location }),
             iso: String::new(),
         });
@@ -246,7 +249,7 @@ fn change_cdroms(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Fail
 fn change_ports(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failure> {
     let ports = &mut changed.spec.exposed_ports;
     for port in &args.unexpose {
-        if !remove_all(ports, |exposed| exposed.port == u32::from(*port)) {
+        if !remove_matching(ports, |exposed| exposed.port == u32::from(*port)) {
             let name = &changed.spec.name;
             return Err(Failure::Usage(format!("{name} does not expose port {port}")));
         }
@@ -262,11 +265,11 @@ fn change_ports(changed: &mut SpecUpdate, args: &UpdateArgs) -> Result<(), Failu
 }
 
 /// Returns whether any item matched.
-fn remove_all<T>(list: &mut Vec<T>, matches: impl Fn(&T) -> bool) -> bool {
+fn remove_matching<T>(list: &mut Vec<T>, matches: impl Fn(&T) -> bool) -> bool {
     list.extract_if(.., |item| matches(item)).count() > 0
 }
 
-fn free_index(prefix: &str, taken: &[String]) -> usize {
+fn free_device_index(prefix: &str, taken: &[String]) -> usize {
     let is_free = |index: &usize| !taken.contains(&format!("{prefix}{index}"));
     (0..=taken.len()).find(is_free).unwrap_or_default()
 }
@@ -286,10 +289,10 @@ async fn wait_until_applied(context: &Context, mut vm: Vm, args: &UpdateArgs) ->
         vm = fetch_vm(context, "check the progress of the update", &vm.id).await?;
     }
     drop(line);
-    pending_changes(&vm).for_each(|note| context.note(note));
+    pending_changes(&vm).for_each(|note| context.print_note(note));
     print_updated(context, &vm)?;
     if !args.no_wait && !args.remove.is_empty() {
-        check_removed(&vm, generation)?;
+        check_devices_removed(&vm, generation)?;
     }
     if !args.expose.is_empty() {
         exposed_ports::print_endpoints(context, &vm).await;
@@ -298,11 +301,11 @@ async fn wait_until_applied(context: &Context, mut vm: Vm, args: &UpdateArgs) ->
 }
 
 /// Fails if the running VM still has a device that was to be removed.
-fn check_removed(vm: &Vm, generation: u64) -> Result<(), Failure> {
+fn check_devices_removed(vm: &Vm, generation: u64) -> Result<(), Failure> {
     let name = &vm.name;
     let kept = vm.conditions.iter().find(|condition| condition.name == "not-removed");
     let is_live = matches!(vm.state(), State::Running | State::Paused | State::Frozen);
-    let (why, exit) = match kept {
+    let (why, exit_kind) = match kept {
         Some(condition) => (condition.text.clone(), ExitKind::Refused),
         None if is_live && vm.observed_generation < generation => {
             let why = format!("the guest of {name} has not released the device yet, and must be running to do so");
@@ -313,7 +316,7 @@ fn check_removed(vm: &Vm, generation: u64) -> Result<(), Failure> {
     Err(Failure::VmNotReady {
         vm: name.clone(),
         message: format!("{why}. 'plasmavmc vm restart {name}' removes the device"),
-        exit,
+        exit_kind,
     })
 }
 
@@ -340,7 +343,7 @@ fn pending_changes(vm: &Vm) -> impl Iterator<Item = &str> {
 }
 
 fn print_updated(context: &Context, vm: &Vm) -> Result<(), Failure> {
-    if context.screen.is_terse() {
+    if context.screen.prints_only_ids() {
         return Ok(());
     }
     context.print(vm, || format!("updated: {}", vm_line(vm)))
@@ -420,7 +423,7 @@ mod tests {
             ..VmSpec::default()
         };
         for (line, expected) in [("--allow 22", "22"), ("--allow 443,22", "22,443"), ("--allow all", "")] {
-            let changed = set_all(&before, &changes(&parsed(line).unwrap())).unwrap();
+            let changed = set_fields(&before, &field_assignments(&parsed(line).unwrap())).unwrap();
             assert_eq!(
                 (changed.spec.allowed_ports.as_str(), changed.fields.len()),
                 (expected, 1)

@@ -8,7 +8,7 @@ use plasmavmc_proto::api::{WatchVmsRequest, WatchVmsResponse};
 use crate::args::WatchArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Node, fields, to_node};
+use crate::fields::{Node, field_mapping, to_node};
 use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::{format_timestamp, now_ms, vm_line};
 
@@ -24,7 +24,7 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
         let each = |response: WatchVmsResponse| {
             let should_stop = args.once && response.is_current;
             let revision = response.revision;
-            show(context, response, &mut names)?;
+            print_changes(context, response, &mut names)?;
             Ok(if should_stop {
                 StreamControl::Stop
             } else {
@@ -39,14 +39,18 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<(), Failure> {
                 return Err(Failure::stream_broken("watching VMs", "the server closed the stream"));
             }
             StreamEnd::Compacted => {
-                context.note("some changes were missed; current state:");
+                context.print_note("some changes were missed; current state:");
                 from = 0;
             }
         }
     }
 }
 
-fn show(context: &Context, response: WatchVmsResponse, names: &mut BTreeMap<String, String>) -> Result<(), Failure> {
+fn print_changes(
+    context: &Context,
+    response: WatchVmsResponse,
+    names: &mut BTreeMap<String, String>,
+) -> Result<(), Failure> {
     let revision = response.revision;
     for change in response.changes.into_iter().filter_map(|change| change.change) {
         let time = format_timestamp(now_ms());
@@ -60,7 +64,7 @@ fn show(context: &Context, response: WatchVmsResponse, names: &mut BTreeMap<Stri
                 (("removed", Node::from(id)), format!("{name} was deleted"))
             }
         };
-        let node = || Node::Mapping(fields([("revision", revision.into()), field]));
+        let node = || Node::Mapping(field_mapping([("revision", revision.into()), field]));
         context.screen.print_streamed(node, || format!("{time}  {text}"))?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use tokio::process::Command;
 use tonic::Status;
 
 use super::TIMEOUT;
-use super::fake::{Fake, one};
+use super::fake::{FakeServer, single_response};
 
 /// Runs a command of somebody with this home directory.
 async fn plasmavmc(home: &Path, arguments: &[&str]) -> Output {
@@ -25,24 +25,26 @@ async fn plasmavmc(home: &Path, arguments: &[&str]) -> Output {
 }
 
 /// A server at which alice is an operator, and her invitation.
-async fn server() -> (Fake, Invitation) {
+async fn server() -> (FakeServer, Invitation) {
     let authority = Authority::generate().unwrap();
     let secret = Secret::generate();
-    let mut fake = Fake::answering(|call, _| match call {
-        "WhoAmI" => one(&WhoAmIResponse {
+    let mut fake = FakeServer::with_responses(|call, _| match call {
+        "WhoAmI" => single_response(&WhoAmIResponse {
             has_password: false,
             name: "alice".to_owned(),
             role: Role::Operator.into(),
             only: None,
         }),
-        "Backup" => one(&BackupResponse {
+        "Backup" => single_response(&BackupResponse {
             data: b"everything".to_vec(),
         }),
         _ => Err(Status::permission_denied("an operator may not do this")),
     })
     .await;
     let host = "6f1c2d3e-0000-4000-8000-00000000002a".parse().unwrap();
-    let address = fake.secured(authority.host_tls(host, &[]).unwrap().client_port).await;
+    let address = fake
+        .listen_with_tls(authority.host_tls(host, &[]).unwrap().client_port)
+        .await;
     let invitation = Invitation {
         id: "alice".to_owned(),
         secret,
@@ -81,7 +83,7 @@ async fn whoever_logs_in_uses_the_cluster_until_they_log_out() {
     assert_eq!(refused.status.code(), Some(9), "{refused:?}");
     let bearer = |invitation: &Invitation| format!("Bearer alice.{}", invitation.secret.reveal());
     let expected = [&invitation, &renewed, &renewed, &renewed].map(bearer);
-    assert_eq!(fake.callers(), expected);
+    assert_eq!(fake.authorization_headers(), expected);
 
     // The cluster may not know the user any more, or be gone.
     drop(fake);

@@ -6,7 +6,7 @@ use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
 use tokio::process::Command;
 
 use super::TIMEOUT;
-use super::fake::{Fake, one};
+use super::fake::{FakeServer, single_response};
 
 /// Writes down where it would connect to.
 const VIEWER: &str = r#"#!/bin/sh
@@ -15,8 +15,8 @@ printf '%s\n' "$1" >"$0.seen"
 
 #[tokio::test]
 async fn a_viewer_is_started_with_the_printed_address_and_its_end_ends_the_command() {
-    let fake = Fake::answering(|_, _| {
-        one(&ConnectResponse {
+    let fake = FakeServer::with_responses(|_, _| {
+        single_response(&ConnectResponse {
             data: b"RFB 003.008\n".to_vec(),
         })
     })

@@ -10,7 +10,7 @@ use plasmavmc_proto::api::{
 use tokio::process::Command;
 
 use super::TIMEOUT;
-use super::fake::{Fake, one};
+use super::fake::{FakeServer, single_response};
 
 const ID: &str = "7d0c0b5e-0000-4000-8000-000000000001";
 const KEY: &str = "ssh-ed25519 AAAAC3Nza me@home";
@@ -55,12 +55,12 @@ fn put_key(directory: &Path) {
 
 #[tokio::test]
 async fn whoever_creates_a_vm_is_told_which_key_to_name() {
-    let fake = Fake::answering(|call, _| match call {
-        "GetOperation" => one(&Operation {
+    let fake = FakeServer::with_responses(|call, _| match call {
+        "GetOperation" => single_response(&Operation {
             state: operation::State::Done.into(),
             ..Operation::default()
         }),
-        _ => one(&web()),
+        _ => single_response(&web()),
     })
     .await;
     for (directory, has_option) in [(".ssh", false), ("keys", true)] {
@@ -89,11 +89,11 @@ async fn whoever_creates_a_vm_is_told_which_key_to_name() {
 
 #[tokio::test]
 async fn ssh_connects_directly_to_a_guest_outside_of_private_networks() {
-    let fake = Fake::answering(|_, _| {
+    let fake = FakeServer::with_responses(|_, _| {
         let mut vm = web();
         vm.guest_addresses = vec!["192.168.1.57".to_owned(), "2001:db8::57".to_owned()];
         vm.spec.as_mut().unwrap().nics[0].address.clear();
-        one(&vm)
+        single_response(&vm)
     })
     .await;
     let programs = tempfile::tempdir().unwrap();
@@ -117,11 +117,11 @@ async fn ssh_connects_directly_to_a_guest_outside_of_private_networks() {
 
 #[tokio::test]
 async fn ssh_reaches_the_guest_through_this_program() {
-    let fake = Fake::answering(move |call, _| match call {
-        "Connect" => one(&ConnectResponse {
+    let fake = FakeServer::with_responses(move |call, _| match call {
+        "Connect" => single_response(&ConnectResponse {
             data: b"SSH-2.0-guest\n".to_vec(),
         }),
-        _ => one(&web()),
+        _ => single_response(&web()),
     })
     .await;
     let home = tempfile::tempdir().unwrap();
@@ -169,8 +169,8 @@ async fn ssh_reaches_the_guest_through_this_program() {
 #[tokio::test]
 async fn ssh_is_not_run_with_a_name_that_is_an_option_or_a_command() {
     for name in ["-oSendEnv=x", "`id`"] {
-        let fake = Fake::answering(move |_, _| {
-            one(&Vm {
+        let fake = FakeServer::with_responses(move |_, _| {
+            single_response(&Vm {
                 name: name.to_owned(),
                 ..web()
             })

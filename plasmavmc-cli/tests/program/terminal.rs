@@ -15,7 +15,7 @@ use rustix::termios::{LocalModes, tcgetattr};
 use tokio::process::{Child, Command};
 
 use super::TIMEOUT;
-use super::fake::{Fake, one};
+use super::fake::{FakeServer, single_response};
 
 struct Terminal {
     master: OwnedFd,
@@ -75,8 +75,8 @@ impl Terminal {
 }
 
 /// A guest that has said something and then is silent.
-async fn silent_guest() -> Fake {
-    Fake::streaming(|_| {
+async fn silent_guest() -> FakeServer {
+    FakeServer::with_stream_handler(|_| {
         let said = ConsoleOutput {
             data: b"login: ".to_vec(),
             is_history: true,
@@ -122,7 +122,7 @@ async fn a_signal_gives_the_terminal_back() {
 
 #[tokio::test]
 async fn a_vm_that_is_not_there_never_touches_the_terminal() {
-    let fake = Fake::streaming(|_| Err(tonic::Status::not_found("there is no vm web"))).await;
+    let fake = FakeServer::with_stream_handler(|_| Err(tonic::Status::not_found("there is no vm web"))).await;
     let terminal = Terminal::new();
     assert_eq!(status_of(terminal.console(&fake.address)).await, Some(3));
     assert!(!terminal.is_raw());
@@ -139,7 +139,7 @@ async fn colours_are_for_terminals_that_have_some_and_people_who_want_them() {
         vms: vec![vm],
         ..ListVmsResponse::default()
     };
-    let fake = Fake::answering(move |_, _| one(&vms)).await;
+    let fake = FakeServer::with_responses(move |_, _| single_response(&vms)).await;
     for (variables, has_colours) in [
         ([("TERM", "xterm"), ("NO_COLOR", "")], true),
         ([("TERM", "dumb"), ("NO_COLOR", "")], false),
@@ -162,14 +162,14 @@ async fn colours_are_for_terminals_that_have_some_and_people_who_want_them() {
 #[tokio::test]
 async fn a_terminal_shows_how_much_of_an_image_has_arrived() {
     let watched = AtomicUsize::new(0);
-    let fake = Fake::answering(move |call, _| {
+    let fake = FakeServer::with_responses(move |call, _| {
         // The first stream breaks off, so the program shows what it knows until it has found the next one.
         let is_over = call == "WatchOperation" && watched.fetch_add(1, Ordering::Relaxed) > 0;
         let state = match is_over {
             true => operation::State::Done,
             false => operation::State::Running,
         };
-        one(&Operation {
+        single_response(&Operation {
             kind: "pull".to_owned(),
             image: "debian-12".to_owned(),
             state: state.into(),

@@ -37,7 +37,7 @@ pub fn principal<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_
 }
 
 /// Stores a login. If its owner has too many, evicts the one that expires first, but never that of the same browser.
-pub fn add(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
+pub fn add_login(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
     let owned = || {
         view.logins
             .values()
@@ -53,7 +53,7 @@ pub fn add(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) 
 }
 
 /// Exchanges a link for the login of a browser, which has this id and secret.
-pub fn exchange(
+pub fn redeem_link(
     view: &ClusterView,
     link: &Login,
     id: &TokenId,
@@ -78,7 +78,7 @@ pub fn exchange(
 pub fn revoke(view: &ClusterView, predicate: impl Fn(&Login) -> bool, write: Transaction) -> Transaction {
     let matching = view.logins.iter().filter(|(_, existing)| predicate(&existing.value));
     matching.fold(write, |write, (id, existing)| {
-        write.delete_seen(Key::Login(id.clone()), Some(existing))
+        write.delete_if_unchanged(Key::Login(id.clone()), Some(existing))
     })
 }
 

@@ -74,21 +74,21 @@ impl Scope {
         }
     }
 
-    pub fn can_see(&self, view: &ClusterView, vm: VmId) -> bool {
-        !self.is_limited() || spec_of(view, vm).is_some_and(|spec| self.contains(spec))
+    pub fn can_see_vm(&self, view: &ClusterView, vm: VmId) -> bool {
+        !self.is_limited() || vm_spec(view, vm).is_some_and(|spec| self.contains(spec))
     }
 
     /// Whether the caller may learn about a VM through an operation or request id. Only those who started it, or could
     /// see its VM, know that id. So the id suffices for a removed VM, which has no labels any more.
     pub fn is_visible_or_removed(&self, view: &ClusterView, vm: VmId) -> bool {
-        view.vm_record(vm).is_none() || self.can_see(view, vm)
+        view.vm_record(vm).is_none() || self.can_see_vm(view, vm)
     }
 
     /// Whether the caller finds an operation in lists: it is about a VM that the caller sees, or the caller asked for it.
-    pub fn can_list(&self, view: &ClusterView, operation: &Operation) -> bool {
+    pub fn can_list_operation(&self, view: &ClusterView, operation: &Operation) -> bool {
         match (self, operation.vm()) {
             (Self::All, _) => true,
-            (_, Some(vm)) => self.can_see(view, vm),
+            (_, Some(vm)) => self.can_see_vm(view, vm),
             (Self::Limited { user, .. }, None) => {
                 operation.requester.as_ref().is_some_and(|by| by.name == user.as_str())
             }
@@ -96,8 +96,8 @@ impl Scope {
     }
 
     /// Whether the caller may follow an operation by its id. Anybody who asks for an image joins the pull of it.
-    pub fn can_watch(&self, view: &ClusterView, operation: &Operation) -> bool {
-        self.can_list(view, operation)
+    pub fn can_watch_operation(&self, view: &ClusterView, operation: &Operation) -> bool {
+        self.can_list_operation(view, operation)
             || operation.task.image().is_some()
             || operation.vm().is_some_and(|vm| self.is_visible_or_removed(view, vm))
     }
@@ -124,8 +124,8 @@ impl Scope {
             numbers: view.numbers.clone(),
             ..ClusterView::default()
         };
-        redacted.names.retain(|_, vm| self.can_see(view, vm.value));
-        redacted.numbers.retain(|_, vm| self.can_see(view, vm.value));
+        redacted.names.retain(|_, vm| self.can_see_vm(view, vm.value));
+        redacted.numbers.retain(|_, vm| self.can_see_vm(view, vm.value));
         for vm in redacted.vms.values_mut() {
             vm.record = vm.record.take().and_then(|mut record| {
                 if !self.contains(record.value.spec()) {
@@ -139,28 +139,33 @@ impl Scope {
 
     /// Checks the user's limits before a VM gets this spec. If its usage grows, the transaction also rewrites the
     /// user's record, so only one of two concurrent changes commits and the other is retried.
-    pub fn charge_vm(
+    pub fn charge_vm_quota(
         &self,
         view: &ClusterView,
         vm: VmId,
         requested: &VmSpec,
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
-        self.charge(view, vm, requested, quota_usage(view, vm, requested, 0), write)
+        self.charge_quota(view, vm, requested, quota_usage(view, vm, requested, 0), write)
     }
 
     /// The same before a VM gets one more snapshot.
-    pub fn charge_snapshot(&self, view: &ClusterView, vm: VmId, write: Transaction) -> Result<Transaction, Rejection> {
-        match spec_of(view, vm) {
-            Some(spec) => self.charge(view, vm, spec, quota_usage(view, vm, spec, 1), write),
+    pub fn charge_snapshot_quota(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        write: Transaction,
+    ) -> Result<Transaction, Rejection> {
+        match vm_spec(view, vm) {
+            Some(spec) => self.charge_quota(view, vm, spec, quota_usage(view, vm, spec, 1), write),
             None => Ok(write),
         }
     }
 
     /// Checks that the quota allows `count` new VMs like this one. `vm` is an unused id.
-    pub fn check_clones(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
+    pub fn check_clone_quota(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
         let needs = quota_usage(view, vm, spec, 0).map(|amount| amount * count);
-        self.charge(view, vm, spec, needs, Transaction::new()).map(drop)
+        self.charge_quota(view, vm, spec, needs, Transaction::new()).map(drop)
     }
 
     /// Rejects an action whose disk usage cannot be accounted for, if the user has a disk quota.
@@ -176,7 +181,7 @@ impl Scope {
         Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
     }
 
-    fn charge(
+    fn charge_quota(
         &self,
         view: &ClusterView,
         vm: VmId,
@@ -193,10 +198,10 @@ impl Scope {
             let message = format!("user {user} was removed or changed during the request: log in again");
             return Err(rejection(Code::Aborted, "USER_CHANGED", message));
         };
-        check_privileges(user, limits, requested, spec_of(view, vm))?;
-        check_foreign_labels(view, user, requested, spec_of(view, vm))?;
+        check_privileges(user, limits, requested, vm_spec(view, vm))?;
+        check_foreign_labels(view, user, requested, vm_spec(view, vm))?;
         let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
-        if has_run && spec_of(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&requested.own_volumes()))
+        if has_run && vm_spec(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&requested.own_volumes()))
         {
             self.require_no_disk_quota(view, "remove a disk from a VM, because the volume stays in its pool")?;
         }
@@ -231,7 +236,7 @@ impl Scope {
             takes_more |= is_limited;
         }
         Ok(match takes_more {
-            true => write.put_over(stored.revision, Entry::User(user.clone(), stored.value.clone())),
+            true => write.put_if_revision(stored.revision, Entry::User(user.clone(), stored.value.clone())),
             false => write,
         })
     }
@@ -239,7 +244,7 @@ impl Scope {
 
 /// Finds a VM that a specification refers to, in a view from [`Scope::redacted_view`]. A rule about a VM binds that one too, so
 /// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid.
-pub fn find_referenced(redacted: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
+pub fn find_referenced_vm(redacted: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
     let is_hidden =
         |vm: VmId| redacted.vm_name(vm) == REDACTED_NAME && redacted.names.values().all(|named| named.value != vm);
     let was_referenced = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
@@ -248,7 +253,7 @@ pub fn find_referenced(redacted: &ClusterView, reference: &VmRef, before: Option
         .filter(|vm| !is_hidden(*vm) || was_referenced(vm))
 }
 
-fn spec_of(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
+fn vm_spec(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {
     Some(view.vm_record(vm)?.spec())
 }
 

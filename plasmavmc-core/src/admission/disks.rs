@@ -24,7 +24,7 @@ pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Resu
 fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
     for (index, disk) in new.disks.iter().enumerate() {
         // Also while the disk is read-only: it may become writable again.
-        if !created.iter().any(|volume| volume.is_at(&disk.location)) {
+        if !created.iter().any(|volume| volume.matches_location(&disk.location)) {
             continue;
         }
         let existing = old.disks.iter().find(|existing| existing.location == disk.location);
@@ -42,7 +42,7 @@ fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
 fn check_same_format(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
     let is_changed = |disk: &Disk| {
         let existing = old.disks.iter().find(|existing| existing.location == disk.location);
-        created.iter().any(|volume| volume.is_at(&disk.location))
+        created.iter().any(|volume| volume.matches_location(&disk.location))
             && existing.is_some_and(|existing| existing.format != disk.format)
     };
     match new.disks.iter().position(is_changed) {

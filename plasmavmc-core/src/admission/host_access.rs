@@ -33,7 +33,7 @@ fn host_resources(spec: &VmSpec) -> BTreeSet<String> {
         DiskLocation::File { path } => Some(format!("the file {}", path.display())),
         DiskLocation::Volume { .. } => None,
     };
-    let files = spec.locations().filter_map(file);
+    let files = spec.disk_locations().filter_map(file);
     // A file that an admin attached read-only must not become writable.
     let written = spec.disks.iter().filter(|disk| !disk.read_only);
     let written = written.filter_map(|disk| Some(format!("{} (writable)", file(&disk.location)?)));

@@ -19,7 +19,7 @@ pub fn check_scope(scope: &Scope, requested: &VmSpec, before: Option<&VmSpec>) -
     }
     let existing = before.map(pool_files).unwrap_or_default();
     if pool_files(requested).iter().any(|file| !existing.contains(file)) {
-        return Err(Rejection::needs_full_view("attach a pool file that is not a cluster image").into());
+        return Err(Rejection::needs_all_vm_access("attach a pool file that is not a cluster image").into());
     }
     let had = before.map_or(&[][..], |before| before.disks.as_slice());
     let mut kept = requested.disks.iter().filter(|disk| disk.kept_from.is_some());
@@ -29,7 +29,7 @@ pub fn check_scope(scope: &Scope, requested: &VmSpec, before: Option<&VmSpec>) -
     };
     match kept.all(was_attached) {
         true => Ok(()),
-        false => Err(Rejection::needs_full_view("attach the disks of a deleted VM").into()),
+        false => Err(Rejection::needs_all_vm_access("attach the disks of a deleted VM").into()),
     }
 }
 
@@ -54,13 +54,13 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
 }
 
 /// Refuses a name that another VM has. Only those who see that VM are told to change or delete it.
-pub fn check_name(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
+pub fn check_name_free(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
     match view.names.get(name).filter(|owner| owner.value != vm) {
         None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
-            Err(Rejection::name_hidden(name.to_string()).into())
+            Err(Rejection::name_taken_by_hidden_vm(name.to_string()).into())
         }
         None => Ok(()),
-        Some(owner) if scope.can_see(view, owner.value) => Err(Rejection::name_taken(name.to_string()).into()),
-        Some(_) => Err(Rejection::name_hidden(name.to_string()).into()),
+        Some(owner) if scope.can_see_vm(view, owner.value) => Err(Rejection::name_taken(name.to_string()).into()),
+        Some(_) => Err(Rejection::name_taken_by_hidden_vm(name.to_string()).into()),
     }
 }

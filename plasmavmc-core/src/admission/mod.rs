@@ -15,7 +15,7 @@ pub mod references;
 pub mod subnets;
 
 pub(crate) use disks::check_existing_disks;
-pub use limited::check_name;
+pub use limited::check_name_free;
 use plasmavmc_types::{Affinity, Role, ValidationError, Validator, VmId, VmNumber, VmRecord, VmSpec};
 
 use crate::access::scope::Scope;
@@ -23,7 +23,7 @@ use crate::admission::references::unknown_resources;
 use crate::code::Code;
 use crate::failover::ha;
 use crate::migration;
-use crate::networks::addresses::with_addresses;
+use crate::networks::addresses::assign_addresses;
 use crate::networks::{addresses, exposed};
 use crate::placement::check_size;
 use crate::replicas::record;
@@ -50,9 +50,9 @@ impl AdmissionError {
     }
 
     /// Adds a field error to `checks`, so that all are reported together. Returns any other error.
-    pub fn collect(self, checks: &mut Validator, object: &str) -> Result<(), Self> {
+    pub fn collect_field_error(self, checks: &mut Validator, object: &str) -> Result<(), Self> {
         match self {
-            Self::Invalid(invalid) => drop(checks.take::<()>(object, Err(invalid))),
+            Self::Invalid(invalid) => drop(checks.ok_or_record::<()>(object, Err(invalid))),
             Self::Field { field, problem } => checks.reject(format!("{object}.{field}"), problem),
             Self::Rejected(_) => return Err(self),
         }
@@ -66,7 +66,7 @@ impl Rejection {
         rejection(Code::PermissionDenied, "NEEDS_ADMIN", message)
     }
 
-    pub fn needs_full_view(action: &str) -> Self {
+    pub fn needs_all_vm_access(action: &str) -> Self {
         let message = format!("only users with access to all VMs can {action}: ask an admin");
         rejection(Code::PermissionDenied, "NEEDS_FULL_VIEW", message)
     }
@@ -76,7 +76,7 @@ impl Rejection {
         rejection(Code::AlreadyExists, "NAME_TAKEN", message)
     }
 
-    pub(crate) fn name_hidden(name: String) -> Self {
+    pub(crate) fn name_taken_by_hidden_vm(name: String) -> Self {
         let message = format!("the name {name} is already in use: choose another one");
         rejection(Code::AlreadyExists, "NAME_TAKEN", message)
     }
@@ -85,7 +85,7 @@ impl Rejection {
         let message = format!(
             "the VM was modified by another request (generation {current}, expected {expected}): reload it and try again"
         );
-        rejection(Code::Aborted, "STALE_GENERATION", message).with("generation", current)
+        rejection(Code::Aborted, "STALE_GENERATION", message).with_detail("generation", current)
     }
 }
 
@@ -112,7 +112,7 @@ pub struct AdmissionControl<'a> {
 
 impl AdmissionControl<'_> {
     /// Returns the complete spec of a new VM, its requested number, and the transaction that charges the quota.
-    pub fn create(
+    pub fn admit_create(
         &self,
         view: &ClusterView,
         visible: &ClusterView,
@@ -122,28 +122,28 @@ impl AdmissionControl<'_> {
         let mut checks = new.checks;
         let spec = new
             .spec
-            .and_then(|spec| with_addresses(visible, &spec, Some(vm), new.skipped_addresses));
+            .and_then(|spec| assign_addresses(visible, &spec, Some(vm), new.skipped_addresses));
         let spec = spec.map(|spec| {
             let replicated = new
                 .has_default_replicas
-                .then(|| ha::with_replica(visible, &spec, self.voters));
+                .then(|| ha::auto_replicated_spec(visible, &spec, self.voters));
             replicated.flatten().unwrap_or(spec)
         });
         match &spec {
             Ok(spec) => self
-                .problems(visible, spec, None)
+                .unsatisfiable_fields(visible, spec, None)
                 .for_each(|(field, problem)| checks.reject(field, problem)),
             Err(invalid) => invalid
                 .problems()
                 .iter()
                 .for_each(|it| checks.reject(&it.field, &it.problem)),
         }
-        let spec = checks.finish(spec)??;
+        let spec = checks.into_result(spec)??;
         self.authorize(&spec, None)?;
-        let charge = self.scope.charge_vm(view, vm, &spec, Transaction::new())?;
+        let charge = self.scope.charge_vm_quota(view, vm, &spec, Transaction::new())?;
         if let Some(number) = new.number.filter(|number| view.numbers.contains_key(number)) {
             // A repeated request conflicts in both, and the name is the better explanation.
-            check_name(self.scope, view, vm, &spec.name)?;
+            check_name_free(self.scope, view, vm, &spec.name)?;
             let message =
                 format!("vmid {number} is already in use: choose another, or omit it to assign one automatically");
             return Err(rejection(Code::AlreadyExists, "VMID_TAKEN", message).into());
@@ -152,41 +152,41 @@ impl AdmissionControl<'_> {
     }
 
     /// Returns the complete next spec of a VM, if it can be stored now. The caller charges the quota.
-    pub fn update(
+    pub fn admit_update(
         &self,
         view: &ClusterView,
         visible: &ClusterView,
         current: &VmRecord,
         requested: &VmSpec,
     ) -> Result<VmSpec, AdmissionError> {
-        let spec = self.complete_update(visible, current, requested)?;
+        let spec = self.complete_updated_spec(visible, current, requested)?;
         if let Some(vm) = view.vms.get(&current.id()) {
             addresses::check_address_change(vm, &spec)?;
             migration::check_spec_change(vm, &spec)?;
         }
         check_existing_disks(view, current.id(), &spec)?;
         self.authorize(&spec, Some(current.spec()))?;
-        check_name(self.scope, view, current.id(), &spec.name)?;
+        check_name_free(self.scope, view, current.id(), &spec.name)?;
         Ok(spec)
     }
 
     /// Completes and validates the next spec of a VM. It may still require a stop, or new disks.
-    pub(crate) fn complete_update(
+    pub(crate) fn complete_updated_spec(
         &self,
         visible: &ClusterView,
         current: &VmRecord,
         requested: &VmSpec,
     ) -> Result<VmSpec, AdmissionError> {
         let (id, old) = (current.id(), current.spec());
-        let spec = with_addresses(visible, &requested.clone().ordered_as(old), Some(id), 0)?;
-        let spec = with_password(&spec, old)?;
+        let spec = assign_addresses(visible, &requested.clone().with_list_order_of(old), Some(id), 0)?;
+        let spec = keep_password_hash(&spec, old)?;
         // For `apply` and previews, which store no record.
         current.with_spec(spec.clone())?;
         // A VM that needs new disks is refused for that, or recreated.
         let not_now =
             record::check_disk_change(visible, id, &spec).filter(|_| check_existing_disks(visible, id, &spec).is_ok());
         let first = self
-            .problems(visible, &spec, Some(old))
+            .unsatisfiable_fields(visible, &spec, Some(old))
             .chain(not_now.map(|problem| ("disks".to_owned(), problem)))
             .next();
         first.map_or(Ok(spec), |(field, problem)| {
@@ -200,7 +200,7 @@ impl AdmissionControl<'_> {
     }
 
     /// The fields that the cluster cannot satisfy, with the reason.
-    fn problems(
+    fn unsatisfiable_fields(
         &self,
         view: &ClusterView,
         spec: &VmSpec,
@@ -256,7 +256,7 @@ fn unknown_hosts(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>
 }
 
 /// Clients do not see the hash of the password, so an update that leaves it out keeps it.
-fn with_password(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
+fn keep_password_hash(spec: &VmSpec, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
     let hash = old
         .cloud_init
         .as_ref()

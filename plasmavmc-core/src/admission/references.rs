@@ -40,7 +40,7 @@ fn unknown_pools(hosts: &[&HostInfo], requested: &VmSpec, before: Option<&VmSpec
     let pools = hosts.iter().flat_map(|facts| [&facts.pools, &facts.absent_pools]);
     let pools: BTreeSet<_> = pools.flatten().collect();
     let had = before.map(VmSpec::pools).unwrap_or_default();
-    let unknown = locations(requested).filter_map(|(field, location)| match location {
+    let unknown = disk_locations(requested).filter_map(|(field, location)| match location {
         DiskLocation::Volume { pool, .. } if !pools.contains(pool) && !had.contains(pool) => Some((
             field,
             not_found_message("pool", pool, "does not exist on any host", &pools),
@@ -68,7 +68,7 @@ fn host_reports(view: &ClusterView) -> Option<Vec<&HostInfo>> {
     reports.filter(|hosts| !hosts.is_empty())
 }
 
-fn locations(spec: &VmSpec) -> impl Iterator<Item = (String, &DiskLocation)> {
+fn disk_locations(spec: &VmSpec) -> impl Iterator<Item = (String, &DiskLocation)> {
     let disks = spec.disks.iter().enumerate().flat_map(|(index, disk)| {
         let backing = disk.backing.iter().enumerate();
         let backing =
@@ -118,7 +118,7 @@ mod tests {
     }
 
     fn check(cluster: &Cluster, edit: impl FnOnce(&mut VmSpecFields), expected: &[&str]) {
-        let cluster = cluster.clone().with_vm_of(1, edit);
+        let cluster = cluster.clone().with_custom_vm(1, edit);
         let spec = cluster.view.vms[&vm_id(1)].record.as_ref().unwrap().value.spec();
         let problems = unknown_resources(&cluster.view, spec, None).into_iter();
         let found: Vec<String> = problems.map(|(field, problem)| format!("{field} {problem}")).collect();
@@ -132,14 +132,14 @@ mod tests {
 
     #[test]
     fn a_name_that_no_host_knows_is_told_with_those_there_are() {
-        let cluster = Cluster::of_hosts(1)
+        let cluster = Cluster::with_hosts(1)
             .with_host(2, |heartbeat| {
                 heartbeat.facts.pools = vec![pool("default")];
                 heartbeat.facts.absent_pools = vec![pool("nas")];
                 heartbeat.facts.bridges = vec![BridgeName::new("br0").unwrap()];
             })
             .with_network("lan", "br7")
-            .silent(2, 3_600_000)
+            .with_silent_host(2, 3_600_000)
             .with_witness(3);
         for available in ["default", "nas"] {
             check(&cluster, |fields| fields.disks = vec![disk(available)], &[]);
@@ -163,7 +163,7 @@ mod tests {
             ],
         );
         check(
-            &Cluster::of_hosts(1),
+            &Cluster::with_hosts(1),
             |fields| fields.nics = vec![nic(bridge("br1"))],
             &["nics[0].network refers to bridge 'br1', which does not exist on any host; available: none"],
         );
@@ -172,7 +172,7 @@ mod tests {
         new.view.hosts.values_mut().next().unwrap().heartbeat = None;
         check(&new, |fields| fields.disks = vec![disk("defalt")], &[]);
         check(
-            &Cluster::of_hosts(0),
+            &Cluster::with_hosts(0),
             |fields| fields.disks = vec![disk("default")],
             &[],
         );

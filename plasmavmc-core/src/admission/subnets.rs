@@ -33,7 +33,7 @@ pub fn allocate_private_network(view: &ClusterView) -> Result<PrivateNetwork, Va
 
 fn private_networks(view: &ClusterView) -> impl Iterator<Item = (&ShortName, &PrivateNetwork)> {
     let networks = view.networks.iter();
-    networks.filter_map(|(name, network)| Some((name, network.value.private()?)))
+    networks.filter_map(|(name, network)| Some((name, network.value.as_private()?)))
 }
 
 fn overlap(one: &Ipv4Net, other: &Ipv4Net) -> bool {
@@ -41,7 +41,7 @@ fn overlap(one: &Ipv4Net, other: &Ipv4Net) -> bool {
 }
 
 fn check_overlap(view: &ClusterView, network: &Network) -> Result<(), AdmissionError> {
-    let Some(private) = network.private() else {
+    let Some(private) = network.as_private() else {
         return Ok(());
     };
     let subnet = private.subnet;

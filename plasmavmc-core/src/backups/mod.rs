@@ -18,22 +18,22 @@ use crate::transaction::Transaction;
 use crate::view::ClusterView;
 
 /// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the job.
-pub const TEST_LABEL: &str = "backup-test";
+pub const RESTORE_TEST_LABEL: &str = "backup-test";
 /// The same for a VM from which people copy files. It is deleted after a day.
-pub const OPEN_LABEL: &str = "backup-open";
+pub const OPENED_BACKUP_LABEL: &str = "backup-open";
 /// A backup that has failed is tried again after this time, unless the next one is due earlier.
-const RETRY_MS: u64 = 10 * 60_000;
+const RETRY_DELAY_MS: u64 = 10 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The number of weeks that the weekly check takes to read all data.
-pub const CHECK_PARTS: u32 = 13;
+pub const WEEKS_PER_FULL_CHECK: u32 = 13;
 /// The percentage of time that a backup may spend reading while guests use their disks.
-const DEFAULT_READ_PERCENT: u32 = 5;
+const DEFAULT_READ_DUTY_PERCENT: u32 = 5;
 /// Caps the throttling, so that a backup finishes however busy the storage is.
-const MAX_BLOCK_TIME: Duration = Duration::from_millis(500);
+const MAX_THROTTLE_PER_BLOCK: Duration = Duration::from_millis(500);
 
 /// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
-const GRACE_MS: u64 = 6 * 3_600_000;
+const OVERDUE_GRACE_MS: u64 = 6 * 3_600_000;
 
 /// Enabling deletion protection on a temporary VM, or removing its label, makes it an ordinary VM.
 fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
@@ -42,28 +42,31 @@ fn has_temporary_label(record: &VmRecord, label: &str) -> bool {
 }
 
 /// Whether a VM exists only to test or open a backup.
-pub fn is_temporary(record: &VmRecord) -> bool {
-    has_temporary_label(record, TEST_LABEL) || has_temporary_label(record, OPEN_LABEL)
+pub fn is_temporary_vm(record: &VmRecord) -> bool {
+    has_temporary_label(record, RESTORE_TEST_LABEL) || has_temporary_label(record, OPENED_BACKUP_LABEL)
 }
 
 /// Whether a VM has data of its own.
 pub fn has_data_to_back_up(record: &VmRecord) -> bool {
-    !record.is_deleted() && !is_temporary(record) && !record.spec().own_volumes().is_empty()
+    !record.is_deleted() && !is_temporary_vm(record) && !record.spec().own_volumes().is_empty()
 }
 
 /// The temporary VMs that this host has to delete.
-pub fn expired_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
+pub fn expired_temporary_vms(view: &ClusterView, host: HostId, now_ms: u64) -> Vec<VmId> {
     let is_here = |record: &&VmRecord| view.vms.get(&record.id()).is_some_and(|vm| vm.involves_host(host));
-    let expired = view.vm_records().filter(|record| is_expired(view, record, now_ms));
+    let expired = view
+        .vm_records()
+        .filter(|record| is_temporary_vm_expired(view, record, now_ms));
     expired.filter(is_here).map(VmRecord::id).collect()
 }
 
-fn is_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
+fn is_temporary_vm_expired(view: &ClusterView, record: &VmRecord, now_ms: u64) -> bool {
     let job = OperationId::from_uuid(record.id().as_uuid());
     let has_ended = view.operations.get(&job).is_none_or(|job| job.value.is_finished());
     let is_old = now_ms.saturating_sub(record.created_at_ms()) >= DAY_MS;
     !record.is_deleted()
-        && (has_ended && has_temporary_label(record, TEST_LABEL) || is_old && has_temporary_label(record, OPEN_LABEL))
+        && (has_ended && has_temporary_label(record, RESTORE_TEST_LABEL)
+            || is_old && has_temporary_label(record, OPENED_BACKUP_LABEL))
 }
 
 /// Reports expired temporary VMs and replaced disks that were not deleted, whatever the cause.
@@ -75,33 +78,34 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         let replaced = snapshots::restore_points(view, vm)
             .replaced
             .filter(|_| !record.is_deleted());
-        let text =
-            if is_expired(view, record, earlier_ms) && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms) {
-                format!("temporary VM {name} has expired, and its host has not deleted it: force-delete the VM")
-            } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
-                format!(
-                    "the replaced disks of VM {name} have expired, and its host has not deleted \
+        let text = if is_temporary_vm_expired(view, record, earlier_ms)
+            && test.is_none_or(|job| job.value.updated_at_ms < earlier_ms)
+        {
+            format!("temporary VM {name} has expired, and its host has not deleted it: force-delete the VM")
+        } else if replaced.is_some_and(|replaced| replaced.is_expired(earlier_ms)) {
+            format!(
+                "the replaced disks of VM {name} have expired, and its host has not deleted \
                      them: delete the snapshot named undo"
-                )
-            } else {
-                return None;
-            };
-        Some((format!("leftover {vm}"), Problem::after(SHORT_DELAY_MS, text)))
+            )
+        } else {
+            return None;
+        };
+        Some((format!("leftover {vm}"), Problem::with_delay(SHORT_DELAY_MS, text)))
     };
     view.vm_records().filter_map(leftover).collect()
 }
 
 /// The plans of a VM, with their names. Each makes and keeps its own backups.
-pub fn plans_of<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
+pub fn plans_for_vm<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
     let is_saved = has_data_to_back_up(record);
     let plans = view.backup_plans.iter().map(|(name, plan)| (name, &plan.value));
     plans
-        .filter(|(_, plan)| is_saved && plan.covers(record.id(), record.spec()))
+        .filter(|(_, plan)| is_saved && plan.covers_vm(record.id(), record.spec()))
         .collect()
 }
 
 /// The VMs that a plan names, by their current names.
-pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
+pub fn plan_vm_names(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
     let current = |name: &VmName| {
         let record = plan.vm_ids.get(name).and_then(|id| view.vm_record(*id));
         let renamed = record.filter(|record| !record.is_deleted() && record.spec().name != *name);
@@ -113,7 +117,12 @@ pub fn named_vms(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
 }
 
 /// Keeps a renamed VM in the plans that refer to it only by its current name.
-pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, mut write: Transaction) -> Transaction {
+pub fn rename_vm_in_plans(
+    view: &ClusterView,
+    record: &VmRecord,
+    new_name: &VmName,
+    mut write: Transaction,
+) -> Transaction {
     let (vm, name) = (record.id(), &record.spec().name);
     for (plan_name, stored) in view.backup_plans.iter().filter(|_| name != new_name) {
         let mut plan = stored.value.clone();
@@ -133,7 +142,7 @@ pub fn follow_rename(view: &ClusterView, record: &VmRecord, new_name: &VmName, m
             continue;
         }
         plan.vm_ids.insert(key.clone(), vm);
-        write = write.put_over(stored.revision, Entry::BackupPlan(plan_name.clone(), plan));
+        write = write.put_if_revision(stored.revision, Entry::BackupPlan(plan_name.clone(), plan));
     }
     write
 }
@@ -150,7 +159,7 @@ fn due_since_ms(plan: &BackupPlan, now_ms: u64, utc_offset_s: i32) -> u64 {
 /// backups until then.
 fn last_backup_ms(plan: &ShortName, state: &BackupState, now_ms: u64) -> Option<u64> {
     let last_ms = state.planned_at_ms.get(plan).copied();
-    last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + GRACE_MS)
+    last_ms.filter(|last_ms| state.last.is_some() && *last_ms < now_ms + OVERDUE_GRACE_MS)
 }
 
 fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState {
@@ -158,7 +167,7 @@ fn backup_state(view: &ClusterView, vm: VmId, target: &ShortName) -> BackupState
     states.remove(target).unwrap_or_default()
 }
 
-fn disk_work(task: &Task) -> Option<&DiskTask> {
+fn disk_task(task: &Task) -> Option<&DiskTask> {
     match task {
         Task::Disks { work, .. } => Some(work),
         _ => None,
@@ -167,11 +176,11 @@ fn disk_work(task: &Task) -> Option<&DiskTask> {
 
 fn is_backup_due(plan: &ShortName, since_ms: u64, state: &BackupState, now_ms: u64) -> bool {
     let is_done = last_backup_ms(plan, state, now_ms).is_some_and(|last_ms| last_ms >= since_ms);
-    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_MS;
+    let waits = |failure: &BackupFailure| failure.at_ms >= since_ms && now_ms.abs_diff(failure.at_ms) < RETRY_DELAY_MS;
     !is_done && !state.failure.as_ref().is_some_and(waits)
 }
 
-fn is_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
+fn is_restore_test_due(plan: &BackupPlan, state: &BackupState, now_ms: u64) -> bool {
     let (Some(every_s), Some(last)) = (plan.test_every_s, &state.last) else {
         return false;
     };
@@ -193,16 +202,16 @@ pub fn next_due_task(
     utc_offset_s: impl Fn(&str) -> i32,
 ) -> Option<Task> {
     let open = view.unfinished_operations();
-    let is_planned = |task: &Task| matches!(disk_work(task), Some(DiskTask::Backup { .. } | DiskTask::Test { .. }));
+    let is_planned = |task: &Task| matches!(disk_task(task), Some(DiskTask::Backup { .. } | DiskTask::Test { .. }));
     let running = open
         .filter(|job| job.host() == Some(host) && is_planned(&job.task))
         .count();
     let mut due = Vec::new();
     for record in view.vm_records() {
-        let plans = plans_of(view, record).into_iter();
+        let plans = plans_for_vm(view, record).into_iter();
         for (name, plan) in plans.filter(|(_, plan)| running < plan.parallel.get() as usize) {
             let vm = record.id();
-            let Some(disks) = VmDisks::resolve(view, vm).ok().filter(|disks| disks.host == host) else {
+            let Some(disks) = VmDisks::for_vm(view, vm).ok().filter(|disks| disks.host == host) else {
                 continue;
             };
             let state = backup_state(view, vm, &plan.target);
@@ -212,12 +221,12 @@ pub fn next_due_task(
                 let last_ms = last_backup_ms(name, &state, now_ms).unwrap_or(0);
                 let plan = Some(name.clone());
                 (DiskTask::Backup { target, plan }, last_ms)
-            } else if is_test_due(plan, &state, now_ms) {
+            } else if is_restore_test_due(plan, &state, now_ms) {
                 (DiskTask::Test { target }, u64::MAX)
             } else {
                 continue;
             };
-            if disks.admit(&work).is_ok() {
+            if disks.admit_job(&work).is_ok() {
                 let name = record.spec().name.clone();
                 due.push((order, Task::Disks { vm, name, work }));
             }
@@ -234,9 +243,9 @@ fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task
     let targets = view
         .backup_targets
         .iter()
-        .filter(|_| snapshots::is_first_host(view, host));
+        .filter(|_| snapshots::is_first_online_host(view, host));
     targets
-        .filter(|(name, _)| !is_in_use(view, name))
+        .filter(|(name, _)| !is_target_in_use(view, name))
         .find_map(|(name, target)| {
             let work = if !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS {
                 RepositoryTask::Prune
@@ -252,9 +261,9 @@ fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task
         })
 }
 
-/// Which part of the data the weekly check reads now, from 1 to [`CHECK_PARTS`].
-pub fn part_to_check(now_ms: u64) -> u32 {
-    u32::try_from(now_ms / WEEK_MS).unwrap_or(0) % CHECK_PARTS + 1
+/// Which part of the data the weekly check reads now, from 1 to [`WEEKS_PER_FULL_CHECK`].
+pub fn weekly_check_subset(now_ms: u64) -> u32 {
+    u32::try_from(now_ms / WEEK_MS).unwrap_or(0) % WEEKS_PER_FULL_CHECK + 1
 }
 
 fn unfinished_tasks(view: &ClusterView) -> impl Iterator<Item = &Task> {
@@ -275,9 +284,9 @@ pub fn is_backup_running(view: &ClusterView, name: &ShortName) -> bool {
 }
 
 /// Whether a job reads or writes a target.
-pub fn is_in_use(view: &ClusterView, name: &ShortName) -> bool {
+pub fn is_target_in_use(view: &ClusterView, name: &ShortName) -> bool {
     unfinished_tasks(view).any(|task| match task {
-        Task::Disks { work, .. } => work.target() == Some(name),
+        Task::Disks { work, .. } => work.backup_target() == Some(name),
         Task::Repository { target, .. } => target == name,
         _ => false,
     })
@@ -309,7 +318,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     }
     for record in view.vm_records() {
         let (vm, name) = (record.id(), &record.spec().name);
-        let mut plans = plans_of(view, record);
+        let mut plans = plans_for_vm(view, record);
         // Among the plans for one target, the one with the shortest interval takes precedence.
         plans.sort_by_key(|(_, plan)| Reverse(plan.every_s));
         for (plan_name, plan) in plans {
@@ -346,13 +355,13 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
 
 /// Why a plan does not match the VMs that it was meant for.
 fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
-    if let Some(missing) = named_vms(view, plan)
+    if let Some(missing) = plan_vm_names(view, plan)
         .iter()
         .find(|name| !view.names.contains_key(*name))
     {
         return Some(format!("refers to VM {missing}, which does not exist"));
     }
-    let is_covered = |record: &VmRecord| has_data_to_back_up(record) && plan.covers(record.id(), record.spec());
+    let is_covered = |record: &VmRecord| has_data_to_back_up(record) && plan.covers_vm(record.id(), record.spec());
     let selects = !plan.vms.is_empty() || !plan.labels.is_empty();
     (selects && !view.vm_records().any(is_covered)).then(|| "matches no VM with a disk".to_owned())
 }
@@ -367,7 +376,7 @@ fn overdue_message(
 ) -> Option<String> {
     let interval_ms = plan.every_s.get().saturating_mul(1000);
     let is_late =
-        |since_ms: u64| now_ms.saturating_sub(since_ms) > interval_ms.saturating_add(interval_ms.min(GRACE_MS));
+        |since_ms: u64| now_ms.saturating_sub(since_ms) > interval_ms.saturating_add(interval_ms.min(OVERDUE_GRACE_MS));
     if let Some(last_ms) = last_backup_ms(name, state, now_ms) {
         let minutes = now_ms.saturating_sub(last_ms) / 60_000;
         return is_late(last_ms).then(|| {
@@ -381,9 +390,9 @@ fn overdue_message(
     // A VM gets its disks at its first start. An old VM may have come into the plan just now.
     let has_data = view.vms.get(&record.id()).is_some_and(|vm| vm.has_volumes());
     // A host backs up few VMs at a time, and first those without a backup.
-    let host = VmDisks::resolve(view, record.id()).ok().map(|disks| disks.host);
+    let host = VmDisks::for_vm(view, record.id()).ok().map(|disks| disks.host);
     let is_backing_up = |job: &Operation| {
-        let is_backup = matches!(disk_work(&job.task), Some(DiskTask::Backup { .. }));
+        let is_backup = matches!(disk_task(&job.task), Some(DiskTask::Backup { .. }));
         is_backup && job.host() == host && !job.is_finished() && !is_late(job.created_at_ms)
     };
     let is_queued = state.failure.is_none() && view.operations.values().any(|job| is_backing_up(&job.value));
@@ -397,9 +406,9 @@ fn blocking_reason(view: &ClusterView, vm: VmId, target: &ShortName, state: &Bac
         target: target.clone(),
         plan: None,
     };
-    let refused = VmDisks::resolve(view, vm)
+    let refused = VmDisks::for_vm(view, vm)
         .ok()
-        .and_then(|disks| disks.admit(&work).err());
+        .and_then(|disks| disks.admit_job(&work).err());
     let lasting = refused.filter(|refused| refused.code == crate::code::Code::FailedPrecondition);
     let failure = state.failure.as_ref().map(|failure| failure.text.clone());
     lasting.map(|refused| refused.message).or(failure)
@@ -419,8 +428,8 @@ pub fn incremental_base(
 
 /// The minimum time to spend on a block that took `read` to read, while guests use their disks. So slow storage gets
 /// longer pauses, and a slow target gets none.
-pub fn min_block_time(read: Duration, percent: Option<NonZeroU32>) -> Duration {
-    (read * 100 / percent.map_or(DEFAULT_READ_PERCENT, NonZeroU32::get)).min(MAX_BLOCK_TIME)
+pub fn throttled_block_time(read: Duration, percent: Option<NonZeroU32>) -> Duration {
+    (read * 100 / percent.map_or(DEFAULT_READ_DUTY_PERCENT, NonZeroU32::get)).min(MAX_THROTTLE_PER_BLOCK)
 }
 
 /// How well the VMs with disks are backed up.
@@ -478,7 +487,7 @@ pub fn edit_target(
     };
     let mut target = stored.value.clone();
     change(&mut target);
-    write.put_over(stored.revision, Entry::BackupTarget(name.clone(), target))
+    write.put_if_revision(stored.revision, Entry::BackupTarget(name.clone(), target))
 }
 
 /// Only a full check clears a problem that begins like this, and nothing else replaces it.
@@ -503,10 +512,10 @@ pub fn record_failure(view: &ClusterView, task: &Task, text: &str, is_damage: bo
     });
     let noted = match task {
         Task::Disks { vm, work, .. } => match work {
-            DiskTask::Backup { target, .. } => snapshots::edit(view, *vm, |restore_points| {
+            DiskTask::Backup { target, .. } => snapshots::edit_restore_points(view, *vm, |restore_points| {
                 restore_points.backups.entry(target.clone()).or_default().failure = failure
             }),
-            DiskTask::Test { target } => snapshots::edit(view, *vm, |restore_points| {
+            DiskTask::Test { target } => snapshots::edit_restore_points(view, *vm, |restore_points| {
                 restore_points.backups.entry(target.clone()).or_default().test_failure = failure
             }),
             _ => None,

@@ -13,9 +13,9 @@ use plasmavmc_types::{
     VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
-use crate::backups::{OPEN_LABEL, TEST_LABEL};
+use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
 use crate::code::Code;
-use crate::networks::addresses::with_addresses;
+use crate::networks::addresses::assign_addresses;
 use crate::placement::{ClusterLoad, Scheduler};
 use crate::snapshots;
 use crate::stored::{Entry, Key};
@@ -24,7 +24,7 @@ use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 
 /// Where the numbers of new VMs begin.
-const FIRST_NUMBER: u32 = 100;
+const FIRST_VM_NUMBER: u32 = 100;
 /// Bounds the size of the record of a VM that is restored again and again.
 const MAX_FORMER_IDS: usize = 32;
 
@@ -60,11 +60,11 @@ pub fn adapt_spec(
         fields.name = name.clone();
         adapt_disks(view, fields, saved, mode, &mut notes);
         if mode != RestoreMode::Original {
-            make_distinct(fields, vm);
+            assign_new_identity(fields, vm);
         }
         match mode {
-            RestoreMode::Test => isolate(fields, vm, TEST_LABEL),
-            RestoreMode::Open => isolate(fields, vm, OPEN_LABEL),
+            RestoreMode::Test => isolate_temporary_vm(fields, vm, RESTORE_TEST_LABEL),
+            RestoreMode::Open => isolate_temporary_vm(fields, vm, OPENED_BACKUP_LABEL),
             RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
@@ -76,7 +76,7 @@ pub fn adapt_spec(
             .collect();
         fields.boot_order.retain(|name| devices.contains(name));
     })?;
-    let spec = with_addresses(view, &spec, Some(vm), 0)?;
+    let spec = assign_addresses(view, &spec, Some(vm), 0)?;
     Ok(AdaptedSpec { spec, notes })
 }
 
@@ -84,7 +84,9 @@ fn has_image(view: &ClusterView, file: &DiskLocation) -> bool {
     let DiskLocation::Volume { volume, .. } = file else {
         return false;
     };
-    view.images.values().any(|image| image.value.digest.volume() == *volume)
+    view.images
+        .values()
+        .any(|image| image.value.digest.volume_name() == *volume)
 }
 
 fn adapt_disks(
@@ -125,7 +127,7 @@ fn adapt_disks(
     }
 }
 
-fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
+fn assign_new_identity(fields: &mut VmSpecFields, vm: VmId) {
     // The MAC addresses are derived from the random VM id, so they are the same each time this restore is evaluated.
     let [.., a, b, c] = *vm.as_uuid().as_bytes();
     for (number, nic) in (0..).zip(&mut fields.nics) {
@@ -136,7 +138,7 @@ fn make_distinct(fields: &mut VmSpecFields, vm: VmId) {
     fields.deletion_protection = false;
 }
 
-fn isolate(fields: &mut VmSpecFields, vm: VmId, label: &str) {
+fn isolate_temporary_vm(fields: &mut VmSpecFields, vm: VmId, label: &str) {
     let plain = VmSpecFields::new(fields.name.clone(), 1, 1);
     fields.nics.clear();
     fields.allowed_ports = None;
@@ -207,10 +209,10 @@ pub fn choose_host(
     let mut draft = view.clone();
     draft.vms.entry(record.id()).or_default().record = Some(Stored::new(record.clone(), view.revision));
     let (scheduler, loads) = (Scheduler::new(&draft, heartbeat_ages), ClusterLoad::new(&draft));
-    let query = scheduler.query(&loads, record.id());
+    let query = scheduler.placement_query(&loads, record.id());
     let chosen = query
         .as_ref()
-        .and_then(|query| query.choose_where(|host| only.is_none_or(|only| only == host)));
+        .and_then(|query| query.choose_host_where(|host| only.is_none_or(|only| only == host)));
     chosen.map(|chosen| chosen.host).ok_or_else(|| {
         let verdicts = query.iter().flat_map(|query| query.evaluate_hosts());
         let verdicts = verdicts.filter(|verdict| only.is_none_or(|only| only == verdict.host));
@@ -221,8 +223,8 @@ pub fn choose_host(
 }
 
 /// The number that a VM had, or else the first free one.
-pub fn choose_number(view: &ClusterView, preferred: Option<VmNumber>) -> Option<VmNumber> {
-    let all = (FIRST_NUMBER..).map_while(|number| VmNumber::new(number).ok());
+pub fn choose_vm_number(view: &ClusterView, preferred: Option<VmNumber>) -> Option<VmNumber> {
+    let all = (FIRST_VM_NUMBER..).map_while(|number| VmNumber::new(number).ok());
     preferred
         .into_iter()
         .chain(all)
@@ -230,7 +232,7 @@ pub fn choose_number(view: &ClusterView, preferred: Option<VmNumber>) -> Option<
 }
 
 /// The current id of a backed-up VM, which a restore may have changed.
-pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
+pub fn current_vm_id(view: &ClusterView, saved: VmId) -> VmId {
     let has_succeeded = |vm: &VmView| {
         vm.restore_points
             .as_ref()
@@ -243,15 +245,15 @@ pub fn current_id(view: &ClusterView, saved: VmId) -> VmId {
 
 /// A VM that a restore replaces with one that has a new id, because its host is dead or still deletes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Predecessor {
+pub struct ReplacedVm {
     pub id: VmId,
     /// Its settings, unless it is deleted.
     spec: Option<VmSpec>,
     former_ids: Vec<VmId>,
 }
 
-impl Predecessor {
-    pub fn of(view: &ClusterView, id: VmId) -> Self {
+impl ReplacedVm {
+    pub fn from_view(view: &ClusterView, id: VmId) -> Self {
         let record = view.vm_record(id).filter(|record| !record.is_deleted());
         Self {
             id,
@@ -304,20 +306,20 @@ impl Predecessor {
                 fields.affinity.vms_mut().for_each(renew);
             })?;
             if spec != *record.value.spec() {
-                write = write.put_over(record.revision, record.value.with_spec(spec)?);
+                write = write.put_if_revision(record.revision, record.value.with_spec(spec)?);
             }
         }
         for (name, stored) in &view.backup_plans {
             let mut plan = stored.value.clone();
             plan.vm_ids.values_mut().for_each(renew);
             if plan != stored.value {
-                write = write.put_over(stored.revision, Entry::BackupPlan(name.clone(), plan));
+                write = write.put_if_revision(stored.revision, Entry::BackupPlan(name.clone(), plan));
             }
         }
         for stored in view.environments.values() {
-            let environment = stored.value.with_vm_ids(renew);
+            let environment = stored.value.map_vm_ids(renew);
             if environment != stored.value {
-                write = write.put_over(stored.revision, environment);
+                write = write.put_if_revision(stored.revision, environment);
             }
         }
         Ok(write)
@@ -325,14 +327,15 @@ impl Predecessor {
 }
 
 /// Creates a VM on the host on which `job` has prepared its disks.
-pub fn create(
+pub fn create_restored_vm(
     view: &ClusterView,
     record: VmRecord,
     (host, job): (HostId, OperationId),
-    predecessor: Option<&Predecessor>,
+    predecessor: Option<&ReplacedVm>,
 ) -> Result<Transaction, ValidationError> {
     let vm = record.id();
-    let placement = Placement::first_in(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
+    let placement =
+        Placement::first_in_generation(view.settings().recovery.generation, host).unwrap_or(Placement::first(host));
     let claim = VmStatus::claim(placement.incarnation, false, AttemptId::from_uuid(job.as_uuid()))?;
     let status = VmStatus::new(VmStatusFields {
         state: ObservedState::Stopped,

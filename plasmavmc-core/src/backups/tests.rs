@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-use plasmavmc_types::{BackupTarget, BootedBackup, OperationState, Repository, Retention};
+use plasmavmc_types::{BackupTarget, BootTestedBackup, OperationState, Repository, Retention};
 
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
@@ -49,7 +49,7 @@ fn failed(at_ms: u64) -> Option<BackupFailure> {
 }
 
 fn planned() -> Cluster {
-    let mut cluster = with_disk(with_disk(Cluster::of_hosts(2), 1, 1), 2, 1);
+    let mut cluster = with_disk(with_disk(Cluster::with_hosts(2), 1, 1), 2, 1);
     let target = BackupTarget {
         repository: Repository {
             url: "/mnt".to_owned(),
@@ -86,11 +86,11 @@ fn a_backup_is_due_once_in_each_period_and_again_soon_after_a_failure() {
 
 #[test]
 fn the_first_backup_is_tested_at_once_and_later_ones_in_their_time() {
-    let is_due = |state: &BackupState, days: u64| is_test_due(&plan(), state, TODAY_MS + days * DAY_MS);
+    let is_due = |state: &BackupState, days: u64| is_restore_test_due(&plan(), state, TODAY_MS + days * DAY_MS);
     assert!(!is_due(&BackupState::default(), 0));
     let mut state = backed_up(TODAY_MS);
     assert!(is_due(&state, 0));
-    state.booted = Some(BootedBackup {
+    state.booted = Some(BootTestedBackup {
         id: "older".to_owned(),
         created_at_ms: 1,
         tested_at_ms: TODAY_MS,
@@ -154,7 +154,8 @@ fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
 
 #[test]
 fn a_backup_pauses_longer_on_slower_storage_but_always_gets_on() {
-    let ms = |read_ms, percent| min_block_time(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
+    let ms =
+        |read_ms, percent| throttled_block_time(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
     assert_eq!([ms(3, 0), ms(20, 0), ms(900, 0), ms(40, 100)], [60, 400, 500, 40]);
 }
 
@@ -221,7 +222,7 @@ fn a_renamed_vm_stays_in_its_plan_and_a_missing_one_is_reported() {
     let planned = cluster
         .view
         .vm_records()
-        .map(|record| plans_of(&cluster.view, record).len());
+        .map(|record| plans_for_vm(&cluster.view, record).len());
     assert_eq!(planned.collect::<Vec<_>>(), [1, 0]);
     let told = told(&cluster, TODAY_MS);
     assert!(
@@ -257,8 +258,8 @@ fn a_vm_that_has_taken_over_the_name_in_a_plan_stays_in_it_when_it_is_renamed() 
         let record = view.vm_records().next().unwrap().clone();
         let renamed = record.with_spec(record.spec().edit(|fields| fields.name = next.clone()).unwrap());
         let write = Transaction::new().update_vm(&record, renamed.unwrap());
-        assert!(follow_rename(&view, &record, &next, write).apply_to(&mut view, 900));
-        let covered = view.vm_records().map(|record| !plans_of(&view, record).is_empty());
+        assert!(rename_vm_in_plans(&view, &record, &next, write).apply_to(&mut view, 900));
+        let covered = view.vm_records().map(|record| !plans_for_vm(&view, record).is_empty());
         assert_eq!(covered.collect::<Vec<_>>(), [true, is_vm2_covered]);
     }
 }
@@ -270,7 +271,7 @@ fn a_vm_that_waits_for_its_first_backup_behind_another_one_is_not_overdue() {
         told.iter().any(|text| text.contains("VM vm2 to nas is overdue"))
     };
     let behind_one_of = |hours: u64| {
-        planned().with_job(1, 1, |job| {
+        planned().with_pull_job(1, 1, |job| {
             let work = DiskTask::Backup {
                 target: name("nas"),
                 plan: None,

@@ -76,7 +76,7 @@ pub fn script_run_reason(
 }
 
 /// Why the last start of a VM failed, if the VM should be running and is not.
-pub fn start_failure(view: &ClusterView, id: VmId) -> Option<String> {
+pub fn vm_start_failure(view: &ClusterView, id: VmId) -> Option<String> {
     let vm = view.vms.get(&id)?;
     let record = &vm.record.as_ref()?.value;
     if record.power() == DesiredPower::Off {
@@ -94,8 +94,9 @@ pub fn start_failure(view: &ClusterView, id: VmId) -> Option<String> {
         return None;
     }
     let operations = view.operations.values().map(|stored| &stored.value);
-    let starts = operations
-        .filter(|operation: &&Operation| operation.vm() == Some(id) && operation.has_action(OperationKind::starts_vm));
+    let starts = operations.filter(|operation: &&Operation| {
+        operation.vm() == Some(id) && operation.lifecycle_kind_matches(OperationKind::starts_vm)
+    });
     match &starts.max_by_key(|start| start.created_at_ms)?.state {
         OperationState::Failed(error) => Some(error.message.clone()),
         _ => None,
@@ -178,25 +179,28 @@ mod tests {
     #[test]
     fn a_vm_that_is_wanted_on_and_could_not_be_started_tells_why() {
         let check = |cluster: &Cluster, expected: Option<&str>| {
-            assert_eq!(start_failure(&cluster.view, vm_id(1)).as_deref(), expected);
+            assert_eq!(vm_start_failure(&cluster.view, vm_id(1)).as_deref(), expected);
         };
-        let waits = Cluster::of_hosts(1).with_vm(1);
+        let waits = Cluster::with_hosts(1).with_vm(1);
         check(&waits, None);
         let late = |operation: &mut Operation| {
             operation.state = OperationState::Failed(Code::DeadlineExceeded.error("NO_HOST_FITS", "no host fits"));
         };
-        let late = waits.with_operation_of(1, 1, OperationKind::Create, late);
+        let late = waits.with_custom_operation(1, 1, OperationKind::Create, late);
         check(&late, Some("no host fits"));
-        check(&late.clone().off(1), None);
+        check(&late.clone().with_power_off(1), None);
         let again = |operation: &mut Operation| operation.created_at_ms = NOW_MS + 1;
-        check(&late.clone().with_operation_of(2, 1, OperationKind::Start, again), None);
+        check(
+            &late.clone().with_custom_operation(2, 1, OperationKind::Start, again),
+            None,
+        );
 
-        let placed = late.placed(1, 1);
-        check(&placed.clone().says(1, ObservedState::Running), None);
+        let placed = late.with_placement(1, 1);
+        check(&placed.clone().with_vm_state(1, ObservedState::Running), None);
         let reason = "no such kernel".to_owned();
-        let failed = placed.says(1, ObservedState::Failed { reason });
+        let failed = placed.with_vm_state(1, ObservedState::Failed { reason });
         check(&failed, Some("no such kernel"));
-        check(&failed.clone().on(1), None);
-        check(&failed.off(1), None);
+        check(&failed.clone().with_power_on(1), None);
+        check(&failed.with_power_off(1), None);
     }
 }

@@ -2,7 +2,7 @@ use plasmavmc_types::{ImageDigest, OperationKind, VmStatusFields};
 
 use super::*;
 use crate::code::Code;
-use crate::samples::{Cluster, NOW_MS, host_id, operation_id, process, vm_id};
+use crate::samples::{Cluster, NOW_MS, host_id, operation_id, qemu_process, vm_id};
 use crate::stored::DecisionId;
 
 #[track_caller]
@@ -14,7 +14,7 @@ fn check(view: &ClusterView, changed: Changed<'_>, expected: Option<(&str, &str)
 }
 
 fn cluster() -> Cluster {
-    Cluster::of_hosts(2).with_vm(1).placed(1, 1)
+    Cluster::with_hosts(2).with_vm(1).with_placement(1, 1)
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn a_vm_is_placed_and_moved() {
 #[test]
 fn a_status_tells_states_crashes_and_the_agent() {
     let vm = vm_id(1);
-    let view = cluster().says(1, ObservedState::Running).view;
+    let view = cluster().with_vm_state(1, ObservedState::Running).view;
     let running = view.vms[&vm_id(1)].status.as_ref().unwrap().value.clone();
     let edited = |edit: fn(&mut VmStatusFields)| running.edit(edit).unwrap();
     let of_status = |before, after, expected| check(&view, Changed::Status(&vm, before, Some(after)), expected);
@@ -91,8 +91,8 @@ fn a_status_tells_states_crashes_and_the_agent() {
         Some(("vm.agent", "the guest agent of VM vm1 is responding")),
     );
     let other_process = edited(|fields| {
-        let pid = process().pid + 1;
-        fields.process = Some(plasmavmc_types::QemuProcess { pid, ..process() });
+        let pid = qemu_process().pid + 1;
+        fields.process = Some(plasmavmc_types::QemuProcess { pid, ..qemu_process() });
     });
     of_status(Some(&running), &other_process, None);
     check(&view, Changed::Status(&vm, Some(&running), None), None);
@@ -143,7 +143,7 @@ fn images_come_are_replaced_and_go() {
 
 #[test]
 fn the_progress_of_a_job_is_no_event_but_its_end_is() {
-    let view = cluster().with_job(1, 2, |_| ()).view;
+    let view = cluster().with_pull_job(1, 2, |_| ()).view;
     let running = &view.operations[&operation_id(1)].value;
     let of_job = |before, after, expected| check(&view, Changed::Job(&running.id, before, after), expected);
     let begun = ("operation.begun", "pull of image debian-12 started");
@@ -187,7 +187,7 @@ fn hosts_join_change_and_report_for_duty() {
             "host h1 is shutting down; its VMs stay on this host",
         ),
     ] {
-        let departs = cluster().departing(1, leaving, 1).view;
+        let departs = cluster().with_departing_host(1, leaving, 1).view;
         let departs = &departs.hosts[&id].record.as_ref().unwrap().value;
         let changed = Changed::HostRecord(&id, Some(record), Some(departs));
         check(&view, changed, Some(("host.shutdown", text)));
@@ -218,7 +218,7 @@ fn only_waiting_is_told_of_what_is_decided() {
         text: "no host fits".to_owned(),
         evidence: Vec::new(),
     };
-    let waits = decision(crate::values::WAIT);
+    let waits = decision(crate::values::WAIT_DECISION_KIND);
     check(
         &view,
         Changed::Decision(&DecisionId { at_ms: 1, salt: 0 }, None, Some(&waits)),

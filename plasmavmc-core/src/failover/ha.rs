@@ -45,14 +45,14 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
     if let Some(why) = check_voters(voters).or_else(|| check_other_hosts(view, spec, host)) {
         return LeaseDecision::Ineligible(why);
     }
-    let replicas = ReplicaSet::of(view, record.id());
+    let replicas = ReplicaSet::for_vm(view, record.id());
     if replicas.is_some_and(|replicas| !replicas.has_standby(host)) {
         return LeaseDecision::Ineligible("no other host has an in-sync replica".to_owned());
     }
     let opened: Vec<RequiredFile<'_>> = unreplicated_files(spec, replicas.is_some()).collect();
     let blocker = check_storage(view, spec, &opened, host)
         .or_else(|| check_networks(view, spec, host))
-        .or_else(|| check_combined(view, spec, &opened, host));
+        .or_else(|| check_host_meets_all(view, spec, &opened, host));
     match blocker {
         None => LeaseDecision::Leased,
         // For example, the VM got a disk in a local pool while it ran.
@@ -64,7 +64,7 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
 /// Whether the VM has a disk in a pool that no host shares. A host whose server has just started reports its shared
 /// pools a moment later, but then the other hosts still do.
 fn has_local_pool(view: &ClusterView, spec: &VmSpec) -> bool {
-    let heartbeats = || view.hosts.values().filter_map(heartbeat_of);
+    let heartbeats = || view.hosts.values().filter_map(last_heartbeat);
     let is_shared = |pool: &PoolName| heartbeats().any(|heartbeat| heartbeat.facts.shared_pools.contains(pool));
     !spec.pools().into_iter().all(is_shared)
 }
@@ -93,7 +93,7 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
         ));
     }
     let can_open = |opened: &RequiredFile<'_>| {
-        let hosts = eligible_hosts(view, spec).filter_map(|(_, host_view)| heartbeat_of(host_view));
+        let hosts = eligible_hosts(view, spec).filter_map(|(_, host_view)| last_heartbeat(host_view));
         hosts
             .filter(|heartbeat| opened.can_be_opened_by(heartbeat, None))
             .count()
@@ -110,7 +110,7 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
 /// Returns the spec of a new VM with two replicas, if that lets it survive a host failure and two hosts have the space.
 /// `None`: it stays unreplicated. UEFI guests always do, because they may not boot on a host that lacks their
 /// variables.
-pub fn with_replica(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
+pub fn auto_replicated_spec(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
     if spec.ha == HaPolicy::Off || spec.firmware != Firmware::Bios {
         return None;
     }
@@ -143,11 +143,11 @@ fn check_other_hosts(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<
 
 /// Why no other host can open everything that the VM needs, if that is so.
 fn check_storage(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>], host: HostId) -> Option<String> {
-    let here = view.hosts.get(&host).and_then(heartbeat_of);
+    let here = view.hosts.get(&host).and_then(last_heartbeat);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
     let others = || {
         let others = eligible_hosts(view, spec).filter(|(id, _)| *id != host);
-        others.filter_map(|(_, host_view)| heartbeat_of(host_view))
+        others.filter_map(|(_, host_view)| last_heartbeat(host_view))
     };
     let can = |other: &Heartbeat, opened: &RequiredFile<'_>| opened.can_be_opened_by(other, Some(shared));
     if let Some(blocker) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
@@ -169,11 +169,16 @@ fn check_networks(view: &ClusterView, spec: &VmSpec, host: HostId) -> Option<Str
 }
 
 /// Why no other host can run the VM although each of its needs is met somewhere, if that is so.
-fn check_combined(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>], host: HostId) -> Option<String> {
-    let here = view.hosts.get(&host).and_then(heartbeat_of);
+fn check_host_meets_all(
+    view: &ClusterView,
+    spec: &VmSpec,
+    opened: &[RequiredFile<'_>],
+    host: HostId,
+) -> Option<String> {
+    let here = view.hosts.get(&host).and_then(last_heartbeat);
     let shared = here.map_or([].as_slice(), |here| &here.facts.shared_pools);
     let can_open = |host_view: &HostView, opened: &RequiredFile<'_>| {
-        heartbeat_of(host_view).is_some_and(|heartbeat| opened.can_be_opened_by(heartbeat, Some(shared)))
+        last_heartbeat(host_view).is_some_and(|heartbeat| opened.can_be_opened_by(heartbeat, Some(shared)))
     };
     let can_run = |host_view: &HostView| {
         opened.iter().all(|opened| can_open(host_view, opened))
@@ -195,13 +200,13 @@ fn eligible_hosts<'a>(view: &'a ClusterView, spec: &'a VmSpec) -> impl Iterator<
 
 /// A host that has never sent a heartbeat is assumed to have the network.
 fn has_network(view: &ClusterView, host: &HostView, nic: &Nic) -> bool {
-    let (Some(record), Some(heartbeat)) = (&host.record, heartbeat_of(host)) else {
+    let (Some(record), Some(heartbeat)) = (&host.record, last_heartbeat(host)) else {
         return true;
     };
     view.has_network(record.value.name(), &heartbeat.facts, &nic.network)
 }
 
-fn heartbeat_of(host: &HostView) -> Option<&Heartbeat> {
+fn last_heartbeat(host: &HostView) -> Option<&Heartbeat> {
     host.heartbeat.as_ref().map(|heartbeat| &heartbeat.value)
 }
 

@@ -34,7 +34,7 @@ const MIN_COMMIT_FLOW_MS: u64 = 2500;
 /// Fences within this time count together.
 const FENCE_WINDOW_MS: u64 = 10_000;
 /// The kind of a decision to fence.
-pub const FENCE: &str = "fence";
+pub const FENCE_DECISION_KIND: &str = "fence";
 
 /// A host to be fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub fn decide_fencing(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms
     let sessions = open_sessions(view);
     let overdue: Vec<OverdueHost> = sessions
         .iter()
-        .filter_map(|host| overdue(view, heartbeat_ages, *host))
+        .filter_map(|host| overdue_host(view, heartbeat_ages, *host))
         .collect();
     // If there is only one host, no other host could take over its VMs.
     let hosts = view.hosts.values().filter(|host| !host.is_witness()).count();
@@ -154,7 +154,7 @@ fn open_sessions(view: &ClusterView) -> Vec<HostId> {
     view.hosts.keys().copied().filter(is_open).collect()
 }
 
-fn overdue(view: &ClusterView, heartbeat_ages: &HeartbeatAges, host: HostId) -> Option<OverdueHost> {
+fn overdue_host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, host: HostId) -> Option<OverdueHost> {
     let listening_ms = heartbeat_ages.contact.listening_for_ms;
     let silent_for_ms = heartbeat_ages.age_ms.get(&host).copied().unwrap_or(listening_ms);
     let host_view = view.hosts.get(&host)?;
@@ -184,7 +184,9 @@ fn has_surviving_member(host: &HostView, heartbeat_ages: &HeartbeatAges) -> bool
 fn recent_fence_count(view: &ClusterView, now_ms: u64) -> usize {
     let decisions = view.decisions.values().rev();
     let lately = decisions.take_while(|decision| decision.value.at_ms.saturating_add(FENCE_WINDOW_MS) >= now_ms);
-    lately.filter(|decision| decision.value.kind == FENCE).count()
+    lately
+        .filter(|decision| decision.value.kind == FENCE_DECISION_KIND)
+        .count()
 }
 
 #[cfg(test)]

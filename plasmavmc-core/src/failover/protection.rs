@@ -72,7 +72,7 @@ fn would_fail_over(view: &ClusterView, vm: VmId) -> bool {
 }
 
 fn lacks_replica(view: &ClusterView, vm: VmId) -> bool {
-    ReplicaSet::of(view, vm).is_some_and(|known| leader::promotion_candidates(&known, 0).is_empty())
+    ReplicaSet::for_vm(view, vm).is_some_and(|known| leader::promotion_candidates(&known, 0).is_empty())
 }
 
 /// The time that is left of a host's lease, according to the heartbeats received.
@@ -137,7 +137,7 @@ pub fn simulate_failure(
     let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_capacity, FailoverOutcome::StartsOn)));
     let others = view.vms.iter().filter_map(|(id, vm)| {
         if vm.host()? != lost {
-            return ReplicaSet::of(view, *id)?
+            return ReplicaSet::for_vm(view, *id)?
                 .is_in_sync(lost)
                 .then_some((*id, FailoverOutcome::LosesReplica));
         }
@@ -157,12 +157,12 @@ fn failover_targets(
     mut vms: Vec<VmId>,
 ) -> Vec<(VmId, Option<HostId>)> {
     vms.sort_by_key(|vm| view.vm_record(*vm).map(boot::sort_key));
-    loads.mark_lost(lost);
+    loads.mark_host_lost(lost);
     let place = |vm: &VmId| {
-        let query = scheduler.query(&loads, *vm);
-        let found = query.and_then(|query| query.choose_where(|host| host != lost).map(|chosen| chosen.host));
+        let query = scheduler.placement_query(&loads, *vm);
+        let found = query.and_then(|query| query.choose_host_where(|host| host != lost).map(|chosen| chosen.host));
         if let (Some(host), Some(record)) = (found, view.vm_record(*vm)) {
-            loads.place(record, host);
+            loads.place_vm(record, host);
         }
         (*vm, found)
     };
@@ -187,7 +187,11 @@ pub enum FaultTolerance {
 }
 
 /// The unprotected VMs and capacity shortfalls passed in cover only the VMs that the caller sees.
-pub fn tolerance(voters: &[Voter], unprotected: &[UnprotectedVm], losses: &[CapacityShortfall]) -> FaultTolerance {
+pub fn fault_tolerance(
+    voters: &[Voter],
+    unprotected: &[UnprotectedVm],
+    losses: &[CapacityShortfall],
+) -> FaultTolerance {
     let offline: Vec<String> = voters
         .iter()
         .filter(|voter| !voter.is_online)

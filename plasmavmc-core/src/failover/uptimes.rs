@@ -27,7 +27,7 @@ pub struct Uptimes {
 
 impl Uptimes {
     /// Records the response of a member to a request that was sent at `requested_at_ms`.
-    pub fn record(&mut self, member: HostId, since_revision: u64, requested_at_ms: u64) {
+    pub fn record_report(&mut self, member: HostId, since_revision: u64, requested_at_ms: u64) {
         let report = UptimeReport {
             since_revision,
             requested_at_ms,
@@ -77,7 +77,7 @@ mod tests {
         let check = |words: &[(u32, u64, u64)], own, now_ms, expected| {
             let mut uptimes = Uptimes::default();
             for (member, since, requested_at_ms) in words {
-                uptimes.record(host_id(*member), *since, *requested_at_ms);
+                uptimes.record_report(host_id(*member), *since, *requested_at_ms);
             }
             let lowest = uptimes.min_revision(own, &Timings::default(), now_ms);
             assert_eq!(lowest, expected, "{words:?} {own:?} {now_ms}");
@@ -99,14 +99,14 @@ mod tests {
     #[test]
     fn who_has_left_is_forgotten() {
         let mut uptimes = Uptimes::default();
-        uptimes.record(host_id(1), 5, 0);
+        uptimes.record_report(host_id(1), 5, 0);
         uptimes.clear();
         assert_eq!(uptimes.min_revision(None, &Timings::default(), 0), None);
     }
 
     #[test]
     fn nobody_is_asked_once_all_were_heard() {
-        let mut cluster = Cluster::of_hosts(3);
+        let mut cluster = Cluster::with_hosts(3);
         let heartbeats = |cluster: &Cluster| {
             let hosts = cluster.view.hosts.values();
             let heartbeats: Vec<u64> = hosts

@@ -9,16 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{Affinity, HostId, VmId, VmRecord};
 
-use super::{MigrationPlanner, PlannedMigration, aborted_migrations, active_vms, copies_disks, has_replica};
+use super::{MigrationPlanner, PlannedMigration, aborted_migrations, active_vms, has_replica, needs_disk_replica};
 use crate::placement::{ClusterLoad, HostFit, Scheduler};
 use crate::stored::PlacementMode;
 use crate::view::{ClusterView, HeartbeatAges};
 
 pub const HOUR_MS: u64 = 3_600_000;
 /// Shares are in millionths.
-const FULL_SHARE: u64 = 1_000_000;
+const MEMORY_SHARE_SCALE: u64 = 1_000_000;
 /// Hosts that differ by less are balanced.
-const MIN_IMBALANCE: u64 = FULL_SHARE / 10;
+const MIN_IMBALANCE: u64 = MEMORY_SHARE_SCALE / 10;
 const MAX_MOVES: usize = 64;
 
 /// One migration, after those that were proposed before it.
@@ -44,11 +44,11 @@ struct MoveCandidate {
     to: HostId,
 }
 
-pub fn propose(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<BalanceProposal> {
+pub fn propose_moves(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<BalanceProposal> {
     let (scheduler, mut loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
     let (mut moves, mut moved) = (Vec::new(), BTreeSet::new());
     while moves.len() < MAX_MOVES {
-        let Some((planned, reason)) = MigrationPlanner::new(&scheduler, &loads).balance(&moved) else {
+        let Some((planned, reason)) = MigrationPlanner::new(&scheduler, &loads).best_balancing_move(&moved) else {
             break;
         };
         let next = BalanceProposal {
@@ -58,7 +58,7 @@ pub fn propose(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Vec<Balanc
             sends_disks: planned.sends_disks(view),
             reason,
         };
-        loads.place(&planned.record.clone(), next.to);
+        loads.place_vm(&planned.record.clone(), next.to);
         moved.insert(next.vm);
         moves.push(next);
     }
@@ -73,7 +73,7 @@ pub(crate) fn vms_in_backoff(view: &ClusterView, now_ms: u64) -> BTreeSet<VmId> 
 
 impl<'a> MigrationPlanner<'a> {
     /// Returns the migration that improves the placement most, and its reason. Skips `except`.
-    pub fn balance(&self, except: &BTreeSet<VmId>) -> Option<(PlannedMigration<'a>, String)> {
+    pub fn best_balancing_move(&self, except: &BTreeSet<VmId>) -> Option<(PlannedMigration<'a>, String)> {
         let hosts = self.view.hosts.keys();
         let shares: BTreeMap<HostId, u64> = hosts
             .filter_map(|host| Some((*host, self.memory_share(*host, 0, 0)?)))
@@ -90,12 +90,14 @@ impl<'a> MigrationPlanner<'a> {
         let vms =
             active_vms(self.view).filter(|(_, record, from)| !except.contains(&record.id()) && may_gain(record, *from));
         let mut candidates: Vec<MoveCandidate> = vms
-            .flat_map(|(_, record, from)| self.candidates(record, from, &affinity_rules))
+            .flat_map(|(_, record, from)| self.move_candidates(record, from, &affinity_rules))
             .collect();
         candidates.sort_unstable();
         candidates.iter().rev().find_map(|candidate| {
             let vm = self.view.vms.get(&candidate.vm)?;
-            let planned = self.plan(vm, &vm.record.as_ref()?.value, Some(candidate.to)).ok()?;
+            let planned = self
+                .plan_migration(vm, &vm.record.as_ref()?.value, Some(candidate.to))
+                .ok()?;
             let reason = self.describe_benefit(candidate, planned.record.spec().memory_mb)?;
             Some((planned, reason))
         })
@@ -105,17 +107,17 @@ impl<'a> MigrationPlanner<'a> {
     fn memory_share(&self, host: HostId, incoming_mb: u64, outgoing_mb: u64) -> Option<u64> {
         let capacity = self.view.hosts.get(&host)?.heartbeat.as_ref()?.value.capacity;
         let allocated_mb = (self.loads.host_load(host).memory_mb + incoming_mb).saturating_sub(outgoing_mb);
-        Some(allocated_mb.saturating_mul(FULL_SHARE) / capacity.memory_mb)
+        Some(allocated_mb.saturating_mul(MEMORY_SHARE_SCALE) / capacity.memory_mb)
     }
 
-    fn candidates(
+    fn move_candidates(
         &self,
         record: &VmRecord,
         from: HostId,
         affinity_rules: &[(&Affinity, HostId)],
     ) -> Vec<MoveCandidate> {
         let verdicts: Vec<_> = self
-            .query(record)
+            .placement_query(record)
             .iter()
             .flat_map(|query| query.evaluate_hosts())
             .collect();
@@ -129,7 +131,7 @@ impl<'a> MigrationPlanner<'a> {
             let (vm, to) = (record.id(), other.host);
             let preferences = unmet_now.checked_sub(unmet(other))?;
             let load_reduction = self.load_reduction(from, to, record.spec().memory_mb)?;
-            let sends_disks = copies_disks(self.view, record) && !has_replica(self.view, vm, to);
+            let sends_disks = needs_disk_replica(self.view, record) && !has_replica(self.view, vm, to);
             (preferences > 0 || load_reduction > 0).then_some(MoveCandidate {
                 preferences,
                 load_reduction: if sends_disks {
@@ -170,7 +172,7 @@ impl<'a> MigrationPlanner<'a> {
     }
 
     fn describe_benefit(&self, candidate: &MoveCandidate, memory_mb: u64) -> Option<String> {
-        let percent = |share: u64| (share * 100 + FULL_SHARE / 2) / FULL_SHARE;
+        let percent = |share: u64| (share * 100 + MEMORY_SHARE_SCALE / 2) / MEMORY_SHARE_SCALE;
         let change = |host, incoming_mb, outgoing_mb| {
             let before = self.memory_share(host, 0, 0)?;
             let after = self.memory_share(host, incoming_mb, outgoing_mb)?;

@@ -55,7 +55,7 @@ pub fn vm_states(
         return Vec::new();
     }
     let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
-    let drain = MigrationPlanner::new(&scheduler, &loads).drain(host);
+    let drain = MigrationPlanner::new(&scheduler, &loads).plan_drain(host);
     let step = |vm| {
         view.migration_operation(vm)
             .map(|it| it.value.step.clone())
@@ -74,7 +74,7 @@ pub fn vm_states(
 }
 
 impl<'a> MigrationPlanner<'a> {
-    pub fn drain(&self, host: HostId) -> DrainPlan<'a> {
+    pub fn plan_drain(&self, host: HostId) -> DrainPlan<'a> {
         let view = self.view;
         let departs = view.hosts.get(&host).is_some_and(|host| host.departure().is_some());
         let request_revision = view.revision_of(&Key::HostRecord(host));
@@ -90,7 +90,7 @@ impl<'a> MigrationPlanner<'a> {
                 }
                 (None, Some(OperationState::Failed(error))) => error.message.clone(),
                 (None, Some(_)) => format!("the migration of VM {name} was cancelled"),
-                (None, None) => match self.plan(vm, record, None) {
+                (None, None) => match self.plan_migration(vm, record, None) {
                     Ok(planned) if departs && planned.sends_disks(view) => {
                         format!("VM {name} is not migrated: a host shutdown does not wait for disks to be copied")
                     }

@@ -29,7 +29,7 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 use crate::vms::devices::SpecDiff;
-use crate::vms::lifecycle::{Admission, Rejection, admit, rejection};
+use crate::vms::lifecycle::{Admission, Rejection, admit_operation, rejection};
 use crate::vms::visible;
 
 /// What a client asks for.
@@ -42,13 +42,13 @@ pub struct MigrationRequest {
     pub operation: OperationId,
 }
 
-/// The record of a migration that may begin, for a VM that [`admit`] has admitted.
-pub fn prepare(
+/// The record of a migration that may begin, for a VM that [`admit_operation`] has admitted.
+pub fn prepare_record(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     request: MigrationRequest,
 ) -> Result<Migration, Rejection> {
-    MigrationPlanner::new(&Scheduler::new(view, heartbeat_ages), &ClusterLoad::new(view)).prepare(request)
+    MigrationPlanner::new(&Scheduler::new(view, heartbeat_ages), &ClusterLoad::new(view)).prepare_record(request)
 }
 
 /// Finds destinations for several VMs, on the same load of the hosts.
@@ -73,15 +73,15 @@ impl<'a> MigrationPlanner<'a> {
         Self { view, scheduler, loads }
     }
 
-    fn query(&self, record: &VmRecord) -> Option<PlacementQuery<'a>> {
-        let query = self.scheduler.query(self.loads, record.id())?;
-        Some(match copies_disks(self.view, record) {
+    fn placement_query(&self, record: &VmRecord) -> Option<PlacementQuery<'a>> {
+        let query = self.scheduler.placement_query(self.loads, record.id())?;
+        Some(match needs_disk_replica(self.view, record) {
             true => query.with_copied_disks(),
             false => query,
         })
     }
 
-    fn prepare(&self, request: MigrationRequest) -> Result<Migration, Rejection> {
+    fn prepare_record(&self, request: MigrationRequest) -> Result<Migration, Rejection> {
         let view = self.view;
         let refused = |why: String| {
             let message = format!("VM {} cannot be migrated: {why}", view.vm_name(request.vm));
@@ -95,11 +95,13 @@ impl<'a> MigrationPlanner<'a> {
         if record.value.spec().tpm {
             return Err(refused("a VM with a TPM supports only cold migration".to_owned()));
         }
-        let copies_disks = copies_disks(view, &record.value);
-        let query = self.query(&record.value).ok_or_else(does_not_run)?;
+        let copies_disks = needs_disk_replica(view, &record.value);
+        let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
-        let to = to.map_err(|why| refused(why + remedy(record.value.spec(), copies_disks)))?;
-        let next = placement.value.next_in(view.settings().recovery.generation, to);
+        let to = to.map_err(|why| refused(why + disk_requirements_hint(record.value.spec(), copies_disks)))?;
+        let next = placement
+            .value
+            .next_in_generation(view.settings().recovery.generation, to);
         let side = |placement: plasmavmc_types::Placement, attempt| MigrationSide {
             placement,
             attempt,
@@ -119,11 +121,16 @@ impl<'a> MigrationPlanner<'a> {
     }
 
     /// Makes the same checks as for a client.
-    fn plan(&self, vm: &VmView, record: &'a VmRecord, to: Option<HostId>) -> Result<PlannedMigration<'a>, Rejection> {
+    fn plan_migration(
+        &self,
+        vm: &VmView,
+        record: &'a VmRecord,
+        to: Option<HostId>,
+    ) -> Result<PlannedMigration<'a>, Rejection> {
         let (view, id) = (self.view, record.id());
         let status = visible::vm(view, &self.scheduler.heartbeat_ages, id);
-        let admission = admit(OperationKind::Migrate, vm, &view.open_operations(id), &status)?;
-        let migration = self.prepare(MigrationRequest {
+        let admission = admit_operation(OperationKind::Migrate, vm, &view.open_operations(id), &status)?;
+        let migration = self.prepare_record(MigrationRequest {
             vm: id,
             to,
             bandwidth_mb: None,
@@ -147,9 +154,9 @@ impl PlannedMigration<'_> {
     }
 
     /// Creates its operation and its record.
-    pub fn begin(mut self, view: &ClusterView, now_ms: u64) -> Transaction {
+    pub fn start_transaction(mut self, view: &ClusterView, now_ms: u64) -> Transaction {
         let (vm, name) = (self.record.id(), self.record.spec().name.clone());
-        self.admission.step = first_step(view, vm, &self.migration);
+        self.admission.step = first_step_text(view, vm, &self.migration);
         let id = self.migration.operation;
         let operation = self.admission.operation(id, OperationKind::Migrate, vm, name, now_ms);
         begin(self.admission.into_transaction(operation), vm, self.migration)
@@ -157,7 +164,7 @@ impl PlannedMigration<'_> {
 }
 
 /// Whether a destination needs a copy of the VM's disks.
-fn copies_disks(view: &ClusterView, vm: &VmRecord) -> bool {
+fn needs_disk_replica(view: &ClusterView, vm: &VmRecord) -> bool {
     view.vms.get(&vm.id()).is_some_and(|vm| vm.replicas.is_some()) || record::can_replicate(view, vm.spec())
 }
 
@@ -167,7 +174,7 @@ pub(crate) fn sends_disks(view: &ClusterView, vm: VmId, migration: &Migration) -
 }
 
 fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
-    ReplicaSet::of(view, vm).is_some_and(|replicas| replicas.is_in_sync(host))
+    ReplicaSet::for_vm(view, vm).is_some_and(|replicas| replicas.is_in_sync(host))
 }
 
 /// The VMs that may run, with their records and their hosts.
@@ -181,7 +188,7 @@ fn active_vms(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, H
 fn aborted_migrations(view: &ClusterView) -> impl Iterator<Item = &Stored<Operation>> {
     let has_failed = |it: &Operation| matches!(it.state, OperationState::Failed(_) | OperationState::Cancelled);
     let operations = view.operations.values();
-    operations.filter(move |it| it.value.action() == Some(OperationKind::Migrate) && has_failed(&it.value))
+    operations.filter(move |it| it.value.lifecycle_kind() == Some(OperationKind::Migrate) && has_failed(&it.value))
 }
 
 /// The host that was asked for, or the best one. The host of a replica comes first: only the memory has to be sent.
@@ -195,8 +202,8 @@ pub(crate) fn destination(
         return Err(format!("it is already on {}", view.host_name(from)));
     }
     let is_eligible = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
-    let chosen = query.choose_where(|host| is_eligible(host) && has_replica(view, request.vm, host));
-    if let Some(chosen) = chosen.or_else(|| query.choose_where(is_eligible)) {
+    let chosen = query.choose_host_where(|host| is_eligible(host) && has_replica(view, request.vm, host));
+    if let Some(chosen) = chosen.or_else(|| query.choose_host_where(is_eligible)) {
         return Ok(chosen.host);
     }
     let verdicts = query.evaluate_hosts().filter(|verdict| is_eligible(verdict.host));
@@ -205,7 +212,7 @@ pub(crate) fn destination(
     Err(reasons.unwrap_or_else(|| "the cluster has no other host".to_owned()))
 }
 
-fn remedy(spec: &VmSpec, copies_disks: bool) -> &'static str {
+fn disk_requirements_hint(spec: &VmSpec, copies_disks: bool) -> &'static str {
     match copies_disks || spec.writable_disks().next().is_none() {
         true => "",
         false => ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in local pools",
@@ -230,11 +237,11 @@ pub fn check_spec_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejectio
 
 /// Adds the record to the transaction that creates its operation.
 pub fn begin(write: Transaction, vm: VmId, migration: Migration) -> Transaction {
-    expect_sessions(write, &migration).create(Entry::Migration(vm, migration))
+    require_same_sessions(write, &migration).create(Entry::Migration(vm, migration))
 }
 
 /// The first step of its operation, for display.
-pub fn first_step(view: &ClusterView, vm: VmId, migration: &Migration) -> String {
+pub fn first_step_text(view: &ClusterView, vm: VmId, migration: &Migration) -> String {
     let to = migration.to.placement.host;
     match !sends_disks(view, vm, migration) {
         true => format!("preparing host {}", view.host_name(to)),
@@ -243,7 +250,7 @@ pub fn first_step(view: &ClusterView, vm: VmId, migration: &Migration) -> String
 }
 
 /// Nothing is written if one of the two hosts was fenced or has rebooted since the migration began.
-pub(crate) fn expect_sessions(write: Transaction, migration: &Migration) -> Transaction {
+pub(crate) fn require_same_sessions(write: Transaction, migration: &Migration) -> Transaction {
     [migration.from, migration.to].iter().fold(write, |write, side| {
         write.expect(Key::Session(side.placement.host), side.session)
     })
@@ -257,15 +264,15 @@ pub fn abort(
     why: &str,
     now_ms: u64,
 ) -> Transaction {
-    let write = delete(vm, migration);
+    let write = delete_record(vm, migration);
     let Some(operation) = operation else { return write };
     let message = format!("{} was not migrated: {why}", operation.value.task.subject());
     let failed = OperationState::Failed(Code::FailedPrecondition.error("MIGRATION_FAILED", message));
     write.replace_operation(operation, operation.value.with_state(failed, "aborted", now_ms))
 }
 
-pub(crate) fn delete(vm: VmId, migration: &Stored<Migration>) -> Transaction {
-    Transaction::new().delete_seen(Key::Migration(vm), Some(migration))
+pub(crate) fn delete_record(vm: VmId, migration: &Stored<Migration>) -> Transaction {
+    Transaction::new().delete_if_unchanged(Key::Migration(vm), Some(migration))
 }
 
 #[cfg(test)]

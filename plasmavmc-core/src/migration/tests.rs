@@ -10,8 +10,8 @@ use crate::samples::{Cluster, NOW_MS, host_id, operation_id, vm_id};
 
 /// VM 1 runs on host 1 of three.
 fn running(edit: impl FnOnce(&mut VmSpecFields)) -> Cluster {
-    let cluster = Cluster::of_hosts(3).with_vm_of(1, edit).placed(1, 1);
-    cluster.says(1, ObservedState::Running)
+    let cluster = Cluster::with_hosts(3).with_custom_vm(1, edit).with_placement(1, 1);
+    cluster.with_vm_state(1, ObservedState::Running)
 }
 
 fn prepared(cluster: &Cluster, vm: u32, to: Option<u32>) -> Result<Migration, String> {
@@ -21,12 +21,12 @@ fn prepared(cluster: &Cluster, vm: u32, to: Option<u32>) -> Result<Migration, St
         bandwidth_mb: None,
         operation: operation_id(vm),
     };
-    prepare(&cluster.view, &cluster.heard, request).map_err(|rejection| rejection.message)
+    prepare_record(&cluster.view, &cluster.heard, request).map_err(|rejection| rejection.message)
 }
 
 fn migrating(cluster: Cluster, to: u32) -> Cluster {
     let write = begin(Transaction::new(), vm_id(1), prepared(&cluster, 1, Some(to)).unwrap());
-    let mut cluster = cluster.with_operation_of(1, 1, OperationKind::Migrate, |operation| {
+    let mut cluster = cluster.with_custom_operation(1, 1, OperationKind::Migrate, |operation| {
         operation.state = OperationState::Running;
     });
     apply(&mut cluster, &write);
@@ -52,12 +52,12 @@ fn controlled(mut cluster: Cluster, now_ms: u64) -> Cluster {
 
 /// VMs 1, 2, ... of so many GiB run on host 1 of three, which have 8 GiB each. Later VMs have higher priorities.
 fn crowded(sizes: &[u64]) -> Cluster {
-    (1..).zip(sizes).fold(Cluster::of_hosts(3), |cluster, (vm, size)| {
+    (1..).zip(sizes).fold(Cluster::with_hosts(3), |cluster, (vm, size)| {
         let edit = |spec: &mut VmSpecFields| (spec.memory_mb, spec.priority) = (size * 1024, vm.try_into().unwrap());
         cluster
-            .with_vm_of(vm, edit)
-            .placed(vm, 1)
-            .says(vm, ObservedState::Running)
+            .with_custom_vm(vm, edit)
+            .with_placement(vm, 1)
+            .with_vm_state(vm, ObservedState::Running)
     })
 }
 
@@ -91,7 +91,7 @@ fn a_refusal_says_what_is_against_each_host() {
     };
     let plain = running(|_| {});
     check(&plain, Some(1), "it is already on h1");
-    let closed = plain.mode(2, HostMode::Draining).silent(3, 60_000);
+    let closed = plain.with_host_mode(2, HostMode::Draining).with_silent_host(3, 60_000);
     check(&closed, Some(2), "h2: draining");
     check(&closed, None, "h2: draining; h3: ");
     check(&running(|vm| vm.memory_mb = 1 << 20), Some(3), "h3: needs 1048576 MiB");
@@ -104,17 +104,17 @@ fn a_vm_on_its_way_has_its_room_at_the_destination() {
     let capacity = plain.view.hosts[&host_id(2)].heartbeat.as_ref().unwrap().value.capacity;
     let large = |vm: &mut VmSpecFields| vm.memory_mb = capacity.memory_mb * 2 / 3;
     let both = running(large)
-        .with_vm_of(2, large)
-        .placed(2, 3)
-        .says(2, ObservedState::Running);
+        .with_custom_vm(2, large)
+        .with_placement(2, 3)
+        .with_vm_state(2, ObservedState::Running);
     assert!(prepared(&both, 2, Some(2)).is_ok());
     assert!(prepared(&migrating(both, 2), 2, Some(2)).unwrap_err().contains("free"));
 }
 
 #[test]
 fn vms_that_must_be_apart_do_not_migrate_to_one_host() {
-    let apart = running(|_| {}).with_vm_of(2, |vm| vm.affinity.apart_from = vec![vm_id(1)]);
-    let both = migrating(apart.placed(2, 3).says(2, ObservedState::Running), 2);
+    let apart = running(|_| {}).with_custom_vm(2, |vm| vm.affinity.apart_from = vec![vm_id(1)]);
+    let both = migrating(apart.with_placement(2, 3).with_vm_state(2, ObservedState::Running), 2);
     assert!(prepared(&both, 2, Some(2)).unwrap_err().contains("anti-affinity rule"));
 }
 
@@ -130,14 +130,14 @@ fn the_controller_gives_up_what_can_no_longer_be_committed() {
         assert_eq!(cluster.view.vms[&vm_id(1)].migration.is_none(), expected.is_some());
     };
     check(|cluster| cluster, None);
-    check(|cluster| cluster.mode(1, HostMode::Draining), None);
-    check(|cluster| cluster.booted(2), Some("host h2 went offline"));
+    check(|cluster| cluster.with_host_mode(1, HostMode::Draining), None);
+    check(|cluster| cluster.with_rebooted_host(2), Some("host h2 went offline"));
     check(
-        |cluster| cluster.mode(2, HostMode::Draining),
+        |cluster| cluster.with_host_mode(2, HostMode::Draining),
         Some("host h2 no longer accepts VMs"),
     );
     check(
-        |cluster| cluster.off(1),
+        |cluster| cluster.with_power_off(1),
         Some("the VM was stopped, deleted or moved during the migration"),
     );
 }
@@ -153,7 +153,7 @@ fn a_drain_migrates_the_most_important_vms_first_and_spreads_them() {
     check(0, &[]);
     check(1, &["vm3>h2"]);
     check(2, &["vm2>h3", "vm3>h2"]);
-    let activated = drained(crowded(&[2]), 2).mode(1, HostMode::Active);
+    let activated = drained(crowded(&[2]), 2).with_host_mode(1, HostMode::Active);
     assert!(under_way(&controlled(activated, NOW_MS)).is_empty());
 }
 
@@ -163,10 +163,12 @@ fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
         [(_, DrainState::Blocked(why))] if under_way(cluster).is_empty() => why.clone(),
         other => panic!("{other:?}"),
     };
-    let closed = crowded(&[2]).mode(2, HostMode::Draining).mode(3, HostMode::Draining);
+    let closed = crowded(&[2])
+        .with_host_mode(2, HostMode::Draining)
+        .with_host_mode(3, HostMode::Draining);
     let waiting = controlled(drained(closed, 2), NOW_MS);
     assert!(why(&waiting).contains("h2: draining"));
-    let moving = controlled(waiting.mode(3, HostMode::Active), NOW_MS);
+    let moving = controlled(waiting.with_host_mode(3, HostMode::Active), NOW_MS);
     assert_eq!(under_way(&moving), ["vm1>h3"]);
     let staying = controlled(cancelled(moving, 1), NOW_MS);
     assert!(why(&staying).contains("cancelled"));
@@ -175,7 +177,7 @@ fn a_drain_tries_a_vm_once_for_each_request_and_waits_for_room() {
 
 #[test]
 fn guests_are_asked_to_power_off_as_soon_as_none_can_migrate_any_more() {
-    let departing = crowded(&[2]).departing(1, DeparturePolicy::Move, NOW_MS + 150_000);
+    let departing = crowded(&[2]).with_departing_host(1, DeparturePolicy::Move, NOW_MS + 150_000);
     let departing = departing.change_host(1, |host| {
         let live = Departure {
             migrate_until_ms: NOW_MS + 60_000,
@@ -199,27 +201,30 @@ fn guests_are_asked_to_power_off_as_soon_as_none_can_migrate_any_more() {
 #[test]
 fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
     let check = |cluster: Cluster, expected: &[&str]| {
-        let moves = balance::propose(&cluster.view, &cluster.heard);
+        let moves = balance::propose_moves(&cluster.view, &cluster.heard);
         assert_eq!(moves.iter().map(|it| it.reason.as_str()).collect::<Vec<_>>(), expected);
         let after = moves.iter().fold(cluster, |cluster, it| {
             let vm = (1..).find(|vm| vm_id(*vm) == it.vm).unwrap();
             let to = (1..).find(|host| host_id(*host) == it.to).unwrap();
-            cluster.placed(vm, to).says(vm, ObservedState::Running)
+            cluster.with_placement(vm, to).with_vm_state(vm, ObservedState::Running)
         });
-        assert_eq!(balance::propose(&after.view, &after.heard), []);
+        assert_eq!(balance::propose_moves(&after.view, &after.heard), []);
     };
     check(crowded(&[6]), &[]);
-    let follower = crowded(&[2]).with_vm_of(2, |vm| {
+    let follower = crowded(&[2]).with_custom_vm(2, |vm| {
         (vm.memory_mb, vm.affinity.prefer_together_with) = (2048, vec![vm_id(1)])
     });
-    check(follower.placed(2, 1).says(2, ObservedState::Running), &[]);
+    check(
+        follower.with_placement(2, 1).with_vm_state(2, ObservedState::Running),
+        &[],
+    );
     let even = [
         "allocated memory: h1 from 75% to 38%, h3 from 0% to 38%",
         "allocated memory: h1 from 38% to 13%, h2 from 0% to 25%",
     ];
     check(crowded(&[1, 2, 3]), &even);
     let one_host = ["allocated memory: h1 from 75% to 38%, h2 from 0% to 38%"];
-    check(crowded(&[1, 2, 3]).mode(3, HostMode::Maintenance), &one_host);
+    check(crowded(&[1, 2, 3]).with_host_mode(3, HostMode::Maintenance), &one_host);
     let mut packed = crowded(&[1, 2, 3]);
     packed
         .view
@@ -231,8 +236,8 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
         prefers("h2"),
         &["preferred by affinity rules; allocated memory: h1 from 25% to 0%, h2 from 0% to 25%"],
     );
-    let beside = prefers("h1").with_vm_of(2, |vm| vm.tpm = true).placed(2, 1);
-    check(beside.says(2, ObservedState::Running), &[]);
+    let beside = prefers("h1").with_custom_vm(2, |vm| vm.tpm = true).with_placement(2, 1);
+    check(beside.with_vm_state(2, ObservedState::Running), &[]);
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::vms::visible::is_off;
 /// The specification, with an address for each card in a private network. `vm` is the VM that it is for, if that
 /// exists. `skipped` is how many free addresses are left to other VMs that are created at the same time, if there are
 /// enough.
-pub fn with_addresses(
+pub fn assign_addresses(
     view: &ClusterView,
     spec: &VmSpec,
     vm: Option<VmId>,
@@ -42,7 +42,7 @@ pub fn with_addresses(
         let Some(stored) = view.networks.get(network) else {
             continue;
         };
-        let Some(private) = stored.value.private() else {
+        let Some(private) = stored.value.as_private() else {
             checks.require(nic.address.is_none(), field, || {
                 format!(
                     "is set, but network {network} is not private: its VMs get their addresses from outside the cluster"
@@ -85,7 +85,7 @@ pub fn with_addresses(
             }
         }
     }
-    checks.finish(())?;
+    checks.into_result(())?;
     spec.edit(|fields| fields.nics = nics)
 }
 
@@ -169,7 +169,7 @@ mod tests {
     }
 
     fn cluster() -> Cluster {
-        let cluster = Cluster::of_hosts(1).with_vm(1).with_network("lan", "br0");
+        let cluster = Cluster::with_hosts(1).with_vm(1).with_network("lan", "br0");
         let mut cluster = cluster.with_private_network("private", "10.90.1.0/28");
         let taken = "private/10.90.1.10".parse().unwrap();
         cluster.view.put(Entry::Address(taken, vm_id(1)), 1);
@@ -199,7 +199,7 @@ mod tests {
             ("private", Some("10.90.1.11")),
             ("private", None),
         ];
-        let addressed = with_addresses(&view, &spec(&cards), None, 0).unwrap();
+        let addressed = assign_addresses(&view, &spec(&cards), None, 0).unwrap();
         let found: Vec<Option<String>> = addressed
             .nics
             .iter()
@@ -207,14 +207,14 @@ mod tests {
             .collect();
         let expected = [Some("10.90.1.12"), None, Some("10.90.1.11"), Some("10.90.1.13")];
         assert_eq!(found, expected.map(|address| address.map(str::to_owned)));
-        assert_eq!(with_addresses(&view, &addressed, None, 0).unwrap(), addressed);
+        assert_eq!(assign_addresses(&view, &addressed, None, 0).unwrap(), addressed);
     }
 
     #[test]
     fn free_addresses_are_left_to_others_as_long_as_there_are_enough() {
         let view = cluster().view;
         for (skipped, expected) in [(0, "10.90.1.11"), (2, "10.90.1.13"), (99, "10.90.1.14")] {
-            let addressed = with_addresses(&view, &spec(&[("private", None)]), None, skipped).unwrap();
+            let addressed = assign_addresses(&view, &spec(&[("private", None)]), None, skipped).unwrap();
             assert_eq!(addressed.nics[0].address, Some(expected.parse().unwrap()), "{skipped}");
         }
     }
@@ -233,20 +233,20 @@ mod tests {
             (vec![("private", None); 5], "no free address in 10.90.1.0/28"),
         ];
         for (cards, why) in table {
-            let error = with_addresses(&view, &spec(&cards), None, 0).unwrap_err().to_string();
+            let error = assign_addresses(&view, &spec(&cards), None, 0).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
         let own = spec(&[("private", Some("10.90.1.10"))]);
-        assert!(with_addresses(&view, &own, Some(vm_id(1)), 0).is_ok());
+        assert!(assign_addresses(&view, &own, Some(vm_id(1)), 0).is_ok());
     }
 
     #[test]
     fn a_card_changes_its_address_only_while_the_vm_is_off() {
         let had = spec(&[("private", Some("10.90.1.10")), ("lan", None)]);
-        let cluster = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.nics = had.nics.clone());
-        let running = cluster.placed(1, 1).says(1, ObservedState::Running);
-        let stopping = running.clone().off(1);
-        let stopped = stopping.clone().says(1, ObservedState::Stopped);
+        let cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| fields.nics = had.nics.clone());
+        let running = cluster.with_placement(1, 1).with_vm_state(1, ObservedState::Running);
+        let stopping = running.clone().with_power_off(1);
+        let stopped = stopping.clone().with_vm_state(1, ObservedState::Stopped);
         let others = [
             (vec![("private", Some("10.90.1.11")), ("lan", None)], true),
             (vec![("lan", None), ("lan", None)], true),
@@ -268,11 +268,11 @@ mod tests {
     fn a_mac_address_belongs_to_one_vm() {
         let requested = spec(&[("lan", None)]);
         let view = cluster()
-            .with_vm_of(2, |fields| fields.nics.clone_from(&requested.nics))
+            .with_custom_vm(2, |fields| fields.nics.clone_from(&requested.nics))
             .view;
-        assert!(with_addresses(&view, &requested, Some(vm_id(2)), 0).is_ok());
+        assert!(assign_addresses(&view, &requested, Some(vm_id(2)), 0).is_ok());
         for other in [None, Some(vm_id(1))] {
-            let refused = with_addresses(&view, &requested, other, 0).unwrap_err().to_string();
+            let refused = assign_addresses(&view, &requested, other, 0).unwrap_err().to_string();
             assert!(refused.contains("which is already used by VM vm2"), "{refused}");
         }
     }

@@ -17,7 +17,7 @@ pub struct ForwardTarget {
 }
 
 /// The ports that every host listens on.
-pub fn targets(view: &ClusterView) -> BTreeMap<NonZeroU16, ForwardTarget> {
+pub fn forward_targets(view: &ClusterView) -> BTreeMap<NonZeroU16, ForwardTarget> {
     let target = |(port, owner): (&NonZeroU16, VmId)| {
         let record = view.vms.get(&owner)?.record.as_ref()?;
         let mut exposed = record.value.spec().exposed_ports.iter();
@@ -50,7 +50,7 @@ pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpe
         }
         let owner = view.exposed_ports.get(&port);
         let owner = owner.map(|owner| format!("which is already used by VM {}", view.vm_name(owner.value)));
-        if let Some(taken) = owner.or_else(|| server_at(view, port)) {
+        if let Some(taken) = owner.or_else(|| server_using_port(view, port)) {
             let field = format!("exposed_ports[{index}].port");
             refusals.push((field, format!("is {port}, {taken}: choose another port")));
         }
@@ -59,7 +59,7 @@ pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpe
 }
 
 /// The server that clients or other servers reach at this port.
-fn server_at(view: &ClusterView, port: NonZeroU16) -> Option<String> {
+fn server_using_port(view: &ClusterView, port: NonZeroU16) -> Option<String> {
     let has_port = |address: &Address| {
         let (_, text) = address.as_str().rsplit_once(':').unwrap_or_default();
         text.parse::<NonZeroU16>() == Ok(port)
@@ -104,7 +104,7 @@ mod tests {
 
     /// VM 1 has port 8080. Host 1 is called by clients at port 50051.
     fn cluster() -> Cluster {
-        let mut cluster = Cluster::of_hosts(1).with_vm_of(1, exposing(&[8080])).with_vm(2);
+        let mut cluster = Cluster::with_hosts(1).with_custom_vm(1, exposing(&[8080])).with_vm(2);
         cluster.view.put(Entry::ExposedPort(port(8080), vm_id(1)), 1);
         cluster
     }
@@ -120,9 +120,9 @@ mod tests {
             vm: vm_id(1),
             port: port(80),
         };
-        assert_eq!(targets(&view), BTreeMap::from([(port(8080), target)]));
+        assert_eq!(forward_targets(&view), BTreeMap::from([(port(8080), target)]));
         view.put(Entry::ExposedPort(port(9090), vm_id(2)), 1);
-        assert_eq!(targets(&view).len(), 1, "VM 2 exposes nothing");
+        assert_eq!(forward_targets(&view).len(), 1, "VM 2 exposes nothing");
     }
 
     #[test]

@@ -29,7 +29,12 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     let migration = vm.and_then(|vm| vm.migration.as_ref());
     if let Some(migration) = migration.filter(|migration| migration.value.operation == *id) {
         let step = "the VM stays on the source host";
-        return Ok(migration::delete(*vm_id, migration).advance(operation, OperationState::Cancelled, step, now_ms));
+        return Ok(migration::delete_record(*vm_id, migration).advance_operation(
+            operation,
+            OperationState::Cancelled,
+            step,
+            now_ms,
+        ));
     }
     let why_not = match operation.value.state {
         _ if *kind == OperationKind::Delete => Some("cannot be undone"),
@@ -40,7 +45,7 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
         let message = format!("the {kind} of VM {name} {why_not}");
         return Err(rejection(Code::FailedPrecondition, "NOT_CANCELLABLE", message).blocked_by(*id));
     }
-    let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_started(vm)) else {
+    let Some(vm) = vm.filter(|vm| kind.starts_vm() && !has_vm_started(vm)) else {
         return Ok(change);
     };
     let should_run =
@@ -52,18 +57,18 @@ pub fn cancel(operation: &Stored<Operation>, vm: Option<&VmView>, now_ms: u64) -
     let off = off.map_err(|invalid| rejection(Code::Internal, "VM_RECORD", invalid.to_string()))?;
     Ok(change
         .expect(Key::VmRecord(off.id()), record.revision)
-        .expect_seen(Key::Status(off.id()), vm.status.as_ref())
+        .expect_unchanged(Key::Status(off.id()), vm.status.as_ref())
         .put(off))
 }
 
-fn has_started(vm: &VmView) -> bool {
+fn has_vm_started(vm: &VmView) -> bool {
     use ObservedState::{Failed, Starting, Stopped};
     vm.current_status()
         .is_some_and(|status| !matches!(status.value.state, Starting | Stopped | Failed { .. }))
 }
 
 /// The final step of a cancelled operation, for display.
-pub(crate) fn cancelled_step(kind: OperationKind, record: &VmRecord) -> String {
+pub(crate) fn cancelled_step_text(kind: OperationKind, record: &VmRecord) -> String {
     let name = &record.spec().name;
     match kind.starts_vm() && record.power() == DesiredPower::Off {
         true => format!("VM {name} stays stopped until you start it"),
@@ -91,27 +96,37 @@ mod tests {
 
     #[test]
     fn a_vm_whose_start_is_called_off_does_not_start_later() {
-        let placed = || Cluster::of_hosts(1).with_vm(1).placed(1, 1);
+        let placed = || Cluster::with_hosts(1).with_vm(1).with_placement(1, 1);
         for kind in [OperationKind::Create, OperationKind::Start] {
             let asked = |cluster: Cluster| cluster.with_operation(1, 1, kind);
-            assert_eq!(after(asked(Cluster::of_hosts(1).with_vm(1))), Ok(false));
-            assert_eq!(after(asked(placed().says(1, ObservedState::Starting))), Ok(false));
-            assert_eq!(after(asked(placed().says(1, ObservedState::Running))), Ok(true));
+            assert_eq!(after(asked(Cluster::with_hosts(1).with_vm(1))), Ok(false));
+            assert_eq!(
+                after(asked(placed().with_vm_state(1, ObservedState::Starting))),
+                Ok(false)
+            );
+            assert_eq!(
+                after(asked(placed().with_vm_state(1, ObservedState::Running))),
+                Ok(true)
+            );
         }
-        let stop = placed().says(1, ObservedState::Running).with_operation(1, 1, STOP);
+        let stop = placed()
+            .with_vm_state(1, ObservedState::Running)
+            .with_operation(1, 1, STOP);
         assert_eq!(after(stop), Ok(true));
     }
 
     #[test]
     fn what_cannot_be_called_off_is_refused() {
         let begun = |operation: &mut Operation| operation.state = OperationState::Running;
-        let stopping = Cluster::of_hosts(1).with_vm(1).with_operation_of(1, 1, STOP, begun);
+        let stopping = Cluster::with_hosts(1)
+            .with_vm(1)
+            .with_custom_operation(1, 1, STOP, begun);
         let why = after(stopping).unwrap_err();
         assert!(
             why.starts_with("the stop of VM vm1 has already started") && why.contains("no longer"),
             "{why}"
         );
-        let deleted = Cluster::of_hosts(1).with_vm(1).deleted(1);
+        let deleted = Cluster::with_hosts(1).with_vm(1).with_deleted_vm(1);
         let why = after(deleted.with_operation(1, 1, OperationKind::Delete)).unwrap_err();
         assert_eq!(why, "the delete of VM vm1 cannot be undone");
     }

@@ -7,7 +7,7 @@ use crate::transaction::Transaction;
 use crate::view::ClusterView;
 
 /// Removes what does not exist from the record of an environment, and the record itself if nothing is left.
-pub fn settle(view: &ClusterView, name: &ShortName) -> Transaction {
+pub fn prune_record(view: &ClusterView, name: &ShortName) -> Transaction {
     let Some(known) = view.environments.get(name) else {
         return Transaction::new();
     };

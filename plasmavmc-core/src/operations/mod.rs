@@ -25,24 +25,24 @@ use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::{Rejection, default_timeout_ms, rejection};
 use crate::{backups, snapshots};
 
-/// The reasons of [`cancelled`] and [`interrupted`].
-pub const CANCELLED: &str = "OPERATION_CANCELLED";
-pub const HOST_LOST: &str = "HOST_LOST";
+/// The reasons of [`cancelled_error`] and [`host_lost_error`].
+pub const REASON_CANCELLED: &str = "OPERATION_CANCELLED";
+pub const REASON_HOST_LOST: &str = "HOST_LOST";
 
 const HOUR_MS: u64 = 3_600_000;
 /// How long after the deadline the controller leaves it to the host to end an operation.
-const GRACE_MS: u64 = 600_000;
+const DEADLINE_GRACE_MS: u64 = 600_000;
 
 /// A human-readable summary of the result, or the error.
 pub type OperationResult = Result<String, OperationError>;
 
-pub fn cancelled() -> OperationError {
-    Code::Aborted.error(CANCELLED, "the operation was cancelled")
+pub fn cancelled_error() -> OperationError {
+    Code::Aborted.error(REASON_CANCELLED, "the operation was cancelled")
 }
 
-pub fn interrupted() -> OperationError {
+pub fn host_lost_error() -> OperationError {
     Code::Aborted.error(
-        HOST_LOST,
+        REASON_HOST_LOST,
         "the server stopped or lost contact during the operation: try again",
     )
 }
@@ -71,7 +71,7 @@ fn deadline_error(operation: &Operation, now_ms: u64) -> Option<OperationError> 
 }
 
 /// Stores a new operation for `host`. Work on the disks of an existing VM goes to the host of that VM instead.
-pub fn admit(
+pub fn admit_operation(
     view: &ClusterView,
     id: OperationId,
     task: Task,
@@ -91,15 +91,15 @@ pub fn admit(
             (Transaction::new(), host)
         }
         Task::Disks { vm, work, .. } => {
-            let disks = VmDisks::resolve(view, *vm)?;
-            disks.admit(work)?;
+            let disks = VmDisks::for_vm(view, *vm)?;
+            disks.admit_job(work)?;
             // A no-op write, so that only one of two concurrent operations is admitted.
-            (disks.edit(|_| ()), disks.host)
+            (disks.edit_restore_points(|_| ()), disks.host)
         }
-        Task::Workflow(new) => (workflow::conflict_guard(view, new), host),
+        Task::Workflow(new) => (workflow::conflict_precondition(view, new), host),
         _ => (Transaction::new(), host),
     };
-    let runner = view.open_epoch(host).map(|epoch| (host, epoch));
+    let runner = view.open_session_epoch(host).map(|epoch| (host, epoch));
     // Any host can take over a workflow without a runner.
     if runner.is_none() && !matches!(task, Task::Workflow(_)) {
         let message = format!(
@@ -116,54 +116,58 @@ pub fn admit(
 }
 
 /// The host that runs an operation, while the session in which it claimed the operation is open.
-fn owner(view: &ClusterView, operation: &Operation) -> Option<HostId> {
+fn owning_host(view: &ClusterView, operation: &Operation) -> Option<HostId> {
     let (host, epoch) = operation.runner?;
-    (view.open_epoch(host) == Some(epoch)).then_some(host)
+    (view.open_session_epoch(host) == Some(epoch)).then_some(host)
 }
 
 /// Returns an operation that is open and belongs to this host.
-pub fn get_owned(view: &ClusterView, id: OperationId, host: HostId) -> Result<&Stored<Operation>, OperationError> {
+pub fn owned_operation(
+    view: &ClusterView,
+    id: OperationId,
+    host: HostId,
+) -> Result<&Stored<Operation>, OperationError> {
     let stored = view.operations.get(&id);
     stored
-        .filter(|stored| !stored.value.is_finished() && owner(view, &stored.value) == Some(host))
-        .ok_or_else(interrupted)
+        .filter(|stored| !stored.value.is_finished() && owning_host(view, &stored.value) == Some(host))
+        .ok_or_else(host_lost_error)
 }
 
 /// What the engine of a host does with an operation that its process is not working on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Takeover {
+pub enum TakeoverAction {
     Run,
     /// The work depended on a process or a client connection that is gone.
     Fail,
 }
 
-pub fn takeover(view: &ClusterView, operation: &Operation, host: HostId) -> Option<Takeover> {
-    let owner = owner(view, operation);
+pub fn takeover_action(view: &ClusterView, operation: &Operation, host: HostId) -> Option<TakeoverAction> {
+    let owner = owning_host(view, operation);
     match &operation.task {
         _ if operation.is_finished() => None,
         Task::Lifecycle { .. } => None,
         Task::Workflow(_) => {
-            let is_free = owner.is_none() && view.open_epoch(host).is_some();
-            (is_free || owner == Some(host)).then_some(Takeover::Run)
+            let is_free = owner.is_none() && view.open_session_epoch(host).is_some();
+            (is_free || owner == Some(host)).then_some(TakeoverAction::Run)
         }
         _ if owner != Some(host) => None,
         Task::Disks {
             work: DiskTask::Import | DiskTask::Export,
             ..
-        } => Some(Takeover::Fail),
+        } => Some(TakeoverAction::Fail),
         Task::Disks { .. } | Task::Repository { .. } if operation.state == OperationState::Pending => {
-            Some(Takeover::Run)
+            Some(TakeoverAction::Run)
         }
-        _ => Some(Takeover::Fail),
+        _ => Some(TakeoverAction::Fail),
     }
 }
 
 /// Marks an operation as running on this host. `None`: it has ended, or belongs to another host.
 pub fn claim(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> Option<Transaction> {
     let stored = view.operations.get(&id)?;
-    takeover(view, &stored.value, host)?;
+    takeover_action(view, &stored.value, host)?;
     let next = Operation {
-        runner: Some((host, view.open_epoch(host)?)),
+        runner: Some((host, view.open_session_epoch(host)?)),
         ..stored
             .value
             .with_state(OperationState::Running, &stored.value.step, now_ms)
@@ -172,18 +176,23 @@ pub fn claim(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> 
 }
 
 /// Why the work on an operation has to stop now.
-pub fn interruption(operation: &Operation, now_ms: u64) -> Option<OperationError> {
+pub fn abort_reason(operation: &Operation, now_ms: u64) -> Option<OperationError> {
     operation
         .cancel_requested
-        .then(cancelled)
+        .then(cancelled_error)
         .or_else(|| deadline_error(operation, now_ms))
 }
 
 /// Returns the comparison that every commit on behalf of an operation includes.
-pub fn guard(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> Result<Transaction, OperationError> {
-    let stored = get_owned(view, id, host)?;
+pub fn commit_precondition(
+    view: &ClusterView,
+    id: OperationId,
+    host: HostId,
+    now_ms: u64,
+) -> Result<Transaction, OperationError> {
+    let stored = owned_operation(view, id, host)?;
     let guard = Transaction::new().expect(Key::for_operation(&stored.value), stored.revision);
-    interruption(&stored.value, now_ms).map_or(Ok(guard), Err)
+    abort_reason(&stored.value, now_ms).map_or(Ok(guard), Err)
 }
 
 /// Why the controller ends an operation in place of its host.
@@ -191,26 +200,31 @@ pub(crate) fn orphan_error(view: &ClusterView, operation: &Operation, now_ms: u6
     match (&operation.task, operation.host()) {
         _ if operation.is_finished() => None,
         (Task::Lifecycle { .. }, _) => None,
-        (_, Some(host)) if owner(view, operation).is_none() && operation.workflow().is_none() => {
+        (_, Some(host)) if owning_host(view, operation).is_none() && operation.workflow().is_none() => {
             let message = format!(
                 "host {} went offline during the operation: try again",
                 view.host_name(host)
             );
-            Some(Code::Aborted.error(HOST_LOST, message))
+            Some(Code::Aborted.error(REASON_HOST_LOST, message))
         }
-        _ => deadline_error(operation, now_ms.saturating_sub(GRACE_MS)),
+        _ => deadline_error(operation, now_ms.saturating_sub(DEADLINE_GRACE_MS)),
     }
 }
 
 /// Ends an operation, together with the records that its end affects.
-pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &OperationResult, now_ms: u64) -> Transaction {
+pub fn finish_operation(
+    view: &ClusterView,
+    stored: &Stored<Operation>,
+    outcome: &OperationResult,
+    now_ms: u64,
+) -> Transaction {
     let operation = &stored.value;
-    let mut ended = operation.with_state(state_after(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
+    let mut ended = operation.with_state(final_state(outcome), outcome.as_deref().unwrap_or_default(), now_ms);
     let write = match (&mut ended.task, outcome) {
-        (Task::Workflow(ended), _) => workflow::close(view, ended, now_ms),
-        (Task::ApplyEnvironment { environment }, _) => environments::settle(view, environment),
+        (Task::Workflow(ended), _) => workflow::finalize_workflow(view, ended, now_ms),
+        (Task::ApplyEnvironment { environment }, _) => environments::prune_record(view, environment),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
-        (task, Err(error)) if error.reason != HOST_LOST => {
+        (task, Err(error)) if error.reason != REASON_HOST_LOST => {
             backups::record_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)
         }
         _ => Transaction::new(),
@@ -218,21 +232,21 @@ pub fn finish(view: &ClusterView, stored: &Stored<Operation>, outcome: &Operatio
     write.replace_operation(stored, ended)
 }
 
-fn state_after(outcome: &OperationResult) -> OperationState {
+fn final_state(outcome: &OperationResult) -> OperationState {
     match outcome {
         Ok(_) => OperationState::Done,
-        Err(error) if error.reason == CANCELLED => OperationState::Cancelled,
+        Err(error) if error.reason == REASON_CANCELLED => OperationState::Cancelled,
         Err(error) => OperationState::Failed(error.clone()),
     }
 }
 
 /// `None` while the operation is open.
-pub fn outcome(operation: &Operation) -> Option<OperationResult> {
+pub fn operation_result(operation: &Operation) -> Option<OperationResult> {
     match &operation.state {
         OperationState::Pending | OperationState::Running => None,
         OperationState::Done => Some(Ok(operation.step.clone())),
         OperationState::Failed(error) => Some(Err(error.clone())),
-        OperationState::Cancelled => Some(Err(cancelled())),
+        OperationState::Cancelled => Some(Err(cancelled_error())),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::vms::lifecycle::Rejection;
 use crate::vms::visible;
 
 /// A host allows eight concurrent imports into a pool, shared by all callers.
-const PARALLEL_COPIES: usize = 4;
+const PARALLEL_DISK_COPIES: usize = 4;
 const PARALLEL_DRY_RUNS: usize = 4;
 
 /// The length of a VM's longest dependency chain, and the VM.
@@ -49,7 +49,7 @@ pub fn in_dependency_order(view: &ClusterView, is_selected: impl Fn(&VmRecord) -
     ranked
 }
 
-fn subject_of(vms: &[RankedVm<'_>]) -> String {
+fn workflow_subject(vms: &[RankedVm<'_>]) -> String {
     match vms {
         [(_, only)] => only.spec().name.to_string(),
         vms => format!("{} VMs", vms.len()),
@@ -66,7 +66,7 @@ pub struct PowerOptions {
     pub probe_timeout_s: u32,
 }
 
-pub fn power(
+pub fn power_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     mut vms: Vec<RankedVm<'_>>,
@@ -78,7 +78,7 @@ pub fn power(
     }
     for (_, record) in &vms {
         let (vm, name) = (record.id(), &record.spec().name);
-        let item = items.then(name, WorkAction::Lifecycle { vm, kind, timeout_s });
+        let item = items.add_next_stage(name, WorkAction::Lifecycle { vm, kind, timeout_s });
         if kind != OperationKind::Start
             && (vms.len() > 1 || options.probes.is_empty())
             && visible::is_off(&view.vms[&vm])
@@ -88,14 +88,14 @@ pub fn power(
         }
         for probe in options.probes.iter().cloned() {
             let timeout_s = options.probe_timeout_s;
-            items.then(name, WorkAction::Probe { vm, probe, timeout_s });
+            items.add_next_stage(name, WorkAction::Probe { vm, probe, timeout_s });
         }
     }
-    items.build(WorkflowKind::Lifecycle(kind), subject_of(&vms), 1)
+    items.build(WorkflowKind::Lifecycle(kind), workflow_subject(&vms), 1)
 }
 
 /// Stops a VM, moves it, and starts it again: on its old host, if the move fails.
-pub fn cold_migration(
+pub fn cold_migration_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     vm: VmId,
@@ -104,26 +104,30 @@ pub fn cold_migration(
 ) -> Workflow {
     let name = view.vm_name(vm);
     let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s };
-    items.then(&name, lifecycle(OperationKind::Stop { force: false }));
-    items.then(&name, WorkAction::Migrate { vm, to, is_cold: true });
-    items.then(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
+    items.add_next_stage(&name, lifecycle(OperationKind::Stop { force: false }));
+    items.add_next_stage(&name, WorkAction::Migrate { vm, to, is_cold: true });
+    items.add_next_stage(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
     items.build(WorkflowKind::Lifecycle(OperationKind::Migrate), name, 1)
 }
 
-pub fn balance(mut items: WorkflowBuilder<'_>, view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Workflow {
-    for proposal in balance::propose(view, heartbeat_ages) {
+pub fn balance_workflow(
+    mut items: WorkflowBuilder<'_>,
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+) -> Workflow {
+    for proposal in balance::propose_moves(view, heartbeat_ages) {
         let action = WorkAction::Migrate {
             vm: proposal.vm,
             to: Some(proposal.to),
             is_cold: false,
         };
-        items.then(view.vm_name(proposal.vm), action);
+        items.add_next_stage(view.vm_name(proposal.vm), action);
     }
     items.build(WorkflowKind::Balance, "the cluster", 1)
 }
 
 /// Copies the disks of a VM into temporary images, and creates VMs from these.
-pub fn clone(
+pub fn clone_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     source: &VmRecord,
@@ -138,7 +142,7 @@ pub fn clone(
             generation: source.generation().get(),
             disk: disk.name.clone(),
         };
-        items.then(&spec.name, action).stage = 0;
+        items.add_next_stage(&spec.name, action).stage = 0;
     }
     let mut creations = Vec::new();
     for name in names {
@@ -147,12 +151,12 @@ pub fn clone(
             source: source.id(),
             powered_off,
         };
-        creations.push((name, items.then(name, action).id));
+        creations.push((name, items.add_next_stage(name, action).id));
     }
     for (name, operation) in creations.into_iter().filter(|_| !powered_off) {
-        items.then(name, WorkAction::Await { operation });
+        items.add_next_stage(name, WorkAction::Await { operation });
     }
-    Ok(items.build(WorkflowKind::Clone, &spec.name, PARALLEL_COPIES))
+    Ok(items.build(WorkflowKind::Clone, &spec.name, PARALLEL_DISK_COPIES))
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -166,7 +170,7 @@ pub struct PatchOptions {
 }
 
 /// Each level of dependencies is a stage, so a VM never changes together with one that it depends on.
-pub fn patch(mut items: WorkflowBuilder<'_>, mut vms: Vec<RankedVm<'_>>, options: PatchOptions) -> Workflow {
+pub fn patch_workflow(mut items: WorkflowBuilder<'_>, mut vms: Vec<RankedVm<'_>>, options: PatchOptions) -> Workflow {
     let is_client = |record: &VmRecord| Some(record.id()) == options.client_vm;
     let last_stage = vms.last().map_or(0, |(level, _)| level + 1);
     vms.sort_by_key(|(_, record)| is_client(record));
@@ -183,12 +187,14 @@ pub fn patch(mut items: WorkflowBuilder<'_>, mut vms: Vec<RankedVm<'_>>, options
             snapshot: options.snapshot.then(|| items.new_id()),
             progress: PatchProgress::default(),
         };
-        items.then(&record.spec().name, WorkAction::Patch(patch)).stage = if options.is_dry_run { 0 } else { stage };
+        items
+            .add_next_stage(&record.spec().name, WorkAction::Patch(patch))
+            .stage = if options.is_dry_run { 0 } else { stage };
     }
     let parallel = if options.is_dry_run {
         PARALLEL_DRY_RUNS
     } else {
         options.parallel
     };
-    items.build(WorkflowKind::Patch, subject_of(&vms), parallel)
+    items.build(WorkflowKind::Patch, workflow_subject(&vms), parallel)
 }

@@ -15,11 +15,11 @@ fn shop() -> Cluster {
             until: DependencyCondition::Running,
         }]
     };
-    Cluster::of_hosts(2)
+    Cluster::with_hosts(2)
         .with_vm(2)
         .with_vm(4)
-        .with_vm_of(3, |spec| spec.depends_on = needs(2))
-        .with_vm_of(1, |spec| spec.depends_on = needs(3))
+        .with_custom_vm(3, |spec| spec.depends_on = needs(2))
+        .with_custom_vm(1, |spec| spec.depends_on = needs(3))
 }
 
 fn planned(plan: impl FnOnce(WorkflowBuilder<'_>, &ClusterView) -> Workflow) -> Operation {
@@ -36,14 +36,14 @@ fn patch(client_vm: Option<u32>) -> Operation {
         reboot: RebootPolicy::IfNeeded,
         client_vm: client_vm.map(vm_id),
     };
-    planned(|items, view| plans::patch(items, plans::in_dependency_order(view, |_| true), options))
+    planned(|items, view| plans::patch_workflow(items, plans::in_dependency_order(view, |_| true), options))
 }
 
 /// Lists the items that run, round by round, and the end. The item `trouble` fails, or the user cancels during it.
 fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
     let mut rounds = Vec::new();
     loop {
-        let items = match workflow::next(&operation, NOW_MS) {
+        let items = match workflow::decide_next_items(&operation, NOW_MS) {
             WorkflowDecision::Run(items) => items,
             WorkflowDecision::End(outcome) => {
                 return format!(
@@ -79,7 +79,7 @@ fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
                 probes: Vec::new(),
                 probe_timeout_s: 0,
             };
-            plans::power(
+            plans::power_workflow(
                 items,
                 view,
                 plans::in_dependency_order(view, |record| record.id() != vm_id(3)),
@@ -87,7 +87,7 @@ fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
             )
         })
     };
-    let cold = || planned(|items, view| plans::cold_migration(items, view, vm_id(1), None, 0));
+    let cold = || planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), None, 0));
     for (operation, trouble, cancels, expected) in [
         (
             power(OperationKind::Start),
@@ -133,25 +133,28 @@ fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
 #[test]
 fn only_a_workflow_survives_its_process_and_its_host() {
     let cluster = shop()
-        .with_job(1, 1, |_| ())
-        .with_job(2, 1, |it| it.task = patch(None).task);
+        .with_pull_job(1, 1, |_| ())
+        .with_pull_job(2, 1, |it| it.task = patch(None).task);
     let fates = |view: &ClusterView, host| {
         [1, 2].map(|id| {
             let operation = &view.operations[&operation_id(id)].value;
             (
-                takeover(view, operation, host_id(host)),
+                takeover_action(view, operation, host_id(host)),
                 orphan_error(view, operation, NOW_MS).is_some(),
             )
         })
     };
     assert_eq!(
         fates(&cluster.view, 1),
-        [(Some(Takeover::Fail), false), (Some(Takeover::Run), false)]
+        [(Some(TakeoverAction::Fail), false), (Some(TakeoverAction::Run), false)]
     );
     assert_eq!(fates(&cluster.view, 2), [(None, false), (None, false)]);
     let lost = cluster.without_host(1).view;
-    assert_eq!(fates(&lost, 2), [(None, true), (Some(Takeover::Run), false)]);
-    assert_eq!(guard(&lost, operation_id(2), host_id(1), NOW_MS), Err(interrupted()));
+    assert_eq!(fates(&lost, 2), [(None, true), (Some(TakeoverAction::Run), false)]);
+    assert_eq!(
+        commit_precondition(&lost, operation_id(2), host_id(1), NOW_MS),
+        Err(host_lost_error())
+    );
 }
 
 #[test]
@@ -159,20 +162,20 @@ fn the_host_ends_an_operation_at_its_deadline_and_the_controller_later() {
     let mut operation = patch(None);
     let ends = |operation: &Operation, at_ms| {
         (
-            interruption(operation, at_ms).is_some(),
+            abort_reason(operation, at_ms).is_some(),
             orphan_error(&shop().view, operation, at_ms).is_some(),
         )
     };
     assert_eq!(ends(&operation, NOW_MS + HOUR_MS - 1), (false, false));
     assert_eq!(ends(&operation, NOW_MS + HOUR_MS), (true, false));
-    assert_eq!(ends(&operation, NOW_MS + HOUR_MS + GRACE_MS), (true, true));
+    assert_eq!(ends(&operation, NOW_MS + HOUR_MS + DEADLINE_GRACE_MS), (true, true));
     operation.deadline_ms = 0;
     assert_eq!(ends(&operation, u64::MAX), (false, false));
 }
 
 #[test]
 fn temporary_images_go_with_their_workflow() {
-    let mut view = shop().with_job(1, 1, |it| it.task = patch(None).task).view;
+    let mut view = shop().with_pull_job(1, 1, |it| it.task = patch(None).task).view;
     let [needed, abandoned] = [100, 999].map(|item| ImageName::temporary(operation_id(item)));
     for name in [
         needed.clone(),
@@ -186,22 +189,28 @@ fn temporary_images_go_with_their_workflow() {
         [Key::Image(abandoned)]
     );
     assert_eq!(
-        finish(&view, &view.operations[&operation_id(1)], &Err(cancelled()), NOW_MS).deletes,
+        finish_operation(
+            &view,
+            &view.operations[&operation_id(1)],
+            &Err(cancelled_error()),
+            NOW_MS
+        )
+        .deletes,
         [Key::Image(needed)]
     );
 }
 
 #[test]
 fn a_guest_is_patched_by_one_workflow_at_a_time_and_for_no_user_who_is_gone() {
-    let view = shop().with_job(1, 1, |it| it.task = patch(None).task).view;
+    let view = shop().with_pull_job(1, 1, |it| it.task = patch(None).task).view;
     assert_eq!(
-        workflow::check(&view, patch(None).workflow().unwrap(), None)
+        workflow::check_admission(&view, patch(None).workflow().unwrap(), None)
             .unwrap_err()
             .operation,
         Some(operation_id(1))
     );
     let may = |name: &str| {
-        workflow::permissions(
+        workflow::requester_permissions(
             &view,
             Some(&Requester {
                 name: name.to_owned(),
@@ -219,15 +228,15 @@ fn of_two_patches_that_are_admitted_at_once_one_is_decided_again() {
     let mut view = shop().view;
     view.edit_settings(|_| ());
     let [first, second] =
-        [1, 2].map(|id| admit(&view, operation_id(id), patch(None).task, host_id(id), NOW_MS).unwrap());
-    assert!(first.apply_to(&mut view, 1000) && !second.holds_in(&view));
+        [1, 2].map(|id| admit_operation(&view, operation_id(id), patch(None).task, host_id(id), NOW_MS).unwrap());
+    assert!(first.apply_to(&mut view, 1000) && !second.preconditions_hold(&view));
 }
 
 #[test]
 fn a_patch_keeps_its_reboot_on_record_and_cancels_it_at_its_own_end() {
-    let cluster = || shop().with_job(1, 1, |it| it.task = patch(None).task);
+    let cluster = || shop().with_pull_job(1, 1, |it| it.task = patch(None).task);
     let reboot = Key::Operation(operation_id(100));
-    let old = cluster().with_operation_of(100, 2, OperationKind::Reboot, |it| {
+    let old = cluster().with_custom_operation(100, 2, OperationKind::Reboot, |it| {
         it.state = OperationState::Done;
         it.updated_at_ms = 0;
     });
@@ -237,16 +246,24 @@ fn a_patch_keeps_its_reboot_on_record_and_cancels_it_at_its_own_end() {
             .all(|action| !action.change.deletes.contains(&reboot))
     );
     let mut view = cluster().with_operation(100, 2, OperationKind::Reboot).view;
-    assert!(finish(&view, &view.operations[&operation_id(1)], &Err(cancelled()), NOW_MS).apply_to(&mut view, 1000));
+    assert!(
+        finish_operation(
+            &view,
+            &view.operations[&operation_id(1)],
+            &Err(cancelled_error()),
+            NOW_MS
+        )
+        .apply_to(&mut view, 1000)
+    );
     assert!(view.operations[&operation_id(100)].value.cancel_requested);
 }
 
 #[test]
 fn a_cold_migration_does_not_undo_the_stop_of_somebody_else() {
-    let cold = planned(|items, view| plans::cold_migration(items, view, vm_id(1), None, 0));
+    let cold = planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), None, 0));
     for (stop, expected) in [(100, false), (7, true)] {
         let view = shop()
-            .with_operation_of(stop, 1, OperationKind::Stop { force: true }, |it| {
+            .with_custom_operation(stop, 1, OperationKind::Stop { force: true }, |it| {
                 it.state = OperationState::Done
             })
             .view;

@@ -14,8 +14,8 @@ use crate::replicas::{MIN_REPLICAS, ReplicaSet};
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible;
 
-fn is_protected(view: &ClusterView, vm: VmId) -> bool {
-    ReplicaSet::of(view, vm)
+fn has_synced_replica(view: &ClusterView, vm: VmId) -> bool {
+    ReplicaSet::for_vm(view, vm)
         .is_some_and(|known| view.hosts.keys().filter(|host| known.is_in_sync(**host)).count() >= MIN_REPLICAS)
 }
 
@@ -36,13 +36,13 @@ pub fn running_attempt(view: &ClusterView, vm: VmId) -> Option<(HostId, AttemptI
 /// Names the first of these VMs whose replica is not in sync.
 pub fn missing_replica(view: &ClusterView, vms: impl IntoIterator<Item = VmId>) -> Option<String> {
     let mut records = vms.into_iter().filter_map(|vm| record_if_desired_on(view, vm));
-    let record = records.find(|record| record.spec().replicas > 1 && !is_protected(view, record.id()))?;
+    let record = records.find(|record| record.spec().replicas > 1 && !has_synced_replica(view, record.id()))?;
     Some(format!("the replica of VM {} is not in sync", record.spec().name))
 }
 
 /// What would break if the host did not come back. `others` of the `voters` are online without it. Two hosts without a
 /// witness can never tolerate a failure, so their quorum is ignored.
-pub fn risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> {
+pub fn host_loss_risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> {
     if others * 2 <= voters && voters > 2 {
         return Some("the cluster would have no quorum without this host".to_owned());
     }
@@ -64,7 +64,7 @@ pub fn disrupted_guest(view: &ClusterView, heartbeat_ages: &HeartbeatAges, upgra
 }
 
 /// Returns the progress after a phase.
-pub fn advance(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
+pub fn progress_after_phase(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
     let mut next = upgrade.progress.clone();
     let guests = view.vms.keys().filter_map(|vm| {
         let (host, attempt) = running_attempt(view, *vm)?;
@@ -76,7 +76,12 @@ pub fn advance(view: &ClusterView, upgrade: &HostUpgrade) -> UpgradeProgress {
             .host_records()
             .any(|host| host.id() == upgrade.host && host.mode() == HostMode::Active && !host.is_witness());
         next.evacuated = (upgrade.drain && takes_vms).then(|| next.guests.iter().map(|(vm, _)| *vm).collect());
-        next.protected = view.vms.keys().copied().filter(|vm| is_protected(view, *vm)).collect();
+        next.protected = view
+            .vms
+            .keys()
+            .copied()
+            .filter(|vm| has_synced_replica(view, *vm))
+            .collect();
     }
     next.phase = match (next.phase, next.evacuated.is_some()) {
         (UpgradePhase::Check, true) => UpgradePhase::Drain,

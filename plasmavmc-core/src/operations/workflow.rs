@@ -10,7 +10,7 @@ use plasmavmc_types::{
     VmId, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
-use super::{OperationResult, cancel, cancelled, interruption, state_after};
+use super::{OperationResult, abort_reason, cancel, cancelled_error, final_state};
 use crate::access::scope::Scope;
 use crate::code::Code;
 use crate::stored::{DroppedImage, Entry, Key};
@@ -42,7 +42,7 @@ impl<'a> WorkflowBuilder<'a> {
     }
 
     /// Adds an item that runs after all earlier ones, unless the caller changes its stage.
-    pub fn then(&mut self, subject: impl Display, action: WorkAction) -> &mut WorkItem {
+    pub fn add_next_stage(&mut self, subject: impl Display, action: WorkAction) -> &mut WorkItem {
         let (id, stage) = (self.new_id(), self.items.len());
         self.items.push(WorkItem {
             id,
@@ -67,7 +67,11 @@ impl<'a> WorkflowBuilder<'a> {
 }
 
 /// Refuses a workflow that is too large, one too many, or in conflict with another.
-pub fn check(view: &ClusterView, workflow: &Workflow, requester: Option<&Requester>) -> Result<(), Rejection> {
+pub fn check_admission(
+    view: &ClusterView,
+    workflow: &Workflow,
+    requester: Option<&Requester>,
+) -> Result<(), Rejection> {
     let open = || view.unfinished_operations().filter_map(|it| Some((it, it.workflow()?)));
     if open().filter(|(it, _)| it.requester.as_ref() == requester).count() >= MAX_OPEN_PER_REQUESTER {
         let message =
@@ -113,7 +117,7 @@ pub enum WorkflowDecision {
     End(OperationResult),
 }
 
-pub fn next(operation: &Operation, now_ms: u64) -> WorkflowDecision {
+pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision {
     let (items, parallel) = operation
         .workflow()
         .map_or((&[][..], 1), |it| (&it.items, it.parallel.max(1)));
@@ -122,8 +126,8 @@ pub fn next(operation: &Operation, now_ms: u64) -> WorkflowDecision {
     }
     let halt = items
         .iter()
-        .find_map(failure)
-        .or_else(|| interruption(operation, now_ms));
+        .find_map(item_error)
+        .or_else(|| abort_reason(operation, now_ms));
     let running = items.iter().filter(|item| item.state == OperationState::Running);
     let pending = items
         .iter()
@@ -137,11 +141,11 @@ pub fn next(operation: &Operation, now_ms: u64) -> WorkflowDecision {
                 .collect(),
         ),
         None => {
-            let mut error = halt.unwrap_or_else(cancelled);
+            let mut error = halt.unwrap_or_else(cancelled_error);
             if let Some(cleanup) = items
                 .iter()
                 .filter(|item| item.is_cleanup)
-                .find_map(failure)
+                .find_map(item_error)
                 .filter(|cleanup| *cleanup != error)
             {
                 error.message = format!("{error}; the cleanup also {cleanup}");
@@ -151,13 +155,13 @@ pub fn next(operation: &Operation, now_ms: u64) -> WorkflowDecision {
     }
 }
 
-fn failure(item: &WorkItem) -> Option<OperationError> {
+fn item_error(item: &WorkItem) -> Option<OperationError> {
     match &item.state {
         OperationState::Failed(error) => Some(OperationError {
             message: format!("halted at {}: {error}", item.subject),
             ..error.clone()
         }),
-        OperationState::Cancelled => Some(cancelled()),
+        OperationState::Cancelled => Some(cancelled_error()),
         _ => None,
     }
 }
@@ -173,21 +177,25 @@ pub fn item_mut(operation: &mut Operation, id: OperationId) -> Option<&mut WorkI
 pub fn end_item(item: &mut WorkItem, outcome: &OperationResult) {
     let result = outcome.as_deref().unwrap_or_default();
     item.result = result[..result.floor_char_boundary(MAX_RESULT_BYTES)].replace(char::is_control, " ");
-    item.state = state_after(outcome);
+    item.state = final_state(outcome);
 }
 
 /// Whether an item is repeated after this error, because only the cluster was briefly unavailable.
-pub fn is_transient(error: &OperationError) -> bool {
+pub fn is_transient_error(error: &OperationError) -> bool {
     match error.reason.as_str() {
         "NO_QUORUM" | "STORE_UNAVAILABLE" | "STORE_TIMEOUT" | "OUTCOME_UNKNOWN" | "OVERLOADED" | "BEHIND"
         | "CONTENDED" => true,
-        "STARTING" | "STOPPING" | "HOST_AWAY" | super::HOST_LOST => true,
-        reason => reason == "ELSEWHERE" && error.code == Code::Unavailable.number(),
+        "STARTING" | "STOPPING" | "HOST_AWAY" | super::REASON_HOST_LOST => true,
+        reason => reason == "ELSEWHERE" && error.code == Code::Unavailable.grpc_number(),
     }
 }
 
 /// The rights with which an item runs: those that the requester has now, and at most the role of the request.
-pub fn permissions(view: &ClusterView, requester: Option<&Requester>, now_ms: u64) -> Result<(Role, Scope), Rejection> {
+pub fn requester_permissions(
+    view: &ClusterView,
+    requester: Option<&Requester>,
+    now_ms: u64,
+) -> Result<(Role, Scope), Rejection> {
     let Some(requester) = requester else {
         return Ok((Role::Admin, Scope::All));
     };
@@ -208,7 +216,7 @@ pub fn permissions(view: &ClusterView, requester: Option<&Requester>, now_ms: u6
 }
 
 /// Whether a cleanup is repeated after this error: its VM is still busy with the step that has failed.
-pub fn delays_cleanup(error: &OperationError) -> bool {
+pub fn should_retry_cleanup(error: &OperationError) -> bool {
     matches!(error.reason.as_str(), "VM_STOPPING" | "OPERATION_IN_PROGRESS")
 }
 
@@ -220,7 +228,7 @@ pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId)
             .is_some_and(|workflow| workflow.items.iter().any(|item| item.id == id))
     };
     view.operations.values().map(|stored| &stored.value).any(|other| {
-        matches!(other.lifecycle(), Some((of, OperationKind::Stop { .. })) if of == vm)
+        matches!(other.as_lifecycle(), Some((of, OperationKind::Stop { .. })) if of == vm)
             && other.state == OperationState::Done
             && other.created_at_ms >= operation.created_at_ms
             && !is_own(other.id)
@@ -228,30 +236,30 @@ pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId)
 }
 
 /// The operations that open workflows have begun or may begin. They are kept, so that none is begun twice.
-pub(crate) fn children(view: &ClusterView) -> BTreeSet<OperationId> {
-    open_items(view).map(|(_, item)| item.id).collect()
+pub(crate) fn child_operations(view: &ClusterView) -> BTreeSet<OperationId> {
+    unfinished_items(view).map(|(_, item)| item.id).collect()
 }
 
 /// Rewrites the settings unchanged for kinds that can conflict, so that two servers do not both admit one.
-pub(super) fn conflict_guard(view: &ClusterView, workflow: &Workflow) -> Transaction {
+pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> Transaction {
     let can_conflict = matches!(
         workflow.kind,
         WorkflowKind::Upgrade | WorkflowKind::Balance | WorkflowKind::Patch
     );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {
-        Some(config) => Transaction::new().put_over(config.revision, config.value),
+        Some(config) => Transaction::new().put_if_revision(config.revision, config.value),
         None => Transaction::new(),
     }
 }
 
-fn open_items(view: &ClusterView) -> impl Iterator<Item = (&Operation, &WorkItem)> {
+fn unfinished_items(view: &ClusterView) -> impl Iterator<Item = (&Operation, &WorkItem)> {
     let workflows = view.unfinished_operations().filter_map(|it| Some((it, it.workflow()?)));
     workflows.flat_map(|(operation, workflow)| workflow.items.iter().map(move |item| (operation, item)))
 }
 
 /// The VMs that workflows are going to create, each with its name and the workflow.
 pub fn planned_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &str, &Operation)> {
-    open_items(view).filter_map(|(operation, item)| match item.action {
+    unfinished_items(view).filter_map(|(operation, item)| match item.action {
         WorkAction::CreateVm { vm, .. } | WorkAction::CloneVm { vm, .. } if !item.state.is_finished() => {
             Some((vm, item.subject.as_str(), operation))
         }
@@ -260,7 +268,7 @@ pub fn planned_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &str, &Ope
 }
 
 /// Prepares a workflow for its end, and deletes its temporary images.
-pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) -> Transaction {
+pub(super) fn finalize_workflow(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) -> Transaction {
     for item in &mut workflow.items {
         if item.state == OperationState::Running {
             item.state = OperationState::Cancelled;
@@ -280,12 +288,12 @@ pub(super) fn close(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) ->
         .filter(|child| !child.value.is_finished());
     let deletions = delete_temporary_images(view, |id| workflow.items.iter().any(|item| item.id == id), now_ms);
     open.filter_map(|child| cancel::cancel(child, None, now_ms).ok())
-        .fold(deletions, Transaction::and)
+        .fold(deletions, Transaction::merge)
 }
 
 /// Removes temporary images that no workflow needs, and cancels the operations that still make such images.
 pub(crate) fn remove_unused_images(view: &ClusterView, now_ms: u64) -> Transaction {
-    let is_abandoned = |id| open_items(view).all(|(_, item)| item.id != id);
+    let is_abandoned = |id| unfinished_items(view).all(|(_, item)| item.id != id);
     let copying = view.operations.values().filter(|stored| {
         let copy = &stored.value;
         !copy.is_finished()
@@ -293,20 +301,20 @@ pub(crate) fn remove_unused_images(view: &ClusterView, now_ms: u64) -> Transacti
             && copy
                 .task
                 .image()
-                .and_then(ImageName::clone_item)
+                .and_then(ImageName::clone_operation_id)
                 .is_some_and(is_abandoned)
     });
     let cancellations = copying
         .take(MAX_OPERATIONS_PER_TXN)
         .filter_map(|stored| cancel::cancel(stored, None, now_ms).ok());
-    cancellations.fold(delete_temporary_images(view, is_abandoned, now_ms), Transaction::and)
+    cancellations.fold(delete_temporary_images(view, is_abandoned, now_ms), Transaction::merge)
 }
 
 fn delete_temporary_images(view: &ClusterView, predicate: impl Fn(OperationId) -> bool, now_ms: u64) -> Transaction {
     let copies = view
         .images
         .values()
-        .filter(|image| image.value.name.clone_item().is_some_and(&predicate));
+        .filter(|image| image.value.name.clone_operation_id().is_some_and(&predicate));
     let mut write = Transaction::new();
     for copy in copies.take(MAX_OPERATIONS_PER_TXN) {
         let (key, digest) = (Key::Image(copy.value.name.clone()), copy.value.digest);
@@ -318,7 +326,7 @@ fn delete_temporary_images(view: &ClusterView, predicate: impl Fn(OperationId) -
                 unless_added_by: view.dropped_images.get(&digest).and_then(|it| it.value.unless_added_by),
             };
             write = write
-                .expect_seen(Key::DroppedImage(digest), view.dropped_images.get(&digest))
+                .expect_unchanged(Key::DroppedImage(digest), view.dropped_images.get(&digest))
                 .put(Entry::DroppedImage(digest, dropped));
         }
     }

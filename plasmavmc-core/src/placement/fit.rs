@@ -131,7 +131,7 @@ pub(super) struct VmConstraints<'a> {
     prefer_apart: Vec<(VmId, HostId)>,
     prefer_together: Vec<(VmId, HostId)>,
     pools: BTreeSet<&'a PoolName>,
-    locality: Option<DataLocality>,
+    data_locality: Option<DataLocality>,
     /// The host of the kept disks that a new VM takes over.
     kept_disks_host: Option<HostId>,
 }
@@ -154,20 +154,20 @@ impl<'a> VmConstraints<'a> {
         record: &'a VmRecord,
     ) -> Self {
         let placed = |vm: VmId| Some((vm, loads.active_host(vm)?));
-        let incoming = |vm: VmId| Some((vm, loads.destination_of(vm)?));
+        let incoming = |vm: VmId| Some((vm, loads.migration_destination(vm)?));
         let affinity = &record.spec().affinity;
         let all = |vms: &[VmId]| vms.iter().copied().filter_map(placed).collect();
         // A VM that is off does not restrict others, but may be started where it is.
         let off = loads
-            .apart_from(record.id())
-            .filter_map(|vm| Some((vm, loads.stopped_host(vm)?)));
+            .anti_affine_vms(record.id())
+            .filter_map(|vm| Some((vm, loads.host_of_stopped_vm(vm)?)));
         let prefer_apart: Vec<_> = all(&affinity.prefer_apart_from);
         Self {
             view,
             record,
-            other_loads: loads.excluding(record.id()),
+            other_loads: loads.excluding_vm(record.id()),
             apart: loads
-                .apart_from(record.id())
+                .anti_affine_vms(record.id())
                 .flat_map(|vm| [placed(vm), incoming(vm)])
                 .flatten()
                 .collect(),
@@ -176,14 +176,14 @@ impl<'a> VmConstraints<'a> {
             prefer_apart: prefer_apart.into_iter().chain(off).collect(),
             prefer_together: all(&affinity.prefer_together_with),
             pools: record.spec().pools(),
-            locality: locality(view, heartbeat_ages, record),
-            kept_disks_host: kept_host(view, record),
+            data_locality: data_locality(view, heartbeat_ages, record),
+            kept_disks_host: host_of_kept_disks(view, record),
         }
     }
 
     /// Assumes that these hosts have in-sync replicas of the VM's disks.
     pub fn assume_replicas_on(&mut self, hosts: Vec<HostId>) {
-        if let Some(data) = &mut self.locality {
+        if let Some(data) = &mut self.data_locality {
             data.replica_hosts = Some(hosts);
         }
     }
@@ -206,7 +206,7 @@ impl<'a> VmConstraints<'a> {
     }
 
     /// Whether a host has capacity for this VM and its whole affinity group, and each VM of the group fits on it.
-    pub fn fits_with(&self, group: &[VmConstraints<'_>], candidate: &HostCandidate<'_>) -> bool {
+    pub fn fits_with_group(&self, group: &[VmConstraints<'_>], candidate: &HostCandidate<'_>) -> bool {
         let Some(heartbeat) = candidate.heartbeat else {
             return false;
         };
@@ -293,7 +293,7 @@ impl<'a> VmConstraints<'a> {
 
     /// A VM whose data is on one host must stay there.
     fn check_storage(&self, candidate: &HostCandidate<'_>, report: &mut impl FnMut(UnfitReason<'_>)) {
-        let Some(data) = self.locality.as_ref().filter(|data| data.owner != candidate.host) else {
+        let Some(data) = self.data_locality.as_ref().filter(|data| data.owner != candidate.host) else {
             return;
         };
         if data
@@ -347,7 +347,7 @@ impl<'a> VmConstraints<'a> {
     }
 }
 
-fn kept_host(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
+fn host_of_kept_disks(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
     let host = record
         .spec()
         .disks
@@ -357,7 +357,7 @@ fn kept_host(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
     (!has_volumes).then_some(host)
 }
 
-fn locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &VmRecord) -> Option<DataLocality> {
+fn data_locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &VmRecord) -> Option<DataLocality> {
     let vm = view.vms.get(&record.id())?;
     let owner = vm.host()?;
     // Before the first claim, the VM has no data on any host.
@@ -374,7 +374,7 @@ fn locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &VmRecor
     Some(DataLocality {
         owner,
         shared: (!is_host_removed(view, vm)).then_some(shared),
-        replica_hosts: ReplicaSet::of(view, record.id())
+        replica_hosts: ReplicaSet::for_vm(view, record.id())
             .map(|known| leader::promotion_candidates(&known, known.unavailable_ms(heartbeat_ages))),
     })
 }

@@ -35,7 +35,7 @@ pub(super) struct VmSize {
     memory_mb: u64,
 }
 
-fn size_of(record: &VmRecord) -> VmSize {
+fn vm_size(record: &VmRecord) -> VmSize {
     VmSize {
         vcpus: u64::from(record.spec().vcpus),
         memory_mb: record.spec().memory_mb,
@@ -79,14 +79,14 @@ impl ClusterLoad {
                 let session = view.hosts.get(&host).and_then(|host| host.session.as_ref());
                 let is_closed = session.is_some_and(|session| !session.value.is_open());
                 let is_host_alive = !is_closed && !is_host_removed(view, vm);
-                let mut size = size_of(&record.value);
+                let mut size = vm_size(&record.value);
                 size.memory_mb = size.memory_mb.max(running_memory_mb(vm));
                 let size = uses_resources(vm, &record.value).then_some(size);
-                loads.put(*id, host, size, is_host_alive);
+                loads.set_allocation(*id, host, size, is_host_alive);
             }
             if let Some(migration) = vm.current_migration() {
                 let destination = migration.value.to.placement.host;
-                loads.hosts.entry(destination).or_default().add(size_of(&record.value));
+                loads.hosts.entry(destination).or_default().add(vm_size(&record.value));
                 loads.destinations.insert(*id, destination);
             }
             let is_desired_on = |id: &VmId| view.vms.get(id).is_some_and(VmView::is_desired_on);
@@ -100,18 +100,18 @@ impl ClusterLoad {
     }
 
     /// Counts a VM on this host, and no longer on its previous one.
-    pub fn place(&mut self, record: &VmRecord, host: HostId) {
-        let size = (record.power() == DesiredPower::On).then(|| size_of(record));
-        self.put(record.id(), host, size, true);
+    pub fn place_vm(&mut self, record: &VmRecord, host: HostId) {
+        let size = (record.power() == DesiredPower::On).then(|| vm_size(record));
+        self.set_allocation(record.id(), host, size, true);
     }
 
     /// Simulates the loss of a host: its VMs no longer restrict where other VMs may go.
-    pub fn mark_lost(&mut self, host: HostId) {
+    pub fn mark_host_lost(&mut self, host: HostId) {
         let lost = self.placements.values_mut().filter(|placement| placement.host == host);
         lost.for_each(|placement| placement.is_host_alive = false);
     }
 
-    fn put(&mut self, vm: VmId, host: HostId, size: Option<VmSize>, is_host_alive: bool) {
+    fn set_allocation(&mut self, vm: VmId, host: HostId, size: Option<VmSize>, is_host_alive: bool) {
         let before = self.placements.insert(
             vm,
             VmAllocation {
@@ -133,7 +133,7 @@ impl ClusterLoad {
     }
 
     /// The load of the hosts without this VM.
-    pub(super) fn excluding(&self, vm: VmId) -> LoadExcludingVm<'_> {
+    pub(super) fn excluding_vm(&self, vm: VmId) -> LoadExcludingVm<'_> {
         let excluded = self
             .placements
             .get(&vm)
@@ -148,12 +148,12 @@ impl ClusterLoad {
         (placement.size.is_some() && placement.is_host_alive).then_some(placement.host)
     }
 
-    pub fn destination_of(&self, vm: VmId) -> Option<HostId> {
+    pub fn migration_destination(&self, vm: VmId) -> Option<HostId> {
         self.destinations.get(&vm).copied()
     }
 
     /// Where a VM that is off would be started.
-    pub fn stopped_host(&self, vm: VmId) -> Option<HostId> {
+    pub fn host_of_stopped_vm(&self, vm: VmId) -> Option<HostId> {
         let placement = self.placements.get(&vm)?;
         placement.size.is_none().then_some(placement.host)
     }
@@ -173,7 +173,7 @@ impl ClusterLoad {
     }
 
     /// The VMs that must not be on the same host as this one.
-    pub fn apart_from(&self, vm: VmId) -> impl Iterator<Item = VmId> + '_ {
+    pub fn anti_affine_vms(&self, vm: VmId) -> impl Iterator<Item = VmId> + '_ {
         self.apart.get(&vm).into_iter().flatten().copied()
     }
 }

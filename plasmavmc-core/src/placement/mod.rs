@@ -52,7 +52,7 @@ impl HostFit {
 /// Checks a VM against every host, in the order of host names.
 pub fn evaluate_hosts(view: &ClusterView, heartbeat_ages: &HeartbeatAges, vm: VmId) -> Vec<HostFit> {
     let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
-    let query = scheduler.query(&loads, vm);
+    let query = scheduler.placement_query(&loads, vm);
     query.map_or_else(Vec::new, |query| query.evaluate_hosts().collect())
 }
 
@@ -97,7 +97,7 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Prepares the check of a VM against all hosts with their current load.
-    pub fn query<'p>(&'p self, loads: &'p ClusterLoad, vm: VmId) -> Option<PlacementQuery<'p>> {
+    pub fn placement_query<'p>(&'p self, loads: &'p ClusterLoad, vm: VmId) -> Option<PlacementQuery<'p>> {
         let constraints = |vm: VmId| {
             let record = self.view.vm_record(vm)?;
             Some(VmConstraints::new(self.view, &self.heartbeat_ages, loads, record))
@@ -131,27 +131,27 @@ impl<'p> PlacementQuery<'p> {
     }
 
     /// The best host; `None`: no host fits.
-    pub fn choose(&self) -> Option<ChosenHost<'p>> {
-        self.choose_where(|_| true)
+    pub fn choose_host(&self) -> Option<ChosenHost<'p>> {
+        self.choose_host_where(|_| true)
     }
 
-    /// As [`Self::choose`], among the hosts that pass. Prefers a host on which the VMs that must be with this one fit
+    /// As [`Self::choose_host`], among the hosts that pass. Prefers a host on which the VMs that must be with this one fit
     /// as well.
-    pub fn choose_where(&self, filter: impl Fn(HostId) -> bool) -> Option<ChosenHost<'p>> {
+    pub fn choose_host_where(&self, filter: impl Fn(HostId) -> bool) -> Option<ChosenHost<'p>> {
         let takes_all = |candidate: &HostCandidate<'_>| {
-            filter(candidate.host) && self.constraints.fits_with(&self.group, candidate)
+            filter(candidate.host) && self.constraints.fits_with_group(&self.group, candidate)
         };
-        let with_group = (!self.group.is_empty()).then(|| self.best(takes_all)).flatten();
-        with_group.or_else(|| self.best(|candidate| filter(candidate.host)))
+        let with_group = (!self.group.is_empty()).then(|| self.best_host(takes_all)).flatten();
+        with_group.or_else(|| self.best_host(|candidate| filter(candidate.host)))
     }
 
-    fn best(&self, filter: impl Fn(&HostCandidate<'_>) -> bool) -> Option<ChosenHost<'p>> {
+    fn best_host(&self, filter: impl Fn(&HostCandidate<'_>) -> bool) -> Option<ChosenHost<'p>> {
         let fits = |candidate: &&HostCandidate<'_>| filter(candidate) && self.constraints.fits(candidate);
         // `max_by_key` returns the last of equal elements. The order of names is reversed, so that the first one wins.
         let fitting = self.candidates.iter().filter(fits).rev();
         let best = fitting.max_by_key(|candidate| {
             let unmet = std::cmp::Reverse(self.constraints.unmet_preferences(candidate));
-            (!candidate.is_suspect, unmet, self.score(candidate))
+            (!candidate.is_suspect, unmet, self.score_host(candidate))
         })?;
         Some(ChosenHost {
             host: best.host,
@@ -188,7 +188,7 @@ impl<'p> PlacementQuery<'p> {
                 reasons,
                 is_suspect: candidate.is_suspect,
                 unmet_preferences: self.constraints.unmet_preferences(candidate),
-                score: self.score(candidate),
+                score: self.score_host(candidate),
             }
         })
     }
@@ -207,7 +207,7 @@ impl<'p> PlacementQuery<'p> {
         }
     }
 
-    fn score(&self, candidate: &HostCandidate<'_>) -> i64 {
+    fn score_host(&self, candidate: &HostCandidate<'_>) -> i64 {
         match (self.mode, candidate.heartbeat) {
             (PlacementMode::Pack, Some(_)) => 4_000_000 - self.free_capacity_score(candidate),
             _ => self.free_capacity_score(candidate),

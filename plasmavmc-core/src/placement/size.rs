@@ -2,7 +2,7 @@
 //!
 //! Must never: refuse a VM because hosts are full or off now. Those that are off count with their last report.
 
-use plasmavmc_types::{Capacity, VmSpec};
+use plasmavmc_types::{HostCapacity, VmSpec};
 
 use crate::view::ClusterView;
 
@@ -20,7 +20,7 @@ pub fn check_size(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec
         let record = host.record.as_ref().filter(|record| !record.value.is_witness());
         record.is_some_and(|record| pinned.is_empty() || pinned.contains(record.value.name()))
     });
-    let reported: Option<Vec<Capacity>> = may_run_it
+    let reported: Option<Vec<HostCapacity>> = may_run_it
         .map(|host| Some(host.heartbeat.as_ref()?.value.capacity))
         .collect();
     let hosts = reported.unwrap_or_default();
@@ -82,7 +82,7 @@ mod tests {
 
     /// Host 1 takes 32 vcpus and 8192 MiB, host 2 takes 4 and 65536.
     fn cluster() -> Cluster {
-        Cluster::of_hosts(1).with_host(2, |fields| {
+        Cluster::with_hosts(1).with_host(2, |fields| {
             (fields.capacity.vcpus, fields.capacity.memory_mb) = (4, 65_536);
         })
     }
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_host_counts_if_it_is_full_or_off_and_an_unknown_one_may_have_any_size() {
         let large = spec(32, 8192, |_| ());
-        let busy = cluster().with_vm(1).placed(1, 1).silent(1, 60_000);
+        let busy = cluster().with_vm(1).with_placement(1, 1).with_silent_host(1, 60_000);
         check(&busy, &large, None, &[]);
         let larger = spec(33, 8192, |_| ());
         check(&Cluster::default(), &larger, None, &[]);

@@ -3,8 +3,8 @@
 
 use plasmavmc_types::{OperationKind, OperationState};
 
-use super::place::HostSearch;
-use super::{ControlKind, ControlPlanner, should_run, undeleted_record};
+use super::place::HostSearchResult;
+use super::{ControlActionKind, ControlPlanner, should_run, undeleted_record};
 use crate::code::Code;
 use crate::migration::{MigrationRequest, destination};
 use crate::transaction::Transaction;
@@ -37,7 +37,7 @@ pub fn migrate_cold(
     }
     let query = planner
         .scheduler
-        .query(&planner.loads, id)
+        .placement_query(&planner.loads, id)
         .ok_or_else(|| cannot("it no longer exists"))?;
     let remedy = "Cold migration does not copy disks: they must be in a shared pool or have a replica on \
          the destination host";
@@ -48,8 +48,14 @@ pub fn migrate_cold(
     if should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm) {
         return Err(refused("VM_RUNNING", "stop it first"));
     }
-    if let HostSearch::Found(choice) = planner.find_host(id, |host| host == to) {
-        planner.relocate(ControlKind::Relocate, vm, record, choice, "cold migration requested");
+    if let HostSearchResult::Found(choice) = planner.find_host(id, |host| host == to) {
+        planner.relocate(
+            ControlActionKind::Relocate,
+            vm,
+            record,
+            choice,
+            "cold migration requested",
+        );
     }
     let action = planner
         .actions

@@ -8,7 +8,7 @@ use crate::view::VmView;
 use crate::vms::visible::format_duration;
 
 /// More would only fill the store: people read only the first ones.
-const MAX_HOSTS: usize = 16;
+const MAX_LISTED_HOSTS: usize = 16;
 
 impl ControlPlanner<'_> {
     pub(super) fn vm_evidence(&self, vm: &VmView) -> Vec<String> {
@@ -78,6 +78,6 @@ impl ControlPlanner<'_> {
             true => format!("{} is suitable, score {}", verdict.host_name, verdict.score),
             false => format!("{} is not suitable: {}", verdict.host_name, verdict.reasons.join(", ")),
         };
-        query.evaluate_hosts().take(MAX_HOSTS).map(text).collect()
+        query.evaluate_hosts().take(MAX_LISTED_HOSTS).map(text).collect()
     }
 }

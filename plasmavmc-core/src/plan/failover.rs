@@ -17,8 +17,8 @@ use plasmavmc_types::{
     HaPolicy, HostId, ObservedState, Operation, OperationKind, OperationState, Session, VmId, VmRecord,
 };
 
-use super::place::{HostChoice, HostSearch};
-use super::{ControlKind, ControlPlanner, should_run};
+use super::place::{HostChoice, HostSearchResult};
+use super::{ControlActionKind, ControlPlanner, should_run};
 use crate::stored::{Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
@@ -35,9 +35,9 @@ impl<'a> ControlPlanner<'a> {
         if !self.view.hosts.keys().any(|host| is_fenced(self.view, *host)) {
             return;
         }
-        let mut starting = self.starting_by_host();
+        let mut starting = self.pending_starts_by_host();
         let mut total: usize = starting.values().sum();
-        for (id, vm, record) in self.in_boot_order(|vm, _| may_be_reassigned(self.view, vm)) {
+        for (id, vm, record) in self.vms_in_boot_order(|vm, _| may_be_reassigned(self.view, vm)) {
             if !should_run(&record.value) {
                 self.revoke_claim(id, vm, record);
                 continue;
@@ -58,15 +58,15 @@ impl<'a> ControlPlanner<'a> {
             }
             let is_free = |host: HostId| starting.get(&host).is_none_or(|count| *count < MAX_STARTS_PER_HOST);
             match self.find_host(id, is_free) {
-                HostSearch::Found(choice) => {
+                HostSearchResult::Found(choice) => {
                     let host = choice.host;
-                    if self.move_from_fenced(vm, record, choice) {
+                    if self.move_from_fenced_host(vm, record, choice) {
                         *starting.entry(host).or_default() += 1;
                         total += 1;
                     }
                 }
-                HostSearch::NotYet => {}
-                HostSearch::Unschedulable { reason, evidence } => {
+                HostSearchResult::NotYet => {}
+                HostSearchResult::Unschedulable { reason, evidence } => {
                     self.record_waiting(id, vm, format!("its host was fenced; {reason}"), evidence);
                 }
             }
@@ -74,7 +74,7 @@ impl<'a> ControlPlanner<'a> {
     }
 
     /// How many VMs each host still has to start.
-    fn starting_by_host(&self) -> BTreeMap<HostId, usize> {
+    fn pending_starts_by_host(&self) -> BTreeMap<HostId, usize> {
         let mut starting = BTreeMap::new();
         for vm in self.view.vms.values() {
             let Some(placement) = &vm.placement else { continue };
@@ -90,12 +90,12 @@ impl<'a> ControlPlanner<'a> {
         starting
     }
 
-    fn move_from_fenced(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: HostChoice) -> bool {
+    fn move_from_fenced_host(&mut self, vm: &VmView, record: &Stored<VmRecord>, choice: HostChoice) -> bool {
         let Some(source) = vm.host() else { return false };
         let (name, source_name) = (&choice.name, self.view.host_name(source));
         let text = format!("failover to {name}: host {source_name} was fenced");
-        let still_fenced = Transaction::new().expect_seen(Key::Session(source), self.session_of(source));
-        self.assign(ControlKind::Failover, vm, record, choice, text, still_fenced)
+        let still_fenced = Transaction::new().expect_unchanged(Key::Session(source), self.host_session(source));
+        self.assign_host(ControlActionKind::Failover, vm, record, choice, text, still_fenced)
     }
 
     /// A VM whose desired power is off is not started anywhere, and must not be thawed either. A higher incarnation on
@@ -104,7 +104,7 @@ impl<'a> ControlPlanner<'a> {
         let Some(from) = &vm.placement else { return };
         let Some(placement) = from
             .value
-            .next_in(self.view.settings().recovery.generation, from.value.host)
+            .next_in_generation(self.view.settings().recovery.generation, from.value.host)
         else {
             return;
         };
@@ -114,28 +114,28 @@ impl<'a> ControlPlanner<'a> {
         );
         let mut change = Transaction::new()
             .expect(Key::VmRecord(id), record.revision)
-            .expect_seen(Key::Placement(id), vm.placement.as_ref())
-            .expect_seen(Key::Status(id), vm.status.as_ref())
+            .expect_unchanged(Key::Placement(id), vm.placement.as_ref())
+            .expect_unchanged(Key::Status(id), vm.status.as_ref())
             .put(Entry::Placement(id, placement));
-        let session = self.session_of(from.value.host);
-        change = change.expect_seen(Key::Session(from.value.host), session);
-        change = self.finish_stops(change, id, &name);
-        let mut decision = self.decision(ControlKind::Failover, id, Some(from.value.host), text);
+        let session = self.host_session(from.value.host);
+        change = change.expect_unchanged(Key::Session(from.value.host), session);
+        change = self.finish_stop_operations(change, id, &name);
+        let mut decision = self.new_decision(ControlActionKind::Failover, id, Some(from.value.host), text);
         decision.evidence = self.vm_evidence(vm);
         decision.evidence.push(self.host_evidence(from.value.host));
-        self.push_action(ControlKind::Failover, Some(id), change.with_decision(decision));
+        self.push_action(ControlActionKind::Failover, Some(id), change.with_decision(decision));
     }
 
     /// The host's session. The transaction compares it, so that it fails if the host has come back since; that host
     /// then decides itself.
-    fn session_of(&self, host: HostId) -> Option<&'a Stored<Session>> {
+    fn host_session(&self, host: HostId) -> Option<&'a Stored<Session>> {
         self.view.hosts.get(&host)?.session.as_ref()
     }
 
-    fn finish_stops(&mut self, change: Transaction, vm: VmId, host: &str) -> Transaction {
+    fn finish_stop_operations(&mut self, change: Transaction, vm: VmId, host: &str) -> Transaction {
         let open = self.open_operations.get(&vm).cloned().unwrap_or_default();
         let is_stop = |operation: &&&Stored<Operation>| {
-            matches!(operation.value.action(), Some(OperationKind::Stop { .. }))
+            matches!(operation.value.lifecycle_kind(), Some(OperationKind::Stop { .. }))
                 && !self.touched.contains(&operation.value.id)
         };
         let stops: Vec<_> = open
@@ -147,7 +147,7 @@ impl<'a> ControlPlanner<'a> {
         stops.into_iter().fold(change, |change, operation| {
             let step = format!("host {host} was fenced: the VM is not running and will not be resumed");
             self.touched.insert(operation.value.id);
-            change.advance(operation, OperationState::Done, &step, self.now_ms)
+            change.advance_operation(operation, OperationState::Done, &step, self.now_ms)
         })
     }
 }

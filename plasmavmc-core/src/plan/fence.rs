@@ -5,14 +5,14 @@
 
 use plasmavmc_types::Decision;
 
-use super::{ControlKind, ControlPlanner};
+use super::{ControlActionKind, ControlPlanner};
 use crate::failover::liveness::{FenceDecision, OverdueHost, decide_fencing};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::vms::visible::format_duration;
 
 impl ControlPlanner<'_> {
-    pub(super) fn fence_silent(&mut self) {
+    pub(super) fn fence_silent_hosts(&mut self) {
         let FenceDecision::Fence(overdue) = decide_fencing(self.view, self.heartbeat_ages, self.now_ms) else {
             return;
         };
@@ -34,7 +34,7 @@ impl ControlPlanner<'_> {
         let contact = &self.heartbeat_ages.contact;
         let decision = Decision {
             at_ms: self.now_ms,
-            kind: ControlKind::Fence.as_str().to_owned(),
+            kind: ControlActionKind::Fence.as_str().to_owned(),
             vm: None,
             host: Some(host),
             text,
@@ -50,9 +50,9 @@ impl ControlPlanner<'_> {
         };
         let change = Transaction::new()
             .expect(Key::Session(host), session.revision)
-            .expect_seen(Key::Heartbeat(host), host_view.heartbeat.as_ref())
+            .expect_unchanged(Key::Heartbeat(host), host_view.heartbeat.as_ref())
             .put(Entry::Session(host, session.value.fenced()))
             .with_decision(decision);
-        self.push_action(ControlKind::Fence, None, change);
+        self.push_action(ControlActionKind::Fence, None, change);
     }
 }

@@ -8,17 +8,17 @@ use plasmavmc_types::{DesiredPower, ObservedState, Operation, OperationKind, Ope
 
 use super::failover::may_be_reassigned;
 use super::purge::{deleted_vm_outcome, is_terminated};
-use super::{ControlKind, ControlPlanner};
+use super::{ControlActionKind, ControlPlanner};
 use crate::code::Code;
 use crate::operations;
-use crate::operations::cancel::cancelled_step;
+use crate::operations::cancel::cancelled_step_text;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::visible::{HostState, failure_message, format_duration, host};
 
 /// A host that is alive gets this much time after the deadline to end its operations itself, because it knows more
 /// about them.
-const GRACE_MS: u64 = 5000;
+const DEADLINE_GRACE_MS: u64 = 5000;
 
 impl<'a> ControlPlanner<'a> {
     pub(super) fn finish_operations(&mut self) {
@@ -27,26 +27,26 @@ impl<'a> ControlPlanner<'a> {
             if self.touched.contains(&operation.value.id) {
                 continue;
             }
-            if let Some((state, step)) = self.final_state(operation) {
-                let change = Transaction::new().advance(operation, state, &step, self.now_ms);
+            if let Some((state, step)) = self.operation_outcome(operation) {
+                let change = Transaction::new().advance_operation(operation, state, &step, self.now_ms);
                 self.touched.insert(operation.value.id);
-                self.push_action(ControlKind::FinishOperation, operation.value.vm(), change);
+                self.push_action(ControlActionKind::FinishOperation, operation.value.vm(), change);
             }
         }
     }
 
     /// Ends the operations that the engine of their host can no longer end.
-    pub(super) fn finish_orphans(&mut self) {
+    pub(super) fn finish_orphaned_jobs(&mut self) {
         for operation in self.view.operations.values() {
             if let Some(error) = operations::orphan_error(self.view, &operation.value, self.now_ms) {
-                let change = operations::finish(self.view, operation, &Err(error), self.now_ms);
-                self.push_action(ControlKind::FinishOperation, None, change);
+                let change = operations::finish_operation(self.view, operation, &Err(error), self.now_ms);
+                self.push_action(ControlActionKind::FinishOperation, None, change);
             }
         }
     }
 
-    fn final_state(&self, operation: &Stored<Operation>) -> Option<(OperationState, String)> {
-        let (id, kind) = operation.value.lifecycle()?;
+    fn operation_outcome(&self, operation: &Stored<Operation>) -> Option<(OperationState, String)> {
+        let (id, kind) = operation.value.as_lifecycle()?;
         let vm = self.view.vms.get(&id);
         let Some((vm, record)) = vm.and_then(|vm| Some((vm, &vm.record.as_ref()?.value))) else {
             return Some(deleted_vm_outcome(operation));
@@ -66,7 +66,7 @@ impl<'a> ControlPlanner<'a> {
         // A deletion cannot be undone.
         let can_be_cancelled = operation.value.state == OperationState::Pending && kind != OperationKind::Delete;
         if operation.value.cancel_requested && can_be_cancelled {
-            return Some((OperationState::Cancelled, cancelled_step(kind, record)));
+            return Some((OperationState::Cancelled, cancelled_step_text(kind, record)));
         }
         if kind == OperationKind::Migrate
             && let Some(outcome) = self.migration_outcome(vm)
@@ -112,8 +112,8 @@ impl<'a> ControlPlanner<'a> {
     }
 
     fn has_timed_out(&self, operation: &Operation, vm: &VmView) -> bool {
-        let host_ends_it = operation.has_action(OperationKind::is_host_command) && self.is_host_alive(vm);
-        let grace_ms = if host_ends_it { GRACE_MS } else { 0 };
+        let host_ends_it = operation.lifecycle_kind_matches(OperationKind::is_host_command) && self.is_host_alive(vm);
+        let grace_ms = if host_ends_it { DEADLINE_GRACE_MS } else { 0 };
         self.now_ms >= operation.deadline_ms.saturating_add(grace_ms)
     }
 
@@ -123,7 +123,7 @@ impl<'a> ControlPlanner<'a> {
         if !operation.step.is_empty() {
             message = format!("{message}: {}", operation.step);
         }
-        let (reason, what_follows) = match operation.action() {
+        let (reason, what_follows) = match operation.lifecycle_kind() {
             Some(kind) if kind.starts_vm() && vm.placement.is_none() => (
                 "NO_HOST_FITS",
                 "the VM will still start as soon as a suitable host is available; stop or delete it to prevent that",

@@ -1,7 +1,7 @@
 //! Garbage collection of finished operations, and of the records of dropped images and kept disks. Old requests and
 //! decisions are removed by the code that runs the plan, because a view does not contain all of them.
 
-use super::{ControlKind, ControlPlanner};
+use super::{ControlActionKind, ControlPlanner};
 use crate::operations::workflow;
 use crate::stored::Key;
 use crate::transaction::Transaction;
@@ -15,7 +15,7 @@ const MAX_WORKFLOW_ITEMS: usize = 10_000;
 const MAX_RECORDS: usize = 1000;
 /// How far the limit may be exceeded before anything is removed, so that not every new operation costs another
 /// transaction.
-const SLACK: usize = 50;
+const RECORD_LIMIT_SLACK: usize = 50;
 /// Keys per transaction.
 const BATCH_SIZE: usize = 100;
 
@@ -31,25 +31,25 @@ impl ControlPlanner<'_> {
                 .any(|action| action.change.expects.contains_key(key))
         };
         if !swept.expects.is_empty() && !swept.expects.keys().any(is_touched) {
-            self.push_action(ControlKind::CollectGarbage, None, swept);
+            self.push_action(ControlActionKind::CollectGarbage, None, swept);
         }
         let mut garbage = self.old_operations();
         let dropped = self.view.dropped_images.iter();
         let dropped = dropped.map(|(digest, record)| (record.value.at_ms, Key::DroppedImage(*digest), record.revision));
-        garbage.extend(surplus(dropped));
+        garbage.extend(surplus_records(dropped));
         let kept = self.view.kept_disks.iter();
         let kept = kept.map(|(vm, record)| (record.value.at_ms, Key::KeptDisks(*vm), record.revision));
-        garbage.extend(surplus(kept));
+        garbage.extend(surplus_records(kept));
         for batch in garbage.chunks(BATCH_SIZE) {
             let change = batch.iter().fold(Transaction::new(), |change, (_, part, revision)| {
                 change.expect(part.clone(), *revision).delete(part.clone())
             });
-            self.push_action(ControlKind::CollectGarbage, None, change);
+            self.push_action(ControlActionKind::CollectGarbage, None, change);
         }
     }
 
     fn old_operations(&self) -> Vec<GcCandidate> {
-        let needed = workflow::children(self.view);
+        let needed = workflow::child_operations(self.view);
         let operations = self
             .view
             .operations
@@ -81,7 +81,7 @@ impl ControlPlanner<'_> {
 }
 
 /// The oldest records, if there are too many.
-fn surplus(records: impl Iterator<Item = GcCandidate>) -> Vec<GcCandidate> {
+fn surplus_records(records: impl Iterator<Item = GcCandidate>) -> Vec<GcCandidate> {
     let mut records: Vec<GcCandidate> = records.collect();
     records.sort_unstable();
     records.truncate(excess_count(records.len(), MAX_RECORDS));
@@ -90,5 +90,9 @@ fn surplus(records: impl Iterator<Item = GcCandidate>) -> Vec<GcCandidate> {
 
 /// How many of the oldest to remove.
 fn excess_count(have: usize, keep: usize) -> usize {
-    if have > keep + SLACK { have - keep } else { 0 }
+    if have > keep + RECORD_LIMIT_SLACK {
+        have - keep
+    } else {
+        0
+    }
 }

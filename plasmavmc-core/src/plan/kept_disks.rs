@@ -27,7 +27,7 @@ impl ControlPlanner<'_> {
         ordered.sort_by_key(|volume| position(volume).unwrap_or(usize::MAX));
         let flags: Vec<String> = ordered
             .into_iter()
-            .map(|volume| disk_flag(id, record, volume))
+            .map(|volume| reattach_cli_flag(id, record, volume))
             .collect();
         let host = vm.placement.as_ref().map(|at| at.value.host);
         let heartbeat = host.and_then(|host| self.view.hosts.get(&host)?.heartbeat.as_ref());
@@ -44,7 +44,7 @@ impl ControlPlanner<'_> {
 }
 
 /// The argument of `plasmavmc vm create` that takes over a volume.
-fn disk_flag(id: VmId, record: &VmRecord, volume: &Volume) -> String {
+fn reattach_cli_flag(id: VmId, record: &VmRecord, volume: &Volume) -> String {
     let Volume { pool, volume: name } = volume;
     let mut flag = format!("--disk pool={pool},volume={name},kept-from={id}");
     let mut disks = record.spec().disks.iter();

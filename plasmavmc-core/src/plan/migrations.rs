@@ -5,7 +5,7 @@ use plasmavmc_types::{
     Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, VmId,
 };
 
-use super::{ControlAction, ControlKind, ControlPlanner, should_run};
+use super::{ControlAction, ControlActionKind, ControlPlanner, should_run};
 use crate::code::Code;
 use crate::migration::balance::{HOUR_MS, vms_in_backoff};
 use crate::migration::drain::parallelism;
@@ -20,16 +20,16 @@ impl ControlPlanner<'_> {
     pub(super) fn begin_migration(&mut self) {
         let planner = MigrationPlanner::new(&self.scheduler, &self.loads);
         let mut hosts = self.view.hosts.iter();
-        let drains = hosts.find_map(|(id, host)| self.drain(&planner, *id, host));
-        let action = drains.or_else(|| self.balance(&planner));
+        let drains = hosts.find_map(|(id, host)| self.next_drain_action(&planner, *id, host));
+        let action = drains.or_else(|| self.next_balance_action(&planner));
         let is_alone = |action: &ControlAction| action.vm.is_none() || self.actions.iter().all(|it| it.vm != action.vm);
         let action = action.filter(is_alone);
         self.actions.extend(action);
     }
 
-    fn drain(&self, planner: &MigrationPlanner<'_>, id: HostId, host: &HostView) -> Option<ControlAction> {
+    fn next_drain_action(&self, planner: &MigrationPlanner<'_>, id: HostId, host: &HostView) -> Option<ControlAction> {
         let limit = usize::from(parallelism(host, self.now_ms));
-        let drain = (limit > 0).then(|| planner.drain(id))?;
+        let drain = (limit > 0).then(|| planner.plan_drain(id))?;
         let record = host.record.as_ref()?;
         let Some(next) = drain.queued.into_iter().next() else {
             // The remaining guests need not wait any longer to power off.
@@ -43,7 +43,7 @@ impl ControlPlanner<'_> {
             };
             let change = Transaction::new().expect(Key::HostRecord(id), record.revision);
             return Some(ControlAction {
-                kind: ControlKind::Drain,
+                kind: ControlActionKind::Drain,
                 vm: None,
                 change: change.put(record.value.clone().with_departure(Some(departure))),
             });
@@ -54,34 +54,37 @@ impl ControlPlanner<'_> {
             "draining"
         };
         let why = format!("host {} is {what}", record.value.name());
-        let mut action = (drain.migrating.len() < limit).then(|| self.migrate(ControlKind::Drain, next, &why))?;
+        let mut action =
+            (drain.migrating.len() < limit).then(|| self.migration_action(ControlActionKind::Drain, next, &why))?;
         action.change = action.change.expect(Key::HostRecord(id), record.revision);
         Some(action)
     }
 
     /// Spreads the moves evenly over the hour, and waits while anything else migrates.
-    fn balance(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
+    fn next_balance_action(&self, planner: &MigrationPlanner<'_>) -> Option<ControlAction> {
         let pause_ms = HOUR_MS / u64::from(self.view.settings().balance_per_hour?.get());
         let mut recent = self.view.operations.values().map(|it| &it.value);
         let is_recent = |it: &Operation| !it.is_finished() || self.now_ms.abs_diff(it.created_at_ms) < pause_ms;
-        if recent.any(|it| it.action() == Some(OperationKind::Migrate) && is_recent(it)) {
+        if recent.any(|it| it.lifecycle_kind() == Some(OperationKind::Migrate) && is_recent(it)) {
             return None;
         }
-        let (planned, reason) = planner.balance(&vms_in_backoff(self.view, self.now_ms))?;
-        Some(self.migrate(ControlKind::Balance, planned, &reason))
+        let (planned, reason) = planner.best_balancing_move(&vms_in_backoff(self.view, self.now_ms))?;
+        Some(self.migration_action(ControlActionKind::Balance, planned, &reason))
     }
 
-    fn migrate(&self, kind: ControlKind, planned: PlannedMigration<'_>, why: &str) -> ControlAction {
+    fn migration_action(&self, kind: ControlActionKind, planned: PlannedMigration<'_>, why: &str) -> ControlAction {
         let (vm, to) = (planned.record.id(), planned.destination());
         let text = format!("migrating to {}: {why}", self.view.host_name(to));
-        let mut decision = self.decision(kind, vm, None, text);
+        let mut decision = self.new_decision(kind, vm, None, text);
         if let Some(vm) = self.view.vms.get(&vm) {
             decision.evidence = self.vm_evidence(vm);
         }
         ControlAction {
             kind,
             vm: Some(vm),
-            change: planned.begin(self.view, self.now_ms).with_decision(decision),
+            change: planned
+                .start_transaction(self.view, self.now_ms)
+                .with_decision(decision),
         }
     }
 
@@ -94,7 +97,7 @@ impl ControlPlanner<'_> {
                     .migration_operation(*id)
                     .filter(|it| self.touched.insert(it.value.id));
                 let change = abort(*id, migration, operation, &why, self.now_ms);
-                self.push_action(ControlKind::FinishOperation, Some(*id), change);
+                self.push_action(ControlActionKind::FinishOperation, Some(*id), change);
             }
         }
     }

@@ -44,7 +44,7 @@ use plasmavmc_types::{Decision, DesiredPower, HostId, Operation, OperationId, Vm
 
 use crate::placement::{ClusterLoad, Scheduler};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
-use crate::values::WAIT;
+use crate::values::WAIT_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 
 pub use cold_migration::migrate_cold;
@@ -53,13 +53,13 @@ pub use waiting::MAX_WAIT_DECISIONS;
 /// One thing for the controller to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ControlAction {
-    pub kind: ControlKind,
+    pub kind: ControlActionKind,
     pub vm: Option<VmId>,
     pub change: Transaction,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ControlKind {
+pub enum ControlActionKind {
     /// A silent host loses its right to write, and to thaw.
     Fence,
     Place,
@@ -81,21 +81,21 @@ pub enum ControlKind {
     CollectGarbage,
 }
 
-impl ControlKind {
+impl ControlActionKind {
     pub const fn as_str(self) -> &'static str {
         match self {
-            ControlKind::Fence => "fence",
-            ControlKind::Failover => "failover",
-            ControlKind::Place => "place",
-            ControlKind::Relocate => "relocate",
-            ControlKind::Retry => "retry-elsewhere",
-            ControlKind::Replicas => "replicas",
-            ControlKind::Drain => "drain",
-            ControlKind::Balance => "balance",
-            ControlKind::Purge => "forget",
-            ControlKind::FinishOperation => "finish",
-            ControlKind::RecordWaiting => WAIT,
-            ControlKind::CollectGarbage => "collect",
+            ControlActionKind::Fence => "fence",
+            ControlActionKind::Failover => "failover",
+            ControlActionKind::Place => "place",
+            ControlActionKind::Relocate => "relocate",
+            ControlActionKind::Retry => "retry-elsewhere",
+            ControlActionKind::Replicas => "replicas",
+            ControlActionKind::Drain => "drain",
+            ControlActionKind::Balance => "balance",
+            ControlActionKind::Purge => "forget",
+            ControlActionKind::FinishOperation => "finish",
+            ControlActionKind::RecordWaiting => WAIT_DECISION_KIND,
+            ControlActionKind::CollectGarbage => "collect",
         }
     }
 }
@@ -103,14 +103,14 @@ impl ControlKind {
 /// What is to be done now. `now_ms` is the wall clock, for deadlines and pauses.
 pub fn plan(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms: u64) -> Vec<ControlAction> {
     let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);
-    planner.fence_silent();
-    planner.purge_deleted();
+    planner.fence_silent_hosts();
+    planner.purge_deleted_vms();
     planner.abort_migrations();
     planner.finish_operations();
-    planner.finish_orphans();
+    planner.finish_orphaned_jobs();
     planner.fail_over();
-    planner.place_all();
-    planner.move_stopped();
+    planner.place_pending_vms();
+    planner.relocate_stopped_vms();
     planner.plan_replicas();
     planner.begin_migration();
     planner.collect_garbage();
@@ -139,7 +139,7 @@ impl<'a> ControlPlanner<'a> {
     fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges, now_ms: u64) -> Self {
         let mut open_operations = BTreeMap::<VmId, Vec<&Stored<Operation>>>::new();
         for operation in view.operations.values() {
-            if let Some((vm, _)) = operation.value.lifecycle()
+            if let Some((vm, _)) = operation.value.as_lifecycle()
                 && !operation.value.is_finished()
             {
                 open_operations.entry(vm).or_default().push(operation);
@@ -163,11 +163,11 @@ impl<'a> ControlPlanner<'a> {
         }
     }
 
-    fn push_action(&mut self, kind: ControlKind, vm: Option<VmId>, change: Transaction) {
+    fn push_action(&mut self, kind: ControlActionKind, vm: Option<VmId>, change: Transaction) {
         self.actions.push(ControlAction { kind, vm, change });
     }
 
-    fn decision(&self, kind: ControlKind, vm: VmId, host: Option<HostId>, text: String) -> Decision {
+    fn new_decision(&self, kind: ControlActionKind, vm: VmId, host: Option<HostId>, text: String) -> Decision {
         Decision {
             at_ms: self.now_ms,
             kind: kind.as_str().to_owned(),
@@ -180,10 +180,11 @@ impl<'a> ControlPlanner<'a> {
 
     /// The operations that wait for this VM to start, and that this plan has not touched yet: as many as one
     /// transaction takes.
-    fn start_operations(&self, vm: VmId) -> Vec<&'a Stored<Operation>> {
+    fn open_start_operations(&self, vm: VmId) -> Vec<&'a Stored<Operation>> {
         let open = self.open_operations.get(&vm).into_iter().flatten().copied();
         open.filter(|operation| {
-            operation.value.has_action(OperationKind::starts_vm) && !self.touched.contains(&operation.value.id)
+            operation.value.lifecycle_kind_matches(OperationKind::starts_vm)
+                && !self.touched.contains(&operation.value.id)
         })
         .take(MAX_OPERATIONS_PER_TXN)
         .collect()
@@ -193,7 +194,7 @@ impl<'a> ControlPlanner<'a> {
     fn has_running_command(&self, vm: VmId) -> bool {
         let mut open = self.open_operations.get(&vm).into_iter().flatten();
         open.any(|operation| {
-            operation.value.has_action(OperationKind::is_host_command) && operation.value.runner.is_some()
+            operation.value.lifecycle_kind_matches(OperationKind::is_host_command) && operation.value.runner.is_some()
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
 
-use super::{ControlKind, ControlPlanner, should_run, undeleted_record};
+use super::{ControlActionKind, ControlPlanner, should_run, undeleted_record};
 use crate::replicas::{ReplicaSet, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
@@ -10,10 +10,10 @@ use crate::view::{Stored, VmView};
 use crate::vms::boot;
 
 /// How many VMs one plan may place. The next plan places the rest, on a view that contains these.
-const MAX_PLACED: usize = 256;
+const MAX_PLACEMENTS_PER_PLAN: usize = 256;
 
 /// The result of searching for a host.
-pub(super) enum HostSearch {
+pub(super) enum HostSearchResult {
     Found(HostChoice),
     /// A host fits but must not be used yet. Soon it may be, or another one.
     NotYet,
@@ -31,9 +31,9 @@ pub(super) struct HostChoice {
 }
 
 impl<'a> ControlPlanner<'a> {
-    pub(super) fn place_all(&mut self) {
-        let mut left = MAX_PLACED;
-        for (id, vm, record) in self.in_boot_order(|vm, record| vm.placement.is_none() && should_run(record)) {
+    pub(super) fn place_pending_vms(&mut self) {
+        let mut left = MAX_PLACEMENTS_PER_PLAN;
+        for (id, vm, record) in self.vms_in_boot_order(|vm, record| vm.placement.is_none() && should_run(record)) {
             if left == 0 {
                 return;
             }
@@ -45,34 +45,41 @@ impl<'a> ControlPlanner<'a> {
                 continue;
             }
             match self.find_host(id, |_| true) {
-                HostSearch::Found(choice) => {
+                HostSearchResult::Found(choice) => {
                     let text = format!("placed on {}", choice.name);
-                    left -= usize::from(self.assign(ControlKind::Place, vm, record, choice, text, Transaction::new()));
+                    left -= usize::from(self.assign_host(
+                        ControlActionKind::Place,
+                        vm,
+                        record,
+                        choice,
+                        text,
+                        Transaction::new(),
+                    ));
                 }
-                HostSearch::NotYet => {}
-                HostSearch::Unschedulable { reason, evidence } => self.record_waiting(id, vm, reason, evidence),
+                HostSearchResult::NotYet => {}
+                HostSearchResult::Unschedulable { reason, evidence } => self.record_waiting(id, vm, reason, evidence),
             }
         }
     }
 
     /// Searches for a host among those that match the filter.
-    pub(super) fn find_host(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearch {
-        let Some(query) = self.scheduler.query(&self.loads, vm) else {
-            return HostSearch::NotYet;
+    pub(super) fn find_host(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearchResult {
+        let Some(query) = self.scheduler.placement_query(&self.loads, vm) else {
+            return HostSearchResult::NotYet;
         };
-        match query.choose_where(filter) {
+        match query.choose_host_where(filter) {
             // Wait for a heartbeat from this host or another one that fits. If this host died together with the
             // previous leader, a VM that is placed there would have to wait until the host is fenced.
             Some(chosen) if chosen.is_suspect && self.heartbeat_ages.is_new_leader(&self.view.timings()) => {
-                HostSearch::NotYet
+                HostSearchResult::NotYet
             }
-            Some(chosen) => HostSearch::Found(HostChoice {
+            Some(chosen) => HostSearchResult::Found(HostChoice {
                 host: chosen.host,
                 name: chosen.name.to_owned(),
                 evidence: Self::placement_evidence(&query),
             }),
-            None if query.choose().is_some() => HostSearch::NotYet,
-            None => HostSearch::Unschedulable {
+            None if query.choose_host().is_some() => HostSearchResult::NotYet,
+            None => HostSearchResult::Unschedulable {
                 reason: query.unschedulable_reason(),
                 evidence: Self::placement_evidence(&query),
             },
@@ -80,7 +87,7 @@ impl<'a> ControlPlanner<'a> {
     }
 
     /// The undeleted VMs that match the filter, in boot order.
-    pub(super) fn in_boot_order(
+    pub(super) fn vms_in_boot_order(
         &self,
         filter: impl Fn(&VmView, &VmRecord) -> bool,
     ) -> Vec<(VmId, &'a VmView, &'a Stored<VmRecord>)> {
@@ -96,9 +103,9 @@ impl<'a> ControlPlanner<'a> {
     }
 
     /// Places a VM on the chosen host; `also` adds further preconditions. Returns whether the VM was placed.
-    pub(super) fn assign(
+    pub(super) fn assign_host(
         &mut self,
-        kind: ControlKind,
+        kind: ControlActionKind,
         vm: &VmView,
         record: &Stored<VmRecord>,
         choice: HostChoice,
@@ -107,25 +114,25 @@ impl<'a> ControlPlanner<'a> {
     ) -> bool {
         let generation = self.view.settings().recovery.generation;
         let placement = match &vm.placement {
-            Some(from) => from.value.next_in(generation, choice.host),
-            None => Placement::first_in(generation, choice.host),
+            Some(from) => from.value.next_in_generation(generation, choice.host),
+            None => Placement::first_in_generation(generation, choice.host),
         };
         // The incarnations are used up, which happens in no real cluster.
         let Some(placement) = placement else { return false };
         let id = record.value.id();
-        let change = self.placement_transaction(id, vm, placement, &text).and(also);
-        let change = match ReplicaSet::of(self.view, id) {
+        let change = self.placement_transaction(id, vm, placement, &text).merge(also);
+        let change = match ReplicaSet::for_vm(self.view, id) {
             Some(replicas) => leader::promote(&replicas, choice.host, change),
             None => Some(change),
         };
         let Some(change) = change else { return false };
-        let mut decision = self.decision(kind, id, Some(choice.host), text);
+        let mut decision = self.new_decision(kind, id, Some(choice.host), text);
         decision.evidence = self.vm_evidence(vm);
         for host in vm.host().into_iter().chain([choice.host]) {
             decision.evidence.push(self.host_evidence(host));
         }
         decision.evidence.extend(choice.evidence);
-        self.loads.place(&record.value, choice.host);
+        self.loads.place_vm(&record.value, choice.host);
         self.push_action(kind, Some(id), change.with_decision(decision));
         true
     }
@@ -137,11 +144,11 @@ impl<'a> ControlPlanner<'a> {
         let mut change = Transaction::new().expect_vm(id, vm);
         if let Some(host_view) = self.view.hosts.get(&host) {
             change = change
-                .expect_seen(Key::HostRecord(host), host_view.record.as_ref())
-                .expect_seen(Key::Session(host), host_view.session.as_ref());
+                .expect_unchanged(Key::HostRecord(host), host_view.record.as_ref())
+                .expect_unchanged(Key::Session(host), host_view.session.as_ref());
         }
-        for operation in self.start_operations(id) {
-            change = change.advance(operation, operation.value.state.clone(), step, self.now_ms);
+        for operation in self.open_start_operations(id) {
+            change = change.advance_operation(operation, operation.value.state.clone(), step, self.now_ms);
             self.touched.insert(operation.value.id);
         }
         change.put(Entry::Placement(id, placement))

@@ -3,7 +3,7 @@
 use plasmavmc_types::{Operation, OperationKind, OperationState, VmId};
 
 use super::kept_disks::{reattach_hint, remaining_files_message};
-use super::{ControlKind, ControlPlanner};
+use super::{ControlActionKind, ControlPlanner};
 use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
@@ -11,18 +11,18 @@ use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::visible::{is_confirmed_stopped, is_host_removed};
 
 impl<'a> ControlPlanner<'a> {
-    pub(super) fn purge_deleted(&mut self) {
+    pub(super) fn purge_deleted_vms(&mut self) {
         let can_purge = |vm: &VmView| {
             let is_gone = (is_terminated(vm) && !has_volumes(vm)) || is_host_removed(self.view, vm);
             vm.is_deleted() && is_gone && !has_replicas(self.view, vm)
         };
         let purgeable: Vec<_> = self.view.vms.iter().filter(|(_, vm)| can_purge(vm)).collect();
         for (id, vm) in purgeable {
-            self.purge(*id, vm);
+            self.purge_vm(*id, vm);
         }
     }
 
-    fn purge(&mut self, id: VmId, vm: &'a VmView) {
+    fn purge_vm(&mut self, id: VmId, vm: &'a VmView) {
         let Some(record) = &vm.record else { return };
         let name = &record.value.spec().name;
         let mut change = Transaction::new().purge_vm(id, vm);
@@ -32,7 +32,7 @@ impl<'a> ControlPlanner<'a> {
         let kept = self.kept_disks(id, vm);
         if let Some(kept) = &kept {
             change = change
-                .expect_seen(Key::KeptDisks(id), self.view.kept_disks.get(&id))
+                .expect_unchanged(Key::KeptDisks(id), self.view.kept_disks.get(&id))
                 .put(Entry::KeptDisks(id, kept.clone()));
         }
         let open = self.open_operations.get(&id).cloned().unwrap_or_default();
@@ -50,9 +50,9 @@ impl<'a> ControlPlanner<'a> {
             self.touched.insert(operation.value.id);
         }
         let text = format!("VM {name} was deleted and is not running: removed from the cluster");
-        let mut decision = self.decision(ControlKind::Purge, id, None, text);
+        let mut decision = self.new_decision(ControlActionKind::Purge, id, None, text);
         decision.evidence = self.vm_evidence(vm);
-        self.push_action(ControlKind::Purge, Some(id), change.with_decision(decision));
+        self.push_action(ControlActionKind::Purge, Some(id), change.with_decision(decision));
     }
 }
 
@@ -77,7 +77,7 @@ fn has_replicas(view: &ClusterView, vm: &VmView) -> bool {
 
 /// How an operation ends if its VM no longer exists.
 pub(super) fn deleted_vm_outcome(operation: &Stored<Operation>) -> (OperationState, String) {
-    match operation.value.action() {
+    match operation.value.lifecycle_kind() {
         Some(OperationKind::Delete) => (OperationState::Done, "deleted".to_owned()),
         _ => {
             let error = Code::Aborted.error("VM_DELETED", "the VM was deleted during the operation");

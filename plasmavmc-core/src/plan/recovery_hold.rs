@@ -9,18 +9,20 @@ use plasmavmc_types::{VmId, VmRecord};
 
 use super::ControlPlanner;
 use crate::view::VmView;
-use crate::vms::visible::is_unconfirmed;
+use crate::vms::visible::is_host_loss_unconfirmed;
 
 impl ControlPlanner<'_> {
     /// Why a VM must not be moved or started, if that is so.
     pub(super) fn recovery_hold_reason(&self, vm: &VmView, record: &VmRecord) -> Option<String> {
         let view = self.view;
         let host = match &vm.placement {
-            Some(placement) => Some(placement.value.host).filter(|host| is_unconfirmed(view, *host)),
+            Some(placement) => Some(placement.value.host).filter(|host| is_host_loss_unconfirmed(view, *host)),
             // The lost members may have decided already where it runs.
-            None if record.created_at_ms() < view.settings().recovery.at_ms => {
-                view.hosts.keys().copied().find(|host| is_unconfirmed(view, *host))
-            }
+            None if record.created_at_ms() < view.settings().recovery.at_ms => view
+                .hosts
+                .keys()
+                .copied()
+                .find(|host| is_host_loss_unconfirmed(view, *host)),
             None => None,
         }?;
         let name = view.host_name(host);

@@ -14,27 +14,27 @@ use plasmavmc_types::{
 };
 
 use super::finish::is_current_generation;
-use super::place::{HostChoice, HostSearch};
-use super::{ControlKind, ControlPlanner, should_run};
+use super::place::{HostChoice, HostSearchResult};
+use super::{ControlActionKind, ControlPlanner, should_run};
 use crate::stored::Key;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::boot;
-use crate::vms::conditions::{NO_DISKS, WAITING, has, text_of};
-use crate::vms::ready::host_facts;
+use crate::vms::conditions::{NO_DISKS, WAITING_FOR_RESOURCE, has, text_of};
+use crate::vms::ready::host_name_and_info;
 use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_host_removed};
 
 /// How many VMs one plan may move.
-const MAX_MOVED: usize = 64;
+const MAX_MOVES_PER_PLAN: usize = 64;
 /// A VM that fails everywhere is tried on this many hosts...
 const MAX_HOSTS_TRIED: usize = 16;
 /// ...within this time, unless its record changes.
 const RETRY_WINDOW_MS: u64 = 3_600_000;
 
 impl ControlPlanner<'_> {
-    pub(super) fn move_stopped(&mut self) {
-        let mut left = MAX_MOVED;
-        for (id, vm, record) in self.in_boot_order(|vm, _| vm.placement.is_some()) {
+    pub(super) fn relocate_stopped_vms(&mut self) {
+        let mut left = MAX_MOVES_PER_PLAN;
+        for (id, vm, record) in self.vms_in_boot_order(|vm, _| vm.placement.is_some()) {
             if left == 0 {
                 return;
             }
@@ -110,10 +110,10 @@ impl ControlPlanner<'_> {
 
     /// The network that a waiting VM needs and its host does not have.
     fn missing_network(&self, vm: &VmView, status: &VmStatus, record: &VmRecord) -> Option<String> {
-        let (name, facts) = host_facts(self.view, vm.host()?)?;
+        let (name, facts) = host_name_and_info(self.view, vm.host()?)?;
         let mut networks = record.spec().nics.iter().map(|nic| &nic.network);
         let missing = networks.find(|network| !self.view.has_network(name, facts, network))?;
-        has(status, WAITING).then(|| format!("the host has no {missing}"))
+        has(status, WAITING_FOR_RESOURCE).then(|| format!("the host has no {missing}"))
     }
 
     fn retry_elsewhere(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, why: &str) -> bool {
@@ -122,8 +122,8 @@ impl ControlPlanner<'_> {
             return false;
         }
         match self.find_host(id, |host| !failed_hosts.contains(&host)) {
-            HostSearch::Found(choice) => self.relocate(ControlKind::Retry, vm, record, choice, why),
-            HostSearch::NotYet | HostSearch::Unschedulable { .. } => false,
+            HostSearchResult::Found(choice) => self.relocate(ControlActionKind::Retry, vm, record, choice, why),
+            HostSearchResult::NotYet | HostSearchResult::Unschedulable { .. } => false,
         }
     }
 
@@ -133,7 +133,7 @@ impl ControlPlanner<'_> {
         let mut was_on = None;
         let decisions = self.view.decisions.values();
         for decision in decisions.filter(|decision| decision.value.vm == Some(id)) {
-            let is_retry = decision.value.kind == ControlKind::Retry.as_str();
+            let is_retry = decision.value.kind == ControlActionKind::Retry.as_str();
             let is_recent = decision.value.at_ms.saturating_add(RETRY_WINDOW_MS) >= self.now_ms;
             if is_retry && is_recent && decision.revision > record.revision {
                 hosts.extend(was_on);
@@ -145,18 +145,20 @@ impl ControlPlanner<'_> {
 
     fn evacuate(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, starts: bool, why: &str) -> bool {
         match self.find_host(id, |_| true) {
-            HostSearch::Found(choice) => return self.relocate(ControlKind::Relocate, vm, record, choice, why),
-            HostSearch::Unschedulable { reason, evidence } if starts => {
+            HostSearchResult::Found(choice) => {
+                return self.relocate(ControlActionKind::Relocate, vm, record, choice, why);
+            }
+            HostSearchResult::Unschedulable { reason, evidence } if starts => {
                 self.record_waiting(id, vm, format!("{why}; {reason}"), evidence);
             }
-            HostSearch::NotYet | HostSearch::Unschedulable { .. } => {}
+            HostSearchResult::NotYet | HostSearchResult::Unschedulable { .. } => {}
         }
         false
     }
 
     pub(super) fn relocate(
         &mut self,
-        kind: ControlKind,
+        kind: ControlActionKind,
         vm: &VmView,
         record: &Stored<VmRecord>,
         choice: HostChoice,
@@ -168,7 +170,7 @@ impl ControlPlanner<'_> {
             true => Transaction::new().expect_absent(Key::HostRecord(from)),
             false => Transaction::new(),
         };
-        self.assign(kind, vm, record, choice, text, also)
+        self.assign_host(kind, vm, record, choice, text, also)
     }
 }
 

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{HaPolicy, HostId, VmId, VmRecord};
 
-use super::place::HostSearch;
-use super::{ControlKind, ControlPlanner, should_run};
+use super::place::HostSearchResult;
+use super::{ControlActionKind, ControlPlanner, should_run};
 use crate::replicas::{ReplicaSet, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
@@ -25,9 +25,10 @@ impl ControlPlanner<'_> {
             _ => None,
         });
         let moved: BTreeSet<VmId> = moved.collect();
-        for (id, vm, record) in self.in_boot_order(|vm, record| vm.replicas.is_some() && !moved.contains(&record.id()))
+        for (id, vm, record) in
+            self.vms_in_boot_order(|vm, record| vm.replicas.is_some() && !moved.contains(&record.id()))
         {
-            match ReplicaSet::of(self.view, id) {
+            match ReplicaSet::for_vm(self.view, id) {
                 Some(replicas) if leader::has_lost_primary(&replicas) => {
                     self.fail_over_to_replica(&replicas, vm, record)
                 }
@@ -51,8 +52,8 @@ impl ControlPlanner<'_> {
         if !should_run(&record.value) {
             return;
         }
-        if let HostSearch::Found(choice) = self.find_host(replicas.vm, |host| host != primary) {
-            self.relocate(ControlKind::Failover, vm, record, choice, &why);
+        if let HostSearchResult::Found(choice) = self.find_host(replicas.vm, |host| host != primary) {
+            self.relocate(ControlActionKind::Failover, vm, record, choice, &why);
         } else if let Some(obstacle) = self.failover_blocker(replicas) {
             self.record_waiting(replicas.vm, vm, format!("{why}; {obstacle}"), Vec::new());
         }
@@ -60,7 +61,7 @@ impl ControlPlanner<'_> {
 
     /// Why the host with the in-sync replica cannot run the VM.
     fn failover_blocker(&self, replicas: &ReplicaSet<'_>) -> Option<String> {
-        let query = self.scheduler.query(&self.loads, replicas.vm)?;
+        let query = self.scheduler.placement_query(&self.loads, replicas.vm)?;
         let mut verdicts = query.evaluate_hosts();
         let candidate = verdicts.find(|verdict| replicas.is_in_sync(verdict.host) && !verdict.reasons.is_empty())?;
         let (name, reasons) = (candidate.host_name, candidate.reasons.join(", "));
@@ -68,7 +69,7 @@ impl ControlPlanner<'_> {
     }
 
     fn place_replicas(&mut self, replicas: &ReplicaSet<'_>, record: &VmRecord) {
-        let hosts = match self.scheduler.query(&self.loads, replicas.vm) {
+        let hosts = match self.scheduler.placement_query(&self.loads, replicas.vm) {
             Some(query) if record.spec().is_replicated() => query.replica_candidates(),
             _ => vec![replicas.primary()],
         };
@@ -78,15 +79,19 @@ impl ControlPlanner<'_> {
             unavailable_ms: replicas.unavailable_ms(self.heartbeat_ages),
             now_ms: self.now_ms,
         };
-        let Some(change) = leader::prune_removed_host(replicas).or_else(|| leader::step(&facts)) else {
+        let Some(change) = leader::prune_removed_host(replicas).or_else(|| leader::next_record_change(&facts)) else {
             return;
         };
         let keeping: Vec<HostId> = replica_hosts(&change).collect();
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
         let text = format!("replicas placed on {}", names.join(" and "));
-        let mut decision = self.decision(ControlKind::Replicas, replicas.vm, None, text);
+        let mut decision = self.new_decision(ControlActionKind::Replicas, replicas.vm, None, text);
         decision.evidence = keeping.into_iter().map(|host| self.host_evidence(host)).collect();
-        self.push_action(ControlKind::Replicas, Some(replicas.vm), change.with_decision(decision));
+        self.push_action(
+            ControlActionKind::Replicas,
+            Some(replicas.vm),
+            change.with_decision(decision),
+        );
     }
 }
 

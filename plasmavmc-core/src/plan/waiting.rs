@@ -4,10 +4,10 @@
 
 use plasmavmc_types::{Operation, VmId};
 
-use super::{ControlKind, ControlPlanner};
+use super::{ControlActionKind, ControlPlanner};
 use crate::stored::Key;
 use crate::transaction::Transaction;
-use crate::values::WAIT;
+use crate::values::WAIT_DECISION_KIND;
 use crate::view::{Stored, VmView};
 
 /// How many waiting VMs, in boot order, get a decision that says why they wait. Only a limited number of decisions is
@@ -23,7 +23,10 @@ impl ControlPlanner<'_> {
     pub(super) fn record_waiting(&mut self, id: VmId, vm: &VmView, text: String, evidence: Vec<String>) {
         self.waiting += 1;
         let is_recorded = self.waiting <= MAX_WAIT_DECISIONS;
-        let newest = self.latest_decisions.get(&id).filter(|decision| decision.kind == WAIT);
+        let newest = self
+            .latest_decisions
+            .get(&id)
+            .filter(|decision| decision.kind == WAIT_DECISION_KIND);
         let decides = is_recorded
             && newest.is_none_or(|decision| {
                 decision.text != text && self.now_ms.saturating_sub(decision.at_ms) >= DECISION_INTERVAL_MS
@@ -34,23 +37,23 @@ impl ControlPlanner<'_> {
             let is_throttled = self.now_ms.saturating_sub(operation.updated_at_ms) < STEP_INTERVAL_MS;
             operation.step != text && (is_first || operation.step.is_empty() || !is_throttled)
         };
-        let due: Vec<_> = self.start_operations(id).into_iter().filter(is_due).collect();
+        let due: Vec<_> = self.open_start_operations(id).into_iter().filter(is_due).collect();
         if due.is_empty() && !decides {
             return;
         }
         let mut change = Transaction::new()
-            .expect_seen(Key::VmRecord(id), vm.record.as_ref())
-            .expect_seen(Key::Placement(id), vm.placement.as_ref());
+            .expect_unchanged(Key::VmRecord(id), vm.record.as_ref())
+            .expect_unchanged(Key::Placement(id), vm.placement.as_ref());
         for operation in due {
-            change = change.advance(operation, operation.value.state.clone(), &text, self.now_ms);
+            change = change.advance_operation(operation, operation.value.state.clone(), &text, self.now_ms);
             self.touched.insert(operation.value.id);
         }
         if decides {
-            let mut decision = self.decision(ControlKind::RecordWaiting, id, None, text);
+            let mut decision = self.new_decision(ControlActionKind::RecordWaiting, id, None, text);
             decision.evidence = self.vm_evidence(vm);
             decision.evidence.extend(evidence);
             change = change.with_decision(decision);
         }
-        self.push_action(ControlKind::RecordWaiting, Some(id), change);
+        self.push_action(ControlActionKind::RecordWaiting, Some(id), change);
     }
 }

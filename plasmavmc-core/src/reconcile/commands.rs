@@ -19,16 +19,16 @@ use crate::code::Code;
 use crate::transaction::Transaction;
 use crate::view::Stored;
 use crate::vms::conditions;
-use crate::vms::lifecycle::{AdmissionVerdict, has_io_error, verdict};
+use crate::vms::lifecycle::{AdmissionVerdict, admission_verdict, has_io_error};
 
 /// How long after its deadline a running command may still report its own outcome.
-const GRACE_MS: u64 = 3000;
+const DEADLINE_GRACE_MS: u64 = 3000;
 /// How long a guest may take to shut down after a request by a previous server process, or by a command that has since
 /// failed. Its agent keeps responding for a while.
 pub(super) const GUEST_SHUTDOWN_GRACE_MS: u64 = 30_000;
 
 /// What is to be written about an operation, if anything.
-pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn next_operation_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
     if placed.record.value.is_deleted() {
         return None;
     }
@@ -36,12 +36,12 @@ pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return restore_desired_power(placed);
     };
     match operation.value.state {
-        OperationState::Pending => begin(placed, operation),
+        OperationState::Pending => begin_command(placed, operation),
         OperationState::Running if !placed.is_claimed_here(operation) => {
             let error = Code::Aborted.error("HOST_CHANGED", "the VM was moved to another host during the operation");
-            Some(fail(placed, operation, error))
+            Some(fail_command(placed, operation, error))
         }
-        OperationState::Running => advance(placed, operation),
+        OperationState::Running => advance_command(placed, operation),
         _ => None,
     }
 }
@@ -62,8 +62,8 @@ pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     if outcome.is_some_and(|outcome| outcome.operation == operation.value.id) {
         return None;
     }
-    let command = match operation.value.action()? {
-        OperationKind::Stop { force: false } => stop(placed, operation),
+    let command = match operation.value.lifecycle_kind()? {
+        OperationKind::Stop { force: false } => graceful_stop_command(placed, operation),
         OperationKind::Restart { force: false } if conditions::has(status, conditions::RESTARTING) => {
             stop_to_restart(placed, operation)?
         }
@@ -90,23 +90,23 @@ fn next_command<'a>(placed: &PlacedVm<'a>) -> Option<&'a Stored<Operation>> {
     let commands = || {
         placed
             .operations()
-            .filter(|operation| operation.value.has_action(OperationKind::is_host_command))
+            .filter(|operation| operation.value.lifecycle_kind_matches(OperationKind::is_host_command))
     };
     let is_waiting_to_be_cancelled =
         |operation: &Operation| operation.cancel_requested && operation.state == OperationState::Pending;
     let active = || commands().filter(|operation| !is_waiting_to_be_cancelled(&operation.value));
     let is_forced_stop =
-        |operation: &&Stored<Operation>| operation.value.action() == Some(OperationKind::Stop { force: true });
+        |operation: &&Stored<Operation>| operation.value.lifecycle_kind() == Some(OperationKind::Stop { force: true });
     active().find(is_forced_stop).or_else(|| active().next())
 }
 
 /// Handles a command that no host has claimed yet.
-fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
-    let kind = operation.value.action()?;
+fn begin_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let kind = operation.value.lifecycle_kind()?;
     if placed.now_ms() >= operation.value.deadline_ms {
         let error =
             Code::DeadlineExceeded.error("QUEUE_TIMEOUT", format!("the {kind} timed out while queued; try again"));
-        return Some(fail(placed, operation, error));
+        return Some(fail_command(placed, operation, error));
     }
     let is_forced_stop = kind == OperationKind::Stop { force: true };
     if placed.context.local.activity.is_some() && !is_forced_stop {
@@ -116,32 +116,36 @@ fn begin(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
     // The VM is claimed and has no process: there is nothing to stop, and it must not be started any more.
     let is_idle = placed.context.machine().is_none() && placed.context.local.activity.is_none();
     if matches!(kind, OperationKind::Stop { .. }) && state == VmState::Starting && is_idle {
-        return Some(finish(placed, operation, "not running; the VM stays stopped"));
+        return Some(finish_command(placed, operation, "not running; the VM stays stopped"));
     }
-    match verdict(kind, state) {
+    match admission_verdict(kind, state) {
         _ if kind == OperationKind::Pause && is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
-        AdmissionVerdict::AlreadyDone(step) => Some(finish(placed, operation, step)),
+        AdmissionVerdict::AlreadyDone(step) => Some(finish_command(placed, operation, step)),
         AdmissionVerdict::Refused(reason, what_to_do) => {
             let name = &placed.record.value.spec().name;
             let message = format!("VM {name} is {state}: {what_to_do}");
-            Some(fail(placed, operation, Code::FailedPrecondition.error(reason, message)))
+            Some(fail_command(
+                placed,
+                operation,
+                Code::FailedPrecondition.error(reason, message),
+            ))
         }
-        _ if kind == OperationKind::Resume && disk_space::shortage(placed).is_some() => {
-            let message = format!("{}: free up space first", disk_space::shortage(placed)?);
+        _ if kind == OperationKind::Resume && disk_space::pool_shortage(placed).is_some() => {
+            let message = format!("{}: free up space first", disk_space::pool_shortage(placed)?);
             let error = Code::FailedPrecondition.error("NO_SPACE", message);
-            Some(fail(placed, operation, error))
+            Some(fail_command(placed, operation, error))
         }
         // It will be thawed or killed soon.
         _ if state == VmState::Frozen && !kind.is_forced() => None,
         // Its guest does not execute yet, but will soon.
         _ if state == VmState::Starting && !kind.is_forced() => None,
         _ if placed.status().is_none() => None,
-        _ => claim(placed, operation),
+        _ => claim_command(placed, operation),
     }
 }
 
-fn claim(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
-    let kind = operation.value.action()?;
+fn claim_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+    let kind = operation.value.lifecycle_kind()?;
     let step = match kind {
         OperationKind::Stop { force: true } | OperationKind::Restart { force: true } => "forcing power off",
         OperationKind::Stop { .. } | OperationKind::Restart { .. } | OperationKind::Reboot => {
@@ -178,21 +182,21 @@ fn claim(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAct
     if kind == (OperationKind::Stop { force: true }) {
         change = placed.with_desired_power(change, DesiredPower::Off);
     }
-    Some(placed.write(WriteKind::ClaimCommand(id), change))
+    Some(placed.write_action(WriteKind::ClaimCommand(id), change))
 }
 
 /// Continues a command that this host has claimed.
-fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
+fn advance_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let local = placed.context.local;
-    let (id, kind) = (operation.value.id, operation.value.action()?);
+    let (id, kind) = (operation.value.id, operation.value.lifecycle_kind()?);
     let outcome = local.outcome.as_ref().filter(|outcome| outcome.operation == id);
     if let Some(Err(error)) = outcome.map(|outcome| &outcome.result) {
-        return Some(fail(placed, operation, error.clone()));
+        return Some(fail_command(placed, operation, error.clone()));
     }
     let is_executing = local.activity == Some(MachineActivity::Command(id));
-    let grace_ms = if is_executing { GRACE_MS } else { 0 };
+    let grace_ms = if is_executing { DEADLINE_GRACE_MS } else { 0 };
     if placed.now_ms() >= operation.value.deadline_ms.saturating_add(grace_ms) {
-        return Some(fail(placed, operation, timeout_error(placed, kind)));
+        return Some(fail_command(placed, operation, timeout_error(placed, kind)));
     }
     if is_executing {
         return None;
@@ -201,18 +205,22 @@ fn advance(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostA
     match kind {
         OperationKind::Stop { .. } => finish_if_stopped(placed, operation),
         OperationKind::Restart { .. } => advance_restart(placed, operation, conditions::RESTARTING),
-        OperationKind::Reboot if is_done => Some(finish(placed, operation, "rebooted")),
+        OperationKind::Reboot if is_done => Some(finish_command(placed, operation, "rebooted")),
         OperationKind::Reboot => advance_restart(placed, operation, conditions::REBOOTING),
-        _ if is_done => Some(finish(placed, operation, "done")),
+        _ if is_done => Some(finish_command(placed, operation, "done")),
         _ if placed.live_machine().is_none() => {
             let error = Code::Aborted.error("VM_STOPPED", "the VM stopped during the operation");
-            Some(fail(placed, operation, error))
+            Some(fail_command(placed, operation, error))
         }
         OperationKind::Pause if is_stalled_on_replica(placed) => Some(refuse_pause(placed, operation)),
-        OperationKind::Pause if placed.local_state() == VmState::Paused => Some(finish(placed, operation, "paused")),
-        OperationKind::Resume if placed.local_state() == VmState::Running => Some(finish(placed, operation, "running")),
+        OperationKind::Pause if placed.local_state() == VmState::Paused => {
+            Some(finish_command(placed, operation, "paused"))
+        }
+        OperationKind::Resume if placed.local_state() == VmState::Running => {
+            Some(finish_command(placed, operation, "running"))
+        }
         OperationKind::Reset => {
-            (local.claimed_command != Some(id)).then(|| fail(placed, operation, unknown_outcome_error(kind)))
+            (local.claimed_command != Some(id)).then(|| fail_command(placed, operation, unknown_outcome_error(kind)))
         }
         // Idempotent commands are executed again.
         _ => None,
@@ -229,7 +237,7 @@ fn is_stalled_on_replica(placed: &PlacedVm<'_>) -> bool {
 
 fn refuse_pause(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> HostAction {
     let message = "cannot pause the VM while it is waiting for a replicated disk: try again when it is running";
-    fail(
+    fail_command(
         placed,
         operation,
         Code::FailedPrecondition.error("NOT_POSSIBLE_NOW", message),
@@ -239,7 +247,7 @@ fn refuse_pause(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> HostAct
 fn finish_if_stopped(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
     let is_stopped = placed.live_machine().is_none() && placed.local_state() == VmState::Stopped;
     let is_at_rest = placed.live_machine().is_none() && placed.context.local.activity.is_none();
-    (is_stopped || is_at_rest).then(|| finish(placed, operation, "stopped"))
+    (is_stopped || is_at_rest).then(|| finish_command(placed, operation, "stopped"))
 }
 
 /// Handles a restart, or a reboot whose process ended. The status says how far it is.
@@ -248,7 +256,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
     let id = operation.value.id;
     if placed.record.value.power() == DesiredPower::Off {
         let error = Code::Aborted.error("SUPERSEDED", "the VM was stopped during the operation");
-        return Some(fail(placed, operation, error));
+        return Some(fail_command(placed, operation, error));
     }
     if conditions::has(status, name) {
         let is_lost = name == conditions::REBOOTING
@@ -256,7 +264,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
             && placed.live_machine().is_some();
         let is_grace_expired = placed.now_ms() >= operation.value.updated_at_ms.saturating_add(GUEST_SHUTDOWN_GRACE_MS);
         return (is_lost && is_grace_expired)
-            .then(|| fail(placed, operation, unknown_outcome_error(OperationKind::Reboot)));
+            .then(|| fail_command(placed, operation, unknown_outcome_error(OperationKind::Reboot)));
     }
     let reason = match placed.local_state() {
         VmState::Failed => "the VM failed to start again: see its status for the reason",
@@ -264,7 +272,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
         VmState::Stopped if placed.context.snapshot.shutdown_deadline_ms.is_some() => {
             let message = "its host is shutting down; the desired state remains running, and the VM will \
                  start on the host where it is placed next";
-            return Some(fail(
+            return Some(fail_command(
                 placed,
                 operation,
                 Code::Aborted.error("HOST_SHUTTING_DOWN", message),
@@ -273,7 +281,7 @@ fn advance_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>, name: &
         _ => return None,
     };
     let error = Code::FailedPrecondition.error("VM_FAILED", reason);
-    Some(fail(placed, operation, error))
+    Some(fail_command(placed, operation, error))
 }
 
 fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Option<HostAction> {
@@ -281,26 +289,26 @@ fn wait_for_agent(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Optio
         .live_machine()
         .is_some_and(|machine| machine.agent == AgentHealth::Responding);
     if answers || agent_policy(placed) != AgentPolicy::Required {
-        return Some(finish(placed, operation, "running again"));
+        return Some(finish_command(placed, operation, "running again"));
     }
     let step = "running again; waiting for the guest agent";
     if operation.value.step == step {
         return None;
     }
-    let change = placed.advance(operation, OperationState::Running, step);
-    Some(placed.write(WriteKind::Report, change))
+    let change = placed.advance_operation(operation, OperationState::Running, step);
+    Some(placed.write_action(WriteKind::Report, change))
 }
 
 /// A graceful stop. Once the agent check passes, the desired power is set to off, which also records that the check
 /// passed.
-fn stop(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleCommand {
+fn graceful_stop_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> LifecycleCommand {
     if placed.record.value.power() == DesiredPower::Off {
         return LifecycleCommand::Stop {
             agent_check: AgentCheck::Passed,
             passed: None,
         };
     }
-    let change = placed.advance(operation, OperationState::Running, "the guest is powering off");
+    let change = placed.advance_operation(operation, OperationState::Running, "the guest is powering off");
     let passed = placed.with_desired_power(change, DesiredPower::Off);
     LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,
@@ -320,31 +328,31 @@ fn stop_to_restart(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -> Opti
     let step = "the guest is powering off";
     let marked =
         placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::POWERING_OFF, step))?;
-    let change = placed.advance(operation, OperationState::Running, step);
+    let change = placed.advance_operation(operation, OperationState::Running, step);
     Some(LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,
         passed: Some(Box::new(placed.put_status(change, marked))),
     })
 }
 
-fn finish(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
-    let mut change = placed.advance(operation, OperationState::Done, step);
-    if matches!(operation.value.action(), Some(OperationKind::Stop { .. })) {
+fn finish_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>, step: &str) -> HostAction {
+    let mut change = placed.advance_operation(operation, OperationState::Done, step);
+    if matches!(operation.value.lifecycle_kind(), Some(OperationKind::Stop { .. })) {
         change = placed.with_desired_power(change, DesiredPower::Off);
     }
     // A VM that a client has paused must not resume by itself.
-    let is_pause = operation.value.action() == Some(OperationKind::Pause);
+    let is_pause = operation.value.lifecycle_kind() == Some(OperationKind::Pause);
     let change = remove_conditions(placed, change, |condition| {
         conditions::is_operation_marker(condition) || (is_pause && condition.name.as_str() == conditions::NO_SPACE)
     });
-    placed.write(WriteKind::FinishCommand(operation.value.id), change)
+    placed.write_action(WriteKind::FinishCommand(operation.value.id), change)
 }
 
 /// A failed command changes nothing: if the VM still runs, its desired power is set back to on.
-fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationError) -> HostAction {
+fn fail_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationError) -> HostAction {
     let state = OperationState::Failed(error);
-    let mut change = placed.advance(operation, state, "failed");
-    let is_stop = operation.value.action() == Some(OperationKind::Stop { force: false });
+    let mut change = placed.advance_operation(operation, state, "failed");
+    let is_stop = operation.value.lifecycle_kind() == Some(OperationKind::Stop { force: false });
     if is_stop && placed.live_machine().is_some() {
         change = placed.with_desired_power(change, DesiredPower::On);
     }
@@ -353,7 +361,7 @@ fn fail(placed: &PlacedVm<'_>, operation: &Stored<Operation>, error: OperationEr
     let change = remove_conditions(placed, change, |condition| {
         condition.name.as_str() == conditions::RESTARTING
     });
-    placed.write(WriteKind::FailCommand(operation.value.id), change)
+    placed.write_action(WriteKind::FailCommand(operation.value.id), change)
 }
 
 /// Removes the conditions that end with the command.
@@ -384,7 +392,7 @@ fn restore_desired_power(placed: &PlacedVm<'_>) -> Option<HostAction> {
         return None;
     }
     let change = placed.with_desired_power(placed.transaction(), DesiredPower::On);
-    Some(placed.write(WriteKind::RestoreDesiredPower, change))
+    Some(placed.write_action(WriteKind::RestoreDesiredPower, change))
 }
 
 fn agent_policy(placed: &PlacedVm<'_>) -> AgentPolicy {

@@ -66,7 +66,7 @@ impl<'a> VmContext<'a> {
 
     /// Forgets a machine that is gone once its end was written, or if the VM is no longer placed here. Without the
     /// right to write, the machine is kept.
-    pub fn clean_up(&self) -> Option<HostAction> {
+    pub fn forget_exited_machine(&self) -> Option<HostAction> {
         let machine = self.machine()?;
         let has_exited = self.live_machine().is_none();
         let stored = &self.vm.stored;
@@ -148,7 +148,7 @@ impl<'a> PlacedVm<'a> {
     pub fn active_restart(&self) -> Option<&'a Stored<Operation>> {
         self.operations().find(|operation| {
             let is_restart = |kind| matches!(kind, OperationKind::Restart { .. } | OperationKind::Reboot);
-            operation.value.has_action(is_restart) && self.is_claimed_here(operation)
+            operation.value.lifecycle_kind_matches(is_restart) && self.is_claimed_here(operation)
         })
     }
 
@@ -167,7 +167,7 @@ impl<'a> PlacedVm<'a> {
             _ => kind.is_host_command(),
         };
         self.operations()
-            .any(|operation| operation.value.has_action(is_in_progress) && self.is_claimed_here(operation))
+            .any(|operation| operation.value.lifecycle_kind_matches(is_in_progress) && self.is_claimed_here(operation))
     }
 
     /// The state of the VM as this host sees it.
@@ -194,7 +194,7 @@ impl<'a> PlacedVm<'a> {
         Transaction::new()
             .expect(Key::Session(self.context.snapshot.host), self.session.revision)
             .expect(Key::Placement(id), self.placement.revision)
-            .expect_seen(Key::Status(id), self.context.vm.stored.status.as_ref())
+            .expect_unchanged(Key::Status(id), self.context.vm.stored.status.as_ref())
     }
 
     /// Adds a change of the desired power state to a transaction, if it is a change.
@@ -204,13 +204,13 @@ impl<'a> PlacedVm<'a> {
             return change;
         }
         match record.with_desired_power(power) {
-            Ok(next) => change.put_over(self.record.revision, next),
+            Ok(next) => change.put_if_revision(self.record.revision, next),
             // Fails only if the generations are used up.
             Err(_) => change,
         }
     }
 
-    pub fn write(&self, kind: WriteKind, change: Transaction) -> HostAction {
+    pub fn write_action(&self, kind: WriteKind, change: Transaction) -> HostAction {
         HostAction::Write(Box::new(HostWrite {
             vm: self.context.id,
             kind,
@@ -218,13 +218,14 @@ impl<'a> PlacedVm<'a> {
         }))
     }
 
-    pub fn report(&self, change: Transaction, status: VmStatus) -> HostAction {
-        self.write(WriteKind::Report, self.put_status(change, status))
+    pub fn report_status(&self, change: Transaction, status: VmStatus) -> HostAction {
+        self.write_action(WriteKind::Report, self.put_status(change, status))
     }
 
     /// A [`Self::transaction`] that gives an operation its next state and step.
-    pub fn advance(&self, operation: &Stored<Operation>, state: OperationState, step: &str) -> Transaction {
-        self.transaction().advance(operation, state, step, self.now_ms())
+    pub fn advance_operation(&self, operation: &Stored<Operation>, state: OperationState, step: &str) -> Transaction {
+        self.transaction()
+            .advance_operation(operation, state, step, self.now_ms())
     }
 
     pub fn put_status(&self, change: Transaction, status: VmStatus) -> Transaction {

@@ -10,7 +10,7 @@ use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
 use crate::vms::devices::{DeviceChange, SpecDiff};
 
 /// The next change.
-pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn next_hotplug_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.live_machine()?;
     let is_settled = matches!(machine.observed, MachinePhase::Running | MachinePhase::Paused(_))
         && placed.context.local.lease_activity.is_none();
@@ -76,7 +76,7 @@ pub(super) fn unplug_failure_message(placed: &PlacedVm<'_>, machine: &ObservedMa
 }
 
 /// Whether every change that is possible while the machine runs has been made.
-pub(super) fn is_settled(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+pub(super) fn is_hotplug_done(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
     let is_calm = placed.should_run_here() && placed.operations().next().is_none();
     let is_done = |difference: SpecDiff| difference.live.iter().all(|change| needs_restart(placed, change));
     is_calm && spec_diff(placed, machine).is_some_and(is_done)

@@ -19,7 +19,7 @@ use crate::disk_space::VmSpaceStatus;
 use crate::vms::conditions;
 
 /// The text of the low-space condition, if the VM should have it.
-pub(super) fn condition_text(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<String> {
+pub(super) fn low_space_message(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<String> {
     let existing = conditions::no_space_reason(status).map(str::to_owned);
     match machine.observed {
         // QEMU has just paused it. If a client requests a pause later, the mark is removed permanently.
@@ -28,14 +28,14 @@ pub(super) fn condition_text(placed: &PlacedVm<'_>, status: &VmStatus, machine: 
         }
         MachinePhase::Paused(_) | MachinePhase::Frozen | MachinePhase::Unreachable => existing,
         MachinePhase::Running if placed.should_run_here() => {
-            shortage(placed).map(|lack| existing.unwrap_or_else(|| waiting_message(lack)))
+            pool_shortage(placed).map(|lack| existing.unwrap_or_else(|| waiting_message(lack)))
         }
         _ => None,
     }
 }
 
 /// Pauses a marked VM, and resumes it.
-pub(super) fn act(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn pause_or_resume(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.live_machine()?;
     conditions::no_space_reason(&placed.status()?.value)?;
     let (vm, attempt) = (placed.context.id, machine.attempt);
@@ -64,7 +64,7 @@ pub(super) fn may_resume(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bo
 }
 
 /// Which pool has too little space for this VM.
-pub(super) fn shortage<'a>(placed: &PlacedVm<'a>) -> Option<&'a str> {
+pub(super) fn pool_shortage<'a>(placed: &PlacedVm<'a>) -> Option<&'a str> {
     match &placed.context.local.disk_space {
         VmSpaceStatus::Low(shortage) => Some(shortage),
         VmSpaceStatus::Unknown | VmSpaceStatus::Enough => None,
@@ -91,5 +91,5 @@ fn disk_full_message(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option
     let mut written = placed.record.value.spec().disks.iter().filter(|disk| !disk.read_only);
     let is_in_pools = written.all(|disk| matches!(disk.location, DiskLocation::Volume { .. }));
     (is_full && is_in_pools)
-        .then(|| waiting_message(shortage(placed).unwrap_or("a write failed because its pool is full")))
+        .then(|| waiting_message(pool_shortage(placed).unwrap_or("a write failed because its pool is full")))
 }

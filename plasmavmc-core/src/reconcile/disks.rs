@@ -15,14 +15,14 @@ use crate::view::Stored;
 use crate::vms::visible::is_confirmed_stopped;
 
 /// Records the volumes that this host has created or removed.
-pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
     let (attempt, volumes) = placed.context.local.volumes.as_ref()?;
     if *attempt != status.attempt || *volumes == status.volumes {
         return None;
     }
     let next = placed.edit_status(|fields| fields.volumes.clone_from(volumes))?;
-    Some(placed.report(placed.transaction(), next))
+    Some(placed.report_status(placed.transaction(), next))
 }
 
 /// Reports in the delete operations of a VM why its volumes still exist.
@@ -35,7 +35,7 @@ pub(super) fn report_delete_failure(placed: &PlacedVm<'_>) -> Option<HostAction>
     }
     let text = format!("its disks are not deleted yet: {}", failure.text);
     let needs_update = |operation: &&Stored<Operation>| {
-        operation.value.action() == Some(OperationKind::Delete) && operation.value.step != text
+        operation.value.lifecycle_kind() == Some(OperationKind::Delete) && operation.value.step != text
     };
     let waiting: Vec<_> = placed
         .operations()
@@ -43,18 +43,18 @@ pub(super) fn report_delete_failure(placed: &PlacedVm<'_>) -> Option<HostAction>
         .take(MAX_OPERATIONS_PER_TXN)
         .collect();
     let change = waiting.iter().fold(placed.transaction(), |change, operation| {
-        change.advance(operation, operation.value.state.clone(), &text, placed.now_ms())
+        change.advance_operation(operation, operation.value.state.clone(), &text, placed.now_ms())
     });
-    (!waiting.is_empty()).then(|| placed.write(WriteKind::Report, change))
+    (!waiting.is_empty()).then(|| placed.write_action(WriteKind::Report, change))
 }
 
 /// Whether all volumes of the VM were created.
-pub(super) fn are_created(placed: &PlacedVm<'_>, status: &VmStatus) -> bool {
+pub(super) fn are_volumes_created(placed: &PlacedVm<'_>, status: &VmStatus) -> bool {
     placed.record.value.spec().own_volumes().is_subset(&status.volumes)
 }
 
 /// Removes the volumes of a deleted VM once nothing of it runs. Its tombstone stays until then.
-pub(super) fn remove(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn remove_volumes(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
     let is_terminated = is_confirmed_stopped(&placed.context.vm.stored)
         && placed.context.machine().is_none()

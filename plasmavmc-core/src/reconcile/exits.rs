@@ -12,7 +12,7 @@ use crate::code::Code;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
-use crate::vms::restart::{RestartDecision, decide};
+use crate::vms::restart::{RestartDecision, decide_restart};
 use crate::vms::visible::{failure_message, format_duration};
 
 /// A process is gone, or was never found.
@@ -37,8 +37,8 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
         OperationState::Done,
         "started, then the guest powered off",
     );
-    let change = finish_stops(placed, placed.put_status(change, next));
-    Some(placed.write(WriteKind::Report, change))
+    let change = finish_stop_operations(placed, placed.put_status(change, next));
+    Some(placed.write_action(WriteKind::Report, change))
 }
 
 /// Nothing of the VM is left, as expected.
@@ -48,9 +48,9 @@ pub(super) fn record_stop(placed: &PlacedVm<'_>, exit: Option<QemuExit>) -> Opti
     let change = if placed.should_run() {
         record_restart_step(placed, change)
     } else {
-        finish_stops(placed, change)
+        finish_stop_operations(placed, change)
     };
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.write_action(WriteKind::Report, change))
 }
 
 /// The VM crashed: it is restarted after a backoff, or marked as failed.
@@ -68,7 +68,7 @@ pub(super) fn record_crash(
         "" => what.to_owned(),
         words => format!("{what}; output: {words}"),
     };
-    match decide(placed.record.value.spec().restart, &crashes, now_ms) {
+    match decide_restart(placed.record.value.spec().restart, &crashes, now_ms) {
         RestartDecision::At { at_ms } => {
             let pause = format_duration(at_ms.saturating_sub(now_ms));
             let text = format!("restarting after {pause}: {message}");
@@ -78,27 +78,27 @@ pub(super) fn record_crash(
                 fields.since_ms = now_ms;
                 conditions::set(&mut fields.conditions, conditions::CRASHED, text);
             })?;
-            Some(placed.report(placed.transaction(), next))
+            Some(placed.report_status(placed.transaction(), next))
         }
         RestartDecision::GiveUp { reason } => record_failure(placed, &format!("{reason}; {message}"), exit, crashes),
     }
 }
 
 /// This host cannot provide what the VM needs.
-pub(super) fn record_refusal(placed: &PlacedVm<'_>, text: &str) -> Option<HostAction> {
+pub(super) fn record_start_refusal(placed: &PlacedVm<'_>, text: &str) -> Option<HostAction> {
     let crashes = placed.status()?.value.crashes_at_ms.clone();
     record_failure(placed, text, None, crashes)
 }
 
 /// Something else holds a resource that the VM needs; the start is retried soon.
-pub(super) fn record_waiting(placed: &PlacedVm<'_>, why: &str, text: &str) -> Option<HostAction> {
+pub(super) fn record_start_blocked(placed: &PlacedVm<'_>, why: &str, text: &str) -> Option<HostAction> {
     let now_ms = placed.now_ms();
     let next = placed.edit_status(|fields| {
         clear_process_fields(fields, ObservedState::Starting, None);
         fields.since_ms = now_ms;
         conditions::set(&mut fields.conditions, why, text);
     })?;
-    Some(placed.report(placed.transaction(), next))
+    Some(placed.report_status(placed.transaction(), next))
 }
 
 fn record_failure(
@@ -123,15 +123,16 @@ fn record_failure(
     let error = Code::FailedPrecondition.error("VM_FAILED", message);
     let state = OperationState::Failed(error);
     let change = finish_start_operations(placed, placed.transaction(), state, "the VM failed to start");
-    Some(placed.report(change, next))
+    Some(placed.report_status(change, next))
 }
 
 /// Ends the stop operations that wait for this.
-fn finish_stops(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
-    let is_stop = |operation: &&Stored<Operation>| matches!(operation.value.action(), Some(OperationKind::Stop { .. }));
+fn finish_stop_operations(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
+    let is_stop =
+        |operation: &&Stored<Operation>| matches!(operation.value.lifecycle_kind(), Some(OperationKind::Stop { .. }));
     let stops = placed.operations().filter(is_stop).take(MAX_OPERATIONS_PER_TXN);
     stops.fold(change, |change, operation| {
-        change.advance(operation, OperationState::Done, "stopped", placed.now_ms())
+        change.advance_operation(operation, OperationState::Done, "stopped", placed.now_ms())
     })
 }
 
@@ -144,7 +145,7 @@ fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction) -> Transactio
         return change;
     };
     let step = "QEMU exited; starting the VM again";
-    change.advance(operation, OperationState::Running, step, placed.now_ms())
+    change.advance_operation(operation, OperationState::Running, step, placed.now_ms())
 }
 
 /// Clears the fields that describe a process, because none is left.
@@ -163,20 +164,20 @@ fn clear_process_fields(fields: &mut VmStatusFields, state: ObservedState, exit:
 
 /// When the next attempt may follow one that ended; `None`: at once.
 pub(super) fn next_start_ms(placed: &PlacedVm<'_>, status: &VmStatus) -> Option<u64> {
-    const WAIT_MS: u64 = 500;
+    const BUSY_RETRY_DELAY_MS: u64 = 500;
     // A file system may be unavailable for days.
-    const WAIT_FOR_DISKS_MS: u64 = 5000;
+    const NO_DISKS_RETRY_DELAY_MS: u64 = 5000;
     if conditions::is_waiting(status) {
         let wait_ms = match conditions::has(status, conditions::NO_DISKS) {
-            true => WAIT_FOR_DISKS_MS,
-            false => WAIT_MS,
+            true => NO_DISKS_RETRY_DELAY_MS,
+            false => BUSY_RETRY_DELAY_MS,
         };
         return Some(status.since_ms.saturating_add(wait_ms).min(placed.now_ms() + wait_ms));
     }
     if !conditions::has(status, conditions::CRASHED) {
         return None;
     }
-    match decide(
+    match decide_restart(
         placed.record.value.spec().restart,
         &status.crashes_at_ms,
         placed.now_ms(),

@@ -18,7 +18,7 @@ use super::input::MachinePhase;
 /// How long before the deadline guests are paused, because QEMU needs a moment.
 pub const FREEZE_EARLY_MS: u64 = 300;
 /// The lease that must be left for a thaw: it takes a read and a signal, and with less the lease would end before it.
-const MIN_LEASE_LEFT_MS: u64 = 1000;
+const MIN_LEASE_TO_THAW_MS: u64 = 1000;
 
 pub(super) fn freeze(context: &VmContext<'_>) -> Option<HostAction> {
     let machine = context.live_machine().filter(|machine| machine.leased)?;
@@ -36,7 +36,7 @@ pub(super) fn freeze(context: &VmContext<'_>) -> Option<HostAction> {
 pub(super) fn thaw(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = placed.machine()?;
     let is_due = machine.observed == MachinePhase::Frozen
-        && placed.context.snapshot.lease.left_ms > MIN_LEASE_LEFT_MS
+        && placed.context.snapshot.lease.left_ms > MIN_LEASE_TO_THAW_MS
         && placed.context.local.lease_activity.is_none()
         && !placed.record.value.is_deleted()
         // The migration's commit may be in flight, so the migration is aborted first.

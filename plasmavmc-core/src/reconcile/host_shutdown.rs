@@ -15,7 +15,7 @@ use super::input::{MachinePhase, ObservedMachine};
 use super::{HostAction, disk_space};
 
 /// Asks an executing guest to power off.
-pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn power_off_guest(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let until_ms = placed.context.snapshot.shutdown_deadline_ms?;
     let machine = placed.live_machine()?;
     (machine.observed.is_executing() && !placed.has_running_command()).then_some(HostAction::StopForShutdown {

@@ -116,7 +116,7 @@ pub struct CommandOutcome {
 
 /// The state of this process's outgoing memory transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TransferState {
+pub enum MemoryTransferState {
     /// The progress, for display.
     InProgress(String),
     /// QEMU has reported that the destination has all memory. The guest is paused.
@@ -181,7 +181,7 @@ pub struct LocalVmState {
     /// The last attempt for which this process has begun to start a QEMU that receives a migration.
     pub incoming_attempt: Option<AttemptId>,
     /// The last migration in which this process has sent memory.
-    pub transfer: Option<(OperationId, TransferState)>,
+    pub transfer: Option<(OperationId, MemoryTransferState)>,
     /// The guard was asked to start or stop enforcing the lease on the machine and has not confirmed it. It may have
     /// done so.
     pub lease_unconfirmed: bool,
@@ -303,7 +303,7 @@ impl HostSnapshot {
     /// here; `fresh` creates an unused id for each of the others.
     ///
     /// The first view of a process must be read after a barrier, so that it contains what an earlier process did.
-    pub fn collect(
+    pub fn from_view(
         view: &ClusterView,
         host: HostId,
         (session, lease): (Option<OwnSession>, OwnLease),
@@ -367,7 +367,7 @@ impl HostSnapshot {
         });
         let mut vms: BTreeMap<VmId, HostVm> = vms.collect();
         for operation in view.operations.values() {
-            let Some(vm) = operation.value.lifecycle().and_then(|(vm, _)| vms.get_mut(&vm)) else {
+            let Some(vm) = operation.value.as_lifecycle().and_then(|(vm, _)| vms.get_mut(&vm)) else {
                 continue;
             };
             if !operation.value.is_finished() {
@@ -406,9 +406,9 @@ impl HostSnapshot {
 /// because of a precondition have asked nothing.
 fn may_have_requested_shutdown(operation: &Operation) -> bool {
     let is_restart = matches!(
-        operation.action(),
+        operation.lifecycle_kind(),
         Some(OperationKind::Restart { .. } | OperationKind::Reboot)
     );
-    let is_refused = |error: &OperationError| error.code == Code::FailedPrecondition.number();
+    let is_refused = |error: &OperationError| error.code == Code::FailedPrecondition.grpc_number();
     is_restart && matches!(&operation.state, OperationState::Failed(error) if !is_refused(error))
 }

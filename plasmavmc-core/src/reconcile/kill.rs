@@ -67,7 +67,7 @@ fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillR
     let mut taken = placed
         .operations()
         .filter(|operation| placed.is_claimed_here(operation));
-    if let Some(command) = taken.find(|operation| operation.value.has_action(forces_power_off)) {
+    if let Some(command) = taken.find(|operation| operation.value.lifecycle_kind_matches(forces_power_off)) {
         return Some(KillReason::Requested(command.value.id));
     }
     let is_fresh = machine.observed == MachinePhase::Prepared && placed.context.local.activity.is_none();

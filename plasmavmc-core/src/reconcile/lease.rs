@@ -16,12 +16,12 @@
 
 use super::context::PlacedVm;
 use super::input::{MachinePhase, ObservedMachine};
-use super::start::MIN_LEASE_MS;
+use super::start::MIN_LEASE_TO_START_MS;
 use super::{HostAction, WriteKind};
 use crate::failover::ha::LeaseDecision;
 
 /// Stores that the VM is leased, or no longer is.
-pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn record_lease_change(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let local = placed.context.local;
     stable_machine(placed).filter(|machine| machine.leased && !local.lease_unconfirmed)?;
     let status = placed.status()?;
@@ -34,15 +34,15 @@ pub(super) fn next_write(placed: &PlacedVm<'_>) -> Option<HostAction> {
         _ => return None,
     };
     let change = placed.put_status(placed.transaction(), status.value.with_leased(leased));
-    Some(placed.write(WriteKind::Report, change))
+    Some(placed.write_action(WriteKind::Report, change))
 }
 
 /// What the guard has to start or stop enforcing.
-pub(super) fn next_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn next_guard_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let machine = stable_machine(placed)?;
     let is_leased = placed.status()?.value.leased || placed.context.vm.lease_decision.is_leased();
     let is_due = is_leased != machine.leased || placed.context.local.lease_unconfirmed;
-    let may_be_held = placed.context.snapshot.lease.left_ms > MIN_LEASE_MS;
+    let may_be_held = placed.context.snapshot.lease.left_ms > MIN_LEASE_TO_START_MS;
     (is_due && (may_be_held || !is_leased)).then(|| HostAction::SetLease {
         vm: placed.context.id,
         attempt: machine.attempt,

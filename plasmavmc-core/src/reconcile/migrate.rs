@@ -20,11 +20,11 @@ use plasmavmc_types::{
 };
 
 use super::context::{PlacedVm, VmContext};
-use super::input::{MachineActivity, MachinePhase, ObservedMachine, TransferState};
-use super::start::{MIN_LEASE_MS, retry_soon};
+use super::input::{MachineActivity, MachinePhase, MemoryTransferState, ObservedMachine};
+use super::start::{MIN_LEASE_TO_START_MS, retry_soon};
 use super::{HostAction, HostWrite, WriteKind, commands};
-use crate::migration::{abort, delete, expect_sessions};
-use crate::replicas::migration::{after_migration, replica_move};
+use crate::migration::{abort, delete_record, require_same_sessions};
+use crate::replicas::migration::{record_after_migration, replica_move};
 use crate::replicas::record::have_same_files;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
@@ -42,7 +42,7 @@ struct MigrationContext<'a> {
     operation: Option<&'a Stored<Operation>>,
 }
 
-pub(super) fn step(context: &VmContext<'_>) -> MigrationStep {
+pub(super) fn next_migration_step(context: &VmContext<'_>) -> MigrationStep {
     let stored = &context.vm.stored;
     let migrating = |record| MigrationContext::new(*context, record);
     if let Some(record) = stored.migration_to(context.snapshot.host) {
@@ -78,9 +78,9 @@ fn is_in_switchover(machine: &ObservedMachine) -> bool {
 fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> MigrationStep {
     if placed
         .operations()
-        .any(|operation| operation.value.has_action(OperationKind::is_forced))
+        .any(|operation| operation.value.lifecycle_kind_matches(OperationKind::is_forced))
     {
-        return Break(commands::next_write(placed));
+        return Break(commands::next_operation_update(placed));
     }
     match machine.observed {
         MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested)
@@ -92,7 +92,7 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
         _ => return Continue(()),
     }
     let (vm, attempt) = (placed.context.id, machine.attempt);
-    let lacks_lease = machine.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_MS;
+    let lacks_lease = machine.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_TO_START_MS;
     Break(Some(match lacks_lease {
         true => retry_soon(placed),
         false => HostAction::ResumeOnDestination { vm, attempt },
@@ -102,11 +102,12 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
 /// Adds the end of the operation to the first report of a guest that has arrived.
 pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
     let mut operations = placed.operations().filter(|_| placed.context.vm.stored.is_arriving());
-    let Some(operation) = operations.find(|operation| operation.value.action() == Some(OperationKind::Migrate)) else {
+    let Some(operation) = operations.find(|operation| operation.value.lifecycle_kind() == Some(OperationKind::Migrate))
+    else {
         return change;
     };
     let step = format!("running on {}", placed.context.snapshot.host_name);
-    change.advance(operation, OperationState::Done, &step, placed.now_ms())
+    change.advance_operation(operation, OperationState::Done, &step, placed.now_ms())
 }
 
 impl<'a> MigrationContext<'a> {
@@ -120,7 +121,7 @@ impl<'a> MigrationContext<'a> {
         }
     }
 
-    fn write(&self, kind: WriteKind, change: Transaction) -> MigrationStep {
+    fn write_action(&self, kind: WriteKind, change: Transaction) -> MigrationStep {
         let vm = self.context.id;
         Break(Some(HostAction::Write(Box::new(HostWrite { vm, kind, change }))))
     }
@@ -128,11 +129,11 @@ impl<'a> MigrationContext<'a> {
     fn abort(&self, why: &str) -> MigrationStep {
         let now_ms = self.context.snapshot.now_ms;
         let change = abort(self.context.id, self.record, self.operation, why, now_ms);
-        self.write(WriteKind::Migration, change)
+        self.write_action(WriteKind::Migration, change)
     }
 
     /// Whether the destination has all data of the disks, and the keeper at the source changes nothing any more.
-    fn has_disks(&self) -> bool {
+    fn are_disks_synced(&self) -> bool {
         match &self.context.vm.stored.replicas {
             Some(replicas) => replicas.value.moving == Some(replica_move(&self.record.value)),
             None => !self.record.value.copies_disks,
@@ -158,7 +159,7 @@ impl<'a> MigrationContext<'a> {
                 ));
             }
             let is_free = self.context.machine().is_none() && local.activity.is_none();
-            if !is_free || !self.has_disks() || snapshot.session.is_none() {
+            if !is_free || !self.are_disks_synced() || snapshot.session.is_none() {
                 return Continue(());
             }
             let is_leased = self.context.vm.lease_decision.is_leased();
@@ -196,16 +197,16 @@ impl<'a> MigrationContext<'a> {
             receiver: Some(receiver),
             ..self.record.value.clone()
         };
-        let change =
-            expect_sessions(Transaction::new(), &next).expect(Key::Migration(self.context.id), self.record.revision);
+        let change = require_same_sessions(Transaction::new(), &next)
+            .expect(Key::Migration(self.context.id), self.record.revision);
         let change = change.put(Entry::Migration(self.context.id, next));
         let step = format!("transferring memory to {}", self.context.snapshot.host_name);
-        self.write(WriteKind::Migration, self.with_step(change, step))
+        self.write_action(WriteKind::Migration, self.with_operation_step(change, step))
     }
 
-    fn with_step(&self, change: Transaction, step: String) -> Transaction {
+    fn with_operation_step(&self, change: Transaction, step: String) -> Transaction {
         let Some(operation) = self.operation else { return change };
-        change.advance(operation, OperationState::Running, &step, self.context.snapshot.now_ms)
+        change.advance_operation(operation, OperationState::Running, &step, self.context.snapshot.now_ms)
     }
 
     fn source_step(&self, placed: &PlacedVm<'_>) -> MigrationStep {
@@ -220,18 +221,18 @@ impl<'a> MigrationContext<'a> {
         let sending = local.transfer.as_ref().filter(|(of, _)| *of == migration.operation);
         let (vm, attempt) = (self.context.id, machine.attempt);
         match (sending.map(|(_, sending)| sending), migration.receiver) {
-            (Some(TransferState::Failed(why)), _) => self.abort(why),
-            (Some(TransferState::Sent), Some(receiver)) => match self.commit(placed, receiver) {
-                Some(change) => self.write(WriteKind::CommitMigration, change),
+            (Some(MemoryTransferState::Failed(why)), _) => self.abort(why),
+            (Some(MemoryTransferState::Sent), Some(receiver)) => match self.commit(placed, receiver) {
+                Some(change) => self.write_action(WriteKind::CommitMigration, change),
                 None => self.abort("the new VM status is invalid"),
             },
-            (Some(TransferState::InProgress(step)), _) if *step != operation.value.step => {
+            (Some(MemoryTransferState::InProgress(step)), _) if *step != operation.value.step => {
                 // Not a step of its own: it would push the others out of the history.
                 let next = Operation {
                     step: step.clone(),
                     ..operation.value.clone()
                 };
-                self.write(
+                self.write_action(
                     WriteKind::Migration,
                     placed.transaction().replace_operation(operation, next),
                 )
@@ -247,11 +248,11 @@ impl<'a> MigrationContext<'a> {
     fn abort_reason(&self, placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<&'static str> {
         let has_command = placed
             .operations()
-            .any(|operation| operation.value.has_action(OperationKind::is_host_command));
+            .any(|operation| operation.value.lifecycle_kind_matches(OperationKind::is_host_command));
         if !placed.should_run_here() || has_command || self.context.vm.stored.current_migration().is_none() {
             return Some("the VM or its host is shutting down");
         }
-        if self.record.value.receiver.is_some() && !self.has_disks() {
+        if self.record.value.receiver.is_some() && !self.are_disks_synced() {
             return Some("a replica of its disks was lost");
         }
         let desired = placed.record.value.spec();
@@ -273,9 +274,9 @@ impl<'a> MigrationContext<'a> {
     /// The destination was chosen for the stored spec, but opens the files of the running QEMU. A file that only the
     /// running spec names may belong to somebody else there.
     fn is_spec_compatible(&self, running: &VmSpec, desired: &VmSpec) -> bool {
-        let is_known = |location| desired.locations().any(|stored| stored == location);
+        let is_known = |location| desired.disk_locations().any(|stored| stored == location);
         let can_be_copied = !self.record.value.copies_disks || have_same_files(running, desired);
-        !running.tpm && can_be_copied && running.locations().all(is_known)
+        !running.tpm && can_be_copied && running.disk_locations().all(is_known)
     }
 
     /// Gives the VM to the destination. It does not compare the VM's record: the destination follows any change of it.
@@ -293,10 +294,10 @@ impl<'a> MigrationContext<'a> {
             ..placed.status()?.value.clone().into()
         });
         let replicas = self.context.vm.stored.replicas.as_ref();
-        let mut change = expect_sessions(delete(id, self.record), &self.record.value)
+        let mut change = require_same_sessions(delete_record(id, self.record), &self.record.value)
             .expect(Key::Placement(id), placed.placement.revision)
-            .expect_seen(Key::Status(id), placed.status())
-            .expect_seen(Key::Replicas(id), replicas)
+            .expect_unchanged(Key::Status(id), placed.status())
+            .expect_unchanged(Key::Replicas(id), replicas)
             .put(Entry::Placement(id, to.placement))
             .put(Entry::Status(id, status.ok()?));
         if let Some(replicas) = replicas {
@@ -317,14 +318,14 @@ impl<'a> MigrationContext<'a> {
             )],
         };
         Some(
-            self.with_step(change, "switching over".to_owned())
+            self.with_operation_step(change, "switching over".to_owned())
                 .with_decision(decision),
         )
     }
 
     fn replicas_after_commit(&self, placed: &PlacedVm<'_>, replicas: &ReplicaRecord) -> Option<ReplicaRecord> {
         let to = self.record.value.to.placement.host;
-        let mut next = after_migration(replicas.clone(), to, placed.now_ms());
+        let mut next = record_after_migration(replicas.clone(), to, placed.now_ms());
         (next.epoch, next.moving) = (replicas.epoch.next()?, None);
         // Otherwise the destination would start to resync the source's replica.
         if let Some(own) = next

@@ -45,7 +45,7 @@ pub use action::{AgentCheck, CommandRequest, HostAction, HostWrite, KillReason, 
 pub use freeze::FREEZE_EARLY_MS;
 pub use input::{
     CommandOutcome, FailedDeviceChange, HostSnapshot, HostVm, LaunchFailure, LaunchFailureKind, LeaseActivity,
-    LocalVmState, MachineActivity, MachinePhase, ObservedMachine, OwnLease, OwnSession, TransferState,
+    LocalVmState, MachineActivity, MachinePhase, MemoryTransferState, ObservedMachine, OwnLease, OwnSession,
     UnstoredDeparture,
 };
 
@@ -80,16 +80,16 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
     if context.local.is_writing {
         return None;
     }
-    if let ControlFlow::Break(action) = migrate::step(context) {
+    if let ControlFlow::Break(action) = migrate::next_migration_step(context) {
         return action;
     }
     if let Some(claimed) = context.placed_here() {
-        let write = disks::next_write(&claimed)
+        let write = disks::record_volume_changes(&claimed)
             .or_else(|| disks::report_delete_failure(&claimed))
-            .or_else(|| report::write(&claimed))
-            .or_else(|| commands::next_write(&claimed))
-            .or_else(|| start::write(&claimed))
-            .or_else(|| lease::next_write(&claimed));
+            .or_else(|| report::next_status_update(&claimed))
+            .or_else(|| commands::next_operation_update(&claimed))
+            .or_else(|| start::claim_or_report_stopped(&claimed))
+            .or_else(|| lease::record_lease_change(&claimed));
         if write.is_some() {
             return write;
         }
@@ -97,7 +97,7 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
     if context.local.activity.is_some() {
         return None;
     }
-    if let Some(clear) = context.clean_up() {
+    if let Some(clear) = context.forget_exited_machine() {
         return Some(clear);
     }
     let placed = context.placed_here()?;
@@ -106,13 +106,13 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
     if placed.live_machine().is_some() && replicas.is_some_and(|replicas| !replicas.value.live) {
         return None;
     }
-    start::act(&placed)
+    start::next_launch_action(&placed)
         .or_else(|| commands::next_action(&placed))
-        .or_else(|| host_shutdown::next_action(&placed))
-        .or_else(|| disk_space::act(&placed))
-        .or_else(|| devices::next_action(&placed))
-        .or_else(|| lease::next_action(&placed))
-        .or_else(|| disks::remove(&placed))
+        .or_else(|| host_shutdown::power_off_guest(&placed))
+        .or_else(|| disk_space::pause_or_resume(&placed))
+        .or_else(|| devices::next_hotplug_action(&placed))
+        .or_else(|| lease::next_guard_action(&placed))
+        .or_else(|| disks::remove_volumes(&placed))
 }
 
 #[cfg(test)]

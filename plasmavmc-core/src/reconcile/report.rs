@@ -21,14 +21,14 @@ const SLOW_SHUTDOWN_GRACE_MS: u64 = 30 * 60_000;
 const REPLICA_DETACH_GRACE_MS: u64 = 2000;
 
 /// Returns the status update for the VM, if one is needed.
-pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
     if let Some(machine) = placed.machine() {
         return match machine.observed {
             MachinePhase::Exited(_) if is_exit_recorded(status) => None,
             MachinePhase::Exited(how) => exits::record_exit(placed, how, &machine.log_tail),
             _ if waits_for_replica(placed, machine) => Some(retry_soon(placed)),
-            _ => report_live(placed, status, machine),
+            _ => report_live_machine(placed, status, machine),
         };
     }
     // The machine of another attempt is cleared first.
@@ -46,9 +46,11 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let failure = placed.context.local.launch_failure.as_ref();
     if let Some(failure) = failure.filter(|failure| failure.attempt == status.attempt && !is_exit_recorded(status)) {
         return match failure.kind {
-            LaunchFailureKind::Refused => exits::record_refusal(placed, &failure.text),
-            LaunchFailureKind::ResourceBusy => exits::record_waiting(placed, conditions::WAITING, &failure.text),
-            LaunchFailureKind::NoDisks => exits::record_waiting(placed, conditions::NO_DISKS, &failure.text),
+            LaunchFailureKind::Refused => exits::record_start_refusal(placed, &failure.text),
+            LaunchFailureKind::ResourceBusy => {
+                exits::record_start_blocked(placed, conditions::WAITING_FOR_RESOURCE, &failure.text)
+            }
+            LaunchFailureKind::NoDisks => exits::record_start_blocked(placed, conditions::NO_DISKS, &failure.text),
             LaunchFailureKind::Transient => exits::record_crash(placed, "QEMU failed to start", &failure.text, None),
         };
     }
@@ -80,7 +82,7 @@ fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
 }
 
 /// Reports the state of a machine whose process exists, if it differs from the stored status.
-fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
+fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
     let state = match machine.observed {
         // Its guest will execute soon.
         MachinePhase::Prepared | MachinePhase::Exited(_) => return None,
@@ -91,10 +93,10 @@ fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachi
         MachinePhase::Unreachable => status.state.clone(),
     };
     let keeps_marks = placed.active_restart().is_some() || may_still_power_off(placed, machine);
-    let waits = disk_space::condition_text(placed, status, machine);
+    let waits = disk_space::low_space_message(placed, status, machine);
     let pending_restart = devices::pending_changes_message(placed, machine);
     let not_removed = devices::unplug_failure_message(placed, machine);
-    let is_settled = devices::is_settled(placed, machine);
+    let is_settled = devices::is_hotplug_done(placed, machine);
     // The specification may ask for something else by now.
     let desired = placed.record.value.spec().ready_when.as_ref();
     let ready = machine.ready.as_ref().filter(|(probed, _)| Some(probed) == desired);
@@ -124,7 +126,7 @@ fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachi
             conditions::set(&mut fields.conditions, conditions::RESTART_REQUIRED, text);
         }
         if let Some(text) = not_removed {
-            conditions::set(&mut fields.conditions, conditions::NOT_REMOVED, text);
+            conditions::set(&mut fields.conditions, conditions::DEVICE_NOT_REMOVED, text);
         }
         if machine.observed == MachinePhase::Unreachable {
             conditions::set(
@@ -147,7 +149,7 @@ fn report_live(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachi
         change = finish_start_operations(placed, change, OperationState::Done, step);
         change = migrate::finish_operation(placed, change);
     }
-    Some(placed.report(change, next))
+    Some(placed.report_status(change, next))
 }
 
 /// Whether the guest may still power off because of an abandoned restart or reboot. Its agent may keep responding for a
@@ -168,7 +170,7 @@ fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Opti
     if next == *status {
         return None;
     }
-    Some(placed.report(placed.transaction(), next))
+    Some(placed.report_status(placed.transaction(), next))
 }
 
 /// Ends the operations that wait for the VM to start.
@@ -178,9 +180,9 @@ pub(super) fn finish_start_operations(
     state: OperationState,
     step: &str,
 ) -> Transaction {
-    let starts = |operation: &&Stored<Operation>| operation.value.has_action(OperationKind::starts_vm);
+    let starts = |operation: &&Stored<Operation>| operation.value.lifecycle_kind_matches(OperationKind::starts_vm);
     let starts = placed.operations().filter(starts).take(MAX_OPERATIONS_PER_TXN);
     starts.fold(change, |change, operation| {
-        change.advance(operation, state.clone(), step, placed.now_ms())
+        change.advance_operation(operation, state.clone(), step, placed.now_ms())
     })
 }

@@ -19,12 +19,12 @@ use crate::vms::conditions;
 /// has to pass.
 const RECHECK_INTERVAL_MS: u64 = 1000;
 /// With less of the lease left, no leased VM is started: the next heartbeat renews the lease soon, or the host freezes.
-pub(super) const MIN_LEASE_MS: u64 = 1000;
+pub(super) const MIN_LEASE_TO_START_MS: u64 = 1000;
 /// How soon to check for a renewed lease, which comes with a heartbeat.
 const LEASE_POLL_INTERVAL_MS: u64 = 250;
 
 /// Claims a VM, or reports it as stopped if its desired state is off.
-pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn claim_or_report_stopped(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let local = placed.context.local;
     // An earlier claim may not be visible yet, and a machine that is gone is cleared first.
     let is_occupied =
@@ -35,7 +35,7 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = placed.status().map(|status| &status.value);
     if !placed.should_run() {
         return match status {
-            None => claim(placed, ClaimKind::Stopped),
+            None => claim_vm(placed, ClaimKind::Stopped),
             Some(_) => None,
         };
     }
@@ -45,24 +45,26 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let Some(status) = status else {
         return claim_when_ready(placed, ClaimKind::Fresh);
     };
-    let shortage = disk_space::shortage(placed);
+    let shortage = disk_space::pool_shortage(placed);
     match &status.state {
         ObservedState::Starting => match exits::next_start_ms(placed, status) {
-            Some(at_ms) if at_ms > placed.now_ms() => Some(retry(placed, at_ms)),
+            Some(at_ms) if at_ms > placed.now_ms() => Some(retry_at(placed, at_ms)),
             // The status says already what the VM waits for. Nothing more is written until that changes.
             Some(_)
                 if (local.is_storage_unresponsive || shortage.is_some())
-                    && conditions::has(status, conditions::WAITING) =>
+                    && conditions::has(status, conditions::WAITING_FOR_RESOURCE) =>
             {
-                Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS))
+                Some(retry_at(placed, placed.now_ms() + RECHECK_INTERVAL_MS))
             }
             Some(_) => claim_after_backoff(placed, status, ClaimKind::AfterCrash),
             // If this process made the claim, the VM will be launched. If an earlier process did, the VM was never
             // launched.
-            None if local.claimed_attempt == Some(status.attempt) => {
-                exits::record_waiting(placed, conditions::WAITING, &disk_space::waiting_message(shortage?))
-            }
-            None => claim(placed, ClaimKind::AfterCrash),
+            None if local.claimed_attempt == Some(status.attempt) => exits::record_start_blocked(
+                placed,
+                conditions::WAITING_FOR_RESOURCE,
+                &disk_space::waiting_message(shortage?),
+            ),
+            None => claim_vm(placed, ClaimKind::AfterCrash),
         },
         ObservedState::Stopped if placed.context.snapshot.allows_starts || placed.active_restart().is_some() => {
             claim_when_ready(placed, ClaimKind::Fresh)
@@ -77,9 +79,9 @@ pub(super) fn write(placed: &PlacedVm<'_>) -> Option<HostAction> {
 }
 
 /// The next action for the machine of a claim.
-pub(super) fn act(placed: &PlacedVm<'_>) -> Option<HostAction> {
+pub(super) fn next_launch_action(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let status = &placed.status()?.value;
-    let lacks_lease = status.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_MS;
+    let lacks_lease = status.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_TO_START_MS;
     if let Some(machine) = placed.live_machine() {
         let cont = HostAction::Cont {
             vm: placed.context.id,
@@ -100,7 +102,7 @@ pub(super) fn act(placed: &PlacedVm<'_>) -> Option<HostAction> {
         && !conditions::is_waiting(status);
     let (vm, incarnation) = (placed.context.id, placed.placement.value.incarnation);
     let (attempt, generation, leased) = (status.attempt, placed.generation(), status.leased);
-    is_ready.then(|| match (lacks_lease, disks::are_created(placed, status)) {
+    is_ready.then(|| match (lacks_lease, disks::are_volumes_created(placed, status)) {
         (true, _) => retry_soon(placed),
         (false, false) => HostAction::CreateDisks {
             vm,
@@ -124,16 +126,16 @@ fn claim_after_backoff(placed: &PlacedVm<'_>, status: &VmStatus, kind: ClaimKind
     if status.last_exit == Some(QemuExit::Unseen) {
         claim_when_ready(placed, kind)
     } else {
-        claim(placed, kind)
+        claim_vm(placed, kind)
     }
 }
 
 /// Claims the VM once its dependencies are met.
 fn claim_when_ready(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
     if placed.context.vm.waits_for.is_some() {
-        return Some(retry(placed, placed.now_ms() + RECHECK_INTERVAL_MS));
+        return Some(retry_at(placed, placed.now_ms() + RECHECK_INTERVAL_MS));
     }
-    claim(placed, kind)
+    claim_vm(placed, kind)
 }
 
 /// What a new attempt keeps from earlier ones.
@@ -147,7 +149,7 @@ enum ClaimKind {
     AfterCrash,
 }
 
-fn claim(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
+fn claim_vm(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
     let attempt: AttemptId = placed.context.local.new_attempt;
     let earlier = placed.status().map(|status| &status.value);
     let on_any_host = placed.context.vm.stored.status.as_ref();
@@ -181,7 +183,7 @@ fn claim(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
     let change = placed
         .transaction()
         .expect(Key::VmRecord(placed.context.id), placed.record.revision);
-    Some(placed.write(WriteKind::Claim(attempt), placed.put_status(change, status)))
+    Some(placed.write_action(WriteKind::Claim(attempt), placed.put_status(change, status)))
 }
 
 /// A VM that is started again after a crash stays leased as it would if it had kept running. If its host has lost a
@@ -196,10 +198,10 @@ fn is_leased(placed: &PlacedVm<'_>) -> bool {
 }
 
 pub(super) fn retry_soon(placed: &PlacedVm<'_>) -> HostAction {
-    retry(placed, placed.now_ms() + LEASE_POLL_INTERVAL_MS)
+    retry_at(placed, placed.now_ms() + LEASE_POLL_INTERVAL_MS)
 }
 
-fn retry(placed: &PlacedVm<'_>, at_ms: u64) -> HostAction {
+fn retry_at(placed: &PlacedVm<'_>, at_ms: u64) -> HostAction {
     HostAction::Retry {
         vm: placed.context.id,
         at_ms,

@@ -25,7 +25,7 @@ pub enum AcceptReplicaError {
 /// Promotes the stale replica on a host. The operator has confirmed that the primary is powered off, and the host has
 /// reported the replica id of its `files`. The record may no longer list them if their pool was restored from a backup.
 /// Newer replicas are preserved when they come back.
-pub fn accept(
+pub fn accept_stale_replica(
     set: &ReplicaSet<'_>,
     host: HostId,
     files: Option<ReplicaEpoch>,
@@ -62,6 +62,6 @@ pub fn accept(
     next.live = false;
     next.clean = false;
     next.moving = None;
-    let write = set.expect_sessions(set.commit(next), newer.into_iter().chain([host]));
+    let write = set.expect_sessions(set.write_record(next), newer.into_iter().chain([host]));
     set.set_primary(host, write).ok_or(AcceptReplicaError::CounterExhausted)
 }

@@ -21,16 +21,16 @@ pub struct ReplicaLeaderInput<'a> {
 }
 
 /// The next change to the record, or `None` if none is needed.
-pub fn step(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
+pub fn next_record_change(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     if input.set.is_deleted() {
         return delete_empty_record(input.set);
     }
-    if let Some(heir) = successor(input) {
+    if let Some(heir) = next_primary(input) {
         return input
             .set
             .set_primary(heir, promote(input.set, heir, Transaction::new())?);
     }
-    cancel_drop(input)
+    cancel_replica_drop(input)
         .or_else(|| add_replica(input))
         .or_else(|| drop_surplus(input))
 }
@@ -39,13 +39,13 @@ pub fn step(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
 /// VM's deletion, and no other host will clean up.
 fn delete_empty_record(set: &ReplicaSet<'_>) -> Option<Transaction> {
     let replicas = &set.replicas.value;
-    replicas.replicas.is_empty().then(|| set.commit(replicas.clone()))
+    replicas.replicas.is_empty().then(|| set.write_record(replicas.clone()))
 }
 
 /// The host to promote if the primary is lost.
-fn successor(input: &ReplicaLeaderInput<'_>) -> Option<HostId> {
+fn next_primary(input: &ReplicaLeaderInput<'_>) -> Option<HostId> {
     let candidates = promotion_candidates(input.set, input.unavailable_ms).into_iter();
-    let successor = candidates.min_by_key(|host| rank(input, *host));
+    let successor = candidates.min_by_key(|host| host_rank(input, *host));
     successor.filter(|_| has_lost_primary(input.set))
 }
 
@@ -67,13 +67,13 @@ pub fn promotion_candidates(set: &ReplicaSet<'_>, unavailable_ms: u64) -> Vec<Ho
             .replica(primary)
             .is_some_and(|replica| replica.state == ReplicaState::InSync);
     let is_cold = !can_primary_start && set.may_cold_start(unavailable_ms);
-    let others = set.in_set_except(primary).map(|(host, _)| host);
+    let others = set.set_members_except(primary).map(|(host, _)| host);
     others
         .filter(|host| set.is_in_sync(*host) || is_cold && set.has_open_session(*host))
         .collect()
 }
 
-fn rank(input: &ReplicaLeaderInput<'_>, host: HostId) -> usize {
+fn host_rank(input: &ReplicaLeaderInput<'_>, host: HostId) -> usize {
     let position = input.hosts.iter().position(|other| *other == host);
     position.unwrap_or(usize::MAX)
 }
@@ -83,7 +83,7 @@ pub fn promote(set: &ReplicaSet<'_>, successor: HostId, write: Transaction) -> O
     let mut next = set.next_record()?;
     next.live = false;
     next.moving = None;
-    Some(set.expect_sessions(set.commit_with(write, next), [set.primary(), successor]))
+    Some(set.expect_sessions(set.write_record_with(write, next), [set.primary(), successor]))
 }
 
 /// Removes the replica of a host that was removed from the cluster. The entry stays while no other host is in sync: it
@@ -94,11 +94,11 @@ pub fn prune_removed_host(set: &ReplicaSet<'_>) -> Option<Transaction> {
     let removed = hosts.find(is_removed).filter(|_| set.is_in_sync(set.primary()))?;
     let mut next = set.next_record()?;
     next.replicas.remove(removed);
-    Some(set.commit(next))
+    Some(set.write_record(next))
 }
 
 /// Keeps a surplus replica that is needed again.
-fn cancel_drop(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
+fn cancel_replica_drop(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     let set = input.set;
     let replicas = &set.replicas.value.replicas;
     let is_needed = |host| set.in_sync_except(host).count() < set.desired_count() || set.destination() == Some(host);
@@ -107,7 +107,7 @@ fn cancel_drop(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
         .find(|(host, replica)| replica.is_surplus && is_needed(**host))?;
     let mut next = set.next_record()?;
     next.replicas.get_mut(host)?.is_surplus = false;
-    Some(set.commit(next))
+    Some(set.write_record(next))
 }
 
 /// The hosts whose replicas need no replacement. The primary's is needed as long as the VM is placed on it.
@@ -137,7 +137,7 @@ fn add_replica(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
         left_at_ms: 0,
     };
     next.replicas.insert(host, replica);
-    Some(set.commit(next))
+    Some(set.write_record(next))
 }
 
 /// Marks a surplus replica for deletion by its host, if two others are in sync.
@@ -156,9 +156,9 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     });
     let (host, replica) = surplus.max_by_key(|(host, _)| {
         (
-            rank(input, **host) == usize::MAX,
+            host_rank(input, **host) == usize::MAX,
             !set.is_in_sync(**host),
-            rank(input, **host),
+            host_rank(input, **host),
         )
     })?;
     let mut next = set.next_record()?;
@@ -169,7 +169,7 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     dropped.needs_full_sync = true;
     dropped.is_surplus = true;
     next.replicas.insert(*host, dropped);
-    Some(set.expect_sessions(set.commit(next), set.in_sync_except(*host)))
+    Some(set.expect_sessions(set.write_record(next), set.in_sync_except(*host)))
 }
 
 /// Whether dropping this host's replica would lose a snapshot. A snapshot taken while a replica was out of sync never
@@ -184,13 +184,13 @@ fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
 
 /// Moves the running VM to another in-sync host. `None`: it is not running, is already moving, or the host's replica is
 /// not in sync.
-pub fn begin_move(set: &ReplicaSet<'_>, to: HostId, attempt: AttemptId) -> Option<Transaction> {
+pub fn begin_primary_move(set: &ReplicaSet<'_>, to: HostId, attempt: AttemptId) -> Option<Transaction> {
     let replicas = &set.replicas.value;
-    let can_move = replicas.live && set.is_on() && replicas.moving.is_none() && to != set.primary();
+    let can_move = replicas.live && set.is_desired_on() && replicas.moving.is_none() && to != set.primary();
     if !can_move || !set.is_in_sync(to) {
         return None;
     }
     let mut next = set.next_record()?;
     next.moving = Some(ReplicaMigration { to, attempt });
-    Some(set.commit(next))
+    Some(set.write_record(next))
 }

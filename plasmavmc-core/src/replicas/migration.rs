@@ -30,10 +30,10 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// Lets the migration proceed if its destination is in sync. Called by a primary that is otherwise idle.
-    pub fn ready_to_migrate(&self) -> Option<Transaction> {
+    pub fn mark_migration_ready(&self) -> Option<Transaction> {
         let migration = self.migration().filter(|it| it.value.receiver.is_none())?;
         let ReplicaMigration { to, attempt } = replica_move(&migration.value);
-        Some(leader::begin_move(self, to, attempt)?.expect(Key::Migration(self.vm), migration.revision))
+        Some(leader::begin_primary_move(self, to, attempt)?.expect(Key::Migration(self.vm), migration.revision))
     }
 
     /// Whether the migration that this move belongs to is still in progress.
@@ -51,7 +51,7 @@ impl<'a> ReplicaSet<'a> {
 
 /// The record after a live migration to this host. All replicas are identical at that moment, but the new QEMU writes
 /// only to the local one.
-pub(crate) fn after_migration(mut replicas: ReplicaRecord, to: HostId, now_ms: u64) -> ReplicaRecord {
+pub(crate) fn record_after_migration(mut replicas: ReplicaRecord, to: HostId, now_ms: u64) -> ReplicaRecord {
     for (_, replica) in replicas.replicas.iter_mut().filter(|(host, _)| **host != to) {
         if replica.state == ReplicaState::InSync {
             *replica = mark_out_of_sync(replica, false, now_ms);

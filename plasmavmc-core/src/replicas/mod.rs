@@ -36,7 +36,7 @@ pub mod record;
 pub mod replica;
 mod summary;
 
-pub use summary::describe;
+pub use summary::describe_replication;
 
 /// The number of replicas needed to survive the loss of a host.
 pub const MIN_REPLICAS: usize = 2;
@@ -57,7 +57,7 @@ pub struct ReplicaSet<'a> {
 
 impl<'a> ReplicaSet<'a> {
     /// `None`: the disks of this VM are not replicated.
-    pub fn of(view: &'a ClusterView, vm: VmId) -> Option<Self> {
+    pub fn for_vm(view: &'a ClusterView, vm: VmId) -> Option<Self> {
         let vm_view = view.vms.get(&vm)?;
         Some(Self {
             view,
@@ -73,7 +73,7 @@ impl<'a> ReplicaSet<'a> {
         self.placement.value.host
     }
 
-    pub fn is_on(&self) -> bool {
+    pub fn is_desired_on(&self) -> bool {
         self.record.is_some_and(|record| record.power() == DesiredPower::On)
     }
 
@@ -98,22 +98,22 @@ impl<'a> ReplicaSet<'a> {
         self.replicas.value.replicas.get(&host)
     }
 
-    fn session(&self, host: HostId) -> Option<&'a Session> {
+    fn host_session(&self, host: HostId) -> Option<&'a Session> {
         let session = self.view.hosts.get(&host)?.session.as_ref()?;
         Some(&session.value)
     }
 
     pub fn has_open_session(&self, host: HostId) -> bool {
-        self.session(host).is_some_and(Session::is_open)
+        self.host_session(host).is_some_and(Session::is_open)
     }
 
     /// The boot that the last session of a host belongs to.
     pub fn boot_id(&self, host: HostId) -> Option<BootId> {
-        self.session(host).map(|session| session.boot_id)
+        self.host_session(host).map(|session| session.boot_id)
     }
 
     /// The other hosts whose replicas are in the set.
-    pub fn in_set_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Replica)> {
+    pub fn set_members_except(&self, host: HostId) -> impl Iterator<Item = (HostId, &'a Replica)> {
         let replicas = self.replicas.value.replicas.iter();
         let replicas = replicas.filter(move |(at, replica)| **at != host && replica.state == ReplicaState::InSync);
         replicas.map(|(at, replica)| (*at, replica))
@@ -127,7 +127,7 @@ impl<'a> ReplicaSet<'a> {
 
     /// The hosts with in-sync replicas, except `host`.
     fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
-        self.in_set_except(host)
+        self.set_members_except(host)
             .map(|(at, _)| at)
             .filter(|at| self.is_in_sync(*at))
     }
@@ -194,16 +194,16 @@ impl<'a> ReplicaSet<'a> {
     }
 
     fn next_epoch(&self) -> Option<ReplicaEpoch> {
-        self.replicas.value.epoch.next_in(self.recovery_generation())
+        self.replicas.value.epoch.next_in_generation(self.recovery_generation())
     }
 
     /// Writes the record, unless it or the placement has changed since it was read. The record of a deleted VM is
     /// deleted with its last replica.
-    fn commit(&self, next: ReplicaRecord) -> Transaction {
-        self.commit_with(Transaction::new(), next)
+    fn write_record(&self, next: ReplicaRecord) -> Transaction {
+        self.write_record_with(Transaction::new(), next)
     }
 
-    fn commit_with(&self, write: Transaction, next: ReplicaRecord) -> Transaction {
+    fn write_record_with(&self, write: Transaction, next: ReplicaRecord) -> Transaction {
         let key = Key::Replicas(self.vm);
         let write = write
             .expect(key.clone(), self.replicas.revision)
@@ -226,7 +226,10 @@ impl<'a> ReplicaSet<'a> {
 
     /// Makes a host the primary, with a new incarnation that invalidates every earlier QEMU.
     fn set_primary(&self, host: HostId, write: Transaction) -> Option<Transaction> {
-        let next = self.placement.value.next_in(self.recovery_generation(), host)?;
+        let next = self
+            .placement
+            .value
+            .next_in_generation(self.recovery_generation(), host)?;
         Some(write.put(Entry::Placement(self.vm, next)))
     }
 }

@@ -26,13 +26,13 @@ pub fn create(
     let placement = known.placement.as_ref().filter(|at| at.value.host == me)?;
     // Compares the status, so that the commit cannot arrive late, when the next attempt's QEMU is running.
     let write = Transaction::new()
-        .expect_seen(Key::VmRecord(vm), known.record.as_ref())
-        .expect_seen(Key::Status(vm), known.status.as_ref())
-        .expect_seen(Key::Migration(vm), known.migration.as_ref())
+        .expect_unchanged(Key::VmRecord(vm), known.record.as_ref())
+        .expect_unchanged(Key::Status(vm), known.status.as_ref())
+        .expect_unchanged(Key::Migration(vm), known.migration.as_ref())
         .expect(Key::Placement(vm), placement.revision);
     // The files get the id before the commit. It depends only on the compared revisions, so a retry keeps the id of an
     // earlier commit that can still arrive. It is higher than every number of an earlier record, whose files may remain.
-    let floor = ReplicaEpoch::FIRST.next_in(view.settings().recovery.generation)?;
+    let floor = ReplicaEpoch::FIRST.next_in_generation(view.settings().recovery.generation)?;
     let id = ReplicaEpoch::from_raw(floor.get().checked_add(*write.expects.values().max()?)?);
     let replicas = ReplicaRecord {
         epoch: id,
@@ -78,7 +78,7 @@ pub fn prepare_disk_replacement(known: &ReplicaSet<'_>, write: Transaction, now_
             _ => replica.needs_full_sync = true,
         }
     }
-    Some(known.commit_with(write, next))
+    Some(known.write_record_with(write, next))
 }
 
 /// Whether a VM is to have a record: for a replica, or because a migration copies its disks.
@@ -153,7 +153,7 @@ pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<S
              change, then set them to 2 again. The VM keeps running"
         ));
     }
-    let known = ReplicaSet::of(view, vm)?;
+    let known = ReplicaSet::for_vm(view, vm)?;
     let others = known
         .replicas
         .value

@@ -1,6 +1,6 @@
 //! Manages a host's replica of a VM: which exports are open, and which files are created, quarantined or deleted.
 //!
-//! Every host with a replica calls this first, including the primary, which calls [`super::primary::step`] only when
+//! Every host with a replica calls this first, including the primary, which calls [`super::primary::next_action`] only when
 //! nothing is left to do here.
 //!
 //! Must never: open an export while an older one of the same files is open; touch the files on a restored or replaced
@@ -21,7 +21,7 @@ pub enum PoolDiskState {
 }
 
 impl PoolDiskState {
-    pub fn of(counter_on_disk: u64, counter_in_store: u64) -> Self {
+    pub fn from_stamps(counter_on_disk: u64, counter_in_store: u64) -> Self {
         if counter_on_disk < counter_in_store {
             Self::Replaced
         } else {
@@ -68,12 +68,12 @@ pub enum ReplicaAction {
 }
 
 /// The next action on the local replica, or `None` if none is needed.
-pub fn step(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
+pub fn next_action(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let set = input.set;
     let local = set.replica(input.host);
     if input.disk == PoolDiskState::Replaced {
         return match (local, input.files) {
-            (Some(_), _) => remove(input),
+            (Some(_), _) => remove_from_record(input),
             (None, files) => files.map(|_| ReplicaAction::Quarantine),
         };
     }
@@ -96,11 +96,11 @@ pub fn step(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     }
     let local = local?;
     if set.is_deleted() || local.is_surplus {
-        return delete(input, local);
+        return delete_unneeded_replica(input, local);
     }
     match local.state {
         ReplicaState::Diverged if input.files == Some(local.id) => Some(ReplicaAction::Quarantine),
-        ReplicaState::Diverged => remove(input),
+        ReplicaState::Diverged => remove_from_record(input),
         _ => desired.and_then(|number| open_export(input, local, number)),
     }
 }
@@ -126,33 +126,33 @@ fn rejoin_after_reboot(input: &ReplicaInput<'_>, local: &Replica) -> Option<Repl
         ..*local
     };
     next.replicas.insert(input.host, replica);
-    Some(commit(input, next))
+    Some(commit_action(input, next))
 }
 
-fn commit(input: &ReplicaInput<'_>, next: ReplicaRecord) -> ReplicaAction {
-    let write = input.set.commit(next);
+fn commit_action(input: &ReplicaInput<'_>, next: ReplicaRecord) -> ReplicaAction {
+    let write = input.set.write_record(next);
     ReplicaAction::Commit(Box::new(input.set.expect_sessions(write, [input.host])))
 }
 
 /// Removes this host's replica from the record.
-fn remove(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
+fn remove_from_record(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let mut next = input.set.next_record()?;
     next.replicas.remove(&input.host);
-    Some(commit(input, next))
+    Some(commit_action(input, next))
 }
 
 /// Deletes an unneeded replica: files first, so that the record lists them as long as they exist. A surplus replica may
 /// have become the last one since it was dropped, so its host checks again.
-fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
+fn delete_unneeded_replica(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
     let set = input.set;
     if set.is_deleted() {
         return match local.state {
-            _ if input.files != Some(local.id) => remove(input),
+            _ if input.files != Some(local.id) => remove_from_record(input),
             _ if set.deletes_disks() => Some(ReplicaAction::Delete),
             ReplicaState::InSync => keep_as_only_replica(input),
             ReplicaState::OutOfSync
                 if set
-                    .in_set_except(input.host)
+                    .set_members_except(input.host)
                     .any(|(host, _)| set.has_open_session(host)) =>
             {
                 None
@@ -170,7 +170,7 @@ fn delete(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
     } else if input.files == Some(local.id) {
         Some(ReplicaAction::Delete)
     } else {
-        remove(input)
+        remove_from_record(input)
     }
 }
 
@@ -180,7 +180,7 @@ fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let set = input.set;
     let rank = |host| (set.is_in_sync(host), set.has_open_session(host), host == set.primary());
     if set
-        .in_set_except(input.host)
+        .set_members_except(input.host)
         .any(|(host, _)| rank(host) > rank(input.host))
     {
         return None;
@@ -194,7 +194,7 @@ fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     {
         (replica.state, replica.needs_full_sync) = (ReplicaState::Syncing, true);
     }
-    let write = set.expect_sessions(set.commit(next), [input.host]);
+    let write = set.expect_sessions(set.write_record(next), [input.host]);
     let write = match set.primary() == input.host {
         true => write,
         false => set.set_primary(input.host, write)?,
@@ -212,7 +212,7 @@ fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) 
         // The files will come back, or the pool is not mounted.
         (false, ReplicaState::InSync) => None,
         // The primary would copy only what the old files lacked.
-        (false, _) if !local.needs_full_sync => remove(input),
+        (false, _) if !local.needs_full_sync => remove_from_record(input),
         (false, _) if input.files.is_some() => Some(ReplicaAction::Quarantine),
         (false, _) => Some(ReplicaAction::Create(local.id)),
     }

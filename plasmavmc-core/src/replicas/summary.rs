@@ -4,13 +4,13 @@ use plasmavmc_types::{HostId, Replica, ReplicaState};
 
 use super::{MIN_REPLICAS, ReplicaSet};
 
-fn join(names: &[String]) -> String {
+fn join_with_and(names: &[String]) -> String {
     names.join(" and ")
 }
 
 /// Whether the disks would survive the loss of a host, and what the VM waits for if it cannot run. `clock` formats the
 /// time at which a replica fell out of sync.
-pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
+pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
     let name = |host: HostId| set.view.host_name(host);
     let replicas = &set.replicas.value.replicas;
     let in_sync: Vec<String> = replicas
@@ -20,7 +20,7 @@ pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
         .map(name)
         .collect();
     if in_sync.len() >= MIN_REPLICAS {
-        return format!("protected: in sync on {}", join(&in_sync));
+        return format!("protected: in sync on {}", join_with_and(&in_sync));
     }
     let first = if let [only] = in_sync.as_slice() {
         format!("not protected: only {only} is in sync")
@@ -31,7 +31,8 @@ pub fn describe(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
         let (online, offline): (Vec<HostId>, Vec<HostId>) = in_set
             .map(|(host, _)| *host)
             .partition(|host| set.has_open_session(*host));
-        let [online, offline] = [online, offline].map(|hosts| join(&hosts.into_iter().map(name).collect::<Vec<_>>()));
+        let [online, offline] =
+            [online, offline].map(|hosts| join_with_and(&hosts.into_iter().map(name).collect::<Vec<_>>()));
         match (online.is_empty(), offline.is_empty()) {
             (true, true) => "no replica is in sync".to_owned(),
             (true, false) => format!("waiting for {offline}"),

@@ -2,12 +2,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{BootId, HostId, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState};
 
-use super::accept::{AcceptReplicaError, accept};
+use super::accept::{AcceptReplicaError, accept_stale_replica};
 use super::primary::{AttachedReplica, GuestRunState, PrimaryAction, PrimaryQemu, Resync, ResyncPhase};
 use super::replica::PoolDiskState;
 use super::*;
 use crate::events;
-use crate::samples::{Cluster, attempt, host_id, vm_id};
+use crate::samples::{Cluster, attempt_id, host_id, vm_id};
 use crate::stored::Changed;
 
 const NUMBER: ReplicaEpoch = ReplicaEpoch::from_raw(5);
@@ -19,9 +19,9 @@ fn boot_of(cluster: &Cluster, host: u32) -> Option<BootId> {
 
 /// VM 1 runs on host 1. Host 1 and 2 have everything, and host 3 has what this state says.
 fn cluster(third: Option<ReplicaState>) -> Cluster {
-    let cluster = Cluster::of_hosts(4)
-        .with_vm_of(1, |fields| fields.replicas = 2)
-        .placed(1, 1);
+    let cluster = Cluster::with_hosts(4)
+        .with_custom_vm(1, |fields| fields.replicas = 2)
+        .with_placement(1, 1);
     let copy = |host, state| Replica {
         id: ReplicaEpoch::FIRST,
         state,
@@ -69,7 +69,7 @@ fn with_copy(cluster: Cluster, host: u32, change: impl FnOnce(&mut Replica)) -> 
 }
 
 fn known(cluster: &Cluster) -> ReplicaSet<'_> {
-    ReplicaSet::of(&cluster.view, vm_id(1)).unwrap()
+    ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap()
 }
 
 fn replica(has_all_disks: bool, is_healthy: bool) -> AttachedReplica {
@@ -94,7 +94,7 @@ fn qemu(guest: GuestRunState, replicas: &[(u32, AttachedReplica)]) -> PrimaryQem
 }
 
 fn owner_step(cluster: &Cluster, qemu: Option<&PrimaryQemu>, unavailable_ms: u64) -> Option<PrimaryAction> {
-    primary::step(&primary::PrimaryInput {
+    primary::next_action(&primary::PrimaryInput {
         set: &known(cluster),
         host: host_id(1),
         boot: boot_of(cluster, 1).unwrap(),
@@ -116,7 +116,7 @@ fn committed(cluster: &Cluster, write: &Transaction) -> (ReplicaRecord, HostId) 
     let mut view = cluster.view.clone();
     let revision = view.revision + 1;
     assert!(write.apply_to(&mut view, revision));
-    let known = ReplicaSet::of(&view, vm_id(1)).unwrap();
+    let known = ReplicaSet::for_vm(&view, vm_id(1)).unwrap();
     assert!(known.replicas.value.epoch > NUMBER);
     (known.replicas.value.clone(), known.primary())
 }
@@ -160,7 +160,7 @@ fn a_reboot_of_a_replica_is_noticed_while_the_guest_is_idle() {
     let cluster = cluster(None);
     let running = qemu(GuestRunState::Running, &[(2, replica(true, true))]);
     assert_eq!(owner_step(&cluster, Some(&running), 0), None);
-    let cluster = cluster.booted(2);
+    let cluster = cluster.with_rebooted_host(2);
     let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&running), 0));
     assert_eq!(state(&copies, 2), ReplicaState::OutOfSync);
 }
@@ -169,13 +169,13 @@ fn a_reboot_of_a_replica_is_noticed_while_the_guest_is_idle() {
 fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
     let cluster = cluster(Some(ReplicaState::Syncing));
     let all = [(2, replica(true, true)), (3, replica(true, true))];
-    let check = |guest, step, expected: Option<PrimaryAction>| {
+    let check = |guest, phase, expected: Option<PrimaryAction>| {
         let resync = Some(Resync {
             to: host_id(3),
             export: NUMBER,
-            step,
+            phase,
         });
-        let replicas = if matches!(step, ResyncPhase::Mirroring | ResyncPhase::Flushed) {
+        let replicas = if matches!(phase, ResyncPhase::Mirroring | ResyncPhase::Flushed) {
             &all[..]
         } else {
             &all[..1]
@@ -185,7 +185,7 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
 
             ..qemu(guest, replicas)
         };
-        assert_eq!(owner_step(&cluster, Some(&seen), 0), expected, "{guest:?} {step:?}");
+        assert_eq!(owner_step(&cluster, Some(&seen), 0), expected, "{guest:?} {phase:?}");
     };
     check(GuestRunState::Running, ResyncPhase::Copying, None);
     check(
@@ -206,7 +206,7 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
     let resync = Some(Resync {
         to: host_id(3),
         export: NUMBER,
-        step: ResyncPhase::Flushed,
+        phase: ResyncPhase::Flushed,
     });
     let done = PrimaryQemu {
         resync,
@@ -229,9 +229,9 @@ fn what_a_reboot_interrupted_is_compared_in_full_through_a_new_export() {
         assert_eq!((copies.replicas[&host_id(3)].export, copies.epoch), (*export, *export));
     };
     check(&cluster(Some(ReplicaState::OutOfSync)), false);
-    check(&cluster(Some(ReplicaState::OutOfSync)).booted(3), false);
+    check(&cluster(Some(ReplicaState::OutOfSync)).with_rebooted_host(3), false);
     check(&cluster(Some(ReplicaState::Syncing)), false);
-    check(&cluster(Some(ReplicaState::Syncing)).booted(3), true);
+    check(&cluster(Some(ReplicaState::Syncing)).with_rebooted_host(3), true);
 }
 
 #[test]
@@ -250,13 +250,13 @@ fn a_host_whose_disk_fails_gives_the_vm_to_one_that_has_everything() {
 
 #[test]
 fn after_a_reboot_a_copy_starts_only_if_no_better_one_comes_back() {
-    let rebooted = cluster(None).booted(1);
+    let rebooted = cluster(None).with_rebooted_host(1);
     assert_eq!(owner_step(&rebooted, None, COLD_START_AFTER_MS), None);
     let starts = |cluster: &Cluster, ms| matches!(owner_step(cluster, None, ms), Some(PrimaryAction::Start(_)));
     // The other host may have kept its cache, unless it is back after a reboot too.
     let away = fenced(rebooted.clone(), 2);
     assert!(!starts(&away, COLD_START_AFTER_MS - 1) && starts(&away, COLD_START_AFTER_MS));
-    assert!(starts(&rebooted.booted(2), 0));
+    assert!(starts(&rebooted.with_rebooted_host(2), 0));
     let started = with(away, |copies| copies.live = false);
     let new = qemu(GuestRunState::Running, &[]);
     assert_eq!(owner_step(&started, Some(&new), 0), Some(PrimaryAction::Kill));
@@ -290,7 +290,7 @@ fn replica_step(
     files: Option<u64>,
     heard: &[u32],
 ) -> Option<replica::ReplicaAction> {
-    replica::step(&replica::ReplicaInput {
+    replica::next_action(&replica::ReplicaInput {
         set: &known(cluster),
         host: host_id(3),
         boot: boot_of(cluster, 3).unwrap(),
@@ -326,7 +326,7 @@ fn an_export_opens_only_after_older_ones_were_killed_and_under_the_boot_of_the_r
         Some(KillExport(NUMBER)),
     );
     check(&cluster(Some(ReplicaState::Diverged)), &[], Some(1), Some(Quarantine));
-    check(&copying.booted(3), &[], Some(1), None);
+    check(&copying.with_rebooted_host(3), &[], Some(1), None);
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn a_vm_that_keeps_its_disks_keeps_the_best_copy_that_is_in_reach() {
         let mut cluster = cluster(Some(state));
         let record = &mut cluster.view.vms.get_mut(&vm_id(1)).unwrap().record;
         let record = &mut record.as_mut().unwrap().value;
-        *record = record.delete().unwrap().keeping_disks();
+        *record = record.delete().unwrap().with_disks_kept();
         cluster
     };
     let step = |cluster: &Cluster| replica_step(cluster, PoolDiskState::Unchanged, &[], Some(1), &[]);
@@ -385,8 +385,8 @@ fn a_copy_from_before_a_recovery_of_the_cluster_is_not_overwritten() {
 
 #[test]
 fn a_disk_that_was_restored_leaves_the_record_before_its_files_are_put_aside() {
-    assert_eq!(PoolDiskState::of(7, 8), PoolDiskState::Replaced);
-    assert_eq!(PoolDiskState::of(8, 8), PoolDiskState::Unchanged);
+    assert_eq!(PoolDiskState::from_stamps(7, 8), PoolDiskState::Replaced);
+    assert_eq!(PoolDiskState::from_stamps(8, 8), PoolDiskState::Unchanged);
     let before = cluster(Some(ReplicaState::InSync));
     let Some(replica::ReplicaAction::Commit(write)) = replica_step(&before, PoolDiskState::Replaced, &[], Some(1), &[])
     else {
@@ -413,13 +413,13 @@ fn a_surplus_copy_is_deleted_only_while_two_others_are_there() {
     };
     check(&surplus, &[1], None);
     check(&surplus, &[1, 2], Some(replica::ReplicaAction::Delete));
-    check(&surplus.clone().booted(2), &[1, 2], None);
-    check(&surplus.deleted(1), &[], Some(replica::ReplicaAction::Delete));
+    check(&surplus.clone().with_rebooted_host(2), &[1, 2], None);
+    check(&surplus.with_deleted_vm(1), &[], Some(replica::ReplicaAction::Delete));
 }
 
 fn leader_step(cluster: &Cluster, hosts: &[u32], unavailable_ms: u64) -> Option<(ReplicaRecord, HostId)> {
     let hosts: Vec<HostId> = hosts.iter().copied().map(host_id).collect();
-    let write = leader::step(&leader::ReplicaLeaderInput {
+    let write = leader::next_record_change(&leader::ReplicaLeaderInput {
         set: &known(cluster),
         hosts: &hosts,
         unavailable_ms,
@@ -443,7 +443,7 @@ fn only_a_copy_that_has_everything_takes_over_and_only_from_an_owner_that_has_st
     let owner = |cluster: &Cluster, cold_ms| leader_step(cluster, &[1, 2], cold_ms).map(|(_, owner)| owner);
     assert_eq!(owner(&dead, 0), Some(host_id(2)));
     // The replica has rebooted too: its cache is gone, and the owner may come back.
-    let both = dead.booted(2);
+    let both = dead.with_rebooted_host(2);
     assert_eq!(owner(&both, COLD_START_AFTER_MS - 1), None);
     assert_eq!(owner(&both, COLD_START_AFTER_MS), Some(host_id(2)));
 }
@@ -475,10 +475,10 @@ fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
 
 #[test]
 fn the_leader_deletes_the_record_of_a_deleted_vm_that_has_no_copy() {
-    let deleted = cluster(None).deleted(1);
+    let deleted = cluster(None).with_deleted_vm(1);
     assert_eq!(leader_step(&deleted, &[1, 2], 0), None);
     let empty = with(deleted, |copies| copies.replicas.clear());
-    let write = leader::step(&leader::ReplicaLeaderInput {
+    let write = leader::next_record_change(&leader::ReplicaLeaderInput {
         set: &known(&empty),
         hosts: &[],
         unavailable_ms: 0,
@@ -493,7 +493,7 @@ fn the_leader_deletes_the_record_of_a_deleted_vm_that_has_no_copy() {
 fn a_loss_is_accepted_only_for_an_older_copy_that_is_whole() {
     let lost = |third| fenced(fenced(cluster(Some(third)), 1), 2);
     let check = |cluster: &Cluster, has_files: bool| {
-        accept(&known(cluster), host_id(3), has_files.then_some(ReplicaEpoch::FIRST))
+        accept_stale_replica(&known(cluster), host_id(3), has_files.then_some(ReplicaEpoch::FIRST))
     };
     let better = check(&cluster(Some(ReplicaState::OutOfSync)), true);
     assert_eq!(better, Err(AcceptReplicaError::InSyncReplicaOnline("h1".to_owned())));
@@ -514,7 +514,7 @@ fn files_from_a_backup_are_accepted_and_no_other_copy_is_overwritten_for_them() 
     let restored = with(cluster(Some(ReplicaState::OutOfSync)), |copies| {
         copies.replicas.retain(|host, _| *host == host_id(3));
     });
-    let write = accept(&known(&restored), host_id(1), Some(NUMBER)).unwrap();
+    let write = accept_stale_replica(&known(&restored), host_id(1), Some(NUMBER)).unwrap();
     let (copies, owner) = committed(&restored, &write);
     assert_eq!((owner, copies.replicas[&owner].id), (host_id(1), NUMBER));
     assert_eq!(
@@ -527,7 +527,7 @@ fn files_from_a_backup_are_accepted_and_no_other_copy_is_overwritten_for_them() 
 fn only_a_running_vm_moves_and_only_to_a_host_that_has_everything() {
     let cluster = cluster(Some(ReplicaState::OutOfSync));
     let to = |host| {
-        leader::begin_move(&known(&cluster), host_id(host), attempt(1))
+        leader::begin_primary_move(&known(&cluster), host_id(host), attempt_id(1))
             .map(|write| committed(&cluster, &write).0.moving)
     };
     assert_eq!([1, 2, 3].map(|host| to(host).is_some()), [false, true, false]);
@@ -535,8 +535,9 @@ fn only_a_running_vm_moves_and_only_to_a_host_that_has_everything() {
 
 #[test]
 fn people_are_told_what_a_failure_would_cost() {
-    let check =
-        |cluster: &Cluster, expected: &str| assert_eq!(describe(&known(cluster), |ms| format!("{ms} ms")), expected);
+    let check = |cluster: &Cluster, expected: &str| {
+        assert_eq!(describe_replication(&known(cluster), |ms| format!("{ms} ms")), expected)
+    };
     check(&cluster(None), "protected: in sync on h1 and h2");
     let alone = with_copy(cluster(None), 2, |copy| {
         (copy.state, copy.left_at_ms) = (ReplicaState::OutOfSync, 17)
@@ -555,7 +556,7 @@ fn people_are_told_what_a_failure_would_cost() {
         "waiting for h1; replica on h2 is incomplete and cannot be used",
     );
     check(
-        &fenced(cluster(None), 1).booted(2),
+        &fenced(cluster(None), 1).with_rebooted_host(2),
         "waiting for h1; otherwise starts on h2 from a crash-consistent replica in a few minutes",
     );
 }
@@ -581,13 +582,13 @@ fn an_event_says_when_a_single_host_has_all_data() {
 
 #[test]
 fn a_retry_of_the_first_commit_keeps_the_replica_id() {
-    let mut cluster = Cluster::of_hosts(2)
-        .with_vm_of(1, |fields| fields.replicas = 2)
-        .placed(1, 1);
+    let mut cluster = Cluster::with_hosts(2)
+        .with_custom_vm(1, |fields| fields.replicas = 2)
+        .with_placement(1, 1);
     let boot = boot_of(&cluster, 1).unwrap();
     let (first_id, late_commit) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
     cluster.view.revision += 10;
     let (id_on_disk, _) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
-    assert!(late_commit.holds_in(&cluster.view));
+    assert!(late_commit.preconditions_hold(&cluster.view));
     assert_eq!(first_id, id_on_disk);
 }

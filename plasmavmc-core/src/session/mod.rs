@@ -20,8 +20,8 @@
 mod opening;
 
 use plasmavmc_types::{
-    BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo, InstanceNonce, Session,
-    SessionState, Timings, Usage, ValidationError,
+    BootId, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo, InstanceNonce,
+    Session, SessionState, Timings, Usage, ValidationError,
 };
 
 use crate::failover::liveness::{freeze_margin_ms, heartbeats_without_guard};
@@ -89,13 +89,13 @@ pub struct SessionInput {
 /// The next step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionStep {
-    /// Wait until then, or until a guard appears, then call [`HostSession::next`].
+    /// Wait until then, or until a guard appears, then call [`HostSession::next_step`].
     Wait {
         until_ms: u64,
         blocker: Option<SessionBlocker>,
     },
     /// Read what is stored about this host, including everything that was acknowledged. Then call
-    /// [`HostSession::on_read`].
+    /// [`HostSession::on_state_read`].
     Read,
     /// Send it once, then call [`HostSession::on_committed`] or [`HostSession::on_conflict`].
     Send(NextHeartbeat),
@@ -134,7 +134,7 @@ impl NextHeartbeat {
     /// The transaction, with what the host reports about itself.
     pub fn transaction(
         &self,
-        capacity: Capacity,
+        capacity: HostCapacity,
         usage: Usage,
         facts: HostInfo,
     ) -> Result<Transaction, ValidationError> {
@@ -212,10 +212,10 @@ impl HostSession {
     }
 
     /// Returns the next step, when it is due or when the result of the last step is unknown.
-    pub fn next(&mut self, now: &SessionInput) -> SessionStep {
+    pub fn next_step(&mut self, now: &SessionInput) -> SessionStep {
         self.pending = None;
         if now.now_ms < self.due_ms {
-            return wait(self.due_ms);
+            return wait_until(self.due_ms);
         }
         // Without a guard, no VM could be started in a session, or be frozen.
         let lacks_guard = now.guard_gone_ms.is_some_and(|gone_ms| {
@@ -223,17 +223,17 @@ impl HostSession {
             !is_open || !heartbeats_without_guard(gone_ms, &now.timings)
         });
         if lacks_guard {
-            return wait(now.now_ms + RETRY_INTERVAL_MS);
+            return wait_until(now.now_ms + RETRY_INTERVAL_MS);
         }
         if let Some(own) = self.rights.session {
-            return self.heartbeat(own, now);
+            return self.next_heartbeat(own, now);
         }
         self.due_ms = now.now_ms + RETRY_INTERVAL_MS;
-        self.start_read(now)
+        self.start_state_read(now)
     }
 
     /// Handles what is stored about this host.
-    pub fn on_read(&mut self, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
+    pub fn on_state_read(&mut self, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
         let stored = state.session.as_ref();
         if self
             .rights
@@ -241,14 +241,16 @@ impl HostSession {
             .is_some_and(|own| Some(own.revision) == stored.map(|stored| stored.revision))
         {
             // Its last heartbeat came too late to count.
-            return self.next(now);
+            return self.next_step(now);
         }
         self.rights.session = None;
-        match opening::decide(state, self.instance, self.boot_id) {
+        match opening::decide_open(state, self.instance, self.boot_id) {
             OpenDecision::Resume(own) => {
                 // The guard may still enforce the deadline of an earlier process.
-                let granted = state.terms.map(|terms| GrantedDeadlines::inherited(terms, now.now_ms));
-                self.begin(own, state.sequence, granted.unwrap_or_default(), now)
+                let granted = state
+                    .terms
+                    .map(|terms| GrantedDeadlines::from_stored_terms(terms, now.now_ms));
+                self.on_opened(own, state.sequence, granted.unwrap_or_default(), now)
             }
             OpenDecision::Open(epoch) => self.open(epoch, state, now),
             OpenDecision::Reopen(epoch) => {
@@ -263,46 +265,46 @@ impl HostSession {
                     return self.open(epoch, state, now);
                 }
                 self.due_ms = self.due_ms.min(until_ms);
-                self.wait_for(SessionBlocker::Rebooted)
+                self.wait_on_blocker(SessionBlocker::Rebooted)
             }
-            OpenDecision::Wait(session) => self.wait_for(SessionBlocker::Occupied(session)),
+            OpenDecision::Wait(session) => self.wait_on_blocker(SessionBlocker::Occupied(session)),
         }
     }
 
     /// Handles a heartbeat that was committed at this revision.
     pub fn on_committed(&mut self, revision: u64, now: &SessionInput) -> SessionStep {
         let Some(sent) = self.pending.take() else {
-            return self.next(now);
+            return self.next_step(now);
         };
         let epoch = sent.heartbeat.session.epoch;
         if sent.heartbeat.opens_session() {
             let own = OwnSession { epoch, revision };
-            return self.begin(own, sent.heartbeat.sequence, GrantedDeadlines::default(), now);
+            return self.on_opened(own, sent.heartbeat.sequence, GrantedDeadlines::default(), now);
         }
-        self.granted.add(sent.at_ms, sent.heartbeat.terms);
+        self.granted.record_grant(sent.at_ms, sent.heartbeat.terms);
         self.interval_ms = Some(sent.timings.heartbeat_ms);
         let until_ms = until_ms(sent.at_ms, &sent.timings, now.is_guard_timely);
         // A lease that ended before the response arrived is useless.
         if until_ms > now.now_ms {
             self.rights.lease = Some(Lease { epoch, until_ms });
         }
-        self.next(now)
+        self.next_step(now)
     }
 
     /// Handles a heartbeat that failed because something it compares has changed.
     pub fn on_conflict(&mut self, now: &SessionInput) -> SessionStep {
         match self.rights.session {
-            Some(_) => self.start_read(now),
-            None => self.next(now),
+            Some(_) => self.start_state_read(now),
+            None => self.next_step(now),
         }
     }
 
-    fn start_read(&mut self, now: &SessionInput) -> SessionStep {
+    fn start_state_read(&mut self, now: &SessionInput) -> SessionStep {
         (self.last_read_ms, self.pending) = (now.now_ms, None);
         SessionStep::Read
     }
 
-    fn wait_for(&self, blocker: SessionBlocker) -> SessionStep {
+    fn wait_on_blocker(&self, blocker: SessionBlocker) -> SessionStep {
         SessionStep::Wait {
             until_ms: self.due_ms,
             blocker: Some(blocker),
@@ -310,7 +312,7 @@ impl HostSession {
     }
 
     /// The session is open. Its first heartbeat, and with it the lease, follows at once.
-    fn begin(
+    fn on_opened(
         &mut self,
         own: OwnSession,
         sequence: HeartbeatSequence,
@@ -320,13 +322,13 @@ impl HostSession {
         self.rights.session = Some(own);
         (self.sequence, self.granted) = (sequence, granted);
         (self.interval_ms, self.silence, self.due_ms) = (None, None, now.now_ms);
-        self.next(now)
+        self.next_step(now)
     }
 
     fn open(&mut self, epoch: Epoch, state: &StoredSessionState, now: &SessionInput) -> SessionStep {
         let heartbeat = NextHeartbeat {
             host: self.host,
-            session: self.session(epoch),
+            session: self.session_record(epoch),
             sequence: next_sequence(state.sequence),
             // A new session begins with nothing granted.
             terms: LeaseTerms::from_timings(&now.timings),
@@ -334,10 +336,10 @@ impl HostSession {
             session_revision: crate::view::revision_of(state.session.as_ref()),
             opens_after: Some(state.heartbeat_revision),
         };
-        self.send(heartbeat, now)
+        self.send_heartbeat(heartbeat, now)
     }
 
-    fn heartbeat(&mut self, own: OwnSession, now: &SessionInput) -> SessionStep {
+    fn next_heartbeat(&mut self, own: OwnSession, now: &SessionInput) -> SessionStep {
         let configured_ms = now.timings.heartbeat_ms;
         let interval_ms = self
             .interval_ms
@@ -346,18 +348,18 @@ impl HostSession {
         self.sequence = next_sequence(self.sequence);
         let heartbeat = NextHeartbeat {
             host: self.host,
-            session: self.session(own.epoch),
+            session: self.session_record(own.epoch),
             sequence: self.sequence,
-            terms: self.granted.terms(&now.timings, now.now_ms),
+            terms: self.granted.next_lease_terms(&now.timings, now.now_ms),
             // By then the next heartbeat is due, and the one after it.
             timeout_ms: 2 * interval_ms,
             session_revision: own.revision,
             opens_after: None,
         };
-        self.send(heartbeat, now)
+        self.send_heartbeat(heartbeat, now)
     }
 
-    fn send(&mut self, heartbeat: NextHeartbeat, now: &SessionInput) -> SessionStep {
+    fn send_heartbeat(&mut self, heartbeat: NextHeartbeat, now: &SessionInput) -> SessionStep {
         self.pending = Some(PendingHeartbeat {
             heartbeat,
             at_ms: now.now_ms,
@@ -366,7 +368,7 @@ impl HostSession {
         SessionStep::Send(heartbeat)
     }
 
-    fn session(&self, epoch: Epoch) -> Session {
+    fn session_record(&self, epoch: Epoch) -> Session {
         Session {
             epoch,
             instance: self.instance,
@@ -384,7 +386,7 @@ fn until_ms(sent_ms: u64, timings: &Timings, is_punctual: bool) -> u64 {
             .saturating_sub(freeze_margin_ms(timings, is_punctual))
 }
 
-fn wait(until_ms: u64) -> SessionStep {
+fn wait_until(until_ms: u64) -> SessionStep {
     SessionStep::Wait {
         until_ms,
         blocker: None,

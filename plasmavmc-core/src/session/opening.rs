@@ -75,7 +75,7 @@ pub(super) enum OpenDecision {
 }
 
 /// The rules, as in the table above.
-pub(super) fn decide(state: &StoredSessionState, instance: InstanceNonce, boot_id: BootId) -> OpenDecision {
+pub(super) fn decide_open(state: &StoredSessionState, instance: InstanceNonce, boot_id: BootId) -> OpenDecision {
     let Some(Stored {
         value: session,
         revision,

@@ -65,14 +65,14 @@ fn sent(step: SessionStep) -> NextHeartbeat {
 }
 
 fn until(until_ms: u64) -> SessionStep {
-    wait(until_ms)
+    wait_until(until_ms)
 }
 
 /// It continues in its session at 1000, and has sent its first heartbeat there.
 fn open() -> HostSession {
     let mut host = closed();
-    assert_eq!(host.next(&at(1000)), SessionStep::Read);
-    let first = sent(host.on_read(&found(Some(session(4, 3, SessionState::Open))), &at(1000)));
+    assert_eq!(host.next_step(&at(1000)), SessionStep::Read);
+    let first = sent(host.on_state_read(&found(Some(session(4, 3, SessionState::Open))), &at(1000)));
     assert_eq!((first.sequence, first.opens_session()), (HeartbeatSequence(41), false));
     host
 }
@@ -90,7 +90,7 @@ fn a_session_is_opened_by_who_may_and_waited_for_by_all_others() {
             may_run_vms,
             ..found(session)
         };
-        let told = match opening::decide(&found, instance(3), boot(3)) {
+        let told = match opening::decide_open(&found, instance(3), boot(3)) {
             OpenDecision::Resume(own) => format!("go on in {}", own.epoch),
             OpenDecision::Open(epoch) => format!("open {epoch}"),
             OpenDecision::Reopen(epoch) => format!("reopen {epoch}"),
@@ -120,8 +120,8 @@ fn a_session_is_opened_by_who_may_and_waited_for_by_all_others() {
 #[test]
 fn the_session_is_opened_with_a_heartbeat_and_the_next_one_brings_the_lease() {
     let mut host = closed();
-    assert_eq!(host.next(&at(1000)), SessionStep::Read);
-    let first = sent(host.on_read(&found(Some(session(4, 3, SessionState::Fenced))), &at(1010)));
+    assert_eq!(host.next_step(&at(1000)), SessionStep::Read);
+    let first = sent(host.on_state_read(&found(Some(session(4, 3, SessionState::Fenced))), &at(1010)));
     assert!(first.opens_session());
     assert_eq!(
         (first.session, first.sequence),
@@ -140,13 +140,13 @@ fn the_session_is_opened_with_a_heartbeat_and_the_next_one_brings_the_lease() {
     // Counted from the sending.
     let until_ms = 5050;
     assert_eq!(host.rights().lease, Some(Lease { epoch, until_ms }));
-    assert_eq!(sent(host.next(&at(2050))).sequence, HeartbeatSequence(43));
+    assert_eq!(sent(host.next_step(&at(2050))).sequence, HeartbeatSequence(43));
 }
 
 #[test]
 fn what_a_heartbeat_compares_is_the_session_and_the_one_before() {
     let of = |heartbeat: NextHeartbeat| {
-        let capacity = Capacity { vcpus: 1, memory_mb: 1 };
+        let capacity = HostCapacity { vcpus: 1, memory_mb: 1 };
         let change = heartbeat.transaction(capacity, Usage::default(), HostInfo::default());
         let change = change.unwrap();
         assert_eq!(change.unguarded_keys(), []);
@@ -157,8 +157,8 @@ fn what_a_heartbeat_compares_is_the_session_and_the_one_before() {
     };
     let (own, heartbeat) = (Key::Session(host_id(1)), Key::Heartbeat(host_id(1)));
     let mut host = closed();
-    host.next(&at(1000));
-    let opening = sent(host.on_read(&found(None), &at(1000)));
+    host.next_step(&at(1000));
+    let opening = sent(host.on_state_read(&found(None), &at(1000)));
     assert_eq!(of(opening), ([(own.clone(), 0), (heartbeat, 9)].into(), None));
     let next = sent(host.on_committed(20, &at(1000)));
     assert_eq!(of(next), ([(own, 20)].into(), Some(HeartbeatSequence(42))));
@@ -175,20 +175,20 @@ fn one_that_does_not_count_asks_for_the_session() {
     let mut host = open();
     assert_eq!(host.on_conflict(&at(1100)), SessionStep::Read);
     // The heartbeat came too late.
-    assert_eq!(host.on_read(&stored(mine, 7), &at(1150)), until(2000));
-    sent(host.next(&at(2000)));
+    assert_eq!(host.on_state_read(&stored(mine, 7), &at(1150)), until(2000));
+    sent(host.next_step(&at(2000)));
     host.on_conflict(&at(2010));
-    let next = sent(host.on_read(&stored(mine.fenced(), 30), &at(2020)));
+    let next = sent(host.on_state_read(&stored(mine.fenced(), 30), &at(2020)));
     assert!(next.opens_session() && next.session.epoch == Epoch::from_raw(5));
     assert_eq!(host.rights().session, None);
     // Another instance was faster.
     assert_eq!(host.on_conflict(&at(2030)), until(3000));
-    assert_eq!(host.next(&at(3000)), SessionStep::Read);
+    assert_eq!(host.next_step(&at(3000)), SessionStep::Read);
     let other = session(5, 9, SessionState::Open);
     let blocker = Some(SessionBlocker::Occupied(other));
     let until_ms = 4000;
     assert_eq!(
-        host.on_read(&stored(other, 31), &at(3010)),
+        host.on_state_read(&stored(other, 31), &at(3010)),
         SessionStep::Wait { until_ms, blocker }
     );
 }
@@ -208,8 +208,8 @@ fn a_rebooted_host_waits_until_the_heartbeats_of_its_earlier_boot_have_stood_sti
         };
         let mut host = closed();
         let mut look = |ms: u64, revision| {
-            assert_eq!(host.next(&at(ms)), SessionStep::Read);
-            host.on_read(&found(revision), &at(ms + 10))
+            assert_eq!(host.next_step(&at(ms)), SessionStep::Read);
+            host.on_state_read(&found(revision), &at(ms + 10))
         };
         let rebooted = |until_ms| SessionStep::Wait {
             until_ms,
@@ -230,7 +230,7 @@ fn a_rebooted_host_waits_until_the_heartbeats_of_its_earlier_boot_have_stood_sti
 #[test]
 fn an_answer_that_is_not_there_in_time_is_given_up() {
     let mut host = open();
-    let next = sent(host.next(&at(3000)));
+    let next = sent(host.next_step(&at(3000)));
     assert_eq!((next.sequence, next.timeout_ms), (HeartbeatSequence(42), 2000));
     assert_eq!(host.rights().lease, None);
     // Its response came when the lease was over.
@@ -245,12 +245,12 @@ fn without_a_guard_no_session_is_opened_and_an_open_one_falls_silent_after_a_lea
         ..at(ms)
     };
     let mut host = closed();
-    assert_eq!(host.next(&without(1000, 0)), until(2000));
-    assert_eq!(host.next(&at(1001)), SessionStep::Read);
+    assert_eq!(host.next_step(&without(1000, 0)), until(2000));
+    assert_eq!(host.next_step(&at(1001)), SessionStep::Read);
     let mut host = open();
-    sent(host.next(&without(2000, 3999)));
-    assert_eq!(host.next(&without(3000, 4000)), until(4000));
-    sent(host.next(&at(3001)));
+    sent(host.next_step(&without(2000, 3999)));
+    assert_eq!(host.next_step(&without(3000, 4000)), until(4000));
+    sent(host.next_step(&at(3001)));
 }
 
 #[test]
@@ -260,12 +260,12 @@ fn a_slower_pace_waits_for_a_heartbeat_that_counted_under_it() {
     let mut host = open();
     assert_eq!(host.on_committed(20, &at(1010)), until(2000));
     // Sent under the slow timings, but the next one still comes soon.
-    sent(host.next(&under(slow, 2000)));
+    sent(host.next_step(&under(slow, 2000)));
     assert_eq!(host.on_committed(21, &under(slow, 2010)), until(3000));
-    sent(host.next(&under(slow, 3000)));
+    sent(host.next_step(&under(slow, 3000)));
     assert_eq!(host.on_committed(22, &under(slow, 3010)), until(6000));
     // A shorter interval applies at once.
-    sent(host.next(&under(fast, 6000)));
+    sent(host.next_step(&under(fast, 6000)));
     assert_eq!(host.on_committed(23, &under(fast, 6010)), until(6500));
 }
 
@@ -299,10 +299,14 @@ fn the_lease_of_an_earlier_session_proves_nothing() {
 #[test]
 fn a_stranger_waits_for_what_may_run() {
     let runs = |cluster: &Cluster| may_have_running_vms(&cluster.view, host_id(1));
-    let placed = Cluster::of_hosts(2).with_vm(1).placed(1, 1);
+    let placed = Cluster::with_hosts(2).with_vm(1).with_placement(1, 1);
     assert!(!runs(&placed), "nobody has claimed it");
-    let running = placed.says(1, plasmavmc_types::ObservedState::Running);
+    let running = placed.with_vm_state(1, plasmavmc_types::ObservedState::Running);
     assert!(runs(&running));
-    assert!(!runs(&running.clone().says(1, plasmavmc_types::ObservedState::Stopped)));
-    assert!(!runs(&running.placed(1, 2)));
+    assert!(!runs(
+        &running
+            .clone()
+            .with_vm_state(1, plasmavmc_types::ObservedState::Stopped)
+    ));
+    assert!(!runs(&running.with_placement(1, 2)));
 }

@@ -46,7 +46,7 @@ pub fn replica_tag(job: OperationId) -> String {
 }
 
 /// The tags under which a host may have a snapshot.
-pub fn tags_of(snapshot: &Snapshot) -> Vec<String> {
+pub fn snapshot_tags(snapshot: &Snapshot) -> Vec<String> {
     let on_replicas = snapshot.on_replicas.then(|| replica_tag(snapshot.job));
     [tag(snapshot.job)].into_iter().chain(on_replicas).collect()
 }
@@ -76,7 +76,7 @@ pub fn restorable_snapshots(points: &RestorePoints) -> impl Iterator<Item = &Sna
 /// be kept again.
 pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
     let points = restore_points(view, vm);
-    let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(tags_of).collect();
+    let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(snapshot_tags).collect();
     let backups = points.backups.iter();
     let backups = backups.filter(|(target, _)| view.backup_targets.contains_key(*target));
     kept.extend(backups.filter_map(|(_, state)| Some(tag(state.last.as_ref()?.job))));
@@ -113,13 +113,13 @@ pub fn next_compaction(layers: &[Layer], kept: &BTreeSet<String>) -> Option<Comp
 }
 
 /// The job that makes an image from a disk of this VM now.
-pub fn image_job_of(view: &ClusterView, vm: VmId) -> Option<&Operation> {
+pub fn active_image_job(view: &ClusterView, vm: VmId) -> Option<&Operation> {
     let mut open = view.unfinished_operations();
     open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
 }
 
 /// Whether a VM is neither starting nor stopping.
-pub fn is_steady(view: &ClusterView, vm: VmId) -> bool {
+pub fn is_vm_steady(view: &ClusterView, vm: VmId) -> bool {
     let runs = |state: &ObservedState| matches!(state, ObservedState::Running | ObservedState::Paused { .. });
     let is_steady = |vm: &VmView| is_off(vm) || vm.current_status().is_some_and(|status| runs(&status.value.state));
     view.vms.get(&vm).is_none_or(is_steady)
@@ -139,15 +139,15 @@ pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
 }
 
 /// Whether this is the first online host, which does the work that any single host could do.
-pub fn is_first_host(view: &ClusterView, host: HostId) -> bool {
-    view.hosts.keys().find(|host| view.open_epoch(**host).is_some()) == Some(&host)
+pub fn is_first_online_host(view: &ClusterView, host: HostId) -> bool {
+    view.hosts.keys().find(|host| view.open_session_epoch(**host).is_some()) == Some(&host)
 }
 
 /// The VMs that this host must restart, each with the job that stopped it and then died.
 pub fn vms_to_restart(view: &ClusterView, host: HostId) -> Vec<(VmId, OperationId)> {
     let stopped = |(id, vm): (&VmId, &VmView)| Some((*id, vm.restore_points.as_ref()?.value.stopped_by?));
     let is_left = |(vm, job): &(VmId, OperationId)| {
-        is_first_host(view, host) && disk_jobs(view, *vm).all(|(open, _)| open.id != *job)
+        is_first_online_host(view, host) && disk_jobs(view, *vm).all(|(open, _)| open.id != *job)
     };
     view.vms.iter().filter_map(stopped).filter(is_left).collect()
 }
@@ -177,7 +177,7 @@ pub fn track_stopped_by(
     }
     let seen = view.vms.get(&vm).and_then(|vm| vm.restore_points.as_ref());
     Ok(write
-        .expect_seen(Key::Snapshots(vm), seen)
+        .expect_unchanged(Key::Snapshots(vm), seen)
         .put(Entry::Snapshots(vm, points)))
 }
 
@@ -195,7 +195,7 @@ pub struct VmDisks<'a> {
 }
 
 impl<'a> VmDisks<'a> {
-    pub fn resolve(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
+    pub fn for_vm(view: &'a ClusterView, id: VmId) -> Result<Self, Rejection> {
         let known = view.vms.get(&id);
         let Some((vm, record)) = known.and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
             return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {id} not found")));
@@ -217,9 +217,9 @@ impl<'a> VmDisks<'a> {
                 .replica(found.host)
                 .is_none_or(|copy| copy.state != ReplicaState::InSync)
         };
-        if ReplicaSet::of(view, id).is_some_and(is_behind) {
+        if ReplicaSet::for_vm(view, id).is_some_and(is_behind) {
             let message = format!("the host of VM {name} has no in-sync replica: check the state of its replicas");
-            return Err(failed_precondition("DISKS_ELSEWHERE", message).with("vm", name));
+            return Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name));
         }
         Ok(found)
     }
@@ -254,7 +254,7 @@ impl<'a> VmDisks<'a> {
             "it is being migrated"
         } else if points.is_some_and(|points| points.value.replacing.is_some()) {
             "its disks are being replaced"
-        } else if image_job_of(self.view, self.id()).is_some() {
+        } else if active_image_job(self.view, self.id()).is_some() {
             "an image is being created from its disk"
         } else {
             return Ok(());
@@ -264,10 +264,10 @@ impl<'a> VmDisks<'a> {
     }
 
     /// Checks that a job may begin.
-    pub fn admit(&self, work: &DiskTask) -> Result<(), Rejection> {
+    pub fn admit_job(&self, work: &DiskTask) -> Result<(), Rejection> {
         let name = &self.record.value.spec().name;
         self.check_not_busy()?;
-        if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| conflicts(work, other)) {
+        if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| jobs_conflict(work, other)) {
             let message = format!(
                 "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or cancel it",
                 other.task.verb(),
@@ -282,7 +282,7 @@ impl<'a> VmDisks<'a> {
                  VM to convert its disks",
                 disk.name
             );
-            return Err(failed_precondition("DISK_IS_RAW", message).with("vm", name));
+            return Err(failed_precondition("DISK_IS_RAW", message).with_detail("vm", name));
         }
         let snapshots = restore_points(self.view, self.id()).snapshots;
         match work {
@@ -290,7 +290,7 @@ impl<'a> VmDisks<'a> {
                 let message = format!("snapshot {snapshot} of VM {name} already exists: choose another name");
                 Err(failed_precondition("SNAPSHOT_EXISTS", message))
             }
-            DiskTask::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::NAME => {
+            DiskTask::Snapshot { snapshot, .. } if snapshot.as_str() == ReplacedDisks::SNAPSHOT_NAME => {
                 let message = format!(
                     "the name {snapshot} is reserved for disks replaced by a restore or revert: choose another name"
                 );
@@ -307,15 +307,15 @@ impl<'a> VmDisks<'a> {
     }
 
     /// Changes the restore points, unless the VM has changed or moved since it was read.
-    pub fn edit(&self, change: impl FnOnce(&mut RestorePoints)) -> Transaction {
-        let write = edit(self.view, self.id(), change).unwrap_or_default();
-        write.expect_seen(Key::Placement(self.id()), self.vm.placement.as_ref())
+    pub fn edit_restore_points(&self, change: impl FnOnce(&mut RestorePoints)) -> Transaction {
+        let write = edit_restore_points(self.view, self.id(), change).unwrap_or_default();
+        write.expect_unchanged(Key::Placement(self.id()), self.vm.placement.as_ref())
     }
 
     /// Commits the replacement of the disks by this job's files, which have these snapshots. `None`: a process of the
     /// VM may still be running.
     pub fn replace(&self, job: OperationId, snapshots: Vec<Snapshot>, now_ms: u64) -> Option<Transaction> {
-        let write = self.edit(|points| {
+        let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
             points.replaced = Some(ReplacedDisks {
                 job,
@@ -324,8 +324,8 @@ impl<'a> VmDisks<'a> {
                 snapshots: std::mem::replace(&mut points.snapshots, snapshots),
             });
         });
-        let write = write.expect_seen(Key::Status(self.id()), self.vm.status.as_ref());
-        match ReplicaSet::of(self.view, self.id()) {
+        let write = write.expect_unchanged(Key::Status(self.id()), self.vm.status.as_ref());
+        match ReplicaSet::for_vm(self.view, self.id()) {
             _ if !self.is_off() => None,
             Some(known) => record::prepare_disk_replacement(&known, write, now_ms),
             None => Some(write.expect_absent(Key::Replicas(self.id()))),
@@ -334,30 +334,35 @@ impl<'a> VmDisks<'a> {
 }
 
 /// Whether two jobs of one VM must not run together.
-fn conflicts(one: &DiskTask, other: &DiskTask) -> bool {
+fn jobs_conflict(one: &DiskTask, other: &DiskTask) -> bool {
     let replaces = |work: &DiskTask| matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. });
     // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
     let only_reads =
         |work: &DiskTask| matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export);
-    let is_same = std::mem::discriminant(one) == std::mem::discriminant(other) && one.target() == other.target();
+    let is_same =
+        std::mem::discriminant(one) == std::mem::discriminant(other) && one.backup_target() == other.backup_target();
     is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
 }
 
 /// Changes the restore points of a VM. `None`: it is deleted.
-pub fn edit(view: &ClusterView, id: VmId, change: impl FnOnce(&mut RestorePoints)) -> Option<Transaction> {
+pub fn edit_restore_points(
+    view: &ClusterView,
+    id: VmId,
+    change: impl FnOnce(&mut RestorePoints),
+) -> Option<Transaction> {
     let vm = view.vms.get(&id)?;
     let record = vm.record.as_ref().filter(|record| !record.value.is_deleted())?;
     let mut points = restore_points(view, id);
     change(&mut points);
     let write = Transaction::new()
         .expect(Key::VmRecord(id), record.revision)
-        .expect_seen(Key::Snapshots(id), vm.restore_points.as_ref());
+        .expect_unchanged(Key::Snapshots(id), vm.restore_points.as_ref());
     Some(write.put(Entry::Snapshots(id, points)))
 }
 
 /// Stores a host's report: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing has
 /// changed.
-pub fn report(
+pub fn record_host_report(
     view: &ClusterView,
     vm: VmId,
     host: HostId,
@@ -375,18 +380,18 @@ pub fn report(
     next.merge_problems.remove(&host);
     next.merge_problems
         .extend(merge_problem.map(|problem| (host, problem.to_owned())));
-    (next != restore_points(view, vm)).then(|| edit(view, vm, |points| *points = next))?
+    (next != restore_points(view, vm)).then(|| edit_restore_points(view, vm, |points| *points = next))?
 }
 
 /// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
     let mut found = BySubject::new();
-    let mut add = |subject, text| found.insert(subject, Problem::after(LONG_DELAY_MS, text));
+    let mut add = |subject, text| found.insert(subject, Problem::with_delay(LONG_DELAY_MS, text));
     for record in view.vm_records().filter(|record| !record.is_deleted()) {
         let (vm, name, points) = (record.id(), &record.spec().name, restore_points(view, record.id()));
         let has_disks = |host: HostId| {
             view.vms.get(&vm).is_some_and(|vm| vm.involves_host(host))
-                || ReplicaSet::of(view, vm).is_some_and(|known| known.is_in_sync(host))
+                || ReplicaSet::for_vm(view, vm).is_some_and(|known| known.is_in_sync(host))
         };
         let hosts: Vec<HostId> = view.hosts.keys().copied().filter(|host| has_disks(*host)).collect();
         for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {
@@ -416,11 +421,11 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
 pub fn replaced_disks(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<ReplacedDisks> {
     restore_points(view, vm)
         .replaced
-        .filter(|_| name.as_str() == ReplacedDisks::NAME)
+        .filter(|_| name.as_str() == ReplacedDisks::SNAPSHOT_NAME)
 }
 
 /// Releases the expired replaced disks of one VM on this host.
-pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
+pub fn expire_replaced_disks(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
     let is_expired = |vm: &VmView| {
         let replaced = vm
             .restore_points
@@ -429,7 +434,7 @@ pub fn expire_replaced(view: &ClusterView, host: HostId, now_ms: u64) -> Option<
         vm.involves_host(host) && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
     };
     let mut expired = view.vms.iter().filter(|(_, vm)| is_expired(vm));
-    expired.find_map(|(vm, _)| edit(view, *vm, |points| points.replaced = None))
+    expired.find_map(|(vm, _)| edit_restore_points(view, *vm, |points| points.replaced = None))
 }
 
 /// Why deleting the snapshot with this index frees no space for now.
@@ -443,7 +448,7 @@ pub fn retained_space_reason(view: &ClusterView, vm: VmId, index: usize) -> Opti
     {
         return Some(format!(
             "snapshot {} still uses its data: the space is freed when that snapshot is deleted, within a day",
-            ReplacedDisks::NAME
+            ReplacedDisks::SNAPSHOT_NAME
         ));
     }
     (index + 1 == points.snapshots.len() && is_off(view.vms.get(&vm)?))
@@ -456,7 +461,7 @@ pub fn find(view: &ClusterView, vm: VmId, name: &ShortName) -> Result<(usize, Sn
     snapshots.find(|(_, snapshot)| snapshot.name == *name).ok_or_else(|| {
         let vm = view.vm_name(vm);
         let message = format!("snapshot {name} of VM {vm} not found");
-        rejection(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with("vm", vm)
+        rejection(Code::NotFound, "SNAPSHOT_NOT_FOUND", message).with_detail("vm", vm)
     })
 }
 

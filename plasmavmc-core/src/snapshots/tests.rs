@@ -17,20 +17,20 @@ pub fn disk(text: &str) -> Disk {
 
 /// Adds a running VM with a disk.
 pub fn with_disk(cluster: Cluster, vm: u32, host: u32) -> Cluster {
-    let cluster = cluster.with_vm_of(vm, |fields| fields.disks = vec![disk("root")]);
-    cluster.placed(vm, host).says_of(vm, |fields| {
+    let cluster = cluster.with_custom_vm(vm, |fields| fields.disks = vec![disk("root")]);
+    cluster.with_placement(vm, host).with_vm_status(vm, |fields| {
         fields.volumes = [disk("root").own_volume().unwrap()].into();
     })
 }
 
 pub fn change(cluster: &mut Cluster, vm: u32, change: impl FnOnce(&mut RestorePoints)) {
     let revision = cluster.view.revision + 1;
-    let write = edit(&cluster.view, vm_id(vm), change).unwrap();
+    let write = edit_restore_points(&cluster.view, vm_id(vm), change).unwrap();
     assert!(write.apply_to(&mut cluster.view, revision));
 }
 
 pub fn with_work(cluster: Cluster, state: OperationState, work: DiskTask) -> Cluster {
-    cluster.with_job(1, 1, |job| {
+    cluster.with_pull_job(1, 1, |job| {
         let (vm, name) = (vm_id(1), VmName::new("vm1").unwrap());
         (job.state, job.task) = (state, Task::Disks { vm, name, work });
     })
@@ -77,7 +77,7 @@ fn a_layer_that_nobody_keeps_is_merged_but_never_with_the_file_of_the_guest() {
 
 #[test]
 fn layers_are_kept_for_snapshots_and_running_jobs() {
-    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| {
         points.snapshots = vec![snapshot(7, true), snapshot(8, false)];
         let (id, created_at_ms, job) = (String::new(), 0, operation_id(9));
@@ -105,7 +105,7 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
 
 #[test]
 fn jobs_that_would_disturb_each_other_are_refused() {
-    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
     let take = |text| DiskTask::Snapshot {
         snapshot: name(text),
@@ -128,7 +128,10 @@ fn jobs_that_would_disturb_each_other_are_refused() {
         (take("new"), revert("s7"), busy),
     ] {
         let cluster = with_work(cluster.clone(), OperationState::Running, running);
-        let refused = VmDisks::resolve(&cluster.view, vm_id(1)).unwrap().admit(&asked).err();
+        let refused = VmDisks::for_vm(&cluster.view, vm_id(1))
+            .unwrap()
+            .admit_job(&asked)
+            .err();
         assert_eq!(refused.map(|refused| refused.reason), expected, "{asked:?}");
     }
 }
@@ -136,13 +139,13 @@ fn jobs_that_would_disturb_each_other_are_refused() {
 #[test]
 fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     let replace = |cluster: &Cluster| {
-        VmDisks::resolve(&cluster.view, vm_id(1))
+        VmDisks::for_vm(&cluster.view, vm_id(1))
             .unwrap()
             .replace(operation_id(5), Vec::new(), 1)
     };
-    let running = with_disk(Cluster::of_hosts(2), 1, 1);
+    let running = with_disk(Cluster::with_hosts(2), 1, 1);
     assert!(replace(&running).is_none());
-    let mut off = running.off(1).says_of(1, |fields| {
+    let mut off = running.with_power_off(1).with_vm_status(1, |fields| {
         (fields.state, fields.process) = (ObservedState::Stopped, None);
         fields.volumes = [disk("root").own_volume().unwrap()].into();
     });
@@ -159,7 +162,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     assert!(replace(&off).is_none());
     off.view.put(Entry::Replicas(vm_id(1), copies(false)), 901);
     assert!(replace(&off).unwrap().apply_to(&mut off.view, 902));
-    let known = ReplicaSet::of(&off.view, vm_id(1)).unwrap();
+    let known = ReplicaSet::for_vm(&off.view, vm_id(1)).unwrap();
     let other = known.replica(host_id(2)).unwrap();
     assert_eq!(
         (other.state, other.needs_full_sync, known.replicas.value.clean),
@@ -172,7 +175,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
 fn one_host_starts_a_vm_again_once_the_job_that_has_stopped_it_is_over() {
     let left = |state, host| {
         let work = DiskTask::Revert { snapshot: name("s1") };
-        let mut cluster = with_work(with_disk(Cluster::of_hosts(2), 1, 2), state, work);
+        let mut cluster = with_work(with_disk(Cluster::with_hosts(2), 1, 2), state, work);
         change(&mut cluster, 1, |points| points.stopped_by = Some(operation_id(1)));
         vms_to_restart(&cluster.view, host_id(host))
     };
@@ -185,7 +188,7 @@ fn one_host_starts_a_vm_again_once_the_job_that_has_stopped_it_is_over() {
 
 #[test]
 fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
-    let (mut view, job) = (with_disk(Cluster::of_hosts(1), 1, 1).view, Some(operation_id(1)));
+    let (mut view, job) = (with_disk(Cluster::with_hosts(1), 1, 1).view, Some(operation_id(1)));
     let mut order = |kind, job| {
         let (write, revision) = (
             track_stopped_by(&view, vm_id(1), (kind, job), Transaction::new()),
@@ -209,7 +212,7 @@ pub fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
 
 #[test]
 fn no_host_merges_a_snapshot_that_an_undo_would_bring_back() {
-    let mut cluster = with_disk(Cluster::of_hosts(1), 1, 1);
+    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| {
         points.replaced = Some(replaced_with(vec![snapshot(7, true)]))
     });
@@ -219,12 +222,12 @@ fn no_host_merges_a_snapshot_that_an_undo_would_bring_back() {
 
 #[test]
 fn replaced_disks_are_given_up_after_a_day() {
-    let mut cluster = with_disk(Cluster::of_hosts(2), 1, 1);
+    let mut cluster = with_disk(Cluster::with_hosts(2), 1, 1);
     change(&mut cluster, 1, |points| {
         points.replaced = Some(replaced_with(Vec::new()))
     });
     assert_eq!(
-        expire_replaced(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS),
+        expire_replaced_disks(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS),
         None
     );
     let problems = |now_ms| crate::backups::problems(&cluster.view, now_ms).len();
@@ -235,13 +238,13 @@ fn replaced_disks_are_given_up_after_a_day() {
         ],
         [0, 1]
     );
-    let expired = expire_replaced(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS + 1).unwrap();
+    let expired = expire_replaced_disks(&cluster.view, host_id(1), ReplacedDisks::RETENTION_MS + 1).unwrap();
     assert!(expired.apply_to(&mut cluster.view, 900) && restore_points(&cluster.view, vm_id(1)).replaced.is_none());
 }
 
 #[test]
 fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
-    let mut running = with_disk(Cluster::of_hosts(1), 1, 1);
+    let mut running = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut running, 1, |points| {
         points.snapshots = [6, 7, 8].map(|number| snapshot(number, false)).into();
         points.replaced = Some(replaced_with(vec![snapshot(6, false)]));
@@ -249,7 +252,7 @@ fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
     let why = |cluster: &Cluster, index| retained_space_reason(&cluster.view, vm_id(1), index);
     assert!(why(&running, 0).unwrap().contains("snapshot undo still uses its data"));
     assert_eq!([why(&running, 1), why(&running, 2)], [None, None]);
-    let off = running.off(1).says(1, ObservedState::Stopped);
+    let off = running.with_power_off(1).with_vm_state(1, ObservedState::Stopped);
     assert_eq!(why(&off, 1), None);
     assert!(why(&off, 2).unwrap().contains("when the VM runs again"));
 }

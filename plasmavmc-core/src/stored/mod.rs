@@ -26,8 +26,8 @@ use table::{place, stored};
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
-    LoginKind, LoginOwner, MailConfig, PlacementMode, QuotaAmounts, Recovery, RequestRecord, SingletonId, StoreFormat,
-    User, UserScope,
+    LoginKind, LoginOwner, MailConfig, PlacementMode, QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId,
+    StoreFormat, User, UserScope,
 };
 
 stored! {
@@ -87,7 +87,7 @@ impl Key {
     pub const CONFIG: Self = Self::Config(SingletonId);
 
     pub fn for_operation(operation: &Operation) -> Self {
-        match operation.lifecycle() {
+        match operation.as_lifecycle() {
             Some(_) => Self::Operation(operation.id),
             None => Self::Job(operation.id),
         }
@@ -184,7 +184,7 @@ impl From<Operation> for Entry {
     }
 }
 
-fn replace<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, id: &K, value: Option<V>) -> Option<V> {
+fn insert_or_remove<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, id: &K, value: Option<V>) -> Option<V> {
     match value {
         Some(value) => map.insert(id.clone(), value),
         None => map.remove(id),

@@ -131,7 +131,7 @@ macro_rules! stored {
 
 macro_rules! place {
     ($view:ident . $map:ident, $id:expr, $value:expr) => {
-        replace(&mut $view.$map, $id, $value)
+        insert_or_remove(&mut $view.$map, $id, $value)
     };
     ($view:ident . $map:ident . $part:ident, $id:expr, $value:expr) => {
         replace_part(&mut $view.$map, $id, |whole| &mut whole.$part, $value)

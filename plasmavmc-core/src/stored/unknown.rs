@@ -51,16 +51,16 @@ impl UnknownFields {
             (Value::Object(stored), Value::Object(known)) => {
                 for (field, value) in stored {
                     match known.get(field) {
-                        Some(known) => unknown.add(field, Self::diff(value, known)),
+                        Some(known) => unknown.add_nested(field, Self::diff(value, known)),
                         None => drop(unknown.fields.insert(field.clone(), value.clone())),
                     }
                 }
             }
             (Value::Array(stored), Value::Array(known)) => {
-                let known: BTreeMap<&str, &Value> = known.iter().filter_map(with_id).collect();
-                for (name, value) in stored.iter().filter_map(with_id) {
+                let known: BTreeMap<&str, &Value> = known.iter().filter_map(element_with_id).collect();
+                for (name, value) in stored.iter().filter_map(element_with_id) {
                     if let Some(known) = known.get(name) {
-                        unknown.add(name, Self::diff(value, known));
+                        unknown.add_nested(name, Self::diff(value, known));
                     }
                 }
             }
@@ -69,7 +69,7 @@ impl UnknownFields {
         unknown
     }
 
-    fn add(&mut self, field: &str, unknown: Self) {
+    fn add_nested(&mut self, field: &str, unknown: Self) {
         if !unknown.is_empty() {
             self.nested.insert(field.to_owned(), unknown);
         }
@@ -89,7 +89,7 @@ impl UnknownFields {
             }
             Value::Array(elements) => {
                 for element in elements {
-                    let unknown = with_id(element).and_then(|(name, _)| self.nested.get(name));
+                    let unknown = element_with_id(element).and_then(|(name, _)| self.nested.get(name));
                     if let Some(unknown) = unknown {
                         unknown.restore(element);
                     }
@@ -100,7 +100,7 @@ impl UnknownFields {
     }
 }
 
-fn with_id(element: &Value) -> Option<(&str, &Value)> {
+fn element_with_id(element: &Value) -> Option<(&str, &Value)> {
     let name = ID_FIELDS.iter().find_map(|name| element.get(name)?.as_str())?;
     Some((name, element))
 }

@@ -21,26 +21,27 @@ fn terms(lease_ms: u64, failover_ms: u64) -> LeaseTerms {
 fn a_heartbeat_says_no_less_than_what_is_granted_already() {
     let (long, short) = (timings(1000, 20_000, 25_000), timings(1000, 4000, 6000));
     let mut granted = GrantedDeadlines::default();
-    assert_eq!(granted.terms(&long, 1000), terms(20_000, 25_000));
-    granted.add(1000, granted.terms(&long, 1000));
-    let check =
-        |granted: GrantedDeadlines, now_ms, expected| assert_eq!(granted.terms(&short, now_ms), expected, "{now_ms}");
+    assert_eq!(granted.next_lease_terms(&long, 1000), terms(20_000, 25_000));
+    granted.record_grant(1000, granted.next_lease_terms(&long, 1000));
+    let check = |granted: GrantedDeadlines, now_ms, expected| {
+        assert_eq!(granted.next_lease_terms(&short, now_ms), expected, "{now_ms}")
+    };
     check(granted, 2000, terms(19_000, 24_000));
     // That it counted changes nothing: it contained what was granted already.
-    granted.add(2000, granted.terms(&short, 2000));
+    granted.record_grant(2000, granted.next_lease_terms(&short, 2000));
     check(granted, 17_000, terms(4000, 9000));
     check(granted, 20_000, terms(4000, 6000));
     check(granted, 60_000, terms(4000, 6000));
     // Longer timings apply at once.
-    assert_eq!(granted.terms(&long, 2000), terms(20_000, 25_000));
+    assert_eq!(granted.next_lease_terms(&long, 2000), terms(20_000, 25_000));
 }
 
 #[test]
 fn a_process_that_follows_another_one_takes_over_what_the_stored_heartbeat_says() {
     let short = timings(1000, 4000, 6000);
-    let granted = GrantedDeadlines::inherited(terms(20_000, 25_000), 5000);
-    assert_eq!(granted.terms(&short, 5000), terms(20_000, 25_000));
-    assert_eq!(granted.terms(&short, 29_000), terms(4000, 6000));
+    let granted = GrantedDeadlines::from_stored_terms(terms(20_000, 25_000), 5000);
+    assert_eq!(granted.next_lease_terms(&short, 5000), terms(20_000, 25_000));
+    assert_eq!(granted.next_lease_terms(&short, 29_000), terms(4000, 6000));
 }
 
 #[test]
@@ -74,7 +75,7 @@ fn lease_ms_of(cluster: &Cluster, host: &HostView) -> u64 {
 
 #[test]
 fn a_host_without_a_heartbeat_is_judged_by_today() {
-    let mut cluster = Cluster::of_hosts(1);
+    let mut cluster = Cluster::with_hosts(1);
     cluster.view.hosts.get_mut(&host_id(1)).unwrap().heartbeat = None;
     let host = cluster.view.hosts.get(&host_id(1)).unwrap();
     assert_eq!(fence_timeout_ms(&cluster.view, host), 6000);
@@ -84,7 +85,7 @@ fn a_host_without_a_heartbeat_is_judged_by_today() {
 
 /// What happens to a heartbeat.
 #[derive(Debug, Clone, Copy)]
-enum Fate {
+enum HeartbeatOutcome {
     Counted,
     /// It is stored, but the host gets no response.
     Unanswered,
@@ -92,25 +93,31 @@ enum Fate {
 }
 
 #[derive(Debug, Clone)]
-struct Sent {
+struct SentHeartbeat {
     after_ms: u64,
     timings: Timings,
-    fate: Fate,
+    fate: HeartbeatOutcome,
     /// The server was restarted before.
     restarted: bool,
 }
 
-fn any_sent() -> impl Strategy<Value = Sent> {
-    let fate = prop_oneof![Just(Fate::Counted), Just(Fate::Unanswered), Just(Fate::Lost)];
+fn any_sent() -> impl Strategy<Value = SentHeartbeat> {
+    let fate = prop_oneof![
+        Just(HeartbeatOutcome::Counted),
+        Just(HeartbeatOutcome::Unanswered),
+        Just(HeartbeatOutcome::Lost)
+    ];
     let timings = (100u64..3000, 0u64..20_000, 0u64..5000).prop_map(|(heartbeat, slack, late)| {
         let freeze = 2 * heartbeat + 1500 + slack;
         timings(heartbeat, freeze, Timings::min_failover_ms(freeze) + late)
     });
-    (0u64..6000, timings, fate, prop::bool::weighted(0.1)).prop_map(|(after_ms, timings, fate, restarted)| Sent {
-        after_ms,
-        timings,
-        fate,
-        restarted,
+    (0u64..6000, timings, fate, prop::bool::weighted(0.1)).prop_map(|(after_ms, timings, fate, restarted)| {
+        SentHeartbeat {
+            after_ms,
+            timings,
+            fate,
+            restarted,
+        }
     })
 }
 
@@ -128,16 +135,16 @@ proptest! {
         for sent in life {
             now_ms += sent.after_ms;
             if let Some((_, told)) = stored.filter(|_| sent.restarted) {
-                granted = GrantedDeadlines::inherited(told, now_ms);
+                granted = GrantedDeadlines::from_stored_terms(told, now_ms);
             }
-            let told = granted.terms(&sent.timings, now_ms);
+            let told = granted.next_lease_terms(&sent.timings, now_ms);
             prop_assert!(told.failover_ms >= Timings::min_failover_ms(told.lease_ms));
-            if matches!(sent.fate, Fate::Counted) {
-                granted.add(now_ms, told);
+            if matches!(sent.fate, HeartbeatOutcome::Counted) {
+                granted.record_grant(now_ms, told);
                 deadline_ms = deadline_ms.max(now_ms + sent.timings.freeze_after_ms);
                 fair_ms = fair_ms.max(now_ms + sent.timings.failover_after_ms);
             }
-            if !matches!(sent.fate, Fate::Lost) {
+            if !matches!(sent.fate, HeartbeatOutcome::Lost) {
                 stored = Some((now_ms, told));
             }
             if let Some((sent_ms, told)) = stored {

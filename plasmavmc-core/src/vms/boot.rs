@@ -28,7 +28,7 @@ pub fn unmet_dependencies(view: &ClusterView, vm: VmId, now_ms: u64) -> Option<S
         .depends_on
         .iter()
         .filter(counts)
-        .filter_map(|dependency| unmet_reason(view, record, *dependency, now_ms))
+        .filter_map(|dependency| unmet_dependency_reason(view, record, *dependency, now_ms))
         .collect();
     (!missing.is_empty()).then(|| format!("waiting for {}", missing.join(" and for ")))
 }
@@ -45,13 +45,18 @@ fn is_off_on_purpose(view: &ClusterView, vm: VmId) -> bool {
 }
 
 /// What is still missing for one dependency.
-fn unmet_reason(view: &ClusterView, record: &VmRecord, dependency: Dependency, now_ms: u64) -> Option<String> {
+fn unmet_dependency_reason(
+    view: &ClusterView,
+    record: &VmRecord,
+    dependency: Dependency,
+    now_ms: u64,
+) -> Option<String> {
     let name = view.vm_name(dependency.vm);
     let Some(needed) = view.vms.get(&dependency.vm).filter(|vm| vm.record.is_some()) else {
         return Some(format!("VM {name}, which does not exist"));
     };
-    let Some(since_ms) = met_since(needed, dependency.until) else {
-        return Some(describe(view, needed, dependency));
+    let Some(since_ms) = dependency_met_since(needed, dependency.until) else {
+        return Some(describe_dependency(view, needed, dependency));
     };
     let delay_ms = u64::from(record.spec().start_delay_s) * 1000;
     let left_ms = since_ms.saturating_add(delay_ms).saturating_sub(now_ms);
@@ -62,12 +67,12 @@ fn unmet_reason(view: &ClusterView, record: &VmRecord, dependency: Dependency, n
 }
 
 /// Since when the dependency has been met.
-fn met_since(needed: &VmView, until: DependencyCondition) -> Option<u64> {
+fn dependency_met_since(needed: &VmView, until: DependencyCondition) -> Option<u64> {
     let status = &needed.current_status()?.value;
     if status.state != ObservedState::Running {
         return None;
     }
-    if until == DependencyCondition::Ready && ready_when(needed).is_some() {
+    if until == DependencyCondition::Ready && ready_condition(needed).is_some() {
         return status.ready_since_ms;
     }
     let has_agent = needed.record.as_ref()?.value.spec().agent != AgentPolicy::None;
@@ -76,17 +81,17 @@ fn met_since(needed: &VmView, until: DependencyCondition) -> Option<u64> {
     is_met.then_some(status.since_ms)
 }
 
-fn ready_when(needed: &VmView) -> Option<&ReadyCondition> {
+fn ready_condition(needed: &VmView) -> Option<&ReadyCondition> {
     needed.record.as_ref()?.value.spec().ready_when.as_ref()
 }
 
-fn describe(view: &ClusterView, needed: &VmView, Dependency { vm, until }: Dependency) -> String {
+fn describe_dependency(view: &ClusterView, needed: &VmView, Dependency { vm, until }: Dependency) -> String {
     let name = view.vm_name(vm);
     let state = match needed.current_status() {
         Some(status) => status.value.state.vm_state().as_str(),
         None => "not placed",
     };
-    match (until, ready_when(needed)) {
+    match (until, ready_condition(needed)) {
         (DependencyCondition::Ready, Some(when)) if state == "running" => ready::not_ready_reason(view, vm, when),
         (DependencyCondition::Ready, None) if state == "running" => {
             format!("the guest agent of VM {name}, which has not responded")

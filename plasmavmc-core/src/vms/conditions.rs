@@ -6,7 +6,7 @@ use plasmavmc_types::{Condition, ShortName, VmStatus};
 /// The attempt crashed, and the crash has been counted.
 pub const CRASHED: &str = "crashed";
 /// The attempt failed because something else holds a resource that it needs.
-pub const WAITING: &str = "waiting";
+pub const WAITING_FOR_RESOURCE: &str = "waiting";
 /// The attempt failed because this host does not find the VM's volumes.
 pub const NO_DISKS: &str = "no-disks";
 /// The VM is paused, or about to be, until there is space for its disks. It then resumes by itself.
@@ -16,7 +16,7 @@ pub const RESTART_REQUIRED: &str = "next-start";
 /// The start of the condition's text, before the field names.
 pub const RESTART_REQUIRED_PREFIX: &str = "restart to apply: ";
 /// The guest has not released devices that are to be removed. They stay until the next start.
-pub const NOT_REMOVED: &str = "not-removed";
+pub const DEVICE_NOT_REMOVED: &str = "not-removed";
 /// A write failed because the disk is full. Hosts report this about a machine.
 pub const DISK_FULL: &str = "disk-full";
 /// The host has accepted a restart; this attempt is the one to be stopped.
@@ -43,7 +43,7 @@ pub(crate) fn has(status: &VmStatus, name: &str) -> bool {
 
 /// Whether the attempt failed for a temporary reason.
 pub(crate) fn is_waiting(status: &VmStatus) -> bool {
-    has(status, WAITING) || has(status, NO_DISKS)
+    has(status, WAITING_FOR_RESOURCE) || has(status, NO_DISKS)
 }
 
 /// The reason shown for a VM that is paused for lack of disk space and resumes by itself.

@@ -63,7 +63,7 @@ impl SpecDiff {
         {
             let stays = boots_from(disk) || shares_location(&desired.disks, disk);
             let change = DeviceChange::RemoveDisk(disk.name.clone());
-            self.add(stays, change, ("disks", &disk.name));
+            self.add_change(stays, change, ("disks", &disk.name));
         }
         let has_scsi = running.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi);
         for disk in &desired.disks {
@@ -90,7 +90,7 @@ impl SpecDiff {
                     (needs_restart, DeviceChange::AddDisk(disk.name.clone()))
                 }
             };
-            self.add(needs_restart, change, ("disks", &disk.name));
+            self.add_change(needs_restart, change, ("disks", &disk.name));
         }
     }
 
@@ -116,12 +116,12 @@ impl SpecDiff {
                     };
                     let needs_restart = limited != *nic;
                     let change = DeviceChange::LimitNic(nic.name.clone());
-                    self.add(needs_restart, change, ("nics", &nic.name));
+                    self.add_change(needs_restart, change, ("nics", &nic.name));
                 }
                 None => {
                     let needs_restart = nic.model != NicModel::Virtio;
                     let change = DeviceChange::AddNic(nic.name.clone());
-                    self.add(needs_restart, change, ("nics", &nic.name));
+                    self.add_change(needs_restart, change, ("nics", &nic.name));
                 }
             }
         }
@@ -137,12 +137,12 @@ impl SpecDiff {
             let current = named(&running.cdroms, &cdrom.name);
             if current.as_ref() != Some(cdrom) {
                 let change = DeviceChange::ChangeDisc(cdrom.name.clone());
-                self.add(current.is_none(), change, ("cdroms", &cdrom.name));
+                self.add_change(current.is_none(), change, ("cdroms", &cdrom.name));
             }
         }
     }
 
-    fn add(&mut self, needs_restart: bool, change: DeviceChange, (list, name): (&str, &ShortName)) {
+    fn add_change(&mut self, needs_restart: bool, change: DeviceChange, (list, name): (&str, &ShortName)) {
         match needs_restart {
             true => self.needs_restart.push(format!("{list}.{name}")),
             false => self.live.push(change),

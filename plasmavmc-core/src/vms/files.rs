@@ -125,7 +125,7 @@ impl fmt::Display for RequiredFile<'_> {
 }
 
 /// The VM that uses a file of a host as a writable disk.
-pub fn writer_of(view: &ClusterView, file: &Path) -> Option<VmId> {
+pub fn vm_writing_to(view: &ClusterView, file: &Path) -> Option<VmId> {
     let writes_file =
         |disk: &Disk| !disk.read_only && matches!(&disk.location, DiskLocation::File { path } if path == file);
     let writes = |vm: &VmView| {

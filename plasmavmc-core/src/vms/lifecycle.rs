@@ -93,7 +93,7 @@ impl Rejection {
     }
 
     #[must_use]
-    pub fn with(mut self, key: &'static str, value: impl ToString) -> Self {
+    pub fn with_detail(mut self, key: &'static str, value: impl ToString) -> Self {
         self.details.push((key, value.to_string()));
         self
     }
@@ -118,13 +118,13 @@ pub enum AdmissionVerdict {
 }
 
 /// Whether the VM accepts this operation now. `open` are its operations that have not ended.
-pub fn admit(
+pub fn admit_operation(
     kind: OperationKind,
     vm: &VmView,
     open: &[&Stored<Operation>],
     visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
-    admit_with(kind, false, vm, open, visible)
+    decide_admission(kind, false, vm, open, visible)
 }
 
 /// Whether the VM may be deleted now; with `force`, also if it runs.
@@ -134,10 +134,10 @@ pub fn admit_delete(
     open: &[&Stored<Operation>],
     visible: &VisibleVm,
 ) -> Result<Admission, Rejection> {
-    admit_with(OperationKind::Delete, force, vm, open, visible)
+    decide_admission(OperationKind::Delete, force, vm, open, visible)
 }
 
-fn admit_with(
+fn decide_admission(
     kind: OperationKind,
     force_delete: bool,
     vm: &VmView,
@@ -160,12 +160,12 @@ fn admit_with(
         OperationKind::Delete if !force_delete => delete_verdict(visible.state),
         // The host must record or refuse this pause, or the VM would resume by itself.
         OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
-        kind => verdict(kind, visible.state),
+        kind => admission_verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
         AdmissionVerdict::Refused(reason, remedy) => {
             let message = format!("VM {name} is {}: {remedy}", visible.state);
-            return Err(rejection(Code::FailedPrecondition, reason, message).with("vm", name));
+            return Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));
         }
         AdmissionVerdict::AlreadyDone(step) => (OperationState::Done, step.to_owned()),
         // The hosts act on the migration record. Neither claims the operation first.
@@ -183,11 +183,11 @@ fn admit_with(
 }
 
 /// The table's entry for an operation on a VM in this state.
-pub fn verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
+pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
     use OperationKind as Kind;
     use VmState as State;
     const NOT_RUNNING: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "start it first");
-    const NOT_YET: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "wait until it is running");
+    const NOT_RUNNING_YET: AdmissionVerdict = AdmissionVerdict::Refused("VM_NOT_RUNNING", "wait until it is running");
     const PAUSED: AdmissionVerdict =
         AdmissionVerdict::Refused("VM_PAUSED", "the guest cannot respond; resume it first, or use force");
     match (kind, state) {
@@ -215,7 +215,7 @@ pub fn verdict(kind: OperationKind, state: VmState) -> AdmissionVerdict {
         (_, State::Pending | State::Stopped | State::Failed) => NOT_RUNNING,
         (_, State::Stopping) => AdmissionVerdict::Refused("VM_STOPPING", "wait until it is stopped, then start it"),
         (Kind::Restart { force: true }, _) => AdmissionVerdict::Allowed,
-        (_, State::Starting) => NOT_YET,
+        (_, State::Starting) => NOT_RUNNING_YET,
         (Kind::Reboot | Kind::Restart { .. }, State::Paused) => PAUSED,
         (Kind::Pause, State::Paused) => AdmissionVerdict::AlreadyDone("already paused"),
         (Kind::Resume, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
@@ -246,7 +246,7 @@ pub(crate) fn check_not_deleted(record: &VmRecord, open: &[&Stored<Operation>]) 
     }
     let deleting = open
         .iter()
-        .find(|operation| operation.value.action() == Some(OperationKind::Delete));
+        .find(|operation| operation.value.lifecycle_kind() == Some(OperationKind::Delete));
     let message = format!("VM {} is being deleted, which cannot be undone", record.spec().name);
     Err(Rejection {
         operation: deleting.map(|operation| operation.value.id),
@@ -261,7 +261,7 @@ pub fn check_deletion_protection(spec: &VmSpec) -> Result<(), Rejection> {
     }
     let name = &spec.name;
     let message = format!("VM {name} has deletion protection: disable it first");
-    Err(rejection(Code::FailedPrecondition, "DELETION_PROTECTED", message).with("vm", name))
+    Err(rejection(Code::FailedPrecondition, "DELETION_PROTECTED", message).with_detail("vm", name))
 }
 
 fn check_conflicts(
@@ -285,7 +285,7 @@ fn check_conflicts(
     let Some(other) = open
         .iter()
         .map(|operation| &operation.value)
-        .find(|other| other.has_action(conflicts))
+        .find(|other| other.lifecycle_kind_matches(conflicts))
     else {
         return Ok(());
     };

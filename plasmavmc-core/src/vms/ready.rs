@@ -31,10 +31,10 @@ pub enum GuestRouteError {
     NoAddress,
 }
 
-pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRoute, GuestRouteError> {
+pub fn route_to_guest(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRoute, GuestRouteError> {
     let vm_view = view.vms.get(&vm).ok_or(GuestRouteError::NoReachableNic)?;
     let spec = view.vm_record(vm).ok_or(GuestRouteError::NoReachableNic)?.spec();
-    if !accepts(spec, port) {
+    if !is_port_allowed(spec, port) {
         return Err(GuestRouteError::PortNotAllowed);
     }
     let nics = &spec.nics;
@@ -45,7 +45,7 @@ pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRout
         });
     }
     let host = vm_view.host().ok_or(GuestRouteError::NoReachableNic)?;
-    let Some(bridge) = nics.iter().find_map(|nic| bridge_of(view, host, nic)) else {
+    let Some(bridge) = nics.iter().find_map(|nic| nic_bridge(view, host, nic)) else {
         let shared = host_sharing_nic(view, host, vm).cloned();
         return Err(shared.map_or(GuestRouteError::NoReachableNic, GuestRouteError::SharedNic));
     };
@@ -64,7 +64,7 @@ pub fn route(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<GuestRout
 }
 
 /// The rules for allowed ports also apply to the host.
-fn accepts(spec: &VmSpec, port: NonZeroU16) -> bool {
+fn is_port_allowed(spec: &VmSpec, port: NonZeroU16) -> bool {
     let allowed = spec.allowed_ports.as_ref();
     let mut exposed = spec.exposed_ports.iter();
     allowed.is_none_or(|allowed| allowed.contains(port.get())) || exposed.any(|exposed| exposed.guest_port == port)
@@ -78,7 +78,7 @@ pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> 
         ReadyCondition::Script(_) => return format!("the readiness script of VM {name}, which has not succeeded yet"),
     };
     let instead = format!("set ready_when of VM {name} to a script instead");
-    let why = match route(view, vm, *port) {
+    let why = match route_to_guest(view, vm, *port) {
         Ok(_) => "which is not accepting connections yet".to_owned(),
         Err(GuestRouteError::PortNotAllowed) => "which is not an allowed port of this VM".to_owned(),
         Err(GuestRouteError::NoAddress) => "whose guest agent has not reported an address yet".to_owned(),
@@ -94,7 +94,7 @@ pub fn not_ready_reason(view: &ClusterView, vm: VmId, when: &ReadyCondition) -> 
 
 /// The name of this host, if a VM is connected directly to its network card. Then they do not reach each other.
 pub fn host_sharing_nic(view: &ClusterView, host: HostId, vm: VmId) -> Option<&HostName> {
-    let (name, facts) = host_facts(view, host)?;
+    let (name, facts) = host_name_and_info(view, host)?;
     let mut nics = view.vm_record(vm)?.spec().nics.iter();
     let is_direct = nics.any(|nic| match &nic.network {
         NicNetwork::Named(network) => view.direct_uplink(name, facts, network).is_some(),
@@ -103,19 +103,19 @@ pub fn host_sharing_nic(view: &ClusterView, host: HostId, vm: VmId) -> Option<&H
     is_direct.then_some(name)
 }
 
-pub(crate) fn host_facts(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostInfo)> {
+pub(crate) fn host_name_and_info(view: &ClusterView, host: HostId) -> Option<(&HostName, &HostInfo)> {
     let host = view.hosts.get(&host)?;
     let (record, heartbeat) = (host.record.as_ref()?, host.heartbeat.as_ref()?);
     Some((record.value.name(), &heartbeat.value.facts))
 }
 
 /// The bridge of a network card, if the host may have an address there.
-fn bridge_of(view: &ClusterView, host: HostId, nic: &Nic) -> Option<BridgeName> {
-    let (name, facts) = host_facts(view, host)?;
+fn nic_bridge(view: &ClusterView, host: HostId, nic: &Nic) -> Option<BridgeName> {
+    let (name, facts) = host_name_and_info(view, host)?;
     let bridge = match &nic.network {
         NicNetwork::Bridge(bridge) => bridge,
         NicNetwork::Named(network) => match &view.networks.get(network)?.value.kind {
-            NetworkKind::Lan(lan) if lan.vlan.is_none() => lan.bridge_on(name),
+            NetworkKind::Lan(lan) if lan.vlan.is_none() => lan.bridge_on_host(name),
             // Hosts have no address in the VLANs of their VMs.
             NetworkKind::Lan(_) | NetworkKind::Private(_) => return None,
         },
@@ -129,7 +129,7 @@ mod tests {
     use plasmavmc_types::{AllowedPorts, InterfaceName, Lan, MacAddress, ObservedState, ShortName};
 
     use super::*;
-    use crate::samples::{Cluster, process, vm_id};
+    use crate::samples::{Cluster, qemu_process, vm_id};
 
     fn name(text: &str) -> ShortName {
         ShortName::new(text).unwrap()
@@ -152,11 +152,11 @@ mod tests {
         with_bridge
             .with_network("lan", "br0")
             .with_network("wired", "br1")
-            .with_vm_of(1, |fields| fields.nics = vec![nic])
-            .placed(1, 1)
-            .says_of(1, |fields| {
+            .with_custom_vm(1, |fields| fields.nics = vec![nic])
+            .with_placement(1, 1)
+            .with_vm_status(1, |fields| {
                 fields.state = ObservedState::Running;
-                fields.process = Some(process());
+                fields.process = Some(qemu_process());
                 fields.guest.addresses = reported.iter().map(|address| address.parse().unwrap()).collect();
             })
     }
@@ -168,7 +168,7 @@ mod tests {
             bridge: through.map(bridge),
         });
         let port = NonZeroU16::new(5432).unwrap();
-        assert_eq!(route(&cluster.view, vm_id(1), port), expected);
+        assert_eq!(route_to_guest(&cluster.view, vm_id(1), port), expected);
         let told = not_ready_reason(&cluster.view, vm_id(1), &ReadyCondition::Port(port));
         assert!(
             told.starts_with("port 5432 of VM vm1, ") && told.contains(says),
@@ -181,7 +181,7 @@ mod tests {
         let lan = |network| NicNetwork::Named(name(network));
         let private = running(lan("private"), Some("10.90.1.20"), &["192.168.1.7"]);
         check(&private, Ok(("10.90.1.20", None)), "is not accepting connections yet");
-        let only_ssh = private.change(1, |record| {
+        let only_ssh = private.change_vm(1, |record| {
             let ports = AllowedPorts::new("22").unwrap();
             let spec = record.spec().edit(|fields| fields.allowed_ports = Some(ports));
             record.with_spec(spec.unwrap()).unwrap()

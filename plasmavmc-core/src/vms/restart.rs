@@ -20,7 +20,7 @@ pub enum RestartDecision {
 /// Decides what follows after these crashes, oldest first; the last one has just happened. Times are from one host's
 /// wall clock. If the last crash lies in the future because the clock was set back, there is no pause, because it is
 /// unknown when the pause would end.
-pub fn decide(policy: RestartPolicy, crashes_at_ms: &[u64], now_ms: u64) -> RestartDecision {
+pub fn decide_restart(policy: RestartPolicy, crashes_at_ms: &[u64], now_ms: u64) -> RestartDecision {
     let RestartPolicy::OnCrash { tries, window_s } = policy else {
         let reason = "automatic restart is disabled".to_owned();
         return RestartDecision::GiveUp { reason };
@@ -63,7 +63,7 @@ mod tests {
 
     fn check(crashes_at_s: &[u64], now_s: u64, expected_at_s: Option<u64>) {
         let crashes: Vec<u64> = crashes_at_s.iter().map(|s| s * 1000).collect();
-        let found = match decide(POLICY, &crashes, now_s * 1000) {
+        let found = match decide_restart(POLICY, &crashes, now_s * 1000) {
             RestartDecision::At { at_ms } => Some(at_ms / 1000),
             RestartDecision::GiveUp { .. } => None,
         };
@@ -104,12 +104,12 @@ mod tests {
         let crashes: Vec<u64> = (0..80).map(|n| n * 31_000).collect();
         let last = crashes[79];
         let expected = RestartDecision::At { at_ms: last + 30_000 };
-        assert_eq!(decide(policy, &crashes, last), expected);
+        assert_eq!(decide_restart(policy, &crashes, last), expected);
     }
 
     #[test]
     fn never_means_never() {
-        let found = decide(RestartPolicy::Never, &[1000], 1000);
+        let found = decide_restart(RestartPolicy::Never, &[1000], 1000);
         assert!(matches!(found, RestartDecision::GiveUp { .. }), "{found:?}");
     }
 }

@@ -59,7 +59,7 @@ pub enum HostState {
 }
 
 /// The reason shown for a witness.
-const WITNESS: &str = "witness: votes, but runs no VMs";
+const WITNESS_REASON: &str = "witness: votes, but runs no VMs";
 
 /// A host as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +97,10 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
         _ if is_host_removed(view, vm) => (unplaced_state(vm), waiting_reason(view, id, vm)),
         // It has no process anywhere, whatever happened to the host.
         _ if is_confirmed_stopped(vm) => (state, reason),
-        _ => (VmState::Unknown, unknown_reason(view, vm, &host_name, &visible_host)),
+        _ => (
+            VmState::Unknown,
+            unknown_state_reason(view, vm, &host_name, &visible_host),
+        ),
     };
     VisibleVm {
         state,
@@ -116,7 +119,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> V
     let heartbeat_age_ms = heartbeat_ages.age_ms.get(&id).copied();
     let (state, reason) = match host_view {
         None => (HostState::Silent, "not in the cluster".to_owned()),
-        Some(host) if host.is_witness() => (HostState::Witness, WITNESS.to_owned()),
+        Some(host) if host.is_witness() => (HostState::Witness, WITNESS_REASON.to_owned()),
         Some(host) => liveness(view, host, heartbeat_age_ms),
     };
     VisibleHost {
@@ -217,7 +220,7 @@ pub fn is_fenced(view: &ClusterView, host: HostId) -> bool {
 }
 
 /// Whether a host was lost when the cluster was recovered, and no operator has confirmed since that it is off.
-pub fn is_unconfirmed(view: &ClusterView, host: HostId) -> bool {
+pub fn is_host_loss_unconfirmed(view: &ClusterView, host: HostId) -> bool {
     let session = view.hosts.get(&host).and_then(|host| host.session.as_ref());
     session.is_some_and(|session| session.value.state == SessionState::Unconfirmed)
 }
@@ -227,7 +230,7 @@ fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
     if !vm.is_desired_on() {
         return "not started yet".to_owned();
     }
-    if let Some(step) = starting_step(view, id) {
+    if let Some(step) = start_operation_step(view, id) {
         return step;
     }
     let last_decision = view
@@ -236,17 +239,20 @@ fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
         .rev()
         .find(|decision| decision.value.vm == Some(id));
     match last_decision {
-        Some(decision) if decision.value.kind == crate::values::WAIT => decision.value.text.clone(),
+        Some(decision) if decision.value.kind == crate::values::WAIT_DECISION_KIND => decision.value.text.clone(),
         _ => "not placed yet".to_owned(),
     }
 }
 
-fn starting_step(view: &ClusterView, id: VmId) -> Option<String> {
+fn start_operation_step(view: &ClusterView, id: VmId) -> Option<String> {
     let starts = |operation: &&Stored<Operation>| {
         let operation = &operation.value;
         operation.vm() == Some(id)
             && !operation.is_finished()
-            && matches!(operation.action(), Some(OperationKind::Create | OperationKind::Start))
+            && matches!(
+                operation.lifecycle_kind(),
+                Some(OperationKind::Create | OperationKind::Start)
+            )
     };
     let found = view.operations.values().find(starts)?;
     Some(found.value.step.clone()).filter(|step| !step.is_empty())
@@ -282,7 +288,7 @@ fn pause_reason(cause: plasmavmc_types::PauseCause) -> &'static str {
     }
 }
 
-fn unknown_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &VisibleHost) -> String {
+fn unknown_state_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: &VisibleHost) -> String {
     let mut text = format!("host {host_name}: {}", host.reason);
     if host.state == HostState::Silent
         && let Some(ago_ms) = host.heartbeat_age_ms

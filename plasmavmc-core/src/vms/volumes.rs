@@ -38,7 +38,7 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
     let creator = view.vms.get(&created_for).and_then(|vm| vm.record.as_ref());
     if let Some(record) = creator {
         let vm = &record.value.spec().name;
-        return match device_using(record.value.spec(), &location) {
+        return match device_using_image(record.value.spec(), &location) {
             _ if record.value.is_deleted() => VolumeOwner::Deleting(vm),
             _ if volume.is_uefi_vars() => VolumeOwner::UefiVars(vm),
             Some(disk) => VolumeOwner::Disk { vm, disk },
@@ -76,7 +76,7 @@ pub fn kept_volume_host(view: &ClusterView, disk: &Disk) -> Option<HostId> {
 }
 
 /// Whether a VM is gone for good: no record of it is left, and no other VM takes over one of its disks.
-pub fn is_gone(view: &ClusterView, vm: VmId) -> bool {
+pub fn is_vm_gone(view: &ClusterView, vm: VmId) -> bool {
     !view.vm_records().any(|record| {
         let mut disks = record.spec().disks.iter();
         record.id() == vm || disks.any(|disk| disk.kept_from == Some(vm))
@@ -88,7 +88,7 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
     if view.dropped_images.is_empty() {
         return BTreeSet::new();
     }
-    let locations = view.vm_records().flat_map(|record| record.spec().locations());
+    let locations = view.vm_records().flat_map(|record| record.spec().disk_locations());
     let mut used: BTreeSet<ShortName> = locations
         .filter_map(|location| match location {
             DiskLocation::Volume { volume, .. } => Some(volume.clone()),
@@ -96,7 +96,7 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
         })
         .collect();
     // The same image may have been pulled under another name at the moment at which it was dropped.
-    used.extend(view.images.values().map(|image| image.value.digest.volume()));
+    used.extend(view.images.values().map(|image| image.value.digest.volume_name()));
     let is_open = |id| {
         view.operations
             .get(&id)
@@ -106,12 +106,12 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
         .dropped_images
         .iter()
         .filter(|(_, dropped)| !dropped.value.unless_added_by.is_some_and(is_open));
-    let dropped = dropped.map(|(digest, _)| digest.volume());
+    let dropped = dropped.map(|(digest, _)| digest.volume_name());
     dropped.filter(|volume| !used.contains(volume)).collect()
 }
 
 /// The disk or CD-ROM drive of a VM for which QEMU opens this image.
-fn device_using<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortName> {
+fn device_using_image<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortName> {
     let disk = spec
         .disks
         .iter()
@@ -132,12 +132,12 @@ pub fn drop_image(view: &ClusterView, write: Transaction, image: &Image, now_ms:
         unless_added_by: None,
     };
     write
-        .expect_seen(key, view.dropped_images.get(&image.digest))
+        .expect_unchanged(key, view.dropped_images.get(&image.digest))
         .put(Entry::DroppedImage(image.digest, dropped))
 }
 
 /// Records a file before it gets its name in a pool, so that it is removed if the operation never stores its image.
-pub fn announce_image(view: &ClusterView, digest: ImageDigest, by: OperationId, now_ms: u64) -> Transaction {
+pub fn record_pending_image(view: &ClusterView, digest: ImageDigest, by: OperationId, now_ms: u64) -> Transaction {
     if view.images.values().any(|image| image.value.digest == digest) {
         return Transaction::new();
     }
@@ -146,7 +146,7 @@ pub fn announce_image(view: &ClusterView, digest: ImageDigest, by: OperationId, 
         unless_added_by: Some(by),
     };
     Transaction::new()
-        .expect_seen(Key::DroppedImage(digest), view.dropped_images.get(&digest))
+        .expect_unchanged(Key::DroppedImage(digest), view.dropped_images.get(&digest))
         .put(Entry::DroppedImage(digest, dropped))
 }
 
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_volume_is_free_only_if_no_vm_names_it() {
         let with_root = |fields: &mut VmSpecFields| fields.disks = vec![root()];
-        let cluster = Cluster::of_hosts(1).with_vm_of(1, with_root);
+        let cluster = Cluster::with_hosts(1).with_custom_vm(1, with_root);
         check(&cluster, "disk0 of vm1");
         let reads_it = |fields: &mut VmSpecFields| {
             fields.disks = vec![Disk {
@@ -192,12 +192,12 @@ mod tests {
                 ..root()
             }];
         };
-        check(&Cluster::of_hosts(1).with_vm_of(1, reads_it), "disk0 of vm1");
-        check(&cluster.deleted(1), "leaves with vm1");
-        check(&Cluster::of_hosts(1).with_vm(1), "removed from vm1");
+        check(&Cluster::with_hosts(1).with_custom_vm(1, reads_it), "disk0 of vm1");
+        check(&cluster.with_deleted_vm(1), "leaves with vm1");
+        check(&Cluster::with_hosts(1).with_vm(1), "removed from vm1");
 
         // Another VM with a volume of the same name has a file of its own.
-        let mut gone = Cluster::of_hosts(1).with_vm_of(2, with_root);
+        let mut gone = Cluster::with_hosts(1).with_custom_vm(2, with_root);
         check(&gone, "unknown");
         let kept = KeptDisks {
             raw_volumes: std::collections::BTreeSet::new(),
@@ -208,16 +208,19 @@ mod tests {
         };
         gone.view.put(Entry::KeptDisks(vm_id(1), kept), 1);
         check(&gone, "kept of vm1");
-        assert!(is_gone(&gone.view, vm_id(1)) && !is_gone(&gone.view, vm_id(2)));
-        let new_owner = gone.with_vm_of(3, |fields| {
+        assert!(is_vm_gone(&gone.view, vm_id(1)) && !is_vm_gone(&gone.view, vm_id(2)));
+        let new_owner = gone.with_custom_vm(3, |fields| {
             fields.disks = vec![Disk {
                 kept_from: Some(vm_id(1)),
                 ..root()
             }];
         });
         check(&new_owner, "disk0 of vm3");
-        assert!(!is_gone(&new_owner.view, vm_id(1)));
-        check(&new_owner.change(3, |record| record.delete().unwrap()), "kept of vm1");
+        assert!(!is_vm_gone(&new_owner.view, vm_id(1)));
+        check(
+            &new_owner.change_vm(3, |record| record.delete().unwrap()),
+            "kept of vm1",
+        );
     }
 
     #[test]
@@ -225,9 +228,9 @@ mod tests {
         let digest = |number| ImageDigest::new([number; 32]);
         let file = |number| DiskLocation::Volume {
             pool: PoolName::new("default").unwrap(),
-            volume: digest(number).volume(),
+            volume: digest(number).volume_name(),
         };
-        let mut cluster = Cluster::of_hosts(1).with_vm_of(1, |fields| {
+        let mut cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| {
             let base = BackingImage {
                 location: file(1),
                 format: DiskFormat::Qcow2,
@@ -250,7 +253,7 @@ mod tests {
             cluster.view.put(Entry::DroppedImage(dropped, note), 1);
         }
         cluster.view.put(pulled_again.into(), 1);
-        assert_eq!(unused_images(&cluster.view), BTreeSet::from([digest(3).volume()]));
+        assert_eq!(unused_images(&cluster.view), BTreeSet::from([digest(3).volume_name()]));
         cluster.view.vms.clear();
         assert_eq!(unused_images(&cluster.view).len(), 3);
     }

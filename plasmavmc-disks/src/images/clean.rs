@@ -24,7 +24,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(30);
 /// A VM that is being created may need an image that was dropped a moment ago. By then it has a record.
 const CREATION_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// An interrupted download may be continued for this long.
-const PARTIAL_RETENTION: Duration = Duration::from_secs(24 * 3600);
+const PARTIAL_FILE_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 impl ImageManager {
     pub(super) async fn run_cleaner(self) {
@@ -42,7 +42,7 @@ impl ImageManager {
                 _ = every.tick() => {}
                 () = self.wait_for_unused_change(&unused) => {}
             }
-            unused = self.unused();
+            unused = self.unused_image_files();
             if !unused.is_empty() {
                 sleep(CREATION_GRACE_PERIOD).await;
             }
@@ -50,10 +50,10 @@ impl ImageManager {
             // None is removed if this host does not know the latest records.
             let removable = match unused.is_empty() || self.store.catch_up().await.is_err() {
                 true => BTreeSet::new(),
-                false => &unused & &self.unused(),
+                false => &unused & &self.unused_image_files(),
             };
             for (_, location) in self.deps.pools.locations() {
-                match self.clean(&location, removable.clone()).await {
+                match self.clean_pool(&location, removable.clone()).await {
                     Ok(()) => {
                         known.remove(&location.name);
                     }
@@ -69,7 +69,7 @@ impl ImageManager {
     /// Returns when the set of unused images differs from this one.
     async fn wait_for_unused_change(&self, known: &BTreeSet<ShortName>) {
         let mut revision = self.deps.cache.revision();
-        while self.unused() == *known {
+        while self.unused_image_files() == *known {
             // The cache ends with the server.
             if revision.changed().await.is_err() {
                 pending::<()>().await;
@@ -77,12 +77,12 @@ impl ImageManager {
         }
     }
 
-    fn unused(&self) -> BTreeSet<ShortName> {
+    fn unused_image_files(&self) -> BTreeSet<ShortName> {
         self.deps.cache.read(unused_images)
     }
 
     /// Cleans one pool, unless it is missing or its storage does not answer.
-    async fn clean(&self, location: &StorageLocation, unused: BTreeSet<ShortName>) -> io::Result<()> {
+    async fn clean_pool(&self, location: &StorageLocation, unused: BTreeSet<ShortName>) -> io::Result<()> {
         let Ok(Some(_)) = self.deps.storage.space(location).await else {
             return Ok(());
         };
@@ -90,7 +90,7 @@ impl ImageManager {
         let cancel = CancellationToken::new();
         let _ends = cancel.clone().drop_guard();
         let directory = location.directory.clone();
-        let cleans = tokio::task::spawn_blocking(move || clean(&directory, &unused, &cancel));
+        let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &cancel));
         tokio::select! {
             _ = self.deps.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
             cleaned = cleans => cleaned?,
@@ -99,7 +99,7 @@ impl ImageManager {
 }
 
 /// Accesses a pool, so it may hang with its storage.
-fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationToken) -> io::Result<()> {
+fn clean_pool(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationToken) -> io::Result<()> {
     remove_leftovers(directory)?;
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in std::fs::read_dir(directory)? {
@@ -109,8 +109,8 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationTo
             continue;
         }
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        if age().is_some_and(|age| age > PARTIAL_RETENTION) {
-            layers::remove(&entry.path())?;
+        if age().is_some_and(|age| age > PARTIAL_FILE_RETENTION) {
+            layers::remove_if_exists(&entry.path())?;
         }
     }
     let name_of = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -137,7 +137,7 @@ fn clean(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationTo
             break;
         }
         // Another host that shares the pool may have removed it already.
-        failpoint::CLEAN.around_blocking(|| layers::remove(image))?;
+        failpoint::CLEAN.wrap_blocking(|| layers::remove_if_exists(image))?;
         tracing::info!(file = %image.display(), "removed the file of a deleted image");
     }
     Ok(())
@@ -173,11 +173,11 @@ mod tests {
         late.cancel();
         let is_there = |name: &str| path(name).exists();
         for (cancel, left) in [(late, [true; 3]), (CancellationToken::new(), [true, false, true])] {
-            clean(pool.path(), &unused, &cancel).unwrap();
+            clean_pool(pool.path(), &unused, &cancel).unwrap();
             assert_eq!(["image-a", "image-b", "image-c"].map(is_there), left);
         }
         std::fs::remove_file(path("web-root.7f3c")).unwrap();
-        clean(pool.path(), &unused, &CancellationToken::new()).unwrap();
+        clean_pool(pool.path(), &unused, &CancellationToken::new()).unwrap();
         assert!(!is_there("image-a"));
     }
 }

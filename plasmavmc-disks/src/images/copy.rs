@@ -35,7 +35,7 @@ const QUEUE_CAPACITY: usize = 8;
 /// Why a VM has to wait for an image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageCopyError {
-    #[error("copying {image} from host {host}: {}", percent(*.progress))]
+    #[error("copying {image} from host {host}: {}", format_percent(*.progress))]
     InProgress {
         image: String,
         host: String,
@@ -44,7 +44,7 @@ pub enum ImageCopyError {
     #[error(
         "image {image} is being created from a disk of this VM, which will start afterwards: {}. \
          Cancel operation {job} to start the VM now",
-        percent(*.progress)
+        format_percent(*.progress)
     )]
     CreatingImage {
         image: ImageName,
@@ -59,7 +59,7 @@ pub enum ImageCopyError {
     Busy(&'static str),
 }
 
-fn percent(progress: Progress) -> String {
+fn format_percent(progress: Progress) -> String {
     match progress.total_bytes {
         0 => "starting".to_owned(),
         total => format!("{} %", progress.done_bytes.saturating_mul(100) / total),
@@ -80,7 +80,7 @@ pub(super) struct ImageTransferState {
 impl ImageManager {
     /// Ensures that the file of an image is in a pool, copying it from another host if needed. The caller may drop this
     /// future and call again; the copy continues.
-    pub async fn ensure(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
+    pub async fn ensure_in_pool(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
         let Some(directory) = self.deps.pools.directory(pool) else {
             // The caller reports this with the field's name.
             return Ok(());
@@ -89,7 +89,7 @@ impl ImageManager {
         if tokio::fs::try_exists(&path).await.unwrap_or(true) {
             return Ok(());
         }
-        let mut state = self.join_or_start(pool, volume, &path);
+        let mut state = self.join_or_start_copy(pool, volume, &path);
         // If it takes longer, the state says how far it is.
         let _ = timeout(INITIAL_WAIT, state.wait_for(|state| state.outcome.is_some())).await;
         let ImageTransferState {
@@ -106,7 +106,12 @@ impl ImageManager {
     }
 
     /// The copy to this path, started if it does not run.
-    fn join_or_start(&self, pool: &PoolName, volume: &ShortName, path: &Path) -> watch::Receiver<ImageTransferState> {
+    fn join_or_start_copy(
+        &self,
+        pool: &PoolName,
+        volume: &ShortName,
+        path: &Path,
+    ) -> watch::Receiver<ImageTransferState> {
         let mut copies = self.transfers.lock();
         if let Some(running) = copies.get(path) {
             return running.clone();
@@ -117,7 +122,7 @@ impl ImageManager {
         self.tasks.spawn(task::boxed(async move {
             let outcome = tokio::select! {
                 () = images.deps.stop.cancelled() => Err("the server is shutting down".to_owned()),
-                copied = images.copy(&pool, &volume, &path, &sender) => copied,
+                copied = images.copy_into_pool(&pool, &volume, &path, &sender) => copied,
             };
             images.transfers.lock().remove(&path);
             sender.send_modify(|state| state.outcome = Some(outcome));
@@ -128,13 +133,13 @@ impl ImageManager {
     fn display_name(&self, volume: &ShortName) -> String {
         let name = self.deps.cache.read(|view| {
             let mut images = view.images.values();
-            let image = images.find(|image| image.value.digest.volume() == *volume)?;
+            let image = images.find(|image| image.value.digest.volume_name() == *volume)?;
             Some(image.value.name.clone())
         });
         name.map_or_else(|| format!("the image in file {volume}"), |name| format!("image {name}"))
     }
 
-    async fn copy(
+    async fn copy_into_pool(
         &self,
         pool: &PoolName,
         volume: &ShortName,
@@ -143,13 +148,13 @@ impl ImageManager {
     ) -> Result<(), String> {
         let (_, available_bytes) = self.available_space(pool).await.map_err(|error| error_chain(&error))?;
         let mut hosts: Vec<(HostId, String, Address)> = self.deps.cache.read(|view| {
-            let hosts = peers::hosts(view);
+            let hosts = peers::vm_host_addresses(view);
             let hosts = hosts.map(|(id, name, address)| (id, name.to_string(), address.clone()));
             hosts.collect()
         });
         // Another pool of this host may have it.
         hosts.sort_by_key(|(id, ..)| *id != self.deps.host);
-        let partial = path.with_file_name(self.partial_name(volume.as_str()));
+        let partial = path.with_file_name(self.partial_file_name(volume.as_str()));
         let mut problems = Vec::new();
         for (_, host, address) in hosts {
             state.send_modify(|state| {
@@ -157,9 +162,9 @@ impl ImageManager {
                 state.progress = Progress::default();
             });
             let copied = async {
-                let chunks = self.fetch(&address, volume).await?;
-                write(chunks, volume, &partial, available_bytes, state).await?;
-                let named = failpoint::COPY.around(tokio::fs::rename(&partial, path)).await;
+                let chunks = self.fetch_from_peer(&address, volume).await?;
+                receive_image(chunks, volume, &partial, available_bytes, state).await?;
+                let named = failpoint::COPY.wrap(tokio::fs::rename(&partial, path)).await;
                 named.map_err(|error| write_error(path, error))
             };
             match copied.await {
@@ -173,9 +178,14 @@ impl ImageManager {
     }
 
     /// Sends the file of an image to another host.
-    pub async fn send(&self, volume: &str) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
+    pub async fn send_to_peer(
+        &self,
+        volume: &str,
+    ) -> Result<mpsc::Receiver<Result<FetchImageResponse, Status>>, Status> {
         let opened = match ShortName::new(volume) {
-            Ok(volume) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) => self.open(&volume).await,
+            Ok(volume) if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) => {
+                self.open_image_file(&volume).await
+            }
             _ => None,
         };
         let (mut file, file_bytes) = opened.ok_or_else(|| Status::not_found("image not found"))?;
@@ -202,7 +212,11 @@ impl ImageManager {
     }
 
     /// Asks another host for the file of an image.
-    async fn fetch(&self, address: &Address, volume: &ShortName) -> Result<Streaming<FetchImageResponse>, String> {
+    async fn fetch_from_peer(
+        &self,
+        address: &Address,
+        volume: &ShortName,
+    ) -> Result<Streaming<FetchImageResponse>, String> {
         let request = FetchImageRequest {
             volume: volume.to_string(),
         };
@@ -213,7 +227,7 @@ impl ImageManager {
     }
 
     /// The file of an image in one of this host's pools, with its size.
-    async fn open(&self, volume: &ShortName) -> Option<(File, u64)> {
+    async fn open_image_file(&self, volume: &ShortName) -> Option<(File, u64)> {
         for (_, location) in self.deps.pools.locations() {
             if self.deps.storage.space(&location).await.is_err() {
                 continue;
@@ -233,7 +247,7 @@ impl ImageManager {
 }
 
 /// Writes what another host sends, and checks that it is the image.
-async fn write(
+async fn receive_image(
     mut chunks: Streaming<FetchImageResponse>,
     volume: &ShortName,
     partial: &Path,
@@ -265,7 +279,7 @@ async fn write(
     // Without `flush`, an error of the last write would get lost.
     file.flush().await.map_err(failed)?;
     file.sync_all().await.map_err(failed)?;
-    match ImageDigest::new(*hash.finalize().as_bytes()).volume() == *volume {
+    match ImageDigest::new(*hash.finalize().as_bytes()).volume_name() == *volume {
         true => write_protect(partial).await.map_err(failed),
         false => Err("the received image is corrupt".to_owned()),
     }

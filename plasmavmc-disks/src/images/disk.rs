@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use plasmavmc_core::images::SourceDisk;
-use plasmavmc_core::snapshots::image_job_of;
+use plasmavmc_core::snapshots::active_image_job;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_storage::import::{TargetPool, flatten};
@@ -20,7 +20,7 @@ impl ImageManager {
             if let Some(why) = plasmavmc_core::snapshots::start_blocker(view, vm) {
                 return Err(ImageCopyError::Busy(why));
             }
-            let read = image_job_of(view, vm).and_then(|job| Some((job, job.task.image()?)));
+            let read = active_image_job(view, vm).and_then(|job| Some((job, job.task.image()?)));
             let Some((job, image)) = read else {
                 return Ok(());
             };
@@ -38,7 +38,7 @@ impl ImageManager {
         pull: &ImagePull,
         original: &SourceDisk,
     ) -> Result<String, PullError> {
-        running.reporter.step("reading the disk", 0);
+        running.reporter.begin_step("reading the disk", 0);
         let (directory, _) = self.available_space(&pull.pool).await?;
         let (pools, disk) = (Arc::clone(&self.deps.pools), original.clone());
         let places =
@@ -49,7 +49,7 @@ impl ImageManager {
         };
         let field = format!("disk {}", original.disk.name);
         let qemu_img = QemuImg::find(Some(&self.deps.qemu_img)).await?;
-        let content = qemu_img.content(&field, &original.disk, &placed).await?;
+        let content = qemu_img.disk_content(&field, &original.disk, &placed).await?;
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,

@@ -94,7 +94,7 @@ impl ImageManager {
     }
 
     /// The name of a file under construction in a pool. Two hosts that share a pool have different ones.
-    fn partial_name(&self, name: &str) -> String {
+    fn partial_file_name(&self, name: &str) -> String {
         format!("{PARTIAL_PREFIX}{name}-{}", self.deps.host)
     }
 }

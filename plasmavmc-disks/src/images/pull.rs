@@ -11,7 +11,7 @@ use plasmavmc_api::ApiError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::volumes::{announce_image, drop_image};
+use plasmavmc_core::vms::volumes::{drop_image, record_pending_image};
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::fetch;
 use plasmavmc_storage::fetch::{Checksum, FetchError};
@@ -52,7 +52,11 @@ pub struct ImagePull {
 
 impl ImagePull {
     pub fn task(&self) -> Task {
-        let (image, source, pool) = (self.image.clone(), self.source.text().to_owned(), self.pool.clone());
+        let (image, source, pool) = (
+            self.image.clone(),
+            self.source.description().to_owned(),
+            self.pool.clone(),
+        );
         match &self.source {
             PullSource::Disk { original, .. } => Task::CreateImage {
                 image,
@@ -81,7 +85,7 @@ impl ImagePull {
             digest: imported.digest,
             size_mb: imported.size_mb,
             file_bytes: imported.file_bytes,
-            source: self.source.text().to_owned(),
+            source: self.source.description().to_owned(),
             published,
             user: self.user.clone(),
             created_at_ms: wall_ms(),
@@ -115,7 +119,7 @@ pub struct Download {
 }
 
 impl PullSource {
-    fn text(&self) -> &str {
+    fn description(&self) -> &str {
         match self {
             Self::Url(download) => &download.url,
             Self::Uploaded { from, .. } | Self::Disk { from, .. } => from,
@@ -225,7 +229,7 @@ impl ImageUpload {
         let before = self.bytes;
         self.bytes += data.len() as u64;
         if self.bytes > self.announced_bytes {
-            return Err(self.wrong_size());
+            return Err(self.size_mismatch_error());
         }
         // Guests and other uploads take space meanwhile.
         if (before == 0 || before / SPACE_CHECK_BYTES != self.bytes / SPACE_CHECK_BYTES)
@@ -246,7 +250,7 @@ impl ImageUpload {
         let flushed = self.file.flush().await;
         flushed.map_err(|source| file_error(&self.received.0, source))?;
         if self.bytes != self.announced_bytes {
-            return Err(self.wrong_size());
+            return Err(self.size_mismatch_error());
         }
         let found = Checksum::from_hash(&self.hash.finalize());
         match self.sha256.filter(|expected| *expected != found) {
@@ -255,7 +259,7 @@ impl ImageUpload {
         }
     }
 
-    fn wrong_size(&self) -> PullError {
+    fn size_mismatch_error(&self) -> PullError {
         let (expected, found) = (self.announced_bytes, self.bytes);
         PullError::Size { expected, found }
     }
@@ -275,7 +279,7 @@ impl ImageManager {
         sha256: Option<Checksum>,
     ) -> Result<ImageUpload, PullError> {
         let (directory, available_bytes) = self.available_space(pool).await?;
-        let path = directory.join(self.partial_name(&format!("upload-{}", Uuid::new_v4())));
+        let path = directory.join(self.partial_file_name(&format!("upload-{}", Uuid::new_v4())));
         if announced_bytes > available_bytes {
             let found = std::io::Error::from(std::io::ErrorKind::StorageFull);
             return Err(file_error(&path, found));
@@ -296,7 +300,7 @@ impl ImageManager {
     }
 
     /// Runs the stored operation of a pull.
-    pub async fn run(self, running: RunningOperation, pull: ImagePull) {
+    pub async fn run_pull(self, running: RunningOperation, pull: ImagePull) {
         let work = self.pull(&running, &pull).map_err(|error| error.to_operation_error());
         // The record of the operation has the outcome.
         let _ = running.run(work).await;
@@ -308,7 +312,7 @@ impl ImageManager {
             PullSource::Disk { original, .. } => return self.create_from_disk(running, pull, original).await,
             PullSource::Url(request) => self.download_to_pool(pull, request.clone(), &running.reporter).await?,
         };
-        running.reporter.step("verifying and converting", 0);
+        running.reporter.begin_step("verifying and converting", 0);
         let naming = self.publish_lock.lock().await;
         let (directory, _) = self.available_space(&pull.pool).await?;
         let pool = TargetPool {
@@ -334,12 +338,12 @@ impl ImageManager {
         let digest = converted.digest();
         let announce = |view: &ClusterView| {
             pull.check_may_replace(view, digest)?;
-            Ok(announce_image(view, digest, running.id, wall_ms()))
+            Ok(record_pending_image(view, digest, running.id, wall_ms()))
         };
         running.commit::<PullError>(announce).await?;
-        let image = pull.image(failpoint::IMPORT.around(converted.publish()).await?, published);
+        let image = pull.image(failpoint::IMPORT.wrap(converted.publish()).await?, published);
         running
-            .complete(format!("image {} is ready", image.name), |view| {
+            .commit_and_finish(format!("image {} is ready", image.name), |view| {
                 put_image(view, Transaction::new(), pull, &image)
             })
             .await
@@ -352,10 +356,10 @@ impl ImageManager {
         request: Download,
         report: &ProgressReporter,
     ) -> Result<(PathBuf, String), PullError> {
-        report.step("downloading", 0);
+        report.begin_step("downloading", 0);
         let lock = DownloadLock::acquire(self, &pull.image).await;
         let (directory, available_bytes) = self.available_space(&pull.pool).await?;
-        let path = directory.join(self.partial_name(pull.image.as_str()));
+        let path = directory.join(self.partial_file_name(pull.image.as_str()));
         // An earlier download may have left a partial file, whose space is already allocated.
         let part = tokio::fs::metadata(&path).await;
         let max_bytes = available_bytes + part.map_or(0, |part| part.len());
@@ -363,7 +367,7 @@ impl ImageManager {
             downloaded = download(request, path.clone(), max_bytes, report.clone(), lock) => {
                 Ok((path, downloaded?))
             }
-            full = self.wait_until_full(&pull.pool) => {
+            full = self.wait_until_pool_full(&pull.pool) => {
                 // If this fails, the cleaner removes it later.
                 let _ = tokio::fs::remove_file(&path).await;
                 Err(full)
@@ -372,7 +376,7 @@ impl ImageManager {
     }
 
     /// Returns when the pool has only the space left that is reserved for guests.
-    async fn wait_until_full(&self, pool: &PoolName) -> PullError {
+    async fn wait_until_pool_full(&self, pool: &PoolName) -> PullError {
         loop {
             sleep(SPACE_CHECK_INTERVAL).await;
             if let Ok((pool, 0)) = self.available_space(pool).await {
@@ -407,7 +411,7 @@ fn put_image(
     pull.check_may_replace(view, image.digest)?;
     let existing = view.images.get(&image.name);
     let mut write = write
-        .expect_seen(Key::Image(image.name.clone()), existing)
+        .expect_unchanged(Key::Image(image.name.clone()), existing)
         .put(image.clone());
     if let Some(dropped) = view.dropped_images.get(&image.digest) {
         let key = Key::DroppedImage(image.digest);

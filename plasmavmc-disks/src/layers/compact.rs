@@ -22,12 +22,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
 
-use super::seal::seal_one;
+use super::seal::seal_chain;
 use super::stage::needed_tags;
 use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks};
 use crate::locks::VmDiskLock;
 
-const TICK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the layers of a VM are looked at if nothing has changed in the store.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ impl DiskManager {
     }
 
     async fn recovery_loop(&self) {
-        let (mut ticks, mut swept) = (interval(TICK), None::<Instant>);
+        let (mut ticks, mut swept) = (interval(POLL_INTERVAL), None::<Instant>);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // One VM whose agent or pool hangs must not hold up the others.
         let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
@@ -69,7 +69,7 @@ impl DiskManager {
             });
             for vm in left {
                 if !self.context.vm_locks.is_locked(vm) && busy.insert(Some(vm)) {
-                    tasks.spawn(task::boxed(self.clone().finish_interrupted(vm)));
+                    tasks.spawn(task::boxed(self.clone().finish_interrupted_work(vm)));
                 }
             }
             let kept = self.with_view(needed_tags);
@@ -88,7 +88,7 @@ impl DiskManager {
         }
     }
 
-    async fn finish_interrupted(self, vm: VmId) -> Option<VmId> {
+    async fn finish_interrupted_work(self, vm: VmId) -> Option<VmId> {
         if let (Some(machine), Some(_lock)) = (self.machine(vm), self.context.vm_locks.try_lock(vm)) {
             machine.unquiesce().await;
         }
@@ -102,7 +102,7 @@ impl DiskManager {
 
     /// One VM at a time, because a merge saturates the storage.
     async fn compaction_loop(&self) {
-        let mut ticks = interval(TICK);
+        let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
         loop {
@@ -110,7 +110,7 @@ impl DiskManager {
             let vms: BTreeMap<VmId, CompactionInputs> = self.with_view(|view| {
                 let layered = view.vms.iter().filter(|(_, vm)| vm.restore_points.is_some());
                 layered
-                    .filter_map(|(vm, _)| Some((*vm, (self.role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
+                    .filter_map(|(vm, _)| Some((*vm, (self.disk_role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
                     .collect()
             });
             checked.retain(|vm, (inputs, next)| vms.get(vm) == Some(inputs) && *next > Instant::now());
@@ -123,7 +123,7 @@ impl DiskManager {
                     Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, None),
                     Err(error) => (CHECK_INTERVAL, Some(error_chain(error))),
                 };
-                if let Err(error) = self.report(vm, problem).await {
+                if let Err(error) = self.report_snapshots(vm, problem).await {
                     tracing::debug!(%vm, error = %error_chain(&error), "layer status report postponed");
                     pause = RETRY_AFTER;
                 }
@@ -133,30 +133,33 @@ impl DiskManager {
     }
 
     /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
-    async fn report(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
+    async fn report_snapshots(&self, vm: VmId, merge_problem: Option<String>) -> Result<(), DisksError> {
         let looked_for = self.with_view(|view| snapshots::restore_points(view, vm).snapshots);
         let found = if looked_for.is_empty() {
             Vec::new()
         } else {
-            self.snapshots(vm).await?
+            self.local_snapshot_names(vm).await?
         };
         let has = |snapshot: &Snapshot| (snapshot.job, found.iter().any(|name| name == snapshot.name.as_str()));
         let has: BTreeMap<OperationId, bool> = looked_for.iter().map(has).collect();
-        let report = |view: &ClusterView| snapshots::report(view, vm, self.host, &has, merge_problem.as_deref());
+        let report =
+            |view: &ClusterView| snapshots::record_host_report(view, vm, self.host, &has, merge_problem.as_deref());
         match self.with_view(report) {
-            Some(_) => self.change(|view| Ok(report(view))).await,
+            Some(_) => self.commit_change(|view| Ok(report(view))).await,
             None => Ok(()),
         }
     }
 
     /// `None`: the layers are not this host's to change now.
-    fn role(&self, view: &ClusterView, vm: VmId) -> Option<DiskRole> {
+    fn disk_role(&self, view: &ClusterView, vm: VmId) -> Option<DiskRole> {
         let is_replica =
             |replica_set: ReplicaSet<'_>| replica_set.primary() != self.host && replica_set.is_in_sync(self.host);
         let role = match self.local_disks(view, vm) {
             Ok(vm_disks) if vm_disks.is_off() => DiskRole::Stopped,
             Ok(_) => DiskRole::Running,
-            Err(_) if view.vms.get(&vm)?.migration.is_none() && ReplicaSet::of(view, vm).is_some_and(is_replica) => {
+            Err(_)
+                if view.vms.get(&vm)?.migration.is_none() && ReplicaSet::for_vm(view, vm).is_some_and(is_replica) =>
+            {
                 DiskRole::Replica
             }
             Err(_) => return None,
@@ -172,9 +175,9 @@ impl DiskManager {
         let Some(lock) = self.context.vm_locks.try_lock(vm) else {
             return Ok(false);
         };
-        self.catch_up().await?;
+        self.sync_cache().await?;
         let spec = self.spec(vm)?;
-        let paths = self.paths(vm, &spec).await?;
+        let paths = self.vm_paths(vm, &spec).await?;
         let machine = match role {
             DiskRole::Running => Some(self.steady_machine(vm).ok_or(DisksError::VmInTransition)?),
             DiskRole::Stopped | DiskRole::Replica => None,
@@ -196,7 +199,7 @@ impl DiskManager {
                 return Ok(false);
             }
             let is_done = if let Some(machine) = &work.machine {
-                let ((qmp, _devices), disk) = (machine.monitor().await?, disk.clone());
+                let ((qmp, _devices), disk) = (machine.borrow_monitor().await?, disk.clone());
                 work.compact_chain(&LayerChain { qmp, disk, volume }).await?
             } else if let Some(chain) = self.replica_chain(vm, &spec, &paths, disk).await? {
                 work.compact_chain(&chain).await?
@@ -214,7 +217,7 @@ impl DiskManager {
     /// seal or merge begins afterwards, because the migration is stored.
     pub async fn before_migration(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        self.catch_up().await?;
+        self.sync_cache().await?;
         let Some(machine) = self.machine(vm) else {
             return Ok(());
         };
@@ -229,10 +232,11 @@ impl DiskManager {
     /// Cleans up layer changes that an earlier server process left unfinished. The caller holds the VM's lock.
     pub(super) async fn recover_chains(&self, machine: &Machine) -> Result<(), DisksError> {
         let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
-        let paths = self.paths(machine.key().vm, &spec).await?;
+        let paths = self.vm_paths(machine.key().vm, &spec).await?;
         for disk in layered_disks(&spec) {
             if paths.layers(disk).await?.len() > 1 {
-                let ((qmp, _devices), volume, disk) = (machine.monitor().await?, paths.volume(disk)?, disk.clone());
+                let ((qmp, _devices), volume, disk) =
+                    (machine.borrow_monitor().await?, paths.volume(disk)?, disk.clone());
                 LayerChain { qmp, disk, volume }.recover().await?;
             }
         }
@@ -261,7 +265,7 @@ impl ChainCompactor<'_> {
             let state = machine.state().borrow().clone();
             state.action.is_some() || state.frozen
         };
-        let has_role = self.disks.with_view(|view| self.disks.role(view, self.vm)) == Some(self.role);
+        let has_role = self.disks.with_view(|view| self.disks.disk_role(view, self.vm)) == Some(self.role);
         self.lock.has_waiters() || !has_role || self.machine.as_ref().is_some_and(is_busy)
     }
 
@@ -294,7 +298,7 @@ impl ChainCompactor<'_> {
         let fits = |bytes: u64| bytes + bytes / 4 <= free_bytes;
         let mut needed_bytes = layers.get(upper).map_or(0, |upper| upper.used_bytes);
         if let Some([upper, lower]) = files.get(upper..upper + 2).filter(|_| !fits(needed_bytes)) {
-            let programs = self.disks.programs();
+            let programs = self.disks.disk_tools();
             needed_bytes = programs.merge_growth_bytes(disk, &self.paths.0, [upper, lower]).await?;
         }
         if fits(needed_bytes) {
@@ -307,7 +311,7 @@ impl ChainCompactor<'_> {
 
     async fn compact_chain(&self, chain: &LayerChain) -> Result<bool, DisksError> {
         let volume = chain.volume.clone();
-        let sealed = blocking_io(move || layers::list(&volume, layers::LAYER)).await?;
+        let sealed = blocking_io(move || layers::list_sibling_files(&volume, layers::LAYER_INFIX)).await?;
         // Also true of a QEMU of an older version, which could not settle.
         if sealed.is_empty() {
             return Ok(true);
@@ -319,7 +323,7 @@ impl ChainCompactor<'_> {
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
                     let tag = snapshots::tag(OperationId::from_uuid(Uuid::new_v4()));
-                    seal_one(chain, &self.disks.context.qemu_img, &tag).await?;
+                    seal_chain(chain, &self.disks.context.qemu_img, &tag).await?;
                 }
                 Some(CompactionStep::Seal) | None => return Ok(true),
             }
@@ -335,7 +339,12 @@ impl ChainCompactor<'_> {
             blocking_io(move || layers::remove_unused(&volume)).await?;
             return Ok(true);
         }
-        let served = self.disks.context.daemon().serve(disk, &self.paths.0, false).await?;
+        let served = self
+            .disks
+            .context
+            .storage_daemon()
+            .export_locally(disk, &self.paths.0, false)
+            .await?;
         let shortened = async {
             let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
             self.compact_chain(&LayerChain { qmp, disk, volume }).await

@@ -18,7 +18,7 @@ mod stage;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::snapshots::{restore_points, tags_of};
+use plasmavmc_core::snapshots::{restore_points, snapshot_tags};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
@@ -43,7 +43,7 @@ use plasmavmc_types::{Disk, HostId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
-pub use stage::{Staging, UEFI_VARS};
+pub use stage::{StagedDisks, UEFI_VARS};
 
 use crate::context::{DiskContext, Machines, StorageError};
 use plasmavmc_store::Transaction;
@@ -112,7 +112,7 @@ struct VmPaths(VmResources);
 
 impl VmPaths {
     fn volume(&self, disk: &Disk) -> Result<PathBuf, PreflightError> {
-        Ok(self.0.resolve("disk", &disk.location)?.0.to_owned())
+        Ok(self.0.resolve_image("disk", &disk.location)?.0.to_owned())
     }
 
     async fn layers(&self, disk: &Disk) -> Result<Vec<VolumeLayer>, DisksError> {
@@ -122,7 +122,7 @@ impl VmPaths {
 }
 
 fn layer_tag(layer: &VolumeLayer) -> &str {
-    layers::parse_tag(&layer.path, layers::LAYER).unwrap_or_default()
+    layers::parse_tag(&layer.path, layers::LAYER_INFIX).unwrap_or_default()
 }
 
 /// The disks that a VM writes, and that are volumes.
@@ -130,7 +130,7 @@ fn own_disks(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
     spec.disks.iter().filter(|disk| disk.own_volume().is_some())
 }
 
-fn is_part_of(disk: &Disk, snapshot: &Snapshot) -> bool {
+fn is_in_snapshot(disk: &Disk, snapshot: &Snapshot) -> bool {
     disk.own_volume()
         .is_some_and(|volume| snapshot.volumes.contains(&volume))
 }
@@ -150,7 +150,7 @@ impl DiskManager {
     }
 
     /// Fails unless the pools of the VM are mounted and answer.
-    async fn paths(&self, vm: VmId, spec: &VmSpec) -> Result<VmPaths, DisksError> {
+    async fn vm_paths(&self, vm: VmId, spec: &VmSpec) -> Result<VmPaths, DisksError> {
         self.context.check_responsive(spec).await?;
         let placed = self.context.resolve_paths(vm, spec, &spec.own_volumes()).await?;
         Ok(VmPaths(placed))
@@ -164,15 +164,15 @@ impl DiskManager {
         self.machines.lock().keys().copied().collect()
     }
 
-    fn programs(&self) -> DiskTools {
+    fn disk_tools(&self) -> DiskTools {
         DiskTools {
             qemu_img: self.context.qemu_img.clone(),
-            daemon: self.context.daemon(),
+            daemon: self.context.storage_daemon(),
         }
     }
 
     /// Changes whenever a guest on this host uses its disks.
-    pub fn guests_storage_bytes(&self) -> u64 {
+    pub fn guest_io_bytes(&self) -> u64 {
         let pid = |vm| Some(self.machine(vm)?.state().borrow().pid);
         let pids = self.running_vms().into_iter().filter_map(pid);
         let counters = pids.filter_map(ProcessCounters::read);
@@ -180,16 +180,16 @@ impl DiskManager {
     }
 
     /// The part of the time in which a backup may read while guests use their disks.
-    pub fn backup_percent(&self) -> Option<NonZeroU32> {
+    pub fn backup_duty_percent(&self) -> Option<NonZeroU32> {
         self.context.backup_percent
     }
 
-    async fn catch_up(&self) -> Result<(), DisksError> {
+    async fn sync_cache(&self) -> Result<(), DisksError> {
         Ok(self.store.catch_up().await?)
     }
 
     /// Commits the transaction that `decide` returns for the current view, if any.
-    async fn change(
+    async fn commit_change(
         &self,
         decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError> + Sync,
     ) -> Result<(), DisksError> {
@@ -197,11 +197,11 @@ impl DiskManager {
     }
 
     /// The names of the snapshots of a VM that this host has.
-    pub async fn snapshots(&self, vm: VmId) -> Result<Vec<String>, DisksError> {
-        self.catch_up().await?;
+    pub async fn local_snapshot_names(&self, vm: VmId) -> Result<Vec<String>, DisksError> {
+        self.sync_cache().await?;
         let (spec, points) = self.with_view(|view| (vm_spec(view, vm), restore_points(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
-        let paths = self.paths(vm, &spec).await?;
+        let paths = self.vm_paths(vm, &spec).await?;
         for disk in own_disks(&spec) {
             // A merge may rename a layer at this moment.
             let layers = match paths.layers(disk).await {
@@ -209,14 +209,14 @@ impl DiskManager {
                 Err(_) => paths.layers(disk).await.unwrap_or_default(),
             };
             let tags: BTreeSet<&str> = layers.iter().map(layer_tag).collect();
-            let has_layer = |snapshot: &Snapshot| tags_of(snapshot).iter().any(|tag| tags.contains(tag.as_str()));
-            snapshots.retain(|snapshot| !is_part_of(disk, snapshot) || has_layer(snapshot));
+            let has_layer = |snapshot: &Snapshot| snapshot_tags(snapshot).iter().any(|tag| tags.contains(tag.as_str()));
+            snapshots.retain(|snapshot| !is_in_snapshot(disk, snapshot) || has_layer(snapshot));
         }
         let mut names: Vec<String> = snapshots.iter().map(|snapshot| snapshot.name.to_string()).collect();
         if let Some(replaced) = points.replaced
             && !self.replaced_dirs(vm, &spec, replaced.job).await?.is_empty()
         {
-            names.push(plasmavmc_types::ReplacedDisks::NAME.to_owned());
+            names.push(plasmavmc_types::ReplacedDisks::SNAPSHOT_NAME.to_owned());
         }
         Ok(names)
     }

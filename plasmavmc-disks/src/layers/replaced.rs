@@ -13,17 +13,17 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use plasmavmc_kvm::images::layers;
-use plasmavmc_kvm::images::layers::{LAYER, NEXT};
+use plasmavmc_kvm::images::layers::{LAYER_INFIX, NEXT_INFIX};
 use plasmavmc_types::VmId;
 
-pub const REPLACED: &str = ".replaced-";
+pub const REPLACED_DIR_INFIX: &str = ".replaced-";
 
 pub fn directory(pool: &Path, vm: VmId, tag: &str) -> PathBuf {
-    pool.join(format!(".{vm}{REPLACED}{tag}"))
+    pool.join(format!(".{vm}{REPLACED_DIR_INFIX}{tag}"))
 }
 
 /// Renames a staged file into place, and preserves the file that it replaces in the directory `kept`.
-pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
+pub fn replace_keeping_old(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
     if name.try_exists()? {
         DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
         let link = kept.join(name.file_name().unwrap_or_default());
@@ -39,11 +39,11 @@ pub fn replace(next: &Path, name: &Path, kept: &Path) -> io::Result<()> {
 }
 
 /// Stages the files in `kept` for the job with this tag.
-pub fn stage(kept: &Path, tag: &str) -> io::Result<()> {
+pub fn stage_kept_files(kept: &Path, tag: &str) -> io::Result<()> {
     for entry in fs::read_dir(kept)? {
         let entry = entry?;
-        if layers::parse_tag(&entry.path(), LAYER).is_none() {
-            let next = layers::sibling_path(&kept.with_file_name(entry.file_name()), NEXT, tag);
+        if layers::parse_tag(&entry.path(), LAYER_INFIX).is_none() {
+            let next = layers::sibling_path(&kept.with_file_name(entry.file_name()), NEXT_INFIX, tag);
             link_with_layers(&entry.path(), &next)?;
         }
     }
@@ -53,10 +53,11 @@ pub fn stage(kept: &Path, tag: &str) -> io::Result<()> {
 fn link_with_layers(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
         DirBuilder::new().recursive(true).mode(0o700).create(to)?;
-        fs::read_dir(from)?
-            .try_for_each(|entry| entry.and_then(|entry| layers::link(&entry.path(), &to.join(entry.file_name()))))?;
+        fs::read_dir(from)?.try_for_each(|entry| {
+            entry.and_then(|entry| layers::hard_link_if_absent(&entry.path(), &to.join(entry.file_name())))
+        })?;
         return fs::File::open(to)?.sync_all();
     }
     layers::link_layers(from, to)?;
-    layers::link(from, to)
+    layers::hard_link_if_absent(from, to)
 }

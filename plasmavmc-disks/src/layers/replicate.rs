@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_kvm::argv::VmResources;
-use plasmavmc_kvm::images::layers::{LAYER, OVERLAY};
-use plasmavmc_kvm::images::{QemuImg, backing_name, display_size, layers};
+use plasmavmc_kvm::images::layers::{LAYER_INFIX, OVERLAY_INFIX};
+use plasmavmc_kvm::images::{QemuImg, backing_name, layers, size_for_display};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::{LayerPiece, LayersRequest};
 use plasmavmc_store::chain::error_chain;
@@ -26,7 +26,7 @@ use super::{DiskManager, DisksError, layer_tag, own_disks};
 
 const CHUNK_BYTES: u64 = 512 * 1024;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
-const INTERRUPTED: &str =
+const INTERRUPTED_MESSAGE: &str =
     "the source host needs the disks for another operation, or the destination host stopped reading";
 
 type LayerSender = mpsc::Sender<Result<LayerPiece, Status>>;
@@ -46,7 +46,7 @@ impl DiskManager {
         // So that no layer is merged meanwhile.
         let lock = self.context.vm_locks.lock(vm).await;
         let spec = self.spec(vm)?;
-        let paths = self.paths(vm, &spec).await?;
+        let paths = self.vm_paths(vm, &spec).await?;
         if let Some(machine) = self.machine(vm) {
             self.recover_chains(&machine).await?;
         }
@@ -63,7 +63,7 @@ impl DiskManager {
                     let send = pieces.send(Ok(LayerPiece { disk, tag, data }));
                     let is_sent = matches!(timeout(CHUNK_TIMEOUT, send).await, Ok(Ok(())));
                     if !is_sent || lock.has_waiters() {
-                        return Err(DisksError::Peer(INTERRUPTED.to_owned()));
+                        return Err(DisksError::Peer(INTERRUPTED_MESSAGE.to_owned()));
                     }
                 }
             }
@@ -73,7 +73,7 @@ impl DiskManager {
 }
 
 /// Copies the primary's layers, and makes them the backing chain of a replica's new, empty files.
-pub async fn fetch(
+pub async fn fetch_layers(
     (tls, primary): (&Arc<ClientConfig>, &Address),
     qemu_img: &QemuImg,
     (vm, disks): (VmId, &[Disk]),
@@ -92,12 +92,12 @@ pub async fn fetch(
     while !piece.disk.is_empty() {
         let disk = disks.iter().find(|disk| disk.name.as_str() == piece.disk);
         let disk = disk.ok_or_else(|| DisksError::NoDisk(piece.disk.clone()))?;
-        let (volume, _) = placed.resolve("disk", &disk.location)?;
+        let (volume, _) = placed.resolve_image("disk", &disk.location)?;
         let mut tags = Vec::new();
         while piece.disk == disk.name.as_str() {
             let tag = Some(piece.tag.clone()).filter(|tag| layers::is_tag(tag));
             let tag = tag.ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
-            let path = layers::sibling_path(volume, LAYER, &tag);
+            let path = layers::sibling_path(volume, LAYER_INFIX, &tag);
             let mut file = File::options()
                 .write(true)
                 .create_new(true)
@@ -122,16 +122,25 @@ async fn attach_backing_chain(qemu_img: &QemuImg, volume: &Path, tags: &[String]
     let (Some(oldest), Some(newest)) = (tags.first(), tags.last()) else {
         return Ok(());
     };
-    let (oldest, empty) = (layers::sibling_path(volume, LAYER, oldest), volume.to_owned());
-    let inspect = move || Ok((backing_name(&oldest)? == backing_name(&empty)?, display_size(&empty)?));
+    let (oldest, empty) = (layers::sibling_path(volume, LAYER_INFIX, oldest), volume.to_owned());
+    let inspect = move || {
+        Ok((
+            backing_name(&oldest)? == backing_name(&empty)?,
+            size_for_display(&empty)?,
+        ))
+    };
     let (has_same_image, size_bytes) = blocking_io(inspect).await?;
-    let (overlay, volume) = (layers::sibling_path(volume, OVERLAY, newest), volume.to_owned());
+    let (overlay, volume) = (layers::sibling_path(volume, OVERLAY_INFIX, newest), volume.to_owned());
     if !has_same_image {
         tracing::warn!(file = %volume.display(), "snapshots not copied: the base image has a different path on this host");
         return Ok(blocking_io(move || layers::remove_unused(&volume)).await?);
     }
     qemu_img
-        .create_overlay(&overlay, &layers::sibling_path(&volume, LAYER, newest), size_bytes)
+        .create_overlay(
+            &overlay,
+            &layers::sibling_path(&volume, LAYER_INFIX, newest),
+            size_bytes,
+        )
         .await?;
-    Ok(blocking_io(move || layers::rename(&overlay, &volume)).await?)
+    Ok(blocking_io(move || layers::rename_durably(&overlay, &volume)).await?)
 }

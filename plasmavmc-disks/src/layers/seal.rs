@@ -12,7 +12,7 @@ use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::{QemuImg, display_size};
+use plasmavmc_kvm::images::{QemuImg, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io, commit_seals, seal_offline};
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
@@ -52,7 +52,7 @@ impl SealedDisks {
     }
 
     /// Tells users which of these disks were not sealed.
-    pub fn omissions<'a>(&self, disks: impl Iterator<Item = &'a Disk>) -> Vec<String> {
+    pub fn unsealed_disk_notes<'a>(&self, disks: impl Iterator<Item = &'a Disk>) -> Vec<String> {
         let omitted = disks.filter(|disk| !self.disks.contains_key(disk.name.as_str()));
         let note = |disk: &Disk| format!("disk {} is not included", disk.name);
         omitted.map(note).collect()
@@ -75,7 +75,7 @@ impl DiskManager {
     pub async fn seal(&self, vm: VmId, job: OperationId, with_replicas: bool) -> Result<SealedDisks, DisksError> {
         // A server that has just started may not have adopted the QEMU yet. If it does not in time, the seal says so.
         let is_adopted = |view: &ClusterView| {
-            let runs = snapshots::is_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
+            let runs = snapshots::is_vm_steady(view, vm) && view.vms.get(&vm).is_some_and(|vm| !is_off(vm));
             (!runs || self.machine(vm).is_some()).then_some(())
         };
         let _ = timeout(ADOPTION_TIMEOUT, self.store.wait_for(is_adopted)).await;
@@ -87,7 +87,7 @@ impl DiskManager {
 
     /// Fails unless the VM is placed here, and its disks may be sealed.
     pub fn local_disks<'a>(&self, view: &'a ClusterView, vm: VmId) -> Result<VmDisks<'a>, DisksError> {
-        let vm_disks = VmDisks::resolve(view, vm)?;
+        let vm_disks = VmDisks::for_vm(view, vm)?;
         vm_disks.check_not_busy()?;
         (vm_disks.host == self.host)
             .then_some(vm_disks)
@@ -98,14 +98,14 @@ impl DiskManager {
         let _lock = self.context.vm_locks.lock(vm).await;
         // Hosts maintain the layers only of VMs that have a snapshot record.
         let is_first = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.restore_points.is_none());
-        self.change(|view| Ok(snapshots::edit(view, vm, |_| ()).filter(|_| is_first(view))))
+        self.commit_change(|view| Ok(snapshots::edit_restore_points(view, vm, |_| ()).filter(|_| is_first(view))))
             .await?;
         let (spec, made, is_off) = self.with_view(|view| {
             let vm_disks = self.local_disks(view, vm)?;
             let spec = vm_disks.record.value.spec().clone();
             Ok::<_, DisksError>((spec, vm_disks.disks(), vm_disks.is_off()))
         })?;
-        let paths = self.paths(vm, &spec).await?;
+        let paths = self.vm_paths(vm, &spec).await?;
         let at_ms = wall_ms();
         let (consistency, on_replicas) = match is_off {
             true => self.seal_offline(vm, job, &paths, with_replicas).await?,
@@ -116,7 +116,7 @@ impl DiskManager {
             let layers = paths.layers(&disk).await?.split_off(1);
             let sealed = layers.first().filter(|layer| layer_tag(layer) == snapshots::tag(job));
             let path = sealed.ok_or(DisksError::VmInTransition)?.path.clone();
-            let size_bytes = blocking_io(move || display_size(&path)).await?;
+            let size_bytes = blocking_io(move || size_for_display(&path)).await?;
             let sealed = SealedDisk {
                 disk,
                 size_bytes,
@@ -144,17 +144,17 @@ impl DiskManager {
     ) -> Result<(Consistency, bool), DisksError> {
         let while_off = |view: &ClusterView| {
             let vm_disks = self.local_disks(view, vm)?;
-            let write = vm_disks.edit(|points| points.sealing = Some(job));
+            let write = vm_disks.edit_restore_points(|points| points.sealing = Some(job));
             vm_disks
                 .is_off()
                 .then_some(Some(write))
                 .ok_or(DisksError::VmInTransition)
         };
         // With a shared pool, the VM could start on another host.
-        self.change(while_off).await?;
+        self.commit_change(while_off).await?;
         let (disks, is_clean) = self.with_view(|view| {
-            let is_clean = ReplicaSet::of(view, vm).is_some_and(|replica_set| replica_set.replicas.value.clean);
-            (VmDisks::resolve(view, vm).map(|vm_disks| vm_disks.disks()), is_clean)
+            let is_clean = ReplicaSet::for_vm(view, vm).is_some_and(|replica_set| replica_set.replicas.value.clean);
+            (VmDisks::for_vm(view, vm).map(|vm_disks| vm_disks.disks()), is_clean)
         });
         for disk in disks? {
             let (volume, tag) = (paths.volume(&disk)?, snapshots::tag(job));
@@ -162,7 +162,7 @@ impl DiskManager {
         }
         // Replicas are identical only after a clean shutdown.
         let on_replicas = with_replicas && is_clean && self.seal_replicas(vm, job, &self.in_sync_replicas(vm)).await;
-        self.change(|view| Ok(snapshots::edit(view, vm, |points| points.sealing = None)))
+        self.commit_change(|view| Ok(snapshots::edit_restore_points(view, vm, |points| points.sealing = None)))
             .await?;
         Ok((Consistency::Off, on_replicas))
     }
@@ -184,7 +184,7 @@ impl DiskManager {
         with_replicas: bool,
     ) -> Result<(Consistency, bool), DisksError> {
         let machine = self.steady_machine(vm).ok_or(DisksError::VmInTransition)?;
-        let (qmp, _devices) = machine.monitor().await?;
+        let (qmp, _devices) = machine.borrow_monitor().await?;
         let runs = std::sync::Arc::clone(&machine.state().borrow().spec);
         let chain = |desired: &Disk| {
             // As QEMU has it. A disk that waits for a restart to be added or changed cannot be sealed with the others.
@@ -228,7 +228,7 @@ impl DiskManager {
         let halted = if replicas.is_empty() {
             None
         } else {
-            machine.halt(qmp).await?
+            machine.halt_and_flush(qmp).await?
         };
         let switched = commit_seals(qmp, prepared).await;
         let mut on_replicas = false;
@@ -243,10 +243,11 @@ impl DiskManager {
 
     fn in_sync_replicas(&self, vm: VmId) -> InSyncReplicas {
         self.with_view(|view| {
-            let Some(replica_set) = ReplicaSet::of(view, vm) else {
+            let Some(replica_set) = ReplicaSet::for_vm(view, vm) else {
                 return Vec::new();
             };
-            let others = peers::hosts(view).filter(|(host, ..)| *host != self.host && replica_set.is_in_sync(*host));
+            let others =
+                peers::vm_host_addresses(view).filter(|(host, ..)| *host != self.host && replica_set.is_in_sync(*host));
             let replica = |(host, _, address): (HostId, _, &Address)| {
                 Some((host, replica_set.replica(host)?.export, address.clone()))
             };
@@ -293,9 +294,9 @@ impl DiskManager {
         let disks = self.clone();
         let seals = task::spawn(async move {
             let _lock = disks.context.vm_locks.lock(vm).await;
-            disks.catch_up().await?;
+            disks.sync_cache().await?;
             let spec = disks.with_view(|view| {
-                let replica_set = ReplicaSet::of(view, vm)
+                let replica_set = ReplicaSet::for_vm(view, vm)
                     .filter(|replica_set| replica_set.primary() != disks.host && replica_set.is_in_sync(disks.host));
                 let is_open = snapshots::disk_jobs(view, vm).any(|(open, _)| open.id == job);
                 replica_set
@@ -303,12 +304,12 @@ impl DiskManager {
                     .ok_or(DisksError::VmInTransition)
                     .and_then(|_| vm_spec(view, vm))
             })?;
-            let paths = disks.paths(vm, &spec).await?;
+            let paths = disks.vm_paths(vm, &spec).await?;
             let tag = snapshots::replica_tag(job);
             let qemu_img = &disks.context.qemu_img;
             for disk in own_disks(&spec) {
                 match disks.replica_chain(vm, &spec, &paths, disk).await? {
-                    Some(chain) => seal_one(&chain, qemu_img, &tag).await?,
+                    Some(chain) => seal_chain(&chain, qemu_img, &tag).await?,
                     None => seal_offline(qemu_img, &disk.name, &paths.volume(disk)?, &tag).await?,
                 }
             }
@@ -319,12 +320,12 @@ impl DiskManager {
 
     /// Opens sealed disks. `since` gives the job whose seal is the base of an incremental read. The result says for
     /// each disk whether this host still has that layer; if not, the whole disk is read.
-    pub async fn read(
+    pub async fn open_sealed_disks(
         &self,
         sealed: &SealedDisks,
         since: impl Fn(&str, &SealedDisk) -> Option<OperationId>,
     ) -> Result<Vec<(String, DiskReader, bool)>, DisksError> {
-        let (programs, mut opens) = (self.programs(), Vec::new());
+        let (programs, mut opens) = (self.disk_tools(), Vec::new());
         for (name, sealed_disk) in &sealed.disks {
             let SealedDisk { disk, layers, .. } = sealed_disk;
             let since = since(name, sealed_disk).map(snapshots::tag);
@@ -332,9 +333,9 @@ impl DiskManager {
                 .iter()
                 .position(|layer| Some(layer_tag(layer)) == since.as_deref());
             let path = &layers.first().ok_or(DisksError::VmInTransition)?.path;
-            let (placed, programs) = (sealed.paths.0.with_files(&disk.location, path, layers), &programs);
+            let (placed, programs) = (sealed.paths.0.with_image_files(&disk.location, path, layers), &programs);
             opens.push(async move {
-                let reader = programs.read(disk, &placed, newest).await?;
+                let reader = programs.open_reader(disk, &placed, newest).await?;
                 Ok((name.clone(), reader, newest.is_some()))
             });
         }
@@ -343,7 +344,7 @@ impl DiskManager {
 }
 
 /// Seals one disk that a program has open.
-pub(super) async fn seal_one(chain: &LayerChain, qemu_img: &QemuImg, tag: &str) -> Result<(), DisksError> {
+pub(super) async fn seal_chain(chain: &LayerChain, qemu_img: &QemuImg, tag: &str) -> Result<(), DisksError> {
     let prepared = chain.prepare_seal(qemu_img, tag).await?;
     Ok(commit_seals(&chain.qmp, vec![prepared]).await?)
 }

@@ -16,15 +16,15 @@ use std::{fs, io};
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
-use plasmavmc_kvm::images::layers::NEXT;
-use plasmavmc_kvm::images::{display_size, layers};
+use plasmavmc_kvm::images::layers::NEXT_INFIX;
+use plasmavmc_kvm::images::{layers, size_for_display};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_storage::content::DiskWriter;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
 
-use super::replaced::REPLACED;
-use super::{DiskManager, DisksError, is_part_of, layer_tag, own_disks, replaced, vm_spec};
+use super::replaced::REPLACED_DIR_INFIX;
+use super::{DiskManager, DisksError, is_in_snapshot, layer_tag, own_disks, replaced, vm_spec};
 use crate::context::{StorageError, tpm_state_name};
 
 /// The name of the UEFI variables among the firmware state files of a VM.
@@ -36,7 +36,7 @@ const SPACE_CHECK_BYTES: usize = 32 << 20;
 
 /// Disks that are being written.
 #[derive(Debug)]
-pub struct Staging {
+pub struct StagedDisks {
     disks: DiskManager,
     vm: VmId,
     spec: VmSpec,
@@ -47,14 +47,14 @@ pub struct Staging {
 
 impl DiskManager {
     /// The directories of the pools in which a VM has disks, first that of its first disk.
-    fn directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
+    fn pool_directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
         let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
         spec.disks.iter().filter_map(directory).collect()
     }
 
     /// The UEFI variables and the state of the TPM of a VM, by name.
     pub async fn firmware_state_files(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<String, Vec<u8>>, DisksError> {
-        let directories = self.directories(spec);
+        let directories = self.pool_directories(spec);
         let read = blocking_io(move || {
             let find = |name: String| {
                 directories
@@ -92,14 +92,14 @@ impl DiskManager {
     }
 
     /// Creates empty files for the selected disks. `data_bytes` is how much will be written, if known.
-    pub async fn stage(
+    pub async fn stage_empty_disks(
         &self,
         (vm, spec): (VmId, &VmSpec),
         job: OperationId,
         is_selected: impl Fn(&Disk) -> bool,
         data_bytes: u64,
-    ) -> Result<Staging, DisksError> {
-        let (place, pools) = (self.paths(vm, spec).await?, spec.own_pools());
+    ) -> Result<StagedDisks, DisksError> {
+        let (place, pools) = (self.vm_paths(vm, spec).await?, spec.own_pools());
         // It is not known how the data is spread over several pools.
         self.check_space(&pools, if pools.len() == 1 { data_bytes } else { 0 })
             .await?;
@@ -115,11 +115,14 @@ impl DiskManager {
             if is_new && tokio::fs::try_exists(&volume).await? {
                 return Err(DisksError::Exists(volume));
             }
-            let next = layers::sibling_path(&volume, NEXT, &tag);
-            let placed = place.0.with_files(&disk.location, &next, &[]);
-            writers.insert(disk.name.to_string(), self.programs().create(disk, &placed).await?);
+            let next = layers::sibling_path(&volume, NEXT_INFIX, &tag);
+            let placed = place.0.with_image_files(&disk.location, &next, &[]);
+            writers.insert(
+                disk.name.to_string(),
+                self.disk_tools().create_writer(disk, &placed).await?,
+            );
         }
-        Ok(Staging {
+        Ok(StagedDisks {
             disks: self.clone(),
             vm,
             spec: spec.clone(),
@@ -138,17 +141,18 @@ impl DiskManager {
     ) -> Result<Vec<String>, DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
         let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
-        let (spec, tags) = (spec?, snapshots::tags_of(snapshot));
-        let place = self.paths(vm, &spec).await?;
-        let (parts, newer): (Vec<&Disk>, Vec<&Disk>) = own_disks(&spec).partition(|disk| is_part_of(disk, snapshot));
+        let (spec, tags) = (spec?, snapshots::snapshot_tags(snapshot));
+        let place = self.vm_paths(vm, &spec).await?;
+        let (parts, newer): (Vec<&Disk>, Vec<&Disk>) =
+            own_disks(&spec).partition(|disk| is_in_snapshot(disk, snapshot));
         for disk in parts {
             let mut layers = place.layers(disk).await?.into_iter();
             let layer = layers.find(|layer| tags.iter().any(|tag| tag == layer_tag(layer)));
             let (here, name) = (here.clone(), disk.name.to_string());
             let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
-            let next = layers::sibling_path(&place.volume(disk)?, NEXT, &snapshots::tag(job));
+            let next = layers::sibling_path(&place.volume(disk)?, NEXT_INFIX, &snapshots::tag(job));
             let sealed = layer.clone();
-            let size_bytes = blocking_io(move || display_size(&sealed)).await?;
+            let size_bytes = blocking_io(move || size_for_display(&sealed)).await?;
             self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
         }
         Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
@@ -161,7 +165,7 @@ impl DiskManager {
         spec: &VmSpec,
         job: OperationId,
     ) -> Result<BTreeSet<PathBuf>, DisksError> {
-        let (pools, tag) = (self.directories(spec), snapshots::tag(job));
+        let (pools, tag) = (self.pool_directories(spec), snapshots::tag(job));
         let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
         Ok(blocking_io(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
     }
@@ -171,7 +175,7 @@ impl DiskManager {
         let _lock = self.context.vm_locks.lock(vm).await;
         let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let spec = spec?;
-        self.paths(vm, &spec).await?;
+        self.vm_paths(vm, &spec).await?;
         let (kept, tag) = (self.replaced_dirs(vm, &spec, undone.job).await?, snapshots::tag(job));
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
@@ -185,28 +189,28 @@ impl DiskManager {
                 .unwrap_or_default();
             return Err(DisksError::NoLayer { here, disk });
         }
-        Ok(blocking_io(move || kept.iter().try_for_each(|kept| replaced::stage(kept, &tag))).await?)
+        Ok(blocking_io(move || kept.iter().try_for_each(|kept| replaced::stage_kept_files(kept, &tag))).await?)
     }
 
     /// Renames the files of a committed replacement into place, if the VM has one and is placed here.
     pub async fn finish_replacement(&self, vm: VmId) -> Result<(), DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        self.catch_up().await?;
+        self.sync_cache().await?;
         let Some(job) = self.with_view(|view| self.pending_replacement(view, vm)) else {
             return Ok(());
         };
         let spec = self.spec(vm)?;
-        let place = self.paths(vm, &spec).await?;
+        let place = self.vm_paths(vm, &spec).await?;
         let volumes: Vec<PathBuf> = own_disks(&spec)
             .map(|disk| place.volume(disk))
             .collect::<Result<_, _>>()?;
-        let (pools, tag) = (BTreeSet::from_iter(self.directories(&spec)), snapshots::tag(job));
+        let (pools, tag) = (BTreeSet::from_iter(self.pool_directories(&spec)), snapshots::tag(job));
         blocking_io(move || {
-            let suffix = format!("{NEXT}{tag}");
+            let suffix = format!("{NEXT_INFIX}{tag}");
             for pool in pools {
                 for (next, _) in list_staged(&pool)? {
                     if let Some(name) = next.to_str().and_then(|next| next.strip_suffix(&suffix)) {
-                        replaced::replace(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
+                        replaced::replace_keeping_old(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
                     }
                 }
             }
@@ -217,8 +221,10 @@ impl DiskManager {
         })
         .await?;
         let is_same = |view: &ClusterView| self.pending_replacement(view, vm) == Some(job);
-        self.change(|view| Ok(snapshots::edit(view, vm, |points| points.replacing = None).filter(|_| is_same(view))))
-            .await
+        self.commit_change(|view| {
+            Ok(snapshots::edit_restore_points(view, vm, |points| points.replacing = None).filter(|_| is_same(view)))
+        })
+        .await
     }
 
     pub(super) fn pending_replacement(&self, view: &ClusterView, vm: VmId) -> Option<OperationId> {
@@ -236,7 +242,7 @@ impl DiskManager {
                 let mut staged = blocking_io(move || list_staged(&directory)).await?;
                 if !staged.is_empty() {
                     // After listing the files: a job is stored before it creates a file.
-                    self.catch_up().await?;
+                    self.sync_cache().await?;
                     let needed = self.with_view(needed_tags);
                     staged.retain(|(_, tag)| !needed.contains(tag));
                 }
@@ -244,7 +250,7 @@ impl DiskManager {
                     if path.is_dir() {
                         fs::remove_dir_all(path)
                     } else {
-                        layers::remove(path)
+                        layers::remove_if_exists(path)
                     }
                 };
                 Ok::<_, DisksError>(blocking_io(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
@@ -276,7 +282,7 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A prepared file may have layers.
-        let tag = [NEXT, REPLACED]
+        let tag = [NEXT_INFIX, REPLACED_DIR_INFIX]
             .iter()
             .find_map(|kind| name.split_once(kind)?.1.split('.').next());
         if let Some(tag) = tag.filter(|tag| layers::is_tag(tag)) {
@@ -286,7 +292,7 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     Ok(found)
 }
 
-impl Staging {
+impl StagedDisks {
     pub async fn write(&mut self, disk: &str, start: u64, data: &[u8]) -> Result<(), DisksError> {
         self.unchecked_bytes += data.len();
         if self.unchecked_bytes >= SPACE_CHECK_BYTES {
@@ -304,10 +310,10 @@ impl Staging {
         for writer in self.writers.into_values() {
             writer.finish().await?;
         }
-        let Some(pool) = self.disks.directories(&self.spec).into_iter().next() else {
+        let Some(pool) = self.disks.pool_directories(&self.spec).into_iter().next() else {
             return Ok(());
         };
-        let next = |name: String| layers::sibling_path(&pool.join(name), NEXT, &self.tag);
+        let next = |name: String| layers::sibling_path(&pool.join(name), NEXT_INFIX, &self.tag);
         let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(tpm_state_name(self.vm)));
         let written = blocking_io(move || {
             for (name, data) in files {

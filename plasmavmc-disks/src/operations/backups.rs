@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_api::ApiError;
-use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_state};
+use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
@@ -16,21 +16,26 @@ use super::{DiskJob, repository_error};
 use crate::layers::{DisksError, SealedDisk, SealedDisks};
 
 /// How long a backup waits for a VM that starts or stops.
-const STEADY_TIMEOUT: Duration = Duration::from_secs(60);
+const VM_TRANSITION_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<String, ApiError> {
+pub async fn write_backup(
+    job: &DiskJob,
+    vm: VmId,
+    target: &ShortName,
+    plan: Option<&ShortName>,
+) -> Result<String, ApiError> {
     let (backend, disks) = (job.backend(), &job.disks);
     let repository = targets::repository(backend, target)?;
     let last = job.with_view(|view| snapshots::restore_points(view, vm).backups.remove(target)?.last);
-    job.step("taking a snapshot", 0);
+    job.report_step("taking a snapshot", 0);
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
-    let steady = backend.wait_for(|view| snapshots::is_steady(view, vm).then_some(()));
-    let _ = timeout(STEADY_TIMEOUT, steady).await;
+    let steady = backend.wait_for(|view| snapshots::is_vm_steady(view, vm).then_some(()));
+    let _ = timeout(VM_TRANSITION_TIMEOUT, steady).await;
     let sealed = disks.seal(vm, job.id, false).await?;
     let mut files = disks.firmware_state_files(vm, &sealed.spec).await?;
     files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
-    let new = describe(vm, &sealed, plan, last.as_ref());
-    job.step(format!("opening backup target {target}"), 0);
+    let new = backup_metadata(vm, &sealed, plan, last.as_ref());
+    job.report_step(format!("opening backup target {target}"), 0);
     // A backup must not rely on data that pruning is about to delete.
     backend.catch_up().await?;
     backend
@@ -39,21 +44,21 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
     let mut writer = BackupWorker::start(&repository, Ask::Write(new))
         .await
         .map_err(repository_error)?;
-    let before = writer.sizes().await.map_err(repository_error)?;
+    let before = writer.read_sizes().await.map_err(repository_error)?;
     let since = |name: &str, disk: &SealedDisk| {
         backups::incremental_base(last.as_ref()?, &disk.disk, disk.size_bytes, before.get(name).copied())
     };
-    let readers = disks.read(&sealed, since).await?;
+    let readers = disks.open_sealed_disks(&sealed, since).await?;
     let read_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
-    job.step(format!("uploading disks to {target}"), read_bytes);
+    job.report_step(format!("uploading disks to {target}"), read_bytes);
     for (name, data) in files {
-        send(&mut writer, WorkerFrame::File(name), &data).await?;
+        send_frame(&mut writer, WorkerFrame::File(name), &data).await?;
     }
     for (name, reader, is_incremental) in readers {
-        send(&mut writer, WorkerFrame::Disk { name, is_incremental }, &[]).await?;
+        send_frame(&mut writer, WorkerFrame::Disk { name, is_incremental }, &[]).await?;
         send_blocks(job, reader, &mut writer).await?;
     }
-    let backup = writer.finish().await.map_err(repository_error)?;
+    let backup = writer.finish_backup().await.map_err(repository_error)?;
     let volume = |(name, disk): (&String, &SealedDisk)| Some((name.clone(), disk.disk.own_volume()?));
     let last = LastBackup {
         id: backup.id.clone(),
@@ -62,17 +67,17 @@ pub async fn write(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Sh
         volumes: sealed.disks.iter().filter_map(volume).collect(),
     };
     job.commit(|view| {
-        Ok(edit_state(view, vm, target, |state| {
+        Ok(edit_backup_state(view, vm, target, |state| {
             record_success(view, state, &last, plan)
         }))
     })
     .await?;
-    expire(job, vm, target, plan).await?;
+    expire_backups(job, vm, target, plan).await?;
     let problem = job.with_view(|view| Some(view.backup_targets.get(target)?.value.problem.clone()));
     Ok(summary(&backup, read_bytes, &sealed, problem.unwrap_or_default()))
 }
 
-fn describe(vm: VmId, sealed: &SealedDisks, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
+fn backup_metadata(vm: VmId, sealed: &SealedDisks, plan: Option<&ShortName>, last: Option<&LastBackup>) -> NewBackup {
     NewBackup {
         vm,
         name: sealed.spec.name.to_string(),
@@ -96,7 +101,7 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
     let (id, added) = (&backup.id[..SHORT_ID_LEN], format_mib(backup.added_bytes));
     let mut messages = vec![format!("backup {id}: {} read, {added} added", format_mib(read_bytes))];
     messages.push(sealed.consistency.description().to_owned());
-    messages.extend(sealed.omissions(sealed.spec.disks.iter()));
+    messages.extend(sealed.unsealed_disk_notes(sealed.spec.disks.iter()));
     if !problem.is_empty() {
         messages.push(format!(
             "the backup might not be restorable because the target has a problem: {problem}"
@@ -105,20 +110,20 @@ fn summary(backup: &Backup, read_bytes: u64, sealed: &SealedDisks, problem: Stri
     messages.join("; ")
 }
 
-async fn send(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) -> Result<(), ApiError> {
+async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) -> Result<(), ApiError> {
     writer.send(&frame, data).await.map_err(repository_error)
 }
 
 /// Throttled only while guests on this host use their disks.
 async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
     let disks = &job.disks;
-    let (mut began, mut used_bytes) = (Instant::now(), disks.guests_storage_bytes());
-    while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
-        let next_at = began + backups::min_block_time(began.elapsed(), disks.backup_percent());
+    let (mut began, mut used_bytes) = (Instant::now(), disks.guest_io_bytes());
+    while let Some((start, block)) = reader.next_block().await.map_err(DisksError::from)? {
+        let next_at = began + backups::throttled_block_time(began.elapsed(), disks.backup_duty_percent());
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
-        send(writer, WorkerFrame::Block(start), data).await?;
-        job.advance(block.len());
-        let before = std::mem::replace(&mut used_bytes, disks.guests_storage_bytes());
+        send_frame(writer, WorkerFrame::Block(start), data).await?;
+        job.add_progress(block.len());
+        let before = std::mem::replace(&mut used_bytes, disks.guest_io_bytes());
         if used_bytes != before {
             sleep_until(next_at).await;
         }
@@ -127,7 +132,7 @@ async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupW
     Ok(())
 }
 
-async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
+async fn expire_backups(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
     let expiry = job.with_view(|view| {
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view.backup_plans.get(&plan)?.value.keep;
@@ -136,8 +141,8 @@ async fn expire(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&Short
     let Some((repository, request)) = expiry else {
         return Ok(());
     };
-    job.step("deleting expired backups", 0);
-    let expired = BackupWorker::run(&repository, request).await;
+    job.report_step("deleting expired backups", 0);
+    let expired = BackupWorker::run_request(&repository, request).await;
     expired.map_err(repository_error).map_err(|error| {
         let message = format!("the backup was created, but deleting expired backups failed: {error}");
         rejection_error(plasmavmc_core::code::Code::FailedPrecondition, "NOT_EXPIRED", message)

@@ -15,12 +15,12 @@ use futures::TryFutureExt;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_api::caller::Caller;
 use plasmavmc_api::requests::IdempotencyKey;
-use plasmavmc_api::vms::action::{VmActionRequest, act};
+use plasmavmc_api::vms::action::{VmActionRequest, run_action};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::backups as plans;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::operations::interrupted;
-use plasmavmc_core::snapshots::{expire_replaced, vms_to_restart};
+use plasmavmc_core::operations::host_lost_error;
+use plasmavmc_core::snapshots::{expire_replaced_disks, vms_to_restart};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_storage::backups::BackupError;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
@@ -31,7 +31,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use crate::layers::DiskManager;
 
 /// How often plans are looked at.
-const TICK: Duration = Duration::from_secs(1);
+const SCHEDULER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// For a forced stop, or the beginning of a start.
 const VM_ACTION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -63,12 +63,12 @@ impl DiskJob {
         self.backend.cache.read(reader)
     }
 
-    pub fn step(&self, step: impl Into<String>, total_bytes: u64) {
-        self.running.reporter.step(step, total_bytes);
+    pub fn report_step(&self, step: impl Into<String>, total_bytes: u64) {
+        self.running.reporter.begin_step(step, total_bytes);
     }
 
-    pub fn advance(&self, bytes: usize) {
-        self.running.reporter.advance(bytes);
+    pub fn add_progress(&self, bytes: usize) {
+        self.running.reporter.add_done_bytes(bytes);
     }
 
     pub async fn commit(
@@ -88,7 +88,7 @@ impl DiskJob {
 
 pub async fn run(job: DiskJob, task: Task) {
     // The record of the operation has the outcome.
-    let _ = job.run(execute(&job, &task)).await;
+    let _ = job.run(execute_task(&job, &task)).await;
 }
 
 /// Stops, starts or deletes a VM, and waits only for a stop. For `job`, see [`plasmavmc_core::snapshots::track_stopped_by`].
@@ -112,7 +112,7 @@ pub async fn request_as_admin(backend: &Backend, order: VmActionRequest) -> Resu
         deadline: Instant::now() + VM_ACTION_TIMEOUT,
         role: Role::Admin,
     };
-    act(backend, order, IdempotencyKey::new("", "", &())?, caller)
+    run_action(backend, order, IdempotencyKey::new("", "", &())?, caller)
         .await
         .map(drop)
 }
@@ -120,7 +120,7 @@ pub async fn request_as_admin(backend: &Backend, order: VmActionRequest) -> Resu
 /// Starts the operations that are due in backup plans, and removes what has expired.
 pub async fn run_scheduler(backend: Backend) {
     let backend = &backend;
-    let mut ticks = interval(TICK);
+    let mut ticks = interval(SCHEDULER_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
@@ -131,7 +131,7 @@ pub async fn run_scheduler(backend: Backend) {
             }
         }
         // What is not deleted in time becomes a problem in the status.
-        let expire = |view: &ClusterView| expire_replaced(view, backend.host, wall_ms());
+        let expire = |view: &ClusterView| expire_replaced_disks(view, backend.host, wall_ms());
         if backend.cache.read(expire).is_some()
             && let Err(error) = backend.change(|view| Ok(expire(view))).await
         {
@@ -141,7 +141,7 @@ pub async fn run_scheduler(backend: Backend) {
         if let Err(error) = start_due_job(backend).await {
             tracing::debug!(%error, "failed to start a scheduled operation");
         }
-        let expired_vms = |view: &ClusterView| plans::expired_vms(view, backend.host, wall_ms());
+        let expired_vms = |view: &ClusterView| plans::expired_temporary_vms(view, backend.host, wall_ms());
         for vm in backend.cache.read(expired_vms) {
             if let Err(error) = request_vm_action(backend, vm, OperationKind::Delete, None).await {
                 tracing::debug!(%vm, %error, "deletion of a temporary VM postponed");
@@ -157,7 +157,7 @@ async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
     let is_due = backend.cache.read(|view| due(view).is_some());
     let decide = |view: &ClusterView| {
         let Some(task) = due(view) else { return Ok(None) };
-        let write = backend.admit(view, new_operation_id(), task.clone(), backend.host)?;
+        let write = backend.admit_operation(view, new_operation_id(), task.clone(), backend.host)?;
         Ok(Some(match &task {
             Task::Repository { target, work } => plans::edit_target(view, target, write, |it| match work {
                 RepositoryTask::Prune => it.pruned_at_ms = wall_ms(),
@@ -170,12 +170,12 @@ async fn start_due_job(backend: &Backend) -> Result<(), ApiError> {
 }
 
 /// Returns a summary of the result for users.
-async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
+async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
     match task {
         Task::Disks { vm, name, work } => match work {
             DiskTask::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
             DiskTask::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
-            DiskTask::Backup { target, plan } => backups::write(job, *vm, target, plan.as_ref()).await,
+            DiskTask::Backup { target, plan } => backups::write_backup(job, *vm, target, plan.as_ref()).await,
             DiskTask::Restore { target, backup } => restore::restore_in_place(job, *vm, target, backup).await,
             DiskTask::Recreate {
                 target,
@@ -188,10 +188,10 @@ async fn execute(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
             }
             DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
             // These are run by the RPC that owns their stream.
-            DiskTask::Export | DiskTask::Import => Err(interrupted().into()),
+            DiskTask::Export | DiskTask::Import => Err(host_lost_error().into()),
         },
-        Task::Repository { target, work } => repository::maintain(job, target, *work).await,
-        _ => Err(interrupted().into()),
+        Task::Repository { target, work } => repository::prune_or_check(job, target, *work).await,
+        _ => Err(host_lost_error().into()),
     }
 }
 

@@ -10,7 +10,7 @@ use plasmavmc_types::{BackupTarget, RepositoryTask, ShortName};
 
 use super::{DiskJob, repository_error};
 
-pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, ApiError> {
+pub async fn prune_or_check(job: &DiskJob, target: &ShortName, work: RepositoryTask) -> Result<String, ApiError> {
     let (request, done, problem_prefix) = match work {
         RepositoryTask::Prune => (WorkerRequest::Prune, "unused data pruned", "its pruning"),
         RepositoryTask::Check { reads_data } => {
@@ -21,20 +21,20 @@ pub async fn maintain(job: &DiskJob, target: &ShortName, work: RepositoryTask) -
             (WorkerRequest::Check { reads_data }, done, problem_prefix)
         }
         RepositoryTask::WeeklyCheck => {
-            let (part, parts) = (backups::part_to_check(wall_ms()), backups::CHECK_PARTS);
+            let (part, parts) = (backups::weekly_check_subset(wall_ms()), backups::WEEKS_PER_FULL_CHECK);
             let done = "no errors found in the metadata or the sampled data";
             (WorkerRequest::CheckPart { part, parts }, done, "its check")
         }
     };
     match work {
-        RepositoryTask::Prune => job.step("pruning unused data", 0),
-        RepositoryTask::Check { .. } | RepositoryTask::WeeklyCheck => job.step("checking the repository", 0),
+        RepositoryTask::Prune => job.report_step("pruning unused data", 0),
+        RepositoryTask::Check { .. } | RepositoryTask::WeeklyCheck => job.report_step("checking the repository", 0),
     }
     job.backend().catch_up().await?;
     if work == RepositoryTask::Prune && job.with_view(|view| backups::is_backup_running(view, target)) {
         return Ok("postponed because a backup is in progress".to_owned());
     }
-    BackupWorker::run(&repository(job.backend(), target)?, request)
+    BackupWorker::run_request(&repository(job.backend(), target)?, request)
         .await
         .map_err(repository_error)?;
     // A problem found by a check is cleared only by a check that is at least as thorough.

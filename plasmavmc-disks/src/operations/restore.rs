@@ -5,12 +5,12 @@
 use std::time::Duration;
 
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, host_status, last_backup};
-use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_state};
+use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{rejection_error, settings, targets};
 use plasmavmc_api::vms::action::VmActionRequest;
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::backups::restored;
-use plasmavmc_core::backups::restored::{Predecessor, RestoreMode};
+use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
@@ -19,13 +19,13 @@ use plasmavmc_storage::backups::{BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootedBackup, Disk, ObservedState, OperationId,
+    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, ObservedState, OperationId,
     OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
 use super::{DiskJob, repository_error, request_as_admin, request_vm_action, with_notes};
-use crate::layers::{DisksError, Staging};
+use crate::layers::{DisksError, StagedDisks};
 
 /// From a forced stop until the replica record shows that the VM is off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,13 +33,19 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
-async fn open(backend: &Backend, target: &ShortName, id: &str) -> Result<(BackupWorker, BackupManifest), ApiError> {
+async fn open_backup(
+    backend: &Backend,
+    target: &ShortName,
+    id: &str,
+) -> Result<(BackupWorker, BackupManifest), ApiError> {
     let id = id.to_owned();
     let repository = targets::repository(backend, target)?;
     let started = BackupWorker::start(&repository, WorkerRequest::Read { id, with_disks: true });
     let mut reader = started.await.map_err(repository_error)?;
     let mut saved = reader.read_manifest().await.map_err(repository_error)?;
-    saved.backup.vm = backend.cache.read(|view| restored::current_id(view, saved.backup.vm));
+    saved.backup.vm = backend
+        .cache
+        .read(|view| restored::current_vm_id(view, saved.backup.vm));
     Ok((reader, saved))
 }
 
@@ -60,36 +66,39 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
 }
 
 /// Stages the disks and the firmware state of a backup next to those of a VM.
-async fn stage(
+async fn stage_backup(
     job: &DiskJob,
     (mut reader, saved): (BackupWorker, &BackupManifest),
     vm: (VmId, &VmSpec),
 ) -> Result<(), ApiError> {
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
-    let mut staging: Staging = job.disks.stage(vm, job.id, is_saved, saved.backup.data_bytes).await?;
+    let mut staging: StagedDisks = job
+        .disks
+        .stage_empty_disks(vm, job.id, is_saved, saved.backup.data_bytes)
+        .await?;
     let id = &saved.backup.id[..SHORT_ID_LEN];
-    job.step(format!("reading backup {id}"), saved.backup.data_bytes);
+    job.report_step(format!("reading backup {id}"), saved.backup.data_bytes);
     let mut disk = String::new();
     loop {
-        match reader.receive().await.map_err(repository_error)? {
+        match reader.receive_frame().await.map_err(repository_error)? {
             (WorkerFrame::Disk { name, .. }, _) => disk = name,
             (WorkerFrame::Block(start), data) => {
                 staging.write(&disk, start, &data).await?;
-                job.advance(data.len());
+                job.add_progress(data.len());
             }
             (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
-            (other, _) => return Err(repository_error(other.unexpected())),
+            (other, _) => return Err(repository_error(other.unexpected_error())),
         }
     }
 }
 
 pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
-    let (reader, saved) = open(job.backend(), target, backup).await?;
+    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
     let spec = job.with_view(|view| {
-        let vm_disks = VmDisks::resolve(view, vm)?;
+        let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
-    stage(job, (reader, &saved), (vm, &spec)).await?;
+    stage_backup(job, (reader, &saved), (vm, &spec)).await?;
     let started = replace_disks(job, vm, |_| Ok(Vec::new())).await?;
     let newer = spec
         .writable_disks()
@@ -105,7 +114,7 @@ pub async fn replace_disks(
     vm: VmId,
     snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
 ) -> Result<String, ApiError> {
-    job.step("replacing disks", 0);
+    job.report_step("replacing disks", 0);
     let id = job.id;
     // The VM must not stay off, and a job that has replaced the disks must not count as cancelled.
     job.running.make_irrevocable();
@@ -116,7 +125,7 @@ pub async fn replace_disks(
             Ok::<_, ApiError>(disks.local_disks(view, vm)?.replace(id, snapshots(view)?, wall_ms()))
         };
         backend.catch_up().await?;
-        let is_on = |view: &ClusterView| Ok::<_, ApiError>(VmDisks::resolve(view, vm)?.should_run());
+        let is_on = |view: &ClusterView| Ok::<_, ApiError>(VmDisks::for_vm(view, vm)?.should_run());
         let was_on = backend.cache.read(|view| decide(view).and_then(|_| is_on(view)))?;
         let replaced = async {
             if was_on {
@@ -144,7 +153,7 @@ pub async fn replace_disks(
     let name = job.with_view(|view| view.vm_name(vm));
     Ok(format!(
         "{started}; to undo this within a day, revert {name} to snapshot {}",
-        ReplacedDisks::NAME
+        ReplacedDisks::SNAPSHOT_NAME
     ))
 }
 
@@ -156,7 +165,7 @@ pub async fn restart_vm(backend: &Backend, vm: VmId, job: OperationId) -> Result
         && refused.reason != "VM_STOPPING"
     {
         let is_noted = |view: &ClusterView| snapshots::restore_points(view, vm).stopped_by == Some(job);
-        let forget = |view: &ClusterView| snapshots::edit(view, vm, |points| points.stopped_by = None);
+        let forget = |view: &ClusterView| snapshots::edit_restore_points(view, vm, |points| points.stopped_by = None);
         backend
             .change(|view| Ok(forget(view).filter(|_| is_noted(view))))
             .await?;
@@ -168,13 +177,20 @@ pub async fn restart_vm(backend: &Backend, vm: VmId, job: OperationId) -> Result
 pub async fn create_vm(
     job: &DiskJob,
     start: bool,
-    predecessor: Option<&Predecessor>,
+    predecessor: Option<&ReplacedVm>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
     let staged_by = (backend.host, job.id);
-    job.commit(|view| Ok(restored::create(view, record(view)?, staged_by, predecessor)?))
-        .await?;
+    job.commit(|view| {
+        Ok(restored::create_restored_vm(
+            view,
+            record(view)?,
+            staged_by,
+            predecessor,
+        )?)
+    })
+    .await?;
     job.disks.finish_replacement(vm).await?;
     if start {
         request_vm_action(backend, vm, OperationKind::Start, None).await?;
@@ -183,25 +199,25 @@ pub async fn create_vm(
 }
 
 /// Makes a VM from a backup. Returns what is different about it.
-async fn recreate(
+async fn create_vm_from_backup(
     job: &DiskJob,
     opened: (BackupWorker, &BackupManifest),
     mut vm: VmRestore<'_>,
     start: bool,
 ) -> Result<Vec<String>, ApiError> {
     let (backend, saved): (&Backend, &BackupManifest) = (job.backend(), opened.1);
-    let (with_images, _) = backend.cache.read(|view| vm.record(view, saved))?;
+    let (with_images, _) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
     backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
     // The only host with an image may be dead. A backup has all data of its disks.
     vm.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
-    let (first, notes) = backend.cache.read(|view| vm.record(view, saved))?;
-    stage(job, opened, (vm.id, first.spec())).await?;
+    let (first, notes) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
+    stage_backup(job, opened, (vm.id, first.spec())).await?;
     if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
         delete_predecessor(backend, old).await?;
     }
     // Addresses and numbers may have been taken meanwhile. The disks have to be those that were written.
     let record = |view: &ClusterView| {
-        let (record, _) = vm.record(view, saved)?;
+        let (record, _) = vm.build_vm_record(view, saved)?;
         (record.spec().disks == first.spec().disks)
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
@@ -216,15 +232,15 @@ pub async fn restore_as_new_vm(
     start: bool,
     succeeds: bool,
 ) -> Result<String, ApiError> {
-    let (reader, saved) = open(job.backend(), target, backup).await?;
+    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
     let purpose = if succeeds || saved.backup.vm == vm.0 {
         RestoreMode::Original
     } else {
         RestoreMode::Copy
     };
-    let predecessor = succeeds.then(|| job.with_view(|view| Predecessor::of(view, saved.backup.vm)));
+    let predecessor = succeeds.then(|| job.with_view(|view| ReplacedVm::from_view(view, saved.backup.vm)));
     let new = VmRestore::new(vm, purpose).with_predecessor(predecessor.as_ref());
-    let notes = recreate(job, (reader, &saved), new, start).await?;
+    let notes = create_vm_from_backup(job, (reader, &saved), new, start).await?;
     match start {
         true => Ok(with_notes("the VM is starting", notes)),
         false => Ok(with_notes("the VM remains stopped", notes)),
@@ -236,8 +252,8 @@ pub async fn restore_as_temporary_vm(
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
-    let (reader, saved) = open(job.backend(), target, backup).await?;
-    let notes = recreate(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
+    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
+    let notes = create_vm_from_backup(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
     let outcome = "the VM is starting without a network and will be deleted after a day";
     Ok(with_notes(outcome, notes))
 }
@@ -247,8 +263,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let backend = job.backend();
     let failed = |why: String| rejection_error(Code::FailedPrecondition, "NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
-    let (reader, saved) = open(backend, target, &last.id).await?;
-    if settings::saved_record(&saved)?.spec().agent == AgentPolicy::None {
+    let (reader, saved) = open_backup(backend, target, &last.id).await?;
+    if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
             "the VM has no guest agent, which is required to verify that it boots".to_owned(),
         ));
@@ -256,8 +272,8 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let copy = VmId::from_uuid(job.id.as_uuid());
     let name = VmName::new(format!("backup-test-{}", &snapshots::tag(job.id)[..SHORT_ID_LEN]))?;
     let new = VmRestore::new((copy, &name), RestoreMode::Test);
-    recreate(job, (reader, &saved), new, true).await?;
-    job.step(format!("booting the backup as VM {name} without a network"), 0);
+    create_vm_from_backup(job, (reader, &saved), new, true).await?;
+    job.report_step(format!("booting the backup as VM {name} without a network"), 0);
     let outcome = |view: &ClusterView| {
         let Some(known) = view.vms.get(&copy) else {
             return Some(Err(failed(format!("VM {name} was deleted"))));
@@ -278,12 +294,12 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let how = timeout(BOOT_TIMEOUT, backend.wait_for(outcome))
         .await
         .map_err(|_| late())???;
-    let booted = BootedBackup {
+    let booted = BootTestedBackup {
         id: last.id.clone(),
         created_at_ms: last.created_at_ms,
         tested_at_ms: wall_ms(),
     };
     let note = |state: &mut BackupState| (state.booted, state.test_failure) = (Some(booted.clone()), None);
-    job.commit(|view| Ok(edit_state(view, vm, target, note))).await?;
+    job.commit(|view| Ok(edit_backup_state(view, vm, target, note))).await?;
     Ok(format!("backup {} boots: {how}", &last.id[..SHORT_ID_LEN]))
 }

@@ -9,7 +9,7 @@ use super::restore::replace_disks;
 use super::{DiskJob, with_notes};
 
 pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
-    job.step("taking a snapshot", 0);
+    job.report_step("taking a snapshot", 0);
     let sealed = job.disks.seal(vm, job.id, true).await?;
     let volumes = sealed.disks.values().filter_map(|sealed| sealed.disk.own_volume());
     let snapshot = Snapshot {
@@ -25,14 +25,14 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     let add = |view: &ClusterView| {
         // A migration that has begun since may not have taken the new layers along.
         let vm_disks = job.disks.local_disks(view, vm)?;
-        Ok(vm_disks.edit(|points| points.snapshots.push(snapshot.clone())))
+        Ok(vm_disks.edit_restore_points(|points| points.snapshots.push(snapshot.clone())))
     };
     job.commit(add).await?;
     let mut messages = vec![sealed.consistency.description().to_owned()];
     if sealed.spec.is_replicated() && !sealed.on_replicas {
         messages.push("no replica was in sync, so only this host has the snapshot".to_owned());
     }
-    messages.extend(sealed.omissions(sealed.spec.writable_disks()));
+    messages.extend(sealed.unsealed_disk_notes(sealed.spec.writable_disks()));
     Ok(messages.join("; "))
 }
 

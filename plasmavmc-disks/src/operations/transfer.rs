@@ -31,14 +31,14 @@ async fn respond<T>(responses: &ResponseSender<T>, message: T) -> Result<(), Api
 }
 
 /// Stores an operation that a stream of this process carries out.
-async fn begin(
+async fn begin_transfer_job(
     disks: &DiskManager,
     backend: &Backend,
     task: impl Fn(&ClusterView) -> Result<Task, ApiError> + Send + Sync,
 ) -> Result<DiskJob, ApiError> {
     let running = backend
         .engine
-        .begin(|view, id| backend.admit(view, id, task(view)?, backend.host));
+        .begin_local_operation(|view, id| backend.admit_operation(view, id, task(view)?, backend.host));
     Ok(DiskJob::new(backend, disks, running.await?))
 }
 
@@ -54,21 +54,23 @@ pub async fn import_vm(
         let work = DiskTask::Import;
         Ok(Task::Disks { vm, name, work })
     };
-    let (job, (responses, receiver)) = (begin(disks, backend, task).await?, mpsc::channel(1));
+    let (job, (responses, receiver)) = (begin_transfer_job(disks, backend, task).await?, mpsc::channel(1));
     backend.engine.spawn(async move {
-        let ended = job.run(receive(&job, (vm, voters), (first, input), &responses)).await;
-        let last = ended.and_then(|()| confirmation(&job));
+        let ended = job
+            .run(receive_disks(&job, (vm, voters), (first, input), &responses))
+            .await;
+        let last = ended.and_then(|()| import_response(&job));
         let _ = timeout(IDLE_TIMEOUT, responses.send(last.map_err(Status::from))).await;
     });
     Ok(ReceiverStream::new(receiver).boxed())
 }
 
-fn confirmation(job: &DiskJob) -> Result<ImportVmResponse, ApiError> {
+fn import_response(job: &DiskJob) -> Result<ImportVmResponse, ApiError> {
     let operation = Some(operations::get_cached(job.backend(), job.id)?);
     Ok(ImportVmResponse { operation })
 }
 
-async fn receive(
+async fn receive_disks(
     job: &DiskJob,
     (vm, voters): (VmId, usize),
     (first, mut input): (ImportVmRequest, Streaming<ImportVmRequest>),
@@ -76,13 +78,13 @@ async fn receive(
 ) -> Result<String, ApiError> {
     let admit = |view: &ClusterView| admit_import(view, voters, vm, &first);
     let spec = job.with_view(admit)?.spec().clone();
-    let mut staging = job.disks.stage((vm, &spec), job.id, |_| true, 0).await?;
-    job.step("receiving disks", 0);
+    let mut staging = job.disks.stage_empty_disks((vm, &spec), job.id, |_| true, 0).await?;
+    job.report_step("receiving disks", 0);
     let (mut message, mut files, mut received_bytes) = (first.clone(), BTreeMap::new(), 0);
     loop {
         if let Some(DiskData { disk, offset, data }) = &message.data {
             staging.write(disk, *offset, data).await?;
-            job.advance(data.len());
+            job.add_progress(data.len());
             received_bytes += data.len() as u64;
         }
         if !message.uefi_vars.is_empty() {
@@ -94,7 +96,7 @@ async fn receive(
         if message.confirm {
             // The client is about to stop the source VM, so run the final validation now as well.
             job.with_view(admit)?;
-            respond(responses, confirmation(job)?).await?;
+            respond(responses, import_response(job)?).await?;
         }
         message = next_message(&mut input).await?;
     }
@@ -116,25 +118,28 @@ pub async fn export_vm(
     request: &ExportVmRequest,
 ) -> Result<TransferStream<ExportVmResponse>, ApiError> {
     let vm = request.id.parse()?;
-    let job = begin(disks, backend, |view| {
+    let job = begin_transfer_job(disks, backend, |view| {
         disks.local_disks(view, vm)?;
         jobs::disk_task(view, vm, DiskTask::Export)
     });
     let (job, (responses, receiver)) = (job.await?, mpsc::channel(4));
     backend.engine.spawn(async move {
-        let last = job.run(send(&job, vm, &responses)).await.map(|()| ExportVmResponse {
-            is_complete: true,
-            ..ExportVmResponse::default()
-        });
+        let last = job
+            .run(send_disks(&job, vm, &responses))
+            .await
+            .map(|()| ExportVmResponse {
+                is_complete: true,
+                ..ExportVmResponse::default()
+            });
         let _ = timeout(IDLE_TIMEOUT, responses.send(last.map_err(Status::from))).await;
     });
     Ok(ReceiverStream::new(receiver).boxed())
 }
 
-async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmResponse>) -> Result<String, ApiError> {
+async fn send_disks(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmResponse>) -> Result<String, ApiError> {
     let disks = &job.disks;
     let sealed = disks.seal(vm, job.id, false).await?;
-    let readers = disks.read(&sealed, |_, _| None).await?;
+    let readers = disks.open_sealed_disks(&sealed, |_, _| None).await?;
     let data_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     let mut firmware = disks.firmware_state_files(vm, &sealed.spec).await?;
     let first = ExportVmResponse {
@@ -145,9 +150,9 @@ async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmRespon
         ..ExportVmResponse::default()
     };
     respond(responses, first).await?;
-    job.step("sending disks", data_bytes);
+    job.report_step("sending disks", data_bytes);
     for (disk, mut reader, _) in readers {
-        while let Some((start, block)) = reader.next().await.map_err(DisksError::from)? {
+        while let Some((start, block)) = reader.next_block().await.map_err(DisksError::from)? {
             for (offset, piece) in (start..).step_by(CHUNK_BYTES).zip(block.chunks(CHUNK_BYTES)) {
                 let (disk, data) = (disk.clone(), piece.to_vec());
                 let message = ExportVmResponse {
@@ -158,7 +163,7 @@ async fn send(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmRespon
                     respond(responses, message).await?;
                 }
             }
-            job.advance(block.len());
+            job.add_progress(block.len());
         }
     }
     let consistency = sealed.consistency.description();

@@ -21,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 /// No volume has such a name, because it begins with a dot.
-const DIRECTORY: &str = ".plasmavmc";
-const FILE: &str = "pool.json";
+const METADATA_DIR: &str = ".plasmavmc";
+const POOL_ID_FILE: &str = "pool.json";
 const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file in a pool. Later versions may add fields.
@@ -77,13 +77,13 @@ impl ExpectedPoolIds {
     }
 
     /// `None` if there is no file, or it holds no valid id.
-    fn expected(&self, pool: &PoolName) -> Option<PoolId> {
+    fn get(&self, pool: &PoolName) -> Option<PoolId> {
         fs::read_to_string(self.path(pool)).ok()?.trim().parse().ok()
     }
 
     /// Stores the id of a pool, and replaces any earlier one.
     pub fn record(&self, pool: &PoolName, id: PoolId) -> io::Result<()> {
-        if self.expected(pool) == Some(id) {
+        if self.get(pool) == Some(id) {
             return Ok(());
         }
         fs::create_dir_all(&self.directory)?;
@@ -92,13 +92,13 @@ impl ExpectedPoolIds {
 
     /// Checks that the directory of a pool is the expected one, and returns its id. A pool that was never used may have
     /// none.
-    pub fn check(&self, pool: &PoolName, directory: &Path) -> Result<Option<PoolId>, PoolError> {
+    pub fn verify_pool(&self, pool: &PoolName, directory: &Path) -> Result<Option<PoolId>, PoolError> {
         if !directory.is_dir() {
             let (pool, directory) = (pool.clone(), directory.to_owned());
             return Err(PoolError::NoDirectory { pool, directory });
         }
-        let found = read(directory).map_err(io_error(pool, directory))?;
-        match self.expected(pool) {
+        let found = read_pool_id(directory).map_err(io_error(pool, directory))?;
+        match self.get(pool) {
             Some(expected) if found != Some(expected) => Err(PoolError::IdMismatch {
                 pool: pool.clone(),
                 directory: directory.to_owned(),
@@ -109,10 +109,10 @@ impl ExpectedPoolIds {
         }
     }
 
-    /// Like [`Self::check`], for a pool that is about to be used: creates an id if the pool has none, and stores it on
+    /// Like [`Self::verify_pool`], for a pool that is about to be used: creates an id if the pool has none, and stores it on
     /// this host.
     pub fn ensure_id(&self, pool: &PoolName, directory: &Path) -> Result<PoolId, PoolError> {
-        let id = match self.check(pool, directory)? {
+        let id = match self.verify_pool(pool, directory)? {
             Some(id) => id,
             None => create_id(directory).map_err(io_error(pool, directory))?,
         };
@@ -134,8 +134,8 @@ pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
         .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
-fn read(directory: &Path) -> io::Result<Option<PoolId>> {
-    let file = match File::open(directory.join(DIRECTORY).join(FILE)) {
+fn read_pool_id(directory: &Path) -> io::Result<Option<PoolId>> {
+    let file = match File::open(directory.join(METADATA_DIR).join(POOL_ID_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
@@ -147,10 +147,10 @@ fn read(directory: &Path) -> io::Result<Option<PoolId>> {
 
 /// Creates an id in the directory. Hosts that do this at the same time get the same id.
 fn create_id(directory: &Path) -> io::Result<PoolId> {
-    let marks = directory.join(DIRECTORY);
+    let marks = directory.join(METADATA_DIR);
     fs::create_dir_all(&marks)?;
     let id = PoolId::from_uuid(Uuid::new_v4());
-    let (path, unfinished) = (marks.join(FILE), marks.join(format!(".{id}")));
+    let (path, unfinished) = (marks.join(POOL_ID_FILE), marks.join(format!(".{id}")));
     write_synced(&unfinished, &serde_json::to_vec(&PoolIdFile { id })?)?;
     let linked = match fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.
@@ -164,7 +164,7 @@ fn create_id(directory: &Path) -> io::Result<PoolId> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => File::open(&marks)?.sync_all()?,
     }
-    read(directory)?.ok_or_else(|| ErrorKind::NotFound.into())
+    read_pool_id(directory)?.ok_or_else(|| ErrorKind::NotFound.into())
 }
 
 fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
@@ -192,16 +192,16 @@ mod tests {
         let memory = ExpectedPoolIds::new(place.path());
         let pool = PoolName::new("nas").unwrap();
         let says = |directory: &Path, words: &str| {
-            let error = memory.check(&pool, directory).unwrap_err().to_string();
+            let error = memory.verify_pool(&pool, directory).unwrap_err().to_string();
             assert!(error.contains(words), "{error}");
         };
         // A pool that was never used may be any directory.
-        assert_eq!(memory.check(&pool, &bare).unwrap(), None);
+        assert_eq!(memory.verify_pool(&pool, &bare).unwrap(), None);
         says(&place.path().join("gone"), "does not exist");
 
         let id = memory.ensure_id(&pool, &mounted).unwrap();
         assert_eq!(memory.ensure_id(&pool, &mounted).unwrap(), id);
-        assert_eq!(memory.check(&pool, &mounted).unwrap(), Some(id));
+        assert_eq!(memory.verify_pool(&pool, &mounted).unwrap(), Some(id));
         says(&bare, "is not marked as a pool. Check that it is mounted");
         assert!(memory.ensure_id(&pool, &bare).is_err());
         assert_eq!(fs::read_dir(&bare).unwrap().count(), 0);
@@ -209,17 +209,17 @@ mod tests {
         // Another host has the pool mounted, and this one never had.
         let newcomer = ExpectedPoolIds::new(&place.path().join("newcomer"));
         newcomer.record(&pool, id).unwrap();
-        assert!(newcomer.check(&pool, &bare).is_err());
+        assert!(newcomer.verify_pool(&pool, &bare).is_err());
         assert_eq!(newcomer.ensure_id(&pool, &mounted).unwrap(), id);
 
         newcomer.record(&pool, create_id(&other).unwrap()).unwrap();
         assert!(
             newcomer
-                .check(&pool, &mounted)
+                .verify_pool(&pool, &mounted)
                 .unwrap_err()
                 .to_string()
                 .contains("belongs to a different pool")
         );
-        assert!(newcomer.check(&pool, &other).is_ok());
+        assert!(newcomer.verify_pool(&pool, &other).is_ok());
     }
 }

@@ -69,7 +69,7 @@ impl Pools {
 
     /// Checks which pools are available, given the pools in which other hosts were seen, and the IDs that they report
     /// for their shared pools. May block on unresponsive storage.
-    pub fn available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
+    pub fn scan_available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
         let mut present = AvailablePools::default();
         for (name, pool) in &self.pools {
             if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared)
@@ -79,7 +79,7 @@ impl Pools {
             }
             let checked = match shared.contains(name) {
                 true => self.expected_ids.ensure_id(name, &pool.directory).map(Some),
-                false => self.expected_ids.check(name, &pool.directory),
+                false => self.expected_ids.verify_pool(name, &pool.directory),
             };
             match checked {
                 Ok(id) => {
@@ -104,7 +104,7 @@ impl Pools {
     /// The directory of a pool that is mounted. May hang with its storage.
     pub fn mounted_dir(&self, pool: &PoolName) -> Result<&Path, PoolError> {
         let directory = self.find(pool)?.directory.as_path();
-        self.expected_ids.check(pool, directory)?;
+        self.expected_ids.verify_pool(pool, directory)?;
         Ok(directory)
     }
 
@@ -114,7 +114,7 @@ impl Pools {
     }
 
     /// Checks that all pools that a VM names are mounted. May hang with their storage.
-    pub fn check(&self, spec: &VmSpec) -> Result<(), PoolError> {
+    pub fn check_mounted(&self, spec: &VmSpec) -> Result<(), PoolError> {
         for name in spec.pools() {
             self.mounted_dir(name)?;
         }
@@ -128,22 +128,22 @@ impl Pools {
 
     /// Removes the volumes of a deleted VM. If this host no longer has their pool, they stay. May hang with the pools'
     /// storage.
-    pub fn remove(&self, vm: VmId, volumes: &BTreeSet<Volume>) -> Result<(), PoolError> {
+    pub fn remove_volumes(&self, vm: VmId, volumes: &BTreeSet<Volume>) -> Result<(), PoolError> {
         let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
         for name in pools {
             let Ok(pool) = self.find(name) else {
                 tracing::warn!(pool = %name, %vm, "cannot remove the disks of a deleted VM: pool not found on this host");
                 continue;
             };
-            self.expected_ids.check(name, &pool.directory)?;
-            remove_all(&pool.directory, vm).map_err(io_error(name, &pool.directory))?;
+            self.expected_ids.verify_pool(name, &pool.directory)?;
+            remove_vm_files_in(&pool.directory, vm).map_err(io_error(name, &pool.directory))?;
         }
         Ok(())
     }
 
     /// Gives a VM the kept volume of a deleted one. If several VMs ask for it, only one gets it, because the file is
     /// renamed. May hang with the pool's storage.
-    pub fn take_over(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
+    pub fn take_over_volume(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
         self.ensure_id(&volume.pool)?;
         let directory = &self.find(&volume.pool)?.directory;
         let kept = directory.join(volume.file_name(from));
@@ -167,7 +167,7 @@ impl Pools {
     /// earlier.
     pub fn remove_vm_files(&self, vm: VmId) {
         for (name, pool) in &self.pools {
-            if let Err(error) = remove_all(&pool.directory, vm) {
+            if let Err(error) = remove_vm_files_in(&pool.directory, vm) {
                 tracing::debug!(pool = %name, %vm, %error, "skipping the pool in the cleanup of a deleted VM");
             }
         }
@@ -178,7 +178,7 @@ impl Pools {
     }
 
     /// The pool in whose directory a file is.
-    pub fn containing(&self, file: &Path) -> Option<&PoolName> {
+    pub fn pool_of_file(&self, file: &Path) -> Option<&PoolName> {
         let directory = file.parent()?;
         self.pools.keys().find(|pool| self.directory(pool) == Some(directory))
     }
@@ -197,7 +197,7 @@ impl Pools {
     }
 
     /// Each pool separately, with its directory.
-    pub fn split(&self) -> impl Iterator<Item = (StorageLocation, Self)> {
+    pub fn split_by_pool(&self) -> impl Iterator<Item = (StorageLocation, Self)> {
         self.locations().zip(self.pools.values()).map(|((name, place), pool)| {
             let alone = Self {
                 pools: [(name.clone(), pool.clone())].into(),
@@ -228,7 +228,7 @@ impl Pools {
     /// with the pools' storage.
     pub fn resolve_paths(&self, vm: VmId, spec: &VmSpec, made: &BTreeSet<Volume>) -> Vec<ResolvedImage> {
         let own = spec.own_volumes();
-        let locations: BTreeSet<&DiskLocation> = spec.locations().collect();
+        let locations: BTreeSet<&DiskLocation> = spec.disk_locations().collect();
         let place = |location: &DiskLocation| {
             let DiskLocation::Volume { pool, volume } = location else {
                 return None;
@@ -240,7 +240,7 @@ impl Pools {
             };
             // A volume that was created for the VM stays its own, even if the VM only reads it now.
             let file = match own.contains(&volume) || made.contains(&volume) {
-                true => match kept_from(spec, &volume).filter(|_| !made.contains(&volume)) {
+                true => match previous_volume_owner(spec, &volume).filter(|_| !made.contains(&volume)) {
                     // The file keeps the old VM's id until the volume is taken over.
                     Some(from) if !directory.join(volume.file_name(vm)).exists() => volume.file_name(from),
                     _ => volume.file_name(vm),
@@ -258,7 +258,7 @@ impl Pools {
     }
 }
 
-fn kept_from(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
+fn previous_volume_owner(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
     let has_volume = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
     spec.disks.iter().find(has_volume)?.kept_from
 }
@@ -288,7 +288,7 @@ pub fn check_symlinks(images: &[ResolvedImage]) -> Vec<PreflightError> {
 }
 
 /// Removes every file with the id of a VM in its name, including partial ones, and the state of its TPM.
-pub fn remove_all(directory: &Path, vm: VmId) -> io::Result<()> {
+pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
     let mark = format!(".{vm}");
     let mut is_changed = false;
     for entry in fs::read_dir(directory)? {
@@ -378,7 +378,7 @@ mod tests {
         }
         fs::write(directory.join(format!(".old.{one}.partial.3")), "").unwrap();
         fs::create_dir(directory.join(format!("tpm.{one}.state"))).unwrap();
-        pools.remove(one, &spec.own_volumes()).unwrap();
+        pools.remove_volumes(one, &spec.own_volumes()).unwrap();
         let left = fs::read_dir(&directory).unwrap().flatten();
         let left: BTreeSet<_> = left.map(|entry| PathBuf::from(entry.file_name())).collect();
         assert!(

@@ -137,7 +137,7 @@ impl StorageMonitor {
 
     /// Makes the storage of a directory hang until the returned sender is dropped.
     #[cfg(any(test, feature = "testing"))]
-    pub fn hang(&self, directory: &Path) -> std::sync::mpsc::SyncSender<()> {
+    pub fn simulate_hang(&self, directory: &Path) -> std::sync::mpsc::SyncSender<()> {
         let (hangs, server) = std::sync::mpsc::sync_channel(0);
         self.probe_with(directory, move |_| {
             let _ = server.recv();
@@ -194,7 +194,7 @@ impl StorageMonitor {
 
 /// The directories that hold the files of a VM on this host.
 pub fn vm_locations(spec: &VmSpec, pools: &Pools) -> Vec<StorageLocation> {
-    let images = spec.locations().filter_map(|location| match location {
+    let images = spec.disk_locations().filter_map(|location| match location {
         DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?.to_owned(), format!("pool {pool}"))),
         DiskLocation::File { path } => parent_location(path),
     });

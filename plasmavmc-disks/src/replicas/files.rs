@@ -28,7 +28,7 @@ use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{KeeperDeps, KeeperError, OpenExport, run_blocking};
+use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
 use crate::layers::replicate;
 use crate::pools::identity::{PoolError, replace_synced};
@@ -68,7 +68,7 @@ impl ReplicaFiles {
         let deps = Arc::clone(deps);
         run_blocking(move || {
             let pools = deps.context.pools();
-            pools.check(&spec)?;
+            pools.check_mounted(&spec)?;
             let own = spec.own_pools();
             if let Some((shared, _)) = pools.shared().find(|(pool, _)| own.contains(*pool)) {
                 return Err(KeeperError::SamePool(shared.clone()));
@@ -152,7 +152,7 @@ impl ReplicaFiles {
 
     /// Creates the empty files of a replica. The VM's images are fetched first: at a failover, the host that has them
     /// may be dead.
-    pub async fn create(&self, replica_id: ReplicaEpoch, request: &OpenExport) -> Result<(), KeeperError> {
+    pub async fn create(&self, replica_id: ReplicaEpoch, request: &ExportRequest) -> Result<(), KeeperError> {
         self.deps.context.fetch_images(&self.spec).await?;
         if let Err(error) = self.create_files(request).await {
             // Otherwise the empty files would be put aside at each try.
@@ -162,7 +162,7 @@ impl ReplicaFiles {
         self.write_id(replica_id).await
     }
 
-    async fn create_files(&self, request: &OpenExport) -> Result<(), KeeperError> {
+    async fn create_files(&self, request: &ExportRequest) -> Result<(), KeeperError> {
         let (context, disks) = (&self.deps.context, request.disks(&self.spec));
         let _lock = context.vm_locks.lock(self.vm).await;
         // A crash may have left some.
@@ -173,21 +173,24 @@ impl ReplicaFiles {
             created.map_err(StorageError::from)?;
         }
         let primary = self.deps.cache.read(|view| {
-            let replica_set = ReplicaSet::of(view, self.vm)
+            let replica_set = ReplicaSet::for_vm(view, self.vm)
                 .filter(|_| !snapshots::restore_points(view, self.vm).snapshots.is_empty())?;
             super::resync::host_address(view, replica_set.primary()).ok().cloned()
         });
         let Some(primary) = primary else { return Ok(()) };
         self.check_space(request).await?;
         let source = (&self.deps.tls, &primary);
-        let fetched = replicate::fetch(source, &context.qemu_img, (self.vm, &disks), &self.placed);
+        let fetched = replicate::fetch_layers(source, &context.qemu_img, (self.vm, &disks), &self.placed);
         fetched.await.map_err(|error| KeeperError::Peer(error_chain(&error)))
     }
 
     /// Whether a disk has sealed layers.
     pub async fn has_layers(&self) -> Result<bool, KeeperError> {
         self.run_blocking(|files| {
-            let layers = files.paths.iter().map(|path| layers::list(path, layers::LAYER));
+            let layers = files
+                .paths
+                .iter()
+                .map(|path| layers::list_sibling_files(path, layers::LAYER_INFIX));
             Ok(!layers.collect::<io::Result<Vec<_>>>()?.concat().is_empty())
         })
         .await
@@ -208,7 +211,7 @@ impl ReplicaFiles {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.run_blocking(|files| {
             for path in files.paths.iter().chain(&files.uefi_vars) {
-                layers::remove(path)?;
+                layers::remove_if_exists(path)?;
             }
             files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
             files.sync_directories()
@@ -233,7 +236,7 @@ impl ReplicaFiles {
     }
 
     /// Fails if a pool would be nearly full once these files have grown to the size of the primary's.
-    async fn check_space(&self, request: &OpenExport) -> Result<(), KeeperError> {
+    async fn check_space(&self, request: &ExportRequest) -> Result<(), KeeperError> {
         let context = &self.deps.context;
         let taken = self.allocated_bytes().await?;
         let mut missing = BTreeMap::<PoolName, u64>::new();
@@ -256,11 +259,16 @@ impl ReplicaFiles {
     }
 
     /// Opens the files at this address of the host, and answers the request.
-    pub async fn open(&self, request: &OpenExport, name: &ReplicaName, address: IpAddr) -> Result<(), KeeperError> {
+    pub async fn open_export(
+        &self,
+        request: &ExportRequest,
+        name: &ReplicaName,
+        address: IpAddr,
+    ) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.check_space(request).await?;
-        let user = self.deps.context.user();
-        let daemon = self.deps.context.daemon();
+        let user = self.deps.context.qemu_uid_gid();
+        let daemon = self.deps.context.storage_daemon();
         let gone = || KeeperError::Peer("the VM's host cancelled the request for the replica".to_owned());
         let answer = async |message| request.responses.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
@@ -293,7 +301,7 @@ impl ReplicaFiles {
                 address: SocketAddr::new(address, 0),
                 keys: &self.meta_dir,
             };
-            let address = daemon.open(opening).await?;
+            let address = daemon.export_replica(opening).await?;
             last.addresses.insert(disk.name.to_string(), address.to_string());
         }
         answer(last).await
@@ -301,10 +309,10 @@ impl ReplicaFiles {
 }
 
 /// The replica files in this host's pools that a storage daemon has open, with their VM and export epoch.
-pub(super) async fn exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch, PathBuf)>, KeeperError> {
+pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch, PathBuf)>, KeeperError> {
     let opened = run_blocking(|| Ok(replicas::list_exports()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
-        let pool = parts.context.pools().containing(&opened.path)?;
+        let pool = parts.context.pools().pool_of_file(&opened.path)?;
         let (_, vm) = Volume::from_file_name(pool, opened.path.file_name()?.to_str()?)?;
         let number = ReplicaName::parse_export_number(&opened.export).unwrap_or_default();
         Some((vm, ReplicaEpoch::from_raw(number), opened.path))
@@ -317,7 +325,7 @@ pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
     let (mut watch, mut ticks) = (StallWatch::default(), interval(Duration::from_secs(1)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let has_replica = |view: &ClusterView| {
-        let mut all = view.vms.keys().filter_map(|vm| ReplicaSet::of(view, *vm));
+        let mut all = view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm));
         all.any(|replica_set| replica_set.primary() != parts.host && replica_set.replica(parts.host).is_some())
     };
     loop {
@@ -327,8 +335,8 @@ pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
         }
         let parts = Arc::clone(&parts);
         let looked = run_blocking(move || {
-            let is_ours = |file: &Path| parts.context.pools().containing(file).is_some();
-            Ok(watch.poll(is_ours).map(|()| watch)?)
+            let is_ours = |file: &Path| parts.context.pools().pool_of_file(file).is_some();
+            Ok(watch.stop_stalled_daemons(is_ours).map(|()| watch)?)
         });
         watch = looked.await.unwrap_or_else(|error| {
             tracing::warn!(%error, "detection of a stalled replica disk will be delayed");
@@ -338,10 +346,13 @@ pub(super) async fn watch_for_stalls(parts: Arc<KeeperDeps>) {
 }
 
 /// Stops the storage daemons of these VMs, and waits until nothing writes to their files.
-pub(super) async fn close_all(parts: &KeeperDeps, is_selected: impl Fn(VmId) -> bool) -> Result<(), KeeperError> {
-    for (vm, _, path) in exports(parts).await? {
+pub(super) async fn stop_storage_daemons(
+    parts: &KeeperDeps,
+    is_selected: impl Fn(VmId) -> bool,
+) -> Result<(), KeeperError> {
+    for (vm, _, path) in list_open_exports(parts).await? {
         if is_selected(vm) {
-            replicas::close(&path).await?;
+            replicas::close_replica(&path).await?;
         }
     }
     Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use plasmavmc_core::migration;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
-use plasmavmc_core::replicas::{ReplicaSet, describe, primary, record, replica};
+use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::Replication;
@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::files::ReplicaFiles;
-use super::primary::{PrimaryReplicator, is_steady};
-use super::resync::{listen_address, ping, replica_name};
+use super::primary::{PrimaryReplicator, can_pause_guest};
+use super::resync::{listen_address, ping_host, replica_name};
 use super::stamps::PoolStamper;
-use super::{KeeperDeps, KeeperError, KeeperRequest, KeeperShared, Keepers, OpenExport, QemuPresence, files};
+use super::{ExportRequest, KeeperDeps, KeeperError, KeeperRequest, KeeperShared, Keepers, QemuPresence, files};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub(super) struct Keeper {
     vm: VmId,
     shared: Arc<KeeperShared>,
     pending_start: Option<oneshot::Sender<Result<bool, String>>>,
-    pending_open: Option<OpenExport>,
+    pending_open: Option<ExportRequest>,
     /// The numbers of the exports that may be open. `None`: not looked for yet.
     exports: Option<BTreeSet<ReplicaEpoch>>,
     primary: Option<PrimaryReplicator>,
@@ -76,7 +76,7 @@ impl Keeper {
     pub async fn run(mut self, mut requests: mpsc::Receiver<KeeperRequest>) {
         let mut failures = 0;
         loop {
-            let stepped = self.step().await;
+            let stepped = self.reconcile_once().await;
             failures = if stepped.is_ok() { 0 } else { failures + 1 };
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),
@@ -84,7 +84,7 @@ impl Keeper {
                 Err(error) => Some(Instant::now() + self.on_failure(&error, failures).await),
             };
             if failures == 0 {
-                *self.shared.problem.lock() = self.primary.as_ref().and_then(PrimaryReplicator::problem);
+                *self.shared.problem.lock() = self.primary.as_ref().and_then(PrimaryReplicator::failure_message);
             }
             let request = tokio::select! {
                 biased;
@@ -94,12 +94,12 @@ impl Keeper {
             };
             match request {
                 Some(KeeperRequest::Start(answer)) => self.pending_start = Some(answer),
-                Some(KeeperRequest::OpenExport(open)) => self.pending_open = Some(open),
+                Some(KeeperRequest::ExportRequest(open)) => self.pending_open = Some(open),
                 None => break,
             }
         }
         if self.exports.is_none_or(|exports| !exports.is_empty())
-            && let Err(error) = files::close_all(&self.deps, |vm| vm == self.vm).await
+            && let Err(error) = files::stop_storage_daemons(&self.deps, |vm| vm == self.vm).await
         {
             tracing::warn!(vm = %self.vm, error = %error_chain(&error), "failed to stop the storage daemon of a replica");
         }
@@ -114,7 +114,7 @@ impl Keeper {
             tracing::warn!(vm = %self.vm, problem, "replication step failed");
         }
         if failures >= REPORT_AFTER_FAILURES {
-            self.reject_pending(&problem);
+            self.fail_pending_requests(&problem);
             // A server that has just started gets its session in a moment.
             if !matches!(error, KeeperError::NoSession) {
                 // The next failure tries it again.
@@ -141,7 +141,7 @@ impl Keeper {
     }
 
     /// Fails the pending requests. A send fails only if the caller has gone.
-    fn reject_pending(&mut self, why: &str) {
+    fn fail_pending_requests(&mut self, why: &str) {
         if let Some(answer) = self.pending_start.take() {
             let _ = answer.send(Err(why.to_owned()));
         }
@@ -157,7 +157,7 @@ impl Keeper {
     }
 
     /// What one step decides on: the part of the view that is about this VM, so that nothing changes in the middle.
-    fn snapshot(&self) -> (ClusterView, HeartbeatAges) {
+    fn view_snapshot(&self) -> (ClusterView, HeartbeatAges) {
         let subset = |view: &ClusterView, heartbeat_ages| (view.subset_for_vm(self.vm), heartbeat_ages);
         self.deps.cache.read_with_heartbeats(Instant::now(), subset)
     }
@@ -173,22 +173,23 @@ impl Keeper {
     }
 
     /// Returns whether something was done.
-    async fn step(&mut self) -> Result<bool, KeeperError> {
+    async fn reconcile_once(&mut self) -> Result<bool, KeeperError> {
         let presence = self.shared.presence.lock().clone();
         let machine = match presence {
             QemuPresence::Unknown => return Ok(false),
             QemuPresence::Absent => None,
             QemuPresence::Present(machine) => Some(machine).filter(|machine| !machine.state().borrow().phase.is_gone()),
         };
-        let (view, heartbeat_ages) = self.snapshot();
-        let replica_set = ReplicaSet::of(&view, self.vm);
-        let is_stale = |running: &mut PrimaryReplicator| replica_set.is_none() || !running.belongs_to(machine.as_ref());
+        let (view, heartbeat_ages) = self.view_snapshot();
+        let replica_set = ReplicaSet::for_vm(&view, self.vm);
+        let is_stale =
+            |running: &mut PrimaryReplicator| replica_set.is_none() || !running.matches_machine(machine.as_ref());
         if let Some(running) = self.primary.take_if(is_stale) {
             running.close().await;
         }
         let boot = self.boot_id(&view)?;
         let Some(replica_set) = replica_set else {
-            return self.step_without_record(&view, boot, machine).await;
+            return self.reconcile_without_record(&view, boot, machine).await;
         };
         let found = self.inspect_files(&replica_set, machine.is_some()).await?;
         let exports = self.exports().await?;
@@ -203,16 +204,22 @@ impl Keeper {
             files: found.replica_id,
             live_hosts: &alive_hosts,
         };
-        if let Some(action) = replica::step(&inputs) {
+        if let Some(action) = replica::next_action(&inputs) {
             return self.execute_replica_action(action, &replica_set, found.files).await;
         }
         if replica_set.primary() != self.deps.host || replica_set.is_deleted() {
-            self.reject_pending("the host has no such replica, or its files are missing");
+            self.fail_pending_requests("the host has no such replica, or its files are missing");
             return Ok(false);
         }
         match machine {
-            Some(machine) => self.step_with_qemu(&replica_set, &heartbeat_ages, boot, &machine).await,
-            None => self.step_without_qemu(&replica_set, &heartbeat_ages, boot, found).await,
+            Some(machine) => {
+                self.reconcile_with_qemu(&replica_set, &heartbeat_ages, boot, &machine)
+                    .await
+            }
+            None => {
+                self.reconcile_without_qemu(&replica_set, &heartbeat_ages, boot, found)
+                    .await
+            }
         }
     }
 
@@ -247,7 +254,7 @@ impl Keeper {
         };
         if replica_set.replica(self.deps.host).is_some_and(is_trusted) {
             for pool in spec.own_pools() {
-                if self.stamps.check(&pool).await? == PoolDiskState::Replaced {
+                if self.stamps.verify_stamp(&pool).await? == PoolDiskState::Replaced {
                     tracing::warn!(vm = %self.vm, %pool, "the pool was restored or replaced: discarding this replica");
                     found.disk = PoolDiskState::Replaced;
                 }
@@ -259,7 +266,7 @@ impl Keeper {
     /// The open exports. One with a pending request counts as closed: it is reopened with the new key.
     async fn exports(&mut self) -> Result<BTreeSet<ReplicaEpoch>, KeeperError> {
         if self.exports.is_none() {
-            let all = files::exports(&self.deps).await?.into_iter();
+            let all = files::list_open_exports(&self.deps).await?.into_iter();
             let own = all.filter(|(vm, ..)| *vm == self.vm);
             self.exports = Some(own.map(|(_, number, _)| number).collect());
         }
@@ -277,7 +284,7 @@ impl Keeper {
     }
 
     /// A VM gets its record when it starts, or while it runs with the disks that it is to have.
-    async fn step_without_record(
+    async fn reconcile_without_record(
         &mut self,
         view: &ClusterView,
         boot: BootId,
@@ -286,7 +293,7 @@ impl Keeper {
         let is_due = |spec: &&VmSpec| match &machine {
             Some(machine) => {
                 let state = machine.state().borrow().clone();
-                is_claimed(view, machine) && is_steady(&state) && record::have_same_files(&state.spec, spec)
+                is_claimed(view, machine) && can_pause_guest(&state) && record::have_same_files(&state.spec, spec)
             }
             None => self.pending_start.is_some(),
         };
@@ -300,7 +307,7 @@ impl Keeper {
             return Err(KeeperError::NeedsRestart);
         }
         let Some((replica, write)) = record::create(view, self.vm, self.deps.host, boot, machine.is_some()) else {
-            self.reject_pending("the VM has moved to another host");
+            self.fail_pending_requests("the VM has moved to another host");
             return Ok(false);
         };
         ReplicaFiles::find(&self.deps, self.vm, spec.clone())
@@ -328,7 +335,7 @@ impl Keeper {
                 }
             }
             (ReplicaAction::KillExport(_), _) => {
-                files::close_all(&self.deps, |vm| vm == self.vm).await?;
+                files::stop_storage_daemons(&self.deps, |vm| vm == self.vm).await?;
                 self.exports = None;
             }
             (ReplicaAction::Quarantine, Some(files)) => files.move_aside().await?,
@@ -337,13 +344,13 @@ impl Keeper {
                 None => return Ok(false),
             },
             (ReplicaAction::Delete, Some(files)) => files.delete().await?,
-            (ReplicaAction::Export(number), Some(files)) => return self.export(replica_set, number, &files).await,
+            (ReplicaAction::Export(number), Some(files)) => return self.open_export(replica_set, number, &files).await,
             (ReplicaAction::WaitForQemu, _) | (_, None) => return Ok(false),
         }
         Ok(true)
     }
 
-    async fn export(
+    async fn open_export(
         &mut self,
         replica_set: &ReplicaSet<'_>,
         number: ReplicaEpoch,
@@ -352,19 +359,19 @@ impl Keeper {
         let name = replica_set.replica(self.deps.host).and_then(replica_name);
         let open = self.pending_open.as_ref().filter(|open| open.export == number);
         let (Some(open), Some(name), Some(spec)) = (open, name, replica_set.spec()) else {
-            self.reject_pending("this export is no longer needed");
+            self.fail_pending_requests("this export is no longer needed");
             return Ok(false);
         };
         self.exports = None;
         self.stamps.increment_all(spec).await?;
         let opened = async {
             files
-                .open(open, &name, listen_address(&self.deps, replica_set.view).await?)
+                .open_export(open, &name, listen_address(&self.deps, replica_set.view).await?)
                 .await
         };
         // The VM's host tries again, with another export.
         if let Err(error) = opened.await {
-            self.reject_pending(&error_chain(&error));
+            self.fail_pending_requests(&error_chain(&error));
         }
         self.pending_open = None;
         Ok(true)
@@ -376,7 +383,7 @@ impl Keeper {
         heartbeat_ages: &HeartbeatAges,
         boot: BootId,
     ) -> primary::PrimaryInput<'a> {
-        const NOBODY: &BTreeSet<HostId> = &BTreeSet::new();
+        const NO_HOSTS: &BTreeSet<HostId> = &BTreeSet::new();
         primary::PrimaryInput {
             set: replica_set,
             host: self.deps.host,
@@ -386,12 +393,12 @@ impl Keeper {
             flushed_at: self.flushed_at,
             unavailable_ms: replica_set.unavailable_ms(heartbeat_ages),
             now_ms: wall_ms(),
-            failed_hosts: NOBODY,
+            failed_hosts: NO_HOSTS,
             qemu: None,
         }
     }
 
-    async fn step_without_qemu(
+    async fn reconcile_without_qemu(
         &mut self,
         replica_set: &ReplicaSet<'_>,
         heartbeat_ages: &HeartbeatAges,
@@ -409,25 +416,27 @@ impl Keeper {
             has_disks: found.replica_id == mine,
             ..self.primary_inputs(replica_set, heartbeat_ages, boot)
         };
-        match primary::step(&inputs) {
+        match primary::next_action(&inputs) {
             Some(primary::PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
             Some(primary::PrimaryAction::Start(write)) if self.pending_start.is_some() => {
                 self.commit(*write).await?;
                 self.allow_start(true);
             }
             _ if mine.is_some() && !inputs.has_disks => {
-                self.reject_pending("the disk files are missing on this host. Is the correct file system mounted?");
+                self.fail_pending_requests(
+                    "the disk files are missing on this host. Is the correct file system mounted?",
+                );
                 return Ok(false);
             }
             _ => {
-                self.reject_pending(&describe(replica_set, format_time));
+                self.fail_pending_requests(&describe_replication(replica_set, format_time));
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    async fn step_with_qemu(
+    async fn reconcile_with_qemu(
         &mut self,
         replica_set: &ReplicaSet<'_>,
         heartbeat_ages: &HeartbeatAges,
@@ -446,12 +455,14 @@ impl Keeper {
             Some(running) => running,
             None => PrimaryReplicator::connect(&self.deps, &self.shared, replica_set, machine).await?,
         };
-        let stepped = self.step_primary(&mut running, replica_set, heartbeat_ages, boot).await;
+        let stepped = self
+            .reconcile_primary(&mut running, replica_set, heartbeat_ages, boot)
+            .await;
         self.primary = Some(running);
         stepped
     }
 
-    async fn step_primary(
+    async fn reconcile_primary(
         &mut self,
         running: &mut PrimaryReplicator,
         replica_set: &ReplicaSet<'_>,
@@ -459,13 +470,13 @@ impl Keeper {
         boot: BootId,
     ) -> Result<bool, KeeperError> {
         use primary::PrimaryAction;
-        let (qemu, unfit) = (running.observe(replica_set), running.ineligible_hosts(replica_set));
+        let (qemu, unfit) = (running.observe_qemu(replica_set), running.ineligible_hosts(replica_set));
         let inputs = primary::PrimaryInput {
             qemu: Some(&qemu),
             failed_hosts: &unfit,
             ..self.primary_inputs(replica_set, heartbeat_ages, boot)
         };
-        match primary::step(&inputs) {
+        match primary::next_action(&inputs) {
             Some(PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
             Some(PrimaryAction::StartResync {
                 commit,
@@ -476,7 +487,7 @@ impl Keeper {
                 running.clean_up_detached().await?;
                 // After the commit the replica is inconsistent. The replica of a dead host must stay usable, even if
                 // stale.
-                if let Err(error) = ping(&self.deps, replica_set.view, to).await {
+                if let Err(error) = ping_host(&self.deps, replica_set.view, to).await {
                     running.postpone_join(to, &replica_set.view.host_name(to), &error_chain(&error));
                     return Ok(true);
                 }
@@ -489,10 +500,10 @@ impl Keeper {
                 };
                 self.flushed_at = is_flushed.then_some(replica_set.replicas.value.epoch);
             }
-            Some(action) => running.execute(replica_set, &action).await?,
+            Some(action) => running.execute_action(replica_set, &action).await?,
             None if qemu.is_frozen => return Ok(false),
             None if replica_set.replicas.value.moving.is_some() => return Ok(false),
-            None if let Some(write) = replica_set.ready_to_migrate().filter(|_| qemu.resync.is_none()) => {
+            None if let Some(write) = replica_set.mark_migration_ready().filter(|_| qemu.resync.is_none()) => {
                 self.commit(write).await?;
             }
             None if let Some(why) = replica_set
@@ -502,10 +513,10 @@ impl Keeper {
                 self.abort_migration(&why).await?;
             }
             None => {
-                if running.grow(replica_set).await? {
+                if running.grow_disk(replica_set).await? {
                     return Ok(true);
                 }
-                running.maintain().await?;
+                running.run_idle_maintenance().await?;
                 let Some(write) = record::remove(replica_set).filter(|_| qemu.replicas.is_empty()) else {
                     return Ok(false);
                 };

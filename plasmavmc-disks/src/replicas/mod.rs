@@ -134,11 +134,11 @@ pub enum QemuPresence {
 enum KeeperRequest {
     /// QEMU is about to be started. The answer says whether with replicated disks, or why it has to wait.
     Start(oneshot::Sender<Result<bool, String>>),
-    OpenExport(OpenExport),
+    ExportRequest(ExportRequest),
 }
 
 /// A request from the primary to write to this host's replica.
-struct OpenExport {
+struct ExportRequest {
     export: ReplicaEpoch,
     compare: bool,
     key: ReplicaKey,
@@ -147,7 +147,7 @@ struct OpenExport {
     responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
 }
 
-impl OpenExport {
+impl ExportRequest {
     /// The disks of a VM, as large as its QEMU has them.
     fn disks(&self, spec: &VmSpec) -> Vec<Disk> {
         let sized = |disk: &Disk| Disk {
@@ -193,12 +193,12 @@ impl Keepers {
             tasks: TaskTracker::new(),
         };
         let stamps = Arc::clone(&keepers.stamps);
-        keepers.spawn(async move { stamps.run().await });
-        keepers.spawn(files::watch_for_stalls(Arc::clone(&keepers.deps)));
+        keepers.spawn_task(async move { stamps.run().await });
+        keepers.spawn_task(files::watch_for_stalls(Arc::clone(&keepers.deps)));
         keepers
     }
 
-    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_task(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.tasks
             .spawn(task::boxed(self.deps.stop.clone().run_until_cancelled_owned(work)));
     }
@@ -222,9 +222,9 @@ impl Keepers {
     /// Stops the storage daemons that an earlier server process left for VMs that no longer have a replica here.
     pub fn stop_orphaned_daemons(&self) {
         let keepers = self.clone();
-        self.spawn(async move {
+        self.spawn_task(async move {
             let is_needed = |vm| keepers.deps.cache.read(|view| keepers.is_needed(view, vm));
-            if let Err(error) = files::close_all(&keepers.deps, |vm| !is_needed(vm)).await {
+            if let Err(error) = files::stop_storage_daemons(&keepers.deps, |vm| !is_needed(vm)).await {
                 tracing::warn!(error = %error_chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
@@ -235,7 +235,10 @@ impl Keepers {
     pub fn on_pool_space_changed(&self, pools: &PoolSpaceMap) {
         let vms: Vec<VmId> = self.handles.lock().keys().copied().collect();
         let is_short = |vm: &VmId| {
-            let spec = self.deps.cache.read(|view| ReplicaSet::of(view, *vm)?.spec().cloned());
+            let spec = self
+                .deps
+                .cache
+                .read(|view| ReplicaSet::for_vm(view, *vm)?.spec().cloned());
             spec.is_some_and(|spec| {
                 let status = disk_space::vm_space_status(*vm, &spec, pools, false);
                 matches!(status, VmSpaceStatus::Low(_))
@@ -246,8 +249,8 @@ impl Keepers {
             return;
         }
         let deps = Arc::clone(&self.deps);
-        self.spawn(async move {
-            if let Err(error) = files::close_all(&deps, |vm| short.contains(&vm)).await {
+        self.spawn_task(async move {
+            if let Err(error) = files::stop_storage_daemons(&deps, |vm| short.contains(&vm)).await {
                 tracing::warn!(error = %error_chain(&error), "failed to stop the storage daemon of a replica");
             }
         });
@@ -260,23 +263,23 @@ impl Keepers {
     }
 
     /// Something about this VM has changed. Starts, wakes or ends its keeper.
-    pub fn notify(&self, vm: VmId, presence: impl FnOnce() -> QemuPresence) {
+    pub fn notify_vm_changed(&self, vm: VmId, presence: impl FnOnce() -> QemuPresence) {
         if !self.deps.cache.read(|view| self.is_needed(view, vm)) {
             self.handles.lock().remove(&vm);
             return;
         }
-        let shared = self.handle(vm).shared;
+        let shared = self.get_or_spawn(vm).shared;
         *shared.presence.lock() = presence();
         shared.wake.notify_one();
     }
 
-    fn handle(&self, vm: VmId) -> KeeperHandle {
+    fn get_or_spawn(&self, vm: VmId) -> KeeperHandle {
         let mut handles = self.handles.lock();
         let handle = handles.entry(vm).or_insert_with(|| {
             let (requests, taken) = mpsc::channel(QUEUE_CAPACITY);
             let shared = Arc::<KeeperShared>::default();
             let keeper = keeper::Keeper::new(self, vm, Arc::clone(&shared));
-            self.spawn(keeper.run(taken));
+            self.spawn_task(keeper.run(taken));
             KeeperHandle { requests, shared }
         });
         handle.clone()
@@ -294,14 +297,18 @@ impl Keepers {
     }
 
     /// Returns once QEMU may open the disks of a VM, and whether they are replicated.
-    pub async fn before_start(&self, vm: VmId, spec: &VmSpec) -> Result<bool, StorageError> {
+    pub async fn prepare_vm_start(&self, vm: VmId, spec: &VmSpec) -> Result<bool, StorageError> {
         let has_record = |view: &ClusterView| view.vms.get(&vm).is_some_and(|vm| vm.replicas.is_some());
         if !spec.is_replicated() && !self.deps.cache.read(has_record) {
             return Ok(false);
         }
         let (answer, receiver) = oneshot::channel();
         let request = async {
-            self.handle(vm).requests.send(KeeperRequest::Start(answer)).await.ok()?;
+            self.get_or_spawn(vm)
+                .requests
+                .send(KeeperRequest::Start(answer))
+                .await
+                .ok()?;
             receiver.await.ok()
         };
         let answer = timeout(READY_TIMEOUT, request).await.ok().flatten();
@@ -311,17 +318,18 @@ impl Keepers {
 
     /// Enables dirty tracking in the destination QEMU of a migration. The other replicas are identical when the VM
     /// arrives, so they need only the dirty blocks to rejoin.
-    pub async fn before_receiving(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
+    pub async fn prepare_incoming_vm(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
         let others: Vec<ReplicaEpoch> = self.deps.cache.read(|view| {
-            let replica_set = ReplicaSet::of(view, vm);
+            let replica_set = ReplicaSet::for_vm(view, vm);
             let others = replica_set
                 .iter()
-                .flat_map(|replica_set| replica_set.in_set_except(self.deps.host));
+                .flat_map(|replica_set| replica_set.set_members_except(self.deps.host));
             others.map(|(_, replica)| replica.id).collect()
         });
         let track = async |replica: ReplicaEpoch| {
-            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.context.user()).await?;
-            let tracked = replication.track(&replica.to_string()).await;
+            let replication =
+                Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.context.qemu_uid_gid()).await?;
+            let tracked = replication.start_dirty_tracking(&replica.to_string()).await;
             replication.close().await;
             tracked
         };
@@ -334,11 +342,11 @@ impl Keepers {
     }
 
     /// Returns once no storage daemon has the disks of a VM that has migrated here open.
-    pub async fn before_arrival(&self, vm: VmId) -> Result<(), StorageError> {
-        if self.deps.cache.read(|view| ReplicaSet::of(view, vm).is_none()) {
+    pub async fn wait_for_exports_closed(&self, vm: VmId) -> Result<(), StorageError> {
+        if self.deps.cache.read(|view| ReplicaSet::for_vm(view, vm).is_none()) {
             return Ok(());
         }
-        let closed = files::close_all(&self.deps, |other| other == vm).await;
+        let closed = files::stop_storage_daemons(&self.deps, |other| other == vm).await;
         closed.map_err(|error| StorageError::Replication(error_chain(&error)))
     }
 
@@ -346,7 +354,10 @@ impl Keepers {
     /// are not discarded again after an operator has accepted them.
     pub async fn find_replica(&self, vm: &str) -> Result<Option<ReplicaEpoch>, Status> {
         let vm: VmId = vm.parse().map_err(|_| Status::invalid_argument("invalid VM ID"))?;
-        let spec = self.deps.cache.read(|view| ReplicaSet::of(view, vm)?.spec().cloned());
+        let spec = self
+            .deps
+            .cache
+            .read(|view| ReplicaSet::for_vm(view, vm)?.spec().cloned());
         let Some(spec) = spec else { return Ok(None) };
         let found = async {
             self.stamps.increment_all(&spec).await?;
@@ -358,7 +369,7 @@ impl Keepers {
     }
 
     /// Exports this host's replica to the QEMU of another host.
-    pub async fn open(
+    pub async fn export_replica(
         &self,
         request: OpenReplicaRequest,
     ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
@@ -375,7 +386,7 @@ impl Keepers {
             return Err(Status::not_found("the host has no replica"));
         }
         let (responses, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        let open = OpenExport {
+        let open = ExportRequest {
             export: ReplicaEpoch::from_raw(request.export),
             compare: request.compare,
             key: ReplicaKey(key),
@@ -383,7 +394,10 @@ impl Keepers {
             allocated_bytes: request.taken_bytes,
             responses,
         };
-        let sent = self.handle(vm).requests.try_send(KeeperRequest::OpenExport(open));
+        let sent = self
+            .get_or_spawn(vm)
+            .requests
+            .try_send(KeeperRequest::ExportRequest(open));
         sent.map_err(|_| Status::unavailable("the replica is busy"))?;
         Ok(receiver)
     }

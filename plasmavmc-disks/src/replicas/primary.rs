@@ -115,7 +115,7 @@ pub(super) struct PrimaryReplicator {
 }
 
 /// Whether the guest can be paused for a change: one that starts or stops must not be.
-pub(super) fn is_steady(state: &MachineState) -> bool {
+pub(super) fn can_pause_guest(state: &MachineState) -> bool {
     matches!(
         state.phase,
         QemuPhase::Running | QemuPhase::Paused(PauseCause::Requested)
@@ -132,7 +132,7 @@ impl PrimaryReplicator {
     ) -> Result<Self, KeeperError> {
         let directory = deps.runtime_dir(replica_set.vm);
         let spec = Arc::clone(&machine.state().borrow().spec);
-        let replication = Replication::connect(&directory, &spec, deps.context.user()).await?;
+        let replication = Replication::connect(&directory, &spec, deps.context.qemu_uid_gid()).await?;
         let has_failed_disk = Arc::<AtomicBool>::default();
         let (theirs, wakes) = (Arc::clone(&has_failed_disk), Arc::clone(shared));
         let follows_disk = replication.watch_local_disk(move |has_failed| {
@@ -174,7 +174,7 @@ impl PrimaryReplicator {
             .filter_map(|(host, replica)| Some((*host, replica_name(replica)?)))
             .collect();
         let names: Vec<ReplicaName> = others.iter().map(|(_, name)| name.clone()).collect();
-        let attached = self.replication.attached(&names).await?;
+        let attached = self.replication.attached_replicas(&names).await?;
         self.is_change_incomplete = !attached.is_complete;
         for (host, name) in others {
             match attached.is_complete && attached.replicas.contains(&name) {
@@ -183,18 +183,18 @@ impl PrimaryReplicator {
             }
         }
         // The jobs of an earlier server would block every change.
-        self.replication.detach(&self.detached).await?;
+        self.replication.detach_replicas(&self.detached).await?;
         if !replica_set.replicas.value.live {
             // The guest has not run yet, so these replicas have missed no writes.
-            for (_, replica) in replica_set.in_set_except(self.deps.host) {
-                self.replication.track(&replica.id.to_string()).await?;
+            for (_, replica) in replica_set.set_members_except(self.deps.host) {
+                self.replication.start_dirty_tracking(&replica.id.to_string()).await?;
             }
         }
         Ok(())
     }
 
     /// Whether this is still about that machine and its disks. Otherwise the keeper connects anew.
-    pub fn belongs_to(&self, machine: Option<&Machine>) -> bool {
+    pub fn matches_machine(&self, machine: Option<&Machine>) -> bool {
         let has_grown = record::disk_to_grow(&self.spec, &self.machine.state().borrow().spec).is_some();
         machine.is_some_and(|machine| machine.key() == self.machine.key())
             && !self.replication.is_closed()
@@ -213,7 +213,7 @@ impl PrimaryReplicator {
         joins.chain(flush_at).chain(self.retry_at).filter(|at| *at > now).min()
     }
 
-    pub fn problem(&self) -> Option<String> {
+    pub fn failure_message(&self) -> Option<String> {
         let failure = self.failures.values().next().map(|failure| &failure.text);
         failure.or(self.failed_resize.as_ref().map(|(_, why)| why)).cloned()
     }
@@ -227,14 +227,14 @@ impl PrimaryReplicator {
         Some(failure.text.clone())
     }
 
-    fn names(&self) -> Vec<ReplicaName> {
+    fn replica_names(&self) -> Vec<ReplicaName> {
         self.members.values().map(|member| member.name.clone()).collect()
     }
 
     fn add_member(&mut self, host: HostId, name: ReplicaName) {
         let (vm, lost) = (
             self.machine.key().vm,
-            self.replication.wait_until_lost(&name, self.stall_timeout),
+            self.replication.wait_for_replica_loss(&name, self.stall_timeout),
         );
         let watch = Some(BackgroundResult::spawn(&self.shared, async move {
             let why = lost.await;
@@ -246,7 +246,7 @@ impl PrimaryReplicator {
 
     /// The hosts that cannot begin or finish a join now.
     pub fn ineligible_hosts(&self, replica_set: &ReplicaSet<'_>) -> BTreeSet<HostId> {
-        let can_join = is_steady(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none();
+        let can_join = can_pause_guest(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none();
         let waits = |host: &HostId| {
             self.failures
                 .get(host)
@@ -260,12 +260,12 @@ impl PrimaryReplicator {
     fn disk_to_grow<'a>(&self, replica_set: &ReplicaSet<'a>) -> Option<&'a Disk> {
         let is_refused = |disk: &Disk| self.failed_resize.as_ref().is_some_and(|(refused, _)| refused == disk);
         let disk = record::disk_to_grow(&self.spec, replica_set.spec()?).filter(|disk| !is_refused(disk));
-        disk.filter(|_| is_steady(&self.machine.state().borrow()))
+        disk.filter(|_| can_pause_guest(&self.machine.state().borrow()))
     }
 
     /// Takes the next step to grow a disk, if there is one. QEMU does not resize a disk that has replicas: they leave,
     /// and grow when they join again.
-    pub async fn grow(&mut self, replica_set: &ReplicaSet<'_>) -> Result<bool, KeeperError> {
+    pub async fn grow_disk(&mut self, replica_set: &ReplicaSet<'_>) -> Result<bool, KeeperError> {
         let Some(disk) = self.disk_to_grow(replica_set) else {
             return Ok(false);
         };
@@ -295,7 +295,7 @@ impl PrimaryReplicator {
         Ok(true)
     }
 
-    pub fn observe(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
+    pub fn observe_qemu(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
         self.update_join(replica_set);
         let state = self.machine.state().borrow().clone();
         let is_stalled = state.qemu == QemuRunState::IoError;
@@ -303,7 +303,7 @@ impl PrimaryReplicator {
         let retries = is_stalled && !has_failed_disk && self.retry_at.is_some_and(|at| at <= Instant::now());
         let guest = match state.phase {
             QemuPhase::PoweredOff(_) => GuestRunState::Off,
-            _ if retries || self.is_change_incomplete || self.replication.is_halted() => GuestRunState::Paused,
+            _ if retries || self.is_change_incomplete || self.replication.is_guest_halted() => GuestRunState::Paused,
             // Or it is not the keeper's to resume: the loop of the VMs starts it, or a user has paused it.
             _ => GuestRunState::Running,
         };
@@ -341,8 +341,8 @@ impl PrimaryReplicator {
         if !joining.join.is_current(replica_set) {
             return self.end_join(None);
         }
-        match (joining.join.step, joining.resync_result.get().cloned()) {
-            (ResyncPhase::Copying, Some(Ok(()))) => joining.join.step = ResyncPhase::Converged,
+        match (joining.join.phase, joining.resync_result.get().cloned()) {
+            (ResyncPhase::Copying, Some(Ok(()))) => joining.join.phase = ResyncPhase::Converged,
             (_, Some(Err(why))) => self.end_join(Some(&why)),
             _ => {}
         }
@@ -397,7 +397,7 @@ impl PrimaryReplicator {
             Some(_) => ResyncMode::DirtyBitmap,
         };
         tracing::info!(vm = %replica_set.vm, host = %to, ?mode, "syncing a replica");
-        let (step, name, stall_timeout) = (ResyncPhase::Copying, resync.name.clone(), self.stall_timeout);
+        let (phase, name, stall_timeout) = (ResyncPhase::Copying, resync.name.clone(), self.stall_timeout);
         let filled = async move {
             resync
                 .run(mode, stall_timeout)
@@ -406,7 +406,7 @@ impl PrimaryReplicator {
         };
         self.end_join(None);
         self.joining = Some(JoiningReplica {
-            join: primary::Resync { to, export, step },
+            join: primary::Resync { to, export, phase },
             name,
             host_name: replica_set.view.host_name(to),
             resync_result: BackgroundResult::spawn(&self.shared, filled),
@@ -417,7 +417,7 @@ impl PrimaryReplicator {
     /// Removes what is left of replicas that have departed.
     pub async fn clean_up_detached(&mut self) -> Result<(), KeeperError> {
         if !self.detached.is_empty() {
-            self.replication.detach(&self.detached).await?;
+            self.replication.detach_replicas(&self.detached).await?;
             self.detached.clear();
             // During a resync, a guest write waits for the replica, and fails if the replica fails.
             self.retry_at = Some(Instant::now());
@@ -427,13 +427,13 @@ impl PrimaryReplicator {
     }
 
     /// Does what can wait until nothing else is to be done.
-    pub async fn maintain(&mut self) -> Result<(), KeeperError> {
+    pub async fn run_idle_maintenance(&mut self) -> Result<(), KeeperError> {
         self.clean_up_detached().await?;
         if self.members.is_empty() || self.flush_at > Instant::now() {
             return Ok(());
         }
         self.flush_at = Instant::now() + FLUSH_INTERVAL;
-        match self.replication.flush(&self.names()).await {
+        match self.replication.flush_members(&self.replica_names()).await {
             // QEMU has reported which member has failed.
             Ok(()) | Err(ReplicationError::Qmp(QmpError::Refused { .. })) => Ok(()),
             Err(error) => Err(self.on_change_failed(error.into())),
@@ -444,15 +444,19 @@ impl PrimaryReplicator {
     /// `None`: already done.
     pub async fn flush_and_allow_exit(&mut self) -> Option<bool> {
         let _delays_end = self.exit_blocker.take()?;
-        Some(self.replication.flush(&self.names()).await.is_ok())
+        Some(self.replication.flush_members(&self.replica_names()).await.is_ok())
     }
 
-    pub async fn execute(&mut self, replica_set: &ReplicaSet<'_>, action: &PrimaryAction) -> Result<(), KeeperError> {
+    pub async fn execute_action(
+        &mut self,
+        replica_set: &ReplicaSet<'_>,
+        action: &PrimaryAction,
+    ) -> Result<(), KeeperError> {
         let _delays_pause = self.machine.inhibit_user_pause().await;
         let done = match *action {
             PrimaryAction::Kill => return Ok(self.machine.kill().await?),
-            PrimaryAction::Attach(host) => self.attach(replica_set, host).await,
-            PrimaryAction::Detach(_) => self.detach(replica_set).await,
+            PrimaryAction::Attach(host) => self.attach_replica(replica_set, host).await,
+            PrimaryAction::Detach(_) => self.detach_stale_replicas(replica_set).await,
             PrimaryAction::FinishResync(host) => self.finish_join(host).await,
             PrimaryAction::Flush(_) => self.flush_joined().await,
             PrimaryAction::Continue => self.resume_guest(replica_set).await,
@@ -469,14 +473,14 @@ impl PrimaryReplicator {
     }
 
     /// Adds a replica that is equal, before the guest's first instruction.
-    async fn attach(&mut self, replica_set: &ReplicaSet<'_>, host: HostId) -> Result<(), KeeperError> {
+    async fn attach_replica(&mut self, replica_set: &ReplicaSet<'_>, host: HostId) -> Result<(), KeeperError> {
         let Some((replica, name)) = replica_set
             .replica(host)
             .and_then(|replica| Some((replica, replica_name(replica)?)))
         else {
             return Err(KeeperError::Peer("the host has no replica".to_owned()));
         };
-        let staying = self.names();
+        let staying = self.replica_names();
         let member = AttachedReplica {
             name: name.clone(),
             watch: None,
@@ -493,11 +497,11 @@ impl PrimaryReplicator {
         attached
             .map_err(|_| KeeperError::Peer("a replica is not responding: starting the VM without it".to_owned()))??;
         self.add_member(host, name.clone());
-        Ok(self.replication.join(&name, &staying).await?)
+        Ok(self.replication.add_replica(&name, &staying).await?)
     }
 
     /// Detaches all replicas that are not in the in-sync set.
-    async fn detach(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
+    async fn detach_stale_replicas(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
         let lost = self.joining.as_ref().and_then(|joining| {
             let member = self.members.get(&joining.join.to)?;
             member.watch.as_ref()?.get().cloned()
@@ -510,7 +514,7 @@ impl PrimaryReplicator {
         };
         let leaving = self.members.extract_if(.., |host, _| !is_in(host));
         self.detached.extend(leaving.map(|(_, member)| member.name));
-        self.replication.leave(&self.names()).await?;
+        self.replication.retain_replicas(&self.replica_names()).await?;
         (self.is_change_incomplete, self.retry_at) = (false, Some(Instant::now()));
         Ok(())
     }
@@ -519,31 +523,31 @@ impl PrimaryReplicator {
         let Some(name) = self.joining.as_ref().map(|joining| joining.name.clone()) else {
             return Ok(());
         };
-        let staying = self.names();
+        let staying = self.replica_names();
         // It is watched from now on, so that the paused guest does not wait for it if it falls silent.
         self.add_member(host, name.clone());
-        self.replication.join(&name, &staying).await?;
-        self.set_step(ResyncPhase::Mirroring);
+        self.replication.add_replica(&name, &staying).await?;
+        self.set_resync_phase(ResyncPhase::Mirroring);
         Ok(())
     }
 
     async fn flush_joined(&mut self) -> Result<(), KeeperError> {
-        self.replication.flush(&self.names()).await?;
-        self.set_step(ResyncPhase::Flushed);
+        self.replication.flush_members(&self.replica_names()).await?;
+        self.set_resync_phase(ResyncPhase::Flushed);
         Ok(())
     }
 
-    fn set_step(&mut self, step: ResyncPhase) {
+    fn set_resync_phase(&mut self, step: ResyncPhase) {
         if let Some(joining) = &mut self.joining {
-            joining.join.step = step;
+            joining.join.phase = step;
         }
     }
 
     async fn resume_guest(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
         if self.is_change_incomplete {
-            self.detach(replica_set).await?;
+            self.detach_stale_replicas(replica_set).await?;
         }
-        self.replication.resume(&self.names()).await?;
+        self.replication.resume_guest(&self.replica_names()).await?;
         self.retry_at = (!self.members.is_empty() || self.joining.is_some()).then(|| Instant::now() + RETRY_INTERVAL);
         Ok(())
     }

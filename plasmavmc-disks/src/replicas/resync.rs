@@ -64,7 +64,7 @@ pub(super) fn replica_name(replica: &Replica) -> Option<ReplicaName> {
 }
 
 pub(super) fn host_address(view: &ClusterView, host: HostId) -> Result<&Address, KeeperError> {
-    let found = peers::hosts(view).find(|(id, ..)| *id == host);
+    let found = peers::vm_host_addresses(view).find(|(id, ..)| *id == host);
     let (.., address) = found.ok_or_else(|| KeeperError::Peer("the host has left the cluster".to_owned()))?;
     Ok(address)
 }
@@ -82,7 +82,7 @@ pub(super) async fn listen_address(deps: &KeeperDeps, view: &ClusterView) -> Res
 }
 
 /// Fails unless the server of a host answers at once.
-pub(super) async fn ping(deps: &KeeperDeps, view: &ClusterView, host: HostId) -> Result<(), KeeperError> {
+pub(super) async fn ping_host(deps: &KeeperDeps, view: &ClusterView, host: HostId) -> Result<(), KeeperError> {
     let call = |mut server: peers::NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
     peers::call(&deps.tls, host_address(view, host)?, PING_TIMEOUT, call).await?;
     Ok(())
@@ -122,8 +122,8 @@ impl ReplicaResync {
 
     /// Connects QEMU to a replica whose content is known.
     pub async fn attach(&self) -> Result<(), KeeperError> {
-        let (replica, _) = self.open(false).await?;
-        Ok(self.replication.attach(&replica).await?)
+        let (replica, _) = self.open_remote_export(false).await?;
+        Ok(self.replication.attach_replica(&replica).await?)
     }
 
     async fn has_layers(&self) -> Result<bool, KeeperError> {
@@ -139,7 +139,9 @@ impl ReplicaResync {
             mode = ResyncMode::Compare;
         }
         if mode != ResyncMode::DirtyBitmap {
-            self.replication.track(&self.replica.id.to_string()).await?;
+            self.replication
+                .start_dirty_tracking(&self.replica.id.to_string())
+                .await?;
         }
         match mode {
             ResyncMode::Compare => self.compare_and_attach().await?,
@@ -157,25 +159,25 @@ impl ReplicaResync {
         };
         tokio::select! {
             copied = copied => copied.map(drop),
-            why = self.replication.wait_until_lost(&self.name, stall_timeout) => Err(KeeperError::Peer(why)),
+            why = self.replication.wait_for_replica_loss(&self.name, stall_timeout) => Err(KeeperError::Peer(why)),
         }
     }
 
     async fn compare_and_attach(&self) -> Result<(), KeeperError> {
-        let (own, (replica, mut theirs)) = tokio::try_join!(self.local_digests(), self.open(true))?;
+        let (own, (replica, mut theirs)) = tokio::try_join!(self.local_digests(), self.open_remote_export(true))?;
         for (disk, own) in self.disks().zip(own) {
             let theirs = ChunkDigests {
                 size_bytes: own.size_bytes,
                 chunks: theirs.remove(disk.as_str()).unwrap_or_default(),
             };
-            let differences = own.differences(&theirs);
+            let differences = own.differing_ranges(&theirs);
             let differing_mb = differences.iter().map(|part| part.end - part.start).sum::<u64>() >> 20;
             tracing::info!(vm = %self.vm, %disk, differing_mb, "compared the disk with its replica");
             self.replication
                 .mark_dirty(&self.replica.id.to_string(), disk, &differences)
                 .await?;
         }
-        Ok(self.replication.attach(&replica).await?)
+        Ok(self.replication.attach_replica(&replica).await?)
     }
 
     async fn local_digests(&self) -> Result<Vec<ChunkDigests>, KeeperError> {
@@ -189,7 +191,7 @@ impl ReplicaResync {
     }
 
     /// Asks the other host to open its files.
-    async fn open(&self, compare: bool) -> Result<(ReplicaEndpoint, DigestsByDisk), KeeperError> {
+    async fn open_remote_export(&self, compare: bool) -> Result<(ReplicaEndpoint, DigestsByDisk), KeeperError> {
         let key = ReplicaKey::generate();
         let files = ReplicaFiles::find(&self.deps, self.vm, self.spec.clone()).await?;
         let disks = self.spec.writable_disks();

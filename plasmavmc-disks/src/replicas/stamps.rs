@@ -21,7 +21,7 @@ use crate::pools::identity::replace_synced;
 
 /// A backup that is younger than this may not be noticed.
 const INCREMENT_INTERVAL: Duration = Duration::from_secs(60);
-const FILE: &str = ".plasmavmc/stamp";
+const STAMP_FILE: &str = ".plasmavmc/stamp";
 
 #[derive(Debug)]
 pub(super) struct PoolStamper {
@@ -39,7 +39,7 @@ impl PoolStamper {
     pub async fn run(&self) {
         loop {
             sleep(INCREMENT_INTERVAL).await;
-            for pool in self.deps.cache.read(|view| self.pools_with(view, |_| true)) {
+            for pool in self.deps.cache.read(|view| self.pools_with_replicas(view, |_| true)) {
                 if let Err(error) = self.increment(&pool).await {
                     tracing::debug!(%pool, error = %error_chain(&error), "failed to update the pool stamp");
                 }
@@ -48,7 +48,7 @@ impl PoolStamper {
     }
 
     /// The pools in which this host has matching replicas.
-    fn pools_with(&self, view: &ClusterView, is_selected: impl Fn(&Replica) -> bool) -> BTreeSet<PoolName> {
+    fn pools_with_replicas(&self, view: &ClusterView, is_selected: impl Fn(&Replica) -> bool) -> BTreeSet<PoolName> {
         let pools = view.vms.values().filter_map(|vm| {
             let replica = vm.replicas.as_ref()?.value.replicas.get(&self.deps.host)?;
             let record = vm.record.as_ref().filter(|_| is_selected(replica))?;
@@ -58,21 +58,21 @@ impl PoolStamper {
     }
 
     /// Whether a pool is as the store knows it.
-    pub async fn check(&self, pool: &PoolName) -> Result<PoolDiskState, KeeperError> {
+    pub async fn verify_stamp(&self, pool: &PoolName) -> Result<PoolDiskState, KeeperError> {
         // The store first, because the pool may get ahead of it meanwhile.
         let stored = self.deps.cache.read(|view| {
             let stamps = view.pool_stamps.get(&self.deps.host)?;
             stamps.value.get(pool).copied()
         });
-        let (_, found) = self.read(pool).await?;
-        Ok(PoolDiskState::of(found, stored.unwrap_or_default()))
+        let (_, found) = self.read_stamp(pool).await?;
+        Ok(PoolDiskState::from_stamps(found, stored.unwrap_or_default()))
     }
 
-    async fn read(&self, pool: &PoolName) -> Result<(PathBuf, u64), KeeperError> {
+    async fn read_stamp(&self, pool: &PoolName) -> Result<(PathBuf, u64), KeeperError> {
         let (context, pool) = (Arc::clone(&self.deps.context), pool.clone());
         run_blocking(move || {
             context.pools().ensure_id(&pool)?;
-            let path = context.pools().mounted_dir(&pool)?.join(FILE);
+            let path = context.pools().mounted_dir(&pool)?.join(STAMP_FILE);
             match fs::read_to_string(&path) {
                 Ok(text) => Ok((path, text.trim().parse().unwrap_or_default())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok((path, 0)),
@@ -95,19 +95,19 @@ impl PoolStamper {
         let _alone = self.increment_lock.lock().await;
         let host = self.deps.host;
         let (seen, is_relied_on) = self.deps.cache.read(|view| {
-            let is_relied_on = self.pools_with(view, is_trusted).contains(pool);
+            let is_relied_on = self.pools_with_replicas(view, is_trusted).contains(pool);
             (view.pool_stamps.get(&host).cloned(), is_relied_on)
         });
         let mut stamps = seen.as_ref().map(|seen| seen.value.clone()).unwrap_or_default();
         let stamp = stamps.entry(pool.clone()).or_default();
-        let (path, found) = self.read(pool).await?;
-        if is_relied_on && PoolDiskState::of(found, *stamp) == PoolDiskState::Replaced {
+        let (path, found) = self.read_stamp(pool).await?;
+        if is_relied_on && PoolDiskState::from_stamps(found, *stamp) == PoolDiskState::Replaced {
             return Err(KeeperError::Restored(pool.clone()));
         }
         *stamp = found.max(*stamp).saturating_add(1);
         let text = stamp.to_string();
         run_blocking(move || Ok(replace_synced(&path, text.as_bytes())?)).await?;
-        let write = Transaction::new().expect_seen(Key::PoolStamps(host), seen.as_ref());
+        let write = Transaction::new().expect_unchanged(Key::PoolStamps(host), seen.as_ref());
         self.deps.commit(write.put(Entry::PoolStamps(host, stamps))).await?;
         Ok(())
     }

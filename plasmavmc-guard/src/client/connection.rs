@@ -57,10 +57,10 @@ impl ConnectionTask {
     /// Ends when the guard closes the connection, or when all clients and the receiver of events are dropped. Pending
     /// calls notice this because their channel closes.
     pub async fn run(mut self) {
-        while self.step().await.is_ok() {}
+        while self.poll_once().await.is_ok() {}
     }
 
-    async fn step(&mut self) -> Result<(), Disconnected> {
+    async fn poll_once(&mut self) -> Result<(), Disconnected> {
         let mut interest = Interest::READABLE;
         if !self.unsent.is_empty() {
             interest |= Interest::WRITABLE;
@@ -72,7 +72,7 @@ impl ConnectionTask {
                 Some(queued) => self.enqueue(queued),
                 None => self.close_requests()?,
             },
-            () = closed(listening), if self.requests.is_closed() => return Err(Disconnected),
+            () = wait_events_closed(listening), if self.requests.is_closed() => return Err(Disconnected),
             ready = self.socket.ready(interest) => {
                 let ready = ready.map_err(|_| Disconnected)?;
                 if ready.is_readable() || ready.is_read_closed() {
@@ -80,7 +80,7 @@ impl ConnectionTask {
                 }
             }
         }
-        self.send_unsent()
+        self.flush_send_queue()
     }
 
     /// Called when the last client is dropped. A receiver of events may still exist.
@@ -114,7 +114,7 @@ impl ConnectionTask {
     }
 
     /// Sends as much as the socket accepts. The rest follows when the socket is writable again.
-    fn send_unsent(&mut self) -> Result<(), Disconnected> {
+    fn flush_send_queue(&mut self) -> Result<(), Disconnected> {
         while let Some((_, packet, descriptors)) = self.unsent.front() {
             let borrowed: Vec<BorrowedFd<'_>> = descriptors.iter().map(AsFd::as_fd).collect();
             let socket = self.socket.as_fd();
@@ -181,7 +181,7 @@ impl ConnectionTask {
     }
 }
 
-async fn closed(events: Option<mpsc::Sender<GuardEvent>>) {
+async fn wait_events_closed(events: Option<mpsc::Sender<GuardEvent>>) {
     match events {
         Some(events) => events.closed().await,
         None => std::future::ready(()).await,

@@ -78,7 +78,7 @@ impl Client {
     }
 
     /// All processes that the guard supervises, sorted by VM.
-    pub async fn list(&self) -> Result<Vec<ChildInfo>, CallError> {
+    pub async fn list_children(&self) -> Result<Vec<ChildInfo>, CallError> {
         let mut all: Vec<ChildInfo> = Vec::new();
         loop {
             let after: Option<VmId> = all.last().map(|held| held.key.vm);
@@ -102,27 +102,27 @@ impl Client {
         let copies = descriptors.iter().map(|descriptor| descriptor.try_clone_to_owned());
         let copies: Vec<OwnedFd> = copies.collect::<Result<_, _>>().map_err(CallError::not_sent)?;
         let order = GuardRequest::Spawn(Box::new(order));
-        expect_process(self.call(order, copies, SPAWN_TIMEOUT).await?).map(|(held, _)| held)
+        expect_child_info(self.call(order, copies, SPAWN_TIMEOUT).await?).map(|(held, _)| held)
     }
 
     /// Sends SIGKILL. An event reports the end of the process.
     pub async fn kill(&self, key: ChildKey) -> Result<ChildInfo, CallError> {
-        expect_process(self.request(GuardRequest::Kill(key)).await?).map(|(held, _)| held)
+        expect_child_info(self.request(GuardRequest::Kill(key)).await?).map(|(held, _)| held)
     }
 
     /// Makes the guard forget a child that exited, and returns its final state.
-    pub async fn collect(&self, key: ChildKey) -> Result<ChildInfo, CallError> {
-        expect_process(self.request(GuardRequest::Collect(key)).await?).map(|(held, _)| held)
+    pub async fn collect_exited_child(&self, key: ChildKey) -> Result<ChildInfo, CallError> {
+        expect_child_info(self.request(GuardRequest::Collect(key)).await?).map(|(held, _)| held)
     }
 
     /// Returns a pidfd of a child that has not exited.
     pub async fn pidfd(&self, key: ChildKey) -> Result<OwnedFd, CallError> {
-        let (held, pidfd) = expect_process(self.request(GuardRequest::Pidfd(key)).await?)?;
+        let (held, pidfd) = expect_child_info(self.request(GuardRequest::Pidfd(key)).await?)?;
         pidfd.ok_or_else(|| CallError::unexpected(&GuardResponse::Held(held)))
     }
 
     /// Lets leased children execute until this time, in milliseconds of CLOCK_BOOTTIME. Frozen children stay frozen.
-    pub async fn lease(&self, epoch: Epoch, until_boottime_ms: u64) -> Result<(), CallError> {
+    pub async fn extend_lease(&self, epoch: Epoch, until_boottime_ms: u64) -> Result<(), CallError> {
         let order = GuardRequest::Lease {
             epoch,
             until_boottime_ms,
@@ -133,13 +133,18 @@ impl Client {
     /// Thaws a frozen child if the deadline is in the future and was set by this session. Thawing a child that is not
     /// frozen is no error.
     pub async fn thaw(&self, key: ChildKey, epoch: Epoch) -> Result<ChildInfo, CallError> {
-        expect_process(self.request(GuardRequest::Thaw { key, epoch }).await?).map(|(held, _)| held)
+        expect_child_info(self.request(GuardRequest::Thaw { key, epoch }).await?).map(|(held, _)| held)
     }
 
     /// Makes a running child subject to the deadline, or no longer; see [`GuardRequest::SetLease`].
-    pub async fn set_lease(&self, key: ChildKey, lease: Option<Lease>, number: u64) -> Result<ChildInfo, CallError> {
+    pub async fn set_child_lease(
+        &self,
+        key: ChildKey,
+        lease: Option<Lease>,
+        number: u64,
+    ) -> Result<ChildInfo, CallError> {
         let order = GuardRequest::SetLease { key, lease, number };
-        expect_process(self.request(order).await?).map(|(held, _)| held)
+        expect_child_info(self.request(order).await?).map(|(held, _)| held)
     }
 
     /// Replaces an earlier subscription of this connection.
@@ -152,7 +157,7 @@ impl Client {
             reply,
             events: Some(sender),
         };
-        expect_done(self.exchange(posted, answered, RESPONSE_TIMEOUT).await?)?;
+        expect_done(self.send_and_await_reply(posted, answered, RESPONSE_TIMEOUT).await?)?;
         Ok(GuardEvents { events })
     }
 
@@ -163,7 +168,7 @@ impl Client {
     }
 
     /// Stops the guard.
-    pub async fn stop(&self, leave_running: bool) -> Result<(), CallError> {
+    pub async fn stop_guard(&self, leave_running: bool) -> Result<(), CallError> {
         let order = GuardRequest::Stop { leave_running };
         expect_done(self.request(order).await?)
     }
@@ -186,10 +191,10 @@ impl Client {
             reply,
             events: None,
         };
-        self.exchange(posted, answered, time_limit).await
+        self.send_and_await_reply(posted, answered, time_limit).await
     }
 
-    async fn exchange(
+    async fn send_and_await_reply(
         &self,
         posted: QueuedRequest,
         answered: oneshot::Receiver<Result<CallReply, CallError>>,
@@ -209,7 +214,7 @@ impl Client {
     }
 }
 
-fn expect_process(reply: CallReply) -> Result<(ChildInfo, Option<OwnedFd>), CallError> {
+fn expect_child_info(reply: CallReply) -> Result<(ChildInfo, Option<OwnedFd>), CallError> {
     match reply.answer {
         GuardResponse::Held(held) => Ok((held, reply.descriptor)),
         other => Err(CallError::unexpected(&other)),

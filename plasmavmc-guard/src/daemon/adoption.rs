@@ -32,7 +32,7 @@ use crate::wire::StaleRecord;
 use crate::{cgroup, identity};
 
 /// The maximum number of reports on stale records that are kept.
-const MAX_STALE: usize = 64;
+const MAX_STALE_RECORDS: usize = 64;
 /// The attempts take one second together. An exec takes milliseconds.
 const MAX_EXEC_POLLS: u32 = 200;
 /// The attempts take half a second together. The kernel or a sentinel needs milliseconds.
@@ -48,7 +48,7 @@ pub struct AdoptedChildren {
     pub stale: Vec<StaleRecord>,
 }
 
-pub fn adopt(boot_id: &str) -> io::Result<AdoptedChildren> {
+pub fn adopt_children(boot_id: &str) -> io::Result<AdoptedChildren> {
     let mut adopted = AdoptedChildren::default();
     for RecordFile { name, record } in records::read_all()? {
         let key = record.as_ref().ok().map(|record| record.key);
@@ -72,7 +72,7 @@ pub fn adopt(boot_id: &str) -> io::Result<AdoptedChildren> {
             }
         }
     }
-    let too_many = adopted.stale.len().saturating_sub(MAX_STALE);
+    let too_many = adopted.stale.len().saturating_sub(MAX_STALE_RECORDS);
     adopted.stale.drain(..too_many);
     Ok(adopted)
 }
@@ -109,7 +109,7 @@ fn freeze_if_leased(child: &mut Child) {
         return;
     }
     child.set_frozen(true);
-    freezing::stop(child);
+    freezing::stop_child(child);
     freezing::persist_record(child);
 }
 
@@ -123,7 +123,7 @@ fn resume_unleased(child: &mut Child) {
         // If a signal interrupts the wait, the next attempt is only earlier.
         let _ = poll(&mut [], Some(&POLL_INTERVAL));
     }
-    if let Err(errno) = child.resume() {
+    if let Err(errno) = child.send_sigcont() {
         let vm = child.record.key.vm;
         log(&format!("failed to resume non-HA VM {vm}: {errno}"));
     }
@@ -137,14 +137,14 @@ fn verified_pidfd(record: &ChildRecord) -> Result<OwnedFd, String> {
     let raw = record.pid;
     let pid = Pid::from_raw(raw).ok_or_else(|| format!("invalid pid {raw}"))?;
     let pidfd = pidfd_open(pid, PidfdFlags::empty()).map_err(|errno| format!("pid {raw} not found: {errno}"))?;
-    let start_ticks = identity::start_ticks(raw).map_err(|error| format!("pid {raw} not found: {error}"))?;
+    let start_ticks = identity::process_start_ticks(raw).map_err(|error| format!("pid {raw} not found: {error}"))?;
     if start_ticks != record.start_ticks {
         return Err(format!(
             "pid {raw} was reused: the process started at tick {start_ticks}, not {}",
             record.start_ticks
         ));
     }
-    match command_line(raw, record.key.vm, &pidfd) {
+    match poll_command_line(raw, record.key.vm, &pidfd) {
         Ok(CommandLineCheck::NamesVm | CommandLineCheck::StillEmpty) => Ok(pidfd),
         Ok(CommandLineCheck::Other) => Err(format!("pid {raw} does not have the VM ID on its command line")),
         Ok(CommandLineCheck::Ended) => Err(format!("pid {raw} has exited")),
@@ -163,9 +163,9 @@ enum CommandLineCheck {
 
 /// A process that is just executing its program shows an empty command line, like one that has ended. So this function
 /// reads it repeatedly until it is not empty or the process ends.
-fn command_line(pid: i32, vm: VmId, pidfd: &OwnedFd) -> io::Result<CommandLineCheck> {
+fn poll_command_line(pid: i32, vm: VmId, pidfd: &OwnedFd) -> io::Result<CommandLineCheck> {
     for _ in 0..MAX_EXEC_POLLS {
-        match identity::command_line(pid, vm)? {
+        match identity::match_command_line(pid, vm)? {
             CommandLineMatch::NamesVm => return Ok(CommandLineCheck::NamesVm),
             CommandLineMatch::Other => return Ok(CommandLineCheck::Other),
             CommandLineMatch::Empty if wait_for_exit(pidfd, POLL_INTERVAL)? => return Ok(CommandLineCheck::Ended),

@@ -139,12 +139,12 @@ impl Child {
     }
 
     /// Sends SIGSTOP. It has no effect on a process that is already stopped, and is not needed for one that is gone.
-    pub fn stop(&self) -> Result<(), Errno> {
+    pub fn send_sigstop(&self) -> Result<(), Errno> {
         self.signal(Signal::STOP)
     }
 
     /// Sends SIGCONT. To a leased child only while the deadline is in the future, checked right before the call.
-    pub fn resume(&self) -> Result<(), Errno> {
+    pub fn send_sigcont(&self) -> Result<(), Errno> {
         self.signal(Signal::CONT)
     }
 

@@ -30,7 +30,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use super::Guard;
 use super::child::{ReapOutcome, reap};
 use super::freezing::now_ms;
-use crate::claims::{COMMAND, parse};
+use crate::claims::{READER_SUBCOMMAND, parse_claim_number};
 use crate::journal::log;
 use crate::process::{self, SELF_EXE};
 use crate::wire::ChildKey;
@@ -106,7 +106,7 @@ impl ClaimReaders {
     }
 
     /// When the next reader for a VM may start; `None` while one runs.
-    fn due_ms(&self, vm: VmId) -> Option<u64> {
+    fn next_start_ms(&self, vm: VmId) -> Option<u64> {
         if self.running.contains_key(&vm) {
             return None;
         }
@@ -122,7 +122,7 @@ impl Guard {
     /// How many milliseconds the loop may sleep before a reader has to be started or killed.
     pub(super) fn reader_wakeup_ms(&self, now_ms: u64) -> Option<u64> {
         let kills = self.readers.running.values().filter_map(|reader| reader.kill_at_ms);
-        let next_ms = kills.chain(self.next_reader().map(|(_, due_ms)| due_ms)).min()?;
+        let next_ms = kills.chain(self.next_due_reader().map(|(_, due_ms)| due_ms)).min()?;
         Some(next_ms.saturating_sub(now_ms))
     }
 
@@ -137,7 +137,7 @@ impl Guard {
         let children = &self.children;
         let is_frozen = |vm: &VmId| children.get(vm).is_some_and(|child| child.is_frozen());
         self.readers.starts.retain(|vm, _| is_frozen(vm));
-        if let Some((vm, due_ms)) = self.next_reader()
+        if let Some((vm, due_ms)) = self.next_due_reader()
             && due_ms <= now_ms
         {
             self.start_reader(vm, now_ms);
@@ -145,7 +145,7 @@ impl Guard {
     }
 
     /// The frozen child that has waited longest for a reader, if another reader may run.
-    fn next_reader(&self) -> Option<(VmId, u64)> {
+    fn next_due_reader(&self) -> Option<(VmId, u64)> {
         if self.readers.running.len() >= MAX_READERS {
             return None;
         }
@@ -153,7 +153,7 @@ impl Guard {
             let claims = child.record.lease.as_ref().map(|lease| &lease.claims);
             child.is_frozen() && !child.superseded && claims.is_some_and(|claims| !claims.is_empty())
         });
-        let due = waiting.filter_map(|(vm, _)| Some((*vm, self.readers.due_ms(*vm)?)));
+        let due = waiting.filter_map(|(vm, _)| Some((*vm, self.readers.next_start_ms(*vm)?)));
         due.min_by_key(|(_, due_ms)| *due_ms)
     }
 
@@ -163,7 +163,7 @@ impl Guard {
         let times = self.readers.starts.get(&vm).map_or(0, |starts| starts.times);
         let mut directories = lease.claims.clone();
         directories.rotate_left(times % lease.claims.len().max(1));
-        match start(&directories) {
+        match spawn_reader(&directories) {
             Ok((pidfd, pipe)) => {
                 let (key, buffer) = (child.record.key, Vec::new());
                 let reader = ClaimReader {
@@ -197,7 +197,7 @@ impl Guard {
                 output.buffer.len() > MAX_OUTPUT_BYTES
             }
         };
-        let highest = highest_line(&output.buffer);
+        let highest = parse_highest_claim(&output.buffer);
         if is_finished {
             reader.output = None;
         }
@@ -246,10 +246,10 @@ impl Guard {
 }
 
 /// Returns the reader's pidfd and the read end of its output pipe.
-fn start(directories: &[String]) -> io::Result<(OwnedFd, OwnedFd)> {
+fn spawn_reader(directories: &[String]) -> io::Result<(OwnedFd, OwnedFd)> {
     let (pipe, output) = rustix::pipe::pipe_with(PipeFlags::CLOEXEC)?;
     rustix::io::ioctl_fionbio(&pipe, true)?;
-    let arguments: Vec<&str> = [COMMAND]
+    let arguments: Vec<&str> = [READER_SUBCOMMAND]
         .into_iter()
         .chain(directories.iter().map(String::as_str))
         .collect();
@@ -258,10 +258,10 @@ fn start(directories: &[String]) -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Only complete lines count. An incomplete one may be cut in the middle of a number.
-fn highest_line(buffer: &[u8]) -> Option<u64> {
+fn parse_highest_claim(buffer: &[u8]) -> Option<u64> {
     let text = str::from_utf8(buffer).ok()?;
     let (complete, _) = text.rsplit_once('\n')?;
-    complete.lines().filter_map(parse).max()
+    complete.lines().filter_map(parse_claim_number).max()
 }
 
 #[cfg(test)]
@@ -279,8 +279,8 @@ mod tests {
             ("3\nx\n-5\n", Some(3)),
             ("\n\n", None),
         ] {
-            assert_eq!(highest_line(buffer.as_bytes()), expected, "{buffer:?}");
+            assert_eq!(parse_highest_claim(buffer.as_bytes()), expected, "{buffer:?}");
         }
-        assert_eq!(highest_line(b"3\n\xff\n"), None);
+        assert_eq!(parse_highest_claim(b"3\n\xff\n"), None);
     }
 }

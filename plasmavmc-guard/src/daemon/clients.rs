@@ -100,7 +100,7 @@ impl Clients {
                 }
                 Err(refusal) => {
                     log(&format!("rejected a client: {refusal}"));
-                    reject(&socket, refusal);
+                    reject_connection(&socket, refusal);
                 }
             }
         }
@@ -152,12 +152,12 @@ impl Clients {
             },
         };
         log(&format!("disconnected a client after an invalid request: {problem}"));
-        reject(&client.socket, GuardRefusal::Unreadable { problem });
+        reject_connection(&client.socket, GuardRefusal::Unreadable { problem });
         self.connected.remove(&id);
         ClientInput::Nothing
     }
 
-    pub fn answer(&mut self, requester: RequestOrigin, answer: GuardResponse, descriptor: Option<OwnedFd>) {
+    pub fn send_response(&mut self, requester: RequestOrigin, answer: GuardResponse, descriptor: Option<OwnedFd>) {
         let to = requester.number;
         let packet = wire::encode(&ToClient::Answer { to, answer }).or_else(|error| {
             let refusal = GuardRefusal::Failed {
@@ -173,7 +173,7 @@ impl Clients {
         }
     }
 
-    pub fn publish(&mut self, event: &GuardEvent) {
+    pub fn publish_event(&mut self, event: &GuardEvent) {
         let Ok(packet) = wire::encode(&ToClient::Event(event.clone())) else {
             return;
         };
@@ -196,7 +196,7 @@ impl Clients {
             return;
         };
         while let Some(next) = client.send_queue.front() {
-            match send_one(&client.socket, next) {
+            match send_packet(&client.socket, next) {
                 Ok(()) => {
                     client.send_queue.pop_front();
                 }
@@ -227,13 +227,13 @@ impl Clients {
     }
 }
 
-fn send_one(socket: &OwnedFd, outgoing: &OutgoingPacket) -> Result<(), Errno> {
+fn send_packet(socket: &OwnedFd, outgoing: &OutgoingPacket) -> Result<(), Errno> {
     let descriptor: Vec<_> = outgoing.descriptor.iter().map(AsFd::as_fd).collect();
     socket::send(socket, &outgoing.packet, &descriptor)
 }
 
 /// Sends the reason before the connection closes, if the socket has room for it.
-fn reject(socket: &OwnedFd, refusal: GuardRefusal) {
+fn reject_connection(socket: &OwnedFd, refusal: GuardRefusal) {
     let answer = GuardResponse::Refused(refusal);
     if let Ok(packet) = wire::encode(&ToClient::Answer { to: 0, answer }) {
         let _ = socket::send(socket, &packet, &[]);

@@ -37,7 +37,7 @@ impl Guard {
             log(&format!("failed to record the exit of VM {vm}: {error}"));
         }
         let held = child.info();
-        self.clients.publish(&GuardEvent::Exited(held));
+        self.clients.publish_event(&GuardEvent::Exited(held));
     }
 
     /// Answers the order for a launch that failed, once the launcher is gone.
@@ -55,10 +55,10 @@ impl Guard {
         {
             *problem = format!("{reason:?}");
         }
-        self.forget(vm);
+        self.remove_child(vm);
     }
 
-    pub(super) fn collect(&mut self, key: ChildKey) -> Result<ChildInfo, GuardRefusal> {
+    pub(super) fn collect_exited_child(&mut self, key: ChildKey) -> Result<ChildInfo, GuardRefusal> {
         let child = self.child(key)?;
         let held = child.info();
         if !child.is_exited() {
@@ -67,12 +67,12 @@ impl Guard {
         records::remove(key.vm).map_err(|error| GuardRefusal::Records {
             problem: error.to_string(),
         })?;
-        self.forget(key.vm);
+        self.remove_child(key.vm);
         Ok(held)
     }
 
     /// Removes a child that is gone, with everything that was created for it.
-    fn forget(&mut self, vm: VmId) {
+    fn remove_child(&mut self, vm: VmId) {
         let Some(child) = self.children.remove(&vm) else {
             return;
         };
@@ -84,7 +84,8 @@ impl Guard {
                 log(&format!("failed to remove the record of VM {vm}: {error}"));
             }
             if let Some(requester) = requester {
-                self.clients.answer(requester, GuardResponse::Refused(refusal), None);
+                self.clients
+                    .send_response(requester, GuardResponse::Refused(refusal), None);
             }
         }
     }

@@ -23,7 +23,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::Guard;
 use super::child::Child;
-use super::sentinel_supervision::no_sentinel;
+use super::sentinel_supervision::no_sentinel_refusal;
 use crate::deadman::{StaleEpoch, TICK_MS};
 use crate::journal::log;
 use crate::wire::{ChildInfo, ChildKey, GuardEvent, GuardRefusal};
@@ -57,7 +57,7 @@ impl Guard {
         if now_ms >= self.next_tick_ms {
             self.next_tick_ms = now_ms.saturating_add(TICK_MS);
             for child in self.children.values().filter(|child| child.is_frozen()) {
-                stop(child);
+                stop_child(child);
                 freeze_cgroup(child);
             }
             self.ensure_sentinel(now_ms);
@@ -68,12 +68,12 @@ impl Guard {
         let mut frozen: Vec<VmId> = Vec::new();
         for (vm, child) in self.children.iter_mut().filter(|(_, child)| child.is_freezable()) {
             child.set_frozen(true);
-            stop(child);
+            stop_child(child);
             frozen.push(*vm);
         }
         for child in frozen.iter().filter_map(|vm| self.children.get(vm)) {
             persist_record(child);
-            self.clients.publish(&GuardEvent::Frozen(child.info()));
+            self.clients.publish_event(&GuardEvent::Frozen(child.info()));
         }
         if !frozen.is_empty() {
             self.next_tick_ms = now_ms.saturating_add(TICK_MS);
@@ -130,7 +130,7 @@ impl Guard {
                 return Err(GuardRefusal::StaleEpoch { held });
             }
             if child.needs_sentinel() && !self.has_sentinel() {
-                return Err(no_sentinel());
+                return Err(no_sentinel_refusal());
             }
             self.resume_child(child)?;
         }
@@ -156,7 +156,7 @@ impl Guard {
         let outcome = opened
             // Thawing the cgroup may have taken a while, so the deadline is checked again right before the signal.
             .and_then(|_| self.require_lease())
-            .and_then(|()| child.resume().map_err(|errno| failed("SIGCONT", &errno)));
+            .and_then(|()| child.send_sigcont().map_err(|errno| failed("SIGCONT", &errno)));
         if outcome.is_err() {
             freeze_cgroup(child);
         }
@@ -165,8 +165,8 @@ impl Guard {
 }
 
 /// If the child cannot be stopped, the next tick tries again.
-pub(super) fn stop(child: &Child) {
-    if let Err(errno) = child.stop() {
+pub(super) fn stop_child(child: &Child) {
+    if let Err(errno) = child.send_sigstop() {
         let vm = child.record.key.vm;
         log(&format!("failed to freeze VM {vm} (pid {}): {errno}", child.record.pid));
     }

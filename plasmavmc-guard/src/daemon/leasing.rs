@@ -9,7 +9,7 @@
 
 use super::Guard;
 use super::child::{Child, ChildState};
-use super::sentinel_supervision::no_sentinel;
+use super::sentinel_supervision::no_sentinel_refusal;
 use crate::journal::log;
 use crate::records::{self, LeaseRecord};
 use crate::wire::{ChildInfo, ChildKey, GuardRefusal, Lease};
@@ -46,15 +46,15 @@ impl Guard {
     }
 
     fn prepare_lease(&self, key: ChildKey, lease: &Lease) -> Result<(), GuardRefusal> {
-        let problems = lease.problems();
+        let problems = lease.validation_errors();
         if !problems.is_empty() {
             return Err(GuardRefusal::Invalid { problems });
         }
         self.require_lease()?;
         // The kernel does not know that it must stop this child when the guard dies, so the sentinel has to.
         let sentinel = self.sentinel.as_ref().filter(|sentinel| sentinel.is_ready);
-        let (sentinel, pidfd) = sentinel.zip(self.child(key)?.pidfd()).ok_or_else(no_sentinel)?;
-        sentinel.watch(pidfd).map_err(|error| GuardRefusal::Failed {
+        let (sentinel, pidfd) = sentinel.zip(self.child(key)?.pidfd()).ok_or_else(no_sentinel_refusal)?;
+        sentinel.watch_child(pidfd).map_err(|error| GuardRefusal::Failed {
             problem: format!("cannot ensure that VM {} is frozen if the guard exits: {error}", key.vm),
         })
     }

@@ -72,7 +72,7 @@ use signals::Signals;
 use upgrade::UpgradeState;
 
 pub use crate::records::DirectoryError;
-pub use upgrade::{CAN_RESUME, CHECK_COMMAND, RESUME_COMMAND, can_resume};
+pub use upgrade::{CHECK_COMMAND, EXIT_CAN_RESUME, RESUME_COMMAND, can_resume};
 
 /// The maximum number of children of one guard.
 pub const MAX_CHILDREN: usize = 512;
@@ -158,11 +158,11 @@ impl Guard {
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
         // The guard must not end with the session that started it. This fails if the guard already has its own session.
         let _ = rustix::process::setsid();
-        let lock = records::enter_and_lock(&options.directory)?;
+        let lock = records::chdir_and_lock(&options.directory)?;
         let signals = Signals::register().map_err(io_error("receive signals"))?;
         sys::unblock_signals().map_err(io_error("receive signals"))?;
         let boot_id = identity::boot_id().map_err(io_error("read the boot id"))?;
-        let adopted = adoption::adopt(&boot_id).map_err(io_error("read its records"))?;
+        let adopted = adoption::adopt_children(&boot_id).map_err(io_error("read its records"))?;
         let listener = socket::listen_in_cwd().map_err(io_error("listen"))?;
         Ok(Self {
             options,
@@ -192,10 +192,10 @@ impl Guard {
     /// Runs the loop until the guard is ordered to stop. Children that still run then continue.
     pub fn run(&mut self) -> Result<(), GuardError> {
         while !self.shutting_down {
-            let ready = self.wait().map_err(io_error("wait for descriptors"))?;
+            let ready = self.poll_sources().map_err(io_error("wait for descriptors"))?;
             self.enforce_deadline();
             for (source, flags) in ready {
-                self.serve(source, flags);
+                self.dispatch_poll_event(source, flags);
                 self.enforce_deadline();
             }
             self.abort_slow_launches(Instant::now());
@@ -207,7 +207,7 @@ impl Guard {
         Ok(())
     }
 
-    fn wait(&self) -> Result<Vec<(PollSource, PollFlags)>, Errno> {
+    fn poll_sources(&self) -> Result<Vec<(PollSource, PollFlags)>, Errno> {
         let mut watched: Vec<(PollSource, BorrowedFd<'_>, PollFlags)> = Vec::new();
         let mut watch = |source, descriptor, flags| watched.push((source, descriptor, flags));
         watch(PollSource::Signals, self.signals.as_fd(), PollFlags::IN);
@@ -281,11 +281,11 @@ impl Guard {
         Some(now_ms.saturating_add(sleep_ms))
     }
 
-    fn serve(&mut self, source: PollSource, flags: PollFlags) {
+    fn dispatch_poll_event(&mut self, source: PollSource, flags: PollFlags) {
         match source {
             PollSource::Listener => self.clients.accept(&self.listener),
-            PollSource::Signals => self.serve_signals(),
-            PollSource::UpgradeCandidate => self.serve_candidate(),
+            PollSource::Signals => self.handle_signals(),
+            PollSource::UpgradeCandidate => self.finish_candidate_check(),
             PollSource::Launch(vm) => self.advance_launch(vm),
             PollSource::Process(vm) => self.handle_exit(vm),
             PollSource::ReaderOutput(vm) => self.handle_reader_output(vm),
@@ -309,8 +309,8 @@ impl Guard {
         }
     }
 
-    fn serve_signals(&mut self) {
-        let pending = self.signals.take();
+    fn handle_signals(&mut self) {
+        let pending = self.signals.take_pending();
         if pending.hangup {
             self.begin_upgrade(None, None);
         }

@@ -22,16 +22,20 @@ fn reply_now(answer: GuardResponse) -> HandlerResult {
 impl Guard {
     pub(super) fn serve_request(&mut self, requester: RequestOrigin, order: GuardRequest, descriptors: Vec<OwnedFd>) {
         if self.lacks_sentinel_for(&order) {
-            return self.defer(requester, order);
+            return self.defer_request(requester, order);
         }
         let outcome = match order {
             GuardRequest::Status => reply_now(GuardResponse::Status(Box::new(self.status()))),
-            GuardRequest::List { after } => reply_now(self.list(after)),
+            GuardRequest::List { after } => reply_now(self.list_children(after)),
             GuardRequest::Spawn(order) => self
                 .spawn(requester, *order, &descriptors)
                 .map(|held| held.map(|held| (GuardResponse::Held(held), None))),
-            GuardRequest::Kill(key) => self.kill(key).and_then(|held| reply_now(GuardResponse::Held(held))),
-            GuardRequest::Collect(key) => self.collect(key).and_then(|held| reply_now(GuardResponse::Held(held))),
+            GuardRequest::Kill(key) => self
+                .kill_child(key)
+                .and_then(|held| reply_now(GuardResponse::Held(held))),
+            GuardRequest::Collect(key) => self
+                .collect_exited_child(key)
+                .and_then(|held| reply_now(GuardResponse::Held(held))),
             GuardRequest::Pidfd(key) => self
                 .copy_pidfd(key)
                 .map(|(held, pidfd)| Some((GuardResponse::Held(held), Some(pidfd)))),
@@ -55,9 +59,11 @@ impl Guard {
             GuardRequest::Stop { leave_running } => self.stop(leave_running),
         };
         match outcome {
-            Ok(Some((answer, descriptor))) => self.clients.answer(requester, answer, descriptor),
+            Ok(Some((answer, descriptor))) => self.clients.send_response(requester, answer, descriptor),
             Ok(None) => {}
-            Err(refusal) => self.clients.answer(requester, GuardResponse::Refused(refusal), None),
+            Err(refusal) => self
+                .clients
+                .send_response(requester, GuardResponse::Refused(refusal), None),
         }
     }
 
@@ -91,7 +97,7 @@ impl Guard {
         }
     }
 
-    fn list(&self, after: Option<VmId>) -> GuardResponse {
+    fn list_children(&self, after: Option<VmId>) -> GuardResponse {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self
             .children
@@ -102,7 +108,7 @@ impl Guard {
         GuardResponse::List { held, more }
     }
 
-    fn kill(&mut self, key: ChildKey) -> Result<ChildInfo, GuardRefusal> {
+    fn kill_child(&mut self, key: ChildKey) -> Result<ChildInfo, GuardRefusal> {
         let child = self.child(key)?;
         if !child.is_exited() {
             child.kill().map_err(|errno| GuardRefusal::Failed {

@@ -26,7 +26,7 @@ use crate::wire::{GuardRefusal, GuardRequest, GuardResponse};
 /// Shorter than the timeout of clients. An exec takes milliseconds.
 const READY_TIMEOUT_MS: u64 = 2000;
 /// The maximum number of orders that wait at the same time.
-const MAX_DEFERRED: usize = super::MAX_CHILDREN;
+const MAX_DEFERRED_REQUESTS: usize = super::MAX_CHILDREN;
 
 /// An order that is served once a sentinel is ready.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ impl Guard {
         for DeferredRequest { requester, .. } in self.deferred.extract_if(.., |deferred| deferred.deadline_ms <= now_ms)
         {
             self.clients
-                .answer(requester, GuardResponse::Refused(no_sentinel()), None);
+                .send_response(requester, GuardResponse::Refused(no_sentinel_refusal()), None);
         }
     }
 
@@ -97,11 +97,11 @@ impl Guard {
         needs_one && !self.has_sentinel()
     }
 
-    pub(super) fn defer(&mut self, requester: RequestOrigin, order: GuardRequest) {
-        if self.deferred.len() >= MAX_DEFERRED {
+    pub(super) fn defer_request(&mut self, requester: RequestOrigin, order: GuardRequest) {
+        if self.deferred.len() >= MAX_DEFERRED_REQUESTS {
             return self
                 .clients
-                .answer(requester, GuardResponse::Refused(no_sentinel()), None);
+                .send_response(requester, GuardResponse::Refused(no_sentinel_refusal()), None);
         }
         let deadline_ms = now_ms().saturating_add(READY_TIMEOUT_MS);
         self.deferred.push(DeferredRequest {
@@ -112,7 +112,7 @@ impl Guard {
     }
 }
 
-pub(super) fn no_sentinel() -> GuardRefusal {
+pub(super) fn no_sentinel_refusal() -> GuardRefusal {
     let problem = "no sentinel is ready to freeze the VM if the guard exits".to_owned();
     GuardRefusal::Failed { problem }
 }

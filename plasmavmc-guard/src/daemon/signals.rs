@@ -31,7 +31,7 @@ impl Signals {
         // If the parent process ignores SIGCHLD, the guard inherits that, and the kernel keeps no exit status for it.
         // Installing a handler undoes this. The flag that the handler sets is not used.
         signal_hook::flag::register(SIGCHLD, Arc::new(AtomicBool::new(false)))?;
-        let (hangup, terminate) = (listen_to(SIGHUP)?, listen_to(SIGTERM)?);
+        let (hangup, terminate) = (register_signal_pipe(SIGHUP)?, register_signal_pipe(SIGTERM)?);
         let epoll = rustix::event::epoll::create(rustix::event::epoll::CreateFlags::CLOEXEC)?;
         for stream in [&hangup, &terminate] {
             let data = rustix::event::epoll::EventData::new_u64(0);
@@ -45,10 +45,10 @@ impl Signals {
     }
 
     /// Returns which signals arrived since the last call.
-    pub fn take(&mut self) -> PendingSignals {
+    pub fn take_pending(&mut self) -> PendingSignals {
         PendingSignals {
-            hangup: drain(&mut self.hangup),
-            terminate: drain(&mut self.terminate),
+            hangup: drain_signal_pipe(&mut self.hangup),
+            terminate: drain_signal_pipe(&mut self.terminate),
         }
     }
 }
@@ -60,14 +60,14 @@ impl AsFd for Signals {
     }
 }
 
-fn listen_to(signal: i32) -> io::Result<UnixStream> {
+fn register_signal_pipe(signal: i32) -> io::Result<UnixStream> {
     let (ours, handlers) = UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     signal_hook::low_level::pipe::register(signal, handlers)?;
     Ok(ours)
 }
 
-fn drain(stream: &mut UnixStream) -> bool {
+fn drain_signal_pipe(stream: &mut UnixStream) -> bool {
     let mut received = false;
     let mut bytes = [0; 64];
     while stream.read(&mut bytes).is_ok_and(|count| count > 0) {

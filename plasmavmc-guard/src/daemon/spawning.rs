@@ -43,15 +43,16 @@ impl Guard {
         if self.children.len() >= MAX_CHILDREN {
             return Err(GuardRefusal::Full { limit: MAX_CHILDREN });
         }
-        validate(&order, descriptors)?;
+        validate_spawn_request(&order, descriptors)?;
         if order.lease.is_some() {
             self.require_lease()?;
         }
         let key = order.key;
         let lease = order.lease.clone().map(LeaseRecord::from);
-        let StartedLauncher { pid, pidfd, launch } = launch::start(order, descriptors, self.limits, Instant::now())?;
+        let StartedLauncher { pid, pidfd, launch } =
+            launch::spawn_launcher(order, descriptors, self.limits, Instant::now())?;
         let pid = pid.as_raw_nonzero().get();
-        let (start_ticks, state) = match identity::start_ticks(pid) {
+        let (start_ticks, state) = match identity::process_start_ticks(pid) {
             Ok(start_ticks) => (
                 start_ticks,
                 ChildState::Preparing {
@@ -92,9 +93,9 @@ impl Guard {
         let Some(child) = self.children.get(&vm) else { return };
         let Some(launch) = child.launch() else { return };
         let registered = matches!(child.state, ChildState::Registered { .. });
-        match launch.progress() {
+        match launch.read_progress() {
             LaunchProgress::Waiting => {}
-            LaunchProgress::Prepared(prepared) if !registered => self.register(vm, prepared),
+            LaunchProgress::Prepared(prepared) if !registered => self.register_child(vm, prepared),
             LaunchProgress::Prepared(_) => {}
             LaunchProgress::Failed(failure) => self.abort_launch(vm, failure.into()),
             LaunchProgress::Closed if registered => self.mark_running(vm),
@@ -107,7 +108,7 @@ impl Guard {
     }
 
     /// Writes the record, and only then lets the launcher continue.
-    fn register(&mut self, vm: VmId, prepared: Prepared) {
+    fn register_child(&mut self, vm: VmId, prepared: Prepared) {
         let Some(mut child) = self.children.remove(&vm) else {
             return;
         };
@@ -158,7 +159,7 @@ impl Guard {
         let held = child.info();
         self.children.insert(vm, child);
         if let Some(requester) = started {
-            self.clients.answer(requester, GuardResponse::Held(held), None);
+            self.clients.send_response(requester, GuardResponse::Held(held), None);
         }
     }
 
@@ -177,7 +178,7 @@ impl Guard {
                 let slow = matches!(refusal, GuardRefusal::LaunchTimeout { .. });
                 if slow {
                     self.clients
-                        .answer(requester, GuardResponse::Refused(refusal.clone()), None);
+                        .send_response(requester, GuardResponse::Refused(refusal.clone()), None);
                 }
                 let requester = (!slow).then_some(requester);
                 ChildState::Ending {
@@ -206,8 +207,8 @@ impl Guard {
     }
 }
 
-fn validate(order: &SpawnRequest, descriptors: &[OwnedFd]) -> Result<(), GuardRefusal> {
-    let mut problems = order.problems();
+fn validate_spawn_request(order: &SpawnRequest, descriptors: &[OwnedFd]) -> Result<(), GuardRefusal> {
+    let mut problems = order.validation_errors();
     if descriptors.len() != order.descriptors_expected() {
         problems.push(format!(
             "received {} descriptors, expected {}",

@@ -36,10 +36,10 @@ use crate::wire::{GuardRefusal, GuardResponse};
 /// not take over.
 pub const HANDOVER_VERSION: u32 = 2;
 const MIN_HANDOVER_VERSION: u32 = 1;
-/// `plasmavmc-guard can-resume VERSION` exits with [`CAN_RESUME`] if it understands that version.
+/// `plasmavmc-guard can-resume VERSION` exits with [`EXIT_CAN_RESUME`] if it understands that version.
 pub const CHECK_COMMAND: &str = "can-resume";
 /// Not 0, because a program that does not know this command may also exit with 0.
-pub const CAN_RESUME: u8 = 113;
+pub const EXIT_CAN_RESUME: u8 = 113;
 /// Whether this program understands that version of the handover.
 pub fn can_resume(version: &str) -> bool {
     version
@@ -52,7 +52,7 @@ pub const RESUME_COMMAND: &str = "resume";
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than the timeout of a launch.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(12);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(12);
 /// While a launch settles, orders wait, including those that extend the lease. If less than this is left of the lease,
 /// the guard serves them and gives up the upgrade: a failed upgrade is better than frozen children.
 const MIN_LEASE_MS: u64 = 1500;
@@ -132,7 +132,7 @@ impl Guard {
     }
 
     /// Called when the candidate has finished its check.
-    pub(super) fn serve_candidate(&mut self) {
+    pub(super) fn finish_candidate_check(&mut self) {
         let UpgradeState::Checking { candidate, .. } = &self.upgrade else {
             return;
         };
@@ -144,8 +144,8 @@ impl Guard {
         let UpgradeState::Checking { request, .. } = std::mem::replace(&mut self.upgrade, UpgradeState::Idle) else {
             return;
         };
-        if code == Some(i32::from(CAN_RESUME)) {
-            let deadline = Instant::now() + SETTLE_TIMEOUT;
+        if code == Some(i32::from(EXIT_CAN_RESUME)) {
+            let deadline = Instant::now() + QUIESCE_TIMEOUT;
             self.upgrade = UpgradeState::Due { request, deadline };
         } else {
             let program = request.program.display();
@@ -219,12 +219,13 @@ impl Guard {
         self.last_upgrade_problem = Some(problem.clone());
         if let Some(requester) = requester {
             let refusal = GuardRefusal::NotUpgraded { problem };
-            self.clients.answer(requester, GuardResponse::Refused(refusal), None);
+            self.clients
+                .send_response(requester, GuardResponse::Refused(refusal), None);
         }
     }
 
     /// Continues where the previous program stopped.
-    pub fn resume() -> Result<Self, GuardError> {
+    pub fn resume_after_upgrade() -> Result<Self, GuardError> {
         let (mut guard, requester) = handover::unpack()?;
         discard_stdin().map_err(|source| GuardError::Io {
             action: "release its standard input",
@@ -240,7 +241,7 @@ impl Guard {
             guard.children.len()
         ));
         if let Some(requester) = requester {
-            guard.clients.answer(requester, GuardResponse::Done, None);
+            guard.clients.send_response(requester, GuardResponse::Done, None);
         }
         Ok(guard)
     }

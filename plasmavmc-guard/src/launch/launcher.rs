@@ -12,30 +12,30 @@ use crate::wire::{self, LaunchStep, SpawnRequest};
 type LaunchResult<T> = Result<T, LauncherFailure>;
 
 /// The exit code if the guard sent no order, or one that we cannot read.
-const NO_ORDER: u8 = 2;
+const EXIT_NO_REQUEST: u8 = 2;
 /// The exit code after a failure that was reported to the guard.
-const FAILED: u8 = 1;
+const EXIT_FAILED: u8 = 1;
 
 /// Executes the requested program. Returns only if the exec did not happen.
 pub fn run() -> ExitCode {
     // The guard may block signals while it replaces its program. The launched program must not inherit that.
     if crate::sys::unblock_signals().is_err() {
-        return ExitCode::from(NO_ORDER);
+        return ExitCode::from(EXIT_NO_REQUEST);
     }
     // Moved above all numbers that an order may use, and closed by exec.
     let stdin = std::io::stdin();
     let Ok(guard) = rustix::io::fcntl_dupfd_cloexec(&stdin, descriptors::MIN_LAUNCHER_FD) else {
-        return ExitCode::from(NO_ORDER);
+        return ExitCode::from(EXIT_NO_REQUEST);
     };
     let Some((assignment, passed)) = receive_assignment(&guard) else {
-        return ExitCode::from(NO_ORDER);
+        return ExitCode::from(EXIT_NO_REQUEST);
     };
     let Err(failure) = prepare_and_exec(&guard, &assignment, passed) else {
         // The guard is gone. Without its "go", the program is not executed.
         return ExitCode::SUCCESS;
     };
     send_to_guard(&guard, &FromLauncher::Failed(failure));
-    ExitCode::from(FAILED)
+    ExitCode::from(EXIT_FAILED)
 }
 
 fn receive_assignment(guard: &OwnedFd) -> Option<(LaunchAssignment, Vec<OwnedFd>)> {
@@ -53,46 +53,46 @@ fn receive_assignment(guard: &OwnedFd) -> Option<(LaunchAssignment, Vec<OwnedFd>
 fn prepare_and_exec(guard: &OwnedFd, assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> LaunchResult<()> {
     let order = &assignment.order;
     // Kept until exec, because dropping them would close them.
-    let (_placed, prepared) = prepare(assignment, passed)?;
+    let (_placed, prepared) = prepare_process(assignment, passed)?;
     send_to_guard(guard, &FromLauncher::Prepared(prepared));
-    if !wait_for_go(guard) {
+    if !wait_for_exec_permit(guard) {
         return Ok(());
     }
     // This is the last step for two reasons: a change of user clears the death signal, and a launcher that still waits
     // has to exit when its guard dies instead of being stopped.
-    with_step(
+    map_step_error(
         LaunchStep::DeathSignal,
         steps::set_death_signal(order.death_signal, assignment.guard_pid),
     )?;
-    Err(execute(order))
+    Err(exec_program(order))
 }
 
-fn prepare(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> LaunchResult<(Vec<OwnedFd>, Prepared)> {
+fn prepare_process(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> LaunchResult<(Vec<OwnedFd>, Prepared)> {
     let order = &assignment.order;
     let mut found = Prepared::default();
-    with_step(LaunchStep::Session, steps::open_session())?;
-    with_step(LaunchStep::Limits, steps::set_limits(order, assignment.limits))?;
+    map_step_error(LaunchStep::Session, steps::create_process_session())?;
+    map_step_error(LaunchStep::Limits, steps::set_limits(order, assignment.limits))?;
     steps::set_oom_score(order.oom_score_adj, &mut found.notes);
     if let Some(cgroup) = &order.cgroup {
-        let mark = with_step(LaunchStep::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
+        let mark = map_step_error(LaunchStep::Cgroup, steps::join_cgroup(cgroup, &mut found.notes))?;
         found.cgroup = Some(mark);
     }
-    with_step(
+    map_step_error(
         LaunchStep::WorkingDirectory,
         std::env::set_current_dir(&order.working_directory),
     )?;
     let mut passed = passed.into_iter();
-    let output = with_step(LaunchStep::Output, steps::open_output(order, &mut passed))?;
-    let placed = with_step(
+    let output = map_step_error(LaunchStep::Output, steps::open_output(order, &mut passed))?;
+    let placed = map_step_error(
         LaunchStep::Descriptors,
         descriptors::renumber(passed.collect(), &order.descriptors),
     )?;
-    with_step(LaunchStep::Descriptors, steps::redirect_stdio(&output))?;
-    with_step(LaunchStep::Owner, steps::drop_privileges(order.owner.as_ref()))?;
+    map_step_error(LaunchStep::Descriptors, steps::redirect_stdio(&output))?;
+    map_step_error(LaunchStep::Owner, steps::drop_privileges(order.owner.as_ref()))?;
     Ok((placed, found))
 }
 
-fn with_step<T>(step: LaunchStep, outcome: io::Result<T>) -> LaunchResult<T> {
+fn map_step_error<T>(step: LaunchStep, outcome: io::Result<T>) -> LaunchResult<T> {
     outcome.map_err(|error| LauncherFailure {
         step,
         errno: error.raw_os_error(),
@@ -107,14 +107,14 @@ fn send_to_guard(guard: &OwnedFd, message: &FromLauncher) {
     }
 }
 
-fn wait_for_go(guard: &OwnedFd) -> bool {
+fn wait_for_exec_permit(guard: &OwnedFd) -> bool {
     let Ok(ReceiveOutcome::Packet { bytes, .. }) = socket::receive_blocking(guard, 0) else {
         return false;
     };
     matches!(wire::decode(&bytes), Ok(ToLauncher::Go))
 }
 
-fn execute(order: &SpawnRequest) -> LauncherFailure {
+fn exec_program(order: &SpawnRequest) -> LauncherFailure {
     let error = Command::new(&order.program)
         .args(&order.arguments)
         .env_clear()

@@ -30,14 +30,14 @@ use crate::records::CgroupBaseline;
 use crate::wire::{LaunchStep, SpawnRequest};
 
 pub use launcher::run;
-pub use start::{LAUNCH_TIMEOUT, Launch, LaunchProgress, StartedLauncher, start};
+pub use start::{LAUNCH_TIMEOUT, Launch, LaunchProgress, StartedLauncher, spawn_launcher};
 
 /// The command-line argument that makes this program a launcher.
-pub const COMMAND: &str = "launch";
+pub const LAUNCHER_SUBCOMMAND: &str = "launch";
 
 /// The arguments after the program's name. The VM's id identifies the launcher, as it will identify the program.
-fn arguments(vm: VmId) -> [String; 2] {
-    [COMMAND.to_owned(), vm.to_string()]
+fn launcher_arguments(vm: VmId) -> [String; 2] {
+    [LAUNCHER_SUBCOMMAND.to_owned(), vm.to_string()]
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::process::Pid;
 
-use super::{FromLauncher, LaunchAssignment, LauncherFailure, OriginalLimits, Prepared, ToLauncher, arguments};
+use super::{
+    FromLauncher, LaunchAssignment, LauncherFailure, OriginalLimits, Prepared, ToLauncher, launcher_arguments,
+};
 use crate::process::{self, SELF_EXE};
 use crate::wire::socket::{self, ReceiveOutcome};
 use crate::wire::{self, LaunchStep, SpawnRequest};
@@ -45,7 +47,7 @@ pub enum LaunchProgress {
 }
 
 /// Starts a launcher with this order and these descriptors.
-pub fn start(
+pub fn spawn_launcher(
     order: SpawnRequest,
     descriptors: &[OwnedFd],
     limits: OriginalLimits,
@@ -57,7 +59,7 @@ pub fn start(
         problem: error.to_string(),
     };
     let (ours, theirs) = socket::pair().map_err(|errno| failed(errno.into()))?;
-    let command_line = arguments(order.key.vm);
+    let command_line = launcher_arguments(order.key.vm);
     let assignment = ToLauncher::Prepare(Box::new(LaunchAssignment {
         order,
         guard_pid: rustix::process::getpid().as_raw_nonzero().get(),
@@ -80,7 +82,7 @@ pub fn start(
 
 impl Launch {
     /// Reads the next message from the launcher, if there is one.
-    pub fn progress(&self) -> LaunchProgress {
+    pub fn read_progress(&self) -> LaunchProgress {
         match socket::receive(&self.socket) {
             Err(Errno::AGAIN | Errno::INTR) => LaunchProgress::Waiting,
             Err(_) | Ok(ReceiveOutcome::Closed | ReceiveOutcome::Truncated) => LaunchProgress::Closed,

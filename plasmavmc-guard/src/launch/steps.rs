@@ -18,7 +18,7 @@ use crate::wire::{Cgroup, DeathSignal, OutputTarget, ProcessOwner, SpawnRequest}
 /// From linux/magic.h: the type that statfs reports for a cgroup v2 directory.
 const CGROUP2_MAGIC: rustix::fs::FsWord = 0x6367_7270;
 
-pub fn open_session() -> io::Result<()> {
+pub fn create_process_session() -> io::Result<()> {
     rustix::process::setsid()?;
     Ok(())
 }
@@ -73,7 +73,7 @@ pub fn join_cgroup(requested: &Cgroup, notes: &mut Vec<String>) -> io::Result<Cg
         }
     }
     let mut processes = OpenOptions::new().write(true).open(directory.join("cgroup.procs"))?;
-    let mark = cgroup::mark(&requested.directory);
+    let mark = cgroup::record_oom_baseline(&requested.directory);
     io::Write::write_all(&mut processes, b"0")?;
     Ok(mark)
 }

@@ -12,9 +12,9 @@ const MIN_PASSED_FD: i32 = 3;
 /// The highest such number. The launcher keeps its own descriptors above it.
 pub(crate) const MAX_PASSED_FD: i32 = 255;
 /// A VM has one claims directory in each pool that contains its disks.
-const MAX_CLAIMS: usize = 64;
+const MAX_CLAIM_DIRS: usize = 64;
 /// The paths are stored in the child's record, whose size is limited.
-const MAX_CLAIMS_BYTES: usize = 8 * 1024;
+const MAX_CLAIM_PATHS_BYTES: usize = 8 * 1024;
 
 /// A process to run. In addition to the settings here, it gets its own session, standard input from /dev/null, no core
 /// dumps, no new privileges, no blocked signals, and no other descriptors.
@@ -62,7 +62,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn validation_errors(&self) -> Vec<String> {
         let mut problems = Vec::new();
         for directory in &self.claims {
             if !directory.starts_with('/') {
@@ -73,10 +73,10 @@ impl Lease {
             }
         }
         let bytes: usize = self.claims.iter().map(String::len).sum();
-        if self.claims.len() > MAX_CLAIMS || bytes > MAX_CLAIMS_BYTES {
+        if self.claims.len() > MAX_CLAIM_DIRS || bytes > MAX_CLAIM_PATHS_BYTES {
             problems.push(format!(
-                "lease.claims: {} directories of {bytes} bytes exceed the limit of {MAX_CLAIMS} \
-                 directories or {MAX_CLAIMS_BYTES} bytes",
+                "lease.claims: {} directories of {bytes} bytes exceed the limit of {MAX_CLAIM_DIRS} \
+                 directories or {MAX_CLAIM_PATHS_BYTES} bytes",
                 self.claims.len()
             ));
         }
@@ -150,7 +150,7 @@ impl SpawnRequest {
     }
 
     /// Returns all problems of the order as sentences; empty if it is valid.
-    pub fn problems(&self) -> Vec<String> {
+    pub fn validation_errors(&self) -> Vec<String> {
         let mut problems = Vec::new();
         self.check_paths(&mut problems);
         self.check_strings(&mut problems);
@@ -180,7 +180,7 @@ impl SpawnRequest {
             problems
                 .push("lease: the death signal must be `stop`, or the VM keeps running if the guard exits".to_owned());
         }
-        problems.extend(lease.problems());
+        problems.extend(lease.validation_errors());
     }
 
     fn check_paths(&self, problems: &mut Vec<String>) {

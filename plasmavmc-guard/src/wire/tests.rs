@@ -109,11 +109,11 @@ fn everything_wrong_with_a_lease_is_named() {
             "8207 bytes",
         ),
     ];
-    assert_eq!(leased().problems(), Vec::<String>::new());
+    assert_eq!(leased().validation_errors(), Vec::<String>::new());
     for (break_it, expected) in cases {
         let mut order = leased();
         break_it(&mut order);
-        let problems = order.problems().join("; ");
+        let problems = order.validation_errors().join("; ");
         assert!(problems.contains(expected), "{problems:?} does not say {expected:?}");
     }
 }
@@ -210,11 +210,11 @@ fn everything_wrong_with_an_order_is_named() {
             "contains `..`",
         ),
     ];
-    assert_eq!(order().problems(), Vec::<String>::new());
+    assert_eq!(order().validation_errors(), Vec::<String>::new());
     for (break_it, expected) in cases {
         let mut order = order();
         break_it(&mut order);
-        let problems = order.problems().join("; ");
+        let problems = order.validation_errors().join("; ");
         assert!(problems.contains(expected), "{problems:?} does not say {expected:?}");
     }
 }

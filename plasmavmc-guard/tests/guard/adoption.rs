@@ -10,11 +10,11 @@ use rand::RngExt;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::place::{Place, ends_soon, eventually, new_key, next_exit, processes_naming};
+use crate::place::{GuardFixture, ends_soon, eventually, new_key, next_exit, processes_naming};
 
 #[tokio::test]
 async fn what_runs_is_adopted_and_what_was_known_is_kept() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let (runs, killed, ended) = (place.obedient(), place.obedient(), place.obedient());
@@ -26,14 +26,14 @@ async fn what_runs_is_adopted_and_what_was_known_is_kept() {
     place.kill_guard();
     assert_eq!(events.next().await, None, "the subscription ends with its guard");
     assert!(matches!(
-        client.list().await,
+        client.list_children().await,
         Err(CallError::NotSent(_) | CallError::ConnectionLost)
     ));
 
     place.start_guard(&[]);
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
-    for held in client.list().await.expect("a list") {
+    for held in client.list_children().await.expect("a list") {
         match held.key == ended.key {
             true => assert_eq!(held, ended),
             false => assert_eq!(held.phase, ChildPhase::Adopted),
@@ -51,7 +51,7 @@ async fn what_runs_is_adopted_and_what_was_known_is_kept() {
     let (_, exit) = next_exit(&mut events).await;
     assert_eq!(exit.reason, ExitReason::Unknown { kill_ordered: true });
     for key in [runs.key(), killed.key(), ended.key] {
-        client.collect(key).await.expect("collected");
+        client.collect_exited_child(key).await.expect("collected");
     }
     assert_eq!(place.records(), Vec::<String>::new());
 }
@@ -71,7 +71,7 @@ async fn a_record_that_fits_no_process_is_dropped_and_reported() {
         (|record| record["v"] = 2.into(), "version 2"),
         (|record| *record = Value::Null, "invalid record"),
     ];
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     for (forge, expected) in forgeries {
         let client = place.client();
         let child = place.obedient();
@@ -84,7 +84,7 @@ async fn a_record_that_fits_no_process_is_dropped_and_reported() {
         fs::write(&path, record.to_string()).expect("forged");
         place.start_guard(&[]);
         let client = place.client();
-        assert_eq!(client.list().await.expect("a list"), []);
+        assert_eq!(client.list_children().await.expect("a list"), []);
         let stale = client.status().await.expect("a status").stale;
         assert!(
             matches!(&stale[..], [StaleRecord { reason, .. }] if reason.contains(expected)),
@@ -109,7 +109,7 @@ async fn a_process_that_lives_and_shows_no_command_line_is_not_called_gone() {
     if !stat.contains("(kthreadd)") {
         return;
     }
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -125,7 +125,7 @@ async fn a_process_that_lives_and_shows_no_command_line_is_not_called_gone() {
     record["start_ticks"] = started.and_then(|ticks| ticks.parse::<u64>().ok()).into();
     fs::write(&path, record.to_string()).expect("forged");
     place.start_guard(&[]);
-    let held = place.client().list().await.expect("a list");
+    let held = place.client().list_children().await.expect("a list");
     assert_eq!(held.iter().map(|held| held.pid).collect::<Vec<_>>(), [kernel_thread]);
     child.exit(0);
     assert!(ends_soon(&pidfd));
@@ -133,7 +133,7 @@ async fn a_process_that_lives_and_shows_no_command_line_is_not_called_gone() {
 
 #[tokio::test]
 async fn a_record_of_another_vms_process_is_not_believed() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let child = place.obedient();
     place.client().spawn(child.order.clone(), &[]).await.expect("spawned");
     place.kill_guard();
@@ -157,7 +157,7 @@ async fn a_record_of_another_vms_process_is_not_believed() {
 
 #[tokio::test]
 async fn the_second_guard_of_a_directory_refuses() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let second = place
         .run_guard(crate::place::PROGRAM, &[])
         .expect("it runs")
@@ -179,7 +179,7 @@ async fn the_second_guard_of_a_directory_refuses() {
 /// executes a program is held by the next guard, and every VM that a guard said runs is one of them.
 #[tokio::test]
 async fn no_process_escapes_however_often_the_guard_is_killed() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let mut adopted = 0;
     for round in 0..50 {
         let client = place.client();
@@ -215,7 +215,7 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
         let mut events = client.subscribe().await.expect("a subscription");
         // A launcher that was not told to go is on its way out; what stays is held.
         let held: BTreeSet<_> = eventually("launchers are gone", async || {
-            let list = client.list().await.expect("a list");
+            let list = client.list_children().await.expect("a list");
             let running = list.iter().filter(|held| !held.phase.is_exited()).map(|held| held.pid);
             let running: BTreeSet<i32> = running.collect();
             let found = children
@@ -226,19 +226,19 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
         })
         .await;
         assert!(held.is_superset(&said_to_run), "a process that ran is not held");
-        for held in client.list().await.expect("a list") {
+        for held in client.list_children().await.expect("a list") {
             if !held.phase.is_exited() {
                 adopted += 1;
                 client.kill(held.key).await.expect("killed");
             }
         }
         eventually("everything is collected", async || {
-            for held in client.list().await.expect("a list") {
+            for held in client.list_children().await.expect("a list") {
                 if held.phase.is_exited() {
-                    client.collect(held.key).await.expect("collected");
+                    client.collect_exited_child(held.key).await.expect("collected");
                 }
             }
-            client.list().await.expect("a list").is_empty().then_some(())
+            client.list_children().await.expect("a list").is_empty().then_some(())
         })
         .await;
         drop(events.next());
@@ -250,12 +250,12 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
 
 #[tokio::test]
 async fn sigterm_does_not_orphan_what_runs() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
     place.signal_guard(Signal::TERM);
-    let refused = client.stop(false).await;
+    let refused = client.stop_guard(false).await;
     assert!(
         matches!(
             refused,
@@ -268,10 +268,10 @@ async fn sigterm_does_not_orphan_what_runs() {
     })
     .await;
     // Told to leave it running, it goes, and the next one takes it over.
-    client.stop(true).await.expect("it ends");
+    client.stop_guard(true).await.expect("it ends");
     assert!(place.guard_ends().success());
     place.start_guard(&["--leave-running"]);
-    let list = place.client().list().await.expect("a list");
+    let list = place.client().list_children().await.expect("a list");
     assert_eq!(list[0].phase, ChildPhase::Adopted);
     place.signal_guard(Signal::TERM);
     assert!(place.guard_ends().success());

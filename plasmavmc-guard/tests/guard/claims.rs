@@ -10,9 +10,9 @@ use plasmavmc_types::Epoch;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::leases::{is_stopped, thaw};
-use crate::place::{Obedient, PROGRAM, Place, boottime_ms, eventually, next_exit, processes_naming};
+use crate::place::{GuardFixture, PROGRAM, PipeControlledChild, boottime_ms, eventually, next_exit, processes_naming};
 
-fn directory(place: &Place, name: &str) -> PathBuf {
+fn directory(place: &GuardFixture, name: &str) -> PathBuf {
     let directory = place.path().join(format!("{name}.claims"));
     fs::create_dir(&directory).expect("a directory");
     directory
@@ -25,14 +25,17 @@ fn claim(directory: &Path, incarnation: u64) {
 /// So that it ends in no test.
 async fn lease_for_epoch(client: &Client, epoch: u64) {
     let until_ms = boottime_ms() + 60_000;
-    client.lease(Epoch::from_raw(epoch), until_ms).await.expect("leased");
+    client
+        .extend_lease(Epoch::from_raw(epoch), until_ms)
+        .await
+        .expect("leased");
 }
 
 /// A child that stands still after its lease.
-async fn frozen(client: &Client, child: &Obedient) -> ChildInfo {
+async fn frozen(client: &Client, child: &PipeControlledChild) -> ChildInfo {
     lease_for_epoch(client, 1).await;
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
-    client.lease(Epoch::from_raw(2), 1).await.expect("leased");
+    client.extend_lease(Epoch::from_raw(2), 1).await.expect("leased");
     is_stopped(held.pid).await;
     held
 }
@@ -54,7 +57,7 @@ async fn is_read(directory: &Path) {
 
 #[tokio::test]
 async fn a_higher_claim_kills_what_is_frozen() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let (first, second) = (directory(&place, "a"), directory(&place, "b"));
@@ -72,7 +75,7 @@ async fn a_higher_claim_kills_what_is_frozen() {
     let (exited, exit) = next_exit(&mut events).await;
     assert_eq!((exited.key, exit.reason), (held.key, ExitReason::Superseded));
     assert!(place.log().contains("a claim for incarnation 8"), "{}", place.log());
-    client.collect(held.key).await.expect("collected");
+    client.collect_exited_child(held.key).await.expect("collected");
 
     // The same for what was adopted.
     let child = place.leased(7, &[&first, &second]);
@@ -82,7 +85,7 @@ async fn a_higher_claim_kills_what_is_frozen() {
     place.start_guard(&[]);
     let client = place.client();
     let superseded = async || {
-        let list = client.list().await.expect("a list");
+        let list = client.list_children().await.expect("a list");
         matches!(&list[0].phase, plasmavmc_guard::wire::ChildPhase::Exited(exit) if exit.reason == ExitReason::Superseded)
             .then_some(())
     };
@@ -91,7 +94,7 @@ async fn a_higher_claim_kills_what_is_frozen() {
 
 #[tokio::test]
 async fn what_executes_is_not_killed_by_a_claim() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let directory = directory(&place, "a");
@@ -106,14 +109,14 @@ async fn what_executes_is_not_killed_by_a_claim() {
     client.spawn(other.order.clone(), &[]).await.expect("spawned");
     child.exit(4);
     assert_eq!(next_exit(&mut events).await.1.reason, ExitReason::Exited { code: 4 });
-    client.lease(Epoch::from_raw(4), 1).await.expect("leased");
+    client.extend_lease(Epoch::from_raw(4), 1).await.expect("leased");
     let (exited, exit) = next_exit(&mut events).await;
     assert_eq!((exited.key, exit.reason), (other.key(), ExitReason::Superseded));
 }
 
 #[tokio::test]
 async fn what_cannot_be_read_proves_nothing_and_hides_nothing() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let missing = place.path().join("missing.claims");
@@ -139,7 +142,7 @@ fn read(directories: &[&Path]) -> Output {
 
 #[tokio::test]
 async fn a_reader_tells_the_highest_claim_of_each_directory() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     let (first, empty, second) = (directory(&place, "a"), directory(&place, "b"), directory(&place, "c"));
     claim(&first, 12);
     claim(&first, 3);
@@ -153,7 +156,7 @@ async fn a_reader_tells_the_highest_claim_of_each_directory() {
 }
 
 /// A directory that takes a while to read, above all so often.
-fn big_directory(place: &Place) -> PathBuf {
+fn big_directory(place: &GuardFixture) -> PathBuf {
     let directory = directory(place, "big");
     for number in 0..2000 {
         fs::File::create(directory.join(format!("{number}.old"))).expect("a file");
@@ -170,16 +173,16 @@ fn readers(directory: &Path) -> Vec<Pid> {
 }
 
 /// A leased VM that is frozen, while a reader of its claims stands still; and that it is superseded meanwhile.
-struct Caught {
-    _place: Place,
+struct StalledReaderFixture {
+    _place: GuardFixture,
     client: Client,
     events: GuardEvents,
     directory: PathBuf,
     reader: Pid,
 }
 
-async fn caught() -> Caught {
-    let place = Place::with_guard();
+async fn caught() -> StalledReaderFixture {
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let events = client.subscribe().await.expect("a subscription");
     let directory = big_directory(&place);
@@ -187,7 +190,7 @@ async fn caught() -> Caught {
     frozen(&client, &child).await;
     let reader = catch(&directory).await;
     claim(&directory, 8);
-    Caught {
+    StalledReaderFixture {
         _place: place,
         client,
         events,
@@ -209,7 +212,7 @@ async fn catch(directory: &Path) -> Pid {
 
 #[tokio::test]
 async fn a_claim_that_is_read_too_late_does_not_kill_what_was_let_go() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let (big, small) = (big_directory(&place), directory(&place, "small"));

@@ -10,10 +10,10 @@ use plasmavmc_guard::wire::{
 };
 use rustix::io::Errno;
 
-use crate::place::{PROGRAM, Place, eventually, next_exit};
+use crate::place::{GuardFixture, PROGRAM, eventually, next_exit};
 
 /// A connection without a client's manners.
-fn connect(place: &Place) -> OwnedFd {
+fn connect(place: &GuardFixture) -> OwnedFd {
     socket::connect(&place.directory()).expect("a guard that listens")
 }
 
@@ -41,7 +41,7 @@ async fn refusal(socket: &OwnedFd) -> GuardRefusal {
 
 #[tokio::test]
 async fn garbage_is_answered_once_and_hurts_nobody_else() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -64,12 +64,12 @@ async fn garbage_is_answered_once_and_hurts_nobody_else() {
     let stranger = connect(&place);
     socket::send(&stranger, &vec![b' '; MAX_PACKET_BYTES + 1], &[]).expect("sent");
     assert!(matches!(refusal(&stranger).await, GuardRefusal::Unreadable { .. }));
-    assert_eq!(client.list().await.expect("a list"), [held]);
+    assert_eq!(client.list_children().await.expect("a list"), [held]);
 }
 
 #[tokio::test]
 async fn an_order_that_is_wrong_is_refused_and_its_connection_stands() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut order = place.obedient().order;
     order.program = "sh".to_owned();
@@ -84,7 +84,7 @@ async fn an_order_that_is_wrong_is_refused_and_its_connection_stands() {
 
 #[tokio::test]
 async fn more_clients_than_the_guard_serves_are_told_so() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let mut served: Vec<OwnedFd> = (0..32).map(|_| connect(&place)).collect();
     let one_more = connect(&place);
     assert_eq!(refusal(&one_more).await, GuardRefusal::TooManyClients { limit: 32 });
@@ -95,7 +95,7 @@ async fn more_clients_than_the_guard_serves_are_told_so() {
 
 #[tokio::test]
 async fn a_client_that_reads_nothing_is_dropped_and_delays_nobody() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let sluggish = connect(&place);
     let packet = wire::encode(&ToGuard {
@@ -126,7 +126,7 @@ async fn a_client_that_reads_nothing_is_dropped_and_delays_nobody() {
 
 #[tokio::test]
 async fn another_user_is_turned_away() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -154,7 +154,7 @@ print(s.recv(1000).decode())";
 
 #[tokio::test]
 async fn clients_that_die_in_the_middle_change_nothing() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let watcher = place.client();
     let mut events = watcher.subscribe().await.expect("a subscription");
     for _ in 0..20 {
@@ -169,15 +169,15 @@ async fn clients_that_die_in_the_middle_change_nothing() {
         child_runs(&watcher, &child).await;
         child.exit(1);
         assert_eq!(next_exit(&mut events).await.1.reason, ExitReason::Exited { code: 1 });
-        watcher.collect(child.key()).await.expect("collected");
+        watcher.collect_exited_child(child.key()).await.expect("collected");
     }
     assert!(watcher.status().await.expect("a status").clients <= 2);
 }
 
-async fn child_runs(client: &plasmavmc_guard::client::Client, child: &crate::place::Obedient) {
+async fn child_runs(client: &plasmavmc_guard::client::Client, child: &crate::place::PipeControlledChild) {
     use plasmavmc_guard::wire::ChildPhase;
     eventually("the child of a client that is gone runs", async || {
-        let held = client.list().await.expect("a list");
+        let held = client.list_children().await.expect("a list");
         held.into_iter()
             .find(|held| held.key == child.key() && held.phase == ChildPhase::Running)
     })

@@ -4,14 +4,14 @@ use plasmavmc_guard::client::CallError;
 use plasmavmc_guard::wire::{ChildKey, ChildPhase, ExitReason, GuardRefusal};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::place::{Place, ends_soon, new_key, next_exit};
+use crate::place::{GuardFixture, ends_soon, new_key, next_exit};
 
 #[tokio::test]
 async fn every_end_is_told_with_its_reason() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
-    type End = fn(&crate::place::Obedient, Pid);
+    type End = fn(&crate::place::PipeControlledChild, Pid);
     let cases: [(End, ExitReason); 4] = [
         (|child, _| child.exit(0), ExitReason::Exited { code: 0 }),
         (|child, _| child.exit(255), ExitReason::Exited { code: 255 }),
@@ -36,9 +36,15 @@ async fn every_end_is_told_with_its_reason() {
         end(&child, Pid::from_raw(held.pid).expect("a pid"));
         let (exited, exit) = next_exit(&mut events).await;
         assert_eq!((exited.key, exit.reason), (child.key(), expected));
-        assert_eq!(client.list().await.expect("a list"), std::slice::from_ref(&exited));
-        assert_eq!(client.collect(child.key()).await.expect("collected"), exited);
-        assert_eq!(client.list().await.expect("a list"), []);
+        assert_eq!(
+            client.list_children().await.expect("a list"),
+            std::slice::from_ref(&exited)
+        );
+        assert_eq!(
+            client.collect_exited_child(child.key()).await.expect("collected"),
+            exited
+        );
+        assert_eq!(client.list_children().await.expect("a list"), []);
     }
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -48,7 +54,7 @@ async fn every_end_is_told_with_its_reason() {
 
 #[tokio::test]
 async fn an_order_for_another_attempt_hits_nothing() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -58,7 +64,7 @@ async fn an_order_for_another_attempt_hits_nothing() {
     };
     for outcome in [
         client.kill(other).await.map(drop),
-        client.collect(other).await.map(drop),
+        client.collect_exited_child(other).await.map(drop),
         client.pidfd(other).await.map(drop),
     ] {
         match outcome {
@@ -68,18 +74,18 @@ async fn an_order_for_another_attempt_hits_nothing() {
             other => panic!("{other:?}"),
         }
     }
-    let refused = client.collect(child.key()).await;
+    let refused = client.collect_exited_child(child.key()).await;
     assert!(
         matches!(refused, Err(CallError::Refused(GuardRefusal::StillRunning(_)))),
         "{refused:?}"
     );
-    let list = client.list().await.expect("a list");
+    let list = client.list_children().await.expect("a list");
     assert_eq!((list.len(), &list[0].phase), (1, &ChildPhase::Running));
 }
 
 #[tokio::test]
 async fn a_client_can_watch_a_child_itself() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -90,7 +96,7 @@ async fn a_client_can_watch_a_child_itself() {
 
 #[tokio::test]
 async fn every_subscriber_is_told_and_nobody_else() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let (first, second, third) = (place.client(), place.client(), place.client());
     let mut told = first.subscribe().await.expect("a subscription");
     let mut also_told = second.subscribe().await.expect("a subscription");

@@ -9,7 +9,7 @@ use plasmavmc_guard::wire::{self, DeathSignal, SpawnRequest};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use crate::place::{PROGRAM, Place, eventually};
+use crate::place::{GuardFixture, PROGRAM, eventually};
 
 /// A launcher that was given an order, and the guard's end of its socket.
 fn launcher(order: &SpawnRequest) -> (Child, OwnedFd) {
@@ -42,7 +42,7 @@ async fn next_word(guard: &OwnedFd) -> Option<Value> {
 
 #[tokio::test]
 async fn a_launcher_executes_on_the_word_go_and_on_nothing_else() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     for death_signal in [None, Some(DeathSignal::Stop), Some(DeathSignal::Kill)] {
         for (word, runs) in [(Some(json!("go")), true), (None, false), (Some(json!("run")), false)] {
             let mut order = place.script("echo $0 > executed");
@@ -67,7 +67,7 @@ async fn a_launcher_executes_on_the_word_go_and_on_nothing_else() {
 
 #[tokio::test]
 async fn a_launcher_without_its_guard_does_not_execute_what_the_guards_death_should_stop() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     let mut order = place.script("echo $0 > executed");
     order.death_signal = Some(DeathSignal::Stop);
     let (ours, theirs) = socket::pair().expect("a pair");

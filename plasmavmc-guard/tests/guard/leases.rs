@@ -8,7 +8,7 @@ use plasmavmc_types::{Epoch, Incarnation};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cgroups::{TestCgroup, writable_cgroup};
-use crate::place::{Place, boottime_ms, eventually, next_event, next_exit, processes_naming, state};
+use crate::place::{GuardFixture, boottime_ms, eventually, next_event, next_exit, processes_naming, state};
 
 const EPOCH: Epoch = Epoch::FIRST;
 
@@ -21,7 +21,7 @@ pub async fn thaw(client: &Client, key: ChildKey) -> Result<ChildInfo, CallError
 /// Sets the deadline from now on; returns when it is.
 pub async fn lease_for(client: &Client, lease_ms: u64) -> u64 {
     let until_ms = boottime_ms() + lease_ms;
-    client.lease(EPOCH, until_ms).await.expect("leased");
+    client.extend_lease(EPOCH, until_ms).await.expect("leased");
     until_ms
 }
 
@@ -43,7 +43,7 @@ fn is_lease_over<T>(outcome: &Result<T, CallError>) -> bool {
 
 #[tokio::test]
 async fn at_the_deadline_what_is_leased_stops_and_nothing_else() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let until_ms = lease_for(&client, 700).await;
@@ -84,22 +84,25 @@ async fn at_the_deadline_what_is_leased_stops_and_nothing_else() {
 
 #[tokio::test]
 async fn a_lease_moves_the_deadline_on_and_an_earlier_session_cannot() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let first_ms = lease_for(&client, 600).await;
     let child = place.beating();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
     let second_ms = lease_for(&client, 1200).await;
     // The same session never takes back what it gave.
-    client.lease(EPOCH, first_ms).await.expect("taken, to no effect");
+    client.extend_lease(EPOCH, first_ms).await.expect("taken, to no effect");
     child.beats_at(first_ms + 200).await;
     is_stopped(held.pid).await;
     let last_ms = child.last_ms();
     assert!(last_ms < second_ms + 150, "{} ms late", last_ms - second_ms);
 
     let second = Epoch::from_raw(2);
-    client.lease(second, boottime_ms() + 60_000).await.expect("leased");
-    let refused = client.lease(EPOCH, boottime_ms() + 90_000).await;
+    client
+        .extend_lease(second, boottime_ms() + 60_000)
+        .await
+        .expect("leased");
+    let refused = client.extend_lease(EPOCH, boottime_ms() + 90_000).await;
     assert!(
         matches!(refused, Err(CallError::Refused(GuardRefusal::StaleEpoch { held })) if held == second),
         "{refused:?}"
@@ -107,10 +110,10 @@ async fn a_lease_moves_the_deadline_on_and_an_earlier_session_cannot() {
     thaw(&client, held.key).await.expect("thawed");
     child.beats_at(last_ms + 20).await;
     // A new session may take it back, at once.
-    client.lease(Epoch::from_raw(3), 1).await.expect("leased");
+    client.extend_lease(Epoch::from_raw(3), 1).await.expect("leased");
     is_stopped(held.pid).await;
     // Nobody means an hour, or another clock.
-    let refused = client.lease(Epoch::from_raw(4), u64::MAX).await;
+    let refused = client.extend_lease(Epoch::from_raw(4), u64::MAX).await;
     assert!(
         matches!(refused, Err(CallError::Refused(GuardRefusal::Invalid { .. }))),
         "{refused:?}"
@@ -119,7 +122,7 @@ async fn a_lease_moves_the_deadline_on_and_an_earlier_session_cannot() {
 
 #[tokio::test]
 async fn only_a_thaw_with_the_deadline_ahead_lets_it_go_on() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.beating();
     // Nothing leased begins without a lease.
@@ -164,7 +167,7 @@ async fn only_a_thaw_with_the_deadline_ahead_lets_it_go_on() {
 
 #[tokio::test]
 async fn a_hundred_freeze_at_once() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     lease_for(&client, 60_000).await;
@@ -174,7 +177,7 @@ async fn a_hundred_freeze_at_once() {
         pids.push(client.spawn(order, &[]).await.expect("spawned").pid);
     }
     let until_ms = boottime_ms() + 300;
-    client.lease(Epoch::from_raw(2), until_ms).await.expect("leased");
+    client.extend_lease(Epoch::from_raw(2), until_ms).await.expect("leased");
     for _ in 0..100 {
         let event = next_event(&mut events).await;
         assert!(matches!(event, GuardEvent::Frozen(_)), "{event:?}");
@@ -191,7 +194,7 @@ async fn a_hundred_freeze_at_once() {
 #[tokio::test]
 async fn a_cgroup_is_frozen_and_opened_with_its_child() {
     let Some(root) = writable_cgroup() else { return };
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     lease_for(&client, 300).await;
@@ -217,11 +220,11 @@ async fn a_cgroup_is_frozen_and_opened_with_its_child() {
     thaw(&client, held.key).await.expect("thawed");
     assert_eq!(freeze(), "0\n");
     child.beats_at(boottime_ms()).await;
-    client.lease(Epoch::from_raw(2), 1).await.expect("leased");
+    client.extend_lease(Epoch::from_raw(2), 1).await.expect("leased");
     eventually("it is frozen", async || (freeze() == "1\n").then_some(())).await;
     client.kill(held.key).await.expect("killed");
     assert_eq!(next_exit(&mut events).await.1.reason, ExitReason::KilledOnOrder);
-    client.collect(held.key).await.expect("collected");
+    client.collect_exited_child(held.key).await.expect("collected");
     assert!(!std::fs::exists(&directory).expect("a look"), "{directory} is left");
 }
 
@@ -230,7 +233,7 @@ async fn a_cgroup_is_frozen_and_opened_with_its_child() {
 async fn a_launch_that_outlasts_the_lease_executes_nothing() {
     let Some(root) = writable_cgroup() else { return };
     let frozen = TestCgroup::frozen(&root);
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let until_ms = lease_for(&client, 300).await;
     let mut order = place.beating().order;
@@ -251,15 +254,18 @@ async fn a_launch_that_outlasts_the_lease_executes_nothing() {
 
 #[tokio::test]
 async fn an_order_to_thaw_of_an_earlier_session_comes_too_late() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     lease_for(&client, 60_000).await;
     let child = place.beating();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
-    client.lease(Epoch::from_raw(2), 1).await.expect("over at once");
+    client.extend_lease(Epoch::from_raw(2), 1).await.expect("over at once");
     is_stopped(held.pid).await;
     let later = Epoch::from_raw(3);
-    client.lease(later, boottime_ms() + 60_000).await.expect("leased");
+    client
+        .extend_lease(later, boottime_ms() + 60_000)
+        .await
+        .expect("leased");
     let late = client.thaw(held.key, Epoch::from_raw(2)).await;
     assert!(
         matches!(late, Err(CallError::Refused(GuardRefusal::StaleEpoch { held })) if held == later),

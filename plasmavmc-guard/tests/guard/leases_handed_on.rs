@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use crate::cgroups::{TestCgroup, writable_cgroup};
 use crate::leases::{is_going, is_stopped, lease_for, thaw};
-use crate::place::{Place, boottime_ms, eventually, next_event, next_exit, processes_naming, state};
+use crate::place::{GuardFixture, boottime_ms, eventually, next_event, next_exit, processes_naming, state};
 
 #[tokio::test]
 async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     lease_for(&client, 60_000).await;
     let (leased, other) = (place.beating(), place.obedient());
@@ -32,7 +32,7 @@ async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
     let mut events = client.subscribe().await.expect("a subscription");
     let status = client.status().await.expect("a status");
     assert_eq!((status.lease, status.leased, status.frozen), (None, 1, 1));
-    let list = client.list().await.expect("a list");
+    let list = client.list_children().await.expect("a list");
     let adopted = list.iter().find(|child| child.key == held.key).expect("it is held");
     let lease = adopted.lease.expect("it is leased");
     assert_eq!((&adopted.phase, lease.frozen), (&ChildPhase::Adopted, true));
@@ -64,7 +64,7 @@ async fn a_guards_death_stops_what_is_leased_and_the_next_one_keeps_it_so() {
 
 #[tokio::test]
 async fn the_record_tells_what_is_leased_and_what_is_frozen() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     lease_for(&client, 400).await;
@@ -83,13 +83,13 @@ async fn the_record_tells_what_is_leased_and_what_is_frozen() {
     old.as_object_mut().expect("an object").remove("lease");
     std::fs::write(&path, old.to_string()).expect("written");
     place.start_guard(&[]);
-    let list = place.client().list().await.expect("a list");
+    let list = place.client().list_children().await.expect("a list");
     assert_eq!((list.len(), list[0].lease), (1, None));
 }
 
 #[tokio::test]
 async fn a_new_program_keeps_the_deadline_and_what_is_frozen() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let until_ms = lease_for(&client, 1500).await;
@@ -126,7 +126,7 @@ async fn a_new_program_keeps_the_deadline_and_what_is_frozen() {
 async fn an_upgrade_that_has_to_wait_gives_way_to_the_lease() {
     let Some(root) = writable_cgroup() else { return };
     let cgroup = TestCgroup::frozen(&root);
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let until_ms = lease_for(&client, 2500).await;
     let child = place.beating();
@@ -143,7 +143,7 @@ async fn an_upgrade_that_has_to_wait_gives_way_to_the_lease() {
         async move { client.spawn(hanging, &[]).await }
     });
     eventually("it is under way", async || {
-        let list = client.list().await.expect("a list");
+        let list = client.list_children().await.expect("a list");
         list.into_iter().find(|held| held.key == key)
     })
     .await;
@@ -165,13 +165,13 @@ async fn an_upgrade_that_has_to_wait_gives_way_to_the_lease() {
 /// The kernel stops a child with the guard that started it, and with no other.
 #[tokio::test]
 async fn what_was_adopted_stops_with_every_later_guard_too() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     lease_for(&client, 60_000).await;
     let child = place.beating();
     let held = client.spawn(child.order.clone(), &[]).await.expect("spawned");
     place.kill_guard();
-    let sentinels = |place: &Place| -> Vec<Pid> {
+    let sentinels = |place: &GuardFixture| -> Vec<Pid> {
         let found = processes_naming(&place.directory().display().to_string()).into_iter();
         found.filter(|pid| is_sentinel(*pid)).collect()
     };

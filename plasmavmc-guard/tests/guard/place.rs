@@ -22,12 +22,12 @@ pub const PROGRAM: &str = env!("CARGO_BIN_EXE_plasmavmc-guard");
 pub const SOON: Duration = Duration::from_secs(20);
 
 /// A directory with a guard. Whatever runs in it, and names it on its command line, dies with it.
-pub struct Place {
+pub struct GuardFixture {
     directory: TempDir,
     guard: Option<Child>,
 }
 
-impl Place {
+impl GuardFixture {
     pub fn empty() -> Self {
         let directory = tempfile::tempdir().expect("a directory");
         Self { directory, guard: None }
@@ -116,7 +116,7 @@ impl Place {
     }
 
     /// An order for a shell that waits until it is told its exit code.
-    pub fn obedient(&self) -> Obedient {
+    pub fn obedient(&self) -> PipeControlledChild {
         let key = new_key();
         let pipe = self.path().join(format!("{}.pipe", key.vm));
         rustix::fs::mknodat(
@@ -130,23 +130,23 @@ impl Place {
         let mut order = SpawnRequest::new(key, "/bin/sh", self.path().to_str().expect("a plain path"));
         let script = r#"read code < "$0"; exit $code"#;
         order.arguments = vec!["-c".to_owned(), script.to_owned(), pipe.display().to_string()];
-        Obedient { order, pipe }
+        PipeControlledChild { order, pipe }
     }
 
     /// As [`Self::obedient`], and leased.
-    pub fn leased(&self, incarnation: u64, claims: &[&Path]) -> Obedient {
+    pub fn leased(&self, incarnation: u64, claims: &[&Path]) -> PipeControlledChild {
         let mut obedient = self.obedient();
         lease(&mut obedient.order, incarnation, claims);
         obedient
     }
 
     /// A leased child that notes all the time that it executes.
-    pub fn beating(&self) -> Beating {
+    pub fn beating(&self) -> HeartbeatChild {
         let script = "while :; do read up rest < /proc/uptime; echo $up >> $0.beats; sleep 0.01; done";
         let mut order = self.script(script);
         lease(&mut order, 1, &[]);
         let beats = self.path().join(format!("{}.beats", order.key.vm));
-        Beating { order, beats }
+        HeartbeatChild { order, beats }
     }
 
     /// An order for a shell that runs a script; `$0` is the VM's id.
@@ -159,7 +159,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for GuardFixture {
     fn drop(&mut self) {
         let own = rustix::process::getpid();
         // Until a look finds none: a launcher may just have started.
@@ -206,12 +206,12 @@ fn lease(order: &mut SpawnRequest, incarnation: u64, claims: &[&Path]) {
     });
 }
 
-pub struct Beating {
+pub struct HeartbeatChild {
     pub order: SpawnRequest,
     beats: PathBuf,
 }
 
-impl Beating {
+impl HeartbeatChild {
     /// When it last executed, on the clock of deadlines, to a hundredth of a second; 0 if never.
     pub fn last_ms(&self) -> u64 {
         let beats = std::fs::read_to_string(&self.beats).unwrap_or_default();
@@ -226,12 +226,12 @@ impl Beating {
     }
 }
 
-pub struct Obedient {
+pub struct PipeControlledChild {
     pub order: SpawnRequest,
     pipe: PathBuf,
 }
 
-impl Obedient {
+impl PipeControlledChild {
     pub fn key(&self) -> ChildKey {
         self.order.key
     }

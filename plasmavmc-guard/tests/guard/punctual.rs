@@ -7,7 +7,7 @@ use nix::fcntl::AT_FDCWD;
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 
 use crate::leases::{is_stopped, lease_for};
-use crate::place::{PROGRAM, Place, eventually};
+use crate::place::{GuardFixture, PROGRAM, eventually};
 
 /// Until it is dropped, whoever executes this file waits, as for a disk that does not answer. Takes CAP_SYS_ADMIN.
 fn hold_up_execs(program: &Path) -> Fanotify {
@@ -22,7 +22,7 @@ fn hold_up_execs(program: &Path) -> Fanotify {
 
 #[tokio::test]
 async fn a_start_whose_exec_hangs_does_not_hold_up_the_deadline() {
-    let mut place = Place::empty();
+    let mut place = GuardFixture::empty();
     let program = place.path().join("guard-of-its-own");
     fs::copy(PROGRAM, &program).expect("a copy");
     place.start_guard_of(program.to_str().expect("a plain path"), &[]);
@@ -49,7 +49,7 @@ async fn a_start_whose_exec_hangs_does_not_hold_up_the_deadline() {
 #[tokio::test]
 async fn the_guard_sleeps_by_the_clock_that_goes_on_while_the_host_sleeps() {
     const CLOCK_BOOTTIME: &str = "clockid: 7";
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     lease_for(&client, 60_000).await;
     client.spawn(place.leased(1, &[]).order, &[]).await.expect("spawned");

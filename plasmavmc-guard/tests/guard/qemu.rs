@@ -2,7 +2,7 @@
 
 use plasmavmc_guard::wire::{ChildPhase, ExitReason, OutputTarget, SpawnRequest};
 
-use crate::place::{Place, eventually, new_key, next_exit};
+use crate::place::{GuardFixture, eventually, new_key, next_exit};
 
 const QEMU: &str = "/usr/bin/qemu-system-x86_64";
 
@@ -11,7 +11,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
     if !std::path::Path::new(QEMU).exists() {
         return;
     }
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     let client = place.client();
     let key = new_key();
     let mut order = SpawnRequest::new(key, QEMU, place.path().to_str().expect("a plain path"));
@@ -32,7 +32,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
     place.start_guard(&[]);
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
-    let adopted = client.list().await.expect("a list");
+    let adopted = client.list_children().await.expect("a list");
     assert_eq!((adopted[0].pid, &adopted[0].phase), (held.pid, &ChildPhase::Adopted));
     assert!(std::os::unix::net::UnixStream::connect(place.path().join("qmp.sock")).is_ok());
     client.kill(key).await.expect("killed");
@@ -40,7 +40,7 @@ async fn a_paused_qemu_outlives_its_guard_and_dies_on_order() {
         next_exit(&mut events).await.1.reason,
         ExitReason::Unknown { kill_ordered: true }
     );
-    client.collect(key).await.expect("collected");
+    client.collect_exited_child(key).await.expect("collected");
 
     // What QEMU itself complains about is in its log, and its exit code is known to its own guard.
     order.arguments.push("-no-such-option".to_owned());

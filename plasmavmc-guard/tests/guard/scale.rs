@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use plasmavmc_guard::wire::ExitReason;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::place::{Place, eventually, next_exit};
+use crate::place::{GuardFixture, eventually, next_exit};
 
 const CHILDREN: usize = 200;
 
@@ -27,7 +27,7 @@ fn memory_kb(pid: i32) -> u64 {
 
 #[tokio::test]
 async fn two_hundred_children_are_held_cheaply_and_their_ends_noticed_at_once() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let guard = client.status().await.expect("a status").pid;
@@ -39,7 +39,7 @@ async fn two_hundred_children_are_held_cheaply_and_their_ends_noticed_at_once() 
         held.push(client.spawn(child.order.clone(), &[]).await.expect("spawned"));
     }
     let spawn_ms = began.elapsed().as_millis() / CHILDREN as u128;
-    assert_eq!(client.list().await.expect("a list").len(), CHILDREN);
+    assert_eq!(client.list_children().await.expect("a list").len(), CHILDREN);
     // A pidfd a child and nothing else.
     assert_eq!(open_descriptors(guard), before + CHILDREN);
     client.upgrade(None).await.expect("upgraded");
@@ -69,7 +69,7 @@ async fn two_hundred_children_are_held_cheaply_and_their_ends_noticed_at_once() 
     delays.sort_unstable();
     let p99 = delays[delays.len() * 99 / 100];
     for child in &held {
-        client.collect(child.key).await.expect("collected");
+        client.collect_exited_child(child.key).await.expect("collected");
     }
     eventually("every descriptor is closed", async || {
         (open_descriptors(guard) == before).then_some(())

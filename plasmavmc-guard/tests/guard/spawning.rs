@@ -14,17 +14,17 @@ use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 
 use crate::cgroups::{TestCgroup, writable_cgroup};
-use crate::place::{Place, next_exit, processes_naming};
+use crate::place::{GuardFixture, next_exit, processes_naming};
 
 /// Runs a script to its end; returns its exit reason and what it wrote.
-async fn run(place: &Place, mut order: SpawnRequest) -> (ExitReason, String) {
+async fn run(place: &GuardFixture, mut order: SpawnRequest) -> (ExitReason, String) {
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     order.output = OutputTarget::File("out".to_owned());
     let held = client.spawn(order, &[]).await.expect("spawned");
     let (exited, exit) = next_exit(&mut events).await;
     assert_eq!(exited.key, held.key);
-    client.collect(held.key).await.expect("collected");
+    client.collect_exited_child(held.key).await.expect("collected");
     let log = place.path().join("out");
     let text = fs::read_to_string(&log).expect("a log");
     fs::remove_file(log).expect("removed");
@@ -41,7 +41,7 @@ async fn a_child_finds_what_its_order_names_and_nothing_else() {
     // A guard whose starter was careless has more open than it knows.
     let leaked = fs::File::open("/dev/null").expect("a file");
     rustix::io::fcntl_setfd(&leaked, rustix::io::FdFlags::empty()).expect("inheritable");
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let mut order =
         place.script("env; pwd; ls -m /proc/self/fd; cat /proc/self/status; readlink /proc/$$/fd/0; exit 3");
     order.environment.insert("COLOUR".to_owned(), "a=b c".to_owned());
@@ -64,7 +64,7 @@ async fn a_child_finds_what_its_order_names_and_nothing_else() {
 
 #[tokio::test]
 async fn a_child_gets_the_limits_and_the_scheduling_that_the_guard_was_started_with() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let script = "cat /proc/self/limits; cat /proc/$$/oom_score_adj; cut -d' ' -f6,41 /proc/$$/stat; echo $$";
     let mut order = place.script(script);
     order.oom_score_adj = 300;
@@ -95,7 +95,7 @@ async fn a_child_gets_the_limits_and_the_scheduling_that_the_guard_was_started_w
 
 #[tokio::test]
 async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_child() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let child = place.obedient();
@@ -132,7 +132,7 @@ async fn descriptors_arrive_under_their_numbers_and_a_lock_lasts_as_long_as_the_
 
 #[tokio::test]
 async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     // Side by side, as a caller that repeats itself after a lost answer may do.
@@ -163,13 +163,13 @@ async fn a_vm_is_held_once_and_a_repeated_order_starts_nothing() {
         matches!(&refused, Err(CallError::Refused(GuardRefusal::Busy(held))) if held.phase.is_exited()),
         "{refused:?}"
     );
-    client.collect(child.key()).await.expect("collected");
+    client.collect_exited_child(child.key()).await.expect("collected");
     client.spawn(other, &[]).await.expect("spawned");
 }
 
 #[tokio::test]
 async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
-    let mut place = Place::with_guard();
+    let mut place = GuardFixture::with_guard();
     if !rustix::process::geteuid().is_root() {
         // Only root can give a child another user.
         return;
@@ -196,19 +196,22 @@ async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
     };
     // A new program in the same process is no death.
     client.upgrade(None).await.expect("upgraded");
-    assert_eq!(client.list().await.expect("a list"), std::slice::from_ref(&held));
+    assert_eq!(
+        client.list_children().await.expect("a list"),
+        std::slice::from_ref(&held)
+    );
     assert_ne!(state(), Some(b'T'));
     place.kill_guard();
     crate::place::eventually("it is stopped", async || (state() == Some(b'T')).then_some(())).await;
     place.start_guard(&[]);
-    let list = place.client().list().await.expect("a list");
+    let list = place.client().list_children().await.expect("a list");
     assert_eq!((list[0].pid, &list[0].phase), (held.pid, &ChildPhase::Adopted));
 }
 
 #[tokio::test]
 async fn a_cgroup_is_joined_and_removed_and_what_it_cannot_do_is_noted() {
     let Some(root) = writable_cgroup() else { return };
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let child = place.obedient();
@@ -229,7 +232,7 @@ async fn a_cgroup_is_joined_and_removed_and_what_it_cannot_do_is_noted() {
     }
     child.exit(0);
     next_exit(&mut events).await;
-    client.collect(child.key()).await.expect("collected");
+    client.collect_exited_child(child.key()).await.expect("collected");
     assert!(!fs::exists(&directory).expect("a look"), "{directory} is left");
 }
 
@@ -238,7 +241,7 @@ async fn a_cgroup_is_joined_and_removed_and_what_it_cannot_do_is_noted() {
 async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
     let Some(root) = writable_cgroup() else { return };
     let frozen = TestCgroup::frozen(&root);
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut order = place.script("echo > executed");
     let vm = order.key.vm.to_string();
@@ -252,7 +255,7 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
         async move { client.spawn(order, &[]).await }
     });
     crate::place::eventually("it is under way", async || {
-        let list = client.list().await.expect("a list");
+        let list = client.list_children().await.expect("a list");
         list.into_iter().find(|held| held.phase == ChildPhase::Preparing)
     })
     .await;
@@ -260,7 +263,10 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
     while !hanging.is_finished() {
         let other = client.spawn(place.script("exit 0"), &[]).await.expect("spawned");
         client.kill(other.key).await.expect("killed");
-        crate::place::eventually("it is collected", async || client.collect(other.key).await.ok()).await;
+        crate::place::eventually("it is collected", async || {
+            client.collect_exited_child(other.key).await.ok()
+        })
+        .await;
         others += 1;
     }
     let refused = hanging.await.expect("it ends");
@@ -269,14 +275,14 @@ async fn a_launch_that_hangs_delays_nobody_and_ends_with_a_reason() {
         "{refused:?}"
     );
     assert!(others > 50, "only {others} others were served meanwhile");
-    let nothing = async || client.list().await.expect("a list").is_empty().then_some(());
+    let nothing = async || client.list_children().await.expect("a list").is_empty().then_some(());
     crate::place::eventually("nothing is held", nothing).await;
     assert_eq!(processes_naming(&vm), []);
     assert!(!fs::exists(place.path().join("executed")).expect("a look"));
     assert!(frozen.is_gone_or_empty());
 }
 
-type Break = fn(&Place, &mut SpawnRequest);
+type Break = fn(&GuardFixture, &mut SpawnRequest);
 
 fn launch_failures() -> [(Break, LaunchStep, Option<i32>); 8] {
     [
@@ -340,7 +346,7 @@ fn launch_failures() -> [(Break, LaunchStep, Option<i32>); 8] {
 
 #[tokio::test]
 async fn a_launch_that_fails_says_where_and_leaves_nothing() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     for (break_it, expected_step, expected_errno) in launch_failures() {
         let mut order = place.script("exit 0");
@@ -355,5 +361,5 @@ async fn a_launch_that_fails_says_where_and_leaves_nothing() {
         assert_eq!(processes_naming(&vm), [], "{expected_step:?}");
         assert_eq!(place.records(), Vec::<String>::new());
     }
-    assert_eq!(client.list().await.expect("a list"), []);
+    assert_eq!(client.list_children().await.expect("a list"), []);
 }

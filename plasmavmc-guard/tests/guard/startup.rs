@@ -8,12 +8,12 @@ use std::process::Command;
 use plasmavmc_guard::client::{Client, ConnectError, EnsureError, ensure_running};
 use rustix::process::{Pid, getsid};
 
-use crate::place::{PROGRAM, Place};
+use crate::place::{GuardFixture, PROGRAM};
 
 #[tokio::test]
 async fn starters_at_once_end_up_with_the_same_guard() {
     for _ in 0..5 {
-        let place = Place::empty();
+        let place = GuardFixture::empty();
         let starters: Vec<_> = (0..8)
             .map(|_| {
                 let directory = place.directory();
@@ -42,7 +42,7 @@ async fn starters_at_once_end_up_with_the_same_guard() {
 
 #[tokio::test]
 async fn a_guard_keeps_nothing_open_that_its_starter_had() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     let file = place.path().join("open");
     let started = Command::new("bash")
         .args(["-c", r#"exec 3>"$0"; exec "$1" start --dir "$2""#])
@@ -58,7 +58,7 @@ async fn a_guard_keeps_nothing_open_that_its_starter_had() {
 
 #[tokio::test]
 async fn a_directory_may_have_a_long_path() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     let directory = place.path().join("deep/".repeat(40));
     assert!(directory.as_os_str().len() > 150);
     let client = ensure_running(&directory, Path::new(PROGRAM)).await.expect("a guard");
@@ -71,7 +71,7 @@ async fn a_directory_may_have_a_long_path() {
 
 #[tokio::test]
 async fn what_prevents_a_start_is_told() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     let nobody = Client::connect(&place.directory());
     assert!(matches!(nobody, Err(ConnectError { .. })));
     let missing = ensure_running(&place.directory(), Path::new("/no/such")).await;
@@ -87,7 +87,7 @@ async fn what_prevents_a_start_is_told() {
 /// What a host does not permit is said, and everything else works.
 #[tokio::test]
 async fn a_guard_without_privileges_says_what_it_lacks() {
-    let place = Place::empty();
+    let place = GuardFixture::empty();
     if !rustix::process::geteuid().is_root() {
         return;
     }
@@ -120,6 +120,6 @@ async fn a_guard_without_privileges_says_what_it_lacks() {
         .expect("it spawns all the same");
     // Its score could not be lowered for the guard, so 0 is no lowering for the child.
     assert_eq!(held.notes, Vec::<String>::new());
-    let privileged = Place::with_guard().client().status().await.expect("a status");
+    let privileged = GuardFixture::with_guard().client().status().await.expect("a status");
     assert_eq!((privileged.memory_not_locked, privileged.not_realtime), (None, None));
 }

@@ -7,11 +7,11 @@ use plasmavmc_guard::client::CallError;
 use plasmavmc_guard::wire::{ChildPhase, ExitReason, GuardRefusal};
 use rustix::process::Signal;
 
-use crate::place::{PROGRAM, Place, eventually, next_exit};
+use crate::place::{GuardFixture, PROGRAM, eventually, next_exit};
 
 #[tokio::test]
 async fn children_clients_and_exit_status_survive_a_new_program() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let (runs, ended) = (place.obedient(), place.obedient());
@@ -30,13 +30,13 @@ async fn children_clients_and_exit_status_survive_a_new_program() {
         let running = fs::read_link(format!("/proc/{}/exe", after.pid)).expect("its program");
         assert_eq!(running, newer.canonicalize().expect("a path"));
     }
-    let mut list = client.list().await.expect("a list");
+    let mut list = client.list_children().await.expect("a list");
     list.sort_by_key(|held| held.phase.is_exited());
     assert_eq!(list, [held, ended.clone()]);
     // The subscription stands, and the status of a child of the first program is known to the third.
     runs.exit(6);
     assert_eq!(next_exit(&mut events).await.1.reason, ExitReason::Exited { code: 6 });
-    client.collect(ended.key).await.expect("collected");
+    client.collect_exited_child(ended.key).await.expect("collected");
     // What it was started with is what it hands on, not what it raised for itself.
     let status = fs::read_to_string(format!("/proc/{}/status", before.pid)).expect("its status");
     assert!(status.contains("Threads:\t1\n"), "{status}");
@@ -44,7 +44,7 @@ async fn children_clients_and_exit_status_survive_a_new_program() {
 
 #[tokio::test]
 async fn what_cannot_take_over_is_refused_and_the_guard_goes_on() {
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let child = place.obedient();
     client.spawn(child.order.clone(), &[]).await.expect("spawned");
@@ -84,7 +84,7 @@ async fn what_cannot_take_over_is_refused_and_the_guard_goes_on() {
 #[tokio::test]
 async fn an_upgrade_under_load_loses_no_child_no_answer_and_no_exit() {
     const CHILDREN: usize = 60;
-    let place = Place::with_guard();
+    let place = GuardFixture::with_guard();
     let client = place.client();
     let mut events = client.subscribe().await.expect("a subscription");
     let children: Vec<_> = (0..CHILDREN).map(|_| place.obedient()).collect();

@@ -19,7 +19,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use plasmavmc_guard::claims::parse;
+use plasmavmc_guard::claims::parse_claim_number;
 use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -79,7 +79,7 @@ pub enum ClaimError {
 
 impl ClaimError {
     /// Whether a retry with nothing changed would fail in the same way.
-    pub fn is_final(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         matches!(self, Self::HeldByOther { .. })
     }
 }
@@ -105,23 +105,23 @@ impl Claimant {
     pub fn claim(&self, pools: &[PathBuf], vm: VmId, own: Incarnation) -> Result<Vec<String>, ClaimError> {
         let directories = directories(pools, vm)?;
         for directory in &directories {
-            self.claim_in(Path::new(directory), own)?;
+            self.claim_in_directory(Path::new(directory), own)?;
         }
         Ok(directories)
     }
 
-    fn claim_in(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
+    fn claim_in_directory(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
         match fs::create_dir(directory) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(io_error("create", directory)(error));
             }
             // Syncs an existing directory too: the process that created it may have crashed before its sync.
-            _ => sync(directory.parent().unwrap_or(Path::new("/")))?,
+            _ => sync_directory(directory.parent().unwrap_or(Path::new("/")))?,
         }
         check_not_superseded(directory, own)?;
         let path = directory.join(own.to_string());
         let is_made = self.create_claim(directory, &path, own)?;
-        sync(directory)?;
+        sync_directory(directory)?;
         if !is_made {
             self.check_ownership(&path)?;
         }
@@ -215,7 +215,7 @@ fn claimed_incarnations(directory: &Path) -> io::Result<BTreeSet<u64>> {
     let mut numbers = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
-        if let Some(number) = entry.file_name().to_str().and_then(parse)
+        if let Some(number) = entry.file_name().to_str().and_then(parse_claim_number)
             && entry.file_type()?.is_file()
         {
             numbers.insert(number);
@@ -251,10 +251,10 @@ fn prune(directory: &Path, own: Incarnation) {
 
 fn temp_file_incarnation(name: &str) -> Option<u64> {
     let (number, rest) = name.split_once('.')?;
-    rest.ends_with(TEMP_SUFFIX).then(|| parse(number))?
+    rest.ends_with(TEMP_SUFFIX).then(|| parse_claim_number(number))?
 }
 
-fn sync(directory: &Path) -> Result<(), ClaimError> {
+fn sync_directory(directory: &Path) -> Result<(), ClaimError> {
     let synced = File::open(directory).and_then(|open| open.sync_all());
     synced.map_err(io_error("sync", directory))
 }

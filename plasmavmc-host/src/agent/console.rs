@@ -54,11 +54,11 @@ pub struct ConsoleHub {
 }
 
 impl ConsoleHub {
-    pub(super) fn add(&self, vm: VmId, machine: Machine) {
+    pub(super) fn add_machine(&self, vm: VmId, machine: Machine) {
         self.machines.lock().insert(vm, machine);
     }
 
-    pub(super) fn remove(&self, vm: VmId) {
+    pub(super) fn remove_machine(&self, vm: VmId) {
         self.machines.lock().remove(&vm);
         self.health_checks.lock().remove(&vm);
     }
@@ -107,11 +107,11 @@ impl ConsoleHub {
     /// Creates a hub with a task that samples each QEMU's resource usage until `stop`.
     pub(super) fn with_sampler(stop: CancellationToken) -> Self {
         let hub = Self::default();
-        task::spawn(hub.clone().sample(stop));
+        task::spawn(hub.clone().sample_usage_loop(stop));
         hub
     }
 
-    async fn sample(self, stop: CancellationToken) {
+    async fn sample_usage_loop(self, stop: CancellationToken) {
         while stop.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_some() {
             let machines: Vec<Machine> = self.machines.lock().values().cloned().collect();
             // The kernel may block a reader while a process changes its memory map.
@@ -119,7 +119,7 @@ impl ConsoleHub {
                 for machine in machines {
                     let state = machine.state().borrow().clone();
                     let telemetry = &machine.channels().telemetry;
-                    telemetry.sample(state.pid, state.spec.vcpus, state.spec.memory_mb);
+                    telemetry.sample_process(state.pid, state.spec.vcpus, state.spec.memory_mb);
                 }
             });
             stop.run_until_cancelled(sampled).await;
@@ -132,7 +132,7 @@ impl ConsoleHub {
     }
 
     /// Connects to the screen of a VM on this host, which is a VNC server.
-    pub fn screen(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
+    pub fn connect_vnc(&self, vm: VmId) -> Result<UnixStream, ConsoleError> {
         let connected = self.machine(vm)?.connect_vnc();
         connected.map_err(|error| match error {
             SocketError::Missing { .. } => ConsoleError::NoScreen { vm },
@@ -150,7 +150,7 @@ pub struct AttachedConsole {
 
 impl AttachedConsole {
     /// The next output; `None` once the console has ended. Cancel-safe.
-    pub async fn next(&mut self) -> Option<ConsoleChunk> {
+    pub async fn next_output(&mut self) -> Option<ConsoleChunk> {
         self.watcher.next().await
     }
 

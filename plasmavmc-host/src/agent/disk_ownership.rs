@@ -58,8 +58,8 @@ impl Provisioner {
             return Ok(());
         };
         let pools = Arc::clone(&self.pools);
-        let taken = tokio::task::spawn_blocking(move || pools.take_over(&volume, from, vm)).await;
-        Ok(taken.map_err(|stopped| self.join_error("take over", stopped))??)
+        let taken = tokio::task::spawn_blocking(move || pools.take_over_volume(&volume, from, vm)).await;
+        Ok(taken.map_err(|stopped| self.task_join_error("take over", stopped))??)
     }
 
     /// Refuses a disk that a VM writes to as the base of clones: the next write would break them, and the disk would be
@@ -72,7 +72,7 @@ impl Provisioner {
                 };
                 let writer = self
                     .cache
-                    .read(|view| Some(view.vm_name(files::writer_of(view, path)?)));
+                    .read(|view| Some(view.vm_name(files::vm_writing_to(view, path)?)));
                 let Some(writer) = writer else { continue };
                 let file = tokio::fs::metadata(path).await;
                 if !file.is_ok_and(|file| file.permissions().readonly()) {

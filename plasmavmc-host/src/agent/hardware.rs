@@ -42,7 +42,10 @@ impl HardwareIds {
         let interfaces = std::fs::read_dir(sys.join("class/net")).into_iter().flatten().flatten();
         Self {
             board_id: Some(text("class/dmi/id/product_uuid")).filter(|id| is_board_id(id)),
-            board_serial: serials.map(text).into_iter().find(|serial| is_serial(serial)),
+            board_serial: serials
+                .map(text)
+                .into_iter()
+                .find(|serial| is_real_serial_number(serial)),
             cards: interfaces
                 .filter_map(|interface| permanent_mac(&interface.path()))
                 .collect(),
@@ -80,7 +83,7 @@ fn is_board_id(text: &str) -> bool {
 }
 
 /// Many boards report "Default string", "To be filled by O.E.M.", "None", "0123456789" or "00000000".
-fn is_serial(text: &str) -> bool {
+fn is_real_serial_number(text: &str) -> bool {
     let first = text.chars().next();
     let has_digit = text.chars().any(|c| c.is_ascii_digit());
     let is_one = has_digit && !text.contains(' ') && text.chars().any(|c| Some(c) != first);

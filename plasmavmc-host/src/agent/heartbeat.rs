@@ -17,7 +17,7 @@ use plasmavmc_core::view::Stored;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{boottime_ms, millis};
 use plasmavmc_store::{Cache, Key, WriteError, commit_with_timeout, failpoint, kv_key};
-use plasmavmc_types::{Capacity, Heartbeat, HeartbeatSequence, HostId, HostInfo, Session, Usage, ValidationError};
+use plasmavmc_types::{Heartbeat, HeartbeatSequence, HostCapacity, HostId, HostInfo, Session, Usage, ValidationError};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -44,7 +44,7 @@ pub struct HeartbeatTask {
     pub instance: HostInstance,
     pub kv: Arc<dyn Kv>,
     pub cache: Cache,
-    pub capacity: Capacity,
+    pub capacity: HostCapacity,
     pub payload: watch::Receiver<HeartbeatPayload>,
     pub rights: watch::Sender<HostRights>,
     pub guard: watch::Receiver<GuardHealth>,
@@ -81,7 +81,7 @@ impl HeartbeatTask {
     async fn maintain_session(&mut self) {
         let life = &self.instance.life;
         let mut session = HostSession::new(self.host, life.nonce, life.boot_id);
-        let mut step = session.next(&self.session_inputs());
+        let mut step = session.next_step(&self.session_inputs());
         loop {
             step = match step {
                 SessionStep::Wait { until_ms, blocker } => {
@@ -93,13 +93,13 @@ impl HeartbeatTask {
                         () = tokio::time::sleep(Duration::from_millis(left_ms)) => {}
                         Ok(()) = self.guard.changed() => {}
                     }
-                    session.next(&self.session_inputs())
+                    session.next_step(&self.session_inputs())
                 }
                 SessionStep::Read => match self.read_session().await {
-                    Ok(found) => session.on_read(&found, &self.session_inputs()),
+                    Ok(found) => session.on_state_read(&found, &self.session_inputs()),
                     Err(error) => {
                         self.log_failure(&error);
-                        session.next(&self.session_inputs())
+                        session.next_step(&self.session_inputs())
                     }
                 },
                 SessionStep::Send(heartbeat) => match self.send(&heartbeat).await {
@@ -107,11 +107,11 @@ impl HeartbeatTask {
                     Err(HeartbeatError::Write(WriteError::Conflict)) => session.on_conflict(&self.session_inputs()),
                     Err(error) => {
                         self.log_failure(&error);
-                        session.next(&self.session_inputs())
+                        session.next_step(&self.session_inputs())
                     }
                 },
             };
-            self.publish(session.rights());
+            self.publish_rights(session.rights());
         }
     }
 
@@ -128,7 +128,7 @@ impl HeartbeatTask {
         }
     }
 
-    fn publish(&mut self, rights: HostRights) {
+    fn publish_rights(&mut self, rights: HostRights) {
         let before = *self.rights.borrow();
         match (before.session, rights.session) {
             (Some(lost), None) => tracing::warn!(epoch = %lost.epoch, "host session lost"),
@@ -192,7 +192,7 @@ impl HeartbeatTask {
             failpoint::HEARTBEAT
         };
         let timeout = Duration::from_millis(heartbeat.timeout_ms);
-        let committed = step.around(commit_with_timeout(&*self.kv, change, timeout)).await?;
+        let committed = step.wrap(commit_with_timeout(&*self.kv, change, timeout)).await?;
         Ok(committed.revision)
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install};
+use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install_agent};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::VmId;
@@ -44,14 +44,14 @@ impl GuestAgentInstaller {
     }
 
     /// Makes sure that a guest runs the program of this host.
-    pub async fn ensure(&self, vm: VmId, machine: &Machine) -> Result<InstallOutcome, InstallError> {
+    pub async fn ensure_installed(&self, vm: VmId, machine: &Machine) -> Result<InstallOutcome, InstallError> {
         let Some(program) = &self.program else {
             return Ok(InstallOutcome::Skipped(
                 "the program specified by the guest_agent setting was not found on the host",
             ));
         };
         let _permit = self.acquire_permit(vm).await;
-        let outcome = install(machine, program).await;
+        let outcome = install_agent(machine, program).await;
         match &outcome {
             Ok(installed) => tracing::info!(%vm, ?installed, "plasmavmc-agent installation finished"),
             Err(error) => {
@@ -61,12 +61,12 @@ impl GuestAgentInstaller {
         outcome
     }
 
-    /// Calls [`Self::ensure`] once in each boot of a guest, when `is_set_up` says that cloud-init has ended. Before
+    /// Calls [`Self::ensure_installed`] once in each boot of a guest, when `is_set_up` says that cloud-init has ended. Before
     /// that, the user data of the VM may still mask the service.
-    pub async fn ensure_each_boot(&self, vm: VmId, machine: &Machine, mut is_set_up: watch::Receiver<bool>) {
+    pub async fn install_on_each_boot(&self, vm: VmId, machine: &Machine, mut is_set_up: watch::Receiver<bool>) {
         while is_set_up.wait_for(|is_set_up| *is_set_up).await.is_ok() {
             // A failure is logged, and 'guest ensure' shows it. The next boot tries again.
-            let _ = self.ensure(vm, machine).await;
+            let _ = self.ensure_installed(vm, machine).await;
             if is_set_up.wait_for(|is_set_up| !*is_set_up).await.is_err() {
                 return;
             }

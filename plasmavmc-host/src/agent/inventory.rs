@@ -16,7 +16,7 @@ use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation, StorageUnr
 use plasmavmc_net::uplink;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_types::{
-    BridgeName, Capacity, HostId, HostInfo, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_unmanaged_bridge,
+    BridgeName, HostCapacity, HostId, HostInfo, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_unmanaged_bridge,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -66,20 +66,20 @@ impl Default for CapacityRule {
 
 impl CapacityRule {
     /// At least one of each, so that a host without free capacity can still report itself.
-    pub fn apply(self, cpus: u32, memory_mb: u64) -> Capacity {
+    pub fn capacity_for(self, cpus: u32, memory_mb: u64) -> HostCapacity {
         let cpus = cpus.saturating_sub(self.reserve_vcpus);
         let memory_mb = memory_mb.saturating_sub(self.reserve_memory_mb);
-        Capacity {
+        HostCapacity {
             vcpus: cpus.saturating_mul(self.vcpus_per_cpu).max(1),
             memory_mb: (memory_mb.saturating_mul(u64::from(self.memory_percent)) / 100).max(1),
         }
     }
 
     /// The capacity of this host.
-    pub fn local_capacity(self) -> Capacity {
+    pub fn local_capacity(self) -> HostCapacity {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(u32::MAX));
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        self.apply(cpus, memory_mb(&meminfo).unwrap_or(0))
+        self.capacity_for(cpus, memory_mb(&meminfo).unwrap_or(0))
     }
 }
 
@@ -114,7 +114,7 @@ impl InventoryCollector {
         // Hanging storage delays this only once, however many checks follow.
         let pools = provisioner.pools().locations().map(|(_, location)| location);
         let pools: Vec<StorageLocation> = pools.collect();
-        let _ = tokio::join!(self.probe(), provisioner.storage.check_responsive(&pools));
+        let _ = tokio::join!(self.probe_shared_pools(), provisioner.storage.check_responsive(&pools));
         self.files.refresh(&self.provisioner.cache).await;
         HeartbeatPayload {
             facts: self.collect(&[]).await,
@@ -140,7 +140,7 @@ impl InventoryCollector {
                 (&load.facts.bridges, &load.facts.uplink) == (&now.bridges, &now.uplink)
             };
             let has_changed = is_tick
-                && (self.probe().await | self.files.refresh(&self.provisioner.cache).await
+                && (self.probe_shared_pools().await | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
             let has_changed = has_changed || network_warnings != before;
@@ -165,13 +165,13 @@ impl InventoryCollector {
     /// Returns the available pools, and warnings about the others. A pool whose storage hangs does not affect the
     /// others.
     async fn scan_pools(&self) -> AvailablePools {
-        let shared: Arc<BTreeSet<PoolName>> = Arc::new(self.probes.passed().cloned().collect());
+        let shared: Arc<BTreeSet<PoolName>> = Arc::new(self.probes.verified_pools().cloned().collect());
         let me = self.probes.host();
         let reported = Arc::new(self.provisioner.cache.read(|view| reported_pool_ids(view, me)));
-        let scans = self.provisioner.pools().split().map(async |(location, pool)| {
+        let scans = self.provisioner.pools().split_by_pool().map(async |(location, pool)| {
             self.provisioner.storage.check_responsive(&[location]).await?;
             let (shared, reported) = (Arc::clone(&shared), Arc::clone(&reported));
-            let scan = tokio::task::spawn_blocking(move || pool.available(&shared, &reported));
+            let scan = tokio::task::spawn_blocking(move || pool.scan_available(&shared, &reported));
             // A pool that starts to hang only now counts as absent; the next check reports it.
             let present = tokio::time::timeout(PROBE_TIMEOUT, scan).await;
             Ok::<_, StorageUnresponsive>(present.ok().and_then(Result::ok).unwrap_or_default())
@@ -206,7 +206,7 @@ impl InventoryCollector {
                         verdict.reason
                     ))
                 });
-                match self.provisioner.processor(verdict.accelerator).await {
+                match self.provisioner.detect_processor(verdict.accelerator).await {
                     Ok(processor) => facts.processor = Some(processor),
                     Err(error) => warnings.push(format!(
                         "cannot detect the supported CPU models, so live migration might fail: {error}"
@@ -218,7 +218,7 @@ impl InventoryCollector {
         facts
     }
 
-    async fn probe(&mut self) -> bool {
+    async fn probe_shared_pools(&mut self) -> bool {
         let cache = &self.provisioner.cache;
         let read = |pool: &PoolName, me| cache.read(|view| probe::live_peers(view, pool, me));
         self.probes.check_if_due(boottime_ms(), read).await
@@ -234,7 +234,7 @@ impl InventoryCollector {
         let processor_facts = self.detect_processor(&mut all_warnings).await;
         all_warnings.truncate(MAX_LIST_LEN);
         let is_present = |pool: &&PoolName| present.pools.contains(pool);
-        let shared_by_all = self.probes.passed().filter(is_present);
+        let shared_by_all = self.probes.verified_pools().filter(is_present);
         let HostInfo { bridges, uplink, .. } = detect_links();
         let config = &self.provisioner.config;
         let absent = config.pools.keys().filter(|pool| !is_present(pool));
@@ -310,7 +310,7 @@ mod tests {
             reserve_memory_mb: 1000,
         };
         let check = |cpus, memory_mb, expected: (u32, u64)| {
-            let capacity = rule.apply(cpus, memory_mb);
+            let capacity = rule.capacity_for(cpus, memory_mb);
             assert_eq!((capacity.vcpus, capacity.memory_mb), expected);
         };
         check(8, 9000, (28, 4000));

@@ -104,7 +104,7 @@ impl GuardLink {
 
     /// A guard that hangs is not gone: the VMs it holds still execute, and must not be started elsewhere because of it.
     fn update_outage(&self, why: &str) {
-        let is_gone = self.kvm.guard_client.is_gone();
+        let is_gone = self.kvm.guard_client.is_guard_gone();
         self.guard.send_modify(|health| {
             let since = health.outage.as_ref().map_or_else(Instant::now, |(since, _)| *since);
             health.outage = is_gone.then(|| (since, why.to_owned()));
@@ -121,7 +121,7 @@ impl GuardLink {
             Ok(status) => self.report_guard_priority(&status),
             Err(error) => return GuardDisconnect::Call(error),
         }
-        let held = match client.list().await {
+        let held = match client.list_children().await {
             Ok(held) => held,
             Err(error) => return GuardDisconnect::Call(error),
         };
@@ -157,7 +157,7 @@ impl GuardLink {
         }
         *last_sent = Some(lease);
         client
-            .lease(lease.epoch, lease.until_ms)
+            .extend_lease(lease.epoch, lease.until_ms)
             .await
             .map_err(GuardDisconnect::Call)
     }

@@ -71,7 +71,7 @@ impl MigrationLink {
         F: Future<Output = Result<Response<T>, Status>> + Send,
     {
         let address = self.cache.read(|view| {
-            let (.., address) = peers::hosts(view).find(|(host, ..)| *host == side.placement.host)?;
+            let (.., address) = peers::vm_host_addresses(view).find(|(host, ..)| *host == side.placement.host)?;
             Some(address.clone())
         });
         let address = address.ok_or_else(|| self.peer_error(side, "the host has left the cluster"))?;
@@ -99,7 +99,11 @@ impl MigrationLink {
     }
 
     /// Sends the memory. Success means that the destination has all of it.
-    pub async fn send(&self, machine: &Machine, progress: watch::Sender<MigrationStats>) -> Result<(), MigrationError> {
+    pub async fn send_memory(
+        &self,
+        machine: &Machine,
+        progress: watch::Sender<MigrationStats>,
+    ) -> Result<(), MigrationError> {
         let (socket, reader, writer, closer) = socket_pair()?;
         let first = Memory {
             vm: self.vm.to_string(),
@@ -123,7 +127,7 @@ impl MigrationLink {
             bandwidth_mb: self.migration.bandwidth_mb,
             progress,
         };
-        Ok(machine.send(outgoing).await?)
+        Ok(machine.send_memory(outgoing).await?)
     }
 
     /// Without the store, a guest whose memory has been sent could resume on neither host.
@@ -199,7 +203,7 @@ fn precondition_error(error: &impl std::error::Error) -> Status {
 }
 
 /// Answers [`MigrationLink::describe_source`].
-pub async fn describe(
+pub async fn describe_machine(
     machines: &ConsoleHub,
     request: &DescribeMachineRequest,
 ) -> Result<DescribeMachineResponse, Status> {
@@ -209,8 +213,8 @@ pub async fn describe(
     Ok(DescribeMachineResponse { json })
 }
 
-/// Answers [`MigrationLink::send`].
-pub async fn receive(
+/// Answers [`MigrationLink::send_memory`].
+pub async fn receive_memory(
     machines: &ConsoleHub,
     mut chunks: Streaming<Memory>,
 ) -> Result<BoxStream<'static, Result<Memory, Status>>, Status> {
@@ -219,7 +223,7 @@ pub async fn receive(
     let machine = find_machine(machines, &first.vm, &first.attempt)?;
     let (socket, reader, writer, closer) = socket_pair()?;
     machine
-        .receive(socket)
+        .receive_memory(socket)
         .await
         .map_err(|error| precondition_error(&error))?;
     let relay = AbortOnDropHandle::new(task::spawn(async move {

@@ -206,7 +206,7 @@ impl HostAgent {
         let (rights, rights_rx) = watch::channel(HostRights::default());
         let (provisioner, networking) = open_provisioner(&deps, &instance, &stop).await?;
         let keepers = start_keepers(&deps, &provisioner, &rights_rx, &stop);
-        let (disks, consoles) = start_disks(&deps, &provisioner, &stop);
+        let (disks, consoles) = start_disk_manager(&deps, &provisioner, &stop);
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
         let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
@@ -326,7 +326,7 @@ impl HostAgent {
     }
 }
 
-fn start_disks(
+fn start_disk_manager(
     deps: &HostAgentDeps,
     provisioner: &Arc<Provisioner>,
     stop: &CancellationToken,

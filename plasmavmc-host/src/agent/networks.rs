@@ -114,7 +114,7 @@ impl HostNetworks {
     }
 
     /// Records the VMs that run here: a NIC may differ from its record until the next start.
-    pub fn set_running(&self, running: RunningSpecs) {
+    pub fn set_running_vms(&self, running: RunningSpecs) {
         super::send_if_changed(&self.running, running);
     }
 
@@ -179,7 +179,7 @@ impl HostNetworks {
     }
 
     /// The cloud-init seed disk, if the VM uses cloud-init.
-    pub fn seed(&self, vm: VmId, spec: &VmSpec) -> Option<SeedDisk> {
+    pub fn cloud_init_seed(&self, vm: VmId, spec: &VmSpec) -> Option<SeedDisk> {
         let cloud_init = spec.cloud_init.as_ref()?;
         let mtu = self.state.borrow().outcome.as_ref().map_or(0, |applied| applied.mtu);
         let mtu = u16::try_from(mtu).ok().filter(|mtu| *mtu > 0);
@@ -196,7 +196,7 @@ impl HostNetworks {
         };
         Some(SeedDisk {
             serial: smbios_serial(&instance_id),
-            image: seed.image(),
+            image: seed.iso_image(),
         })
     }
 }
@@ -230,7 +230,7 @@ fn private_network<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortNam
         return None;
     };
     let (name, network) = view.networks.get_key_value(name)?;
-    Some((name, network.value.private()?))
+    Some((name, network.value.as_private()?))
 }
 
 /// The VLANs that the cards of a VM are connected to on this host.
@@ -244,7 +244,7 @@ fn vlan_networks(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> 
             NetworkKind::Lan(lan) => Some(VlanNet {
                 name: name.clone(),
                 vlan: lan.vlan?,
-                bridge: lan.bridge_on(host?.value.name()).clone(),
+                bridge: lan.bridge_on_host(host?.value.name()).clone(),
             }),
             NetworkKind::Private(_) => None,
         }
@@ -306,7 +306,7 @@ impl NetworkReconciler {
         let running = self.running.borrow_and_update().clone();
         let (mut desired_local, hosts) = self.cache.read(|view| {
             // Guests must not reach the server of a witness either.
-            let hosts = peers::members(view).map(|(id, _, address)| (id, address.clone()));
+            let hosts = peers::member_addresses(view).map(|(id, _, address)| (id, address.clone()));
             (
                 desired_state(view, self.host, &running, &BTreeMap::new()),
                 hosts.collect::<Vec<_>>(),
@@ -424,7 +424,7 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
         NicNetwork::Named(name) => view
             .networks
             .get(name)
-            .is_none_or(|network| network.value.private().is_some()),
+            .is_none_or(|network| network.value.as_private().is_some()),
         NicNetwork::Bridge(_) | NicNetwork::User => false,
     };
     // The address of a VM that ends may belong to another one by now.

@@ -10,8 +10,8 @@ use std::{fs, io};
 use futures::future::join_all;
 use plasmavmc_disks::pools::identity::PoolError;
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor, StorageUnresponsive};
-use plasmavmc_disks::pools::{Pools, remove_all};
-use plasmavmc_kvm::images::{check_unused, display_size, layers};
+use plasmavmc_disks::pools::{Pools, remove_vm_files_in};
+use plasmavmc_kvm::images::{check_unused, layers, size_for_display};
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::{PoolName, VmId, Volume};
 use tokio::sync::mpsc;
@@ -82,7 +82,7 @@ impl PoolVolumes {
     }
 
     /// Whether this host has a volume. Refuses one that a QEMU has open.
-    pub async fn has_unused(&self, volume: &Volume, vm: VmId) -> Result<bool, VolumeError> {
+    pub async fn has_unopened_volume(&self, volume: &Volume, vm: VmId) -> Result<bool, VolumeError> {
         let Some(location) = self.pools.location(&volume.pool) else {
             return Ok(false);
         };
@@ -122,7 +122,7 @@ impl PoolVolumes {
             removed?;
             layers::remove_all(&directory.join(&file))?;
             match is_vm_deleted && !has_disk(&pool, directory, vm)? && !cancelled.is_cancelled() {
-                true => remove_all(directory, vm),
+                true => remove_vm_files_in(directory, vm),
                 false => Ok(()),
             }
         };
@@ -185,7 +185,7 @@ fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeFileI
         found.push(VolumeFileInfo {
             volume,
             vm,
-            size_bytes: display_size(&entry.path()).ok(),
+            size_bytes: size_for_display(&entry.path()).ok(),
             used_bytes,
         });
     }

@@ -34,14 +34,14 @@ use plasmavmc_kvm::{accel, preflight};
 use plasmavmc_net::NetError;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{
-    AttemptId, Cdrom, Disk, Firmware, Generation, Incarnation, InterfaceName, Processor, ShortName, VmId, VmSpec,
+    AttemptId, Cdrom, CpuCapabilities, Disk, Firmware, Generation, Incarnation, InterfaceName, ShortName, VmId, VmSpec,
     Volume,
 };
 
 use super::claims::{ClaimError, Claimant};
 use super::migration::MigrationError;
 use super::networks::{HostNetworks, NetworkError};
-use super::volumes::{check_volumes_exist, protect_base_images, with_layers};
+use super::volumes::{add_disk_layers, check_volumes_exist, protect_base_images};
 use super::{AgentConfig, claims};
 
 /// Limits the wait for hanging storage when only the files of a deleted VM are removed.
@@ -96,16 +96,16 @@ impl StartAttempt {
     }
 
     /// The same start, reduced to these disks, to add them to a running VM.
-    pub fn with_disks(&self, is_selected: impl Fn(&Disk) -> bool) -> Result<Self, StartError> {
-        self.with_devices(is_selected, |_| false)
+    pub fn with_only_disks(&self, is_selected: impl Fn(&Disk) -> bool) -> Result<Self, StartError> {
+        self.with_only_devices(is_selected, |_| false)
     }
 
     /// The same start, reduced to one CD-ROM drive.
-    pub fn with_drive(&self, name: &ShortName) -> Result<Self, StartError> {
-        self.with_devices(|_| false, |cdrom| cdrom.name == *name)
+    pub fn with_only_cdrom(&self, name: &ShortName) -> Result<Self, StartError> {
+        self.with_only_devices(|_| false, |cdrom| cdrom.name == *name)
     }
 
-    fn with_devices(
+    fn with_only_devices(
         &self,
         keep_disk: impl Fn(&Disk) -> bool,
         keep_drive: impl Fn(&Cdrom) -> bool,
@@ -186,7 +186,7 @@ pub enum StartError {
 
 impl StartError {
     /// Whether a retry with nothing changed would fail in the same way.
-    pub fn is_final(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             Self::Refused(refusals) => !refusals.iter().any(is_transient),
             Self::Accelerator(_)
@@ -197,7 +197,7 @@ impl StartError {
             Self::Uplink { source, .. } => {
                 matches!(source, NetError::ProgramMissing { .. } | NetError::NotPermitted { .. })
             }
-            Self::Claim(error) => error.is_final(),
+            Self::Claim(error) => error.is_permanent(),
             Self::Pool(_)
             | Self::VolumeMissing { .. }
             | Self::Image(_)
@@ -319,20 +319,20 @@ impl Provisioner {
         }
     }
 
-    pub async fn processor(&self, accelerator: accel::Accelerator) -> std::io::Result<Processor> {
+    pub async fn detect_processor(&self, accelerator: accel::Accelerator) -> std::io::Result<CpuCapabilities> {
         let cache_file = self.config.state_dir.join("processor.json");
-        accel::processor(self.kvm.qemu.program(), accelerator, &cache_file).await
+        accel::detect_processor(self.kvm.qemu.program(), accelerator, &cache_file).await
     }
 
     /// Prepares everything for a start of a VM whose volumes were created before. Starts nothing yet.
-    pub async fn plan(&self, start: &StartAttempt) -> Result<StartPlan, StartError> {
+    pub async fn plan_start(&self, start: &StartAttempt) -> Result<StartPlan, StartError> {
         let StartAttempt { id, spec, .. } = start;
         self.images.check_disks_idle(*id)?;
         let facts = self.host_capabilities(spec).await?;
         let mut placed = self.resolve_paths(start).await?;
         // The claim comes before any access to a disk, because it makes another host release the disks.
         let lease = match start.leased {
-            Some(incarnation) => Some(self.claim(*id, incarnation, spec).await?),
+            Some(incarnation) => Some(self.claim_vm(*id, incarnation, spec).await?),
             None => None,
         };
         placed.images = self.prepare_images(start, &facts, &placed).await?;
@@ -354,14 +354,14 @@ impl Provisioner {
             }
         }
         for disk in &start.spec.disks {
-            placed = with_layers(placed, disk).await?;
+            placed = add_disk_layers(placed, disk).await?;
         }
         placed.uefi_vars = self.incoming_uefi_vars(start).await?;
         placed.incoming = Some(incoming);
         // The guard has to know where a later host claims the VM, even if this one never gets to write its own claim.
         let (id, pools) = (start.id, self.pools.writable_shared_dirs(&start.spec));
         let claims = tokio::task::spawn_blocking(move || claims::directories(&pools, id)).await;
-        let claims = claims.map_err(|stopped| self.join_error("access", stopped))??;
+        let claims = claims.map_err(|stopped| self.task_join_error("access", stopped))??;
         let lease = start.leased.map(|incarnation| Lease { incarnation, claims });
         self.finish_plan(start, facts, placed, lease).await
     }
@@ -386,7 +386,7 @@ impl Provisioner {
             capabilities,
             resources,
             taps,
-            seed: self.networks.seed(*id, spec),
+            seed: self.networks.cloud_init_seed(*id, spec),
             tpm,
             lease,
         })
@@ -417,7 +417,7 @@ impl Provisioner {
 
     pub(super) async fn host_capabilities(&self, spec: &VmSpec) -> Result<QemuCapabilities, StartError> {
         let accelerator = self.accelerator_for(spec).await?.accelerator;
-        let own = self.processor(accelerator).await.ok();
+        let own = self.detect_processor(accelerator).await.ok();
         let common = |view: &ClusterView| common_model(view, self.claimant.host, own.as_ref()?).cloned();
         Ok(QemuCapabilities {
             qemu: self.kvm.qemu.version(),
@@ -434,13 +434,13 @@ impl Provisioner {
             .await?)
     }
 
-    pub(super) fn join_error(&self, action: &'static str, stopped: tokio::task::JoinError) -> StartError {
+    pub(super) fn task_join_error(&self, action: &'static str, stopped: tokio::task::JoinError) -> StartError {
         let (path, source) = (self.config.state_dir.clone(), stopped.into());
         StartError::Image(ImageError::Io { action, path, source })
     }
 
     /// Claims the VM on a separate thread, which may hang with the storage without blocking the caller's task.
-    pub async fn claim(&self, id: VmId, incarnation: Incarnation, spec: &VmSpec) -> Result<Lease, StartError> {
+    pub async fn claim_vm(&self, id: VmId, incarnation: Incarnation, spec: &VmSpec) -> Result<Lease, StartError> {
         let (claimant, pools) = (Arc::clone(&self.claimant), self.pools.writable_shared_dirs(spec));
         let claim = tokio::task::spawn_blocking(move || claimant.claim(&pools, id, incarnation));
         let claims = claim.await.map_err(|stopped| {
@@ -461,7 +461,7 @@ impl Provisioner {
             qemu: &self.kvm.qemu,
             qemu_img: &self.qemu_img,
         };
-        let checked = preflight::check(spec, programs, facts, HostFiles::local(), placed).await;
+        let checked = preflight::check_can_start(spec, programs, facts, HostFiles::local(), placed).await;
         checked.map_err(StartError::Refused)
     }
 
@@ -474,7 +474,7 @@ impl Provisioner {
             }
             _ => {}
         }
-        for (location, pool) in self.pools.split() {
+        for (location, pool) in self.pools.split_by_pool() {
             // A thread that accesses hanging storage is blocked, and lost for other work.
             if let Err(silence) = self.storage.check_responsive(&[location]).await {
                 tracing::warn!(vm = %id, %silence, "failed to remove the files of a deleted VM");

@@ -47,9 +47,9 @@ impl Provisioner {
         let target = state.clone();
         let found = tokio::task::spawn_blocking(move || {
             let candidates = (candidates.as_slice(), earlier.as_slice());
-            find_or_create(candidates, kept.as_deref(), &pool, target)
+            find_or_create_state(candidates, kept.as_deref(), &pool, target)
         });
-        let found = found.await.map_err(|stopped| self.join_error("access", stopped))?;
+        let found = found.await.map_err(|stopped| self.task_join_error("access", stopped))?;
         let (found, is_new) = found.map_err(|source| {
             let (action, path) = ("make", state);
             StartError::Image(ImageError::Io { action, path, source })
@@ -64,7 +64,7 @@ impl Provisioner {
 
 /// Returns the directory, and whether it is new. `earlier` are paths next to disks that the VM may no longer have. May
 /// block on unresponsive storage.
-fn find_or_create(
+fn find_or_create_state(
     (candidates, earlier): (&[PathBuf], &[PathBuf]),
     kept: Option<&Path>,
     pool: &Path,
@@ -122,7 +122,7 @@ mod tests {
         let earlier = [target.clone(), path("old/tpm.1.state")];
         for _ in 0..2 {
             let candidates = (std::slice::from_ref(&target), earlier.as_slice());
-            let found = find_or_create(candidates, None, &path("new"), target.clone()).unwrap();
+            let found = find_or_create_state(candidates, None, &path("new"), target.clone()).unwrap();
             assert_eq!(found, (target.clone(), false));
             assert_eq!(fs::read_to_string(target.join("key")).unwrap(), "secret");
         }

@@ -18,7 +18,7 @@ impl Provisioner {
             return Ok(None);
         };
         // Preflight has already refused a VM whose firmware is not installed.
-        let Some(firmware) = self.uefi.for_boot(secure_boot) else {
+        let Some(firmware) = self.uefi.for_boot_mode(secure_boot) else {
             return Ok(None);
         };
         let on_host = self.local_uefi_vars_path(start.id);

@@ -32,7 +32,7 @@ impl Provisioner {
             self.check_kept_volume(start.id, disk, &placed).await?;
         }
         if let Some(incarnation) = start.leased {
-            self.claim(start.id, incarnation, spec).await?;
+            self.claim_vm(start.id, incarnation, spec).await?;
         }
         let is_missing = |disk: &Disk| start.is_new_volume(disk) && !is_kept(disk);
         let rest = spec.edit(|fields| {
@@ -48,9 +48,9 @@ impl Provisioner {
             if let DiskLocation::Volume { pool, .. } = &disk.location {
                 let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
                 let settled = tokio::task::spawn_blocking(move || pools.ensure_id(&pool)).await;
-                settled.map_err(|stopped| self.join_error("mark", stopped))??;
+                settled.map_err(|stopped| self.task_join_error("mark", stopped))??;
             }
-            failpoint::DISK.around(self.create_disk(index, disk, &placed)).await?;
+            failpoint::DISK.wrap(self.create_disk(index, disk, &placed)).await?;
         }
         // Last, because if an earlier step fails, the kept volumes stay available to the next VM that asks for them.
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
@@ -66,7 +66,7 @@ impl Provisioner {
         let disks = spec.disks.iter().enumerate();
         for (index, disk) in disks.filter(|(_, disk)| disk.own_volume().is_some()) {
             let field = format!("disks[{index}].size_mb");
-            let (path, _) = placed.resolve(&field, &disk.location)?;
+            let (path, _) = placed.resolve_image(&field, &disk.location)?;
             self.qemu_img.resize(&field, path, disk.format, disk.size_mb).await?;
         }
         Ok(())
@@ -77,24 +77,24 @@ impl Provisioner {
         let locations = self.pools.volume_locations(&volumes);
         self.storage.check_responsive(&locations).await?;
         let pools = Arc::clone(&self.pools);
-        let removes = tokio::task::spawn_blocking(move || pools.remove(id, &volumes));
+        let removes = tokio::task::spawn_blocking(move || pools.remove_volumes(id, &volumes));
         tokio::select! {
             silence = self.storage.wait_unresponsive(&locations) => Err(silence.into()),
-            removed = removes => Ok(removed.map_err(|stopped| self.join_error("clear", stopped))??),
+            removed = removes => Ok(removed.map_err(|stopped| self.task_join_error("clear", stopped))??),
         }
     }
 
     async fn create_disk(&self, index: usize, disk: &Disk, placed: &VmResources) -> Result<(), StartError> {
         let field = format!("disks[{index}]");
         let location = format!("{field}.location");
-        let (path, _) = placed.resolve(&location, &disk.location)?;
+        let (path, _) = placed.resolve_image(&location, &disk.location)?;
         let made = match disk.backing.first() {
             Some(image) => {
                 let below = format!("{field}.backing[0].location");
-                let (base, _) = placed.resolve(&below, &image.location)?;
+                let (base, _) = placed.resolve_image(&below, &image.location)?;
                 let base = (base, image.format);
                 let made = self.qemu_img.clone_linked(&below, path, base, Some(disk.size_mb)).await;
-                made.map_err(|error| attribute_to_field(error, &field))
+                made.map_err(|error| set_error_field(error, &field))
             }
             None => self.qemu_img.create(&location, path, disk.format, disk.size_mb).await,
         };
@@ -110,7 +110,7 @@ impl Provisioner {
 }
 
 /// Most errors of a clone are about its base image, and already name that field. The others are about the new disk.
-fn attribute_to_field(error: ImageError, disk: &str) -> ImageError {
+fn set_error_field(error: ImageError, disk: &str) -> ImageError {
     let ImageError::Refused(PreflightError { field, reason }) = error else {
         return error;
     };
@@ -139,12 +139,12 @@ pub async fn check_volumes_exist(start: &StartAttempt, placed: &VmResources) -> 
 }
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
-pub async fn with_layers(placed: VmResources, disk: &Disk) -> Result<VmResources, StartError> {
-    let verified = VerifiedDisk::check(disk, &placed).await?;
+pub async fn add_disk_layers(placed: VmResources, disk: &Disk) -> Result<VmResources, StartError> {
+    let verified = VerifiedDisk::verify(disk, &placed).await?;
     Ok(match verified.layers() {
         [] => placed,
         [_] if disk.read_only => placed,
-        layers @ [written, ..] => placed.with_files(&disk.location, &written.path, layers),
+        layers @ [written, ..] => placed.with_image_files(&disk.location, &written.path, layers),
     })
 }
 

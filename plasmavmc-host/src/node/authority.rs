@@ -10,19 +10,20 @@ use plasmavmc_store::chain::error_chain;
 
 use super::LocalNode;
 
-pub async fn handle(local: &LocalNode, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
+pub async fn handle_key_rotation(local: &LocalNode, request: &AuthorityRequest) -> Result<AuthorityResponse, ApiError> {
     if !request.ca_key.is_empty() {
         let offered = Authority::from_pem(&request.ca_certificate, &request.ca_key);
-        let offered = offered.map_err(|problem| ApiError::field("ca_key", format!("was rejected: {problem}")))?;
+        let offered =
+            offered.map_err(|problem| ApiError::invalid_field("ca_key", format!("was rejected: {problem}")))?;
         local.backend.catch_up().await?;
-        accept(local, offered)?;
+        trust_offered_ca(local, offered)?;
     }
     Ok(AuthorityResponse {
-        shown: local.keys.active().fingerprint().to_string(),
+        shown: local.keys.active_ca().fingerprint().to_string(),
     })
 }
 
-fn accept(local: &LocalNode, offered: Authority) -> Result<(), ApiError> {
+fn trust_offered_ca(local: &LocalNode, offered: Authority) -> Result<(), ApiError> {
     let fingerprint = offered.fingerprint().to_string();
     // Locked before the store is looked at, so that an earlier offer never replaces a later one.
     let mut held = local.keys.lock();
@@ -30,6 +31,6 @@ fn accept(local: &LocalNode, offered: Authority) -> Result<(), ApiError> {
     if !change.is_some_and(|change| change.step == KeyRotationStep::Offered && change.authority == fingerprint) {
         return Err(ApiError::Contended { tries: 1 });
     }
-    held.trust_next(offered)
+    held.trust_next_ca(offered)
         .map_err(|error| ApiError::CannotStoreKey(error_chain(&error)))
 }

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt, future};
 use plasmavmc_api::connect::{
-    CHUNK_BYTES, ConnectOutputStream, ConnectTarget, QUEUE_DEPTH, WRITE_TIMEOUT, first_message,
+    CHUNK_BYTES, ConnectOutputStream, ConnectTarget, QUEUE_DEPTH, WRITE_TIMEOUT, read_connect_target,
 };
-use plasmavmc_api::console::no_connection;
+use plasmavmc_api::console::no_connection_error;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_core::view::ClusterView;
@@ -37,35 +37,35 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 type RelayMessage = Option<Result<ConnectResponse, Status>>;
 
 /// Connects to a guest on this host.
-pub async fn handle(
+pub async fn connect_to_guest(
     local: &LocalNode,
     permit: ClientPermit,
     mut input: Streaming<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
-    let (mut first, target) = first_message(&mut input).await?;
+    let (mut first, target) = read_connect_target(&mut input).await?;
     let vm = local.find_vm(&first.id)?;
     // Errors name the VM.
     let vm_name = local.backend.cache.read(|view| view.vm_name(vm));
     first.id.clone_from(&vm_name);
     // Without its QEMU, the address could lead to a machine outside of the cluster. The console ends with QEMU.
     let attached = local.consoles.attach(vm);
-    let mut attached = attached.map_err(|error| no_connection(&vm_name, &error.to_string()))?;
+    let mut attached = attached.map_err(|error| no_connection_error(&vm_name, &error.to_string()))?;
     let stop = local.backend.stop.clone();
     let end = async move {
         tokio::select! {
             () = stop.cancelled() => ApiError::Stopping,
-            () = async { while attached.next().await.is_some() {} } => no_connection(&vm_name, "QEMU exited"),
+            () = async { while attached.next_output().await.is_some() {} } => no_connection_error(&vm_name, "QEMU exited"),
         }
     };
     match target {
         ConnectTarget::Port(port) => {
             let guest = connect_port(local, vm, &first.id, port).await?;
-            Ok(relay(guest, permit, first, input, end))
+            Ok(relay_connection(guest, permit, first, input, end))
         }
         ConnectTarget::Screen => {
-            let screen = local.consoles.screen(vm);
-            let screen = screen.map_err(|error| no_connection(&first.id, &error_chain(&error)))?;
-            Ok(relay(screen, permit, first, input, end))
+            let screen = local.consoles.connect_vnc(vm);
+            let screen = screen.map_err(|error| no_connection_error(&first.id, &error_chain(&error)))?;
+            Ok(relay_connection(screen, permit, first, input, end))
         }
     }
 }
@@ -74,7 +74,7 @@ pub async fn handle(
 async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> Result<TcpStream, ApiError> {
     let host = local.backend.host;
     let address = local.backend.cache.read(|view| private_address(view, host, vm));
-    let address = address.map_err(|why| no_connection(vm_name, &why))?;
+    let address = address.map_err(|why| no_connection_error(vm_name, &why))?;
     let reached = tokio::select! {
         () = local.backend.stop.cancelled() => return Err(ApiError::Stopping),
         reached = connect_with_retry((address, port).into(), CONNECT_TIMEOUT) => reached,
@@ -82,7 +82,7 @@ async fn connect_port(local: &LocalNode, vm: VmId, vm_name: &str, port: u16) -> 
     reached.map_err(|error| {
         let kind = error.kind();
         let remedy = format!("check on the console of {vm_name} that the service is running");
-        no_connection(vm_name, &format!("port {port} is unreachable ({kind}); {remedy}"))
+        no_connection_error(vm_name, &format!("port {port} is unreachable ({kind}); {remedy}"))
     })
 }
 
@@ -122,7 +122,7 @@ async fn connect_with_retry(guest: SocketAddr, limit: Duration) -> io::Result<Tc
 }
 
 /// Copies bytes both ways until both sides have closed, or until `end` says why it ends.
-fn relay(
+fn relay_connection(
     guest: impl AsyncRead + AsyncWrite + Send + 'static,
     permit: ClientPermit,
     first: ConnectRequest,
@@ -134,9 +134,9 @@ fn relay(
         let _permit = permit;
         let reason = tokio::select! {
             reason = end => reason,
-            copied = copy(guest, first.data, input, &sender) => match copied {
+            copied = copy_both_ways(guest, first.data, input, &sender) => match copied {
                 Ok(()) => return,
-                Err(error) => no_connection(&first.id, &format!("the connection was lost ({})", error.kind())),
+                Err(error) => no_connection_error(&first.id, &format!("the connection was lost ({})", error.kind())),
             },
         };
         // A client that has disconnected needs no reason.
@@ -147,18 +147,22 @@ fn relay(
 }
 
 /// Returns once both sides have closed, or one is gone.
-async fn copy(
+async fn copy_both_ways(
     guest: impl AsyncRead + AsyncWrite,
     first: Vec<u8>,
     input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin,
     output: &mpsc::Sender<RelayMessage>,
 ) -> io::Result<()> {
     let (from_guest, to_guest) = tokio::io::split(guest);
-    future::try_join(receive(from_guest, output), send(to_guest, first, input)).await?;
+    future::try_join(
+        copy_from_guest(from_guest, output),
+        copy_to_guest(to_guest, first, input),
+    )
+    .await?;
     Ok(())
 }
 
-async fn receive(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<RelayMessage>) -> io::Result<()> {
+async fn copy_from_guest(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<RelayMessage>) -> io::Result<()> {
     let client_left = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
@@ -175,7 +179,7 @@ async fn receive(mut guest: impl AsyncRead + Unpin, output: &mpsc::Sender<RelayM
     }
 }
 
-async fn send(
+async fn copy_to_guest(
     mut guest: impl AsyncWrite + Unpin,
     first: Vec<u8>,
     mut input: impl Stream<Item = Result<ConnectRequest, Status>> + Unpin,
@@ -219,9 +223,9 @@ mod tests {
     async fn server_of(guest: SocketAddr) -> NodeClient<Channel> {
         let connect = move |request: Request<Streaming<ConnectRequest>>| async move {
             let mut input = request.into_inner();
-            let (first, _) = first_message(&mut input).await?;
+            let (first, _) = read_connect_target(&mut input).await?;
             let permit = PermitPool::new(2).try_acquire(None).unwrap();
-            let output = relay(
+            let output = relay_connection(
                 connect_with_retry(guest, SOON).await?,
                 permit,
                 first,
@@ -309,7 +313,7 @@ mod tests {
         // The queue, the piece that waits for room in it, the pipe, and one that fits nowhere.
         let load = vec![7; (QUEUE_DEPTH + 3) * CHUNK_BYTES];
         tokio::select! {
-            copied = copy(pipe, Vec::new(), stream::pending(), &sender) => panic!("{copied:?}"),
+            copied = copy_both_ways(pipe, Vec::new(), stream::pending(), &sender) => panic!("{copied:?}"),
             written = timeout(SOON, guest.write_all(&load)) => assert!(written.is_err(), "all was taken"),
         }
     }
@@ -323,7 +327,7 @@ mod tests {
             taken += 1;
             Ok(request(&[7; CHUNK_BYTES]))
         });
-        let error = copy(pipe, Vec::new(), input, &sender).await.unwrap_err();
+        let error = copy_both_ways(pipe, Vec::new(), input, &sender).await.unwrap_err();
         // One fills the pipe, the next one waits.
         assert_eq!((error.kind(), taken), (io::ErrorKind::TimedOut, 2));
     }

@@ -1,7 +1,7 @@
 //! The serial console of a VM on this host, as a stream.
 
 use futures::{FutureExt, StreamExt};
-use plasmavmc_api::console::{ConsoleOutputStream, no_console};
+use plasmavmc_api::console::{ConsoleOutputStream, no_console_error};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_kvm::channel::ConsoleChunk;
@@ -31,7 +31,7 @@ pub fn attach(
     let attached = local
         .consoles
         .attach(vm)
-        .map_err(|error| no_console(&vm_name, &error.to_string()))?;
+        .map_err(|error| no_console_error(&vm_name, &error.to_string()))?;
     let stop = local.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE_CAPACITY);
     let keyboard = attached.writer();
@@ -41,8 +41,8 @@ pub fn attach(
         let reason = tokio::select! {
             () = sender.closed() => return,
             () = stop.cancelled() => ApiError::Stopping,
-            () = forward_output(attached, first.no_history, &sender) => no_console(&vm_name, "QEMU exited"),
-            error = forward_input(keyboard, typed, input) => no_console(&vm_name, &error.to_string()),
+            () = forward_output(attached, first.no_history, &sender) => no_console_error(&vm_name, "QEMU exited"),
+            error = forward_input(keyboard, typed, input) => no_console_error(&vm_name, &error.to_string()),
         };
         // A client that has disconnected needs no reason.
         let _ = sender.try_send(Err(reason.into()));
@@ -56,15 +56,15 @@ async fn forward_output(
     sender: &mpsc::Sender<Result<ConsoleOutput, Status>>,
 ) {
     // Output that is available at once was written before the client attached.
-    if let Some(Some(ConsoleChunk::Bytes(past))) = attached.next().now_or_never()
+    if let Some(Some(ConsoleChunk::Bytes(past))) = attached.next_output().now_or_never()
         && !no_history
-        && send(sender, past, true).await.is_err()
+        && send_output(sender, past, true).await.is_err()
     {
         return;
     }
-    while let Some(watched) = attached.next().await {
+    while let Some(watched) = attached.next_output().await {
         let sent = match watched {
-            ConsoleChunk::Bytes(bytes) => send(sender, bytes, false).await,
+            ConsoleChunk::Bytes(bytes) => send_output(sender, bytes, false).await,
             ConsoleChunk::Missed { bytes } => {
                 let lost = ConsoleOutput {
                     lost_bytes: bytes,
@@ -79,7 +79,7 @@ async fn forward_output(
     }
 }
 
-async fn send(
+async fn send_output(
     sender: &mpsc::Sender<Result<ConsoleOutput, Status>>,
     bytes: Vec<u8>,
     is_history: bool,

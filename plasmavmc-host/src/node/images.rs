@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_api::backend::Backend;
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::images::create::find_source;
+use plasmavmc_api::images::create::find_source_disk;
 use plasmavmc_api::images::{
     DEFAULT_POOL, ExpectedImage, check_file_name, check_may_replace, has_other_source, host_with_pool, parse_new_name,
 };
@@ -36,13 +36,13 @@ struct ImageParams {
 impl ImageParams {
     fn parse(name: &str, pool: &str, user: &str, sha256: &str) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("image");
-        let image = checks.take("name", parse_new_name(name));
+        let image = checks.ok_or_record("name", parse_new_name(name));
         let pool = if pool.is_empty() { DEFAULT_POOL } else { pool };
-        let pool = checks.take("pool", PoolName::new(pool));
-        let user = (!user.is_empty()).then(|| checks.take("user", UserName::new(user)));
+        let pool = checks.ok_or_record("pool", PoolName::new(pool));
+        let user = (!user.is_empty()).then(|| checks.ok_or_record("user", UserName::new(user)));
         let sha256 = (!sha256.is_empty()).then(|| {
             let checksum = Checksum::try_from(sha256.to_owned());
-            checks.take(
+            checks.ok_or_record(
                 "sha256",
                 checksum.map_err(|problem| ValidationError::new("checksum", problem)),
             )
@@ -54,7 +54,7 @@ impl ImageParams {
             sha256: sha256.flatten(),
         });
         checks
-            .finish(read)?
+            .into_result(read)?
             .ok_or_else(|| ValidationError::new("image", "is incomplete"))
     }
 
@@ -78,7 +78,7 @@ fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
         Ok(ImageFormat::Vhdx) => Ok(SourceFormat::Vhdx),
         Ok(ImageFormat::Vdi) => Ok(SourceFormat::Vdi),
         Ok(ImageFormat::Iso) => Ok(SourceFormat::Iso),
-        Err(_) => Err(ApiError::field(
+        Err(_) => Err(ApiError::invalid_field(
             "format",
             format!("is {number}, which this version does not support"),
         )),
@@ -86,21 +86,21 @@ fn parse_format(number: i32) -> Result<SourceFormat, ApiError> {
 }
 
 /// The operation that pulls or creates an image of this name now.
-fn in_progress<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Operation> {
+fn active_image_operation<'a>(view: &'a ClusterView, image: &ImageName) -> Option<&'a Operation> {
     view.unfinished_operations()
         .find(|operation| operation.task.image() == Some(image))
 }
 
 /// Begins a pull on this host. A repeated request joins the pull that is in progress.
-async fn begin(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Result<api::Operation, ApiError> {
+async fn start_pull(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Result<api::Operation, ApiError> {
     let mut joined = None;
-    let begun = backend.engine.begin(|view, id| {
-        if let Some(other) = in_progress(view, &pull.image) {
+    let begun = backend.engine.begin_local_operation(|view, id| {
+        if let Some(other) = active_image_operation(view, &pull.image) {
             joined =
                 (other.task == pull.task() && !matches!(pull.source, PullSource::Uploaded { .. })).then_some(other.id);
             return Err(PullError::InProgress(pull.image.clone()).into());
         }
-        let write = backend.admit(view, id, pull.task(), backend.host)?;
+        let write = backend.admit_operation(view, id, pull.task(), backend.host)?;
         match &pull.source {
             PullSource::Disk { original, .. } if view.revision_of(&Key::VmRecord(original.vm)) != original.revision => {
                 Err(ApiError::Contended { tries: 1 })
@@ -113,7 +113,7 @@ async fn begin(backend: &Backend, images: &ImageManager, pull: ImagePull) -> Res
     let id = match begun.await {
         Ok(running) => {
             let id = running.id;
-            backend.engine.spawn(images.clone().run(running, pull));
+            backend.engine.spawn(images.clone().run_pull(running, pull));
             id
         }
         Err(error) => joined.ok_or(error)?,
@@ -191,8 +191,8 @@ pub async fn import(
     mut sent: Streaming<ImportImageRequest>,
     role: Role,
 ) -> Result<api::Operation, ApiError> {
-    let missing = || ApiError::field("file", "is required: the first message must describe the file");
-    let first = next_message(&mut sent).await?.ok_or_else(missing)?;
+    let missing = || ApiError::invalid_field("file", "is required: the first message must describe the file");
+    let first = next_upload_message(&mut sent).await?.ok_or_else(missing)?;
     let file: ImportedFile = first.file.ok_or_else(missing)?;
     check_file_name(&file.source)?;
     local.backend.catch_up().await?;
@@ -209,24 +209,27 @@ pub async fn import(
     };
     check_name_available(&local.backend, images, &params.image, &file.source, file.replace)?;
     let format = parse_format(file.format)?;
-    if backend.cache.read(|view| in_progress(view, &params.image).is_some()) {
+    if backend
+        .cache
+        .read(|view| active_image_operation(view, &params.image).is_some())
+    {
         return Err(PullError::InProgress(params.image).into());
     }
     let mut upload = images
         .begin_upload(&params.pool, file.file_bytes, params.sha256.take())
         .await?;
     upload.write(first.data).await?;
-    while let Some(message) = next_message(&mut sent).await? {
+    while let Some(message) = next_upload_message(&mut sent).await? {
         upload.write(message.data).await?;
     }
     let source = PullSource::Uploaded {
         file: upload.finish().await?,
         from: file.source,
     };
-    begin(backend, images, params.into_pull(source, format, file.replace)).await
+    start_pull(backend, images, params.into_pull(source, format, file.replace)).await
 }
 
-async fn next_message(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
+async fn next_upload_message(sent: &mut Streaming<ImportImageRequest>) -> Result<Option<ImportImageRequest>, ApiError> {
     let message = tokio::time::timeout(UPLOAD_IDLE_TIMEOUT, sent.message()).await;
     let message = message.map_err(|_| ApiError::RequestTimeout(UPLOAD_IDLE_TIMEOUT))?;
     Ok(message?)
@@ -240,7 +243,9 @@ pub(super) async fn pull(
 ) -> Result<api::Operation, ApiError> {
     local.backend.catch_up().await?;
     let params = ImageParams::parse(&request.name, &request.pool, &request.user, &request.sha256)?;
-    if let Some(other) = backend.cache.read(|view| in_progress(view, &params.image).cloned())
+    if let Some(other) = backend
+        .cache
+        .read(|view| active_image_operation(view, &params.image).cloned())
         && matches!(other.task, Task::PullImage { .. })
     {
         return operations::get_cached(backend, other.id);
@@ -248,7 +253,7 @@ pub(super) async fn pull(
     match local.images.as_ref().filter(|images| images.has_pool(&params.pool)) {
         Some(images) => {
             let pull = build_pull(backend, images, params, &request)?;
-            begin(backend, images, pull).await
+            start_pull(backend, images, pull).await
         }
         None => Err(ApiError::PoolNotFound(params.pool)),
     }
@@ -285,7 +290,7 @@ pub async fn create(
     let image = ImageName::new(request.name.as_str())?;
 
     backend.catch_up().await?;
-    let original = find_source(backend, request)?;
+    let original = find_source_disk(backend, request)?;
     let from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
     let pull = ImagePull {
         image: image.clone(),
@@ -302,5 +307,5 @@ pub async fn create(
         },
     };
     check_name_available(backend, images, &image, &from, request.replace)?;
-    begin(backend, images, pull).await
+    start_pull(backend, images, pull).await
 }

@@ -86,7 +86,7 @@ impl LocalHost for LocalNode {
     }
 
     fn latest_telemetry(&self, vm: VmId) -> Option<api::agent::Telemetry> {
-        telemetry::latest(self, vm)
+        telemetry::latest_report(self, vm)
     }
 
     fn all_telemetry(&self) -> Vec<(String, api::agent::Telemetry)> {
@@ -134,26 +134,26 @@ impl LocalHost for LocalNode {
     }
 
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError> {
-        let mut worker = start_worker(repository, WorkerRequest::Create).await?;
-        worker.receive().await.map_err(repository_error).map(drop)
+        let mut worker = start_backup_worker(repository, WorkerRequest::Create).await?;
+        worker.receive_frame().await.map_err(repository_error).map(drop)
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
-        let mut worker = start_worker(repository, WorkerRequest::List).await?;
-        worker.backups().await.map_err(repository_error)
+        let mut worker = start_backup_worker(repository, WorkerRequest::List).await?;
+        worker.read_backup_list().await.map_err(repository_error)
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
-        let mut worker = start_worker(repository, WorkerRequest::Read { id, with_disks: false }).await?;
+        let mut worker = start_backup_worker(repository, WorkerRequest::Read { id, with_disks: false }).await?;
         worker.read_manifest().await.map_err(repository_error)
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {
-        let worker = start_worker(repository, WorkerRequest::Delete { id }).await?;
+        let worker = start_backup_worker(repository, WorkerRequest::Delete { id }).await?;
         worker.wait_done().await.map_err(repository_error)
     }
 }
 
-async fn start_worker(repository: &Repository, request: WorkerRequest) -> Result<BackupWorker, ApiError> {
+async fn start_backup_worker(repository: &Repository, request: WorkerRequest) -> Result<BackupWorker, ApiError> {
     BackupWorker::start(repository, request).await.map_err(repository_error)
 }

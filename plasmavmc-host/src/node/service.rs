@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use plasmavmc_api::console::{ConsoleOutputStream, first_message};
-use plasmavmc_api::error::{ApiError, RpcResult, respond};
+use plasmavmc_api::console::{ConsoleOutputStream, read_first_message};
+use plasmavmc_api::error::{ApiError, RpcResult, to_rpc_result};
 use plasmavmc_api::guests::ResponseStream as Messages;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_disks::layers::DiskManager;
@@ -45,7 +45,7 @@ impl NodeService {
     }
 
     /// A connection permit for a forwarded call.
-    fn permit<T>(&self, request: &Request<T>) -> Result<ClientPermit, ApiError> {
+    fn client_permit<T>(&self, request: &Request<T>) -> Result<ClientPermit, ApiError> {
         let backend = self.local.backend.clone().with_client(request.remote_addr());
         backend.connection_permit()
     }
@@ -59,7 +59,7 @@ impl Node for NodeService {
         let backend = self.local.backend.clone().with_client(request.remote_addr());
         let permit = backend.connection_permit()?;
         let mut input = request.into_inner();
-        let first = first_message(&mut input, |first| &first.id).await?;
+        let first = read_first_message(&mut input, |first| &first.id).await?;
         // The forwarding server has checked the caller's access.
         let vm = backend.cache.read(|view| backend.find_vm(view, &first.id))?;
         Ok(Response::new(attach(&self.local, permit, vm, first, input)?))
@@ -68,15 +68,15 @@ impl Node for NodeService {
     type ConnectStream = Messages<plasmavmc_proto::api::ConnectResponse>;
 
     async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
-        let permit = self.permit(&request)?;
-        respond(connect::handle(&self.local, permit, request.into_inner()).await)
+        let permit = self.client_permit(&request)?;
+        to_rpc_result(connect::connect_to_guest(&self.local, permit, request.into_inner()).await)
     }
 
     type FetchImageStream = BoxStream<'static, Result<FetchImageResponse, Status>>;
 
     async fn fetch_image(&self, request: Request<FetchImageRequest>) -> RpcResult<Self::FetchImageStream> {
         let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
-        let pieces = images.send(&request.get_ref().volume).await?;
+        let pieces = images.send_to_peer(&request.get_ref().volume).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
     }
 
@@ -84,7 +84,7 @@ impl Node for NodeService {
 
     async fn open_replica(&self, request: Request<OpenReplicaRequest>) -> RpcResult<Self::OpenReplicaStream> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
-        let answers = keepers.open(request.into_inner()).await?;
+        let answers = keepers.export_replica(request.into_inner()).await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
     }
 
@@ -92,14 +92,14 @@ impl Node for NodeService {
         let vm = parse_vm_id(&request.get_ref().vm)?;
         let settled = require_disks(&self.local)?.before_migration(vm).await;
         settled.map_err(ApiError::from)?;
-        respond(migration::describe(&self.local.consoles, request.get_ref()).await)
+        to_rpc_result(migration::describe_machine(&self.local.consoles, request.get_ref()).await)
     }
 
     async fn seal_replica(&self, request: Request<SealReplicaRequest>) -> RpcResult<SealReplicaResponse> {
         let SealReplicaRequest { vm, job } = request.get_ref();
         let (vm, job) = (parse_vm_id(vm)?, job.parse().map_err(ApiError::from)?);
         let sealed = require_disks(&self.local)?.seal_replica(vm, job).await;
-        respond(sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from))
+        to_rpc_result(sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from))
     }
 
     type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
@@ -111,7 +111,7 @@ impl Node for NodeService {
 
     async fn list_layers(&self, request: Request<LayersRequest>) -> RpcResult<ListLayersResponse> {
         let found = require_disks(&self.local)?
-            .snapshots(parse_vm_id(&request.get_ref().vm)?)
+            .local_snapshot_names(parse_vm_id(&request.get_ref().vm)?)
             .await;
         let snapshots = found.map_err(ApiError::from)?;
         Ok(Response::new(ListLayersResponse { snapshots }))
@@ -121,20 +121,20 @@ impl Node for NodeService {
 
     async fn import_vm(&self, request: Request<Streaming<ImportVmRequest>>) -> RpcResult<Self::ImportVmStream> {
         let backend = self.local.backend.for_peer_request(&request);
-        respond(transfer::import_vm(require_disks(&self.local)?, &backend, request.into_inner()).await)
+        to_rpc_result(transfer::import_vm(require_disks(&self.local)?, &backend, request.into_inner()).await)
     }
 
     type ExportVmStream = Messages<ExportVmResponse>;
 
     async fn export_vm(&self, request: Request<ExportVmRequest>) -> RpcResult<Self::ExportVmStream> {
         let backend = self.local.backend.for_peer_request(&request);
-        respond(transfer::export_vm(require_disks(&self.local)?, &backend, request.get_ref()).await)
+        to_rpc_result(transfer::export_vm(require_disks(&self.local)?, &backend, request.get_ref()).await)
     }
 
     type ReceiveMemoryStream = BoxStream<'static, Result<Memory, Status>>;
 
     async fn receive_memory(&self, request: Request<Streaming<Memory>>) -> RpcResult<Self::ReceiveMemoryStream> {
-        respond(migration::receive(&self.local.consoles, request.into_inner()).await)
+        to_rpc_result(migration::receive_memory(&self.local.consoles, request.into_inner()).await)
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {
@@ -147,11 +147,11 @@ impl Node for NodeService {
     }
 
     async fn authority(&self, request: Request<AuthorityRequest>) -> RpcResult<AuthorityResponse> {
-        respond(authority::handle(&self.local, request.get_ref()).await)
+        to_rpc_result(authority::handle_key_rotation(&self.local, request.get_ref()).await)
     }
 
     async fn send_package(&self, request: Request<Streaming<SendPackageRequest>>) -> RpcResult<HostPackage> {
-        upgrade::receive(&self.local, request.into_inner()).await
+        upgrade::receive_package(&self.local, request.into_inner()).await
     }
 
     async fn install_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
@@ -159,21 +159,21 @@ impl Node for NodeService {
     }
 
     async fn get_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
-        upgrade::to_response(self.local.packages.get(&request.get_ref().sha256).await)
+        upgrade::to_response(self.local.packages.get_status(&request.get_ref().sha256).await)
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> RpcResult<Operation> {
         let backend = self.local.backend.for_peer_request(&request);
-        respond(images::pull(&self.local, &backend, request.into_inner()).await)
+        to_rpc_result(images::pull(&self.local, &backend, request.into_inner()).await)
     }
 
     async fn create_image(&self, request: Request<CreateImageRequest>) -> RpcResult<Operation> {
         let backend = self.local.backend.for_peer_request(&request);
-        respond(images::create(&self.local, &backend, &request.into_inner()).await)
+        to_rpc_result(images::create(&self.local, &backend, &request.into_inner()).await)
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> RpcResult<ListVolumesResponse> {
-        respond(volumes::list(&self.local, request.get_ref()).await)
+        to_rpc_result(volumes::list(&self.local, request.get_ref()).await)
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> RpcResult<DeleteVolumeResponse> {
@@ -182,45 +182,49 @@ impl Node for NodeService {
     }
 
     async fn check_guest(&self, request: Request<CheckGuestRequest>) -> RpcResult<GuestHealth> {
-        respond(guests::check(&self.local, request.into_inner()).await)
+        to_rpc_result(guests::check_health(&self.local, request.into_inner()).await)
     }
 
     async fn repair_guest(&self, request: Request<RepairGuestRequest>) -> RpcResult<RepairGuestResponse> {
-        respond(guests::repair(&self.local, request.into_inner()).await)
+        to_rpc_result(guests::repair(&self.local, request.into_inner()).await)
     }
 
     async fn describe_guest(&self, request: Request<DescribeGuestRequest>) -> RpcResult<GuestInfo> {
-        respond(guests::describe(&self.local, request.into_inner()).await)
+        to_rpc_result(guests::describe(&self.local, request.into_inner()).await)
     }
 
     type ExecInGuestStream = Messages<ExecInGuestResponse>;
 
     async fn exec_in_guest(&self, request: Request<ExecInGuestRequest>) -> RpcResult<Self::ExecInGuestStream> {
         let backend = self.local.backend.clone().with_client(request.remote_addr());
-        let permit = backend.output_permit()?;
-        respond(guests::exec(&self.local, permit, request.into_inner()).await)
+        let permit = backend.exec_output_permit()?;
+        to_rpc_result(guests::exec(&self.local, permit, request.into_inner()).await)
     }
 
     type ReadGuestFileStream = Messages<ReadGuestFileResponse>;
 
     async fn read_guest_file(&self, request: Request<ReadGuestFileRequest>) -> RpcResult<Self::ReadGuestFileStream> {
-        let permit = self.permit(&request)?;
-        respond(guests::read(&self.local, permit, request.into_inner()).await)
+        let permit = self.client_permit(&request)?;
+        to_rpc_result(guests::read(&self.local, permit, request.into_inner()).await)
     }
 
     async fn write_guest_file(
         &self,
         request: Request<Streaming<WriteGuestFileRequest>>,
     ) -> RpcResult<WriteGuestFileResponse> {
-        let permit = self.permit(&request)?;
+        let permit = self.client_permit(&request)?;
         let mut input = request.into_inner();
-        let first = first_message(&mut input, |first| &first.id).await?;
-        respond(guests::write(&self.local, permit, first, input.boxed()).await)
+        let first = read_first_message(&mut input, |first| &first.id).await?;
+        to_rpc_result(guests::write(&self.local, permit, first, input.boxed()).await)
     }
 
     async fn get_vm_telemetry(&self, request: Request<GetVmTelemetryRequest>) -> RpcResult<agent::Telemetry> {
         let vm = self.local.find_vm(&request.get_ref().id)?;
-        Ok(Response::new(telemetry::get(&self.local, vm, request.get_ref())?))
+        Ok(Response::new(telemetry::get_vm_telemetry(
+            &self.local,
+            vm,
+            request.get_ref(),
+        )?))
     }
 
     async fn list_usage(&self, _: Request<ListUsageRequest>) -> RpcResult<VmUsages> {

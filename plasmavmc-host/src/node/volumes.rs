@@ -1,8 +1,8 @@
 //! Lists and deletes the volumes in the pools of this host.
 
 use plasmavmc_api::error::ApiError;
-use plasmavmc_api::volumes::{cannot_delete, check_unused, not_found, parse_volume_file};
-use plasmavmc_core::vms::volumes::is_gone;
+use plasmavmc_api::volumes::{check_unused, not_deletable_error, not_found, parse_volume_file};
+use plasmavmc_core::vms::volumes::is_vm_gone;
 use plasmavmc_kvm::machine::QemuPhase;
 use plasmavmc_proto::api::{DeleteVolumeRequest, ListVolumesRequest, ListVolumesResponse, PoolVolume};
 use plasmavmc_store::chain::error_chain;
@@ -56,9 +56,9 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
             VolumeError::InUse(_) => Code::FailedPrecondition,
             _ => Code::Unavailable,
         };
-        cannot_delete(&volume, code, error_chain(&error))
+        not_deletable_error(&volume, code, error_chain(&error))
     };
-    if !volumes.has_unused(&volume, vm).await.map_err(failed)? {
+    if !volumes.has_unopened_volume(&volume, vm).await.map_err(failed)? {
         // Another host that shares the pool may have been quicker.
         volumes.notify_deleted(volume, vm).await;
         return Err(not_found(request, Vec::new()));
@@ -67,11 +67,11 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
     local.backend.catch_up().await?;
     let is_gone = local.backend.cache.read(|view| {
         check_unused(view, request)?;
-        Ok::<_, ApiError>(is_gone(view, vm))
+        Ok::<_, ApiError>(is_vm_gone(view, vm))
     })?;
     if local.backend.cache.unreadable_count() > 0 {
         let why = "its host cannot read some records written by a newer version: upgrade that host first";
-        return Err(cannot_delete(&volume, Code::FailedPrecondition, why.to_owned()));
+        return Err(not_deletable_error(&volume, Code::FailedPrecondition, why.to_owned()));
     }
     volumes.remove(&volume, vm, is_gone).await.map_err(failed)?;
     volumes.notify_deleted(volume, vm).await;

@@ -7,13 +7,13 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::PackageError;
 
-pub const NAME: &str = "plasmavmc";
+pub const PACKAGE_NAME: &str = "plasmavmc";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Non-interactive; keeps the host's configuration files, removes nothing, and waits for apt's lock.
 const INSTALL_ARGS: [&str; 9] = [
@@ -36,7 +36,7 @@ pub struct InstalledPackage {
 }
 
 /// Without the variables of this server, and without restarts of other services.
-fn command(program: impl AsRef<OsStr>) -> Command {
+fn clean_env_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env_clear().envs([
         ("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"),
@@ -47,7 +47,7 @@ fn command(program: impl AsRef<OsStr>) -> Command {
 }
 
 /// Returns what it prints. `what` says what its failure means.
-async fn run(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
+async fn run_command(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
     let failed = |said| PackageError::Program { what, said };
     command
         .stdin(Stdio::null())
@@ -70,10 +70,10 @@ pub fn last_lines(output: &[u8]) -> String {
     lines[lines.len().saturating_sub(TAIL_LINES)..].join(" ")
 }
 
-pub async fn installed() -> Result<InstalledPackage, PackageError> {
-    let mut query = command("dpkg-query");
-    query.args(["--show", "--showformat=${Version} ${db:Status-Status}", NAME]);
-    let output_text = run("the package is not installed", &mut query)
+pub async fn installed_package() -> Result<InstalledPackage, PackageError> {
+    let mut query = clean_env_command("dpkg-query");
+    query.args(["--show", "--showformat=${Version} ${db:Status-Status}", PACKAGE_NAME]);
+    let output_text = run_command("the package is not installed", &mut query)
         .await
         .unwrap_or_default();
     let (version, status) = output_text.split_once(' ').ok_or(PackageError::NotPackaged)?;
@@ -83,29 +83,31 @@ pub async fn installed() -> Result<InstalledPackage, PackageError> {
     })
 }
 
-pub async fn field(package: &Path, name: &str) -> Result<String, PackageError> {
-    let mut query = command("dpkg-deb");
+pub async fn control_field(package: &Path, name: &str) -> Result<String, PackageError> {
+    let mut query = clean_env_command("dpkg-deb");
     query.arg("--field").arg(package).arg(name);
-    run("the file is not a Debian package", &mut query).await
+    run_command("the file is not a Debian package", &mut query).await
 }
 
 /// Also true if the comparison fails.
-pub async fn is_older(version: &str, than: &str) -> bool {
-    let mut compare = command("dpkg");
+pub async fn is_older_version(version: &str, than: &str) -> bool {
+    let mut compare = clean_env_command("dpkg");
     compare.args(["--compare-versions", version, "ge", than]);
-    run("the version is older", &mut compare).await.is_err()
+    run_command("the version is older", &mut compare).await.is_err()
 }
 
 pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {
-    let mut install = command("apt-get");
+    let mut install = clean_env_command("apt-get");
     install.arg("--simulate").args(INSTALL_ARGS).arg(package);
-    run("the package cannot be installed", &mut install).await.map(drop)
+    run_command("the package cannot be installed", &mut install)
+        .await
+        .map(drop)
 }
 
 pub async fn unpack(package: &Path, directory: &Path) -> Result<(), PackageError> {
-    let mut extract = command("dpkg-deb");
+    let mut extract = clean_env_command("dpkg-deb");
     extract.arg("--extract").args([package, directory]);
-    run(
+    run_command(
         "the package is corrupt, or there is not enough space to unpack it",
         &mut extract,
     )
@@ -114,18 +116,18 @@ pub async fn unpack(package: &Path, directory: &Path) -> Result<(), PackageError
 }
 
 /// Whether a server runs on this system, and understands the settings of this host.
-pub async fn check_server(program: &Path) -> Result<(), PackageError> {
+pub async fn check_server_binary(program: &Path) -> Result<(), PackageError> {
     let settings = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("PLASMAVMC_"));
-    let mut server = command(program);
+    let mut server = clean_env_command(program);
     server.envs(settings).arg("--check-config");
-    run("the new server would fail to start on the host", &mut server)
+    run_command("the new server would fail to start on the host", &mut server)
         .await
         .map(drop)
 }
 
 /// The process outlives this server, and holds the lock until it has written its exit status.
 pub async fn begin_install(package: &Path, lock: File, log: File, exit_status: &Path) -> io::Result<()> {
-    let mut shell = command("sh");
+    let mut shell = clean_env_command("sh");
     shell.args(["-c", r#"apt-get "$@" </dev/null 2>&1; echo $? >"$0""#]);
     shell.arg(exit_status).args(INSTALL_ARGS).arg(package);
     shell.stdin(lock).stdout(log).stderr(Stdio::null()).process_group(0);

@@ -28,18 +28,18 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-const SERVER: &str = "usr/bin/plasmavmc-server";
-const GUARD: &str = "usr/bin/plasmavmc-guard";
+const SERVER_BINARY: &str = "usr/bin/plasmavmc-server";
+const GUARD_BINARY: &str = "usr/bin/plasmavmc-guard";
 const MAX_PACKAGE_BYTES: usize = 512 << 20;
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-const PACKAGE: &str = "plasmavmc.deb";
-const CHECKED: &str = "checked.json";
-const UNPACKED: &str = "unpacked";
+const PACKAGE_FILE: &str = "plasmavmc.deb";
+const VERIFICATION_FILE: &str = "checked.json";
+const UNPACK_DIR: &str = "unpacked";
 /// The installation holds a lock on this file.
-const LOCK: &str = "lock";
-const LOG: &str = "install.log";
-const EXIT_STATUS: &str = "exit-status";
+const LOCK_FILE: &str = "lock";
+const INSTALL_LOG_FILE: &str = "install.log";
+const EXIT_STATUS_FILE: &str = "exit-status";
 
 #[derive(Debug, thiserror::Error)]
 pub enum PackageError {
@@ -94,14 +94,14 @@ impl PackageInstaller {
         }
     }
 
-    fn check_allowed(&self) -> Result<(), PackageError> {
+    fn check_upgrade_allowed(&self) -> Result<(), PackageError> {
         if self.is_forbidden {
             return Err(PackageError::Forbidden);
         }
         // If the file was replaced, the kernel appends " (deleted)" to its name.
         let is_packaged = std::env::current_exe()?
             .to_string_lossy()
-            .starts_with(&format!("/{SERVER}"));
+            .starts_with(&format!("/{SERVER_BINARY}"));
         is_packaged.then_some(()).ok_or(PackageError::NotPackaged)
     }
 
@@ -111,66 +111,72 @@ impl PackageInstaller {
         sha256: &str,
         pieces: impl Stream<Item = Vec<u8>>,
     ) -> Result<HostPackage, PackageError> {
-        self.check_allowed()?;
+        self.check_upgrade_allowed()?;
         let directory = self.directory.lock().await;
         fs::create_dir_all(&*directory)?;
         if is_installing(&directory)? {
             return Err(PackageError::Installing);
         }
-        for name in [CHECKED, EXIT_STATUS] {
-            remove(&directory.join(name))?;
+        for name in [VERIFICATION_FILE, EXIT_STATUS_FILE] {
+            remove_path(&directory.join(name))?;
         }
         let checked = async {
-            store(&directory.join(PACKAGE), sha256, pieces).await?;
-            check(&directory, sha256).await
+            save_package(&directory.join(PACKAGE_FILE), sha256, pieces).await?;
+            verify_package(&directory, sha256).await
         };
         let checked = checked.await;
-        remove(&directory.join(UNPACKED))?;
+        remove_path(&directory.join(UNPACK_DIR))?;
         if checked.is_err() {
-            remove(&directory.join(PACKAGE))?;
+            remove_path(&directory.join(PACKAGE_FILE))?;
         }
         fs::write(
-            directory.join(CHECKED),
+            directory.join(VERIFICATION_FILE),
             serde_json::to_vec(&checked?).map_err(io::Error::from)?,
         )?;
-        self.status(&directory, sha256).await
+        self.read_status(&directory, sha256).await
     }
 
     /// Starts the installation, unless it is in progress or done.
     pub async fn install(&self, sha256: &str) -> Result<HostPackage, PackageError> {
-        self.check_allowed()?;
+        self.check_upgrade_allowed()?;
         let directory = self.directory.lock().await;
-        let found = self.status(&directory, sha256).await?;
+        let found = self.read_status(&directory, sha256).await?;
         match found.state() {
             State::Absent => return Err(PackageError::NotUploaded),
             State::Installing | State::Runs => return Ok(found),
             _ => {}
         }
         let lock = try_lock(&directory)?.ok_or(PackageError::Installing)?;
-        remove(&directory.join(EXIT_STATUS))?;
+        remove_path(&directory.join(EXIT_STATUS_FILE))?;
         tracing::info!(
             version = found.version,
             sha256,
             "installing a package, which restarts this server"
         );
-        let log = File::create(directory.join(LOG))?;
-        debian::begin_install(&directory.join(PACKAGE), lock, log, &directory.join(EXIT_STATUS)).await?;
-        self.status(&directory, sha256).await
+        let log = File::create(directory.join(INSTALL_LOG_FILE))?;
+        debian::begin_install(
+            &directory.join(PACKAGE_FILE),
+            lock,
+            log,
+            &directory.join(EXIT_STATUS_FILE),
+        )
+        .await?;
+        self.read_status(&directory, sha256).await
     }
 
-    pub async fn get(&self, sha256: &str) -> Result<HostPackage, PackageError> {
-        self.check_allowed()?;
-        self.status(&self.directory.lock().await, sha256).await
+    pub async fn get_status(&self, sha256: &str) -> Result<HostPackage, PackageError> {
+        self.check_upgrade_allowed()?;
+        self.read_status(&self.directory.lock().await, sha256).await
     }
 
-    async fn status(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
+    async fn read_status(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
         let response = |state: State, version: &str, problem: String| HostPackage {
             host: String::new(),
             state: state.into(),
             version: version.to_owned(),
             problem,
         };
-        let checked = fs::read(directory.join(CHECKED)).ok();
+        let checked = fs::read(directory.join(VERIFICATION_FILE)).ok();
         let checked = checked.and_then(|bytes| serde_json::from_slice::<VerifiedPackage>(&bytes).ok());
         let Some(checked) = checked.filter(|it| it.sha256 == sha256) else {
             return Ok(response(State::Absent, "", String::new()));
@@ -178,16 +184,16 @@ impl PackageInstaller {
         if is_installing(directory)? {
             return Ok(response(State::Installing, &checked.version, String::new()));
         }
-        let exit_status = fs::read_to_string(directory.join(EXIT_STATUS)).ok();
+        let exit_status = fs::read_to_string(directory.join(EXIT_STATUS_FILE)).ok();
         let (state, problem) = match (
             exit_status.as_deref().map(str::trim),
-            self.find_outdated(&checked).await?,
+            self.find_outdated_component(&checked).await?,
         ) {
             (Some("0") | None, None) => (State::Runs, String::new()),
             (Some("0"), Some(old)) => (State::Installed, old),
             (None, Some(_)) => (State::Received, String::new()),
             (Some(_), _) => {
-                let log = directory.join(LOG);
+                let log = directory.join(INSTALL_LOG_FILE);
                 let said = debian::last_lines(&fs::read(&log).unwrap_or_default());
                 (State::Failed, format!("apt-get failed: {said} (see {})", log.display()))
             }
@@ -196,14 +202,14 @@ impl PackageInstaller {
     }
 
     /// Describes what on this host does not match the package yet.
-    async fn find_outdated(&self, package: &VerifiedPackage) -> Result<Option<String>, PackageError> {
-        if !debian::installed()
+    async fn find_outdated_component(&self, package: &VerifiedPackage) -> Result<Option<String>, PackageError> {
+        if !debian::installed_package()
             .await
             .is_ok_and(|it| it.version == package.version && it.is_configured)
         {
             return Ok(Some("the package is not configured".to_owned()));
         }
-        if digest("/proc/self/exe".into()).await? != package.server {
+        if file_digest("/proc/self/exe".into()).await? != package.server {
             return Ok(Some(
                 "the server is still running the old version: restart it".to_owned(),
             ));
@@ -211,14 +217,14 @@ impl PackageInstaller {
         let Some(kvm) = &self.kvm else { return Ok(None) };
         let runs = match kvm.guard_client.pid().await {
             Ok(None) => return Ok(None),
-            Ok(Some(pid)) => digest(format!("/proc/{pid}/exe").into()).await.ok(),
+            Ok(Some(pid)) => file_digest(format!("/proc/{pid}/exe").into()).await.ok(),
             Err(error) => return Ok(Some(format!("the guard is not responding: {}", error_chain(&error)))),
         };
         Ok((runs.as_ref() != Some(&package.guard)).then(|| "the guard is still running the old version".to_owned()))
     }
 }
 
-async fn store(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -> Result<(), PackageError> {
+async fn save_package(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -> Result<(), PackageError> {
     let mut file = tokio::fs::File::create(path).await?;
     let (mut pieces, mut hash, mut bytes) = (std::pin::pin!(pieces), Sha256::new(), 0);
     while let Ok(Some(piece)) = timeout(CHUNK_TIMEOUT, pieces.next()).await {
@@ -236,30 +242,30 @@ async fn store(path: &Path, sha256: &str, pieces: impl Stream<Item = Vec<u8>>) -
 }
 
 /// Finds what would go wrong in the middle of an upgrade, before any host is changed.
-async fn check(directory: &Path, sha256: &str) -> Result<VerifiedPackage, PackageError> {
-    let (package, unpacked) = (directory.join(PACKAGE), directory.join(UNPACKED));
-    let name = debian::field(&package, "Package").await?;
-    if name != debian::NAME {
+async fn verify_package(directory: &Path, sha256: &str) -> Result<VerifiedPackage, PackageError> {
+    let (package, unpacked) = (directory.join(PACKAGE_FILE), directory.join(UNPACK_DIR));
+    let name = debian::control_field(&package, "Package").await?;
+    if name != debian::PACKAGE_NAME {
         return Err(PackageError::WrongPackage(name));
     }
-    let has = debian::installed().await?.version;
-    let version = debian::field(&package, "Version").await?;
-    if debian::is_older(&version, &has).await {
+    let has = debian::installed_package().await?.version;
+    let version = debian::control_field(&package, "Version").await?;
+    if debian::is_older_version(&version, &has).await {
         return Err(PackageError::Downgrade { has, offered: version });
     }
-    remove(&unpacked)?;
+    remove_path(&unpacked)?;
     debian::unpack(&package, &unpacked).await?;
     debian::simulate_install(&package).await?;
-    debian::check_server(&unpacked.join(SERVER)).await?;
+    debian::check_server_binary(&unpacked.join(SERVER_BINARY)).await?;
     Ok(VerifiedPackage {
         sha256: sha256.to_owned(),
         version,
-        server: digest(unpacked.join(SERVER)).await?,
-        guard: digest(unpacked.join(GUARD)).await?,
+        server: file_digest(unpacked.join(SERVER_BINARY)).await?,
+        guard: file_digest(unpacked.join(GUARD_BINARY)).await?,
     })
 }
 
-async fn digest(path: PathBuf) -> io::Result<String> {
+async fn file_digest(path: PathBuf) -> io::Result<String> {
     let reads = move || {
         Ok(blake3::Hasher::new()
             .update_reader(File::open(path)?)?
@@ -270,7 +276,7 @@ async fn digest(path: PathBuf) -> io::Result<String> {
 }
 
 fn try_lock(directory: &Path) -> io::Result<Option<File>> {
-    let file = File::create(directory.join(LOCK))?;
+    let file = File::create(directory.join(LOCK_FILE))?;
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
@@ -283,7 +289,7 @@ fn is_installing(directory: &Path) -> io::Result<bool> {
     try_lock(directory)?.map_or(Ok(true), |lock| lock.unlock().map(|()| false))
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+fn remove_path(path: &Path) -> io::Result<()> {
     let removed = if path.is_dir() {
         fs::remove_dir_all(path)
     } else {
@@ -302,9 +308,10 @@ mod tests {
     async fn only_a_whole_file_is_taken() {
         const OF_ABC: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
         let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join(PACKAGE);
-        let stored =
-            async |pieces: &[&str]| store(&path, OF_ABC, stream::iter(pieces).map(|it| it.as_bytes().to_vec())).await;
+        let path = directory.path().join(PACKAGE_FILE);
+        let stored = async |pieces: &[&str]| {
+            save_package(&path, OF_ABC, stream::iter(pieces).map(|it| it.as_bytes().to_vec())).await
+        };
         assert!(stored(&["a", "bc"]).await.is_ok());
         for wrong in [&["a"][..], &["a", "bd"], &[]] {
             assert!(matches!(stored(wrong).await, Err(PackageError::Corrupt)), "{wrong:?}");

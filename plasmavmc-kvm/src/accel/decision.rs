@@ -127,7 +127,7 @@ pub fn check_architecture(architecture: &str) -> Result<(), AccelSelectionError>
 }
 
 /// Decides without a trial, where that is possible.
-pub fn decide_without_probe(setting: AccelSetting) -> Option<AccelDecision> {
+pub fn choose_without_probe(setting: AccelSetting) -> Option<AccelDecision> {
     (setting == AccelSetting::Tcg).then(|| AccelDecision {
         accelerator: Accelerator::Tcg,
         reason: "emulation is configured (accel = tcg)".to_owned(),
@@ -135,8 +135,11 @@ pub fn decide_without_probe(setting: AccelSetting) -> Option<AccelDecision> {
 }
 
 /// Decides after the trial.
-pub fn decide(setting: AccelSetting, outcome: &KvmProbeOutcome) -> Result<AccelDecision, AccelSelectionError> {
-    if let Some(decision) = decide_without_probe(setting) {
+pub fn choose_accelerator(
+    setting: AccelSetting,
+    outcome: &KvmProbeOutcome,
+) -> Result<AccelDecision, AccelSelectionError> {
+    if let Some(decision) = choose_without_probe(setting) {
         return Ok(decision);
     }
     let sentence = outcome.describe();
@@ -177,11 +180,11 @@ mod tests {
     #[test]
     fn kvm_is_used_only_after_it_ran_a_guest() {
         for setting in [AccelSetting::Auto, AccelSetting::Kvm] {
-            let decision = decide(setting, &KvmProbeOutcome::Ran).unwrap();
+            let decision = choose_accelerator(setting, &KvmProbeOutcome::Ran).unwrap();
             assert_eq!(decision.accelerator, Accelerator::Kvm);
         }
         for outcome in failures() {
-            let decision = decide(AccelSetting::Auto, &outcome).unwrap();
+            let decision = choose_accelerator(AccelSetting::Auto, &outcome).unwrap();
             assert_eq!(decision.accelerator, Accelerator::Tcg, "{outcome:?}");
             assert_eq!(decision.reason, outcome.describe());
         }
@@ -190,7 +193,7 @@ mod tests {
     #[test]
     fn who_insists_on_kvm_gets_it_or_the_reason() {
         for outcome in failures() {
-            let refusal = decide(AccelSetting::Kvm, &outcome).unwrap_err();
+            let refusal = choose_accelerator(AccelSetting::Kvm, &outcome).unwrap_err();
             assert!(refusal.to_string().contains(&outcome.describe()), "{refusal}");
         }
     }
@@ -198,11 +201,13 @@ mod tests {
     #[test]
     fn who_wants_tcg_gets_it_even_where_kvm_runs() {
         assert_eq!(
-            decide(AccelSetting::Tcg, &KvmProbeOutcome::Ran).unwrap().accelerator,
+            choose_accelerator(AccelSetting::Tcg, &KvmProbeOutcome::Ran)
+                .unwrap()
+                .accelerator,
             Accelerator::Tcg
         );
         assert!(
-            decide_without_probe(AccelSetting::Auto).is_none() && decide_without_probe(AccelSetting::Kvm).is_none()
+            choose_without_probe(AccelSetting::Auto).is_none() && choose_without_probe(AccelSetting::Kvm).is_none()
         );
     }
 

@@ -26,16 +26,16 @@ const JUMP_TO_START: [u8; 5] = [0xea, 0x00, 0x00, 0x00, 0xf0];
 const HLT: u8 = 0xf4;
 
 /// The content of a firmware file for `-bios`.
-pub fn image() -> Vec<u8> {
+pub fn rom_image() -> Vec<u8> {
     let mut rom = vec![HLT; ROM_BYTES];
-    rom[..CODE.len()].copy_from_slice(&CODE);
+    rom[..GUEST_MACHINE_CODE.len()].copy_from_slice(&GUEST_MACHINE_CODE);
     rom[RESET_VECTOR..RESET_VECTOR + JUMP_TO_START.len()].copy_from_slice(&JUMP_TO_START);
     rom
 }
 
 /// The bytes, then their offset and the instruction in Intel's notation.
 #[rustfmt::skip]
-const CODE: [u8; 400] = [
+const GUEST_MACHINE_CODE: [u8; 400] = [
     //
     // start: Real mode, as after a CPU reset: CS is F000, and the code sets the other segments.
     0xfa, // 000 cli
@@ -164,15 +164,20 @@ mod tests {
 
     #[test]
     fn the_image_begins_with_the_code_and_the_cpu_jumps_to_it() {
-        let image = image();
+        let image = rom_image();
         assert_eq!(image.len(), ROM_BYTES);
-        assert_eq!(image[..CODE.len()], CODE);
+        assert_eq!(image[..GUEST_MACHINE_CODE.len()], GUEST_MACHINE_CODE);
         assert_eq!(image[RESET_VECTOR..RESET_VECTOR + 5], [0xea, 0x00, 0x00, 0x00, 0xf0]);
     }
 
     #[test]
     fn the_code_reports_one_result_to_the_port_that_is_offered() {
-        let count = |code: &[u8]| CODE.windows(code.len()).filter(|bytes| *bytes == code).count();
+        let count = |code: &[u8]| {
+            GUEST_MACHINE_CODE
+                .windows(code.len())
+                .filter(|bytes| *bytes == code)
+                .count()
+        };
         let out = [0xe6, EXIT_PORT.to_le_bytes()[0]];
         assert_eq!(count(&out), 1);
         assert_eq!(count(&[out, [0xeb, 0xfc]].concat()), 1, "only the same report follows");

@@ -26,9 +26,10 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 pub use decision::{
-    AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture, decide,
+    AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture,
+    choose_accelerator,
 };
-pub use processor::processor;
+pub use processor::detect_processor;
 pub use trial::{TRIAL_TIMEOUT, TrialError, run_trial};
 
 const KVM_DEVICE: &str = "/dev/kvm";
@@ -96,7 +97,7 @@ pub async fn probe(
 ) -> Result<AccelProbe, AccelError> {
     let begun = Instant::now();
     check_architecture(std::env::consts::ARCH)?;
-    let (decision, is_cached, is_fallback) = match decision::decide_without_probe(requested) {
+    let (decision, is_cached, is_fallback) = match decision::choose_without_probe(requested) {
         Some(decision) => (decision, false, false),
         None => {
             let (outcome, is_cached) = outcome(target, cache_file).await?;
@@ -105,7 +106,7 @@ pub async fn probe(
                 return Err(AccelError::KvmStoppedWorking(outcome.describe()));
             }
             let is_fallback = !matches!(outcome, KvmProbeOutcome::Ran | KvmProbeOutcome::NoDevice { .. });
-            (decide(requested, &outcome)?, is_cached, is_fallback)
+            (choose_accelerator(requested, &outcome)?, is_cached, is_fallback)
         }
     };
     Ok(AccelProbe {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_types::{CpuModel, Processor};
+use plasmavmc_types::{CpuCapabilities, CpuModel};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -13,11 +13,11 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::{Accelerator, cache};
-use crate::launcher::Launch;
+use crate::launcher::LaunchCommandExt;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The models that hosts agree on, the best one first. Those with protection against Spectre come before those without.
-const MODELS: [&str; 16] = [
+const BASELINE_CPU_MODELS: [&str; 16] = [
     "EPYC-Milan",
     "EPYC-Rome",
     "EPYC-IBPB",
@@ -42,7 +42,11 @@ const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 "#;
 
 /// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
-pub async fn processor(program: &Path, accelerator: Accelerator, cache_file: &Path) -> io::Result<Processor> {
+pub async fn detect_processor(
+    program: &Path,
+    accelerator: Accelerator,
+    cache_file: &Path,
+) -> io::Result<CpuCapabilities> {
     let machine = format!("none,accel={accelerator}");
     let boot_and_key = cache::boot_id().zip(cache::ProbeCacheKey::new(program, &machine, "max"));
     if let Some(cached) = boot_and_key
@@ -78,7 +82,7 @@ async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<Processor> {
+fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<CpuCapabilities> {
     let answers: Vec<Value> = answers.lines().flat_map(serde_json::from_str).collect();
     let answer = |id: &str| answers.iter().find(|it| it["id"] == id).map(|it| &it["return"]);
     let defined = answer("models")?.as_array()?;
@@ -92,9 +96,13 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<Processor> {
         .collect();
     features.sort_unstable();
     let digest = Sha256::digest(features.join(","));
-    Some(Processor {
+    Some(CpuCapabilities {
         kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
         features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
-        models: MODELS.into_iter().filter(is_offered).flat_map(CpuModel::new).collect(),
+        models: BASELINE_CPU_MODELS
+            .into_iter()
+            .filter(is_offered)
+            .flat_map(CpuModel::new)
+            .collect(),
     })
 }

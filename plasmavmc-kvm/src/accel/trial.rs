@@ -24,11 +24,11 @@ use tokio::time::{Instant, timeout_at};
 
 use super::decision::{Accelerator, KvmProbeOutcome};
 use super::{ProbeTarget, firmware};
-use crate::launcher::Launch;
+use crate::launcher::LaunchCommandExt;
 
 /// For QEMU to get ready, which says nothing about the accelerator.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-const RESUME: &[u8] = br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#;
+const QMP_RESUME_COMMANDS: &[u8] = br#"{"execute":"qmp_capabilities"}{"execute":"cont"}"#;
 /// From the first instruction of the guest. Even nested KVM takes much less than this; TCG needs 100 ms.
 pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a killed QEMU to exit. If the kernel is stuck in KVM, it exits later, without us waiting.
@@ -53,10 +53,10 @@ pub enum TrialError {
 pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Result<KvmProbeOutcome, TrialError> {
     let ProbeTarget { program, machine, cpu } = target;
     let mut rom = tempfile::NamedTempFile::new().map_err(|source| TrialError::Firmware { source })?;
-    rom.write_all(&firmware::image())
+    rom.write_all(&firmware::rom_image())
         .map_err(|source| TrialError::Firmware { source })?;
     let mut child = Command::new(program)
-        .args(arguments(accelerator, machine, cpu, rom.path()))
+        .args(qemu_arguments(accelerator, machine, cpu, rom.path()))
         .env("LC_ALL", "C")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -70,7 +70,11 @@ pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Res
         })?;
     // Both stay open until QEMU has ended.
     let (mut input, mut output) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
-    let resumed = timeout_at(Instant::now() + START_TIMEOUT, resume(input.as_mut(), output.as_mut())).await;
+    let resumed = timeout_at(
+        Instant::now() + START_TIMEOUT,
+        resume_guest(input.as_mut(), output.as_mut()),
+    )
+    .await;
     resumed.map_err(|late| TrialError::Wait { source: late.into() })?;
     let Ok(ended) = timeout_at(Instant::now() + TRIAL_TIMEOUT, wait_for_exit(&mut child)).await else {
         child.start_kill().map_err(|source| TrialError::Wait { source })?;
@@ -79,19 +83,19 @@ pub async fn run_trial(accelerator: Accelerator, target: ProbeTarget<'_>) -> Res
         return Ok(KvmProbeOutcome::TooSlow { after: TRIAL_TIMEOUT });
     };
     let (status, said) = ended.map_err(|source| TrialError::Wait { source })?;
-    Ok(read_outcome(status, &said))
+    Ok(outcome_from_exit(status, &said))
 }
 
 /// Returns when the guest executes, or QEMU has ended.
-async fn resume(input: Option<&mut ChildStdin>, output: Option<&mut BufReader<ChildStdout>>) -> Option<()> {
-    input?.write_all(RESUME).await.ok()?;
+async fn resume_guest(input: Option<&mut ChildStdin>, output: Option<&mut BufReader<ChildStdout>>) -> Option<()> {
+    input?.write_all(QMP_RESUME_COMMANDS).await.ok()?;
     let mut lines = output?.lines();
     while !lines.next_line().await.ok()??.contains("RESUME") {}
     Some(())
 }
 
 /// The machine type and CPU model of the future VM, and nothing else that could prevent a guest from running.
-fn arguments(accelerator: Accelerator, machine: &str, cpu: &str, rom: &Path) -> Vec<OsString> {
+fn qemu_arguments(accelerator: Accelerator, machine: &str, cpu: &str, rom: &Path) -> Vec<OsString> {
     let machine = format!("{machine},accel={accelerator}");
     let report = format!("isa-debug-exit,iobase={:#x},iosize=0x4", firmware::EXIT_PORT);
     let mut arguments: Vec<OsString> = [
@@ -124,7 +128,7 @@ async fn wait_for_exit(child: &mut Child) -> io::Result<(ExitStatus, String)> {
     Ok((status, String::from_utf8_lossy(&said).into_owned()))
 }
 
-fn read_outcome(status: ExitStatus, said: &str) -> KvmProbeOutcome {
+fn outcome_from_exit(status: ExitStatus, said: &str) -> KvmProbeOutcome {
     match status.code() {
         Some(firmware::STATUS_PASSED) => KvmProbeOutcome::Ran,
         Some(firmware::STATUS_FAILED) => KvmProbeOutcome::Miscomputed,
@@ -164,10 +168,10 @@ mod tests {
 
     #[test]
     fn an_end_is_read_for_what_it_is() {
-        assert_eq!(read_outcome(exited(85), ""), KvmProbeOutcome::Ran);
-        assert_eq!(read_outcome(exited(43), ""), KvmProbeOutcome::Miscomputed);
-        assert_eq!(read_outcome(exited(0), ""), KvmProbeOutcome::Reset);
-        let ended = read_outcome(
+        assert_eq!(outcome_from_exit(exited(85), ""), KvmProbeOutcome::Ran);
+        assert_eq!(outcome_from_exit(exited(43), ""), KvmProbeOutcome::Miscomputed);
+        assert_eq!(outcome_from_exit(exited(0), ""), KvmProbeOutcome::Reset);
+        let ended = outcome_from_exit(
             exited(1),
             "qemu-system-x86_64: warning: old\nqemu-system-x86_64: no such CPU\n",
         );
@@ -176,7 +180,7 @@ mod tests {
             said: "no such CPU".to_owned(),
         };
         assert_eq!(ended, expected);
-        let aborted = read_outcome(
+        let aborted = outcome_from_exit(
             ExitStatus::from_raw(6),
             "error: failed to set MSR 0x345\nqemu-system-x86_64: kvm.c:1",
         );
@@ -185,7 +189,7 @@ mod tests {
 
     #[test]
     fn the_trial_runs_on_the_board_and_cpu_it_was_asked_about() {
-        let arguments = arguments(Accelerator::Kvm, "pc-q35-7.2", "host,-vmx", Path::new("/rom"));
+        let arguments = qemu_arguments(Accelerator::Kvm, "pc-q35-7.2", "host,-vmx", Path::new("/rom"));
         let text: Vec<_> = arguments.iter().filter_map(|argument| argument.to_str()).collect();
         assert!(
             text.windows(2).any(|pair| pair == ["-machine", "pc-q35-7.2,accel=kvm"]),

@@ -52,7 +52,7 @@ pub enum AdoptionVerdict {
     Nothing,
 }
 
-pub fn classify(evidence: &AdoptionEvidence) -> AdoptionVerdict {
+pub fn classify_vm(evidence: &AdoptionEvidence) -> AdoptionVerdict {
     match (&evidence.supervised, &evidence.directory) {
         (Some((key, ChildPhase::Exited(exit))), _) if evidence.other_pids.is_empty() => {
             AdoptionVerdict::Exited(*key, exit.reason)
@@ -125,7 +125,7 @@ mod tests {
             directory,
             other_pids: pids.to_vec(),
         };
-        assert_eq!(classify(&evidence), *expected, "{evidence:?}");
+        assert_eq!(classify_vm(&evidence), *expected, "{evidence:?}");
     }
 
     #[test]

@@ -20,11 +20,11 @@ use plasmavmc_types::VmId;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-pub use classify::{AdoptionEvidence, AdoptionVerdict, DirectoryEvidence, RecordEvidence, classify};
+pub use classify::{AdoptionEvidence, AdoptionVerdict, DirectoryEvidence, RecordEvidence, classify_vm};
 
 use crate::guard_client::GuardClientError;
 use crate::machine::{Hypervisor, Machine, MachineError, log_tail, reattach};
-use crate::runtime::{RuntimeDirectory, RuntimeError, RuntimeScan, scan};
+use crate::runtime::{RuntimeDirectory, RuntimeError, RuntimeScan, scan_directories};
 
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
@@ -57,14 +57,14 @@ pub struct AdoptionReport {
 }
 
 /// How many QMP monitors are contacted in parallel: one that does not respond must not delay the others.
-const MAX_CONCURRENT: usize = 16;
+const MAX_CONCURRENT_ADOPTIONS: usize = 16;
 
 /// Finds all VMs on this host, and adopts those that it can.
 pub async fn adopt_all(host: &Arc<Hypervisor>) -> Result<AdoptionReport, AdoptError> {
     let host_scan = Arc::new(HostScan::collect(host).await?);
     let known = host_scan.directories.vms.iter().chain(host_scan.supervised.keys());
     let vms: BTreeSet<VmId> = known.chain(host_scan.running.keys()).copied().collect();
-    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_ADOPTIONS));
     let mut tasks = JoinSet::new();
     for vm in vms {
         let (host_scan, host, permits) = (Arc::clone(&host_scan), Arc::clone(host), Arc::clone(&permits));
@@ -100,7 +100,7 @@ struct HostScan {
 impl HostScan {
     async fn collect(host: &Arc<Hypervisor>) -> Result<Self, AdoptError> {
         // The order matters: a VM that the guard starts in between appears in the guard's list.
-        let directories = scan(&host.vms)?;
+        let directories = scan_directories(&host.vms)?;
         // The path as the kernel reports it: without symbolic links.
         let vms = host.vms.canonicalize().unwrap_or_else(|_| host.vms.clone());
         let running = proc::qemu_pids(Path::new("/proc"), &vms);
@@ -148,7 +148,7 @@ async fn adopt_vm(
             .filter(|pid| held.is_none_or(|held| held.pid != *pid))
             .collect(),
     };
-    let verdict = classify(&evidence);
+    let verdict = classify_vm(&evidence);
     tracing::info!(%vm, ?verdict, "found");
     match (verdict, directory, held) {
         (AdoptionVerdict::Running(_), Some(directory), Some(held)) => {
@@ -164,7 +164,7 @@ async fn adopt_vm(
             if let Some(directory) = directory {
                 directory.remove(directory.lock()?)?;
             }
-            host.guard_client.forget(key).await?;
+            host.guard_client.forget_process(key).await?;
             report.exited.push(ExitedVm {
                 key,
                 exit,

@@ -2,7 +2,7 @@
 
 use plasmavmc_types::{CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
 
-use super::disk::SCSI_ID;
+use super::disk::SCSI_CONTROLLER_ID;
 use super::option::{ArgvBuilder, QemuObject, path_text};
 use super::slots::PciAddress;
 use super::{Accelerator, QemuCapabilities, VmResources};
@@ -11,7 +11,7 @@ use crate::refused::{PreflightError, PreflightReason};
 use crate::version::QemuVersion;
 
 /// Forbids QEMU everything that it does not need, in case a guest takes control of it.
-const SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+const SANDBOX_OPTIONS: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
 /// The prefix of the name of every QEMU that we start; the VM's id and name follow.
 const NAME_PREFIX: &str = "plasmavmc";
 /// The number of the seed disk's root port. Those of disks end below it.
@@ -48,19 +48,19 @@ pub fn cpu_model<'a>(spec: &'a VmSpec, default: Option<&'a CpuModel>, accelerato
 
 pub(super) fn write_identity(spec: &VmSpec, id: VmId, arguments: &mut ArgvBuilder) {
     let name = format!("{NAME_PREFIX}/{id}/{}", spec.name);
-    arguments.keyed("-name", &[("guest", &name), ("debug-threads", "on")]);
-    arguments.plain("-uuid", id.to_string());
+    arguments.push_key_values("-name", &[("guest", &name), ("debug-threads", "on")]);
+    arguments.push_option("-uuid", id.to_string());
     for flag in ["-no-user-config", "-nodefaults"] {
-        arguments.flag(flag);
+        arguments.push_flag(flag);
     }
-    arguments.plain("-display", "none");
-    arguments.plain("-sandbox", SANDBOX);
-    arguments.keyed("-msg", &[("timestamp", "on")]);
+    arguments.push_option("-display", "none");
+    arguments.push_option("-sandbox", SANDBOX_OPTIONS);
+    arguments.push_key_values("-msg", &[("timestamp", "on")]);
     // The guest executes nothing until every channel is attached and QEMU receives `cont`.
-    arguments.flag("-S");
+    arguments.push_flag("-S");
     // If a guest powers off, panics or hangs, QEMU stays, paused, and can report what happened.
-    arguments.flag("-no-shutdown");
-    arguments.keyed("-action", &[("panic", "pause"), ("watchdog", "pause")]);
+    arguments.push_flag("-no-shutdown");
+    arguments.push_key_values("-action", &[("panic", "pause"), ("watchdog", "pause")]);
 }
 
 pub(super) fn write_machine(
@@ -79,22 +79,22 @@ pub(super) fn write_machine(
     match spec.firmware {
         Firmware::Bios => {}
         Firmware::Uefi { secure_boot } => {
-            write_flash(secure_boot, host, resources, arguments)?;
+            write_uefi_flash(secure_boot, host, resources, arguments)?;
             machine.extend([("pflash0", "uefi-code"), ("pflash1", "uefi-vars")]);
             if secure_boot {
                 machine.push(("smm", "on"));
             }
         }
     }
-    arguments.keyed("-machine", &machine);
+    arguments.push_key_values("-machine", &machine);
     match host.accelerator {
-        Accelerator::Kvm => arguments.plain("-accel", "kvm"),
-        Accelerator::Tcg => arguments.plain("-accel", "tcg,thread=multi"),
+        Accelerator::Kvm => arguments.push_option("-accel", "kvm"),
+        Accelerator::Tcg => arguments.push_option("-accel", "tcg,thread=multi"),
     }
-    arguments.plain("-cpu", cpu_model(spec, host.cpu_model.as_ref(), host.accelerator));
+    arguments.push_option("-cpu", cpu_model(spec, host.cpu_model.as_ref(), host.accelerator));
     let (cpus, sockets) = (spec.vcpus.to_string(), spec.cpu.sockets.to_string());
     let cores = (spec.vcpus / spec.cpu.sockets.max(1)).to_string();
-    arguments.keyed(
+    arguments.push_key_values(
         "-smp",
         &[
             ("cpus", &cpus),
@@ -103,18 +103,18 @@ pub(super) fn write_machine(
             ("threads", "1"),
         ],
     );
-    arguments.keyed("-m", &[("size", &memory_size(spec, host.accelerator))]);
-    arguments.keyed("-rtc", &[("base", "utc"), ("driftfix", "slew")]);
+    arguments.push_key_values("-m", &[("size", &memory_size(spec, host.accelerator))]);
+    arguments.push_key_values("-rtc", &[("base", "utc"), ("driftfix", "slew")]);
     // A guest that suspended itself would look like one that hangs.
     let power = match spec.machine.family() {
         MachineFamily::Q35 => "ICH9-LPC",
         MachineFamily::Pc => "PIIX4_PM",
     };
     for property in ["disable_s3", "disable_s4"] {
-        arguments.keyed("-global", &[("driver", power), ("property", property), ("value", "1")]);
+        arguments.push_key_values("-global", &[("driver", power), ("property", property), ("value", "1")]);
     }
     // Devices that are not in the boot order are never booted.
-    arguments.keyed("-boot", &[("menu", "off"), ("strict", "on")]);
+    arguments.push_key_values("-boot", &[("menu", "off"), ("strict", "on")]);
     spec.direct_boot
         .as_ref()
         .map_or(Ok(()), |boot| write_kernel(boot, arguments))
@@ -129,14 +129,14 @@ fn memory_size(spec: &VmSpec, accelerator: Accelerator) -> String {
     }
 }
 
-fn write_flash(
+fn write_uefi_flash(
     secure_boot: bool,
     host: &QemuCapabilities,
     resources: &VmResources,
     arguments: &mut ArgvBuilder,
 ) -> Result<(), PreflightError> {
-    let missing = || PreflightReason::NoFirmware { secure_boot }.at("firmware");
-    let firmware = host.uefi.for_boot(secure_boot).ok_or_else(missing)?;
+    let missing = || PreflightReason::NoFirmware { secure_boot }.for_field("firmware");
+    let firmware = host.uefi.for_boot_mode(secure_boot).ok_or_else(missing)?;
     let vars = resources.uefi_vars.as_deref().ok_or_else(missing)?;
     let flash = |name: &str, path: &str, read_only: bool| {
         QemuObject::block_node("file", name)
@@ -144,21 +144,21 @@ fn write_flash(
             .with("locking", "on")
             .with("read-only", read_only)
     };
-    arguments.json(
+    arguments.push_json(
         "-blockdev",
         &flash("uefi-code", path_text("firmware", &firmware.code)?, true),
     );
-    arguments.json("-blockdev", &flash("uefi-vars", path_text("firmware", vars)?, false));
+    arguments.push_json("-blockdev", &flash("uefi-vars", path_text("firmware", vars)?, false));
     if secure_boot {
         let secure = [("driver", "cfi.pflash01"), ("property", "secure"), ("value", "on")];
-        arguments.keyed("-global", &secure);
+        arguments.push_key_values("-global", &secure);
     }
     Ok(())
 }
 
 fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), PreflightError> {
     let field = "direct_boot.kernel";
-    arguments.plain("-kernel", path_text(field, &boot.kernel)?);
+    arguments.push_option("-kernel", path_text(field, &boot.kernel)?);
     if let Some(initrd) = &boot.initrd {
         let field = "direct_boot.initrd";
         let text = path_text(field, initrd)?;
@@ -166,12 +166,12 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), Pr
             // For a multiboot kernel, QEMU parses it as a list of files.
             let text = text.to_owned();
             let problem = "contains a comma (not allowed in an initrd path)";
-            return Err(PreflightReason::UnsafeText { text, problem }.at(field));
+            return Err(PreflightReason::UnsafeText { text, problem }.for_field(field));
         }
-        arguments.plain("-initrd", text);
+        arguments.push_option("-initrd", text);
     }
     if !boot.cmdline.is_empty() {
-        arguments.plain("-append", boot.cmdline.as_str());
+        arguments.push_option("-append", boot.cmdline.as_str());
     }
     Ok(())
 }
@@ -182,8 +182,8 @@ fn write_kernel(boot: &DirectBoot, arguments: &mut ArgvBuilder) -> Result<(), Pr
 /// of a socket address. QEMU is the client of the channels, and reconnects within a second after our server was gone.
 pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: &mut ArgvBuilder) {
     let server = [("path", file::QMP_SOCKET), ("server", "on"), ("wait", "off")];
-    arguments.plain("-chardev", chardev("qmp", &server));
-    arguments.keyed("-mon", &[("chardev", "qmp"), ("mode", "control")]);
+    arguments.push_option("-chardev", chardev("qmp", &server));
+    arguments.push_key_values("-mon", &[("chardev", "qmp"), ("mode", "control")]);
 
     let reconnect = reconnect_option(host.qemu);
     let log = [
@@ -192,24 +192,24 @@ pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: 
         ("logfile", file::CONSOLE_LOG),
         ("logappend", "on"),
     ];
-    arguments.plain("-chardev", chardev("console", &log));
-    arguments.plain("-serial", "chardev:console");
+    arguments.push_option("-chardev", chardev("console", &log));
+    arguments.push_option("-serial", "chardev:console");
 
     let family = spec.machine.family();
     let bus = QemuObject::device("virtio-serial-pci", "channels").with("max_ports", 4);
-    arguments.json("-device", &PciAddress::fixed(family, "0x03").apply(bus));
+    arguments.push_json("-device", &PciAddress::fixed(family, "0x03").apply_to_device(bus));
     let ports = [
         ("qga", file::AGENT_SOCKET, AGENT_PORT),
         ("agent", file::PLASMA_AGENT_SOCKET, PLASMA_AGENT_PORT),
     ];
     for (number, (id, path, name)) in (1..).zip(ports) {
-        arguments.plain("-chardev", chardev(id, &[("path", path), reconnect]));
+        arguments.push_option("-chardev", chardev(id, &[("path", path), reconnect]));
         let port = QemuObject::device("virtserialport", format!("{id}-port"))
             .with("bus", "channels.0")
             .with("nr", number)
             .with("chardev", id)
             .with("name", name);
-        arguments.json("-device", &port);
+        arguments.push_json("-device", &port);
     }
 }
 
@@ -217,8 +217,8 @@ pub(super) fn write_channels(spec: &VmSpec, host: &QemuCapabilities, arguments: 
 /// unresponsive replica.
 pub(super) fn write_replication_monitor(arguments: &mut ArgvBuilder) {
     let server = [("path", file::REPLICATION_SOCKET), ("server", "on"), ("wait", "off")];
-    arguments.plain("-chardev", chardev("copies", &server));
-    arguments.keyed("-mon", &[("chardev", "copies"), ("mode", "control")]);
+    arguments.push_option("-chardev", chardev("copies", &server));
+    arguments.push_key_values("-mon", &[("chardev", "copies"), ("mode", "control")]);
 }
 
 /// `-chardev` is the only option we use that does not accept JSON; all its values are constants of ours.
@@ -236,10 +236,10 @@ fn reconnect_option(qemu: QemuVersion) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) fn write_single_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
+pub(super) fn write_singleton_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     let family = spec.machine.family();
     let mut device = |addr: &str, device: QemuObject| {
-        arguments.json("-device", &PciAddress::fixed(family, addr).apply(device));
+        arguments.push_json("-device", &PciAddress::fixed(family, addr).apply_to_device(device));
     };
     if spec.display == Display::Vnc {
         device("0x02", QemuObject::device("VGA", "screen"));
@@ -258,25 +258,25 @@ pub(super) fn write_single_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
         device("0x07", QemuObject::device("i6300esb", "watchdog"));
     }
     if spec.pvpanic {
-        arguments.json("-device", &QemuObject::device("pvpanic", "panic"));
+        arguments.push_json("-device", &QemuObject::device("pvpanic", "panic"));
     }
     if spec.display == Display::Vnc {
-        arguments.plain("-vnc", format!("unix:{}", file::VNC_SOCKET));
+        arguments.push_option("-vnc", format!("unix:{}", file::VNC_SOCKET));
     }
 }
 
 pub(super) fn write_tpm(descriptor: i32, arguments: &mut ArgvBuilder) {
-    arguments.plain("-chardev", chardev("tpm-socket", &[("fd", &descriptor.to_string())]));
+    arguments.push_option("-chardev", chardev("tpm-socket", &[("fd", &descriptor.to_string())]));
     let backend = [("type", "emulator"), ("id", "tpm-state"), ("chardev", "tpm-socket")];
-    arguments.keyed("-tpmdev", &backend);
+    arguments.push_key_values("-tpmdev", &backend);
     let device = QemuObject::device("tpm-crb", "tpm");
-    arguments.json("-device", &device.with("tpmdev", "tpm-state"));
+    arguments.push_json("-device", &device.with("tpmdev", "tpm-state"));
 }
 
 /// Has to come before the device that uses it.
-pub(super) fn write_entropy(spec: &VmSpec, arguments: &mut ArgvBuilder) {
+pub(super) fn write_rng_backend(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     if spec.rng {
-        arguments.json(
+        arguments.push_json(
             "-object",
             &QemuObject::new("qom-type", "rng-builtin").with("id", "entropy"),
         );
@@ -285,16 +285,16 @@ pub(super) fn write_entropy(spec: &VmSpec, arguments: &mut ArgvBuilder) {
 
 /// The disk from which cloud-init sets up the guest. It has the last address of all disks, so that the guest's own
 /// disks keep the names that they have without it.
-pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilder) {
-    arguments.keyed("-smbios", &[("type", "1"), ("serial", serial)]);
+pub(super) fn write_seed_disk(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilder) {
+    arguments.push_key_values("-smbios", &[("type", "1"), ("serial", serial)]);
     let file = QemuObject::block_node("file", "seed-file")
-        .with("filename", file::SEED)
+        .with("filename", file::SEED_ISO)
         .with("read-only", true);
     let node = QemuObject::block_node("raw", "seed")
         .with("file", "seed-file")
         .with("read-only", true);
-    arguments.json("-blockdev", &file);
-    arguments.json("-blockdev", &node);
+    arguments.push_json("-blockdev", &file);
+    arguments.push_json("-blockdev", &node);
     let device = QemuObject::device("virtio-blk-pci", "seed").with("drive", "seed");
     let family = spec.machine.family();
     let address = match family {
@@ -303,7 +303,7 @@ pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilde
                 .with("chassis", SEED_CHASSIS)
                 .with("port", SEED_CHASSIS)
                 .with("io-reserve", 0);
-            arguments.json("-device", &PciAddress::fixed(family, "0x18").apply(port));
+            arguments.push_json("-device", &PciAddress::fixed(family, "0x18").apply_to_device(port));
             PciAddress {
                 bus: "seed-port".to_owned(),
                 addr: None,
@@ -311,15 +311,15 @@ pub(super) fn write_seed(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilde
         }
         MachineFamily::Pc => PciAddress::fixed(family, "0x1f"),
     };
-    arguments.json("-device", &address.apply(device));
+    arguments.push_json("-device", &address.apply_to_device(device));
 }
 
 pub(super) fn scsi_controller(family: MachineFamily) -> QemuObject {
-    let controller = QemuObject::device("virtio-scsi-pci", SCSI_ID);
-    PciAddress::fixed(family, "0x06").apply(controller)
+    let controller = QemuObject::device("virtio-scsi-pci", SCSI_CONTROLLER_ID);
+    PciAddress::fixed(family, "0x06").apply_to_device(controller)
 }
 
 pub(super) fn sata_controller(family: MachineFamily, controller: usize, id: String) -> QemuObject {
     let device = QemuObject::device("ich9-ahci", id).with("multifunction", true);
-    PciAddress::fixed(family, &format!("0x08.{controller:#x}")).apply(device)
+    PciAddress::fixed(family, &format!("0x08.{controller:#x}")).apply_to_device(device)
 }

@@ -17,7 +17,7 @@ use crate::refused::{FormatName, PreflightError, PreflightReason};
 const PORTS_PER_SATA: usize = 6;
 /// With the default, the first write to a cluster also writes a whole table of 64 KiB.
 const L2_ENTRY_BYTES: u64 = 4096;
-pub(super) const SCSI_ID: &str = "scsi";
+pub(super) const SCSI_CONTROLLER_ID: &str = "scsi";
 
 /// How an image is opened.
 struct ImageAccess {
@@ -54,7 +54,7 @@ impl ImageAccess {
         }
     }
 
-    fn apply(&self, node: QemuObject) -> QemuObject {
+    fn apply_to_node(&self, node: QemuObject) -> QemuObject {
         let cache = json!({ "direct": self.cache.is_direct(), "no-flush": self.cache == DiskCache::Unsafe });
         node.with("read-only", self.read_only)
             .with("cache", cache)
@@ -72,7 +72,7 @@ impl ImageAccess {
             .with("filename", path)
             .with("locking", "on")
             .with("aio", aio);
-        self.apply(node)
+        self.apply_to_node(node)
     }
 
     fn format_node(&self, name: &str, format: DiskFormat, file: &str, backing: Option<&str>) -> QemuObject {
@@ -81,7 +81,7 @@ impl ImageAccess {
             DiskFormat::Qcow2 => node.with("backing", backing.map_or(Value::Null, Value::from)),
             DiskFormat::Raw => node,
         };
-        self.apply(node)
+        self.apply_to_node(node)
     }
 }
 
@@ -125,14 +125,14 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
     for (index, image) in disk.backing.iter().enumerate().rev() {
         let field = format!("{field}.backing[{index}].location");
         let (format_name, file_name) = backing_nodes(&disk.name, index + 1);
-        let (path, medium) = resources.resolve(&field, &image.location)?;
+        let (path, medium) = resources.resolve_image(&field, &image.location)?;
         nodes.push(access.file_node(&file_name, path_text(&field, path)?, medium));
         nodes.push(access.format_node(&format_name, image.format, &file_name, below.as_deref()));
         below = Some(format_name);
     }
     let field = format!("{field}.location");
     let access = ImageAccess::for_disk(disk);
-    let (path, medium) = resources.resolve(&field, &disk.location)?;
+    let (path, medium) = resources.resolve_image(&field, &disk.location)?;
     let layers = resources.layers(&disk.location);
     for (index, layer) in layers.iter().enumerate().rev() {
         nodes.extend(layer_objects(disk, layer, index > 0, below.as_deref())?);
@@ -167,7 +167,7 @@ fn layer_objects(
     let qcow2 = format
         .format_node(&name, DiskFormat::Qcow2, &file, below)
         .with("l2-cache-entry-size", L2_ENTRY_BYTES)
-        .with_some("l2-cache-size", l2_cache_bytes(disk.size_mb));
+        .with_optional("l2-cache-size", l2_cache_bytes(disk.size_mb));
     Ok([
         ImageAccess::for_disk(disk).file_node(&file, path, ImageMedium::File),
         qcow2,
@@ -176,11 +176,11 @@ fn layer_objects(
 
 /// The cache that covers all tables of a layer, if QEMU's default does not. QEMU uses only what the guest's accesses need.
 fn l2_cache_bytes(size_mb: u64) -> Option<u64> {
-    const DEFAULT_BYTES: u64 = 32 << 20;
+    const DEFAULT_L2_CACHE_BYTES: u64 = 32 << 20;
     // Enough for 2 TiB.
-    const MAX_BYTES: u64 = 256 << 20;
+    const MAX_L2_CACHE_BYTES: u64 = 256 << 20;
     let needed_bytes = ((size_mb << 20) / 8192).next_multiple_of(64 << 10);
-    (needed_bytes > DEFAULT_BYTES).then_some(needed_bytes.min(MAX_BYTES))
+    (needed_bytes > DEFAULT_L2_CACHE_BYTES).then_some(needed_bytes.min(MAX_L2_CACHE_BYTES))
 }
 
 /// The block nodes of a new layer, which is put on top of the chain afterwards.
@@ -213,7 +213,7 @@ pub(super) fn drive_nodes(
     if resources.copies && is_replicable(disk) {
         // Under a SCSI controller with a thread of its own, QEMU 7.2 aborts when a replica joins.
         if disk.bus != DiskBus::VirtioBlk {
-            return Err(PreflightReason::BusNotReplicable.at(format!("{field}.bus")));
+            return Err(PreflightReason::BusNotReplicable.for_field(format!("{field}.bus")));
         }
         nodes.push(top_node_object(disk, &disk_node(&disk.name)));
     }
@@ -230,7 +230,7 @@ pub(super) fn cdrom_nodes(
     };
     let field = format!("{field}.image");
     let access = ImageAccess::for_cdrom();
-    let (path, medium) = resources.resolve(&field, image)?;
+    let (path, medium) = resources.resolve_image(&field, image)?;
     let file_name = file_node(&cdrom.name);
     let file = access.file_node(&file_name, path_text(&field, path)?, medium);
     let format = access.format_node(&disk_node(&cdrom.name), DiskFormat::Raw, &file_name, None);
@@ -254,10 +254,12 @@ impl DiskAttachment {
         format!("sata{controller}")
     }
 
-    fn apply(self, device: QemuObject) -> QemuObject {
+    fn apply_to_device(self, device: QemuObject) -> QemuObject {
         match self {
-            DiskAttachment::Pci(address) => address.apply(device),
-            DiskAttachment::Scsi(number) => device.with("bus", format!("{SCSI_ID}.0")).with_some("scsi-id", number),
+            DiskAttachment::Pci(address) => address.apply_to_device(device),
+            DiskAttachment::Scsi(number) => device
+                .with("bus", format!("{SCSI_CONTROLLER_ID}.0"))
+                .with_optional("scsi-id", number),
             DiskAttachment::Sata(number) => {
                 let controller = Self::sata_controller_id(Self::sata_controller(number));
                 device.with("bus", format!("{controller}.{}", number % PORTS_PER_SATA))
@@ -287,17 +289,17 @@ pub(super) fn disk_device(
         // pause it forever, so read errors are reported to the guest.
         .with("werror", "stop")
         .with("rerror", "report")
-        .with_some("serial", disk_serial(disk))
-        .with_some("bootindex", boot_index);
-    attachment.apply(device)
+        .with_optional("serial", disk_serial(disk))
+        .with_optional("bootindex", boot_index);
+    attachment.apply_to_device(device)
 }
 
 pub(super) fn cdrom_device(cdrom: &Cdrom, number: usize, boot_index: Option<usize>) -> QemuObject {
     let drive = cdrom.image.as_ref().map(|_| disk_node(&cdrom.name));
     let device = QemuObject::device("ide-cd", disk_device_id(&cdrom.name))
-        .with_some("drive", drive)
-        .with_some("bootindex", boot_index);
-    DiskAttachment::Sata(number).apply(device)
+        .with_optional("drive", drive)
+        .with_optional("bootindex", boot_index);
+    DiskAttachment::Sata(number).apply_to_device(device)
 }
 
 fn disk_serial(disk: &Disk) -> Option<String> {

@@ -37,7 +37,7 @@ pub fn plug_disk(
     resources: &VmResources,
 ) -> Result<DiskPlug, PreflightError> {
     let field = format!("disks[{}]", disk.name);
-    let refuse = |problem| PreflightReason::NotHotPluggable { problem }.at(format!("{field}.bus"));
+    let refuse = |problem| PreflightReason::NotHotPluggable { problem }.for_field(format!("{field}.bus"));
     let nodes = drive_nodes(disk, &field, resources)?;
     let attachment = match disk.bus {
         DiskBus::VirtioBlk => DiskAttachment::Pci(slots.allocate(machine, HotplugKind::Disk, &disk.name, &field)?),
@@ -58,7 +58,7 @@ pub(crate) fn image_nodes(disk: &Disk, resources: &VmResources) -> Result<Vec<Va
 }
 
 /// The arguments of one `blockdev-add` for each node of the disc in a CD-ROM drive; none for an empty drive.
-pub fn medium_nodes(cdrom: &Cdrom, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
+pub fn cdrom_medium_nodes(cdrom: &Cdrom, resources: &VmResources) -> Result<Vec<Value>, PreflightError> {
     let nodes = cdrom_nodes(cdrom, &format!("cdroms[{}]", cdrom.name), resources)?;
     Ok(nodes.into_iter().map(super::option::QemuObject::into_value).collect())
 }
@@ -75,7 +75,7 @@ pub fn plug_nic(
     if nic.model != NicModel::Virtio {
         let problem = "only virtio cards support hotplug; other models need I/O space that is assigned at \
              boot";
-        return Err(PreflightReason::NotHotPluggable { problem }.at(format!("{field}.model")));
+        return Err(PreflightReason::NotHotPluggable { problem }.for_field(format!("{field}.model")));
     }
     let netdev = netdev(nic, &field, tap_names)?;
     let address = slots.allocate(machine, HotplugKind::Nic, &nic.name, &field)?;

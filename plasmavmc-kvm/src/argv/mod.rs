@@ -38,9 +38,9 @@ pub use board::{cpu_model, parse_vm_id};
 pub use disk::{drive_node, is_replicable};
 pub(crate) use disk::{layer_nodes, merge_target_options, top_node_options};
 pub(crate) use hotplug::image_nodes;
-pub use hotplug::{DiskPlug, NicPlug, medium_nodes, plug_disk, plug_nic, tap_count};
-pub(crate) use names::{digest, layer_node, layer_prefix, node_key};
+pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, tap_count};
 pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
+pub(crate) use names::{fnv1a_hash, layer_node, layer_prefix, node_key};
 pub use slots::{HotplugKind, PciSlots};
 
 /// The properties of a host that apply to every VM.
@@ -70,7 +70,7 @@ pub struct UefiFirmware {
 }
 
 impl UefiFirmwares {
-    pub fn for_boot(&self, secure_boot: bool) -> Option<&UefiFirmware> {
+    pub fn for_boot_mode(&self, secure_boot: bool) -> Option<&UefiFirmware> {
         if secure_boot { &self.secure_boot } else { &self.plain }.as_ref()
     }
 }
@@ -154,7 +154,7 @@ impl VmResources {
 
     /// Returns a clone in which the image at `location` has this path and these layers.
     #[must_use]
-    pub fn with_files(&self, location: &DiskLocation, path: &Path, layers: &[VolumeLayer]) -> Self {
+    pub fn with_image_files(&self, location: &DiskLocation, path: &Path, layers: &[VolumeLayer]) -> Self {
         let mut resources = self.clone();
         for image in resources.images.iter_mut().filter(|image| image.location == *location) {
             (image.path, image.layers) = (path.to_owned(), layers.to_vec());
@@ -163,7 +163,7 @@ impl VmResources {
     }
 
     /// The path of an image on this host, and whether it is a file or a block device.
-    pub fn resolve<'a>(
+    pub fn resolve_image<'a>(
         &'a self,
         field: &str,
         location: &'a DiskLocation,
@@ -175,7 +175,7 @@ impl VmResources {
             DiskLocation::File { path } => Ok((path, ImageMedium::File)),
             DiskLocation::Volume { .. } => {
                 let location = location.clone();
-                Err(PreflightReason::Unresolved { location }.at(field))
+                Err(PreflightReason::Unresolved { location }.for_field(field))
             }
         }
     }
@@ -210,26 +210,26 @@ pub fn command_line(
     let mut arguments = ArgvBuilder::default();
     board::write_identity(spec, id, &mut arguments);
     board::write_machine(spec, host, resources, &mut arguments)?;
-    slots.write_ports(|kind, name| needs_io(spec, kind, name), &mut arguments);
+    slots.write_root_ports(|kind, name| needs_io_ports(spec, kind, name), &mut arguments);
     board::write_channels(spec, host, &mut arguments);
     if resources.copies {
         board::write_replication_monitor(&mut arguments);
     }
-    board::write_entropy(spec, &mut arguments);
-    board::write_single_devices(spec, &mut arguments);
+    board::write_rng_backend(spec, &mut arguments);
+    board::write_singleton_devices(spec, &mut arguments);
     write_controllers(spec, &mut arguments);
     write_disks(spec, resources, &slots, &mut arguments)?;
     write_nics(spec, resources, &slots, &mut arguments)?;
     if let Some(serial) = &resources.seed {
-        board::write_seed(spec, serial, &mut arguments);
+        board::write_seed_disk(spec, serial, &mut arguments);
     }
     if let Some(descriptor) = resources.tpm {
         board::write_tpm(descriptor, &mut arguments);
     }
     if resources.incoming.is_some() {
-        arguments.plain("-incoming", "defer");
+        arguments.push_option("-incoming", "defer");
     }
-    let arguments = arguments.finish();
+    let arguments = arguments.into_args();
     Ok(CommandLine { arguments, slots })
 }
 
@@ -243,7 +243,7 @@ fn assign_slots(spec: &VmSpec) -> Result<PciSlots, PreflightError> {
     PciSlots::assign(&spec.machine, disks.chain(nics))
 }
 
-fn needs_io(spec: &VmSpec, kind: HotplugKind, name: &ShortName) -> bool {
+fn needs_io_ports(spec: &VmSpec, kind: HotplugKind, name: &ShortName) -> bool {
     let is_old = |nic: &plasmavmc_types::Nic| nic.name == *name && nic.model == NicModel::E1000;
     kind == HotplugKind::Nic && spec.nics.iter().any(is_old)
 }
@@ -272,7 +272,7 @@ fn sata_disk_count(spec: &VmSpec) -> usize {
 fn write_controllers(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     let family = spec.machine.family();
     if spec.disks.iter().any(|disk| disk.bus == DiskBus::VirtioScsi) {
-        arguments.json("-device", &board::scsi_controller(family));
+        arguments.push_json("-device", &board::scsi_controller(family));
     }
     let drives = sata_disk_count(spec) + spec.cdroms.len();
     let controllers = drives
@@ -280,7 +280,7 @@ fn write_controllers(spec: &VmSpec, arguments: &mut ArgvBuilder) {
         .map_or(0, |last| DiskAttachment::sata_controller(last) + 1);
     for controller in 0..controllers {
         let id = DiskAttachment::sata_controller_id(controller);
-        arguments.json("-device", &board::sata_controller(family, controller, id));
+        arguments.push_json("-device", &board::sata_controller(family, controller, id));
     }
 }
 
@@ -294,7 +294,7 @@ fn write_disks(
     for (index, disk) in spec.disks.iter().enumerate() {
         let field = format!("disks[{index}]");
         for node in drive_nodes(disk, &field, resources)? {
-            arguments.json("-blockdev", &node);
+            arguments.push_json("-blockdev", &node);
         }
         let attachment = match disk.bus {
             DiskBus::VirtioScsi => {
@@ -305,14 +305,14 @@ fn write_disks(
             DiskBus::VirtioBlk => DiskAttachment::Pci(find_slot(spec, slots, HotplugKind::Disk, &disk.name, field)?),
         };
         let boot_index = boot_index(spec, &disk.name);
-        arguments.json("-device", &disk_device(disk, resources, attachment, boot_index));
+        arguments.push_json("-device", &disk_device(disk, resources, attachment, boot_index));
     }
     for (index, cdrom) in spec.cdroms.iter().enumerate() {
         for node in cdrom_nodes(cdrom, &format!("cdroms[{index}]"), resources)? {
-            arguments.json("-blockdev", &node);
+            arguments.push_json("-blockdev", &node);
         }
         let number = sata_disk_count(spec) + index;
-        arguments.json("-device", &cdrom_device(cdrom, number, boot_index(spec, &cdrom.name)));
+        arguments.push_json("-device", &cdrom_device(cdrom, number, boot_index(spec, &cdrom.name)));
     }
     Ok(())
 }
@@ -327,9 +327,9 @@ fn write_nics(
         let field = format!("nics[{index}]");
         let taps = resources.taps.get(&nic.name).map(Vec::as_slice).unwrap_or_default();
         let taps: Vec<String> = taps.iter().map(i32::to_string).collect();
-        arguments.json("-netdev", &netdev(nic, &field, &taps)?);
+        arguments.push_json("-netdev", &netdev(nic, &field, &taps)?);
         let address = find_slot(spec, slots, HotplugKind::Nic, &nic.name, field)?;
-        arguments.json("-device", &nic_device(nic, address, boot_index(spec, &nic.name)));
+        arguments.push_json("-device", &nic_device(nic, address, boot_index(spec, &nic.name)));
     }
     Ok(())
 }
@@ -343,5 +343,5 @@ fn find_slot(
 ) -> Result<slots::PciAddress, PreflightError> {
     let machine = spec.machine.clone();
     let found = slots.find(machine.family(), kind, name);
-    found.ok_or_else(|| PreflightReason::NoSlot { machine, capacity: 0 }.at(field))
+    found.ok_or_else(|| PreflightReason::NoSlot { machine, capacity: 0 }.for_field(field))
 }

@@ -6,7 +6,7 @@ use plasmavmc_types::{Disk, ShortName};
 
 /// QEMU allows 31 bytes for the name of a block node; this is what remains after our longest prefix.
 const MAX_KEY_BYTES: usize = 20;
-const HEX_DIGITS: usize = 16;
+const HASH_HEX_DIGITS: usize = 16;
 
 /// A name that is short enough for a block node. A long name is cut, and a digest is appended after a dot. Short names
 /// contain no dot, so the two kinds cannot collide.
@@ -15,12 +15,12 @@ pub(crate) fn node_key(name: &ShortName) -> String {
     if text.len() <= MAX_KEY_BYTES {
         return text.to_owned();
     }
-    let (start, _) = text.split_at(MAX_KEY_BYTES - HEX_DIGITS - 1);
-    format!("{start}.{:016x}", digest(text))
+    let (start, _) = text.split_at(MAX_KEY_BYTES - HASH_HEX_DIGITS - 1);
+    format!("{start}.{:016x}", fnv1a_hash(text))
 }
 
 /// FNV-1a: the only requirement is that every version of this program computes the same value.
-pub(crate) fn digest(text: &str) -> u64 {
+pub(crate) fn fnv1a_hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     })
@@ -52,7 +52,7 @@ pub(super) fn backing_nodes(disk: &ShortName, layer: usize) -> (String, String) 
 
 /// The common prefix of the node names of a disk's layers.
 pub(crate) fn layer_prefix(disk: &ShortName) -> String {
-    format!("l{:08x}", digest(disk.as_str()) >> 32)
+    format!("l{:08x}", fnv1a_hash(disk.as_str()) >> 32)
 }
 
 /// The format node of one layer of a disk. The name of its file node has `-file` at the end.

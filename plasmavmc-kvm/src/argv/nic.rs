@@ -16,7 +16,7 @@ pub(super) fn netdev(nic: &Nic, field: &str, taps: &[String]) -> Result<QemuObje
     let expected = tap_count(nic);
     if taps.len() != usize::from(expected) {
         let given = taps.len();
-        return Err(PreflightReason::TapCountMismatch { expected, given }.at(format!("{field}.queues")));
+        return Err(PreflightReason::TapCountMismatch { expected, given }.for_field(format!("{field}.queues")));
     }
     let tap = QemuObject::new("type", "tap").with("id", id.as_str());
     Ok(match taps {
@@ -37,10 +37,10 @@ pub(super) fn nic_device(nic: &Nic, address: PciAddress, boot_index: Option<usiz
     let device = QemuObject::device(driver, nic_device_id(&nic.name))
         .with("netdev", netdev_id(&nic.name))
         .with("mac", nic.mac.to_string())
-        .with_some("mq", has_queues.then_some(true))
+        .with_optional("mq", has_queues.then_some(true))
         // One vector per direction of each queue, one for configuration changes, one for control.
-        .with_some("vectors", has_queues.then(|| 2 * nic.queues + 2))
-        .with_some("romfile", no_rom)
-        .with_some("bootindex", boot_index);
-    address.apply(device)
+        .with_optional("vectors", has_queues.then(|| 2 * nic.queues + 2))
+        .with_optional("romfile", no_rom)
+        .with_optional("bootindex", boot_index);
+    address.apply_to_device(device)
 }

@@ -16,32 +16,32 @@ use crate::refused::{PreflightError, PreflightReason};
 pub(super) struct ArgvBuilder(Vec<String>);
 
 impl ArgvBuilder {
-    pub fn flag(&mut self, option: &str) {
+    pub fn push_flag(&mut self, option: &str) {
         self.0.push(option.to_owned());
     }
 
     /// An option whose whole value QEMU takes literally.
-    pub fn plain(&mut self, option: &str, value: impl Into<String>) {
-        self.flag(option);
+    pub fn push_option(&mut self, option: &str, value: impl Into<String>) {
+        self.push_flag(option);
         self.0.push(value.into());
     }
 
     /// An option with a list of keys and values.
-    pub fn keyed(&mut self, option: &str, pairs: &[(&str, &str)]) {
+    pub fn push_key_values(&mut self, option: &str, pairs: &[(&str, &str)]) {
         let mut text = String::new();
         for (key, value) in pairs {
             let separator = if text.is_empty() { "" } else { "," };
             // Writing to a string cannot fail.
             let _ = write!(text, "{separator}{key}={}", value.replace(',', ",,"));
         }
-        self.plain(option, text);
+        self.push_option(option, text);
     }
 
-    pub fn json(&mut self, option: &str, value: &QemuObject) {
-        self.plain(option, Value::Object(value.0.clone()).to_string());
+    pub fn push_json(&mut self, option: &str, value: &QemuObject) {
+        self.push_option(option, Value::Object(value.0.clone()).to_string());
     }
 
-    pub fn finish(self) -> Vec<String> {
+    pub fn into_args(self) -> Vec<String> {
         self.0
     }
 }
@@ -72,7 +72,7 @@ impl QemuObject {
     }
 
     #[must_use]
-    pub fn with_some(self, key: &str, value: Option<impl Into<Value>>) -> Self {
+    pub fn with_optional(self, key: &str, value: Option<impl Into<Value>>) -> Self {
         match value {
             Some(value) => self.with(key, value),
             None => self,
@@ -88,7 +88,7 @@ impl QemuObject {
 pub(super) fn path_text<'a>(field: &str, path: &'a Path) -> Result<&'a str, PreflightError> {
     let refuse = |problem| {
         let text = path.to_string_lossy().into_owned();
-        PreflightReason::UnsafeText { text, problem }.at(field)
+        PreflightReason::UnsafeText { text, problem }.for_field(field)
     };
     let text = path.to_str().ok_or_else(|| refuse("is not UTF-8"))?;
     if text.contains(char::is_control) {

@@ -30,7 +30,7 @@ use super::option::{ArgvBuilder, QemuObject};
 use crate::refused::{PreflightError, PreflightReason};
 
 /// How many disks and how many NICs can be added to a running VM on q35, within the maximum number of ports.
-const FREE_PORTS: u8 = 4;
+const SPARE_HOTPLUG_PORTS: u8 = 4;
 const PORTS_PER_ADDRESS: u8 = 8;
 
 /// The occupied PCI addresses of a VM's hot-pluggable devices. Kept as long as the VM runs: a new device gets a free
@@ -66,8 +66,8 @@ impl PciAddress {
         }
     }
 
-    pub fn apply(self, device: QemuObject) -> QemuObject {
-        device.with("bus", self.bus).with_some("addr", self.addr)
+    pub fn apply_to_device(self, device: QemuObject) -> QemuObject {
+        device.with("bus", self.bus).with_optional("addr", self.addr)
     }
 }
 
@@ -95,7 +95,7 @@ impl HotplugKind {
     }
 
     /// The first address, and the number of slots.
-    fn range(self, family: MachineFamily) -> (u8, u8) {
+    fn slot_range(self, family: MachineFamily) -> (u8, u8) {
         match (family, self) {
             (MachineFamily::Q35, HotplugKind::Nic) => (0x10, 16),
             (MachineFamily::Q35, HotplugKind::Disk) => (0x14, 32),
@@ -119,8 +119,10 @@ impl PciSlots {
             for kind in [HotplugKind::Nic, HotplugKind::Disk] {
                 let used = slots.taken.get(&kind).map_or(0, BTreeMap::len);
                 let used = u8::try_from(used).unwrap_or(u8::MAX);
-                let (_, capacity) = kind.range(MachineFamily::Q35);
-                slots.ports.insert(kind, used.saturating_add(FREE_PORTS).min(capacity));
+                let (_, capacity) = kind.slot_range(MachineFamily::Q35);
+                slots
+                    .ports
+                    .insert(kind, used.saturating_add(SPARE_HOTPLUG_PORTS).min(capacity));
             }
         }
         Ok(slots)
@@ -135,7 +137,7 @@ impl PciSlots {
         name: &ShortName,
         field: &str,
     ) -> Result<PciAddress, PreflightError> {
-        let (_, max_slots) = kind.range(machine.family());
+        let (_, max_slots) = kind.slot_range(machine.family());
         let capacity = self.ports.get(&kind).copied().unwrap_or(max_slots);
         let taken = self.taken.entry(kind).or_default();
         let next = taken.keys().next_back().map_or(0, |last| last + 1);
@@ -144,7 +146,7 @@ impl PciSlots {
             .find(|index| !taken.contains_key(index));
         let Some(index) = free else {
             let machine = machine.clone();
-            return Err(PreflightReason::NoSlot { machine, capacity }.at(field));
+            return Err(PreflightReason::NoSlot { machine, capacity }.for_field(field));
         };
         taken.insert(index, name.clone());
         Ok(Self::address(machine.family(), kind, index))
@@ -165,7 +167,7 @@ impl PciSlots {
     }
 
     fn address(family: MachineFamily, kind: HotplugKind, index: u8) -> PciAddress {
-        let (first, _) = kind.range(family);
+        let (first, _) = kind.slot_range(family);
         match family {
             MachineFamily::Q35 => PciAddress {
                 bus: port_id(kind, index),
@@ -178,9 +180,13 @@ impl PciSlots {
     /// Writes the options that create the root ports.
     ///
     /// A port reserves I/O space only if its device needs it: there are only 64 KiB, which sixteen ports would use up.
-    pub(super) fn write_ports(&self, needs_io: impl Fn(HotplugKind, &ShortName) -> bool, arguments: &mut ArgvBuilder) {
+    pub(super) fn write_root_ports(
+        &self,
+        needs_io: impl Fn(HotplugKind, &ShortName) -> bool,
+        arguments: &mut ArgvBuilder,
+    ) {
         for (kind, count) in &self.ports {
-            let (first, _) = kind.range(MachineFamily::Q35);
+            let (first, _) = kind.slot_range(MachineFamily::Q35);
             for index in 0..*count {
                 let number = index + kind.first_chassis();
                 let holder = self.taken.get(kind).and_then(|taken| taken.get(&index));
@@ -196,8 +202,8 @@ impl PciSlots {
                     .with("multifunction", true)
                     .with("chassis", number)
                     .with("port", number)
-                    .with_some("io-reserve", no_io.then_some(0));
-                arguments.json("-device", &port);
+                    .with_optional("io-reserve", no_io.then_some(0));
+                arguments.push_json("-device", &port);
             }
         }
     }
@@ -242,7 +248,7 @@ mod tests {
     fn a_vm_has_as_many_places_as_it_started_with() {
         let q35 = machine("q35");
         let mut slots = PciSlots::assign(&q35, [(HotplugKind::Nic, &name(0), String::new())]).unwrap();
-        for index in 1..=FREE_PORTS {
+        for index in 1..=SPARE_HOTPLUG_PORTS {
             slots.allocate(&q35, HotplugKind::Nic, &name(index), "nics[1]").unwrap();
         }
         let refused = slots.allocate(&q35, HotplugKind::Nic, &name(9), "nics[5]").unwrap_err();

@@ -26,7 +26,7 @@ struct Scrollback {
 }
 
 impl Scrollback {
-    fn end(&self) -> u64 {
+    fn end_position(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
 
@@ -38,8 +38,8 @@ impl Scrollback {
     }
 
     /// Lost bytes still count in the positions.
-    fn skip(&mut self, count: u64) {
-        self.start = self.end() + count;
+    fn skip_lost_bytes(&mut self, count: u64) {
+        self.start = self.end_position() + count;
         self.bytes.clear();
     }
 
@@ -151,7 +151,7 @@ async fn fill_scrollback(
             let mut scrollback = scrollback.lock();
             match incoming {
                 Some(ChannelEvent::Data(bytes)) => scrollback.append(&bytes),
-                Some(ChannelEvent::Lost { bytes }) => scrollback.skip(bytes),
+                Some(ChannelEvent::Lost { bytes }) => scrollback.skip_lost_bytes(bytes),
                 Some(ChannelEvent::Connected) => {
                     if let Some(history) = history.take() {
                         scrollback.append(&history());
@@ -160,7 +160,7 @@ async fn fill_scrollback(
                 Some(ChannelEvent::Disconnected) => {}
                 None => break,
             }
-            scrollback.end()
+            scrollback.end_position()
         };
         end_sender.send_replace(end);
     }
@@ -199,7 +199,7 @@ impl ConsoleWatcher {
             return Some(ConsoleChunk::Missed { bytes });
         }
         let bytes = scrollback.bytes_from(self.position);
-        self.position = scrollback.end();
+        self.position = scrollback.end_position();
         (!bytes.is_empty()).then_some(ConsoleChunk::Bytes(bytes))
     }
 }

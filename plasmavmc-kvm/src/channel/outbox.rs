@@ -55,12 +55,12 @@ impl<T> Outbox<T> {
     }
 
     /// The bytes to write now.
-    pub fn next(&self) -> Option<&[u8]> {
+    pub fn pending_bytes(&self) -> Option<&[u8]> {
         self.frames.front().map(|frame| &frame.bytes[frame.written..])
     }
 
     /// Records that `count` bytes of `next` were written.
-    pub fn written(&mut self, count: usize, outcomes: &mut Vec<(T, SendOutcome)>) {
+    pub fn mark_written(&mut self, count: usize, outcomes: &mut Vec<(T, SendOutcome)>) {
         let Some(frame) = self.frames.front_mut() else { return };
         frame.written += count;
         if frame.written >= frame.bytes.len() {
@@ -74,7 +74,7 @@ impl<T> Outbox<T> {
         waiting.map(|frame| frame.deadline).min()
     }
 
-    pub fn expire(&mut self, now: Instant, outcomes: &mut Vec<(T, SendOutcome)>) {
+    pub fn expire_frames(&mut self, now: Instant, outcomes: &mut Vec<(T, SendOutcome)>) {
         self.frames.retain_mut(|frame| {
             if frame.deadline > now {
                 return true;
@@ -89,7 +89,7 @@ impl<T> Outbox<T> {
     }
 
     /// The session ended: none of these frames may go to the next session.
-    pub fn disconnect(&mut self, outcomes: &mut Vec<(T, SendOutcome)>) {
+    pub fn abort_frames(&mut self, outcomes: &mut Vec<(T, SendOutcome)>) {
         for frame in self.frames.drain(..) {
             let outcome = SendOutcome::Disconnected { written: frame.written };
             outcomes.extend(frame.token.map(|token| (token, outcome)));
@@ -111,8 +111,8 @@ mod tests {
         outbox.push(b"first".to_vec(), start, 1);
         outbox.push(b"second".to_vec(), start, 2);
         outbox.push(b"third".to_vec(), start + Duration::from_secs(1), 3);
-        outbox.written(2, &mut outcomes);
-        outbox.expire(start, &mut outcomes);
+        outbox.mark_written(2, &mut outcomes);
+        outbox.expire_frames(start, &mut outcomes);
         assert_eq!(
             outcomes,
             [(1, SendOutcome::Unfinished { written: 2 }), (2, SendOutcome::NotSent)]
@@ -120,12 +120,12 @@ mod tests {
         assert_eq!(outbox.next_deadline(), Some(start + Duration::from_secs(1)));
 
         outcomes.clear();
-        assert_eq!(outbox.next(), Some(&b"rst"[..]));
-        outbox.written(3, &mut outcomes);
-        assert_eq!(outbox.next(), Some(&b"third"[..]));
-        outbox.written(5, &mut outcomes);
+        assert_eq!(outbox.pending_bytes(), Some(&b"rst"[..]));
+        outbox.mark_written(3, &mut outcomes);
+        assert_eq!(outbox.pending_bytes(), Some(&b"third"[..]));
+        outbox.mark_written(5, &mut outcomes);
         assert_eq!(outcomes, [(3, SendOutcome::Written)], "its fate was told before");
-        assert_eq!(outbox.next(), None);
+        assert_eq!(outbox.pending_bytes(), None);
     }
 
     #[test]
@@ -135,10 +135,10 @@ mod tests {
         let mut outcomes = Vec::new();
         outbox.push(b"first".to_vec(), start, 1);
         outbox.push(b"second".to_vec(), start, 2);
-        outbox.written(1, &mut outcomes);
-        outbox.disconnect(&mut outcomes);
+        outbox.mark_written(1, &mut outcomes);
+        outbox.abort_frames(&mut outcomes);
         let gone = |written| SendOutcome::Disconnected { written };
         assert_eq!(outcomes, [(1, gone(1)), (2, gone(0))]);
-        assert_eq!(outbox.next(), None);
+        assert_eq!(outbox.pending_bytes(), None);
     }
 }

@@ -16,7 +16,7 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
 /// The length of a path in `sockaddr_un`, without the final zero.
-const ADDRESS_BYTES: usize = 107;
+const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// Connections that may wait to be accepted. QEMU opens one; the others are for a QEMU that replaces it.
 const BACKLOG: i32 = 4;
 
@@ -72,7 +72,7 @@ fn socket_error<E: Into<io::Error>>(path: &Path, action: &'static str) -> impl F
 }
 
 fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, SocketError> {
-    if path.as_os_str().len() <= ADDRESS_BYTES {
+    if path.as_os_str().len() <= MAX_SOCKET_PATH_BYTES {
         return Ok(ShortAddress {
             address: SocketAddrUnix::new(path).map_err(socket_error(path, action))?,
             _directory: None,
@@ -86,10 +86,10 @@ fn short_address(path: &Path, action: &'static str) -> Result<ShortAddress, Sock
     let directory = rustix::fs::open(parent, flags, Mode::empty()).map_err(socket_error(path, action))?;
     let prefix = format!("/proc/self/fd/{}", directory.as_raw_fd());
     let short = Path::new(&prefix).join(name);
-    if short.as_os_str().len() > ADDRESS_BYTES {
+    if short.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
         return Err(SocketError::NameTooLong {
             path: path.to_owned(),
-            limit: ADDRESS_BYTES - prefix.len() - 1,
+            limit: MAX_SOCKET_PATH_BYTES - prefix.len() - 1,
         });
     }
     Ok(ShortAddress {
@@ -105,11 +105,11 @@ fn new_socket(path: &Path, action: &'static str) -> Result<OwnedFd, SocketError>
 
 /// Connects without waiting: if the peer's queue is full, the error is `NotAccepting`.
 pub(crate) fn connect(path: &Path) -> Result<UnixStream, SocketError> {
-    const ACTION: &str = "connect to";
-    let reachable = short_address(path, ACTION)?;
-    let socket = new_socket(path, ACTION)?;
-    rustix::net::connect(&socket, &reachable.address).map_err(socket_error(path, ACTION))?;
-    UnixStream::from_std(socket.into()).map_err(socket_error(path, ACTION))
+    const ERROR_VERB: &str = "connect to";
+    let reachable = short_address(path, ERROR_VERB)?;
+    let socket = new_socket(path, ERROR_VERB)?;
+    rustix::net::connect(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;
+    UnixStream::from_std(socket.into()).map_err(socket_error(path, ERROR_VERB))
 }
 
 /// A listener and its socket file. Dropping it removes the file, unless another socket has replaced it.
@@ -124,7 +124,7 @@ pub(crate) struct Listener {
 impl Listener {
     /// Listens at `path`, and atomically replaces an old socket there.
     pub fn bind(path: &Path, owner: Option<SocketOwner>) -> Result<Self, SocketError> {
-        const ACTION: &str = "listen on";
+        const ERROR_VERB: &str = "listen on";
         let name = path
             .file_name()
             .ok_or_else(|| SocketError::NoName { path: path.to_owned() })?;
@@ -132,7 +132,7 @@ impl Listener {
             Ok(metadata) if !metadata.file_type().is_socket() => {
                 return Err(SocketError::NotASocket { path: path.to_owned() });
             }
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(socket_error(path, ACTION)(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(socket_error(path, ERROR_VERB)(error)),
             _ => {}
         }
         let mut new_name = name.to_owned();
@@ -140,19 +140,19 @@ impl Listener {
         let new_path = path.with_file_name(new_name);
         match std::fs::remove_file(&new_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(socket_error(&new_path, ACTION)(error));
+                return Err(socket_error(&new_path, ERROR_VERB)(error));
             }
             _ => {}
         }
-        let reachable = short_address(&new_path, ACTION)?;
-        let socket = new_socket(path, ACTION)?;
-        rustix::net::bind(&socket, &reachable.address).map_err(socket_error(path, ACTION))?;
+        let reachable = short_address(&new_path, ERROR_VERB)?;
+        let socket = new_socket(path, ERROR_VERB)?;
+        rustix::net::bind(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;
         let offered = listen_and_rename(socket, &new_path, path, owner);
         if offered.is_err() {
             // The first error is the one to report.
             let _ = std::fs::remove_file(&new_path);
         }
-        offered.map_err(socket_error(path, ACTION))
+        offered.map_err(socket_error(path, ERROR_VERB))
     }
 
     pub async fn accept(&self) -> io::Result<UnixStream> {

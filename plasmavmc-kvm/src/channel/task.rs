@@ -15,11 +15,11 @@ use super::outbox::{Outbox, SendOutcome};
 use super::port::ChannelState;
 use super::socket::Listener;
 
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The maximum number of consecutive reads before the task checks commands and deadlines again.
 const MAX_CONSECUTIVE_READS: usize = 16;
 /// A process without free descriptors cannot accept; it must pause before it tries again.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Commands from the channel's handles to the task.
 pub(super) enum ChannelCommand {
@@ -74,20 +74,20 @@ impl ChannelTask {
     pub async fn run(mut self, mut released: oneshot::Receiver<()>) {
         loop {
             let deadline = self.outbox.next_deadline();
-            let wants_to_write = self.outbox.next().is_some();
+            let wants_to_write = self.outbox.pending_bytes().is_some();
             tokio::select! {
                 _ = &mut released => break,
                 accepted = self.listener.accept(), if self.accept_after.is_none() => self.handle_accept(accepted),
                 () = wait_for_deadline(self.accept_after) => self.accept_after = None,
                 Some(command) = self.commands.recv() => self.handle_command(command),
-                ready = ready(self.session.as_ref(), wants_to_write) => self.handle_io(ready),
+                ready = wait_socket_ready(self.session.as_ref(), wants_to_write) => self.handle_io(ready),
                 () = wait_for_deadline(deadline) => {}
             }
-            self.outbox.expire(Instant::now(), &mut self.outcomes);
-            self.report_outcomes();
+            self.outbox.expire_frames(Instant::now(), &mut self.outcomes);
+            self.report_send_outcomes();
         }
         self.end_session();
-        self.report_outcomes();
+        self.report_send_outcomes();
         self.inbox.close();
     }
 
@@ -96,12 +96,12 @@ impl ChannelTask {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(path = ?self.listener.path(), %error, "cannot accept QEMU's connection");
-                self.accept_after = Some(Instant::now() + ACCEPT_PAUSE);
+                self.accept_after = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                 return;
             }
         };
         // The old connection may still hold data that QEMU wrote before it gave the connection up.
-        self.drain();
+        self.read_available();
         self.end_session();
         let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
         self.session = Some(stream);
@@ -132,9 +132,9 @@ impl ChannelTask {
 
     fn handle_io(&mut self, ready: io::Result<tokio::io::Ready>) {
         let Ok(ready) = ready else { return self.end_session() };
-        let ended = ready.is_readable() && self.drain() == StreamState::Ended;
+        let ended = ready.is_readable() && self.read_available() == StreamState::Ended;
         if ready.is_writable() {
-            self.write();
+            self.write_outbox();
         }
         if ended {
             self.end_session();
@@ -142,12 +142,12 @@ impl ChannelTask {
     }
 
     /// Reads the available data, with at most `MAX_CONSECUTIVE_READS` reads.
-    fn drain(&mut self) -> StreamState {
+    fn read_available(&mut self) -> StreamState {
         let Some(session) = &self.session else {
             return StreamState::Open;
         };
         // Allocated for each call, because hundreds of idle channels would otherwise keep one buffer each.
-        let mut buffer = vec![0; READ_BYTES];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         for _ in 0..MAX_CONSECUTIVE_READS {
             match session.try_read(&mut buffer) {
                 Ok(0) => return StreamState::Ended,
@@ -162,11 +162,11 @@ impl ChannelTask {
 
     /// Writes as much as the socket accepts. The end of the session is detected by reading, after the last received
     /// bytes.
-    fn write(&mut self) {
+    fn write_outbox(&mut self) {
         let Some(session) = &self.session else { return };
-        while let Some(bytes) = self.outbox.next() {
+        while let Some(bytes) = self.outbox.pending_bytes() {
             match session.try_write(bytes) {
-                Ok(count) => self.outbox.written(count, &mut self.outcomes),
+                Ok(count) => self.outbox.mark_written(count, &mut self.outcomes),
                 Err(_) => return,
             }
         }
@@ -176,7 +176,7 @@ impl ChannelTask {
         if self.session.take().is_none() {
             return;
         }
-        self.outbox.disconnect(&mut self.outcomes);
+        self.outbox.abort_frames(&mut self.outcomes);
         self.inbox.put(ChannelEvent::Disconnected);
         self.publish.send_modify(|state| {
             state.connected = false;
@@ -184,7 +184,7 @@ impl ChannelTask {
         });
     }
 
-    fn report_outcomes(&mut self) {
+    fn report_send_outcomes(&mut self) {
         for (reply, fate) in self.outcomes.drain(..) {
             // The sender may have stopped waiting.
             let _ = reply.send(Some(fate));
@@ -192,7 +192,7 @@ impl ChannelTask {
     }
 }
 
-async fn ready(session: Option<&UnixStream>, wants_to_write: bool) -> io::Result<tokio::io::Ready> {
+async fn wait_socket_ready(session: Option<&UnixStream>, wants_to_write: bool) -> io::Result<tokio::io::Ready> {
     let interest = if wants_to_write {
         Interest::READABLE | Interest::WRITABLE
     } else {

@@ -146,7 +146,7 @@ pub fn describe_unresponsive(vm: &str, reason: UnresponsiveReason) -> GuestProbl
 }
 
 /// Only the port can be judged without the agent.
-pub fn agent_unresponsive(vm: &str, reason: UnresponsiveReason) -> GuestHealthReport {
+pub fn unresponsive_report(vm: &str, reason: UnresponsiveReason) -> GuestHealthReport {
     let problem = describe_unresponsive(vm, reason);
     let unknown = || ComponentHealth::Unknown(GuestProblem::new("cannot be checked without the guest agent", ""));
     let port = match reason {
@@ -167,7 +167,7 @@ pub fn agent_unresponsive(vm: &str, reason: UnresponsiveReason) -> GuestHealthRe
 }
 
 /// The agent answers, but does not run programs.
-pub fn exec_blocked(can_shut_down: bool) -> GuestHealthReport {
+pub fn exec_blocked_report(can_shut_down: bool) -> GuestHealthReport {
     let unknown = GuestProblem::new(
         "the guest agent is not allowed to run programs (the default on Red Hat-based systems)",
         "to allow it, edit /etc/sysconfig/qemu-ga in the guest: add guest-exec and guest-exec-status to --allow-rpcs, \
@@ -177,7 +177,7 @@ pub fn exec_blocked(can_shut_down: bool) -> GuestHealthReport {
 }
 
 /// The agent answers, but the script did not finish.
-pub fn script_failed(why: &str, can_shut_down: bool) -> GuestHealthReport {
+pub fn script_failed_report(why: &str, can_shut_down: bool) -> GuestHealthReport {
     partial_report(&GuestProblem::new(why, "try again in a moment"), can_shut_down)
 }
 
@@ -185,7 +185,7 @@ fn partial_report(unknown: &GuestProblem, can_shut_down: bool) -> GuestHealthRep
     let unknown = || ComponentHealth::Unknown(unknown.clone());
     let shutdown = match can_shut_down {
         true => ComponentHealth::Healthy,
-        false => ComponentHealth::Broken(shutdown_is_blocked()),
+        false => ComponentHealth::Broken(shutdown_blocked_problem()),
     };
     let findings = [
         ComponentHealth::Healthy,
@@ -198,7 +198,7 @@ fn partial_report(unknown: &GuestProblem, can_shut_down: bool) -> GuestHealthRep
     GuestHealthReport::new("", findings, Vec::new())
 }
 
-pub fn shutdown_is_blocked() -> GuestProblem {
+pub fn shutdown_blocked_problem() -> GuestProblem {
     GuestProblem::new(
         "the guest agent configuration blocks guest-shutdown",
         "allow guest-shutdown in the agent configuration, /etc/qemu/qemu-ga.conf or \
@@ -208,12 +208,12 @@ pub fn shutdown_is_blocked() -> GuestProblem {
 
 /// The output of the script.
 #[derive(Debug, Default)]
-pub struct ScriptOutput {
+pub struct GuestScriptOutput {
     values: BTreeMap<String, String>,
     failed_units: Vec<String>,
 }
 
-impl ScriptOutput {
+impl GuestScriptOutput {
     pub fn parse(output: &[u8]) -> Self {
         /// Longer than any name of a unit.
         const MAX_VALUE_CHARS: usize = 256;
@@ -246,20 +246,20 @@ impl ScriptOutput {
 }
 
 /// Evaluates the health of a guest whose agent can run programs.
-pub fn evaluate(vm: &str, report: &ScriptOutput, can_shut_down: bool) -> GuestHealthReport {
+pub fn evaluate_health(vm: &str, report: &GuestScriptOutput, can_shut_down: bool) -> GuestHealthReport {
     let mut repairs = Vec::new();
     let findings = [
         ComponentHealth::Healthy,
         ComponentHealth::Healthy,
-        check_package(report),
-        check_service(vm, report, &mut repairs),
+        check_agent_package(report),
+        check_agent_service(vm, report, &mut repairs),
         check_shutdown(vm, report, can_shut_down, &mut repairs),
         check_systemd(vm, report, &mut repairs),
     ];
     GuestHealthReport::new(report.get("boot_id"), findings, repairs)
 }
 
-fn check_package(report: &ScriptOutput) -> ComponentHealth {
+fn check_agent_package(report: &GuestScriptOutput) -> ComponentHealth {
     match report.get("package") {
         "yes" => ComponentHealth::Healthy,
         "no" => ComponentHealth::Broken(GuestProblem::new(
@@ -273,15 +273,15 @@ fn check_package(report: &ScriptOutput) -> ComponentHealth {
     }
 }
 
-fn no_systemd() -> ComponentHealth {
+fn health_without_systemd() -> ComponentHealth {
     ComponentHealth::Unknown(GuestProblem::new("this check requires systemd in the guest", ""))
 }
 
-fn ensure_remedy(vm: &str) -> String {
+fn repair_hint(vm: &str) -> String {
     format!("'plasmavmc guest ensure {vm}' repairs it")
 }
 
-fn systemctl(verb: &str, unit: &str, message: String) -> GuestRepair {
+fn systemctl_repair(verb: &str, unit: &str, message: String) -> GuestRepair {
     let arguments = [verb, unit].into_iter().filter(|word| !word.is_empty());
     GuestRepair {
         arguments: arguments.map(str::to_owned).collect(),
@@ -289,9 +289,9 @@ fn systemctl(verb: &str, unit: &str, message: String) -> GuestRepair {
     }
 }
 
-fn check_service(vm: &str, report: &ScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
+fn check_agent_service(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
     if report.get("init") != "systemd" {
-        return no_systemd();
+        return health_without_systemd();
     }
     let service = report.get("service");
     let (word, verb) = match report.get("enabled") {
@@ -310,21 +310,21 @@ fn check_service(vm: &str, report: &ScriptOutput, repairs: &mut Vec<GuestRepair>
         _ => return ComponentHealth::Healthy,
     };
     let message = format!("{service} is no longer {word}");
-    repairs.push(systemctl(verb, service, message));
+    repairs.push(systemctl_repair(verb, service, message));
     ComponentHealth::Broken(GuestProblem::new(
         format!("service {service} is {word}, so the agent will not start at the next boot"),
-        ensure_remedy(vm),
+        repair_hint(vm),
     ))
 }
 
 fn check_shutdown(
     vm: &str,
-    report: &ScriptOutput,
+    report: &GuestScriptOutput,
     can_shut_down: bool,
     repairs: &mut Vec<GuestRepair>,
 ) -> ComponentHealth {
     if !can_shut_down {
-        return ComponentHealth::Broken(shutdown_is_blocked());
+        return ComponentHealth::Broken(shutdown_blocked_problem());
     }
     if report.get("shutdown") == "no" {
         return ComponentHealth::Broken(GuestProblem::new(
@@ -340,23 +340,23 @@ fn check_shutdown(
     }
     if report.get("poweroff").starts_with("masked") {
         let message = "poweroff.target is no longer masked".to_owned();
-        repairs.push(systemctl("unmask", "poweroff.target", message));
+        repairs.push(systemctl_repair("unmask", "poweroff.target", message));
         return ComponentHealth::Broken(GuestProblem::new(
             "poweroff.target is masked, so the guest cannot shut down",
-            ensure_remedy(vm),
+            repair_hint(vm),
         ));
     }
     ComponentHealth::Healthy
 }
 
-fn check_systemd(vm: &str, report: &ScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
+fn check_systemd(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
     if report.get("init") != "systemd" {
-        return no_systemd();
+        return health_without_systemd();
     }
     let needs_reload = report.get("reload") == "yes";
     if needs_reload {
         let message = "systemd reloaded its unit files".to_owned();
-        repairs.push(systemctl("daemon-reload", "", message));
+        repairs.push(systemctl_repair("daemon-reload", "", message));
     }
     match (report.failed_units.first(), needs_reload) {
         (Some(first), _) => ComponentHealth::Broken(GuestProblem::new(
@@ -365,7 +365,7 @@ fn check_systemd(vm: &str, report: &ScriptOutput, repairs: &mut Vec<GuestRepair>
         )),
         (None, true) => ComponentHealth::Broken(GuestProblem::new(
             "unit files have changed since systemd loaded them",
-            ensure_remedy(vm),
+            repair_hint(vm),
         )),
         (None, false) => ComponentHealth::Healthy,
     }
@@ -379,7 +379,7 @@ mod tests {
                         service=qemu-guest-agent.service\nenabled=static\npoweroff=disabled\n";
 
     fn judged(output: &str, can_shut_down: bool) -> GuestHealthReport {
-        evaluate("web", &ScriptOutput::parse(output.as_bytes()), can_shut_down)
+        evaluate_health("web", &GuestScriptOutput::parse(output.as_bytes()), can_shut_down)
     }
 
     fn broken(health: &GuestHealthReport) -> Vec<GuestComponent> {
@@ -463,30 +463,30 @@ mod tests {
             );
         };
         check(
-            agent_unresponsive("web", UnresponsiveReason::PortClosed),
+            unresponsive_report("web", UnresponsiveReason::PortClosed),
             &[GuestComponent::Port, GuestComponent::Agent],
         );
         check(
-            agent_unresponsive("web", UnresponsiveReason::Hung),
+            unresponsive_report("web", UnresponsiveReason::Hung),
             &[GuestComponent::Agent],
         );
         check(
-            agent_unresponsive("web", UnresponsiveReason::Busy),
+            unresponsive_report("web", UnresponsiveReason::Busy),
             &[GuestComponent::Agent],
         );
         check(
-            agent_unresponsive("web", UnresponsiveReason::Paused),
+            unresponsive_report("web", UnresponsiveReason::Paused),
             &[GuestComponent::Agent],
         );
-        check(exec_blocked(true), &[]);
-        check(exec_blocked(false), &[GuestComponent::Shutdown]);
+        check(exec_blocked_report(true), &[]);
+        check(exec_blocked_report(false), &[GuestComponent::Shutdown]);
         let hangs = describe_unresponsive("web", UnresponsiveReason::Hung);
         assert!(hangs.remedy.contains("'plasmavmc vm reset web'"), "{hangs:?}");
     }
 
     #[test]
     fn the_name_of_a_unit_cannot_add_a_command_to_the_advice() {
-        let report = ScriptOutput::parse(b"init=systemd\nfailed=a;reboot $(id).service\n");
+        let report = GuestScriptOutput::parse(b"init=systemd\nfailed=a;reboot $(id).service\n");
         let found = format!("{:?}", check_systemd("web", &report, &mut Vec::new()));
         assert!(found.contains("systemctl status a_reboot___id_.service"), "{found}");
     }

@@ -31,14 +31,14 @@ pub struct GuestFileInfo {
 /// Checks a file before it is read. The agent would block on a pipe, a device or a kernel file, and answer no other
 /// command.
 pub async fn stat(agent: &QgaClient, path: &str) -> Result<GuestFileInfo, GuestFileError> {
-    let output = run_step(agent, FILE_SCRIPT, path, &["look", path], SCRIPT_TIMEOUT).await?;
+    let output = run_script_step(agent, FILE_SCRIPT, path, &["look", path], SCRIPT_TIMEOUT).await?;
     let found = output.trim().split_once(' ').and_then(|(mode, bytes)| {
         Some(GuestFileInfo {
             mode: u32::from_str_radix(mode, 8).ok()?,
             bytes: bytes.parse().ok()?,
         })
     });
-    found.ok_or_else(|| refused(path, "cannot read its permissions and size"))
+    found.ok_or_else(|| refusal_error(path, "cannot read its permissions and size"))
 }
 
 /// A file that is being written, under another name in the same directory. End it with `keep` or `discard`.
@@ -51,12 +51,12 @@ pub struct GuestFileWriter<'a> {
 }
 
 impl<'a> GuestFileWriter<'a> {
-    pub async fn begin(agent: &'a QgaClient, path: &str) -> Result<Self, GuestFileError> {
-        let output = run_step(agent, FILE_SCRIPT, path, &["begin", path], SCRIPT_TIMEOUT).await?;
+    pub async fn create(agent: &'a QgaClient, path: &str) -> Result<Self, GuestFileError> {
+        let output = run_script_step(agent, FILE_SCRIPT, path, &["begin", path], SCRIPT_TIMEOUT).await?;
         let (partial, path) = output
             .trim_end()
             .split_once('\n')
-            .ok_or_else(|| refused(path, "cannot create a temporary file in its directory"))?;
+            .ok_or_else(|| refusal_error(path, "cannot create a temporary file in its directory"))?;
         match OpenFile::open(agent, partial, "w", CHUNK_TIMEOUT).await {
             Ok(file) => Ok(Self {
                 agent,
@@ -65,7 +65,7 @@ impl<'a> GuestFileWriter<'a> {
                 path: path.to_owned(),
             }),
             Err(error) => {
-                remove_partial(agent, partial).await;
+                remove_partial_file(agent, partial).await;
                 Err(error.into())
             }
         }
@@ -79,12 +79,12 @@ impl<'a> GuestFileWriter<'a> {
     pub async fn commit(self, mode: u32) -> Result<(), GuestFileError> {
         let mode = format!("{mode:o}");
         let arguments = ["keep", &self.partial, &self.path, &mode];
-        let committed = match self.file.finish(CHUNK_TIMEOUT).await {
-            Ok(()) => run_step(self.agent, FILE_SCRIPT, &self.path, &arguments, COMMIT_TIMEOUT).await,
+        let committed = match self.file.flush_and_close(CHUNK_TIMEOUT).await {
+            Ok(()) => run_script_step(self.agent, FILE_SCRIPT, &self.path, &arguments, COMMIT_TIMEOUT).await,
             Err(error) => Err(error.into()),
         };
         if committed.is_err() {
-            remove_partial(self.agent, &self.partial).await;
+            remove_partial_file(self.agent, &self.partial).await;
         }
         committed.map(drop)
     }
@@ -92,17 +92,17 @@ impl<'a> GuestFileWriter<'a> {
     pub async fn discard(self) {
         // An error means that the guest closes the file later, which does not matter.
         let _ = self.file.close().await;
-        remove_partial(self.agent, &self.partial).await;
+        remove_partial_file(self.agent, &self.partial).await;
     }
 }
 
-async fn remove_partial(agent: &QgaClient, partial: &str) {
-    if let Err(error) = run_step(agent, FILE_SCRIPT, partial, &["drop", partial], SCRIPT_TIMEOUT).await {
+async fn remove_partial_file(agent: &QgaClient, partial: &str) {
+    if let Err(error) = run_script_step(agent, FILE_SCRIPT, partial, &["drop", partial], SCRIPT_TIMEOUT).await {
         tracing::warn!(partial, %error, "failed to remove a partial file in the guest");
     }
 }
 
-fn refused(path: &str, reason: &str) -> GuestFileError {
+fn refusal_error(path: &str, reason: &str) -> GuestFileError {
     GuestFileError::Refused {
         path: path.to_owned(),
         reason: reason.to_owned(),
@@ -110,7 +110,7 @@ fn refused(path: &str, reason: &str) -> GuestFileError {
 }
 
 /// Runs one step of a script for the file at `path`, and returns its output.
-pub(super) async fn run_step(
+pub(super) async fn run_script_step(
     agent: &QgaClient,
     script: &str,
     path: &str,
@@ -123,7 +123,7 @@ pub(super) async fn run_step(
     }
     let output = String::from_utf8_lossy(&outcome.stderr.bytes);
     let last = output.lines().rfind(|line| !line.trim().is_empty());
-    Err(refused(path, last.unwrap_or("unknown error")))
+    Err(refusal_error(path, last.unwrap_or("unknown error")))
 }
 
 #[cfg(test)]

@@ -16,16 +16,16 @@ use std::time::Duration;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::diagnose::ScriptOutput;
-use super::files::{GuestFileError, GuestFileWriter, run_step};
+use super::diagnose::GuestScriptOutput;
+use super::files::{GuestFileError, GuestFileWriter, run_script_step};
 use crate::machine::Machine;
 use crate::qga::QgaError;
 
 const INSTALL_SCRIPT: &str = include_str!("install.sh");
-const UNIT: &str = include_str!("plasmavmc-agent.service");
+const SYSTEMD_UNIT: &str = include_str!("plasmavmc-agent.service");
 /// The script moves the program from here. Leftovers of an interrupted upload disappear at the next boot.
 const UPLOAD_PATH: &str = "/run/plasmavmc-agent";
-const PROGRAM: &str = "/usr/local/sbin/plasmavmc-agent";
+const AGENT_BINARY_PATH: &str = "/usr/local/sbin/plasmavmc-agent";
 /// Small, so that other commands for the guest agent wait only briefly.
 const CHUNK_BYTES: usize = 48 * 1024;
 /// systemd reads all its files again, which takes a guest without KVM many seconds.
@@ -82,7 +82,7 @@ pub enum InstallError {
 }
 
 /// Decides from the script's output what an installation has to do. `reports`: the agent has reported recently.
-fn plan_install(output: &ScriptOutput, sha256: &str, reports: bool) -> InstallOutcome {
+fn plan_install(output: &GuestScriptOutput, sha256: &str, reports: bool) -> InstallOutcome {
     let is_declined = matches!(output.get("enabled"), "disabled" | "masked" | "masked-runtime");
     match output.get("sha256") {
         _ if output.get("init") != "systemd" => NO_SYSTEMD,
@@ -96,17 +96,25 @@ fn plan_install(output: &ScriptOutput, sha256: &str, reports: bool) -> InstallOu
 
 /// Makes sure that the guest runs the program at `path` on this host. The caller runs one installation per guest at a
 /// time.
-pub async fn install(machine: &Machine, path: &Path) -> Result<InstallOutcome, InstallError> {
+pub async fn install_agent(machine: &Machine, path: &Path) -> Result<InstallOutcome, InstallError> {
     let program = tokio::fs::read(path).await.map_err(|source| InstallError::Program {
         path: path.to_owned(),
         source,
     })?;
     let sha256 = format!("{:x}", Sha256::digest(&program));
-    let run =
-        async |arguments: &[&str]| run_step(machine.agent(), INSTALL_SCRIPT, PROGRAM, arguments, STEP_TIMEOUT).await;
+    let run = async |arguments: &[&str]| {
+        run_script_step(
+            machine.agent(),
+            INSTALL_SCRIPT,
+            AGENT_BINARY_PATH,
+            arguments,
+            STEP_TIMEOUT,
+        )
+        .await
+    };
     let output = match run(&["look"]).await {
         Err(GuestFileError::Agent(QgaError::Unsupported { .. })) => return Ok(EXEC_BLOCKED),
-        output => ScriptOutput::parse(output?.as_bytes()),
+        output => GuestScriptOutput::parse(output?.as_bytes()),
     };
     let runs_it =
         output.get("sha256") == sha256 && output.get("enabled") == "enabled" && output.get("active") == "active";
@@ -118,11 +126,11 @@ pub async fn install(machine: &Machine, path: &Path) -> Result<InstallOutcome, I
         InstallOutcome::UpToDate => return Ok(run(&["keep"]).await.map(|_| needed)?),
         InstallOutcome::Restarted => {}
         InstallOutcome::New | InstallOutcome::Replaced => {
-            upload(machine, &program).await?;
+            upload_agent(machine, &program).await?;
             run(&["swap", &sha256]).await?;
         }
     }
-    let started = run(&["start", UNIT]).await;
+    let started = run(&["start", SYSTEMD_UNIT]).await;
     if started.is_ok() && wait_for_report(machine, Some(Instant::now())).await {
         run(&["keep"]).await?;
         return Ok(needed);
@@ -132,8 +140,8 @@ pub async fn install(machine: &Machine, path: &Path) -> Result<InstallOutcome, I
     Err(InstallError::NoReport)
 }
 
-async fn upload(machine: &Machine, program: &[u8]) -> Result<(), GuestFileError> {
-    let mut file = GuestFileWriter::begin(machine.agent(), UPLOAD_PATH).await?;
+async fn upload_agent(machine: &Machine, program: &[u8]) -> Result<(), GuestFileError> {
+    let mut file = GuestFileWriter::create(machine.agent(), UPLOAD_PATH).await?;
     for piece in program.chunks(CHUNK_BYTES) {
         if let Err(error) = file.write(piece).await {
             file.discard().await;
@@ -148,7 +156,7 @@ async fn wait_for_report(machine: &Machine, since: Option<Instant>) -> bool {
     let deadline = Instant::now() + REPORT_TIMEOUT;
     while Instant::now() < deadline {
         let oldest = since.map_or(REPORT_TIMEOUT, |since| since.elapsed());
-        let latest = machine.channels().telemetry.latest();
+        let latest = machine.channels().telemetry.latest_report();
         if latest.is_some_and(|latest| Duration::from_millis(latest.age_ms + 1) <= oldest) {
             return true;
         }
@@ -177,7 +185,7 @@ mod tests {
             ("init=systemd\nenabled=\nsha256=new", false, Restarted),
         ] {
             assert_eq!(
-                plan_install(&ScriptOutput::parse(output.as_bytes()), "new", reports),
+                plan_install(&GuestScriptOutput::parse(output.as_bytes()), "new", reports),
                 expected,
                 "{output}"
             );

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 pub use diagnose::{ComponentHealth, GuestComponent, GuestHealthReport, GuestProblem};
 pub use files::{GuestFileError, GuestFileInfo, GuestFileWriter, stat};
-pub use install::{InstallError, InstallOutcome, install};
+pub use install::{InstallError, InstallOutcome, install_agent};
 
 use crate::machine::{Machine, QemuPhase};
 use crate::qga::{ExecExit, ExecOutcome, GuestExec, QgaClient, QgaError};
-use diagnose::{GuestRepair, ScriptOutput, UnresponsiveReason};
+use diagnose::{GuestRepair, GuestScriptOutput, UnresponsiveReason};
 
 /// A healthy agent answers within milliseconds.
 pub const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,18 +28,18 @@ const HEALTH_SCRIPT: &str = include_str!("health.sh");
 const MAX_REPAIR_ROUNDS: usize = 3;
 
 /// Checks a guest now.
-pub async fn check(machine: &Machine) -> GuestHealthReport {
+pub async fn check_health(machine: &Machine) -> GuestHealthReport {
     let (agent, vm) = (machine.agent(), vm_name(machine));
     let info = match agent.ping(AGENT_TIMEOUT).await {
-        Ok(()) => agent.info(AGENT_TIMEOUT).await,
+        Ok(()) => agent.agent_info(AGENT_TIMEOUT).await,
         Err(error) => Err(error),
     };
     let info = match info {
         Ok(info) => info,
         Err(QgaError::Busy { .. }) if !agent.activity().command.is_empty() => {
-            return diagnose::agent_unresponsive(&vm, UnresponsiveReason::Busy);
+            return diagnose::unresponsive_report(&vm, UnresponsiveReason::Busy);
         }
-        Err(_) => return diagnose::agent_unresponsive(&vm, unresponsive_reason(machine)),
+        Err(_) => return diagnose::unresponsive_report(&vm, unresponsive_reason(machine)),
     };
     let allows = |name: &str| {
         info.supported_commands
@@ -48,11 +48,11 @@ pub async fn check(machine: &Machine) -> GuestHealthReport {
     };
     let can_shut_down = allows("guest-shutdown");
     if !allows("guest-exec") || !allows("guest-exec-status") {
-        return diagnose::exec_blocked(can_shut_down);
+        return diagnose::exec_blocked_report(can_shut_down);
     }
     match run_script(agent, HEALTH_SCRIPT, &[], SCRIPT_TIMEOUT).await {
-        Ok(outcome) => diagnose::evaluate(&vm, &ScriptOutput::parse(&outcome.stdout.bytes), can_shut_down),
-        Err(error) => diagnose::script_failed(&error.to_string(), can_shut_down),
+        Ok(outcome) => diagnose::evaluate_health(&vm, &GuestScriptOutput::parse(&outcome.stdout.bytes), can_shut_down),
+        Err(error) => diagnose::script_failed_report(&error.to_string(), can_shut_down),
     }
 }
 
@@ -60,7 +60,7 @@ pub async fn check(machine: &Machine) -> GuestHealthReport {
 /// it.
 pub async fn repair(machine: &Machine) -> (Vec<String>, GuestHealthReport) {
     let mut repaired = Vec::new();
-    let mut health = check(machine).await;
+    let mut health = check_health(machine).await;
     for _ in 0..MAX_REPAIR_ROUNDS {
         let mut has_changed = false;
         // A repair that is needed again did not help.
@@ -77,7 +77,7 @@ pub async fn repair(machine: &Machine) -> (Vec<String>, GuestHealthReport) {
         if !has_changed {
             break;
         }
-        health = check(machine).await;
+        health = check_health(machine).await;
     }
     (repaired, health)
 }
@@ -85,14 +85,14 @@ pub async fn repair(machine: &Machine) -> (Vec<String>, GuestHealthReport) {
 /// What keeps a guest from shutting down when it is asked to. Its agent has just answered. `known` is the last check:
 /// the script takes too long to run before each stop.
 pub async fn shutdown_blocker(machine: &Machine, known: Option<&GuestHealthReport>) -> Option<GuestProblem> {
-    let info = machine.agent().info(AGENT_TIMEOUT).await.ok()?;
+    let info = machine.agent().agent_info(AGENT_TIMEOUT).await.ok()?;
     let mut commands = info.supported_commands.iter();
     if commands.any(|known| known.name == "guest-shutdown" && !known.enabled) {
-        return Some(diagnose::shutdown_is_blocked());
+        return Some(diagnose::shutdown_blocked_problem());
     }
     known?.problem(GuestComponent::Shutdown)?;
     // Somebody may have repaired it since.
-    check(machine).await.problem(GuestComponent::Shutdown).cloned()
+    check_health(machine).await.problem(GuestComponent::Shutdown).cloned()
 }
 
 /// Why an agent does not respond, as far as the host can see. Does not contact the agent.

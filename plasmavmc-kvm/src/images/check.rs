@@ -47,7 +47,7 @@ impl QemuImg {
             location: &image.location,
             format: image.format,
             size_mb: None,
-            usage: ImageUsage::read(is_direct),
+            usage: ImageUsage::read_only(is_direct),
         });
         let layers: Vec<ChainImage> = std::iter::once(own).chain(backing).collect();
         let mut found = Vec::new();
@@ -56,7 +56,7 @@ impl QemuImg {
             let image = self
                 .check_layer(layer, below, resources)
                 .await
-                .map_err(|refused| attribute_to_field(refused, field))?;
+                .map_err(|refused| set_error_field(refused, field))?;
             found.push(image);
             below = found.last().map(|image: &ResolvedImage| image.path.clone());
         }
@@ -90,7 +90,7 @@ impl QemuImg {
         resources: &VmResources,
     ) -> Result<ResolvedImage, PreflightError> {
         let refuse = |reason| PreflightError::new(layer.field.as_str(), reason);
-        let (path, _) = resources.resolve(&layer.field, layer.location)?;
+        let (path, _) = resources.resolve_image(&layer.field, layer.location)?;
         let probe = probe_image(path, layer.usage).await.map_err(refuse)?;
         let mut files = Vec::new();
         match layer.format {
@@ -100,7 +100,7 @@ impl QemuImg {
                 files = volume_layers(layer, path).await.map_err(refuse)?;
                 let mut lowest = (path, header.clone());
                 for sealed in files.iter().skip(1) {
-                    let usage = ImageUsage::read(layer.usage.is_direct);
+                    let usage = ImageUsage::read_only(layer.usage.is_direct);
                     let probe = probe_image(&sealed.path, usage).await.map_err(refuse)?;
                     lowest = (&sealed.path, check_qcow2(layer, &sealed.path, &probe).map_err(refuse)?);
                 }
@@ -137,7 +137,7 @@ async fn volume_layers(layer: &ChainImage<'_>, path: &Path) -> Result<Vec<crate:
 }
 
 /// The field that the user has to change is not always the path.
-fn attribute_to_field(mut refused: PreflightError, disk: &str) -> PreflightError {
+fn set_error_field(mut refused: PreflightError, disk: &str) -> PreflightError {
     let other = match refused.reason {
         PreflightReason::WrongFormat { .. } if refused.field == format!("{disk}.location") => "format",
         PreflightReason::SizeMismatch { .. } => "size_mb",
@@ -156,7 +156,7 @@ fn check_raw(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> Result<(),
     let size = check_size(layer, path, probe.bytes);
     let is_written_by_a_guest = layer.size_mb.is_some() && size.is_ok();
     if Qcow2Header::read(&probe.head).is_some() && !is_written_by_a_guest {
-        return Err(wrong_format(layer, path, probe));
+        return Err(wrong_format_error(layer, path, probe));
     }
     size
 }
@@ -197,7 +197,7 @@ fn check_size(layer: &ChainImage, path: &Path, found_bytes: u64) -> Result<(), P
     }
 }
 
-fn wrong_format(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> PreflightReason {
+fn wrong_format_error(layer: &ChainImage, path: &Path, probe: &ProbedImage) -> PreflightReason {
     PreflightReason::WrongFormat {
         path: path.to_owned(),
         expected: FormatName(layer.format),

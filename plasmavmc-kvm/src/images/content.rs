@@ -21,13 +21,13 @@ pub struct DiskContent {
 
 impl QemuImg {
     /// Checks a disk and all its backing images, and describes them. Refuses a disk that a process writes.
-    pub async fn content(
+    pub async fn disk_content(
         &self,
         field: &str,
         disk: &Disk,
         resources: &VmResources,
     ) -> Result<DiskContent, PreflightError> {
-        let (path, _) = resources.resolve(field, &disk.location)?;
+        let (path, _) = resources.resolve_image(field, &disk.location)?;
         let size_bytes = virtual_size(field, path, disk.format, ImageUsage::READ).await?.bytes;
         // A disk whose desired size has increased grows only at the next start of its VM.
         let found = Disk {
@@ -40,7 +40,7 @@ impl QemuImg {
             images,
             ..VmResources::default()
         };
-        let node = VerifiedDisk::check(disk, &checked).await?.qemu_img_name()?;
+        let node = VerifiedDisk::verify(disk, &checked).await?.qemu_img_name()?;
         Ok(DiskContent { node, size_bytes })
     }
 

@@ -11,8 +11,9 @@ use crate::argv::{ImageMedium, UefiFirmware, UefiFirmwares};
 use crate::refused::{PreflightError, PreflightReason};
 
 /// The directories that distributions install it in: Debian and its derivatives, then Fedora and its derivatives.
-const DIRECTORIES: &[&str] = &["/usr/share/OVMF", "/usr/share/edk2/ovmf"];
-const PLAIN_FILES: &[(&str, &str)] = &[("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"), ("OVMF_CODE.fd", "OVMF_VARS.fd")];
+const OVMF_DIRECTORIES: &[&str] = &["/usr/share/OVMF", "/usr/share/edk2/ovmf"];
+const NO_SECURE_BOOT_FILES: &[(&str, &str)] =
+    &[("OVMF_CODE_4M.fd", "OVMF_VARS_4M.fd"), ("OVMF_CODE.fd", "OVMF_VARS.fd")];
 /// The variables contain Microsoft's certificates, for which the boot loaders of distributions are signed.
 const SECURE_BOOT_FILES: &[(&str, &str)] = &[
     ("OVMF_CODE_4M.secboot.fd", "OVMF_VARS_4M.ms.fd"),
@@ -21,14 +22,14 @@ const SECURE_BOOT_FILES: &[(&str, &str)] = &[
 
 /// Our own variables for secure boot, which our package installs. Those of older distributions lack the certificates
 /// of 2023.
-const CURRENT_VARS: &str = "/usr/share/plasmavmc/OVMF_VARS_4M.ms.fd";
+const BUNDLED_VARS_FILE: &str = "/usr/share/plasmavmc/OVMF_VARS_4M.ms.fd";
 
 impl UefiFirmwares {
     /// The firmware that is installed on this host.
     pub fn installed() -> Self {
-        let mut installed = Self::installed_in(DIRECTORIES);
+        let mut installed = Self::installed_in(OVMF_DIRECTORIES);
         if let Some(firmware) = &mut installed.secure_boot {
-            firmware.prefer_vars(Path::new(CURRENT_VARS));
+            firmware.prefer_vars_template(Path::new(BUNDLED_VARS_FILE));
         }
         installed
     }
@@ -45,7 +46,7 @@ impl UefiFirmwares {
             firmwares.find(|firmware| firmware.code.is_file() && firmware.vars_template.is_file())
         };
         Self {
-            plain: find(PLAIN_FILES),
+            plain: find(NO_SECURE_BOOT_FILES),
             secure_boot: find(SECURE_BOOT_FILES),
         }
     }
@@ -53,7 +54,7 @@ impl UefiFirmwares {
 
 impl UefiFirmware {
     /// Uses this template instead, if it exists and has the layout of this firmware.
-    fn prefer_vars(&mut self, template: &Path) {
+    fn prefer_vars_template(&mut self, template: &Path) {
         let bytes = |file: &Path| file.metadata().ok().map(|file| file.len());
         if bytes(template).is_some_and(|size| bytes(&self.vars_template) == Some(size)) {
             template.clone_into(&mut self.vars_template);
@@ -115,9 +116,9 @@ async fn copy_or_move(from: &Path, to: &Path, is_move: bool) -> Result<(), Image
     let copied = with_io_timeout(to, move || -> Result<(), ImageError> {
         let wanted_bytes = source.metadata().map_or(0, |file| file.len());
         let mut partial =
-            PartialImage::begin(&target, wanted_bytes).map_err(|reason| PreflightError::new("firmware", reason))?;
+            PartialImage::create(&target, wanted_bytes).map_err(|reason| PreflightError::new("firmware", reason))?;
         let copied = File::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
-        let finished = copied.and_then(|_| partial.finish());
+        let finished = copied.and_then(|_| partial.commit());
         finished.map_err(|source| ImageError::Io {
             action: "create",
             path: target,
@@ -161,7 +162,7 @@ mod tests {
                 code: path("code"),
                 vars_template: path("old"),
             };
-            firmware.prefer_vars(&path(preferred));
+            firmware.prefer_vars_template(&path(preferred));
             assert_eq!(firmware.vars_template, path(expected));
         }
     }

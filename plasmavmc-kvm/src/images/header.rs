@@ -12,9 +12,9 @@ use crate::refused::{FormatName, PreflightReason};
 /// How much of a file is read. QEMU writes the name of the backing file directly after the header.
 pub const HEADER_BYTES: usize = 64 << 10;
 
-const MAGIC: &[u8] = b"QFI\xfb";
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 /// The same limit as QEMU's.
-const MAX_NAME_BYTES: usize = 1023;
+const MAX_BACKING_NAME_BYTES: usize = 1023;
 const INCOMPATIBLE_CORRUPT: u64 = 1 << 1;
 const INCOMPATIBLE_EXTERNAL_DATA: u64 = 1 << 2;
 
@@ -33,7 +33,7 @@ pub struct Qcow2Header {
 impl Qcow2Header {
     /// Parses the first bytes of a file; `None` if it is not a qcow2 image.
     pub fn read(bytes: &[u8]) -> Option<Result<Self, &'static str>> {
-        bytes.starts_with(MAGIC).then(|| Self::read_fields(bytes))
+        bytes.starts_with(QCOW2_MAGIC).then(|| Self::read_fields(bytes))
     }
 
     /// Parses the first bytes of a file that QEMU is about to open as qcow2. Refuses an external data file: unlike a
@@ -56,19 +56,19 @@ impl Qcow2Header {
     }
 
     fn read_fields(bytes: &[u8]) -> Result<Self, &'static str> {
-        const SHORT: &str = "its header is truncated";
-        let version = u32_at(bytes, 4).ok_or(SHORT)?;
+        const TRUNCATED_MESSAGE: &str = "its header is truncated";
+        let version = u32_at(bytes, 4).ok_or(TRUNCATED_MESSAGE)?;
         // The header of version 2 ends before these fields.
         let incompatible = match version {
             2 => 0,
-            3 => u64_at(bytes, 72).ok_or(SHORT)?,
+            3 => u64_at(bytes, 72).ok_or(TRUNCATED_MESSAGE)?,
             _ => return Err("its qcow2 version is neither 2 nor 3"),
         };
-        let name_start = usize::try_from(u64_at(bytes, 8).ok_or(SHORT)?).unwrap_or(usize::MAX);
-        let name_bytes = u32_at(bytes, 16).ok_or(SHORT)? as usize;
+        let name_start = usize::try_from(u64_at(bytes, 8).ok_or(TRUNCATED_MESSAGE)?).unwrap_or(usize::MAX);
+        let name_bytes = u32_at(bytes, 16).ok_or(TRUNCATED_MESSAGE)? as usize;
         let backing = match name_start {
             0 => None,
-            _ if name_bytes > MAX_NAME_BYTES => return Err("the name of its backing file is too long"),
+            _ if name_bytes > MAX_BACKING_NAME_BYTES => return Err("the name of its backing file is too long"),
             _ => {
                 let end = name_start.saturating_add(name_bytes);
                 let name = bytes
@@ -78,10 +78,10 @@ impl Qcow2Header {
             }
         };
         Ok(Self {
-            size_bytes: u64_at(bytes, 24).ok_or(SHORT)?,
+            size_bytes: u64_at(bytes, 24).ok_or(TRUNCATED_MESSAGE)?,
             backing,
             is_corrupt: incompatible & INCOMPATIBLE_CORRUPT != 0,
-            is_encrypted: u32_at(bytes, 32).ok_or(SHORT)? != 0,
+            is_encrypted: u32_at(bytes, 32).ok_or(TRUNCATED_MESSAGE)? != 0,
             has_external_data: incompatible & INCOMPATIBLE_EXTERNAL_DATA != 0,
         })
     }
@@ -95,12 +95,12 @@ impl Qcow2Header {
             return false;
         }
         let directory = image.parent().unwrap_or(Path::new("/"));
-        normalize(&directory.join(name)) == normalize(backing)
+        normalize_path(&directory.join(name)) == normalize_path(backing)
     }
 }
 
 /// The path without `.` and `..`, computed from its text only.
-fn normalize(path: &Path) -> PathBuf {
+fn normalize_path(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for part in path.components() {
         match part {
@@ -117,7 +117,7 @@ fn normalize(path: &Path) -> PathBuf {
 /// The probable format of a file that does not have the expected one.
 pub fn guess_format(bytes: &[u8]) -> &'static str {
     let known: [(&[u8], &str); 5] = [
-        (MAGIC, "qcow2"),
+        (QCOW2_MAGIC, "qcow2"),
         (b"KDMV", "vmdk"),
         (b"vhdxfile", "vhdx"),
         (b"conectix", "vpc"),
@@ -175,11 +175,11 @@ mod tests {
     proptest! {
         #[test]
         fn no_header_is_too_strange_to_be_read(tail in prop::collection::vec(any::<u8>(), 0..200)) {
-            let bytes = [MAGIC, &tail].concat();
+            let bytes = [QCOW2_MAGIC, &tail].concat();
             if let Some(Ok(header)) = Qcow2Header::read(&bytes) {
-                prop_assert!(header.backing.is_none_or(|name| name.len() <= 3 * MAX_NAME_BYTES));
+                prop_assert!(header.backing.is_none_or(|name| name.len() <= 3 * MAX_BACKING_NAME_BYTES));
             }
-            prop_assert_eq!(Qcow2Header::read(&tail).is_some(), tail.starts_with(MAGIC));
+            prop_assert_eq!(Qcow2Header::read(&tail).is_some(), tail.starts_with(QCOW2_MAGIC));
         }
     }
 }

@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 use super::backing_name;
 use crate::argv::VolumeLayer;
 
-pub const LAYER: &str = ".layer-";
-pub const OVERLAY: &str = ".overlay-";
-pub const NEXT: &str = ".next-";
+pub const LAYER_INFIX: &str = ".layer-";
+pub const OVERLAY_INFIX: &str = ".overlay-";
+pub const NEXT_INFIX: &str = ".next-";
 /// Also ends a chain that has a cycle.
 pub const MAX_LAYERS: usize = 64;
 const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
@@ -56,8 +56,8 @@ pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
         let below = backing_name(&path).map_err(named)?.map(PathBuf::from);
         let inode = found.ino();
         layers.push(VolumeLayer { path, inode });
-        match below.as_deref().and_then(|below| parse_tag(below, LAYER)) {
-            Some(tag) => path = sibling_path(volume, LAYER, tag),
+        match below.as_deref().and_then(|below| parse_tag(below, LAYER_INFIX)) {
+            Some(tag) => path = sibling_path(volume, LAYER_INFIX, tag),
             None => return Ok(layers),
         }
     }
@@ -65,7 +65,7 @@ pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
 }
 
 /// The files of one kind that a volume has, whether its chain uses them or not.
-pub fn list(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
+pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(volume.parent().unwrap_or(volume))? {
         let path = entry?.path();
@@ -85,7 +85,7 @@ pub fn used_bytes(volume: &Path) -> io::Result<u64> {
 }
 
 /// Renames a file, durably.
-pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_parent(to)
 }
@@ -95,7 +95,7 @@ pub fn sync_parent(file: &Path) -> io::Result<()> {
 }
 
 /// Removes a file, unless somebody else has.
-pub fn remove(file: &Path) -> io::Result<()> {
+pub fn remove_if_exists(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
@@ -104,22 +104,24 @@ pub fn remove(file: &Path) -> io::Result<()> {
 
 /// Removes the layers of a volume that is gone.
 pub fn remove_all(volume: &Path) -> io::Result<()> {
-    let all = [LAYER, OVERLAY, NEXT].map(|kind| list(volume, kind));
+    let all = [LAYER_INFIX, OVERLAY_INFIX, NEXT_INFIX].map(|kind| list_sibling_files(volume, kind));
     all.into_iter()
-        .try_for_each(|files| files?.iter().try_for_each(|file| remove(file)))
+        .try_for_each(|files| files?.iter().try_for_each(|file| remove_if_exists(file)))
 }
 
 /// Removes what a chain no longer uses, or never did.
 pub fn remove_unused(volume: &Path) -> io::Result<()> {
     // First, so that a host that has stalled in the middle of a seal cannot put an overlay on a layer that is gone.
-    list(volume, OVERLAY)?.iter().try_for_each(|file| remove(file))?;
-    let (all, used) = (list(volume, LAYER)?, read_chain(volume)?);
+    list_sibling_files(volume, OVERLAY_INFIX)?
+        .iter()
+        .try_for_each(|file| remove_if_exists(file))?;
+    let (all, used) = (list_sibling_files(volume, LAYER_INFIX)?, read_chain(volume)?);
     let mut unused = all.iter().filter(|file| !used.iter().any(|layer| layer.path == **file));
-    unused.try_for_each(|file| remove(file))
+    unused.try_for_each(|file| remove_if_exists(file))
 }
 
 /// Creates a hard link, unless `to` exists.
-pub fn link(from: &Path, to: &Path) -> io::Result<()> {
+pub fn hard_link_if_absent(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         linked => linked,
@@ -128,11 +130,11 @@ pub fn link(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Hard-links the layers of one volume to another volume, and returns them.
 pub fn link_layers(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
-    let layers = list(from, LAYER)?;
+    let layers = list_sibling_files(from, LAYER_INFIX)?;
     for layer in &layers {
-        link(
+        hard_link_if_absent(
             layer,
-            &sibling_path(to, LAYER, parse_tag(layer, LAYER).unwrap_or_default()),
+            &sibling_path(to, LAYER_INFIX, parse_tag(layer, LAYER_INFIX).unwrap_or_default()),
         )?;
     }
     Ok(layers)
@@ -144,5 +146,5 @@ pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result
     sync_parent(to)?;
     rename()?;
     sync_parent(to)?;
-    layers.iter().try_for_each(|layer| remove(layer))
+    layers.iter().try_for_each(|layer| remove_if_exists(layer))
 }

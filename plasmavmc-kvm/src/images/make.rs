@@ -31,9 +31,9 @@ const MIB: u64 = 1 << 20;
 const MIN_FREE_BYTES: u64 = 4 * MIB;
 
 /// How many processes may create the same image at the same time; one of them succeeds.
-const MAX_CONCURRENT: u32 = 16;
+const MAX_CONCURRENT_CREATES: u32 = 16;
 /// Much longer than creating an image takes.
-const STALE_AFTER: Duration = Duration::from_secs(3600);
+const PARTIAL_IMAGE_MAX_AGE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
@@ -54,7 +54,7 @@ impl QemuImg {
     /// Creates an empty image. `field` is the caller's name for it in refusals.
     pub async fn create(&self, field: &str, path: &Path, format: DiskFormat, size_mb: u64) -> Result<(), ImageError> {
         let name = FormatName(format).to_string();
-        self.create_with(field, path, size_mb, &["-f", &name]).await
+        self.create_with_args(field, path, size_mb, &["-f", &name]).await
     }
 
     /// Creates a qcow2 image with another image as its backing file. The backing image must not be written from now on:
@@ -71,7 +71,7 @@ impl QemuImg {
         let refuse = |reason| PreflightError::new(field, reason);
         let found = virtual_size(field, base, format, ImageUsage::READ)
             .await
-            .map_err(backing_in_use)?;
+            .map_err(backing_in_use_error)?;
         let size_mb = size_mb.unwrap_or(found.bytes.div_ceil(MIB));
         found.check_fits(base, size_mb.saturating_mul(MIB)).map_err(refuse)?;
         let Some(text) = base.to_str().filter(|_| base.is_absolute()) else {
@@ -80,7 +80,7 @@ impl QemuImg {
         };
         self.inspect(field, base, format, found.medium)
             .await
-            .map_err(backing_in_use)?;
+            .map_err(backing_in_use_error)?;
         // Hosts that share the directory may have it at different paths. QEMU takes a name with a colon for an address.
         let neighbour = base.file_name().filter(|_| base.parent() == path.parent());
         let neighbour = neighbour.and_then(OsStr::to_str).filter(|name| !name.contains(':'));
@@ -91,7 +91,7 @@ impl QemuImg {
             let (action, path) = ("write-protect", base.to_owned());
             return Err(ImageError::Io { action, path, source });
         }
-        self.create_with(field, path, size_mb, &["-f", "qcow2", "-u", "-F", &name, "-b", text])
+        self.create_with_args(field, path, size_mb, &["-f", "qcow2", "-u", "-F", &name, "-b", text])
             .await
     }
 
@@ -99,7 +99,7 @@ impl QemuImg {
     pub async fn create_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
         let below = layer.file_name().unwrap_or_default().to_string_lossy();
         let arguments = ["-f", "qcow2", "-u", "-F", "qcow2", "-b", &below];
-        self.create_with("overlay", path, size_bytes.div_ceil(MIB), &arguments)
+        self.create_with_args("overlay", path, size_bytes.div_ceil(MIB), &arguments)
             .await
     }
 
@@ -115,28 +115,34 @@ impl QemuImg {
         let found = virtual_size(field, path, format, ImageUsage::WRITE).await?;
         found
             .check_fits(path, requested_bytes)
-            .map_err(|reason| reason.at(field))?;
+            .map_err(|reason| reason.for_field(field))?;
         if requested_bytes > found.bytes {
             let node = node_without_backing(field, path, format, found.medium)?;
             let arguments = ["resize", "-q", &node, &requested_bytes.to_string()];
-            let resized = run(&self.program, arguments, ProcessLimits::QUICK).await;
-            resized.map_err(|error| self.make_error(field, path, requested_bytes, error))?;
+            let resized = run(&self.program, arguments, ProcessLimits::SHORT_RUN).await;
+            resized.map_err(|error| self.to_image_error(field, path, requested_bytes, error))?;
         }
         Ok(self.inspect(field, path, format, found.medium).await?)
     }
 
-    async fn create_with(&self, field: &str, path: &Path, size_mb: u64, arguments: &[&str]) -> Result<(), ImageError> {
+    async fn create_with_args(
+        &self,
+        field: &str,
+        path: &Path,
+        size_mb: u64,
+        arguments: &[&str],
+    ) -> Result<(), ImageError> {
         let refuse = |reason| PreflightError::new(field, reason);
         let (target, size_bytes) = (path.to_owned(), size_mb.saturating_mul(MIB));
-        let begun = with_io_timeout(path, move || PartialImage::begin(&target, size_bytes))
+        let begun = with_io_timeout(path, move || PartialImage::create(&target, size_bytes))
             .await
             .map_err(refuse)?;
         let partial = begun.map_err(refuse)?;
         let mut all: Vec<OsString> = ["create", "-q"].iter().chain(arguments).map(Into::into).collect();
         all.extend([partial.path.as_os_str().to_owned(), size_bytes.to_string().into()]);
-        let made = run(&self.program, all, ProcessLimits::QUICK).await;
-        made.map_err(|error| self.make_error(field, path, size_bytes, error))?;
-        match with_io_timeout(path, move || partial.finish()).await.map_err(refuse)? {
+        let made = run(&self.program, all, ProcessLimits::SHORT_RUN).await;
+        made.map_err(|error| self.to_image_error(field, path, size_bytes, error))?;
+        match with_io_timeout(path, move || partial.commit()).await.map_err(refuse)? {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 Err(refuse(PreflightReason::Exists { path: path.to_owned() }).into())
@@ -149,7 +155,7 @@ impl QemuImg {
         }
     }
 
-    fn make_error(&self, field: &str, path: &Path, requested_bytes: u64, error: ProgramError) -> ImageError {
+    fn to_image_error(&self, field: &str, path: &Path, requested_bytes: u64, error: ProgramError) -> ImageError {
         let refuse = |reason| ImageError::Refused(PreflightError::new(field, reason));
         match error {
             ProgramError::Failed { message } if message.contains("No space left") => {
@@ -240,7 +246,7 @@ pub(super) struct PartialImage {
 
 impl PartialImage {
     /// `requested_bytes` is the maximum size of the image.
-    pub fn begin(target: &Path, requested_bytes: u64) -> Result<Self, PreflightReason> {
+    pub fn create(target: &Path, requested_bytes: u64) -> Result<Self, PreflightReason> {
         let (Some(directory), Some(name)) = (target.parent(), target.file_name()) else {
             return Err(PreflightReason::NotAFile {
                 path: target.to_owned(),
@@ -265,14 +271,14 @@ impl PartialImage {
         let mut prefix = OsString::from(".");
         prefix.push(name);
         prefix.push(".partial.");
-        remove_stale(directory, &prefix);
+        remove_stale_partials(directory, &prefix);
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let read_only = |error: io::Error| {
             let (path, problem) = (directory.to_owned(), error.to_string());
             PreflightReason::ReadOnly { path, problem }
         };
-        for number in 0..MAX_CONCURRENT {
+        for number in 0..MAX_CONCURRENT_CREATES {
             let mut name = prefix.clone();
             name.push(number.to_string());
             let path = directory.join(name);
@@ -291,7 +297,7 @@ impl PartialImage {
     }
 
     /// Links the image to its final name, once all its data is on the disk. Fails if the name has been taken meanwhile.
-    pub fn finish(self) -> io::Result<()> {
+    pub fn commit(self) -> io::Result<()> {
         self.file.sync_all()?;
         match std::fs::hard_link(&self.path, &self.target) {
             // Not every file system supports hard links.
@@ -318,14 +324,14 @@ impl Drop for PartialImage {
 }
 
 /// Removes partial images that old crashes left behind. A younger one may be under construction on another host.
-fn remove_stale(directory: &Path, prefix: &OsStr) {
+fn remove_stale_partials(directory: &Path, prefix: &OsStr) {
     let is_stale = |entry: &DirEntry| {
         let is_ours = entry
             .file_name()
             .as_encoded_bytes()
             .starts_with(prefix.as_encoded_bytes());
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        is_ours && age().is_some_and(|age| age > STALE_AFTER)
+        is_ours && age().is_some_and(|age| age > PARTIAL_IMAGE_MAX_AGE)
     };
     let Ok(entries) = std::fs::read_dir(directory) else {
         return;
@@ -336,11 +342,11 @@ fn remove_stale(directory: &Path, prefix: &OsStr) {
 }
 
 /// An image in use cannot be a backing image, and waiting does not help.
-fn backing_in_use(refused: PreflightError) -> PreflightError {
+fn backing_in_use_error(refused: PreflightError) -> PreflightError {
     match refused.reason {
         PreflightReason::InUse { path } => {
             let writer = "another process".to_owned();
-            PreflightReason::BackingInUse { path, writer }.at(refused.field)
+            PreflightReason::BackingInUse { path, writer }.for_field(refused.field)
         }
         _ => refused,
     }

@@ -51,9 +51,9 @@ impl QemuImg {
     /// Uses the program at this path, or else the installed one.
     pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let program = program.unwrap_or(Path::new("qemu-img")).to_owned();
-        match run(&program, ["--version"], ProcessLimits::QUICK).await {
+        match run(&program, ["--version"], ProcessLimits::SHORT_RUN).await {
             Ok(_) => Ok(Self { program }),
-            Err(error) => Err(error.refusal("qemu-img", &program)),
+            Err(error) => Err(error.to_preflight_error("qemu-img", &program)),
         }
     }
 
@@ -68,7 +68,12 @@ impl QemuImg {
     ) -> Result<ImageInfo, PreflightError> {
         let refuse = |reason| PreflightError::new(field, reason);
         let node = node_without_backing(field, path, format, medium)?;
-        let output = run(&self.program, ["info", "--output=json", &node], ProcessLimits::QUICK).await;
+        let output = run(
+            &self.program,
+            ["info", "--output=json", &node],
+            ProcessLimits::SHORT_RUN,
+        )
+        .await;
         let output = output.map_err(|error| refuse(self.refusal_reason(error, path)))?;
         serde_json::from_slice(&output).map_err(|error| {
             let (program, problem) = (self.program.display().to_string(), error.to_string());
@@ -102,7 +107,7 @@ pub fn backing_name(image: &Path) -> std::io::Result<Option<String>> {
 
 /// The virtual size of a disk. For display only, because the guest of a raw disk can forge a header. Accesses the file,
 /// so it may hang with its storage.
-pub fn display_size(image: &Path) -> std::io::Result<u64> {
+pub fn size_for_display(image: &Path) -> std::io::Result<u64> {
     match read_header(image)? {
         Some(header) => Ok(header.size_bytes),
         None => Ok(image.metadata()?.len()),
@@ -111,11 +116,11 @@ pub fn display_size(image: &Path) -> std::io::Result<u64> {
 
 /// The header of a qcow2 image; `None` if the file is not qcow2.
 fn read_header(image: &Path) -> std::io::Result<Option<header::Qcow2Header>> {
-    let header = header::Qcow2Header::read(&read_head(image)?).transpose();
+    let header = header::Qcow2Header::read(&read_header_bytes(image)?).transpose();
     header.map_err(|problem| std::io::Error::new(std::io::ErrorKind::InvalidData, problem))
 }
 
-fn read_head(image: &Path) -> std::io::Result<Vec<u8>> {
+fn read_header_bytes(image: &Path) -> std::io::Result<Vec<u8>> {
     use std::io::Read;
     let mut head = Vec::new();
     let file = std::fs::File::open(image)?;
@@ -140,11 +145,14 @@ fn node_without_backing(
     format: DiskFormat,
     medium: ImageMedium,
 ) -> Result<String, PreflightError> {
-    Ok(format!("json:{}", node(field, path, format, medium, Value::Null)?))
+    Ok(format!(
+        "json:{}",
+        image_block_node(field, path, format, medium, Value::Null)?
+    ))
 }
 
 /// Describes an image with an explicit format, and with this description of its backing image.
-fn node(
+fn image_block_node(
     field: &str,
     path: &Path,
     format: DiskFormat,
@@ -154,7 +162,7 @@ fn node(
     let Some(text) = path.to_str() else {
         let text = path.to_string_lossy().into_owned();
         let problem = "is not UTF-8";
-        return Err(PreflightReason::UnsafeText { text, problem }.at(field));
+        return Err(PreflightReason::UnsafeText { text, problem }.for_field(field));
     };
     let file = json!({ "driver": medium.driver(), "filename": text, "locking": "on" });
     let mut node = json!({ "driver": FormatName(format).to_string(), "file": file });

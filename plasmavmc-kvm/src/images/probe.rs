@@ -31,13 +31,13 @@ pub(super) struct ImageUsage {
 }
 
 impl ImageUsage {
-    pub const READ: Self = Self::read(false);
+    pub const READ: Self = Self::read_only(false);
     pub const WRITE: Self = Self {
         writes: true,
         is_direct: false,
     };
 
-    pub const fn read(is_direct: bool) -> Self {
+    pub const fn read_only(is_direct: bool) -> Self {
         Self {
             writes: false,
             is_direct,
@@ -80,13 +80,13 @@ pub(super) async fn with_io_timeout<T: Send + 'static>(
 }
 
 fn probe_blocking(path: &Path, usage: ImageUsage) -> Result<ProbedImage, PreflightReason> {
-    let metadata = path.metadata().map_err(|error| read_problem(path, &error))?;
+    let metadata = path.metadata().map_err(|error| classify_read_error(path, &error))?;
     let medium = detect_medium(path, &metadata)?;
     if usage.writes && medium == ImageMedium::File && metadata.permissions().readonly() {
         return Err(PreflightReason::WriteProtected { path: path.to_owned() });
     }
-    let mut file = open(path, usage)?;
-    if is_in_use(&file, usage).map_err(|error| read_problem(path, &error))? {
+    let mut file = open_image(path, usage)?;
+    if is_in_use(&file, usage).map_err(|error| classify_read_error(path, &error))? {
         return Err(PreflightReason::InUse { path: path.to_owned() });
     }
     // The metadata of a block device does not contain its size.
@@ -96,9 +96,9 @@ fn probe_blocking(path: &Path, usage: ImageUsage) -> Result<ProbedImage, Preflig
         file.take(HEADER_BYTES as u64).read_to_end(&mut head)?;
         Ok((bytes, head))
     });
-    let (bytes, head) = measured.map_err(|error| read_problem(path, &error))?;
+    let (bytes, head) = measured.map_err(|error| classify_read_error(path, &error))?;
     if usage.is_direct {
-        check_direct(path)?;
+        check_direct_io(path)?;
     }
     Ok(ProbedImage { medium, bytes, head })
 }
@@ -113,12 +113,12 @@ fn detect_medium(path: &Path, metadata: &Metadata) -> Result<ImageMedium, Prefli
     }
 }
 
-fn open(path: &Path, usage: ImageUsage) -> Result<File, PreflightReason> {
+fn open_image(path: &Path, usage: ImageUsage) -> Result<File, PreflightReason> {
     // The path may have become a pipe since we checked it.
     let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut options = OpenOptions::new();
     options.read(true).custom_flags(flags.bits().cast_signed());
-    let readable = options.open(path).map_err(|error| read_problem(path, &error))?;
+    let readable = options.open(path).map_err(|error| classify_read_error(path, &error))?;
     if !usage.writes {
         return Ok(readable);
     }
@@ -131,7 +131,7 @@ fn open(path: &Path, usage: ImageUsage) -> Result<File, PreflightReason> {
         })
 }
 
-pub(super) fn read_problem(path: &Path, error: &io::Error) -> PreflightReason {
+pub(super) fn classify_read_error(path: &Path, error: &io::Error) -> PreflightReason {
     let path: PathBuf = path.to_owned();
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => PreflightReason::Missing { path },
@@ -142,7 +142,7 @@ pub(super) fn read_problem(path: &Path, error: &io::Error) -> PreflightReason {
     }
 }
 
-fn check_direct(path: &Path) -> Result<(), PreflightReason> {
+fn check_direct_io(path: &Path) -> Result<(), PreflightReason> {
     let flags = OFlags::DIRECT | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let opened = OpenOptions::new()
         .read(true)

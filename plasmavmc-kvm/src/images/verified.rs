@@ -8,8 +8,8 @@ use plasmavmc_types::{Disk, DiskFormat};
 use serde_json::Value;
 
 use super::header::Qcow2Header;
-use super::probe::{read_problem, with_io_timeout};
-use super::{layers, node, read_head};
+use super::probe::{classify_read_error, with_io_timeout};
+use super::{image_block_node, layers, read_header_bytes};
 use crate::argv::{ImageMedium, VmResources, VolumeLayer, image_nodes};
 use crate::refused::{PreflightError, PreflightReason};
 
@@ -22,10 +22,10 @@ pub struct VerifiedDisk {
 
 impl VerifiedDisk {
     /// Checks the headers, also of a disk that is in use. Finds the sealed layers, unless `resources` names them.
-    pub async fn check(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
+    pub async fn verify(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
         let field = field_path(disk);
         let refuse = |reason| PreflightError::new(field.as_str(), reason);
-        let (path, medium) = resources.resolve(&field, &disk.location)?;
+        let (path, medium) = resources.resolve_image(&field, &disk.location)?;
         let mut layers = resources.layers(&disk.location).to_vec();
         let mut qcow2_files = Vec::new();
         if disk.format == DiskFormat::Qcow2 {
@@ -34,19 +34,19 @@ impl VerifiedDisk {
                 let found = with_io_timeout(path, move || layers::read_chain(&volume)).await;
                 layers = found
                     .map_err(refuse)?
-                    .map_err(|error| refuse(read_problem(path, &error)))?;
+                    .map_err(|error| refuse(classify_read_error(path, &error)))?;
             }
             qcow2_files.push(path.to_owned());
             qcow2_files.extend(layers.iter().skip(1).map(|layer| layer.path.clone()));
         }
         for image in disk.backing.iter().filter(|image| image.format == DiskFormat::Qcow2) {
-            qcow2_files.push(resources.resolve(&field, &image.location)?.0.to_owned());
+            qcow2_files.push(resources.resolve_image(&field, &image.location)?.0.to_owned());
         }
         let checked = with_io_timeout(path, move || qcow2_files.iter().try_for_each(|file| check_header(file)));
         checked.await.flatten().map_err(refuse)?;
         Ok(Self {
             disk: disk.clone(),
-            resources: resources.with_files(&disk.location, path, &layers),
+            resources: resources.with_image_files(&disk.location, path, &layers),
         })
     }
 
@@ -65,14 +65,17 @@ impl VerifiedDisk {
         let (disk, field) = (&self.disk, field_path(&self.disk));
         let mut below = Value::Null;
         for image in disk.backing.iter().rev() {
-            let (path, medium) = self.resources.resolve(&field, &image.location)?;
-            below = node(&field, path, image.format, medium, below)?;
+            let (path, medium) = self.resources.resolve_image(&field, &image.location)?;
+            below = image_block_node(&field, path, image.format, medium, below)?;
         }
         for sealed in self.layers().iter().skip(1).rev() {
-            below = node(&field, &sealed.path, disk.format, ImageMedium::File, below)?;
+            below = image_block_node(&field, &sealed.path, disk.format, ImageMedium::File, below)?;
         }
-        let (path, medium) = self.resources.resolve(&field, &disk.location)?;
-        Ok(format!("json:{}", node(&field, path, disk.format, medium, below)?))
+        let (path, medium) = self.resources.resolve_image(&field, &disk.location)?;
+        Ok(format!(
+            "json:{}",
+            image_block_node(&field, path, disk.format, medium, below)?
+        ))
     }
 }
 
@@ -81,6 +84,6 @@ fn field_path(disk: &Disk) -> String {
 }
 
 fn check_header(file: &Path) -> Result<(), PreflightReason> {
-    let head = read_head(file).map_err(|error| read_problem(file, &error))?;
+    let head = read_header_bytes(file).map_err(|error| classify_read_error(file, &error))?;
     Qcow2Header::parse_checked(file, &head).map(drop)
 }

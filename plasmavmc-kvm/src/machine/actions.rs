@@ -23,8 +23,8 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
         QemuPhase::Paused(PauseCause::Suspended) => "system_wakeup",
         _ => "cont",
     };
-    context.command(action, command, json!({})).await?;
-    announce(context, action).await;
+    context.run_qmp_command(action, command, json!({})).await?;
+    announce_on_network(context, action).await;
     context
         .wait_until(timeouts::COMMAND, |state| {
             state.phase == QemuPhase::Running || state.phase.is_gone()
@@ -36,10 +36,10 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
 /// Makes QEMU send frames from the guest's addresses, so that switches and other hosts learn where it runs now. What a
 /// booting guest sends may not leave its host, and the others would go on sending to the host where it ran before. QEMU
 /// sends nothing for a guest that does not execute, so this comes after its start.
-async fn announce(context: &MachineContext, action: MachineAction) {
+async fn announce_on_network(context: &MachineContext, action: MachineAction) {
     // As after a live migration: five times within a second, because frames may get lost.
     let times = json!({ "initial": 50, "max": 550, "rounds": 5, "step": 100 });
-    if let Err(error) = context.command(action, "announce-self", times).await {
+    if let Err(error) = context.run_qmp_command(action, "announce-self", times).await {
         tracing::warn!(vm = %context.key.vm, %error, "failed to announce the guest on the network; it might be briefly unreachable");
     }
 }
@@ -56,7 +56,7 @@ pub async fn pause(context: &MachineContext, directory: &RuntimeDirectory) -> Re
             return Err(MachineError::InvalidState { action, reason });
         }
         if !directory.is_marked_halted() {
-            context.command(MachineAction::Pause, "stop", json!({})).await?;
+            context.run_qmp_command(MachineAction::Pause, "stop", json!({})).await?;
             if query_status(qmp, timeouts::COMMAND).await? != QemuRunState::IoError {
                 break;
             }
@@ -75,11 +75,13 @@ pub async fn pause(context: &MachineContext, directory: &RuntimeDirectory) -> Re
 /// reset.
 pub async fn reset(context: &MachineContext) -> Result<(), MachineError> {
     let was = context.phase();
-    context.command(MachineAction::Reset, "system_reset", json!({})).await?;
+    context
+        .run_qmp_command(MachineAction::Reset, "system_reset", json!({}))
+        .await?;
     // QEMU keeps a stopped VM stopped through a reset, whatever stopped it.
     let is_held = matches!(was, QemuPhase::Paused(PauseCause::Requested | PauseCause::Debugger));
     if matches!(was, QemuPhase::Paused(_)) && !is_held {
-        context.command(MachineAction::Reset, "cont", json!({})).await?;
+        context.run_qmp_command(MachineAction::Reset, "cont", json!({})).await?;
     }
     Ok(())
 }
@@ -87,7 +89,7 @@ pub async fn reset(context: &MachineContext) -> Result<(), MachineError> {
 /// Asks the guest to power off, waits until it has, and ends QEMU.
 pub async fn stop(context: &MachineContext, timeout: Duration) -> Result<(), MachineError> {
     request_power_off(context, MachineAction::Stop, timeout).await?;
-    quit(context, MachineAction::Stop).await
+    quit_qemu(context, MachineAction::Stop).await
 }
 
 /// Asks the guest to power off and starts it again in the same process. The guest never restarts itself, because a
@@ -97,9 +99,11 @@ pub async fn reboot(context: &MachineContext, timeout: Duration) -> Result<(), M
     request_power_off(context, MachineAction::Reboot, timeout).await?;
     let resets = context.state.borrow().resets;
     context
-        .command(MachineAction::Reboot, "system_reset", json!({}))
+        .run_qmp_command(MachineAction::Reboot, "system_reset", json!({}))
         .await?;
-    context.command(MachineAction::Reboot, "cont", json!({})).await?;
+    context
+        .run_qmp_command(MachineAction::Reboot, "cont", json!({}))
+        .await?;
     let left = deadline
         .saturating_duration_since(Instant::now())
         .max(timeouts::COMMAND);
@@ -117,10 +121,10 @@ async fn request_power_off(
     let agent = &context.channels.agent;
     let health = match context.policy {
         AgentPolicy::None => None,
-        AgentPolicy::Required | AgentPolicy::Optional => Some(agent.ping(timeouts::AGENT.min(timeout)).await),
+        AgentPolicy::Required | AgentPolicy::Optional => Some(agent.ping(timeouts::AGENT_RESPONSE.min(timeout)).await),
     };
     match (health, context.policy) {
-        (Some(Ok(())), _) => agent.shutdown(timeouts::AGENT.min(timeout)).await?,
+        (Some(Ok(())), _) => agent.shutdown(timeouts::AGENT_RESPONSE.min(timeout)).await?,
         (Some(Err(source)), AgentPolicy::Required) => return Err(MachineError::AgentUnresponsive { action, source }),
         (Some(Err(_)) | None, _) => return press_power_button(context, action, left()).await,
     }
@@ -139,7 +143,7 @@ async fn press_power_button(
 ) -> Result<(), MachineError> {
     let deadline = Instant::now() + timeout;
     loop {
-        context.command(action, "system_powerdown", json!({})).await?;
+        context.run_qmp_command(action, "system_powerdown", json!({})).await?;
         let left = deadline.saturating_duration_since(Instant::now());
         if context.wait_powered_off(left.min(POWER_BUTTON_INTERVAL)).await {
             return Ok(());
@@ -151,13 +155,13 @@ async fn press_power_button(
 }
 
 /// Ends the process of a guest that has powered off.
-pub async fn quit(context: &MachineContext, action: MachineAction) -> Result<(), MachineError> {
+pub async fn quit_qemu(context: &MachineContext, action: MachineAction) -> Result<(), MachineError> {
     // Without a flush that is known to have succeeded, replicas are compared at the next start.
-    let _ = tokio::time::timeout(timeouts::QUIT, context.channels.exit_lock.lock()).await;
+    let _ = tokio::time::timeout(timeouts::QEMU_QUIT, context.channels.exit_lock.lock()).await;
     if let Some(qmp) = &context.qmp {
         // Only the end of the process counts, and it may come before the response.
-        let _ = qmp.execute_raw("quit", json!({}), timeouts::QUIT).await;
-        if context.wait_gone(timeouts::QUIT).await {
+        let _ = qmp.execute_raw("quit", json!({}), timeouts::QEMU_QUIT).await;
+        if context.wait_for_exit(timeouts::QEMU_QUIT).await {
             return Ok(());
         }
     }
@@ -169,17 +173,17 @@ pub async fn quit(context: &MachineContext, action: MachineAction) -> Result<(),
 /// has to release its disks.
 pub async fn kill(context: &MachineContext) -> Result<(), MachineError> {
     match context.host.guard_client.kill(context.key).await {
-        Err(error) if context.host.guard_client.is_gone() => {
+        Err(error) if context.host.guard_client.is_guard_gone() => {
             tracing::warn!(vm = %context.key.vm, %error, "no guard is running; killing QEMU directly");
             context.process.kill().map_err(|_| error)?;
         }
         killed => killed?,
     }
-    if context.wait_gone(timeouts::KILL).await {
+    if context.wait_for_exit(timeouts::QEMU_KILL).await {
         Ok(())
     } else {
         Err(MachineError::KillTimedOut {
-            timeout: timeouts::KILL,
+            timeout: timeouts::QEMU_KILL,
         })
     }
 }

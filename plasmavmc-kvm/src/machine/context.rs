@@ -110,7 +110,12 @@ impl MachineContext {
     }
 
     /// Executes a command whose response does not matter.
-    pub async fn command(&self, action: MachineAction, name: &str, arguments: Value) -> Result<(), MachineError> {
+    pub async fn run_qmp_command(
+        &self,
+        action: MachineAction,
+        name: &str,
+        arguments: Value,
+    ) -> Result<(), MachineError> {
         self.qmp(action)?.execute(name, arguments).await?;
         Ok(())
     }
@@ -124,7 +129,7 @@ impl MachineContext {
         )
     }
 
-    pub async fn wait_gone(&self, timeout: Duration) -> bool {
+    pub async fn wait_for_exit(&self, timeout: Duration) -> bool {
         self.wait_until(timeout, |state| state.phase.is_gone()).await
     }
 

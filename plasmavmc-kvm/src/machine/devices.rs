@@ -44,7 +44,7 @@ impl RecordEditor {
     }
 
     /// Changes the specification, and writes the record.
-    pub(super) fn commit(&mut self, change: impl FnOnce(&mut VmSpecFields)) -> Result<(), MachineError> {
+    pub(super) fn update_spec(&mut self, change: impl FnOnce(&mut VmSpecFields)) -> Result<(), MachineError> {
         self.record.spec = self.record.spec.edit(change)?;
         self.write()
     }
@@ -82,7 +82,7 @@ async fn try_add_disk(
         .retain(|old| !images.iter().any(|new| new.location == old.location));
     record.placed.images.extend(images);
     let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
-    editor.commit(|fields| fields.disks.push(disk.clone()))?;
+    editor.update_spec(|fields| fields.disks.push(disk.clone()))?;
     let added = async {
         for node in &plug.nodes {
             qmp.execute_io("blockdev-add", node.clone()).await?;
@@ -104,16 +104,16 @@ async fn try_add_disk(
 pub async fn remove_disk(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
     let disk = editor.disk(name)?;
     unplug(qmp, &disk_device_id(name)).await?;
-    close_nodes(qmp, disk).await?;
+    close_block_nodes(qmp, disk).await?;
     editor.record.slots.release(HotplugKind::Disk, name);
-    editor.commit(|fields| {
+    editor.update_spec(|fields| {
         fields.disks.retain(|disk| disk.name != *name);
         fields.boot_order.retain(|device| device != name);
     })
 }
 
-async fn close_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
-    for node in open_nodes(qmp, disk).await? {
+async fn close_block_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
+    for node in list_open_nodes(qmp, disk).await? {
         // Its layers lie between the disk and its images.
         crate::layers::cancel_merge(qmp, &disk.name).await?;
         qmp.execute_io("blockdev-del", json!({ "node-name": node })).await?;
@@ -122,7 +122,7 @@ async fn close_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
 }
 
 /// The block nodes of a disk that QEMU has, starting with the one that the guest sees.
-async fn open_nodes(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
+async fn list_open_nodes(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
     let answer = qmp.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     let present = answer.as_array().map(Vec::as_slice).unwrap_or_default();
     let is_present = |name: &String| present.iter().any(|node| node["node-name"] == *name);
@@ -142,7 +142,7 @@ async fn try_add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<O
         .collect();
     let record = &mut editor.record;
     let plug = plug_nic(&record.spec.machine, &mut record.slots, &nic, &names)?;
-    editor.commit(|fields| fields.nics.push(nic.clone()))?;
+    editor.update_spec(|fields| fields.nics.push(nic.clone()))?;
     let added = async {
         for (name, tap) in names.iter().zip(taps) {
             qmp.getfd(name, tap, timeouts::COMMAND).await?;
@@ -169,7 +169,7 @@ pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) 
     unplug(qmp, &nic_device_id(name)).await?;
     qmp.execute("netdev_del", json!({ "id": netdev_id(name) })).await?;
     editor.record.slots.release(HotplugKind::Nic, name);
-    editor.commit(|fields| {
+    editor.update_spec(|fields| {
         fields.nics.retain(|nic| nic.name != *name);
         fields.boot_order.retain(|device| device != name);
     })
@@ -177,7 +177,7 @@ pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) 
 
 /// Removes devices from a record that QEMU does not have: a server died after it wrote the record and before QEMU got
 /// the command.
-pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), MachineError> {
+pub async fn prune_missing_devices(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), MachineError> {
     let present = present_devices(qmp).await?;
     let mut lost_disks = editor.record.spec.disks.clone();
     lost_disks.retain(|disk| !present.contains(&disk_device_id(&disk.name)));
@@ -188,7 +188,7 @@ pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), M
     }
     for disk in &lost_disks {
         tracing::warn!(vm = %editor.record.id, disk = %disk.name, "device is in the runtime record but not in QEMU");
-        close_nodes(qmp, disk).await?;
+        close_block_nodes(qmp, disk).await?;
         editor.record.slots.release(HotplugKind::Disk, &disk.name);
     }
     for nic in &lost_nics {
@@ -200,7 +200,7 @@ pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), M
     let is_lost = |name: &ShortName| {
         lost_disks.iter().any(|disk| disk.name == *name) || lost_nics.iter().any(|nic| nic.name == *name)
     };
-    editor.commit(|fields| {
+    editor.update_spec(|fields| {
         fields.disks.retain(|disk| !is_lost(&disk.name));
         fields.nics.retain(|nic| !is_lost(&nic.name));
         fields.boot_order.retain(|name| !is_lost(name));
@@ -210,10 +210,10 @@ pub async fn prune_missing(qmp: &Qmp, editor: &mut RecordEditor) -> Result<(), M
 /// Asks the guest to release a device, and waits until it has.
 async fn unplug(qmp: &Qmp, device: &str) -> Result<(), MachineError> {
     let mut events = qmp.events();
-    let deadline = Instant::now() + timeouts::UNPLUG;
+    let deadline = Instant::now() + timeouts::DEVICE_UNPLUG;
     let not_released = || MachineError::NotReleased {
         device: device.to_owned(),
-        timeout: timeouts::UNPLUG,
+        timeout: timeouts::DEVICE_UNPLUG,
     };
     qmp.execute("device_del", json!({ "id": device })).await?;
     loop {
@@ -261,7 +261,7 @@ pub async fn resize_disk(
     }
     let arguments = json!({ "node-name": drive_node(disk, &editor.record.placed), "size": size_mb * MIB });
     qmp.execute_io("block_resize", arguments).await?;
-    editor.commit(|fields| {
+    editor.update_spec(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == *name) {
             disk.size_mb = size_mb;
         }

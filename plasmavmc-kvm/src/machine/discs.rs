@@ -6,11 +6,11 @@ use serde_json::json;
 
 use super::devices::{RecordEditor, no_such_device};
 use super::error::MachineError;
-use crate::argv::{ResolvedImage, disk_device_id, disk_node, file_node, medium_nodes};
+use crate::argv::{ResolvedImage, cdrom_medium_nodes, disk_device_id, disk_node, file_node};
 use crate::qmp::Qmp;
 
 /// Puts the disc of `cdrom` into the drive of that name, or leaves it empty.
-pub async fn change(
+pub async fn change_disc(
     qmp: &Qmp,
     editor: &mut RecordEditor,
     cdrom: Cdrom,
@@ -29,22 +29,22 @@ pub async fn change(
         // QEMU refuses this if the drive was empty, which is fine.
         let _ = qmp.execute_io("blockdev-del", json!({ "node-name": node })).await;
     }
-    record_drive(editor, &Cdrom::empty(cdrom.name.clone()))?;
+    record_cdrom(editor, &Cdrom::empty(cdrom.name.clone()))?;
     if cdrom.image.is_some() {
         editor.record.placed.images.extend(images);
-        for node in medium_nodes(&cdrom, &editor.record.placed)? {
+        for node in cdrom_medium_nodes(&cdrom, &editor.record.placed)? {
             qmp.execute_io("blockdev-add", node).await?;
         }
         let disc = json!({ "id": drive, "node-name": disk_node(&cdrom.name) });
         qmp.execute_io("blockdev-insert-medium", disc).await?;
-        record_drive(editor, &cdrom)?;
+        record_cdrom(editor, &cdrom)?;
     }
     qmp.execute("blockdev-close-tray", json!({ "id": drive })).await?;
     Ok(())
 }
 
-fn record_drive(editor: &mut RecordEditor, drive: &Cdrom) -> Result<(), MachineError> {
-    editor.commit(|fields| {
+fn record_cdrom(editor: &mut RecordEditor, drive: &Cdrom) -> Result<(), MachineError> {
+    editor.update_spec(|fields| {
         for existing in fields.cdroms.iter_mut().filter(|existing| existing.name == drive.name) {
             existing.clone_from(drive);
         }

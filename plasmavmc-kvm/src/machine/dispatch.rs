@@ -34,7 +34,7 @@ pub(super) struct ActionOutcome {
 }
 
 /// Sends the result to the caller, or logs an error if there is no caller.
-pub(super) fn reply(reply_to: Option<ReplySender>, done: Result<ActionOutput, MachineError>) {
+pub(super) fn send_reply(reply_to: Option<ReplySender>, done: Result<ActionOutput, MachineError>) {
     match (reply_to, done) {
         // The caller may have stopped waiting.
         (Some(reply_to), done) => drop(reply_to.send(done)),
@@ -43,7 +43,7 @@ pub(super) fn reply(reply_to: Option<ReplySender>, done: Result<ActionOutput, Ma
     }
 }
 
-pub(super) async fn execute(
+pub(super) async fn execute_command(
     context: MachineContext,
     command: MachineCommand,
     mut editor: RecordEditor,
@@ -65,9 +65,9 @@ pub(super) async fn execute(
         MachineCommand::Reset => nothing(actions::reset(&context).await),
         MachineCommand::Pause => nothing(actions::pause(&context, &editor.directory).await),
         MachineCommand::Resume => nothing(actions::cont(&context, MachineAction::Resume).await),
-        MachineCommand::Kill if is_off => nothing(actions::quit(&context, MachineAction::Quit).await),
+        MachineCommand::Kill if is_off => nothing(actions::quit_qemu(&context, MachineAction::Quit).await),
         MachineCommand::Kill => nothing(actions::kill(&context).await),
-        MachineCommand::Migrate(step) => migration::execute(&context, &editor.record, step).await,
+        MachineCommand::Migrate(step) => migration::execute_migration_step(&context, &editor.record, step).await,
         MachineCommand::HotplugCommand(plug) => nothing(change_devices(&context, &mut editor, *plug).await),
         MachineCommand::Freeze
         | MachineCommand::MarkFrozen
@@ -102,12 +102,12 @@ async fn change_devices(
         crate::layers::cancel_merge(qmp()?, name).await?;
     }
     match plug {
-        HotplugCommand::AddDisk { disk, images } => limits::add_disk(qmp()?, editor, disk, images).await,
+        HotplugCommand::AddDisk { disk, images } => limits::add_disk_with_limits(qmp()?, editor, disk, images).await,
         HotplugCommand::RemoveDisk { name } => devices::remove_disk(qmp()?, editor, &name).await,
         HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
         HotplugCommand::RemoveNic { name } => devices::remove_nic(qmp()?, editor, &name).await,
         HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(qmp()?, editor, &name, size_mb).await,
-        HotplugCommand::ChangeDisc { cdrom, images } => discs::change(qmp()?, editor, cdrom, images).await,
+        HotplugCommand::ChangeDisc { cdrom, images } => discs::change_disc(qmp()?, editor, cdrom, images).await,
         HotplugCommand::LimitDisk { disk } => limits::limit_disk(qmp()?, editor, &disk).await,
         HotplugCommand::LimitNic { nic } => limits::record_nic_limit(editor, &nic),
         HotplugCommand::AllowPorts { ports } => limits::record_allowed_ports(editor, ports),
@@ -115,7 +115,7 @@ async fn change_devices(
 }
 
 /// Waits for the future; forever if there is none.
-pub(super) async fn poll<T>(pending: &mut OptionalFuture<T>) -> T {
+pub(super) async fn await_optional<T>(pending: &mut OptionalFuture<T>) -> T {
     match pending {
         Some(future) => future.as_mut().await,
         None => std::future::pending().await,

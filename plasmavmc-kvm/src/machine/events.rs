@@ -30,7 +30,7 @@ impl MachineTask {
         match event.name.as_str() {
             "SHUTDOWN" => self.set_run_state(QemuRunState::Shutdown),
             "RESET" => self.state.send_modify(|state| state.resets += 1),
-            "VSERPORT_CHANGE" => self.handle_port_change(event),
+            "VSERPORT_CHANGE" => self.on_agent_port_change(event),
             "BLOCK_IO_ERROR" => self.handle_disk_error(event),
             // The failed requests are retried now, and fail again if the problem remains.
             "RESUME" => self.state.send_modify(|state| state.disk_error = None),
@@ -45,7 +45,7 @@ impl MachineTask {
         }
     }
 
-    fn handle_port_change(&self, event: &QmpEvent) {
+    fn on_agent_port_change(&self, event: &QmpEvent) {
         let is_open = event.data.get("open").and_then(Value::as_bool);
         if let Some(is_open) = is_open.filter(|_| event.data.get("id") == Some(&AGENT_PORT_ID.into())) {
             self.state.send_if_modified(|state| {
@@ -82,7 +82,7 @@ impl MachineTask {
 
 impl DiskIoError {
     /// Asks QEMU which disk has paused the guest.
-    pub(super) async fn find(qmp: &Qmp, timeout: Duration) -> Option<Self> {
+    pub(super) async fn query(qmp: &Qmp, timeout: Duration) -> Option<Self> {
         let disks = qmp.execute_raw("query-block", json!({}), timeout).await.ok()?;
         let disks = disks.as_array()?.iter();
         let errors = disks.filter_map(Self::from_block_info);

@@ -30,11 +30,11 @@ pub(super) enum MachineCommand {
     /// Without a policy, the one at the VM's start counts.
     Stop {
         timeout: Duration,
-        policy: Option<AgentPolicy>,
+        agent_policy: Option<AgentPolicy>,
     },
     Reboot {
         timeout: Duration,
-        policy: Option<AgentPolicy>,
+        agent_policy: Option<AgentPolicy>,
     },
     Reset,
     Pause,
@@ -100,9 +100,9 @@ impl MachineCommand {
         })
     }
 
-    pub fn policy(&self) -> Option<AgentPolicy> {
+    pub fn agent_policy(&self) -> Option<AgentPolicy> {
         match self {
-            MachineCommand::Stop { policy, .. } | MachineCommand::Reboot { policy, .. } => *policy,
+            MachineCommand::Stop { agent_policy, .. } | MachineCommand::Reboot { agent_policy, .. } => *agent_policy,
             _ => None,
         }
     }
@@ -122,7 +122,7 @@ pub struct Machine {
 impl Machine {
     /// The same machine. Its guest is stopped and rebooted as this policy says, which may have changed since the start.
     #[must_use]
-    pub fn with_policy(self, policy: AgentPolicy) -> Self {
+    pub fn with_agent_policy(self, policy: AgentPolicy) -> Self {
         Self {
             policy: Some(policy),
             ..self
@@ -160,65 +160,69 @@ impl Machine {
 
     /// Lets the guest execute for the first time.
     pub async fn cont(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Cont).await.map(drop)
+        self.send_command(MachineCommand::Cont).await.map(drop)
     }
 
     /// Asks the guest to power off. Returns when the process is gone, or with the reason why it is not. In the latter
     /// case the guest may still power off, and QEMU is ended as soon as it has.
     pub async fn stop(&self, timeout: Duration) -> Result<(), MachineError> {
-        let policy = self.policy;
-        self.request(MachineCommand::Stop { timeout, policy }).await.map(drop)
+        let agent_policy = self.policy;
+        self.send_command(MachineCommand::Stop { timeout, agent_policy })
+            .await
+            .map(drop)
     }
 
     /// Asks the guest to power off and starts it again. Returns when it executes again.
     pub async fn reboot(&self, timeout: Duration) -> Result<(), MachineError> {
-        let policy = self.policy;
-        self.request(MachineCommand::Reboot { timeout, policy }).await.map(drop)
+        let agent_policy = self.policy;
+        self.send_command(MachineCommand::Reboot { timeout, agent_policy })
+            .await
+            .map(drop)
     }
 
     /// The reset button. A VM that a user has paused stays paused, and boots when it is resumed. A VM that has stopped
     /// by itself (panic, watchdog, a disk error) continues at once.
     pub async fn reset(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Reset).await.map(drop)
+        self.send_command(MachineCommand::Reset).await.map(drop)
     }
 
     pub async fn pause(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Pause).await.map(drop)
+        self.send_command(MachineCommand::Pause).await.map(drop)
     }
 
     pub async fn resume(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Resume).await.map(drop)
+        self.send_command(MachineCommand::Resume).await.map(drop)
     }
 
     /// Stops the guest because the lease is about to expire. Returns before QEMU has done it: the guard stops the
     /// process in any case.
     pub async fn freeze(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Freeze).await.map(drop)
+        self.send_command(MachineCommand::Freeze).await.map(drop)
     }
 
     /// Records that the guard has stopped the process.
     pub async fn mark_frozen(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::MarkFrozen).await.map(drop)
+        self.send_command(MachineCommand::MarkFrozen).await.map(drop)
     }
 
     /// Records whether the guard now holds the process under the lease.
     pub async fn set_leased(&self, is_leased: bool) -> Result<(), MachineError> {
-        self.request(MachineCommand::SetLeased(is_leased)).await.map(drop)
+        self.send_command(MachineCommand::SetLeased(is_leased)).await.map(drop)
     }
 
     /// Lets the guest continue after [`Self::freeze`], once the guard has resumed the process. Returns when QEMU
     /// responds again and the guest executes, if it did before. A guest that a user has paused stays paused.
     pub async fn thaw(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Thaw).await.map(drop)
+        self.send_command(MachineCommand::Thaw).await.map(drop)
     }
 
     /// Kills the VM without asking the guest. Returns when the process is gone.
     pub async fn kill(&self) -> Result<(), MachineError> {
-        self.request(MachineCommand::Kill).await.map(drop)
+        self.send_command(MachineCommand::Kill).await.map(drop)
     }
 
     pub async fn change_devices(&self, plug: HotplugCommand) -> Result<(), MachineError> {
-        self.request(MachineCommand::HotplugCommand(Box::new(plug)))
+        self.send_command(MachineCommand::HotplugCommand(Box::new(plug)))
             .await
             .map(drop)
     }
@@ -226,7 +230,7 @@ impl Machine {
     /// Detaches from the VM, which keeps running. Returns when its monitor is free for the next client.
     pub async fn close(self) {
         // An error means that the task has already ended.
-        let _ = self.request(MachineCommand::Close).await;
+        let _ = self.send_command(MachineCommand::Close).await;
     }
 
     /// Connects to the screen, which is a VNC server in QEMU.
@@ -241,7 +245,7 @@ impl Machine {
         }
     }
 
-    pub(super) async fn request(&self, command: MachineCommand) -> Result<ActionOutput, MachineError> {
+    pub(super) async fn send_command(&self, command: MachineCommand) -> Result<ActionOutput, MachineError> {
         let action = command.action();
         let (reply_to, answered) = oneshot::channel();
         let closed = || match action {

@@ -18,7 +18,7 @@ use plasmavmc_types::QemuRunState;
 use serde_json::json;
 
 use super::context::{GuestChannels, query_status};
-use super::dispatch::{OptionalFuture, ReplySender, reply};
+use super::dispatch::{OptionalFuture, ReplySender, send_reply};
 use super::handle::ActionOutput;
 use super::task::{MachineTask, MonitorState};
 use super::{QemuPhase, timeouts};
@@ -50,7 +50,7 @@ impl MachineTask {
         {
             // Without the mark only the guard stops the guest, which then continues as it was.
             match self.directory.mark_frozen() {
-                Ok(()) => stop(connection.qmp.clone()),
+                Ok(()) => pause_guest(connection.qmp.clone()),
                 Err(error) => tracing::warn!(vm = %self.key.vm, %error, "failed to pause the guest clocks"),
             }
         }
@@ -63,17 +63,17 @@ impl MachineTask {
             state.frozen |= is_new;
             is_new
         });
-        reply(Some(reply_to), Ok(ActionOutput::default()));
+        send_reply(Some(reply_to), Ok(ActionOutput::default()));
     }
 
     pub(super) fn set_leased(&mut self, is_leased: bool, reply_to: ReplySender) {
         self.state.send_modify(|state| state.leased = is_leased);
-        reply(Some(reply_to), Ok(ActionOutput::default()));
+        send_reply(Some(reply_to), Ok(ActionOutput::default()));
     }
 
     pub(super) fn begin_thaw(&mut self, reply_to: ReplySender) {
         if !self.state.borrow().frozen {
-            reply(Some(reply_to), Ok(ActionOutput::default()));
+            send_reply(Some(reply_to), Ok(ActionOutput::default()));
             return;
         }
         // An earlier caller has given up and now tries again.
@@ -108,13 +108,13 @@ impl MachineTask {
         }
         self.set_run_state(state);
         self.state.send_modify(|state| state.frozen = false);
-        set_clock(Arc::clone(&self.channels));
-        reply(Some(thaw.reply_to), Ok(ActionOutput::default()));
+        sync_guest_clock(Arc::clone(&self.channels));
+        send_reply(Some(thaw.reply_to), Ok(ActionOutput::default()));
     }
 }
 
 /// The response may depend on a hanging disk, so it is ignored.
-fn stop(qmp: Qmp) {
+fn pause_guest(qmp: Qmp) {
     tokio::spawn(async move {
         let _ = qmp.execute_raw("stop", json!({}), timeouts::COMMAND).await;
     });
@@ -132,7 +132,7 @@ async fn resume_guest(qmp: &Qmp, should_resume: bool) -> Result<QemuRunState, Qm
 }
 
 /// The guest did not run for a while: without this its clock would stay behind permanently.
-fn set_clock(channels: Arc<GuestChannels>) {
+fn sync_guest_clock(channels: Arc<GuestChannels>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).ok();
     tokio::spawn(async move {
         // A guest without an agent, or whose agent may not set the clock, has to correct it by itself.

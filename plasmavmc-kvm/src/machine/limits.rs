@@ -18,13 +18,13 @@ const MIB: u64 = 1024 * 1024;
 /// Sets the limits of all disks of a QEMU that has just started, or was taken over.
 pub async fn limit_disks(qmp: &Qmp, spec: &VmSpec) -> Result<(), MachineError> {
     for disk in spec.disks.iter().filter(|disk| disk.is_throttled()) {
-        throttle(qmp, disk).await?;
+        throttle_disk(qmp, disk).await?;
     }
     Ok(())
 }
 
 /// Adds a disk, and then sets its limits. If only the second step fails, the record says that the disk has none.
-pub async fn add_disk(
+pub async fn add_disk_with_limits(
     qmp: &Qmp,
     editor: &mut RecordEditor,
     disk: Disk,
@@ -45,8 +45,8 @@ pub async fn add_disk(
 /// Applies the limits of `desired` to the disk with the same name.
 pub async fn limit_disk(qmp: &Qmp, editor: &mut RecordEditor, desired: &Disk) -> Result<(), MachineError> {
     let limited = editor.disk(&desired.name)?.clone().with_limits_of(desired);
-    throttle(qmp, &limited).await?;
-    editor.commit(|fields| {
+    throttle_disk(qmp, &limited).await?;
+    editor.update_spec(|fields| {
         for disk in fields.disks.iter_mut().filter(|disk| disk.name == limited.name) {
             *disk = limited.clone();
         }
@@ -55,7 +55,7 @@ pub async fn limit_disk(qmp: &Qmp, editor: &mut RecordEditor, desired: &Disk) ->
 
 /// Records the limit of a network card, which the host enforces.
 pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), MachineError> {
-    editor.commit(|fields| {
+    editor.update_spec(|fields| {
         for nic in fields.nics.iter_mut().filter(|nic| nic.name == desired.name) {
             nic.bandwidth_mb = desired.bandwidth_mb;
         }
@@ -64,10 +64,10 @@ pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), 
 
 /// Records the ports at which the VM accepts connections. The host enforces this, too.
 pub fn record_allowed_ports(editor: &mut RecordEditor, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
-    editor.commit(|fields| fields.allowed_ports = ports)
+    editor.update_spec(|fields| fields.allowed_ports = ports)
 }
 
-async fn throttle(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
+async fn throttle_disk(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
     qmp.execute_io("block_set_io_throttle", throttle_arguments(disk))
         .await?;
     Ok(())

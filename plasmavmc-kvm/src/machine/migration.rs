@@ -5,7 +5,7 @@
 //!   source        describe ------------------> send --------------------> killed, or stay
 //!   destination            launch -> receive --------> has the memory --> arrive, or killed
 //! ```
-//! Only the success of [`Machine::send`] proves that the destination has everything. After a failure, QEMU resumes the
+//! Only the success of [`Machine::send_memory`] proves that the destination has everything. After a failure, QEMU resumes the
 //! guest by itself, unless it had finished just then.
 //!
 //! Must never: resume a guest because of what a QEMU reports. The caller knows which of the two owns it.
@@ -31,18 +31,18 @@ use crate::runtime::StartRecord;
 
 const MIB: u64 = 1024 * 1024;
 /// QEMU's own default would limit the rate to 1 Gbit/s.
-const UNLIMITED_MB: u64 = 1 << 20;
+const UNLIMITED_BANDWIDTH_MB: u64 = 1 << 20;
 /// The name under which QEMU knows the socket.
-const SOCKET: &str = "migration";
+const MIGRATION_FD_NAME: &str = "migration";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A migration that has sent nothing for so long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// QEMU pauses the guest once it expects to send the rest within the first of these times. If the guest changes its
 /// memory too fast for that, the limit doubles every few passes, up to the second.
 const DOWNTIME_RANGE_MS: [u64; 2] = [30, 1920];
-const PASSES_PER_LIMIT: u64 = 2;
+const PASSES_PER_DOWNTIME_STEP: u64 = 2;
 /// The passes allowed at the maximum downtime, while QEMU throttles the guest more and more.
-const LAST_PASSES: u64 = 10;
+const PASSES_AT_MAX_DOWNTIME: u64 = 10;
 
 /// What another host has to know to start a QEMU that can take the memory of this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,41 +114,49 @@ pub(super) enum MigrationCommand {
 
 impl Machine {
     /// Waits for a short action first, such as a device change.
-    async fn migrate(&self, step: MigrationCommand) -> Result<ActionOutput, MachineError> {
+    async fn request_migration_step(&self, step: MigrationCommand) -> Result<ActionOutput, MachineError> {
         let mut state = self.state();
         // If it stays busy, the request fails with the name of the running action.
         let _ = timeout(timeouts::COMMAND, state.wait_for(|state| state.action.is_none())).await;
-        self.request(MachineCommand::Migrate(step)).await
+        self.send_command(MachineCommand::Migrate(step)).await
     }
 
     pub async fn describe(&self) -> Result<MachineDescription, MachineError> {
-        let done = self.migrate(MigrationCommand::Describe).await?;
+        let done = self.request_migration_step(MigrationCommand::Describe).await?;
         done.description.map(|it| *it).ok_or(MachineError::Closed)
     }
 
-    /// Lets a QEMU that was started with [`crate::argv::Placed::incoming`] read the memory. It does so only once, and
+    /// Lets a QEMU that was started with [`crate::argv::VmResources::incoming`] read the memory. It does so only once, and
     /// ends if that fails.
-    pub async fn receive(&self, socket: OwnedFd) -> Result<(), MachineError> {
-        self.migrate(MigrationCommand::Receive(socket)).await.map(drop)
+    pub async fn receive_memory(&self, socket: OwnedFd) -> Result<(), MachineError> {
+        self.request_migration_step(MigrationCommand::Receive(socket))
+            .await
+            .map(drop)
     }
 
     /// Returns when the other QEMU has all memory. The guest is paused then, and its disks are flushed and unlocked.
-    pub async fn send(&self, outgoing: OutgoingMigration) -> Result<(), MachineError> {
-        self.migrate(MigrationCommand::Send(outgoing)).await.map(drop)
+    pub async fn send_memory(&self, outgoing: OutgoingMigration) -> Result<(), MachineError> {
+        self.request_migration_step(MigrationCommand::Send(outgoing))
+            .await
+            .map(drop)
     }
 
     /// Resumes a guest whose memory was received.
     pub async fn resume_destination(&self) -> Result<(), MachineError> {
-        self.migrate(MigrationCommand::ResumeDestination).await.map(drop)
+        self.request_migration_step(MigrationCommand::ResumeDestination)
+            .await
+            .map(drop)
     }
 
     /// Resumes a guest whose memory was sent.
     pub async fn resume_source(&self) -> Result<(), MachineError> {
-        self.migrate(MigrationCommand::ResumeSource).await.map(drop)
+        self.request_migration_step(MigrationCommand::ResumeSource)
+            .await
+            .map(drop)
     }
 }
 
-pub(super) async fn execute(
+pub(super) async fn execute_migration_step(
     context: &MachineContext,
     record: &StartRecord,
     step: MigrationCommand,
@@ -157,8 +165,8 @@ pub(super) async fn execute(
     let mut done = ActionOutput::default();
     match step {
         MigrationCommand::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
-        MigrationCommand::Receive(socket) => begin(qmp, "migrate-incoming", socket).await?,
-        MigrationCommand::Send(outgoing) => send(qmp, outgoing).await?,
+        MigrationCommand::Receive(socket) => start_migration(qmp, "migrate-incoming", socket).await?,
+        MigrationCommand::Send(outgoing) => send_memory(qmp, outgoing).await?,
         MigrationCommand::ResumeDestination => resume_guest(context, QemuRunState::Paused).await?,
         MigrationCommand::ResumeSource => resume_guest(context, QemuRunState::PostMigrate).await?,
     }
@@ -209,29 +217,29 @@ async fn describe(qmp: &Qmp, record: &StartRecord) -> Result<MachineDescription,
     })
 }
 
-async fn begin(qmp: &Qmp, command: &str, socket: OwnedFd) -> Result<(), MachineError> {
+async fn start_migration(qmp: &Qmp, command: &str, socket: OwnedFd) -> Result<(), MachineError> {
     // Without the return path, the source reports success although the destination has loaded nothing. Without the late
     // activation, the destination locks the disks before it owns them.
     let capabilities = ["events", "return-path", "late-block-activate", "auto-converge"];
     let capabilities = capabilities.map(|capability| json!({ "capability": capability, "state": true }));
     qmp.execute_io("migrate-set-capabilities", json!({ "capabilities": capabilities }))
         .await?;
-    qmp.getfd(SOCKET, socket, timeouts::COMMAND).await?;
-    qmp.execute_io(command, json!({ "uri": format!("fd:{SOCKET}") }))
+    qmp.getfd(MIGRATION_FD_NAME, socket, timeouts::COMMAND).await?;
+    qmp.execute_io(command, json!({ "uri": format!("fd:{MIGRATION_FD_NAME}") }))
         .await?;
     Ok(())
 }
 
-async fn send(qmp: &Qmp, outgoing: OutgoingMigration) -> Result<(), MachineError> {
+async fn send_memory(qmp: &Qmp, outgoing: OutgoingMigration) -> Result<(), MachineError> {
     let parameters = json!({
-        "max-bandwidth": outgoing.bandwidth_mb.map_or(UNLIMITED_MB, |limit| limit.get().min(UNLIMITED_MB)) * MIB,
+        "max-bandwidth": outgoing.bandwidth_mb.map_or(UNLIMITED_BANDWIDTH_MB, |limit| limit.get().min(UNLIMITED_BANDWIDTH_MB)) * MIB,
         "downtime-limit": DOWNTIME_RANGE_MS[0],
         "cpu-throttle-initial": 30,
         "cpu-throttle-increment": 20,
     });
     qmp.execute_io("migrate-set-parameters", parameters).await?;
     let events = qmp.events();
-    begin(qmp, "migrate", outgoing.socket).await?;
+    start_migration(qmp, "migrate", outgoing.socket).await?;
     monitor_progress(qmp, events, &outgoing.progress).await
 }
 
@@ -259,7 +267,7 @@ async fn monitor_progress(
             }
             _ => {}
         }
-        let now = MigrationStats::read(&answer);
+        let now = MigrationStats::from_qmp_reply(&answer);
         let bytes = answer["ram"]["transferred"].as_u64().unwrap_or(0);
         progress.send_replace(now);
         if bytes != sent_bytes {
@@ -270,7 +278,7 @@ async fn monitor_progress(
                 STALL_TIMEOUT.as_secs()
             ));
         }
-        let Some(next) = limit.after(now.passes) else {
+        let Some(next) = limit.after_passes(now.passes) else {
             return failed(format!(
                 "the guest changes its memory faster than the transfer rate of {} MiB/s. Allow \
                  more bandwidth, or try again when the guest is less busy",
@@ -298,7 +306,7 @@ async fn wait_for_completion(events: &mut QmpEvents) -> bool {
 }
 
 impl MigrationStats {
-    fn read(answer: &Value) -> Self {
+    fn from_qmp_reply(answer: &Value) -> Self {
         let ram = |key: &str| answer["ram"][key].as_u64().unwrap_or_default();
         let rate_mbit = answer["ram"]["mbps"].as_f64().unwrap_or_default();
         Self {
@@ -322,22 +330,22 @@ impl Default for DowntimeLimit {
     fn default() -> Self {
         Self {
             ms: DOWNTIME_RANGE_MS[0],
-            until_pass: 2 * PASSES_PER_LIMIT,
+            until_pass: 2 * PASSES_PER_DOWNTIME_STEP,
         }
     }
 }
 
 impl DowntimeLimit {
     /// The limit after so many passes. `None`: the migration does not converge.
-    fn after(self, passes: u64) -> Option<Self> {
+    fn after_passes(self, passes: u64) -> Option<Self> {
         if passes <= self.until_pass {
             return Some(self);
         }
         let ms = self.ms * 2;
         let more = if ms == DOWNTIME_RANGE_MS[1] {
-            LAST_PASSES
+            PASSES_AT_MAX_DOWNTIME
         } else {
-            PASSES_PER_LIMIT
+            PASSES_PER_DOWNTIME_STEP
         };
         let until_pass = passes + more;
         (ms <= DOWNTIME_RANGE_MS[1]).then_some(Self { ms, until_pass })
@@ -375,7 +383,7 @@ mod tests {
     #[test]
     fn the_pause_may_grow_until_the_migration_is_given_up() {
         let limits = (1..).scan(DowntimeLimit::default(), |limit, passes| {
-            *limit = limit.after(passes)?;
+            *limit = limit.after_passes(passes)?;
             Some(limit.ms)
         });
         let mut limits: Vec<u64> = limits.take(100).collect();

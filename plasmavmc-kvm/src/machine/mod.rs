@@ -46,7 +46,7 @@ pub use quiesce::HaltedGuest;
 pub use start::{SeedDisk, StartPlan, launch, reattach};
 
 use crate::guard_client::GuardClient;
-use crate::qemu::Qemu;
+use crate::qemu::TestQemu;
 use crate::qmp::QmpEvent;
 
 /// What all machines of a host share.
@@ -55,7 +55,7 @@ pub struct Hypervisor {
     /// The parent of all runtime directories.
     pub vms: PathBuf,
     pub guard_client: GuardClient,
-    pub qemu: Qemu,
+    pub qemu: TestQemu,
     /// The user that QEMU runs as; this process' own user if `None`.
     pub run_as: Option<ProcessOwner>,
     /// The parent of the VMs' cgroups, if the host allows creating them.
@@ -118,21 +118,21 @@ mod timeouts {
     pub(crate) use crate::qmp::{COMMAND_TIMEOUT as COMMAND, DISK_COMMAND_TIMEOUT as DISK_COMMAND};
 
     /// From the start of the process to QMP's greeting, on a busy host.
-    pub const GREETING: Duration = Duration::from_secs(20);
+    pub const QMP_GREETING: Duration = Duration::from_secs(20);
     /// The same for a QEMU that keeps making progress.
     pub const SLOW_START: Duration = Duration::from_secs(300);
     /// A healthy guest agent responds within milliseconds.
-    pub const AGENT: Duration = Duration::from_secs(3);
+    pub const AGENT_RESPONSE: Duration = Duration::from_secs(3);
     /// QEMU exits within milliseconds after `quit`.
-    pub const QUIT: Duration = Duration::from_secs(5);
+    pub const QEMU_QUIT: Duration = Duration::from_secs(5);
     /// The kernel has to free the memory of a big process.
-    pub const KILL: Duration = Duration::from_secs(30);
+    pub const QEMU_KILL: Duration = Duration::from_secs(30);
     /// The guest's driver has to release the device.
-    pub const UNPLUG: Duration = Duration::from_secs(20);
+    pub const DEVICE_UNPLUG: Duration = Duration::from_secs(20);
     /// Between two status queries to a QEMU that sends no events.
-    pub const HEARTBEAT: Duration = Duration::from_secs(10);
+    pub const STATUS_POLL_INTERVAL: Duration = Duration::from_secs(10);
     /// Between two attempts to reconnect to a lost monitor.
-    pub const RECONNECT: Duration = Duration::from_millis(500);
+    pub const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
     /// For the guard to report how a process ended.
-    pub const COLLECT: Duration = Duration::from_secs(5);
+    pub const REAP_PROCESS: Duration = Duration::from_secs(5);
 }

@@ -131,7 +131,7 @@ pub enum PhaseError {
 }
 
 /// Whether an action may begin.
-pub fn admit(phase: QemuPhase, action: MachineAction) -> Result<(), PhaseError> {
+pub fn check_action_allowed(phase: QemuPhase, action: MachineAction) -> Result<(), PhaseError> {
     match (phase, action) {
         (QemuPhase::Gone(_), _) => Err(PhaseError::Gone),
         (_, MachineAction::Kill) => Ok(()),
@@ -177,17 +177,17 @@ pub fn next_phase(phase: QemuPhase, signal: &PhaseEvent) -> QemuPhase {
         (QemuPhase::PoweredOff(by), PhaseEvent::MonitorLost) => QemuPhase::PoweredOff(by),
         (_, PhaseEvent::MonitorLost) => QemuPhase::Unreachable,
         (_, PhaseEvent::ActionFinished(MachineAction::Kill, _)) => phase,
-        (phase, PhaseEvent::ActionFinished(_, state)) => idle_phase(phase, state),
+        (phase, PhaseEvent::ActionFinished(_, state)) => phase_from_run_state(phase, state),
         (QemuPhase::Stopping, PhaseEvent::Reported(QemuRunState::Shutdown)) => {
             QemuPhase::PoweredOff(PoweredOffBy::Request)
         }
         (phase @ (QemuPhase::Stopping | QemuPhase::Rebooting), PhaseEvent::Reported(_)) => phase,
-        (phase, PhaseEvent::Reported(state)) => idle_phase(phase, state),
+        (phase, PhaseEvent::Reported(state)) => phase_from_run_state(phase, state),
     }
 }
 
 /// The phase that follows from QEMU's run state while no action is running.
-fn idle_phase(phase: QemuPhase, state: &QemuRunState) -> QemuPhase {
+fn phase_from_run_state(phase: QemuPhase, state: &QemuRunState) -> QemuPhase {
     if let Some(cause) = state.pause_cause() {
         return QemuPhase::Paused(cause);
     }
@@ -215,19 +215,19 @@ fn exit_cause(phase: QemuPhase, exit: ExitReason) -> QemuExit {
         | (_, ExitReason::KilledOnOrder | ExitReason::Superseded | ExitReason::Unknown { kill_ordered: true }) => {
             match phase {
                 // The guest had already powered off; the kill only ended the remaining process.
-                QemuPhase::PoweredOff(by) => powered_off(by),
+                QemuPhase::PoweredOff(by) => power_off_exit(by),
                 _ => QemuExit::Killed,
             }
         }
         (_, ExitReason::OutOfMemory) => QemuExit::OutOfMemory,
         (_, ExitReason::Signalled { signal, .. }) => QemuExit::Signal(signal),
-        (QemuPhase::PoweredOff(by), _) => powered_off(by),
+        (QemuPhase::PoweredOff(by), _) => power_off_exit(by),
         (_, ExitReason::Exited { code }) => QemuExit::Code(code),
         (_, ExitReason::Unknown { kill_ordered: false }) => QemuExit::Unseen,
     }
 }
 
-fn powered_off(by: PoweredOffBy) -> QemuExit {
+fn power_off_exit(by: PoweredOffBy) -> QemuExit {
     match by {
         PoweredOffBy::Guest => QemuExit::GuestPoweredOff,
         PoweredOffBy::Request => QemuExit::Stopped,

@@ -181,7 +181,7 @@ fn what_may_be_asked_when() {
     for (phase, allowed) in table {
         for action in all {
             assert_eq!(
-                admit(*phase, action).is_ok(),
+                check_action_allowed(*phase, action).is_ok(),
                 allowed.contains(&action),
                 "{phase:?} {action:?}"
             );

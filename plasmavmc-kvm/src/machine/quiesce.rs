@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
 use super::context::query_status;
-use super::dispatch::{ReplySender, reply};
+use super::dispatch::{ReplySender, send_reply};
 use super::error::MachineError;
 use super::handle::{ActionOutput, Machine, MachineCommand};
 use super::task::{MachineTask, MonitorState};
@@ -24,7 +24,7 @@ use crate::replicas::key::replace_file;
 /// A guest first writes out all that it has cached.
 const FSFREEZE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A guest that does not execute. See [`Machine::halt`].
+/// A guest that does not execute. See [`Machine::halt_and_flush`].
 #[derive(Debug)]
 pub struct HaltedGuest {
     machine: Machine,
@@ -46,15 +46,15 @@ impl MachineTask {
                 reason: PhaseError::Unreachable,
             }),
         };
-        reply(Some(reply_to), lent);
+        send_reply(Some(reply_to), lent);
     }
 }
 
 impl Machine {
     /// The monitor, to change the layers of disks. Devices stay as they are until the guard is dropped.
-    pub async fn monitor(&self) -> Result<(Qmp, OwnedMutexGuard<()>), MachineError> {
+    pub async fn borrow_monitor(&self) -> Result<(Qmp, OwnedMutexGuard<()>), MachineError> {
         let changing = Arc::clone(&self.channels.change_lock).lock_owned().await;
-        let qmp = self.request(MachineCommand::GetMonitor).await?.monitor;
+        let qmp = self.send_command(MachineCommand::GetMonitor).await?.monitor;
         Ok((qmp.ok_or(MachineError::Closed)?, changing))
     }
 
@@ -68,33 +68,33 @@ impl Machine {
         let state = self.state.borrow().clone();
         let answers = state.phase == QemuPhase::Running && state.agent_port_open;
         answers
-            && self.agent().ping(timeouts::AGENT).await.is_ok()
-            && replace_file(&self.channels.directory.join(file::QUIESCED)).is_ok()
-            && self.agent().freeze(FSFREEZE_TIMEOUT).await.is_ok()
+            && self.agent().ping(timeouts::AGENT_RESPONSE).await.is_ok()
+            && replace_file(&self.channels.directory.join(file::QUIESCED_MARKER)).is_ok()
+            && self.agent().freeze_filesystems(FSFREEZE_TIMEOUT).await.is_ok()
     }
 
     pub fn is_quiesced(&self) -> bool {
-        self.has_marker(file::QUIESCED)
+        self.has_marker(file::QUIESCED_MARKER)
     }
 
     /// Thaws file systems that may be frozen. If the agent does not answer, [`Self::is_quiesced`] stays true.
     pub async fn unquiesce(&self) {
-        if self.is_quiesced() && self.agent().thaw(timeouts::AGENT).await.is_ok() {
+        if self.is_quiesced() && self.agent().thaw_filesystems(timeouts::AGENT_RESPONSE).await.is_ok() {
             // If the mark stays, the guest is only asked again.
-            let _ = std::fs::remove_file(self.channels.directory.join(file::QUIESCED));
+            let _ = std::fs::remove_file(self.channels.directory.join(file::QUIESCED_MARKER));
         }
     }
 
     /// Stops the guest of a VM with replicas, and flushes all its disks. If this server dies now, the next one finds the
     /// same mark as after a change of replicas. `None`: such a change is under way, or a write has failed.
-    pub async fn halt(&self, qmp: &Qmp) -> Result<Option<HaltedGuest>, MachineError> {
+    pub async fn halt_and_flush(&self, qmp: &Qmp) -> Result<Option<HaltedGuest>, MachineError> {
         let pausing = self.inhibit_user_pause().await;
         let before = query_status(qmp, timeouts::COMMAND).await?;
         let paused_by_us = before == QemuRunState::Running;
-        if self.has_marker(file::HALTED) || !paused_by_us && before != QemuRunState::Paused {
+        if self.has_marker(file::HALTED_MARKER) || !paused_by_us && before != QemuRunState::Paused {
             return Ok(None);
         }
-        if paused_by_us && replace_file(&self.channels.directory.join(file::HALTED)).is_err() {
+        if paused_by_us && replace_file(&self.channels.directory.join(file::HALTED_MARKER)).is_err() {
             return Ok(None);
         }
         let events = qmp.events();
@@ -128,7 +128,7 @@ impl HaltedGuest {
             if is_paused {
                 self.qmp.execute("cont", json!({})).await?;
             }
-            let _ = std::fs::remove_file(self.machine.channels.directory.join(file::HALTED));
+            let _ = std::fs::remove_file(self.machine.channels.directory.join(file::HALTED_MARKER));
         }
         Ok(stayed_paused)
     }

@@ -16,7 +16,7 @@ use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
 use super::context::{GuestChannels, log_tail, query_status};
-use super::devices::{RecordEditor, prune_missing};
+use super::devices::{RecordEditor, prune_missing_devices};
 use super::error::MachineError;
 use super::events::is_agent_port_open;
 use super::limits::limit_disks;
@@ -32,7 +32,7 @@ use crate::tpm::Tpm;
 /// The descriptor number of the directory's lock in QEMU; those of the taps follow.
 const LOCK_FD: i32 = 3;
 /// Enough for a VM with many disks and cards, and for the files that QEMU opens itself.
-const OPEN_FILES: u64 = 4096;
+const MAX_OPEN_FILES: u64 = 4096;
 /// When memory runs out, the kernel kills QEMUs before the server, and the guard last.
 const OOM_SCORE: i16 = 300;
 /// QEMU creates its monitor's socket some 30 ms after its start.
@@ -87,7 +87,7 @@ pub async fn launch(host: &Arc<Hypervisor>, mut plan: StartPlan) -> Result<Machi
         Ok((record, channels, supervised)) => {
             // From here on, QEMU's own copy of the lock shows that it runs.
             drop(lock);
-            let machine = connect_first(host, Arc::new(directory), record, channels, supervised).await?;
+            let machine = connect_new_process(host, Arc::new(directory), record, channels, supervised).await?;
             if let Some(tpm) = tpm {
                 tpm.detach();
             }
@@ -116,7 +116,7 @@ async fn prepare_and_spawn(
 ) -> Result<(StartRecord, GuestChannels, ChildInfo), MachineError> {
     let StartPlan { id, attempt, spec, .. } = plan;
     let mut resources = plan.resources;
-    let descriptors = number_descriptors(lock, &plan.taps, tpm, &mut resources);
+    let descriptors = assign_inherited_fds(lock, &plan.taps, tpm, &mut resources);
     if let Some(seed) = plan.seed {
         let owner = host.run_as.as_ref().map(|owner| (owner.uid, owner.gid));
         directory.write_seed(&seed.image, owner)?;
@@ -144,7 +144,7 @@ async fn prepare_and_spawn(
     order.output = OutputTarget::File(file::QEMU_LOG.to_owned());
     order.descriptors = (LOCK_FD..).take(descriptors.len()).collect();
     order.owner = host.run_as.clone();
-    order.open_files = Some(OPEN_FILES);
+    order.open_files = Some(MAX_OPEN_FILES);
     order.oom_score_adj = OOM_SCORE;
     // A VM that may be started elsewhere must not run without a guard.
     order.death_signal = plan.lease.is_some().then_some(DeathSignal::Stop);
@@ -159,7 +159,7 @@ async fn prepare_and_spawn(
 }
 
 /// The descriptors that QEMU inherits. Their numbers, from [`LOCK_FD`] on, are noted for its command line.
-fn number_descriptors<'a>(
+fn assign_inherited_fds<'a>(
     lock: &'a DirectoryLock,
     taps: &'a BTreeMap<ShortName, Vec<OwnedFd>>,
     tpm: Option<&'a Tpm>,
@@ -187,14 +187,14 @@ fn socket_owner(host: &Hypervisor) -> Option<SocketOwner> {
 }
 
 /// Waits for the monitor of a process that has just been started.
-async fn connect_first(
+async fn connect_new_process(
     host: &Arc<Hypervisor>,
     directory: Arc<RuntimeDirectory>,
     record: StartRecord,
     channels: GuestChannels,
     supervised: ChildInfo,
 ) -> Result<Machine, MachineError> {
-    let process = match host.guard_client.watch(&supervised).await {
+    let process = match host.guard_client.watch_process(&supervised).await {
         Ok(process) => process,
         Err(error) => {
             // Either the process ended so early that there is nothing to watch, or the guard has a problem.
@@ -235,20 +235,20 @@ async fn abort_start(
         return;
     }
     if let Some(process) = process
-        && tokio::time::timeout(timeouts::KILL, process.wait_for_exit())
+        && tokio::time::timeout(timeouts::QEMU_KILL, process.wait_for_exit())
             .await
             .is_err()
     {
         tracing::warn!(vm = %key.vm, "QEMU did not exit after a failed start");
         return;
     }
-    host.guard_client.collect(key, timeouts::COLLECT).await;
-    remove_directory(directory).await;
+    host.guard_client.reap_process(key, timeouts::REAP_PROCESS).await;
+    remove_runtime_dir(directory).await;
 }
 
 /// Removes the directory of a process that is gone, which the lock proves.
-pub(super) async fn remove_directory(directory: Arc<RuntimeDirectory>) {
-    let deadline = Instant::now() + timeouts::COLLECT;
+pub(super) async fn remove_runtime_dir(directory: Arc<RuntimeDirectory>) {
+    let deadline = Instant::now() + timeouts::REAP_PROCESS;
     loop {
         match directory.lock() {
             Ok(lock) => {
@@ -276,8 +276,8 @@ async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<ConnectedMo
     let begun = Instant::now();
     loop {
         let (before, attempt_start) = (progress(), Instant::now());
-        let reached = try_monitor(&path).await;
-        let is_slow = attempt_start.elapsed() >= timeouts::GREETING && progress() != before;
+        let reached = retry_connect_monitor(&path).await;
+        let is_slow = attempt_start.elapsed() >= timeouts::QMP_GREETING && progress() != before;
         match reached {
             Err(_) if is_slow && begun.elapsed() < timeouts::SLOW_START => {}
             reached => return reached,
@@ -285,8 +285,8 @@ async fn await_monitor(path: std::path::PathBuf, pid: i32) -> Result<ConnectedMo
     }
 }
 
-async fn try_monitor(path: &std::path::Path) -> Result<ConnectedMonitor, ConnectError> {
-    let deadline = Instant::now() + timeouts::GREETING;
+async fn retry_connect_monitor(path: &std::path::Path) -> Result<ConnectedMonitor, ConnectError> {
+    let deadline = Instant::now() + timeouts::QMP_GREETING;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         match connect_monitor(path, left).await {
@@ -321,7 +321,7 @@ pub(super) async fn connect_monitor(
             source,
         })?;
     let disk_error = match qemu {
-        QemuRunState::IoError => DiskIoError::find(&connection.qmp, timeout).await,
+        QemuRunState::IoError => DiskIoError::query(&connection.qmp, timeout).await,
         _ => None,
     };
     let agent_port_open = is_agent_port_open(&connection.qmp, timeout).await;
@@ -343,7 +343,7 @@ pub async fn reattach(
     let directory = Arc::new(directory);
     // This comes first, because QEMU connects to these channels by itself within a second.
     let channels = GuestChannels::reattach(&directory, record.spec.name.as_str(), socket_owner(host))?;
-    let process = host.guard_client.watch(&supervised).await?;
+    let process = host.guard_client.watch_process(&supervised).await?;
     let path = directory.path().join(file::QMP_SOCKET);
     let is_held = supervised.lease.is_some_and(|lease| lease.frozen);
     // A process that the guard has stopped does not respond, so there is no point in waiting for it.
@@ -356,7 +356,7 @@ pub async fn reattach(
         record,
     };
     if let Some(reached) = &reached
-        && let Err(error) = prune_missing(&reached.connection.qmp, &mut editor).await
+        && let Err(error) = prune_missing_devices(&reached.connection.qmp, &mut editor).await
     {
         tracing::warn!(vm = %supervised.key.vm, %error, "failed to compare the devices with the runtime record");
     }
@@ -404,7 +404,7 @@ mod tests {
         let for_busy = waited(busy.id().cast_signed()).await;
         busy.kill().unwrap();
         busy.wait().unwrap();
-        assert!(for_busy >= timeouts::GREETING * 2, "{for_busy:?}");
-        assert!(waited(busy.id().cast_signed()).await < timeouts::GREETING * 2);
+        assert!(for_busy >= timeouts::QMP_GREETING * 2, "{for_busy:?}");
+        assert!(waited(busy.id().cast_signed()).await < timeouts::QMP_GREETING * 2);
     }
 }

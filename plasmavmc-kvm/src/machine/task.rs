@@ -9,12 +9,14 @@ use tokio::time::{Interval, MissedTickBehavior};
 
 use super::context::{GuestChannels, MachineContext, log_tail, query_status};
 use super::devices::RecordEditor;
-use super::dispatch::{ActionInProgress, ActionOutcome, OptionalFuture, ReplySender, execute, poll, reply};
+use super::dispatch::{
+    ActionInProgress, ActionOutcome, OptionalFuture, ReplySender, await_optional, execute_command, send_reply,
+};
 use super::error::MachineError;
 use super::handle::{ActionOutput, Machine, MachineCommand, MachineRequest};
 use super::lease::{PendingThaw, poll_thaw};
-use super::phase::{PhaseEvent, admit, next_phase};
-use super::start::{ConnectedMonitor, connect_monitor, remove_directory};
+use super::phase::{PhaseEvent, check_action_allowed, next_phase};
+use super::start::{ConnectedMonitor, connect_monitor, remove_runtime_dir};
 use super::{Hypervisor, MachineAction, MachineState, QemuPhase, timeouts};
 use crate::guard_client::ProcessHandle;
 use crate::qmp::{ConnectError, EventsError, QmpConnection, QmpError, QmpEvent};
@@ -87,7 +89,7 @@ impl MachineTask {
             log_tail: String::new(),
             spec: Arc::new(record.spec.clone()),
         });
-        let mut heartbeat = tokio::time::interval(timeouts::HEARTBEAT);
+        let mut heartbeat = tokio::time::interval(timeouts::STATUS_POLL_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut task = Self {
             host: Arc::clone(host),
@@ -129,7 +131,7 @@ impl MachineTask {
                 TaskWakeup::Request(Some(MachineRequest { command, reply_to })) => match command {
                     MachineCommand::Close => {
                         self.close().await;
-                        return reply(Some(reply_to), Ok(ActionOutput::default()));
+                        return send_reply(Some(reply_to), Ok(ActionOutput::default()));
                     }
                     MachineCommand::Freeze => self.freeze(reply_to),
                     MachineCommand::MarkFrozen => self.mark_frozen(reply_to),
@@ -138,14 +140,14 @@ impl MachineTask {
                     MachineCommand::GetMonitor => self.share_monitor(reply_to),
                     command => self.handle_request(MachineRequest { command, reply_to }),
                 },
-                TaskWakeup::Action(outcome) => self.action_ended(outcome),
+                TaskWakeup::Action(outcome) => self.on_action_finished(outcome),
                 TaskWakeup::Event(Ok(event)) => self.handle_event(&event),
                 TaskWakeup::Event(Err(EventsError::Lagged { missed })) => {
                     tracing::warn!(vm = %self.key.vm, missed, "QEMU events were lost");
                     self.refresh_status();
                 }
                 TaskWakeup::Event(Err(EventsError::Closed)) => self.handle_monitor_loss("connection closed"),
-                TaskWakeup::Status(Ok(state)) => self.handle_status(state),
+                TaskWakeup::Status(Ok(state)) => self.handle_status_reply(state),
                 TaskWakeup::Status(Err(error)) => self.handle_monitor_loss(&error.to_string()),
                 TaskWakeup::Reconnected(Ok(reached)) => {
                     tracing::info!(vm = %self.key.vm, "QEMU is responding again");
@@ -185,8 +187,8 @@ impl MachineTask {
             outcome = action => TaskWakeup::Action(outcome),
             event = event => TaskWakeup::Event(event),
             order = self.requests.recv() => TaskWakeup::Request(order),
-            answer = poll(&mut self.status_query) => TaskWakeup::Status(answer),
-            reached = poll(&mut self.reconnect) => TaskWakeup::Reconnected(reached),
+            answer = await_optional(&mut self.status_query) => TaskWakeup::Status(answer),
+            reached = await_optional(&mut self.reconnect) => TaskWakeup::Reconnected(reached),
             thawed = poll_thaw(&mut self.thaw) => TaskWakeup::Thawed(thawed),
             _ = self.heartbeat.tick() => TaskWakeup::Heartbeat,
         };
@@ -207,7 +209,7 @@ impl MachineTask {
         self.set_run_state(reached.qemu);
     }
 
-    fn apply_event(&self, signal: &PhaseEvent) {
+    fn apply_phase_event(&self, signal: &PhaseEvent) {
         self.state.send_if_modified(|state| {
             let phase = next_phase(state.phase, signal);
             let is_new = phase != state.phase;
@@ -237,7 +239,7 @@ impl MachineTask {
         }
     }
 
-    fn handle_status(&mut self, state: QemuRunState) {
+    fn handle_status_reply(&mut self, state: QemuRunState) {
         if std::mem::take(&mut self.is_outdated) {
             self.refresh_status();
         } else if state != QemuRunState::Paused || !self.directory.is_marked_halted() {
@@ -257,7 +259,7 @@ impl MachineTask {
         self.monitor = MonitorState::Lost;
         self.status_query = None;
         self.is_outdated = false;
-        self.apply_event(&PhaseEvent::MonitorLost);
+        self.apply_phase_event(&PhaseEvent::MonitorLost);
         self.start_reconnect();
     }
 
@@ -267,7 +269,7 @@ impl MachineTask {
         }
         let path = self.directory.path().join(file::QMP_SOCKET);
         self.reconnect = Some(Box::pin(async move {
-            tokio::time::sleep(timeouts::RECONNECT).await;
+            tokio::time::sleep(timeouts::RECONNECT_INTERVAL).await;
             connect_monitor(&path, timeouts::COMMAND).await
         }));
     }
@@ -275,17 +277,17 @@ impl MachineTask {
     fn handle_request(&mut self, MachineRequest { command, reply_to }: MachineRequest) {
         let Some(action) = command.action() else { return };
         let phase = self.state.borrow().phase;
-        if let Err(reason) = admit(phase, action) {
-            return reply(Some(reply_to), Err(MachineError::InvalidState { action, reason }));
+        if let Err(reason) = check_action_allowed(phase, action) {
+            return send_reply(Some(reply_to), Err(MachineError::InvalidState { action, reason }));
         }
         if let Some(ActionInProgress { action: other, .. }) = self.in_progress
             && (action != MachineAction::Kill || other == MachineAction::Kill)
         {
-            return reply(Some(reply_to), Err(MachineError::Busy { action, other }));
+            return send_reply(Some(reply_to), Err(MachineError::Busy { action, other }));
         }
         if let Some(aborted) = self.in_progress.take() {
             let error = MachineError::Aborted { action: aborted.action };
-            reply(aborted.reply_to, Err(error));
+            send_reply(aborted.reply_to, Err(error));
         }
         self.start_action(action, command, Some(reply_to));
     }
@@ -304,7 +306,7 @@ impl MachineTask {
                 MonitorState::Lost => None,
             },
             channels: Arc::clone(&self.channels),
-            policy: command.policy().unwrap_or(self.record.spec.agent),
+            policy: command.agent_policy().unwrap_or(self.record.spec.agent),
             state: self.state.subscribe(),
         };
         let editor = RecordEditor {
@@ -314,11 +316,11 @@ impl MachineTask {
         self.in_progress = Some(ActionInProgress {
             action,
             reply_to,
-            future: Box::pin(execute(context, command, editor)),
+            future: Box::pin(execute_command(context, command, editor)),
         });
     }
 
-    fn action_ended(&mut self, outcome: ActionOutcome) {
+    fn on_action_finished(&mut self, outcome: ActionOutcome) {
         let Some(ActionInProgress { action, reply_to, .. }) = self.in_progress.take() else {
             return;
         };
@@ -335,7 +337,7 @@ impl MachineTask {
             state.phase = next_phase(state.phase, &PhaseEvent::ActionFinished(action, state.qemu.clone()));
             state.action = None;
         });
-        reply(reply_to, outcome.result);
+        send_reply(reply_to, outcome.result);
         self.refresh_status();
     }
 
@@ -349,7 +351,11 @@ impl MachineTask {
 
     /// Handles the end of the process. Reports it only once no process holds the directory's lock any more.
     async fn handle_exit(mut self) {
-        let exit = self.host.guard_client.collect(self.key, timeouts::COLLECT).await;
+        let exit = self
+            .host
+            .guard_client
+            .reap_process(self.key, timeouts::REAP_PROCESS)
+            .await;
         // A SHUTDOWN event just before the end shows why the process ended.
         if let MonitorState::Connected(connection) = &mut self.monitor {
             let rest = tokio::time::timeout(timeouts::COMMAND, async {
@@ -364,7 +370,7 @@ impl MachineTask {
             }
         }
         let output = log_tail(&self.directory.path());
-        remove_directory(Arc::clone(&self.directory)).await;
+        remove_runtime_dir(Arc::clone(&self.directory)).await;
         self.state.send_modify(|state| {
             state.phase = next_phase(state.phase, &PhaseEvent::ProcessEnded(exit));
             state.log_tail = output;
@@ -382,7 +388,7 @@ impl MachineTask {
             let done = outcome.map_or(Err(MachineError::InvalidState { action, reason }), |outcome| {
                 outcome.result
             });
-            reply(reply_to, done);
+            send_reply(reply_to, done);
         }
         self.state.send_modify(|state| state.action = None);
     }

@@ -86,7 +86,7 @@ impl QgaClient {
     }
 
     /// The connection of QEMU, which passes everything on to the guest.
-    pub fn connection(&self) -> ChannelState {
+    pub fn channel_state(&self) -> ChannelState {
         *self.channel.borrow()
     }
 
@@ -101,7 +101,7 @@ impl QgaClient {
             problem: error.to_string(),
         })?;
         let answer = self.execute_raw(C::NAME, arguments, timeout).await?;
-        self.check_parsed(C::NAME, serde_json::from_value(answer))
+        self.map_parse_error(C::NAME, serde_json::from_value(answer))
     }
 
     /// Executes any command. `arguments` is an object, or null for none.

@@ -11,7 +11,7 @@ use super::task::ExpectedReply;
 
 impl QgaClient {
     /// Returns the agent's version and commands.
-    pub async fn info(&self, timeout: Duration) -> Result<qga::GuestAgentInfo, QgaError> {
+    pub async fn agent_info(&self, timeout: Duration) -> Result<qga::GuestAgentInfo, QgaError> {
         self.execute(&qga::guest_info {}, timeout).await
     }
 
@@ -21,12 +21,12 @@ impl QgaClient {
 
     /// Stops all writes to the guest's file systems, and returns the number of frozen file systems. Thaw them soon: a
     /// frozen guest cannot do useful work.
-    pub async fn freeze(&self, timeout: Duration) -> Result<u64, QgaError> {
+    pub async fn freeze_filesystems(&self, timeout: Duration) -> Result<u64, QgaError> {
         let count = self.execute(&qga::guest_fsfreeze_freeze {}, timeout).await?;
         Ok(u64::try_from(count).unwrap_or(0))
     }
 
-    pub async fn thaw(&self, timeout: Duration) -> Result<u64, QgaError> {
+    pub async fn thaw_filesystems(&self, timeout: Duration) -> Result<u64, QgaError> {
         let count = self.execute(&qga::guest_fsfreeze_thaw {}, timeout).await?;
         Ok(u64::try_from(count).unwrap_or(0))
     }

@@ -113,7 +113,7 @@ impl QgaClient {
         let started = self
             .execute_raw("guest-exec", arguments, timeout.min(RESPONSE_TIMEOUT))
             .await?;
-        let ExecReply { pid } = self.check_parsed("guest-exec", ExecReply::deserialize(started))?;
+        let ExecReply { pid } = self.map_parse_error("guest-exec", ExecReply::deserialize(started))?;
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -154,9 +154,9 @@ impl QgaClient {
         timeout: Duration,
     ) -> Result<Option<ExecOutcome>, QgaError> {
         const COMMAND: &str = "guest-exec-status";
-        let expect = ExpectedReply::Response(ResponseLimit::for_output(output_limit_bytes));
+        let expect = ExpectedReply::Response(ResponseLimit::for_exec_output(output_limit_bytes));
         let status = self.request(COMMAND, json!({ "pid": pid }), expect, timeout).await?;
-        let status = self.check_parsed(COMMAND, ExecStatusReply::deserialize(status))?;
+        let status = self.map_parse_error(COMMAND, ExecStatusReply::deserialize(status))?;
         if !status.exited {
             return Ok(None);
         }
@@ -180,10 +180,10 @@ impl QgaClient {
 
     pub(super) fn decode_base64(&self, command: &str, text: &str) -> Result<Vec<u8>, QgaError> {
         let decoded = STANDARD.decode(text);
-        self.check_parsed(command, decoded.map_err(serde::de::Error::custom))
+        self.map_parse_error(command, decoded.map_err(serde::de::Error::custom))
     }
 
-    pub(super) fn check_parsed<T>(&self, command: &str, read: Result<T, serde_json::Error>) -> Result<T, QgaError> {
+    pub(super) fn map_parse_error<T>(&self, command: &str, read: Result<T, serde_json::Error>) -> Result<T, QgaError> {
         read.map_err(|error| QgaError::InvalidResponse {
             vm: self.vm(),
             command: command.to_owned(),

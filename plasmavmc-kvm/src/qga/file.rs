@@ -75,7 +75,7 @@ impl QgaClient {
     pub async fn write_file(&self, path: &str, bytes: &[u8], timeout: Duration) -> Result<(), QgaError> {
         let mut file = OpenFile::open(self, path, "w", timeout).await?;
         file.append(bytes).await?;
-        file.finish(timeout).await
+        file.flush_and_close(timeout).await
     }
 }
 
@@ -88,7 +88,7 @@ impl<'a> OpenFile<'a> {
             .execute_raw(COMMAND, json!({ "path": path, "mode": mode }), timeout)
             .await?;
         Ok(Self {
-            handle: agent.check_parsed(COMMAND, i64::deserialize(opened))?,
+            handle: agent.map_parse_error(COMMAND, i64::deserialize(opened))?,
             agent,
             is_open: true,
             deadline,
@@ -107,17 +107,17 @@ impl<'a> OpenFile<'a> {
     }
 
     /// Closes a file that was written. Only success means that the file is complete.
-    pub async fn finish(mut self, timeout: Duration) -> Result<(), QgaError> {
+    pub async fn flush_and_close(mut self, timeout: Duration) -> Result<(), QgaError> {
         self.deadline = Instant::now() + timeout;
-        self.command("guest-file-flush", json!({})).await?;
+        self.run_file_command("guest-file-flush", json!({})).await?;
         self.close().await
     }
 
     /// The next bytes, and whether the file ends there.
     async fn read_chunk(&mut self, count: usize) -> Result<(Vec<u8>, bool), QgaError> {
         const COMMAND: &str = "guest-file-read";
-        let chunk = self.command(COMMAND, json!({ "count": count })).await?;
-        let chunk = self.agent.check_parsed(COMMAND, FileReadReply::deserialize(chunk))?;
+        let chunk = self.run_file_command(COMMAND, json!({ "count": count })).await?;
+        let chunk = self.agent.map_parse_error(COMMAND, FileReadReply::deserialize(chunk))?;
         let read = self.agent.decode_base64(COMMAND, &chunk.buf_b64)?;
         let is_end = chunk.eof || read.is_empty();
         Ok((read, is_end))
@@ -128,25 +128,29 @@ impl<'a> OpenFile<'a> {
         while !bytes.is_empty() {
             let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
             let arguments = json!({ "buf-b64": STANDARD.encode(chunk) });
-            let written = self.command(COMMAND, arguments).await?;
-            let written = self.agent.check_parsed(COMMAND, FileWriteReply::deserialize(written))?;
+            let written = self.run_file_command(COMMAND, arguments).await?;
+            let written = self
+                .agent
+                .map_parse_error(COMMAND, FileWriteReply::deserialize(written))?;
             if written.count == 0 || written.count > chunk.len() {
                 let problem = format!("{} of {} bytes written", written.count, chunk.len());
-                return self.agent.check_parsed(COMMAND, Err(serde::de::Error::custom(problem)));
+                return self
+                    .agent
+                    .map_parse_error(COMMAND, Err(serde::de::Error::custom(problem)));
             }
             bytes = &bytes[written.count..];
         }
         Ok(())
     }
 
-    async fn command(&mut self, name: &str, mut arguments: Value) -> Result<Value, QgaError> {
+    async fn run_file_command(&mut self, name: &str, mut arguments: Value) -> Result<Value, QgaError> {
         arguments["handle"] = self.handle.into();
         let left = self.deadline.saturating_duration_since(Instant::now());
         self.agent.execute_raw(name, arguments, left).await
     }
 
     pub async fn close(mut self) -> Result<(), QgaError> {
-        self.command("guest-file-close", json!({})).await?;
+        self.run_file_command("guest-file-close", json!({})).await?;
         self.is_open = false;
         Ok(())
     }

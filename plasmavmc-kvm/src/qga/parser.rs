@@ -58,7 +58,7 @@ impl ResponseParser {
     }
 
     /// Returns the sync to send. Everything before its echo belongs to earlier commands.
-    pub fn sync(&mut self, id: u64) -> Vec<u8> {
+    pub fn start_sync(&mut self, id: u64) -> Vec<u8> {
         self.phase = ParserState::Syncing { id };
         self.limit = ResponseLimit::SMALL;
         let mut frame = vec![DELIMITER];
@@ -73,18 +73,18 @@ impl ResponseParser {
     }
 
     /// A command is sent that has a response only if it is refused. Returns the sync to send after it.
-    pub fn confirm(&mut self, id: u64) -> Vec<u8> {
+    pub fn expect_error_or_sync(&mut self, id: u64) -> Vec<u8> {
         self.phase = ParserState::Confirming { id };
         encode_command("guest-sync", &serde_json::json!({ "id": id }))
     }
 
     /// Stops waiting for a response.
-    pub fn cancel(&mut self) {
+    pub fn cancel_wait(&mut self) {
         self.phase = ParserState::Idle;
     }
 
     /// The connection was replaced by a new one.
-    pub fn restart(&mut self) {
+    pub fn reset(&mut self) {
         self.phase = ParserState::Idle;
         self.end_line();
     }
@@ -95,10 +95,10 @@ impl ResponseParser {
         self.line = ResponseLine::default();
     }
 
-    pub fn receive(&mut self, mut bytes: &[u8]) -> Vec<AgentReply> {
+    pub fn parse_bytes(&mut self, mut bytes: &[u8]) -> Vec<AgentReply> {
         let mut parsed = Vec::new();
         while let Some(end) = bytes.iter().position(|&byte| byte == b'\n' || byte == DELIMITER) {
-            parsed.extend(self.append(&bytes[..end]));
+            parsed.extend(self.append_to_line(&bytes[..end]));
             if bytes[end] == DELIMITER {
                 self.end_line();
                 self.is_delimited = true;
@@ -108,11 +108,11 @@ impl ResponseParser {
             }
             bytes = &bytes[end + 1..];
         }
-        parsed.extend(self.append(bytes));
+        parsed.extend(self.append_to_line(bytes));
         parsed
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Option<AgentReply> {
+    fn append_to_line(&mut self, bytes: &[u8]) -> Option<AgentReply> {
         if self.is_corrupt || self.phase == ParserState::Idle {
             // Nothing is kept while no response is expected. If we start reading in the middle of a line, the line is
             // unusable.

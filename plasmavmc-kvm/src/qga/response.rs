@@ -34,7 +34,7 @@ impl ResponseLimit {
     }
 
     /// For the status of a program. Allows one extra byte of each stream, to detect truncation.
-    pub fn for_output(output_bytes: usize) -> Self {
+    pub fn for_exec_output(output_bytes: usize) -> Self {
         let base64_bytes = (output_bytes / 3 + 1) * 4;
         let string_bytes = base64_bytes.max(Self::SMALL.bytes);
         Self {
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn long_output_is_cut_and_what_follows_it_arrives() {
-        let limit = ResponseLimit::for_output(1);
+        let limit = ResponseLimit::for_exec_output(1);
         let answer = |bytes| format!(r#"{{"out-data":"{}","exitcode":3}}"#, "A".repeat(bytes));
         assert_eq!(collected(&answer(1 << 20), limit), Some(answer(limit.string_bytes)));
     }

@@ -17,7 +17,7 @@ use crate::channel::{Channel, ChannelEvent, ChannelSender, SendError};
 use crate::qmp::whole_milliseconds;
 
 /// Commands that may wait for their turn.
-const MAX_PENDING: usize = 64;
+const MAX_PENDING_COMMANDS: usize = 64;
 
 /// The response that a command has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl QgaRequest {
     }
 }
 
-fn reply(reply_to: Option<oneshot::Sender<Result<Value, QgaError>>>, result: Result<Value, QgaError>) {
+fn send_reply(reply_to: Option<oneshot::Sender<Result<Value, QgaError>>>, result: Result<Value, QgaError>) {
     if let Some(reply_to) = reply_to {
         // The caller may have stopped waiting.
         let _ = reply_to.send(result);
@@ -111,34 +111,34 @@ impl QgaTask {
                 _ = &mut released => {
                     // It is not known here how far the command got.
                     let (vm, command) = (self.vm.clone(), self.current.clone());
-                    reply(request.reply_to, Err(QgaError::Interrupted { vm, command }));
+                    send_reply(request.reply_to, Err(QgaError::Interrupted { vm, command }));
                     break;
                 }
-                result = self.execute(&request) => result,
+                result = self.execute_request(&request) => result,
             };
-            self.parser.cancel();
+            self.parser.cancel_wait();
             self.activity.send_modify(|activity| {
                 activity.command.clear();
                 if result.as_ref().map_or_else(QgaError::agent_responded, |_| true) {
                     activity.last_response = Some(Instant::now());
                 }
             });
-            reply(request.reply_to, result);
+            send_reply(request.reply_to, result);
         }
         self.channel.close().await;
         // The callers that still wait see that the queue is closed, and return an error.
     }
 
-    async fn execute(&mut self, request: &QgaRequest) -> Result<Value, QgaError> {
-        self.sync(request.deadline).await?;
+    async fn execute_request(&mut self, request: &QgaRequest) -> Result<Value, QgaError> {
+        self.sync_with_agent(request.deadline).await?;
         self.activity
             .send_modify(|activity| activity.command.clone_from(&self.current));
         let mut frame = encode_command(&self.current, &request.arguments);
         match request.expect {
             ExpectedReply::Response(limit) => self.parser.expect_response(limit),
-            ExpectedReply::NothingUnlessRefused => frame.extend(self.parser.confirm(new_sync_id())),
+            ExpectedReply::NothingUnlessRefused => frame.extend(self.parser.expect_error_or_sync(new_sync_id())),
         }
-        let response = self.exchange(frame, request.deadline).await;
+        let response = self.send_and_await_reply(frame, request.deadline).await;
         let after = request.timeout;
         let vm = self.vm.clone();
         let command = self.current.clone();
@@ -162,12 +162,12 @@ impl QgaTask {
     }
 
     /// Proves that an agent listens, and that no earlier responses remain.
-    async fn sync(&mut self, deadline: Instant) -> Result<(), QgaError> {
+    async fn sync_with_agent(&mut self, deadline: Instant) -> Result<(), QgaError> {
         let start = Instant::now();
         let deadline = deadline.min(start + self.sync_timeout);
-        let frame = self.parser.sync(new_sync_id());
+        let frame = self.parser.start_sync(new_sync_id());
         let vm = self.vm.clone();
-        match self.exchange(frame, deadline).await {
+        match self.send_and_await_reply(frame, deadline).await {
             Ok(_) => Ok(()),
             Err((ExchangeError::TimedOut, _)) => Err(QgaError::Unresponsive {
                 vm,
@@ -179,7 +179,7 @@ impl QgaTask {
     }
 
     /// Sends a frame and waits for the expected response.
-    async fn exchange(
+    async fn send_and_await_reply(
         &mut self,
         frame: Vec<u8>,
         deadline: Instant,
@@ -209,7 +209,7 @@ impl QgaTask {
                         ParseOutcome::Nothing => {}
                     },
                 },
-                Some(request) = self.requests.recv() => self.queue(request),
+                Some(request) = self.requests.recv() => self.enqueue_request(request),
                 () = tokio::time::sleep_until(next_expiry.min(deadline).into()) => {
                     let now = Instant::now();
                     self.expire_pending(now);
@@ -228,7 +228,7 @@ impl QgaTask {
 
     fn handle_event(&mut self, incoming: ChannelEvent) -> ParseOutcome {
         match incoming {
-            ChannelEvent::Data(bytes) => match self.parser.receive(&bytes).pop() {
+            ChannelEvent::Data(bytes) => match self.parser.parse_bytes(&bytes).pop() {
                 Some(response) => ParseOutcome::Reply(response),
                 None => ParseOutcome::Nothing,
             },
@@ -238,14 +238,14 @@ impl QgaTask {
                 ParseOutcome::Nothing
             }
             ChannelEvent::Connected | ChannelEvent::Disconnected => {
-                self.parser.restart();
+                self.parser.reset();
                 ParseOutcome::Interruption
             }
         }
     }
 
-    fn queue(&mut self, request: QgaRequest) {
-        if self.pending.len() < MAX_PENDING {
+    fn enqueue_request(&mut self, request: QgaRequest) {
+        if self.pending.len() < MAX_PENDING_COMMANDS {
             self.pending.push_back(request);
         } else {
             self.reply_busy(request);
@@ -274,7 +274,7 @@ impl QgaTask {
             with: self.current.clone(),
             after: request.timeout,
         };
-        reply(request.reply_to, Err(busy));
+        send_reply(request.reply_to, Err(busy));
     }
 }
 
@@ -309,6 +309,6 @@ fn classify_send_error(error: &SendError) -> (ExchangeError, SendStarted) {
 
 /// Unique, and small enough for agents that store numbers as floating point.
 fn new_sync_id() -> u64 {
-    const BITS: u32 = 48;
-    rand::random::<u64>() >> (u64::BITS - BITS)
+    const SYNC_ID_BITS: u32 = 48;
+    rand::random::<u64>() >> (u64::BITS - SYNC_ID_BITS)
 }

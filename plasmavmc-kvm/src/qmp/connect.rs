@@ -18,7 +18,7 @@ use super::error::QmpError;
 use super::event::QmpEvents;
 use super::handle::Qmp;
 use super::message::QmpMessage;
-use super::refusal::excerpt;
+use super::refusal::line_excerpt;
 use super::task::QmpTask;
 use crate::channel::{LineBuffer, SocketError, socket};
 
@@ -67,15 +67,19 @@ pub struct QmpConnection {
 
 /// Connects to the monitor at `path`, reads the greeting, and negotiates capabilities. `timeout` covers all of this.
 pub async fn connect(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
-    negotiate(path, json!({}), timeout).await
+    connect_and_negotiate(path, json!({}), timeout).await
 }
 
 /// Like [`connect`], with out-of-band commands enabled.
 pub async fn connect_oob(path: &Path, timeout: Duration) -> Result<QmpConnection, ConnectError> {
-    negotiate(path, json!({ "enable": ["oob"] }), timeout).await
+    connect_and_negotiate(path, json!({ "enable": ["oob"] }), timeout).await
 }
 
-async fn negotiate(path: &Path, capabilities: Value, timeout: Duration) -> Result<QmpConnection, ConnectError> {
+async fn connect_and_negotiate(
+    path: &Path,
+    capabilities: Value,
+    timeout: Duration,
+) -> Result<QmpConnection, ConnectError> {
     let deadline = Instant::now() + timeout;
     let stream = socket::connect(path)?;
     let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
@@ -131,7 +135,7 @@ async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<(), ConnectEr
         let line = match lines.next_line() {
             Ok(None) => continue,
             Ok(Some(line)) if QmpMessage::from_line(line) == QmpMessage::Greeting => return Ok(()),
-            Ok(Some(line)) => excerpt(line),
+            Ok(Some(line)) => line_excerpt(line),
             Err(too_long) => too_long.to_string(),
         };
         return Err(ConnectError::NotQmp { path: path(), line });

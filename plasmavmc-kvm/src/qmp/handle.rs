@@ -33,7 +33,8 @@ impl Qmp {
     /// Executes a command. `arguments` is an object, or null for none. Dropping the future withdraws the command if it
     /// has not been sent yet.
     pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
-        self.send(command, arguments, None, false, timeout).await
+        self.send_and_await_reply(command, arguments, None, false, timeout)
+            .await
     }
 
     /// Executes a command that QEMU answers from memory.
@@ -48,7 +49,7 @@ impl Qmp {
 
     /// Executes an out-of-band command, on a connection of [`connect_oob`](super::connect_oob).
     pub async fn execute_oob(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QmpError> {
-        self.send(command, arguments, None, true, timeout).await
+        self.send_and_await_reply(command, arguments, None, true, timeout).await
     }
 
     /// Executes commands in this order, without waiting for the answer to one before it sends the next: QEMU executes
@@ -56,7 +57,10 @@ impl Qmp {
     pub async fn execute_all(&self, commands: Vec<(&str, Value)>, timeout: Duration) -> Result<(), QmpError> {
         let mut answers = Vec::new();
         for (command, arguments) in commands {
-            answers.push((command, self.submit(command, arguments, None, false, timeout).await?));
+            answers.push((
+                command,
+                self.submit_command(command, arguments, None, false, timeout).await?,
+            ));
         }
         let mut result = Ok(());
         for (command, answer) in answers {
@@ -69,10 +73,12 @@ impl Qmp {
     /// Passes a descriptor to QEMU under a name, for the options that take one (`fd=NAME` of a tap, migration).
     pub async fn getfd(&self, name: &str, fd: OwnedFd, timeout: Duration) -> Result<(), QmpError> {
         let arguments = json!({ "fdname": name });
-        self.send("getfd", arguments, Some(fd), false, timeout).await.map(drop)
+        self.send_and_await_reply("getfd", arguments, Some(fd), false, timeout)
+            .await
+            .map(drop)
     }
 
-    async fn send(
+    async fn send_and_await_reply(
         &self,
         command: &str,
         arguments: Value,
@@ -80,11 +86,11 @@ impl Qmp {
         is_oob: bool,
         timeout: Duration,
     ) -> Result<Value, QmpError> {
-        let answer = self.submit(command, arguments, fd, is_oob, timeout).await?;
+        let answer = self.submit_command(command, arguments, fd, is_oob, timeout).await?;
         answer.await.unwrap_or_else(|_| Err(self.closed_error(command)))
     }
 
-    async fn submit(
+    async fn submit_command(
         &self,
         command: &str,
         arguments: Value,
@@ -92,7 +98,7 @@ impl Qmp {
         is_oob: bool,
         timeout: Duration,
     ) -> Result<oneshot::Receiver<Result<Value, QmpError>>, QmpError> {
-        check(command, &arguments)?;
+        validate_command(command, &arguments)?;
         let timeout = whole_milliseconds(timeout);
         let deadline = Instant::now() + timeout;
         let (reply_to, answered) = oneshot::channel();
@@ -157,11 +163,11 @@ pub(crate) fn whole_milliseconds(duration: Duration) -> Duration {
 }
 
 /// Checks what can be checked without QEMU.
-fn check(command: &str, arguments: &Value) -> Result<(), QmpError> {
+fn validate_command(command: &str, arguments: &Value) -> Result<(), QmpError> {
     if !arguments.is_object() && !arguments.is_null() {
         return Err(QmpError::BadArguments {
             command: command.to_owned(),
-            problem: super::refusal::excerpt(arguments.to_string().as_bytes()),
+            problem: super::refusal::line_excerpt(arguments.to_string().as_bytes()),
         });
     }
     let bytes = command.len() + arguments.to_string().len();

@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 use super::event::QmpEvent;
-use super::refusal::{ErrorReply, excerpt};
+use super::refusal::{ErrorReply, line_excerpt};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum QmpMessage {
@@ -21,7 +21,7 @@ pub(super) enum QmpMessage {
 
 impl QmpMessage {
     pub fn from_line(line: &[u8]) -> Self {
-        let stray = || Self::Stray(excerpt(line));
+        let stray = || Self::Stray(line_excerpt(line));
         let Ok(Value::Object(mut fields)) = serde_json::from_slice(line) else {
             return stray();
         };

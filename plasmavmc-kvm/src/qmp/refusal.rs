@@ -20,7 +20,10 @@ impl ErrorReply {
         let text = match error.get("desc").and_then(Value::as_str) {
             // A guest writes this text, and it ends up in terminals.
             Some(text) => text.replace(char::is_control, " "),
-            None => format!("error without a description: {}", excerpt(error.to_string().as_bytes())),
+            None => format!(
+                "error without a description: {}",
+                line_excerpt(error.to_string().as_bytes())
+            ),
         };
         Self {
             class: class.to_owned(),
@@ -36,7 +39,7 @@ impl fmt::Display for ErrorReply {
 }
 
 /// The beginning of a line that is too long or too unusual for an error message.
-pub(crate) fn excerpt(bytes: &[u8]) -> String {
+pub(crate) fn line_excerpt(bytes: &[u8]) -> String {
     const MAX_EXCERPT_BYTES: usize = 120;
     let shown = &bytes[..bytes.len().min(MAX_EXCERPT_BYTES)];
     let dots = if shown.len() < bytes.len() { "..." } else { "" };

@@ -1,6 +1,6 @@
 //! The protocol without a socket: bytes and the time go in, bytes and outcomes come out.
 //!
-//! At most [`WINDOW`] commands are unanswered at any time, and the others wait here: if QEMU hangs in an earlier
+//! At most [`MAX_IN_FLIGHT`] commands are unanswered at any time, and the others wait here: if QEMU hangs in an earlier
 //! command, those that were not sent are certainly not executed. A command whose deadline has passed keeps its place in
 //! the window until its reply comes, because it also keeps its place in QEMU.
 //!
@@ -21,9 +21,9 @@ use super::refusal::ErrorReply;
 use crate::channel::{LineBuffer, LineTooLong};
 
 /// Enough that QEMU never waits for the next command.
-const WINDOW: usize = 7;
+const MAX_IN_FLIGHT: usize = 7;
 /// Commands that may wait for a place in the window.
-const MAX_WAITING: usize = 128;
+const MAX_QUEUED_COMMANDS: usize = 128;
 
 /// A command to send.
 pub(super) struct SessionRequest<T> {
@@ -105,10 +105,10 @@ impl<T> QmpSession<T> {
 
     /// Whether another command may be submitted.
     pub fn has_space(&self) -> bool {
-        self.waiting.len() < MAX_WAITING
+        self.waiting.len() < MAX_QUEUED_COMMANDS
     }
 
-    pub fn submit(&mut self, request: SessionRequest<T>) {
+    pub fn enqueue_command(&mut self, request: SessionRequest<T>) {
         let id = self.next_id;
         self.next_id += 1;
         let waiting = QueuedCommand {
@@ -126,14 +126,14 @@ impl<T> QmpSession<T> {
     }
 
     /// Removes waiting commands whose callers have stopped waiting.
-    pub fn withdraw(&mut self, is_abandoned: impl Fn(&T) -> bool) {
+    pub fn drop_abandoned_commands(&mut self, is_abandoned: impl Fn(&T) -> bool) {
         self.waiting.retain(|waiting| !is_abandoned(&waiting.token));
     }
 
     /// The bytes to write now, with the descriptor that has to be sent with the first byte.
-    pub fn transmit(&mut self) -> Option<(&[u8], Option<BorrowedFd<'_>>)> {
+    pub fn bytes_to_send(&mut self) -> Option<(&[u8], Option<BorrowedFd<'_>>)> {
         if self.outgoing.is_none() {
-            let next = self.take_next()?;
+            let next = self.dequeue_command()?;
             self.in_flight.insert(
                 next.id,
                 InFlightCommand {
@@ -155,9 +155,9 @@ impl<T> QmpSession<T> {
         ))
     }
 
-    fn take_next(&mut self) -> Option<QueuedCommand<T>> {
+    fn dequeue_command(&mut self) -> Option<QueuedCommand<T>> {
         let is_oob = self.waiting.front().is_some_and(|next| next.is_oob);
-        if self.in_flight.len() >= WINDOW && !is_oob {
+        if self.in_flight.len() >= MAX_IN_FLIGHT && !is_oob {
             return None;
         }
         let fd_in_flight = self.in_flight.values().any(|command| command.carries_fd);
@@ -166,7 +166,7 @@ impl<T> QmpSession<T> {
     }
 
     /// Records that this many bytes from `transmit` were written.
-    pub fn transmitted(&mut self, bytes: usize) {
+    pub fn mark_sent(&mut self, bytes: usize) {
         if let Some(outgoing) = &mut self.outgoing {
             outgoing.written += bytes;
             outgoing.fd = None;
@@ -177,7 +177,7 @@ impl<T> QmpSession<T> {
     }
 
     /// Parses received bytes. After an error the connection cannot be used any more.
-    pub fn receive(&mut self, bytes: &[u8], outputs: &mut Vec<SessionOutput<T>>) -> Result<(), LineTooLong> {
+    pub fn receive_bytes(&mut self, bytes: &[u8], outputs: &mut Vec<SessionOutput<T>>) -> Result<(), LineTooLong> {
         self.lines.push(bytes);
         loop {
             let message = match self.lines.next_line()? {
@@ -219,7 +219,7 @@ impl<T> QmpSession<T> {
     }
 
     /// Reports all commands whose deadline has passed.
-    pub fn expire(&mut self, now: Instant, outputs: &mut Vec<SessionOutput<T>>) {
+    pub fn expire_commands(&mut self, now: Instant, outputs: &mut Vec<SessionOutput<T>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         let (late, in_time): (VecDeque<_>, VecDeque<_>) = waiting.partition(|waiting| waiting.deadline <= now);
         self.waiting = in_time;

@@ -20,7 +20,7 @@ use super::event::QmpEvent;
 use super::session::{QmpOutcome, QmpSession, SessionOutput, SessionRequest};
 use crate::channel::wait_for_deadline;
 
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// The maximum number of consecutive reads before the task checks deadlines and new commands again.
 const MAX_CONSECUTIVE_READS: usize = 16;
 
@@ -62,7 +62,7 @@ pub(super) struct QmpTask {
 impl QmpTask {
     pub async fn run(mut self) {
         let mut session = QmpSession::new();
-        let reason = Arc::new(self.serve(&mut session).await);
+        let reason = Arc::new(self.serve_connection(&mut session).await);
         tracing::debug!(%reason, "QEMU monitor connection closed");
         // From here on no command is accepted, and the commands in the queue get an error.
         self.requests.close();
@@ -85,18 +85,18 @@ impl QmpTask {
         }
     }
 
-    async fn serve(&mut self, session: &mut QmpSession<QmpCaller>) -> CloseReason {
+    async fn serve_connection(&mut self, session: &mut QmpSession<QmpCaller>) -> CloseReason {
         let mut outputs = Vec::new();
         loop {
-            session.withdraw(|caller| caller.reply_to.is_closed());
-            let interest = match session.transmit() {
+            session.drop_abandoned_commands(|caller| caller.reply_to.is_closed());
+            let interest = match session.bytes_to_send() {
                 Some(_) => Interest::READABLE | Interest::WRITABLE,
                 None => Interest::READABLE,
             };
             let deadline = session.next_deadline();
             tokio::select! {
                 request = self.requests.recv() => match request {
-                    Some(QmpRequest::Execute(command)) if session.has_space() => session.submit(command),
+                    Some(QmpRequest::Execute(command)) if session.has_space() => session.enqueue_command(command),
                     // The queue is full because QEMU does not accept commands: this command is not sent.
                     Some(QmpRequest::Execute(command)) => command.token.reply(QmpOutcome::NotSent),
                     Some(QmpRequest::Close) | None => return CloseReason::Released,
@@ -104,36 +104,36 @@ impl QmpTask {
                 ready = self.stream.ready(interest) => {
                     if let Err(reason) = ready.map_err(CloseReason::Io).and_then(|ready| {
                         if ready.is_writable() {
-                            self.write(session)?;
+                            self.write_socket(session)?;
                         }
                         if ready.is_readable() {
-                            self.read(session, &mut outputs)?;
+                            self.read_socket(session, &mut outputs)?;
                         }
                         Ok(())
                     }) {
-                        self.deliver(&mut outputs);
+                        self.dispatch_outputs(&mut outputs);
                         return reason;
                     }
                 },
                 () = wait_for_deadline(deadline) => {}
             }
-            session.expire(Instant::now(), &mut outputs);
-            self.deliver(&mut outputs);
+            session.expire_commands(Instant::now(), &mut outputs);
+            self.dispatch_outputs(&mut outputs);
         }
     }
 
-    fn read(
+    fn read_socket(
         &self,
         session: &mut QmpSession<QmpCaller>,
         outputs: &mut Vec<SessionOutput<QmpCaller>>,
     ) -> Result<(), CloseReason> {
         // Allocated for each call, because hundreds of idle connections would otherwise keep one buffer each.
-        let mut buffer = vec![0; READ_BYTES];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         for _ in 0..MAX_CONSECUTIVE_READS {
             match self.stream.try_read(&mut buffer) {
                 Ok(0) => return Err(CloseReason::Eof),
                 Ok(count) => session
-                    .receive(&buffer[..count], outputs)
+                    .receive_bytes(&buffer[..count], outputs)
                     .map_err(CloseReason::NotQmp)?,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // If QEMU is killed before it has read all commands, the kernel resets the connection.
@@ -144,13 +144,13 @@ impl QmpTask {
         Ok(())
     }
 
-    fn write(&self, session: &mut QmpSession<QmpCaller>) -> Result<(), CloseReason> {
-        while let Some((bytes, fd)) = session.transmit() {
+    fn write_socket(&self, session: &mut QmpSession<QmpCaller>) -> Result<(), CloseReason> {
+        while let Some((bytes, fd)) = session.bytes_to_send() {
             let sent = self
                 .stream
-                .try_io(Interest::WRITABLE, || send(self.stream.as_fd(), bytes, fd));
+                .try_io(Interest::WRITABLE, || send_with_fd(self.stream.as_fd(), bytes, fd));
             match sent {
-                Ok(count) => session.transmitted(count),
+                Ok(count) => session.mark_sent(count),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // Replies to earlier commands may still be unread: the read side detects the end after them.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
@@ -161,7 +161,7 @@ impl QmpTask {
         Ok(())
     }
 
-    fn deliver(&self, outputs: &mut Vec<SessionOutput<QmpCaller>>) {
+    fn dispatch_outputs(&self, outputs: &mut Vec<SessionOutput<QmpCaller>>) {
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Done { token, outcome } => token.reply(outcome),
@@ -177,7 +177,7 @@ impl QmpTask {
 }
 
 /// Writes the bytes, and passes the descriptor with the first one.
-fn send(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<usize> {
+fn send_with_fd(socket: BorrowedFd<'_>, bytes: &[u8], fd: Option<BorrowedFd<'_>>) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);
     let fds: Vec<BorrowedFd<'_>> = fd.into_iter().collect();

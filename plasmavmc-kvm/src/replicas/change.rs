@@ -7,7 +7,9 @@ use plasmavmc_types::Disk;
 use serde_json::{Value, json};
 
 use super::graph::BlockGraph;
-use super::replica::{ReplicaName, failing_node, hold_node, is_replica, placeholder_node, quorum_node, quorum_options};
+use super::replica::{
+    ReplicaName, failing_node, is_replica, placeholder_node, quorum_node, quorum_options, temporary_child_node,
+};
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal, key};
 use crate::argv::{disk_node, top_node_options};
 use crate::file;
@@ -21,13 +23,15 @@ const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 impl Replication {
     /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
     ///
-    /// The pause is short if [`Replication::catch_up`] has left little. The replica counts only after [`Replication::resume`] and
-    /// [`Replication::flush`] have succeeded. If this fails, [`Replication::leave`] takes out what has joined.
-    pub async fn join(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+    /// The pause is short if [`Replication::catch_up`] has left little. The replica counts only after [`Replication::resume_guest`] and
+    /// [`Replication::flush`] have succeeded. If this fails, [`Replication::retain_replicas`] takes out what has joined.
+    pub async fn add_replica(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.check_quorum_driver().await?;
         self.stop_export().await?;
-        let plans = self.plan(&[staying, std::slice::from_ref(joining)].concat()).await?;
-        self.halt().await?;
+        let plans = self
+            .plan_quorum_change(&[staying, std::slice::from_ref(joining)].concat())
+            .await?;
+        self.halt_guest().await?;
         self.sync_pass(joining, None).await?;
         self.execute_plans(plans).await?;
         // A user or a thaw may have resumed the guest after the last pass.
@@ -39,23 +43,23 @@ impl Replication {
 
     /// Pauses the guest, and removes all other replicas, whether they respond or not. They must already be recorded as
     /// out of sync: failed writes are retried without them. If this fails, call it again.
-    pub async fn leave(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+    pub async fn retain_replicas(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect_others(staying).await?;
         self.stop_export().await?;
-        let plans = self.plan(staying).await?;
-        self.halt().await?;
+        let plans = self.plan_quorum_change(staying).await?;
+        self.halt_guest().await?;
         self.execute_plans(plans).await
     }
 
     /// Pauses a guest that executes. The mark tells the next server that no user has asked for this.
-    async fn halt(&self) -> Result<(), ReplicationError> {
-        let mark = || key::replace_file(&self.directory.join(file::HALTED));
+    async fn halt_guest(&self) -> Result<(), ReplicationError> {
+        let mark = || key::replace_file(&self.directory.join(file::HALTED_MARKER));
         let mut events = self.qmp.events();
-        let is_running = self.status().await? == "running";
+        let is_running = self.query_run_state().await? == "running";
         if is_running {
             mark()?;
         }
-        self.execute("stop", json!({})).await?;
+        self.execute_qmp("stop", json!({})).await?;
         // A start or a thaw may have resumed the guest between the two commands.
         if !is_running && events.has_received("STOP") {
             mark()?;
@@ -63,36 +67,36 @@ impl Replication {
         Ok(())
     }
 
-    /// Whether the guest was paused for a change, and waits for [`Replication::resume`].
-    pub fn is_halted(&self) -> bool {
-        self.directory.join(file::HALTED).symlink_metadata().is_ok()
+    /// Whether the guest was paused for a change, and waits for [`Replication::resume_guest`].
+    pub fn is_guest_halted(&self) -> bool {
+        self.directory.join(file::HALTED_MARKER).symlink_metadata().is_ok()
     }
 
     /// Resumes a guest that a change or a failed write has paused, if its writes reach exactly these replicas.
-    pub async fn resume(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
-        self.check_members(members).await?;
-        let is_halted = self.is_halted();
-        if is_halted || self.status().await? == "io-error" {
+    pub async fn resume_guest(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.check_quorum_members(members).await?;
+        let is_halted = self.is_guest_halted();
+        if is_halted || self.query_run_state().await? == "io-error" {
             // The guest may have powered off just before the pause.
             ignore_refusal(self.qmp.execute_raw("cont", json!({}), COMMAND_TIMEOUT).await)?;
         }
         if is_halted {
-            std::fs::remove_file(self.directory.join(file::HALTED))?;
+            std::fs::remove_file(self.directory.join(file::HALTED_MARKER))?;
         }
         Ok(())
     }
 
     /// Fails unless the guest's writes reach all disks and exactly these replicas.
-    pub(super) async fn check_members(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
-        let graph = self.graph().await?;
+    pub(super) async fn check_quorum_members(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        let graph = self.query_block_graph().await?;
         match self.disks.iter().find(|disk| !graph.has_exact_members(disk, replicas)) {
             None => Ok(()),
             Some(disk) => Err(ReplicationError::MemberMismatch {
                 disk: disk.name.clone(),
-                found: graph.members(disk).join(", "),
+                found: graph.io_target_nodes(disk).join(", "),
                 expected: replicas
                     .iter()
-                    .map(|name| name.node(disk))
+                    .map(|name| name.node_name(disk))
                     .collect::<Vec<_>>()
                     .join(", "),
             }),
@@ -102,12 +106,12 @@ impl Replication {
     fn replica_nodes(&self, replicas: &[ReplicaName]) -> Vec<String> {
         let nodes = replicas
             .iter()
-            .flat_map(|name| self.disks.iter().map(|disk| name.node(disk)));
+            .flat_map(|name| self.disks.iter().map(|disk| name.node_name(disk)));
         nodes.collect()
     }
 
     /// Cuts the connections to replicas. What waits for them fails at once, even if QEMU itself waits.
-    pub(super) async fn disconnect(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+    pub(super) async fn disconnect_replicas(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.yank_nodes(&self.replica_nodes(replicas)).await
     }
 
@@ -145,7 +149,7 @@ impl Replication {
         Ok(())
     }
 
-    pub(super) async fn status(&self) -> Result<String, ReplicationError> {
+    pub(super) async fn query_run_state(&self) -> Result<String, ReplicationError> {
         let answer = self.qmp.execute_raw("query-status", json!({}), COMMAND_TIMEOUT).await?;
         Ok(answer
             .get("status")
@@ -156,17 +160,17 @@ impl Replication {
 
     /// The commands that make these replicas the members of each quorum node, from whatever state an earlier change has
     /// left. The guest must be paused when they are executed.
-    async fn plan(&self, replicas: &[ReplicaName]) -> Result<Vec<QmpBatch>, ReplicationError> {
-        let graph = self.graph().await?;
-        let nodes = self.nodes().await?;
+    async fn plan_quorum_change(&self, replicas: &[ReplicaName]) -> Result<Vec<QmpBatch>, ReplicationError> {
+        let graph = self.query_block_graph().await?;
+        let nodes = self.query_block_nodes().await?;
         let disks = self
             .disks
             .iter()
             .filter(|disk| !graph.has_exact_members(disk, replicas));
         let plans = disks.map(|disk| {
-            let size_bytes = nodes.size(&disk_node(&disk.name));
-            let replicas: Vec<String> = replicas.iter().map(|name| name.node(disk)).collect();
-            plan_disk(disk, &graph, size_bytes, &replicas)
+            let size_bytes = nodes.virtual_size(&disk_node(&disk.name));
+            let replicas: Vec<String> = replicas.iter().map(|name| name.node_name(disk)).collect();
+            plan_disk_quorum(disk, &graph, size_bytes, &replicas)
         });
         Ok(plans.collect())
     }
@@ -185,18 +189,23 @@ impl Replication {
             _ => quorum_node(disk),
         };
         let (command, arguments) = set_top_child(disk, &below);
-        self.execute(command, arguments).await?;
+        self.execute_qmp(command, arguments).await?;
         Ok(())
     }
 
     /// Some distributions build QEMU without the quorum driver. Better to learn it before the guest is paused.
     async fn check_quorum_driver(&self) -> Result<(), ReplicationError> {
-        const TRIAL: &str = "trial";
+        const PROBE_NODE_NAME: &str = "trial";
         let member = json!({ "driver": "blkdebug", "image": { "driver": "null-co" } });
-        let set = json!({ "driver": "quorum", "node-name": TRIAL, "vote-threshold": 1, "children": [member] });
-        ignore_refusal(self.execute("blockdev-del", json!({ "node-name": TRIAL })).await)?;
-        self.execute("blockdev-add", set).await?;
-        self.execute("blockdev-del", json!({ "node-name": TRIAL })).await?;
+        let set =
+            json!({ "driver": "quorum", "node-name": PROBE_NODE_NAME, "vote-threshold": 1, "children": [member] });
+        ignore_refusal(
+            self.execute_qmp("blockdev-del", json!({ "node-name": PROBE_NODE_NAME }))
+                .await,
+        )?;
+        self.execute_qmp("blockdev-add", set).await?;
+        self.execute_qmp("blockdev-del", json!({ "node-name": PROBE_NODE_NAME }))
+            .await?;
         Ok(())
     }
 }
@@ -204,11 +213,11 @@ impl Replication {
 /// QMP commands with their arguments.
 type QmpBatch = Vec<(&'static str, Value)>;
 
-fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[String]) -> QmpBatch {
-    let (set, hold) = (quorum_node(disk), hold_node(disk));
+fn plan_disk_quorum(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[String]) -> QmpBatch {
+    let (set, hold) = (quorum_node(disk), temporary_child_node(disk));
     let mut commands = QmpBatch::new();
     let add_failing = |commands: &mut QmpBatch, node: &str| {
-        if !graph.has(node) {
+        if !graph.has_node(node) {
             commands.push(("blockdev-add", failing_node(node, size_bytes)));
         }
     };
@@ -231,17 +240,17 @@ fn plan_disk(disk: &Disk, graph: &BlockGraph, size_bytes: u64, replicas: &[Strin
     // A quorum node accepts only children that nobody else writes to.
     add_failing(&mut commands, &hold);
     commands.push(set_top_child(disk, &hold));
-    if graph.has(&set) {
-        commands.push(remove(&set));
+    if graph.has_node(&set) {
+        commands.push(blockdev_del_command(&set));
     }
-    commands.extend(placeholders.iter().map(|stand_in| remove(stand_in)));
+    commands.extend(placeholders.iter().map(|stand_in| blockdev_del_command(stand_in)));
     if replicas.is_empty() {
         commands.push(set_top_child(disk, &disk_node(&disk.name)));
     } else {
         commands.push(("blockdev-add", quorum_options(disk, replicas)));
         commands.push(set_top_child(disk, &set));
     }
-    commands.push(remove(&hold));
+    commands.push(blockdev_del_command(&hold));
     commands
 }
 
@@ -249,7 +258,7 @@ fn set_top_child(disk: &Disk, node: &str) -> (&'static str, Value) {
     ("blockdev-reopen", json!({ "options": [top_node_options(disk, node)] }))
 }
 
-fn remove(node: &str) -> (&'static str, Value) {
+fn blockdev_del_command(node: &str) -> (&'static str, Value) {
     ("blockdev-del", json!({ "node-name": node }))
 }
 

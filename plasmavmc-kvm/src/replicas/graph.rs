@@ -15,7 +15,7 @@ pub(crate) struct BlockGraph {
 }
 
 impl BlockGraph {
-    pub fn read(answer: &Value) -> Self {
+    pub fn from_qmp_reply(answer: &Value) -> Self {
         let list = |key: &str| answer.get(key).and_then(Value::as_array).into_iter().flatten();
         let names: BTreeMap<u64, &str> = list("nodes")
             .filter_map(|node| Some((node.get("id")?.as_u64()?, node.get("name")?.as_str()?)))
@@ -34,7 +34,7 @@ impl BlockGraph {
         Self { nodes }
     }
 
-    pub fn has(&self, node: &str) -> bool {
+    pub fn has_node(&self, node: &str) -> bool {
         self.nodes.contains_key(node)
     }
 
@@ -59,7 +59,7 @@ impl BlockGraph {
     }
 
     /// What the guest's reads and writes of this disk reach: the disk, or the children of its quorum node.
-    pub fn members(&self, disk: &Disk) -> Vec<String> {
+    pub fn io_target_nodes(&self, disk: &Disk) -> Vec<String> {
         let below = self.nodes.get(&top_node(&disk.name)).and_then(|uses| uses.first());
         match below {
             Some((_, below)) if *below == quorum_node(disk) => self
@@ -74,9 +74,9 @@ impl BlockGraph {
 
     /// Whether the guest's writes reach the disk and exactly these replicas.
     pub fn has_exact_members(&self, disk: &Disk, replicas: &[ReplicaName]) -> bool {
-        let mut members = self.members(disk);
+        let mut members = self.io_target_nodes(disk);
         let mut expected = vec![disk_node(&disk.name)];
-        expected.extend(replicas.iter().map(|name| name.node(disk)));
+        expected.extend(replicas.iter().map(|name| name.node_name(disk)));
         members.sort();
         expected.sort();
         members == expected

@@ -13,7 +13,7 @@ use std::path::Path;
 /// QEMU's names for the files, and for the only user.
 const PSK_FILE: &str = "keys.psk";
 const DH_PARAMS_FILE: &str = "dh-params.pem";
-const USER: &str = "qemu";
+const PSK_USERNAME: &str = "qemu";
 /// The group of RFC 7919. Without one, a server spends half a second to make its own.
 const DH_GROUP: &str = include_str!("ffdhe2048.pem");
 
@@ -34,7 +34,7 @@ impl ReplicaKey {
     /// Writes it into a directory, as the programs of QEMU's read it. `owner`: the user and group that they run as, if
     /// they are not our own. Nobody else can read it.
     pub fn write(&self, directory: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
-        let mut line = format!("{USER}:");
+        let mut line = format!("{PSK_USERNAME}:");
         for byte in self.0 {
             let _ = write!(line, "{byte:02x}");
         }

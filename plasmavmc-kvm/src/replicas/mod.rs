@@ -104,12 +104,12 @@ pub struct Replication {
 }
 
 impl Replication {
-    /// Whether the QEMU in this runtime directory was started with [`crate::argv::Placed::copies`].
+    /// Whether the QEMU in this runtime directory was started with [`crate::argv::VmResources::replicated`].
     pub fn is_enabled(directory: &Path) -> bool {
         directory.join(file::REPLICATION_SOCKET).symlink_metadata().is_ok()
     }
 
-    /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::Placed::copies`].
+    /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::VmResources::replicated`].
     pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, ReplicationError> {
         let connection = connect_oob(&directory.join(file::REPLICATION_SOCKET), COMMAND_TIMEOUT).await?;
         Ok(Self {
@@ -130,25 +130,25 @@ impl Replication {
     }
 
     /// Which of these replicas take part in every write, for a server that finds the VM running.
-    pub async fn attached(&self, known: &[ReplicaName]) -> Result<AttachedReplicas, ReplicationError> {
-        let graph = self.graph().await?;
+    pub async fn attached_replicas(&self, known: &[ReplicaName]) -> Result<AttachedReplicas, ReplicationError> {
+        let graph = self.query_block_graph().await?;
         let is_in = |name: &&ReplicaName| {
             let mut disks = self.disks.iter();
-            disks.all(|disk| graph.members(disk).contains(&name.node(disk)))
+            disks.all(|disk| graph.io_target_nodes(disk).contains(&name.node_name(disk)))
         };
         let replicas: Vec<ReplicaName> = known.iter().filter(is_in).cloned().collect();
         let is_complete = self.disks.iter().all(|disk| graph.has_exact_members(disk, &replicas));
         Ok(AttachedReplicas { replicas, is_complete })
     }
 
-    async fn graph(&self) -> Result<BlockGraph, ReplicationError> {
+    async fn query_block_graph(&self) -> Result<BlockGraph, ReplicationError> {
         let answer = self
             .qmp
             .execute_raw("x-debug-query-block-graph", json!({}), COMMAND_TIMEOUT);
-        Ok(BlockGraph::read(&answer.await?))
+        Ok(BlockGraph::from_qmp_reply(&answer.await?))
     }
 
-    async fn execute(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+    async fn execute_qmp(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
         self.qmp.execute_raw(command, arguments, DISK_COMMAND_TIMEOUT).await
     }
 }

@@ -8,10 +8,10 @@ use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 
 use super::ReplicaKey;
-use crate::argv::{digest, disk_node, node_key};
+use crate::argv::{disk_node, fnv1a_hash, node_key};
 
 /// As many digits as fit into the name of a block node.
-const TAG_BITS: u32 = 36;
+const SHORT_HASH_BITS: u32 = 36;
 
 /// Identifies one export of one replica. It is never reused, so a connection can only reach the storage daemon it was
 /// made for.
@@ -41,7 +41,7 @@ impl ReplicaName {
     }
 
     /// The bitmap of what the replica may lack on its disk, across exports.
-    pub(super) fn bitmap(&self) -> String {
+    pub(super) fn dirty_bitmap(&self) -> String {
         bitmap_name(&self.replica)
     }
 
@@ -51,18 +51,18 @@ impl ReplicaName {
         format!("left-{}", self.text)
     }
 
-    fn tag(&self) -> u64 {
-        digest(&self.text) >> (u64::BITS - TAG_BITS)
+    fn short_hash(&self) -> u64 {
+        fnv1a_hash(&self.text) >> (u64::BITS - SHORT_HASH_BITS)
     }
 
     /// The object in QEMU that has the key.
-    pub(super) fn key_id(&self) -> String {
-        format!("key-{:09x}", self.tag())
+    pub(super) fn tls_creds_id(&self) -> String {
+        format!("key-{:09x}", self.short_hash())
     }
 
     /// The block node of the replica of this disk.
-    pub(super) fn node(&self, disk: &Disk) -> String {
-        format!("r{:09x}-{}", self.tag(), node_key(&disk.name))
+    pub(super) fn node_name(&self, disk: &Disk) -> String {
+        format!("r{:09x}-{}", self.short_hash(), node_key(&disk.name))
     }
 }
 
@@ -86,17 +86,17 @@ pub struct ReplicaEndpoint {
 }
 
 impl ReplicaEndpoint {
-    pub(super) fn options(&self, disk: &Disk, address: SocketAddr) -> Value {
+    pub(super) fn blockdev_options(&self, disk: &Disk, address: SocketAddr) -> Value {
         json!({
             "driver": "nbd",
-            "node-name": self.name.node(disk),
+            "node-name": self.name.node_name(disk),
             "server": { "type": "inet", "host": address.ip().to_string(), "port": address.port().to_string() },
             "export": self.name.export_name(&disk.name),
             // A lost connection is an error at once: what was not flushed may be gone. QEMU still tries to reconnect
             // at the next request, until the connection is cut with `yank`.
             "reconnect-delay": 0,
             "discard": "unmap",
-            "tls-creds": self.name.key_id(),
+            "tls-creds": self.name.tls_creds_id(),
         })
     }
 }
@@ -133,7 +133,7 @@ pub(super) fn quorum_node(disk: &Disk) -> String {
 }
 
 /// The temporary child of the top node while the quorum node is rebuilt.
-pub(super) fn hold_node(disk: &Disk) -> String {
+pub(super) fn temporary_child_node(disk: &Disk) -> String {
     format!("hold-{}", node_key(&disk.name))
 }
 

@@ -23,9 +23,9 @@ const MIB: u64 = 1024 * 1024;
 /// The last pass copies this much within milliseconds, and the guest waits for it.
 const FINAL_PASS_BYTES: u64 = MIB;
 /// What one bit of a bitmap stands for.
-const GRANULARITY_BYTES: u64 = 64 * 1024;
+const BITMAP_GRANULARITY_BYTES: u64 = 64 * 1024;
 /// QEMU refuses longer writes.
-const MAX_MARK_BYTES: u64 = 1 << 30;
+const MAX_DIRTY_RANGE_BYTES: u64 = 1 << 30;
 /// A sync that makes no progress for this long has failed.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Events signal state changes of jobs. Their progress is polled at this interval.
@@ -39,12 +39,12 @@ const NBD_MAGIC: &[u8; 8] = b"NBDMAGIC";
 pub(super) struct BlockNodes(BTreeMap<String, Value>);
 
 impl BlockNodes {
-    pub fn size(&self, node: &str) -> u64 {
+    pub fn virtual_size(&self, node: &str) -> u64 {
         let size = self.0.get(node).and_then(|node| node.pointer("/image/virtual-size"));
         size.and_then(Value::as_u64).unwrap_or_default()
     }
 
-    pub fn file(&self, node: &str) -> Option<&str> {
+    pub fn file_name(&self, node: &str) -> Option<&str> {
         self.0.get(node)?.get("file")?.as_str()
     }
 
@@ -56,7 +56,7 @@ impl BlockNodes {
 }
 
 impl Replication {
-    pub(super) async fn nodes(&self) -> Result<BlockNodes, ReplicationError> {
+    pub(super) async fn query_block_nodes(&self) -> Result<BlockNodes, ReplicationError> {
         let answer = self
             .qmp
             .execute_raw("query-named-block-nodes", json!({ "flat": true }), COMMAND_TIMEOUT);
@@ -70,7 +70,7 @@ impl Replication {
     /// nothing, if disk and replica were flushed and not written since; what [`Replication::mark_dirty`] adds; or
     /// everything, for [`Replication::full_sync`]. Until the replica has joined and is flushed, only the caller knows
     /// that.
-    pub async fn track(&self, replica: &str) -> Result<(), ReplicationError> {
+    pub async fn start_dirty_tracking(&self, replica: &str) -> Result<(), ReplicationError> {
         for disk in &self.disks {
             self.create_bitmap(disk, &bitmap_name(replica)).await?;
         }
@@ -79,66 +79,68 @@ impl Replication {
 
     async fn create_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
         self.remove_bitmap(disk, name).await?;
-        let bitmap = json!({ "node": top_node(&disk.name), "name": name, "granularity": GRANULARITY_BYTES });
-        self.execute("block-dirty-bitmap-add", bitmap).await?;
+        let bitmap = json!({ "node": top_node(&disk.name), "name": name, "granularity": BITMAP_GRANULARITY_BYTES });
+        self.execute_qmp("block-dirty-bitmap-add", bitmap).await?;
         Ok(())
     }
 
     async fn remove_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
         let bitmap = json!({ "node": top_node(&disk.name), "name": name });
-        Ok(ignore_refusal(self.execute("block-dirty-bitmap-remove", bitmap).await)?)
+        Ok(ignore_refusal(
+            self.execute_qmp("block-dirty-bitmap-remove", bitmap).await,
+        )?)
     }
 
     /// Writes everything to the disks of all members, and fails if one of them cannot. A replica that has joined counts
     /// from the first success on.
     ///
     /// What is flushed need not be copied again when a replica comes back, so call this regularly.
-    pub async fn flush(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
-        const RECENT: &str = "recent";
-        self.check_members(members).await?;
+    pub async fn flush_members(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
+        const RECENT_WRITES_BITMAP: &str = "recent";
+        self.check_quorum_members(members).await?;
         for disk in &self.disks {
-            self.create_bitmap(disk, RECENT).await?;
+            self.create_bitmap(disk, RECENT_WRITES_BITMAP).await?;
         }
         for disk in &self.disks {
             self.flush_disk(disk, members).await?;
         }
         // A write that has failed may be on one side only.
-        let has_failed = self.status().await? == "io-error";
+        let has_failed = self.query_run_state().await? == "io-error";
         for disk in &self.disks {
             let node = top_node(&disk.name);
             for member in members.iter().filter(|_| !has_failed) {
-                let clear = json!({ "node": node, "name": member.bitmap() });
-                let merge = json!({ "node": node, "target": member.bitmap(), "bitmaps": [RECENT] });
+                let clear = json!({ "node": node, "name": member.dirty_bitmap() });
+                let merge = json!({ "node": node, "target": member.dirty_bitmap(), "bitmaps": [RECENT_WRITES_BITMAP] });
                 let actions = json!([
                     { "type": "block-dirty-bitmap-clear", "data": clear },
                     { "type": "block-dirty-bitmap-merge", "data": merge },
                 ]);
-                self.execute("transaction", json!({ "actions": actions })).await?;
+                self.execute_qmp("transaction", json!({ "actions": actions })).await?;
                 self.remove_bitmap(disk, &member.remaining_bitmap()).await?;
             }
-            self.remove_bitmap(disk, RECENT).await?;
+            self.remove_bitmap(disk, RECENT_WRITES_BITMAP).await?;
         }
         Ok(())
     }
 
     /// Connects to a replica that is tracked.
-    pub async fn attach(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
-        let added = self.try_attach(replica).await;
+    pub async fn attach_replica(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
+        let added = self.try_attach_replica(replica).await;
         if added.is_err() {
             // What stays behind has a name that is never used again.
-            let _ = self.detach(std::slice::from_ref(&replica.name)).await;
+            let _ = self.detach_replicas(std::slice::from_ref(&replica.name)).await;
         }
         added
     }
 
-    async fn try_attach(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
+    async fn try_attach_replica(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
         replica.key.write(&self.directory, self.user)?;
-        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.key_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
-        self.execute("object-add", key).await?;
-        let nodes = self.nodes().await?;
+        let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.tls_creds_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
+        self.execute_qmp("object-add", key).await?;
+        let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
             let name = || disk.name.clone();
-            let tracked = nodes.dirty_bytes(&top_node(&disk.name), &replica.name.bitmap());
+            let tracked = nodes.dirty_bytes(&top_node(&disk.name), &replica.name.dirty_bitmap());
             let address = replica.disks.get(&disk.name);
             let (Some(_), Some(address)) = (tracked, address) else {
                 return Err(ReplicationError::NotTracked { disk: name() });
@@ -151,17 +153,17 @@ impl Replication {
                     address: address.to_string(),
                     problem: problem.to_string(),
                 })?;
-            let options = replica.options(disk, *address);
+            let options = replica.blockdev_options(disk, *address);
             self.qmp.execute_raw("blockdev-add", options, COMMAND_TIMEOUT).await?;
         }
-        let nodes = self.nodes().await?;
+        let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
             let (node, left) = (top_node(&disk.name), replica.name.remaining_bitmap());
             self.create_bitmap(disk, &left).await?;
-            let merge = json!({ "node": node, "target": left, "bitmaps": [replica.name.bitmap()] });
-            self.execute("block-dirty-bitmap-merge", merge).await?;
-            let disk_bytes = nodes.size(&top_node(&disk.name));
-            let replica_bytes = nodes.size(&replica.name.node(disk));
+            let merge = json!({ "node": node, "target": left, "bitmaps": [replica.name.dirty_bitmap()] });
+            self.execute_qmp("block-dirty-bitmap-merge", merge).await?;
+            let disk_bytes = nodes.virtual_size(&top_node(&disk.name));
+            let replica_bytes = nodes.virtual_size(&replica.name.node_name(disk));
             if disk_bytes != replica_bytes {
                 return Err(ReplicationError::SizeMismatch {
                     disk: disk.name.clone(),
@@ -174,17 +176,20 @@ impl Replication {
     }
 
     /// Detaches replicas that are not quorum members: ends their sync jobs and their connections.
-    pub async fn detach(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
-        self.disconnect(replicas).await?;
+    pub async fn detach_replicas(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
+        self.disconnect_replicas(replicas).await?;
         for name in replicas {
             // Without a connection they end by themselves. To cancel one that waits for a replica would stop QEMU.
             let _ = self.await_jobs(name).await;
             for disk in &self.disks {
-                let node = json!({ "node-name": name.node(disk) });
-                ignore_refusal(self.execute("blockdev-del", node).await)?;
+                let node = json!({ "node-name": name.node_name(disk) });
+                ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
                 self.remove_bitmap(disk, &name.remaining_bitmap()).await?;
             }
-            ignore_refusal(self.execute("object-del", json!({ "id": name.key_id() })).await)?;
+            ignore_refusal(
+                self.execute_qmp("object-del", json!({ "id": name.tls_creds_id() }))
+                    .await,
+            )?;
         }
         Ok(())
     }
@@ -195,7 +200,7 @@ impl Replication {
             let mut job = job_arguments(disk, to, limit_mb);
             // Without the images that the disk is a clone of: the replica has them.
             job["sync"] = "top".into();
-            self.execute("blockdev-mirror", job).await?;
+            self.execute_qmp("blockdev-mirror", job).await?;
         }
         self.await_jobs(to).await
     }
@@ -216,7 +221,7 @@ impl Replication {
     }
 
     pub(super) async fn remaining_bytes(&self, replica: &ReplicaName) -> Result<u64, ReplicationError> {
-        let nodes = self.nodes().await?;
+        let nodes = self.query_block_nodes().await?;
         let mut sum = 0;
         for disk in &self.disks {
             let marked = nodes.dirty_bytes(&top_node(&disk.name), &replica.remaining_bitmap());
@@ -238,7 +243,7 @@ impl Replication {
             job["bitmap"] = to.remaining_bitmap().into();
             // After a failure, everything stays marked.
             job["bitmap-mode"] = "on-success".into();
-            self.execute("blockdev-backup", job).await?;
+            self.execute_qmp("blockdev-backup", job).await?;
         }
         self.await_jobs(to).await
     }
@@ -252,7 +257,7 @@ impl Replication {
             let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
             let (mut progress, mut is_running) = (0, false);
             for disk in &self.disks {
-                let id = to.node(disk);
+                let id = to.node_name(disk);
                 let Some(job) = jobs
                     .as_array()
                     .into_iter()
@@ -268,11 +273,13 @@ impl Replication {
                             let (disk, problem) = (disk.name.clone(), problem.to_owned());
                             failure = Some(ReplicationError::SyncFailed { disk, problem });
                         }
-                        self.execute("job-dismiss", json!({ "id": id })).await?;
+                        self.execute_qmp("job-dismiss", json!({ "id": id })).await?;
                         continue;
                     }
                     // A full sync is complete, and would keep mirroring the guest's writes.
-                    Some("ready") => ignore_refusal(self.execute("block-job-cancel", json!({ "device": id })).await)?,
+                    Some("ready") => {
+                        ignore_refusal(self.execute_qmp("block-job-cancel", json!({ "device": id })).await)?
+                    }
                     _ => {}
                 }
                 is_running = true;
@@ -297,25 +304,31 @@ impl Replication {
         ranges: &[Range<u64>],
     ) -> Result<(), ReplicationError> {
         let (top, node, bitmap) = (top_node(disk), format!("mark-{}", node_key(disk)), "parts");
-        let size = self.nodes().await?.size(&top);
+        let size = self.query_block_nodes().await?.virtual_size(&top);
         // An earlier call may have been interrupted.
-        ignore_refusal(self.execute("blockdev-del", json!({ "node-name": node })).await)?;
+        ignore_refusal(self.execute_qmp("blockdev-del", json!({ "node-name": node })).await)?;
         // QEMU has no command that sets bits, but it can merge the bitmap of a node that nobody reads.
         let empty = json!({ "driver": "null-co", "node-name": node, "size": size });
-        self.execute("blockdev-add", empty).await?;
+        self.execute_qmp("blockdev-add", empty).await?;
         let marked = async {
-            let new = json!({ "node": node, "name": bitmap, "granularity": GRANULARITY_BYTES });
-            self.execute("block-dirty-bitmap-add", new).await?;
+            let new = json!({ "node": node, "name": bitmap, "granularity": BITMAP_GRANULARITY_BYTES });
+            self.execute_qmp("block-dirty-bitmap-add", new).await?;
             for range in ranges {
-                for start in range.clone().step_by(MAX_MARK_BYTES as usize) {
-                    let length = (range.end - start).min(MAX_MARK_BYTES);
+                for start in range.clone().step_by(MAX_DIRTY_RANGE_BYTES as usize) {
+                    let length = (range.end - start).min(MAX_DIRTY_RANGE_BYTES);
                     let line = format!("qemu-io {node} \"write -q -z {start} {length}\"");
-                    self.execute("human-monitor-command", json!({ "command-line": line }))
+                    self.execute_qmp("human-monitor-command", json!({ "command-line": line }))
                         .await?;
                 }
             }
             let expected: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-            if self.nodes().await?.dirty_bytes(&node, bitmap).unwrap_or_default() < expected {
+            if self
+                .query_block_nodes()
+                .await?
+                .dirty_bytes(&node, bitmap)
+                .unwrap_or_default()
+                < expected
+            {
                 let (disk, problem) = (
                     disk.clone(),
                     "QEMU did not mark the differing blocks as dirty".to_owned(),
@@ -324,11 +337,11 @@ impl Replication {
             }
             let from = json!([{ "node": node, "name": bitmap }]);
             let merge = json!({ "node": top, "target": bitmap_name(replica), "bitmaps": from });
-            self.execute("block-dirty-bitmap-merge", merge).await?;
+            self.execute_qmp("block-dirty-bitmap-merge", merge).await?;
             Ok(())
         };
         let marked = marked.await;
-        self.execute("blockdev-del", json!({ "node-name": node })).await?;
+        self.execute_qmp("blockdev-del", json!({ "node-name": node })).await?;
         marked
     }
 
@@ -336,28 +349,28 @@ impl Replication {
     /// [`Replication::export_socket`]. Every change of the members ends the export.
     pub async fn start_export(&self) -> Result<(), ReplicationError> {
         self.stop_export().await?;
-        let address = json!({ "type": "unix", "data": { "path": file::CONTENT_SOCKET } });
-        self.execute("nbd-server-start", json!({ "addr": address })).await?;
+        let address = json!({ "type": "unix", "data": { "path": file::NBD_EXPORT_SOCKET } });
+        self.execute_qmp("nbd-server-start", json!({ "addr": address })).await?;
         for disk in &self.disks {
             let top = top_node(&disk.name);
             let export = json!({ "type": "nbd", "id": top, "node-name": top, "name": disk.name });
-            self.execute("block-export-add", export).await?;
+            self.execute_qmp("block-export-add", export).await?;
         }
         Ok(())
     }
 
     /// The socket of the NBD export.
     pub fn export_socket(&self) -> PathBuf {
-        self.directory.join(file::CONTENT_SOCKET)
+        self.directory.join(file::NBD_EXPORT_SOCKET)
     }
 
     pub async fn stop_export(&self) -> Result<(), ReplicationError> {
-        Ok(ignore_refusal(self.execute("nbd-server-stop", json!({})).await)?)
+        Ok(ignore_refusal(self.execute_qmp("nbd-server-stop", json!({})).await)?)
     }
 }
 
 fn job_arguments(disk: &Disk, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Value {
-    let node = to.node(disk);
+    let node = to.node_name(disk);
     json!({
         "job-id": node,
         "device": top_node(&disk.name),

@@ -18,13 +18,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 impl Replication {
     /// Returns why an attached replica is lost, once a write to it has failed or it has not responded for `timeout`. It
     /// is then disconnected, so that nothing waits for it. Writes fail until it has left.
-    pub fn wait_until_lost(&self, name: &ReplicaName, timeout: Duration) -> impl Future<Output = String> + use<> {
+    pub fn wait_for_replica_loss(&self, name: &ReplicaName, timeout: Duration) -> impl Future<Output = String> + use<> {
         let (replication, name, mut events) = (self.clone(), name.clone(), self.qmp.events());
         async move {
-            let nodes: Vec<String> = replication.disks.iter().map(|disk| name.node(disk)).collect();
+            let nodes: Vec<String> = replication.disks.iter().map(|disk| name.node_name(disk)).collect();
             let failed = async {
                 loop {
-                    if let Some(error) = write_error(&next_event(&mut events).await, &nodes) {
+                    if let Some(error) = quorum_write_error(&next_event(&mut events).await, &nodes) {
                         return format!("a write to the replica failed: {error}");
                     }
                 }
@@ -33,7 +33,7 @@ impl Replication {
                 reason = failed => reason,
                 reason = replication.wait_until_unresponsive(&nodes, timeout) => reason,
             };
-            if let Err(error) = replication.disconnect(std::slice::from_ref(&name)).await {
+            if let Err(error) = replication.disconnect_replicas(std::slice::from_ref(&name)).await {
                 tracing::warn!(%error, replica = %name, "failed to disconnect a lost replica");
             }
             reason
@@ -41,8 +41,10 @@ impl Replication {
     }
 
     async fn wait_until_unresponsive(&self, nodes: &[String], timeout: Duration) -> String {
-        let found = self.nodes().await.ok();
-        let addresses = nodes.iter().map(|node| parse_nbd_address(found.as_ref()?.file(node)?));
+        let found = self.query_block_nodes().await.ok();
+        let addresses = nodes
+            .iter()
+            .map(|node| parse_nbd_address(found.as_ref()?.file_name(node)?));
         let Some(addresses) = addresses.collect::<Option<Vec<SocketAddr>>>() else {
             return "QEMU did not report the address of the replica".to_owned();
         };
@@ -63,7 +65,7 @@ impl Replication {
         async move {
             loop {
                 let event = next_event(&mut events).await;
-                if write_error(&event, &nodes).is_some() {
+                if quorum_write_error(&event, &nodes).is_some() {
                     notify(true);
                 } else if event.name == "RESUME" {
                     notify(false);
@@ -85,7 +87,7 @@ async fn next_event(events: &mut QmpEvents) -> QmpEvent {
 }
 
 /// The error, if this event reports a failed write on one of these quorum members.
-fn write_error<'a>(event: &'a QmpEvent, nodes: &[String]) -> Option<&'a str> {
+fn quorum_write_error<'a>(event: &'a QmpEvent, nodes: &[String]) -> Option<&'a str> {
     let text = |key: &str| event.data.get(key).and_then(Value::as_str);
     let is_about_them = nodes.iter().any(|node| text("node-name") == Some(node));
     let is_write = event.name == "QUORUM_REPORT_BAD" && text("type") != Some("read");

@@ -14,7 +14,7 @@ use super::RuntimeDirectory;
 /// A longer log is cut.
 pub const MAX_LOG_BYTES: u64 = 4 * 1024 * 1024;
 /// How much of a log's end is kept.
-const KEPT_BYTES: u64 = 1024 * 1024;
+const KEPT_TAIL_BYTES: u64 = 1024 * 1024;
 const CHUNK_BYTES: usize = 256 * 1024;
 /// If a guest writes faster than we copy, the output after this limit is lost.
 const MAX_CHUNKS: usize = 64;
@@ -38,7 +38,7 @@ impl RuntimeDirectory {
                 "not a regular file with a single hard link",
             ));
         }
-        trim_front(&log, found.len() - KEPT_BYTES)
+        trim_front(&log, found.len() - KEPT_TAIL_BYTES)
     }
 
     /// The end of a log; empty if there is no log.
@@ -108,15 +108,15 @@ mod tests {
         writer.write_all(b"the last line.\n\n").unwrap();
         assert_eq!(
             directory.cap_log("console.log").unwrap(),
-            MAX_LOG_BYTES + 16 - KEPT_BYTES
+            MAX_LOG_BYTES + 16 - KEPT_TAIL_BYTES
         );
         writer.write_all(b"and on it goes\n").unwrap();
 
         let kept = std::fs::read(&path).unwrap();
-        assert_eq!(kept.len() as u64, KEPT_BYTES + 15);
+        assert_eq!(kept.len() as u64, KEPT_TAIL_BYTES + 15);
         assert!(kept.ends_with(b"the last line.\n\nand on it goes\n"));
-        let first = (MAX_LOG_BYTES + 16 - KEPT_BYTES) / 16;
-        assert!(kept.starts_with(&lines(first, KEPT_BYTES - 16)));
+        let first = (MAX_LOG_BYTES + 16 - KEPT_TAIL_BYTES) / 16;
+        assert!(kept.starts_with(&lines(first, KEPT_TAIL_BYTES - 16)));
     }
 
     #[test]

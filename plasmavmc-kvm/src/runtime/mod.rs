@@ -40,7 +40,7 @@ pub use log::MAX_LOG_BYTES;
 pub use record::StartRecord;
 
 /// The suffix of a directory that is being removed.
-const REMOVED: &str = "removed";
+const REMOVED_SUFFIX: &str = "removed";
 
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
@@ -149,23 +149,23 @@ impl RuntimeDirectory {
     /// Records for later servers that we paused the guest, and that no user requested it.
     pub fn mark_frozen(&self) -> Result<(), RuntimeError> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        match rustix::fs::openat(&self.directory, file::FROZEN, flags, Mode::RUSR | Mode::WUSR) {
+        match rustix::fs::openat(&self.directory, file::FROZEN_MARKER, flags, Mode::RUSR | Mode::WUSR) {
             Ok(_) => Ok(()),
-            Err(errno) => Err(io_error("create", &self.path().join(file::FROZEN))(errno.into())),
+            Err(errno) => Err(io_error("create", &self.path().join(file::FROZEN_MARKER))(errno.into())),
         }
     }
 
     pub fn is_marked_frozen(&self) -> bool {
-        rustix::fs::statat(&self.directory, file::FROZEN, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+        rustix::fs::statat(&self.directory, file::FROZEN_MARKER, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
     pub fn is_marked_halted(&self) -> bool {
-        rustix::fs::statat(&self.directory, file::HALTED, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+        rustix::fs::statat(&self.directory, file::HALTED_MARKER, AtFlags::SYMLINK_NOFOLLOW).is_ok()
     }
 
     pub fn unmark_frozen(&self) -> Result<(), RuntimeError> {
-        self.unlink(file::FROZEN)
-            .map_err(io_error("remove", &self.path().join(file::FROZEN)))
+        self.unlink(file::FROZEN_MARKER)
+            .map_err(io_error("remove", &self.path().join(file::FROZEN_MARKER)))
     }
 
     /// Takes the lock, or fails at once if another process holds it.
@@ -198,11 +198,11 @@ impl RuntimeDirectory {
     /// one with the same name meanwhile.
     pub fn remove(&self, lock: DirectoryLock) -> Result<(), RuntimeError> {
         let path = self.path();
-        let removed = path.with_extension(REMOVED);
-        remove_all(&removed)?;
-        if self.is_at(&path) {
+        let removed = path.with_extension(REMOVED_SUFFIX);
+        remove_tree(&removed)?;
+        if self.is_at_path(&path) {
             std::fs::rename(&path, &removed).map_err(io_error("rename", &path))?;
-            remove_all(&removed)?;
+            remove_tree(&removed)?;
         }
         drop(lock);
         Ok(())
@@ -211,10 +211,10 @@ impl RuntimeDirectory {
     /// Writes the seed disk, for the user that QEMU runs as. It contains the hash of the guest's password.
     pub fn write_seed(&self, image: &[u8], owner: Option<(u32, u32)>) -> Result<(), RuntimeError> {
         use std::io::Write;
-        let path = self.path().join(file::SEED);
+        let path = self.path().join(file::SEED_ISO);
         let write = || -> io::Result<()> {
-            self.unlink(file::SEED)?;
-            let mut seed = self.open_file(file::SEED, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            self.unlink(file::SEED_ISO)?;
+            let mut seed = self.open_file(file::SEED_ISO, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
             seed.write_all(image)?;
             if let Some((user, group)) = owner {
                 rustix::fs::fchown(&seed, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
@@ -225,7 +225,7 @@ impl RuntimeDirectory {
     }
 
     /// Whether the path still leads to this directory.
-    fn is_at(&self, path: &Path) -> bool {
+    fn is_at_path(&self, path: &Path) -> bool {
         let own = rustix::fs::fstat(&self.directory);
         let found = rustix::fs::lstat(path);
         matches!((own, found), (Ok(own), Ok(found)) if (own.st_dev, own.st_ino) == (found.st_dev, found.st_ino))
@@ -246,7 +246,7 @@ impl RuntimeDirectory {
 }
 
 /// Lists the VMs that have a directory. Completes interrupted removals.
-pub fn scan(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
+pub fn scan_directories(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
     let mut found = RuntimeScan::default();
     let entries = match std::fs::read_dir(vms) {
         Ok(entries) => entries,
@@ -257,9 +257,9 @@ pub fn scan(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
         let path = entry.map_err(io_error("list", vms))?.path();
         let is_directory = path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
         let id = path.file_stem().and_then(|stem| stem.to_str()?.parse::<VmId>().ok());
-        match (id, path.extension().map(|extension| extension == REMOVED)) {
+        match (id, path.extension().map(|extension| extension == REMOVED_SUFFIX)) {
             (Some(id), None) if is_directory => found.vms.push(id),
-            (Some(_), Some(true)) => remove_all(&path)?,
+            (Some(_), Some(true)) => remove_tree(&path)?,
             _ => found.unknown_entries.push(path),
         }
     }
@@ -269,7 +269,7 @@ pub fn scan(vms: &Path) -> Result<RuntimeScan, RuntimeError> {
 }
 
 /// The standard library uses descriptors and follows no links.
-fn remove_all(path: &Path) -> Result<(), RuntimeError> {
+fn remove_tree(path: &Path) -> Result<(), RuntimeError> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
         _ => Ok(()),

@@ -11,9 +11,9 @@ use super::{RuntimeDirectory, RuntimeError, file, io_error};
 use crate::argv::{PciSlots, QemuCapabilities, VmResources};
 
 /// Every version of this program can read its own format and all earlier ones.
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 const MAX_RECORD_BYTES: u64 = 1 << 20;
-const NEW_RECORD: &str = "machine.json.new";
+const TEMP_RECORD_FILE: &str = "machine.json.new";
 
 /// Everything that the command line was built from, and the attempt that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,18 +41,18 @@ struct StartRecordFile<R> {
 impl RuntimeDirectory {
     /// Writes the record atomically: after a failure the earlier one remains.
     pub fn write_record(&self, record: &StartRecord) -> Result<(), RuntimeError> {
-        let path = self.path().join(file::MACHINE);
+        let path = self.path().join(file::START_RECORD);
         let written = StartRecordFile {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             machine: record,
         };
         let write = || -> io::Result<()> {
             let bytes = serde_json::to_vec(&written)?;
-            self.unlink(NEW_RECORD)?;
-            let mut new = self.open_file(NEW_RECORD, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            self.unlink(TEMP_RECORD_FILE)?;
+            let mut new = self.open_file(TEMP_RECORD_FILE, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
             new.write_all(&bytes)?;
             new.sync_all()?;
-            rustix::fs::renameat(&self.directory, NEW_RECORD, &self.directory, file::MACHINE)?;
+            rustix::fs::renameat(&self.directory, TEMP_RECORD_FILE, &self.directory, file::START_RECORD)?;
             Ok(rustix::fs::fsync(&self.directory)?)
         };
         write().map_err(io_error("write", &path))
@@ -60,12 +60,12 @@ impl RuntimeDirectory {
 
     /// The record, if one was written.
     pub fn read_record(&self) -> Result<Option<StartRecord>, RuntimeError> {
-        let path = self.path().join(file::MACHINE);
+        let path = self.path().join(file::START_RECORD);
         let bad = |problem: String| RuntimeError::BadRecord {
             path: path.clone(),
             problem,
         };
-        let open = match self.open_file(file::MACHINE, OFlags::RDONLY) {
+        let open = match self.open_file(file::START_RECORD, OFlags::RDONLY) {
             Ok(open) => open,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => {
@@ -86,7 +86,7 @@ impl RuntimeDirectory {
         let mut limited = open.take(MAX_RECORD_BYTES);
         limited.read_to_end(&mut bytes).map_err(io_error("read", &path))?;
         let RecordHeader { format } = serde_json::from_slice(&bytes).map_err(|error| bad(error.to_string()))?;
-        if format > FORMAT {
+        if format > FORMAT_VERSION {
             return Err(RuntimeError::NewerRecord { path, format });
         }
         let StartRecordFile::<StartRecord> { machine, .. } =

@@ -51,7 +51,7 @@ fn each_start_has_a_seed_of_its_own_that_only_qemu_reads() {
     let directory = RuntimeDirectory::create(vms.path(), id(1)).unwrap();
     for image in ["the first", "2nd"] {
         directory.write_seed(image.as_bytes(), None).unwrap();
-        let path = directory.path().join(file::SEED);
+        let path = directory.path().join(file::SEED_ISO);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), image);
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
@@ -61,7 +61,7 @@ fn each_start_has_a_seed_of_its_own_that_only_qemu_reads() {
 fn a_record_that_is_not_ours_is_refused() {
     let vms = tempfile::tempdir().unwrap();
     let directory = RuntimeDirectory::create(vms.path(), id(1)).unwrap();
-    let path = directory.path().join(file::MACHINE);
+    let path = directory.path().join(file::START_RECORD);
     let check = |expected: &str| {
         let text = directory.read_record().unwrap_err().to_string();
         assert!(text.contains(expected), "{text}");
@@ -83,7 +83,7 @@ fn a_record_that_is_not_ours_is_refused() {
         .unwrap()
         .write_record(&record(2))
         .unwrap();
-    std::fs::rename(vms.path().join(id(2).to_string()).join(file::MACHINE), &path).unwrap();
+    std::fs::rename(vms.path().join(id(2).to_string()).join(file::START_RECORD), &path).unwrap();
     check("it belongs to VM");
 }
 
@@ -148,7 +148,10 @@ fn a_directory_is_closed_to_others_even_if_it_was_open() {
 #[test]
 fn a_scan_tells_vms_from_leftovers_and_strangers() {
     let vms = tempfile::tempdir().unwrap();
-    assert_eq!(scan(&vms.path().join("none")).unwrap(), RuntimeScan::default());
+    assert_eq!(
+        scan_directories(&vms.path().join("none")).unwrap(),
+        RuntimeScan::default()
+    );
     for number in [2, 1] {
         RuntimeDirectory::create(vms.path(), id(number)).unwrap();
     }
@@ -156,7 +159,7 @@ fn a_scan_tells_vms_from_leftovers_and_strangers() {
     std::fs::create_dir(&leftover).unwrap();
     let stranger = vms.path().join("notes");
     std::fs::write(&stranger, "").unwrap();
-    let found = scan(vms.path()).unwrap();
+    let found = scan_directories(vms.path()).unwrap();
     assert_eq!(found.vms, [id(1), id(2)]);
     assert_eq!(found.unknown_entries, [stranger]);
     assert!(!leftover.exists());

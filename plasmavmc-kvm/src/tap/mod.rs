@@ -22,30 +22,30 @@ use rustix::io::Errno;
 use rustix::net::netdevice::name_to_index;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 
-use crate::argv::{digest, tap_count};
+use crate::argv::{fnv1a_hash, tap_count};
 
 /// Maps each cluster network that this host is connected to, to its bridge on this host.
 pub type NetworkBridges = BTreeMap<ShortName, BridgeName>;
 
 /// The prefix of a tap's name, before the digits.
-const PREFIX: &str = "pv";
+const NAME_PREFIX: &str = "pv";
 /// With the prefix, the name stays within the maximum of 15 bytes.
-const DIGITS: usize = 12;
+const NAME_HASH_DIGITS: usize = 12;
 /// The first byte of a tap's own MAC address. A bridge uses the lowest address of its ports as its own, and this one is
 /// higher than that of every real card.
 const MAC_FIRST_BYTE: u8 = 0xfe;
-const TUN: &str = "/dev/net/tun";
+const TUN_DEVICE: &str = "/dev/net/tun";
 
 #[derive(Debug, thiserror::Error)]
 pub enum TapError {
-    #[error("{TUN} not found: load the module (modprobe tun)")]
+    #[error("{TUN_DEVICE} not found: load the module (modprobe tun)")]
     NoTun {
         #[source]
         source: std::io::Error,
     },
     #[error(
         "no permission to {action}: bridges require CAP_NET_ADMIN (AmbientCapabilities=CAP_NET_ADMIN in the systemd \
-         unit) and read-write access to {TUN}; a card on network user requires neither"
+         unit) and read-write access to {TUN_DEVICE}; a card on network user requires neither"
     )]
     NotPermitted {
         action: String,
@@ -76,9 +76,9 @@ pub enum TapError {
 pub fn tap_name(vm: VmId, nic: &ShortName) -> String {
     // FNV-1a: every version of this program has to compute the same value. Users can find collisions, so the rules of a host
     // leave out the second card, and its tap cannot be created.
-    let hash = digest(&format!("{vm}/{nic}"));
+    let hash = fnv1a_hash(&format!("{vm}/{nic}"));
     let digits = format!("{hash:016x}");
-    format!("{PREFIX}{}", &digits[..DIGITS])
+    format!("{NAME_PREFIX}{}", &digits[..NAME_HASH_DIGITS])
 }
 
 /// Opens the taps of a card, one per queue; none if the card needs none. If one fails, nothing is left behind.
@@ -113,7 +113,7 @@ fn open_queues(tap: &str, nic: &Nic) -> Result<Vec<OwnedFd>, TapError> {
     (0..queues)
         .map(|number| {
             let queue = open_tun()?;
-            match sys::set_interface(&queue, tap, options(number == 0)) {
+            match sys::attach_tap_queue(&queue, tap, options(number == 0)) {
                 Ok(()) => Ok(queue),
                 // The kernel returns EINVAL if the existing interface is not a tap.
                 Err(Errno::BUSY | Errno::INVAL) => Err(TapError::NameTaken {
@@ -128,10 +128,14 @@ fn open_queues(tap: &str, nic: &Nic) -> Result<Vec<OwnedFd>, TapError> {
 
 fn open_tun() -> Result<OwnedFd, TapError> {
     use rustix::fs::{Mode, OFlags};
-    match rustix::fs::open(TUN, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty()) {
+    match rustix::fs::open(
+        TUN_DEVICE,
+        OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK,
+        Mode::empty(),
+    ) {
         Ok(tun) => Ok(tun),
         Err(errno @ (Errno::NOENT | Errno::NODEV | Errno::NXIO)) => Err(TapError::NoTun { source: errno.into() }),
-        Err(errno) => Err(tap_error(format!("open {TUN}"), errno)),
+        Err(errno) => Err(tap_error(format!("open {TUN_DEVICE}"), errno)),
     }
 }
 
@@ -155,7 +159,7 @@ fn attach_to_bridge(control: &OwnedFd, tap: &str, nic: &Nic, bridge: &BridgeName
     } else {
         MAC_FIRST_BYTE
     };
-    sys::set_address(control, tap, address).map_err(doing("set the MAC address of"))?;
+    sys::set_mac_address(control, tap, address).map_err(doing("set the MAC address of"))?;
     let mtu = sys::mtu(control, bridge.as_str()).map_err(doing("read the bridge MTU for"))?;
     match sys::set_mtu(control, tap, mtu) {
         // Every MTU of a bridge is valid for a tap; that of a loopback interface is not.

@@ -29,30 +29,30 @@ const IFF_TUN_EXCL: u16 = 0x8000;
 const IFF_UP: u16 = 0x0001;
 const ARPHRD_ETHER: u16 = 1;
 
-const NAME_BYTES: usize = 16;
+const IFNAMSIZ: usize = 16;
 /// The largest member of the kernel's union is `ifmap`: 24 bytes with 64-bit addresses, 16 with 32-bit ones.
-const VALUE_BYTES: usize = if cfg!(target_pointer_width = "64") { 24 } else { 16 };
+const IFREQ_UNION_BYTES: usize = if cfg!(target_pointer_width = "64") { 24 } else { 16 };
 
 /// The kernel's `struct ifreq`: a name, and a union of values.
 #[repr(C, align(8))]
 #[derive(Debug, Clone, Copy)]
 struct InterfaceRequest {
-    name: [u8; NAME_BYTES],
-    value: [u8; VALUE_BYTES],
+    name: [u8; IFNAMSIZ],
+    value: [u8; IFREQ_UNION_BYTES],
 }
 
-const _: () = assert!(size_of::<InterfaceRequest>() == NAME_BYTES + VALUE_BYTES);
+const _: () = assert!(size_of::<InterfaceRequest>() == IFNAMSIZ + IFREQ_UNION_BYTES);
 
 impl InterfaceRequest {
     /// A name that is too long or contains a zero byte cannot be the name of an interface.
     fn new(interface: &str, value: &[u8]) -> Result<Self> {
         let mut request = Self {
-            name: [0; NAME_BYTES],
-            value: [0; VALUE_BYTES],
+            name: [0; IFNAMSIZ],
+            value: [0; IFREQ_UNION_BYTES],
         };
         let name = interface.as_bytes();
         // The last byte stays zero.
-        if name.is_empty() || name.len() >= NAME_BYTES || name.contains(&0) {
+        if name.is_empty() || name.len() >= IFNAMSIZ || name.contains(&0) {
             return Err(Errno::NODEV);
         }
         request.name[..name.len()].copy_from_slice(name);
@@ -64,12 +64,12 @@ impl InterfaceRequest {
         u16::from_ne_bytes([self.value[0], self.value[1]])
     }
 
-    fn number(&self) -> i32 {
+    fn int_value(&self) -> i32 {
         i32::from_ne_bytes([self.value[0], self.value[1], self.value[2], self.value[3]])
     }
 }
 
-fn perform<const OPCODE: Opcode>(descriptor: impl AsFd, request: &mut InterfaceRequest) -> Result<()> {
+fn interface_ioctl<const OPCODE: Opcode>(descriptor: impl AsFd, request: &mut InterfaceRequest) -> Result<()> {
     // SAFETY: every opcode in this module takes a pointer to a `struct ifreq`, and the kernel reads and writes at most
     // the size of that struct. `InterfaceRequest` has its layout and size, any bytes are a valid `InterfaceRequest`, and the exclusive
     // borrow lasts through the call, after which the kernel keeps no pointer. The opcodes have this meaning on a tun
@@ -88,7 +88,7 @@ pub struct TapQueueOptions {
 
 /// Turns a descriptor of `/dev/net/tun` into a queue of a tap. Frames have a virtio header and no packet information
 /// header, as QEMU requires.
-pub fn set_interface(tun: impl AsFd, tap: &str, queue: TapQueueOptions) -> Result<()> {
+pub fn attach_tap_queue(tun: impl AsFd, tap: &str, queue: TapQueueOptions) -> Result<()> {
     let mut flags = IFF_TAP | IFF_NO_PI | IFF_VNET_HDR;
     if queue.multiqueue {
         flags |= IFF_MULTI_QUEUE;
@@ -97,37 +97,37 @@ pub fn set_interface(tun: impl AsFd, tap: &str, queue: TapQueueOptions) -> Resul
         flags |= IFF_TUN_EXCL;
     }
     let mut request = InterfaceRequest::new(tap, &flags.to_ne_bytes())?;
-    perform::<TUNSETIFF>(tun, &mut request)
+    interface_ioctl::<TUNSETIFF>(tun, &mut request)
 }
 
-pub fn set_address(socket: impl AsFd, interface: &str, address: [u8; 6]) -> Result<()> {
+pub fn set_mac_address(socket: impl AsFd, interface: &str, address: [u8; 6]) -> Result<()> {
     let mut value = [0; 8];
     value[..2].copy_from_slice(&ARPHRD_ETHER.to_ne_bytes());
     value[2..].copy_from_slice(&address);
-    perform::<SIOCSIFHWADDR>(socket, &mut InterfaceRequest::new(interface, &value)?)
+    interface_ioctl::<SIOCSIFHWADDR>(socket, &mut InterfaceRequest::new(interface, &value)?)
 }
 
 /// The MTU of an interface.
 pub fn mtu(socket: impl AsFd, interface: &str) -> Result<i32> {
     let mut request = InterfaceRequest::new(interface, &[])?;
-    perform::<SIOCGIFMTU>(socket, &mut request)?;
-    Ok(request.number())
+    interface_ioctl::<SIOCGIFMTU>(socket, &mut request)?;
+    Ok(request.int_value())
 }
 
 pub fn set_mtu(socket: impl AsFd, interface: &str, mtu: i32) -> Result<()> {
-    perform::<SIOCSIFMTU>(socket, &mut InterfaceRequest::new(interface, &mtu.to_ne_bytes())?)
+    interface_ioctl::<SIOCSIFMTU>(socket, &mut InterfaceRequest::new(interface, &mtu.to_ne_bytes())?)
 }
 
 pub fn add_to_bridge(socket: impl AsFd, bridge: &str, port_index: u32) -> Result<()> {
-    perform::<SIOCBRADDIF>(socket, &mut InterfaceRequest::new(bridge, &port_index.to_ne_bytes())?)
+    interface_ioctl::<SIOCBRADDIF>(socket, &mut InterfaceRequest::new(bridge, &port_index.to_ne_bytes())?)
 }
 
 /// Brings an interface up, and keeps its other flags.
 pub fn bring_up(socket: impl AsFd, interface: &str) -> Result<()> {
     let mut request = InterfaceRequest::new(interface, &[])?;
-    perform::<SIOCGIFFLAGS>(&socket, &mut request)?;
+    interface_ioctl::<SIOCGIFFLAGS>(&socket, &mut request)?;
     let flags = request.flags() | IFF_UP;
-    perform::<SIOCSIFFLAGS>(&socket, &mut InterfaceRequest::new(interface, &flags.to_ne_bytes())?)
+    interface_ioctl::<SIOCSIFFLAGS>(&socket, &mut InterfaceRequest::new(interface, &flags.to_ne_bytes())?)
 }
 
 #[cfg(test)]

@@ -8,28 +8,28 @@ use plasmavmc_agent::message::{NetworkCard, Period, Report};
 use super::process::ProcessUsage;
 
 /// The length of a step, and how many are kept: an hour, a day, and a month.
-const STEPS: [(u32, usize); 3] = [(10, 360), (300, 288), (7200, 360)];
+const RETENTION_TIERS: [(u32, usize); 3] = [(10, 360), (300, 288), (7200, 360)];
 
 /// Permille of processors, memory and the fullest disk; bytes per second received, sent, read and written.
 pub type UsageSample = [u32; 7];
 
 #[derive(Debug)]
 pub struct UsageHistory {
-    rings: [Ring; STEPS.len()],
+    rings: [UsageRing; RETENTION_TIERS.len()],
 }
 
 #[derive(Debug)]
-struct Ring {
+struct UsageRing {
     step_s: u32,
     capacity: usize,
     /// When each step began, and its average.
     steps: VecDeque<(u32, UsageSample)>,
-    current: Option<CurrentStep>,
+    current: Option<StepAccumulator>,
 }
 
 /// The step that has not ended yet.
 #[derive(Debug)]
-struct CurrentStep {
+struct StepAccumulator {
     began_s: u32,
     sums: [u64; 7],
     count: u64,
@@ -37,13 +37,15 @@ struct CurrentStep {
 
 impl Default for UsageHistory {
     fn default() -> Self {
-        let ring = |(step_s, capacity)| Ring {
+        let ring = |(step_s, capacity)| UsageRing {
             step_s,
             capacity,
             steps: VecDeque::new(),
             current: None,
         };
-        Self { rings: STEPS.map(ring) }
+        Self {
+            rings: RETENTION_TIERS.map(ring),
+        }
     }
 }
 
@@ -62,7 +64,7 @@ impl UsageHistory {
         for ring in &self.rings {
             let newest_first = ring.steps.iter().rev();
             let missing = newest_first.filter(|(began_s, _)| began_s.saturating_add(ring.step_s) <= covered_from);
-            periods.extend(missing.map(|(began_s, usage)| period(*began_s, ring.step_s, usage, now_s)));
+            periods.extend(missing.map(|(began_s, usage)| to_period(*began_s, ring.step_s, usage, now_s)));
             covered_from = ring
                 .steps
                 .front()
@@ -73,7 +75,7 @@ impl UsageHistory {
     }
 }
 
-impl Ring {
+impl UsageRing {
     fn record(&mut self, now_s: u32, usage: UsageSample) {
         let began_s = now_s - now_s % self.step_s;
         if let Some(ended) = self.current.take_if(|current| current.began_s != began_s) {
@@ -85,7 +87,7 @@ impl Ring {
                 .map(|sum| u32::try_from(sum / ended.count).unwrap_or(u32::MAX));
             self.steps.push_back((ended.began_s, average));
         }
-        let current = self.current.get_or_insert(CurrentStep {
+        let current = self.current.get_or_insert(StepAccumulator {
             began_s,
             sums: [0; 7],
             count: 0,
@@ -97,7 +99,7 @@ impl Ring {
     }
 }
 
-pub fn period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Period {
+pub fn to_period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Period {
     let [cpu, memory, disk, received, sent, read, written] = *usage;
     Period {
         age_s: now_s.saturating_sub(u64::from(began_s) + u64::from(seconds)),
@@ -113,7 +115,7 @@ pub fn period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Pe
 }
 
 /// The usage according to a report, with rates computed from the previous report.
-pub fn usage(report: &Report, before: Option<(&Report, Duration)>, process: ProcessUsage) -> UsageSample {
+pub fn usage_from_report(report: &Report, before: Option<(&Report, Duration)>, process: ProcessUsage) -> UsageSample {
     let permille = |part: u64, whole: u64| {
         let permille = part.saturating_mul(1000).checked_div(whole).unwrap_or(0);
         permille.min(1000) as u32
@@ -169,7 +171,7 @@ mod tests {
             history.record(now_s, [100, 200, 300, 4, 5, 6, 7]);
         }
         let periods = history.periods(MONTH_S);
-        assert!(periods.len() <= STEPS.iter().map(|(_, capacity)| capacity).sum::<usize>());
+        assert!(periods.len() <= RETENTION_TIERS.iter().map(|(_, capacity)| capacity).sum::<usize>());
         assert!(
             periods
                 .iter()
@@ -217,7 +219,7 @@ mod tests {
             let before = before.map(report);
             let before = before.as_ref().map(|before| (before, Duration::from_secs(10)));
             assert_eq!(
-                usage(&report(5000), before, ProcessUsage::default()),
+                usage_from_report(&report(5000), before, ProcessUsage::default()),
                 [1000, 250, 900, expected, 0, 0, 0]
             );
         };

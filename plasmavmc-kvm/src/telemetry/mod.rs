@@ -22,7 +22,7 @@ use plasmavmc_agent::message::{self, Report};
 use tokio::sync::oneshot;
 
 use crate::channel::{Channel, ChannelEvent, ChannelOptions, ChannelSender, SocketError, SocketOwner};
-use history::{UsageHistory, UsageSample, period, usage, usage_from_process};
+use history::{UsageHistory, UsageSample, to_period, usage_from_process, usage_from_report};
 pub use process::ProcessCounters;
 use process::ProcessUsage;
 use session::{GuestMessage, TelemetrySession};
@@ -82,7 +82,7 @@ impl Telemetry {
     }
 
     /// Records what the QEMU of this guest has used since the last call.
-    pub fn sample(&self, pid: i32, vcpus: u32, memory_mb: u64) {
+    pub fn sample_process(&self, pid: i32, vcpus: u32, memory_mb: u64) {
         let Some(counters) = ProcessCounters::read(pid) else {
             return;
         };
@@ -90,7 +90,7 @@ impl Telemetry {
         let Some((at, before)) = state.counters.replace((now, counters)) else {
             return;
         };
-        state.process = counters.since(before, now - at, vcpus, memory_mb);
+        state.process = counters.usage_since(before, now - at, vcpus, memory_mb);
         if state.latest.as_ref().is_none_or(|(at, _)| now - *at > REPORT_TIMEOUT) {
             let used = usage_from_process(state.process);
             state.record_usage(used);
@@ -98,17 +98,17 @@ impl Telemetry {
     }
 
     /// The latest report; `None` if there was none.
-    pub fn latest(&self) -> Option<message::Telemetry> {
-        Some(self.current()).filter(|telemetry| telemetry.latest.is_some())
+    pub fn latest_report(&self) -> Option<message::Telemetry> {
+        Some(self.current_usage()).filter(|telemetry| telemetry.latest.is_some())
     }
 
     /// The usage of the last seconds, with or without a report.
-    pub fn current(&self) -> message::Telemetry {
+    pub fn current_usage(&self) -> message::Telemetry {
         self.state.lock().to_message()
     }
 
     /// The same, with the averages of the last month.
-    pub fn with_history(&self) -> message::Telemetry {
+    pub fn usage_with_history(&self) -> message::Telemetry {
         let state = self.state.lock();
         message::Telemetry {
             history: state.history.periods(state.since.elapsed().as_secs()),
@@ -125,7 +125,7 @@ impl TelemetryState {
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
             agent_version: self.version.clone(),
             history: Vec::new(),
-            current: self.current.map(|used| period(0, 0, &used, 0)),
+            current: self.current.map(|used| to_period(0, 0, &used, 0)),
         }
     }
 
@@ -138,7 +138,7 @@ impl TelemetryState {
         let report = message::truncate_report(report);
         let now = Instant::now();
         let before = self.latest.as_ref().map(|(at, report)| (report, now - *at));
-        self.record_usage(usage(&report, before, self.process));
+        self.record_usage(usage_from_report(&report, before, self.process));
         self.latest = Some((now, report));
     }
 }
@@ -163,7 +163,7 @@ impl TelemetryTask {
                     self.session = TelemetrySession::new(rand::random());
                     (true, Duration::ZERO)
                 }
-                Some(ChannelEvent::Data(bytes)) => (self.receive(&bytes), READ_INTERVAL),
+                Some(ChannelEvent::Data(bytes)) => (self.handle_guest_bytes(&bytes), READ_INTERVAL),
                 Some(ChannelEvent::Lost { .. } | ChannelEvent::Disconnected) => continue,
                 None => break,
             };
@@ -176,11 +176,11 @@ impl TelemetryTask {
     }
 
     /// Returns whether the agent has to be pinged.
-    fn receive(&mut self, bytes: &[u8]) -> bool {
+    fn handle_guest_bytes(&mut self, bytes: &[u8]) -> bool {
         self.decoder.push(bytes);
         let mut has_to_ping = false;
         for payload in self.decoder.by_ref() {
-            match self.session.hear(&payload) {
+            match self.session.decode_message(&payload) {
                 GuestMessage::Hello(hello) => {
                     tracing::debug!(vm = self.vm, ?hello, "plasmavmc-agent connected");
                     let version = Some(hello.version).filter(|version| version.len() <= MAX_VERSION_BYTES);
@@ -196,7 +196,7 @@ impl TelemetryTask {
     }
 
     async fn ping_and_wait(&self, has_to_ping: bool, pause: Duration) {
-        if has_to_ping && let Err(error) = self.sender.send(self.session.ping(), SEND_TIMEOUT).await {
+        if has_to_ping && let Err(error) = self.sender.send(self.session.ping_frame(), SEND_TIMEOUT).await {
             // A guest without the agent does not read.
             tracing::debug!(vm = self.vm, %error, "failed to send a request to plasmavmc-agent");
         }

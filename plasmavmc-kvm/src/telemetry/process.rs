@@ -41,7 +41,7 @@ impl ProcessCounters {
     }
 
     /// The use since earlier counters, for a VM of this size.
-    pub(super) fn since(self, before: Self, elapsed: Duration, vcpus: u32, memory_mb: u64) -> ProcessUsage {
+    pub(super) fn usage_since(self, before: Self, elapsed: Duration, vcpus: u32, memory_mb: u64) -> ProcessUsage {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
         let per_second = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / elapsed_ms;
         // QEMU uses some more than its guest has.
@@ -81,7 +81,7 @@ mod tests {
             written_bytes_per_s: 100,
         };
         assert_eq!(
-            now.since(ProcessCounters::default(), Duration::from_secs(4), 2, 128),
+            now.usage_since(ProcessCounters::default(), Duration::from_secs(4), 2, 128),
             expected
         );
         assert!(

@@ -33,7 +33,7 @@ impl TelemetrySession {
     }
 
     /// The frame that asks the agent for its name and for reports.
-    pub fn ping(&self) -> Vec<u8> {
+    pub fn ping_frame(&self) -> Vec<u8> {
         let ping = Ping {
             session: self.number,
             report_every_ms: REPORT_INTERVAL_MS,
@@ -44,7 +44,7 @@ impl TelemetrySession {
         frame::encode(&message.encode_to_vec()).expect("a ping has some 20 bytes")
     }
 
-    pub fn hear(&mut self, payload: &[u8]) -> GuestMessage {
+    pub fn decode_message(&mut self, payload: &[u8]) -> GuestMessage {
         let message = ToHost::decode(payload).ok().and_then(|decoded| decoded.message);
         match message {
             Some(to_host::Message::Hello(hello)) => {
@@ -78,21 +78,21 @@ mod tests {
             ..Hello::default()
         };
         let report = payload(to_host::Message::Report(Report::default()));
-        assert_eq!(session.hear(&report), GuestMessage::UnknownSession);
+        assert_eq!(session.decode_message(&report), GuestMessage::UnknownSession);
         assert_eq!(
-            session.hear(&payload(to_host::Message::Hello(hello(0)))),
+            session.decode_message(&payload(to_host::Message::Hello(hello(0)))),
             GuestMessage::UnknownSession
         );
         assert_eq!(
-            session.hear(&payload(to_host::Message::Hello(hello(7)))),
+            session.decode_message(&payload(to_host::Message::Hello(hello(7)))),
             GuestMessage::Hello(hello(7))
         );
-        assert_eq!(session.hear(&report), GuestMessage::Report(Report::default()));
+        assert_eq!(session.decode_message(&report), GuestMessage::Report(Report::default()));
         assert_eq!(
-            session.hear(&payload(to_host::Message::Hello(hello(0)))),
+            session.decode_message(&payload(to_host::Message::Hello(hello(0)))),
             GuestMessage::UnknownSession
         );
-        assert_eq!(session.hear(&report), GuestMessage::UnknownSession);
+        assert_eq!(session.decode_message(&report), GuestMessage::UnknownSession);
     }
 
     #[test]
@@ -100,7 +100,7 @@ mod tests {
         // Field 9, which no version has yet, and bytes that are no message.
         for payload in [&b"\x4a\x01x"[..], b"", b"\xff\xff"] {
             assert_eq!(
-                TelemetrySession::new(7).hear(payload),
+                TelemetrySession::new(7).decode_message(payload),
                 GuestMessage::Ignored,
                 "{payload:?}"
             );

@@ -11,26 +11,26 @@ use tokio::net::UnixStream;
 const SOON: Duration = Duration::from_secs(20);
 const SHORT: Duration = Duration::from_millis(100);
 
-struct Scene {
+struct ChannelFixture {
     directory: TempDir,
     channel: Channel,
 }
 
-fn scene_with(inbox_bytes: usize) -> Scene {
+fn scene_with(inbox_bytes: usize) -> ChannelFixture {
     let directory = tempfile::tempdir().unwrap();
     let options = ChannelOptions {
         inbox_bytes,
         owner: None,
     };
     let channel = Channel::listen(&directory.path().join("port.sock"), options).unwrap();
-    Scene { directory, channel }
+    ChannelFixture { directory, channel }
 }
 
-fn scene() -> Scene {
+fn scene() -> ChannelFixture {
     scene_with(1024 * 1024)
 }
 
-impl Scene {
+impl ChannelFixture {
     fn path(&self) -> PathBuf {
         self.directory.path().join("port.sock")
     }

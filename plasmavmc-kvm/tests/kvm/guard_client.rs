@@ -10,7 +10,7 @@ use plasmavmc_guard::wire::{ChildKey, ExitReason};
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares, VmResources};
 use plasmavmc_kvm::guard_client::{GuardClient, GuardClientError};
 use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, launch};
-use plasmavmc_kvm::qemu::Qemu;
+use plasmavmc_kvm::qemu::TestQemu;
 use plasmavmc_types::{AttemptId, VmId, VmName, VmSpec, VmSpecFields};
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -49,7 +49,7 @@ async fn an_end_that_nobody_can_tell_of_is_unknown_in_time() {
     let unknown = ExitReason::Unknown { kill_ordered: false };
     let check = async |what: &str, guard_client: GuardClient| {
         let begun = Instant::now();
-        assert_eq!(guard_client.collect(key(), within).await, unknown, "{what}");
+        assert_eq!(guard_client.reap_process(key(), within).await, unknown, "{what}");
         assert!(
             begun.elapsed() < within + Duration::from_secs(3),
             "{what}: {:?}",
@@ -74,7 +74,7 @@ async fn host(directory: &Path) -> Arc<Hypervisor> {
     Arc::new(Hypervisor {
         vms: directory.join("vms"),
         guard_client: GuardClient::new(directory.to_owned(), program(directory, "echo no guard >&2; exit 1")),
-        qemu: Qemu::find(None).await.unwrap(),
+        qemu: TestQemu::find(None).await.unwrap(),
         run_as: None,
         cgroup: None,
     })

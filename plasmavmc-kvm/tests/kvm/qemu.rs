@@ -11,12 +11,12 @@ use tempfile::TempDir;
 /// For everything that takes milliseconds when all is well, on a machine that is busy.
 pub const SOON: Duration = Duration::from_secs(20);
 
-pub struct Qemu {
+pub struct TestQemu {
     child: Child,
     directory: TempDir,
 }
 
-impl Qemu {
+impl TestQemu {
     /// Starts one in its own directory, with a monitor at `qmp.sock` there.
     pub fn start_in(directory: TempDir, args: &[&str]) -> Self {
         let errors = std::fs::File::create(directory.path().join("qemu.log")).unwrap();
@@ -95,7 +95,7 @@ impl Qemu {
     }
 }
 
-impl Drop for Qemu {
+impl Drop for TestQemu {
     fn drop(&mut self) {
         // It may have ended by itself; either way it is reaped.
         let _ = self.child.kill();

@@ -14,12 +14,12 @@ use tempfile::TempDir;
 const SOON: Duration = Duration::from_secs(20);
 const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
 
-struct Host {
+struct TelemetryFixture {
     directory: TempDir,
     telemetry: Telemetry,
 }
 
-impl Host {
+impl TelemetryFixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let telemetry = Telemetry::listen(&directory.path().join("agent.sock"), "web", None).unwrap();
@@ -34,7 +34,7 @@ impl Host {
     async fn hears(&self, hostname: &str) {
         let start = Instant::now();
         let is_heard = || {
-            let latest = self.telemetry.latest().and_then(|telemetry| telemetry.latest);
+            let latest = self.telemetry.latest_report().and_then(|telemetry| telemetry.latest);
             latest.is_some_and(|report| report.hostname == hostname)
         };
         while !is_heard() {
@@ -64,12 +64,12 @@ fn report(hostname: &str) -> Vec<u8> {
 }
 
 /// An agent, with blocking calls: it runs in a thread of its own.
-struct Guest {
+struct FakeTelemetryAgent {
     stream: UnixStream,
     decoder: Decoder,
 }
 
-impl Guest {
+impl FakeTelemetryAgent {
     fn connect(port: &Path) -> Self {
         let stream = UnixStream::connect(port).unwrap();
         stream.set_read_timeout(Some(SOON)).unwrap();
@@ -106,10 +106,10 @@ async fn played<T: Send + 'static>(guest: impl FnOnce() -> T + Send + 'static) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_that_is_killed_in_a_frame_does_not_hide_the_next_one() {
-    let host = Host::new();
+    let host = TelemetryFixture::new();
     let port = host.port();
     let mut guest = played(move || {
-        let mut guest = Guest::connect(&port);
+        let mut guest = FakeTelemetryAgent::connect(&port);
         assert!(guest.answer());
         guest.send(&report("first"));
         guest
@@ -131,22 +131,22 @@ async fn an_agent_that_is_killed_in_a_frame_does_not_hide_the_next_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_guest_that_floods_its_port_delays_no_other() {
-    let (flooded, other) = (Host::new(), Host::new());
+    let (flooded, other) = (TelemetryFixture::new(), TelemetryFixture::new());
     let ports = (flooded.port(), other.port());
     let _guests = played(move || {
-        let mut flooding = Guest::connect(&ports.0);
+        let mut flooding = FakeTelemetryAgent::connect(&ports.0);
         let junk = b"QTX\x01\x00\x00\x20\x00".repeat(8 * 1024);
         for _ in 0..200 {
             flooding.send(&junk);
         }
-        let mut guest = Guest::connect(&ports.1);
+        let mut guest = FakeTelemetryAgent::connect(&ports.1);
         assert!(guest.answer());
         guest.send(&report("other"));
         (flooding, guest)
     })
     .await;
     other.hears("other").await;
-    assert!(flooded.telemetry.latest().is_none());
+    assert!(flooded.telemetry.latest_report().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -154,13 +154,13 @@ async fn a_thousand_connections_leave_no_descriptor() {
     /// Other tests of this program may open some meanwhile.
     const OTHERS: usize = 100;
     let open = || std::fs::read_dir("/proc/self/fd").unwrap().count();
-    let host = Host::new();
+    let host = TelemetryFixture::new();
     let (port, before) = (host.port(), open());
     let guests = played(move || {
         for _ in 0..1000 {
-            drop(Guest::connect(&port));
+            drop(FakeTelemetryAgent::connect(&port));
         }
-        let mut guest = Guest::connect(&port);
+        let mut guest = FakeTelemetryAgent::connect(&port);
         // The first pings may be those for earlier connections.
         while guest.answer() && guest.stream.write_all(&report("last")).is_ok() {}
     });

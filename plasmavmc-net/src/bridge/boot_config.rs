@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use super::{LAN_BRIDGE, LinkConfig};
 use crate::NetError;
 
-const INTERFACES: &str = "etc/network/interfaces";
-const NETWORKD: &str = "etc/systemd/network";
+const INTERFACES_FILE: &str = "etc/network/interfaces";
+const NETWORKD_DIR: &str = "etc/systemd/network";
 const FILE_HEADER: &str =
     "# Written by plasmavmc-server setup-bridge. To take it back: plasmavmc-server remove-bridge\n";
 
@@ -47,11 +47,11 @@ impl BootConfig {
     /// `root` is `/`, except in tests.
     pub fn detect(root: &Path, card: &str, found: &LinkConfig) -> Result<Self, NetError> {
         if let Some(network) = networkd_file(root, found.index)? {
-            let lease = read(&root.join(format!("run/systemd/netif/leases/{}", found.index)))?;
-            let texts = networkd_units(&network, card, &found.mac, lease.as_deref().and_then(iaid));
+            let lease = read_if_exists(&root.join(format!("run/systemd/netif/leases/{}", found.index)))?;
+            let texts = networkd_units(&network, card, &found.mac, lease.as_deref().and_then(parse_dhcp_iaid));
             let files = texts.into_iter().map(|(name, new)| -> Result<FileChange, NetError> {
-                let path = root.join(NETWORKD).join(name);
-                let old = read(&path)?;
+                let path = root.join(NETWORKD_DIR).join(name);
+                let old = read_if_exists(&path)?;
                 Ok(FileChange { path, old, new })
             });
             let files = files.collect::<Result<Vec<_>, _>>()?;
@@ -61,7 +61,7 @@ impl BootConfig {
             });
         }
         let device = root.join(format!("run/NetworkManager/devices/{}", found.index));
-        let is_connected = read(&device)?.is_some_and(|device| device.contains("connection-uuid="));
+        let is_connected = read_if_exists(&device)?.is_some_and(|device| device.contains("connection-uuid="));
         if is_connected {
             return Ok(Self {
                 configurator: NetworkConfigurator::NetworkManager,
@@ -80,12 +80,12 @@ impl BootConfig {
 
 impl FileChange {
     pub fn apply(&self) -> Result<(), NetError> {
-        replace(&self.path, &self.new).map_err(NetError::file("write", &self.path))
+        write_atomically(&self.path, &self.new).map_err(NetError::file_io("write", &self.path))
     }
 
     /// Puts the old text back. Returns false if the file is neither as it was nor as we left it.
     pub fn revert(&self) -> Result<bool, NetError> {
-        let now = read(&self.path)?;
+        let now = read_if_exists(&self.path)?;
         if now == self.old {
             return Ok(true);
         }
@@ -93,16 +93,16 @@ impl FileChange {
             return Ok(false);
         }
         let done = match &self.old {
-            Some(old) => replace(&self.path, old),
+            Some(old) => write_atomically(&self.path, old),
             None => fs::remove_file(&self.path),
         };
-        done.map_err(NetError::file("restore", &self.path))?;
+        done.map_err(NetError::file_io("restore", &self.path))?;
         Ok(true)
     }
 }
 
 /// Writes the whole file or nothing, because the host would boot without a network otherwise.
-fn replace(path: &Path, text: &str) -> io::Result<()> {
+fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     let mut file = File::create(&name)?;
@@ -114,30 +114,30 @@ fn replace(path: &Path, text: &str) -> io::Result<()> {
     fs::rename(&name, path)
 }
 
-fn read(path: &Path) -> Result<Option<String>, NetError> {
+fn read_if_exists(path: &Path) -> Result<Option<String>, NetError> {
     match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        read => read.map(Some).map_err(NetError::file("read", path)),
+        read => read.map(Some).map_err(NetError::file_io("read", path)),
     }
 }
 
 /// The text of the file from which systemd-networkd has set up the card, which netplan may have written.
 fn networkd_file(root: &Path, index: u32) -> Result<Option<String>, NetError> {
-    let state = read(&root.join(format!("run/systemd/netif/links/{index}")))?.unwrap_or_default();
-    let Some(file) = value(&state, "NETWORK_FILE=/") else {
+    let state = read_if_exists(&root.join(format!("run/systemd/netif/links/{index}")))?.unwrap_or_default();
+    let Some(file) = value_for_key(&state, "NETWORK_FILE=/") else {
         return Ok(None);
     };
-    read(&root.join(file))
+    read_if_exists(&root.join(file))
 }
 
-fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+fn value_for_key<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key))
 }
 
 /// Part of the DHCP client identifier. systemd-networkd derives it from the link's name, so the bridge would get a
 /// different address than the card had.
-fn iaid(lease: &str) -> Option<u32> {
-    let digits = value(lease, "CLIENTID=ff")?.get(..8)?;
+fn parse_dhcp_iaid(lease: &str) -> Option<u32> {
+    let digits = value_for_key(lease, "CLIENTID=ff")?.get(..8)?;
     u32::from_str_radix(digits, 16).ok()
 }
 
@@ -174,7 +174,7 @@ fn networkd_units(network: &str, card: &str, mac: &str, iaid: Option<u32>) -> [(
 
 /// The files of ifupdown that have to change; none if it does not set up the card.
 fn ifupdown_changes(root: &Path, card: &str, mac: &str) -> Result<Vec<FileChange>, NetError> {
-    let main = root.join(INTERFACES);
+    let main = root.join(INTERFACES_FILE);
     let directory = fs::read_dir(root.join("etc/network/interfaces.d"));
     let mut paths: Vec<PathBuf> = directory
         .into_iter()
@@ -188,7 +188,7 @@ fn ifupdown_changes(root: &Path, card: &str, mac: &str) -> Result<Vec<FileChange
     let mut is_ours = false;
     let mut files = Vec::new();
     for path in paths {
-        let Some(old) = read(&path)? else { continue };
+        let Some(old) = read_if_exists(&path)? else { continue };
         let (new, has_card) = rewrite_interfaces(&old, card, mac);
         is_ours |= has_card;
         if new.lines().ne(old.lines()) {
@@ -268,7 +268,7 @@ mod tests {
     fn ifupdown_sets_up_the_bridge_as_it_did_the_card() {
         let main = "source /etc/network/interfaces.d/*\nauto lo eth0\niface lo inet loopback\n";
         let own = "allow-hotplug eth0\niface eth0 inet static\n    address 10.0.0.5/24\niface eth0 inet6 auto\n";
-        let root = root(&[(INTERFACES, main), ("etc/network/interfaces.d/lan", own)]);
+        let root = root(&[(INTERFACES_FILE, main), ("etc/network/interfaces.d/lan", own)]);
         let stored = stored(&root);
         let texts: Vec<&str> = stored.files.iter().map(|file| file.new.as_str()).collect();
         let expected = [
@@ -299,7 +299,7 @@ mod tests {
                 "run/systemd/network/10-netplan-eth0.network",
                 "[Match]\nName=eth0\n\n[Network]\nDHCP=ipv4\n",
             ),
-            (INTERFACES, "iface eth0 inet dhcp\n"),
+            (INTERFACES_FILE, "iface eth0 inet dhcp\n"),
         ]);
         let stored = stored(&root);
         let texts: Vec<&str> = stored
@@ -331,7 +331,7 @@ mod tests {
                 NetworkConfigurator::Unknown,
             ),
             (
-                (INTERFACES, "auto eth0\niface eth1 inet dhcp\n"),
+                (INTERFACES_FILE, "auto eth0\niface eth1 inet dhcp\n"),
                 NetworkConfigurator::Unknown,
             ),
         ];
@@ -351,7 +351,7 @@ mod tests {
             file.apply().unwrap();
             assert_eq!(fs::read_to_string(&file.path).unwrap(), "new");
             assert!(file.revert().unwrap() && file.revert().unwrap());
-            assert_eq!(read(&file.path).unwrap(), file.old);
+            assert_eq!(read_if_exists(&file.path).unwrap(), file.old);
             fs::write(&file.path, "edited").unwrap();
             assert!(!file.revert().unwrap());
         }

@@ -6,7 +6,7 @@ use std::path::Path;
 use plasmavmc_types::InterfaceName;
 
 use super::LAN_BRIDGE;
-use crate::uplink::{ETHERNET, LINKS, ROUTES, default_route};
+use crate::uplink::{ARPHRD_ETHER, ROUTE_TABLE_PATH, SYSFS_NET_DIR, parse_default_route};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CardError {
@@ -15,7 +15,7 @@ pub enum CardError {
         LAN_BRIDGE
     )]
     BridgeExists,
-    #[error("this host has no IPv4 default route{}, so connectivity cannot be verified", card_suffix(.0))]
+    #[error("this host has no IPv4 default route{}, so connectivity cannot be verified", card_message_suffix(.0))]
     NoGateway(Option<String>),
     #[error("{0} is a Wi-Fi card and cannot be bridged: use a wired connection")]
     WiFi(String),
@@ -29,27 +29,31 @@ pub enum CardError {
     NotEthernet(String),
 }
 
-fn card_suffix(card: &Option<String>) -> String {
+fn card_message_suffix(card: &Option<String>) -> String {
     card.as_ref().map_or(String::new(), |card| format!(" through {card}"))
 }
 
 /// The card of the best default route, or else the named one, and its gateway.
 pub fn card_for_bridge(named: Option<&InterfaceName>) -> Result<(String, Ipv4Addr), CardError> {
-    choose(&routes(), Path::new(LINKS), named.map(InterfaceName::as_str))
+    choose_card(
+        &read_route_table(),
+        Path::new(SYSFS_NET_DIR),
+        named.map(InterfaceName::as_str),
+    )
 }
 
 /// The gateway that is reached through this link.
-pub fn gateway_through(link: &str) -> Result<Ipv4Addr, CardError> {
-    best_route(&routes(), Some(link)).map(|(_, gateway)| gateway)
+pub fn gateway_of_link(link: &str) -> Result<Ipv4Addr, CardError> {
+    best_default_route(&read_route_table(), Some(link)).map(|(_, gateway)| gateway)
 }
 
 /// Without the file there is no route.
-fn routes() -> String {
-    std::fs::read_to_string(ROUTES).unwrap_or_default()
+fn read_route_table() -> String {
+    std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap_or_default()
 }
 
-fn best_route<'a>(routes: &'a str, through: Option<&str>) -> Result<(&'a str, Ipv4Addr), CardError> {
-    let defaults = routes.lines().filter_map(default_route);
+fn best_default_route<'a>(routes: &'a str, through: Option<&str>) -> Result<(&'a str, Ipv4Addr), CardError> {
+    let defaults = routes.lines().filter_map(parse_default_route);
     let candidates = defaults
         .filter(|(_, card, gateway)| !gateway.is_unspecified() && through.is_none_or(|through| through == *card));
     let best = candidates
@@ -58,11 +62,11 @@ fn best_route<'a>(routes: &'a str, through: Option<&str>) -> Result<(&'a str, Ip
     Ok((best.1, best.2))
 }
 
-fn choose(routes: &str, links: &Path, named: Option<&str>) -> Result<(String, Ipv4Addr), CardError> {
+fn choose_card(routes: &str, links: &Path, named: Option<&str>) -> Result<(String, Ipv4Addr), CardError> {
     if links.join(LAN_BRIDGE).exists() {
         return Err(CardError::BridgeExists);
     }
-    let (card, gateway) = best_route(routes, named)?;
+    let (card, gateway) = best_default_route(routes, named)?;
     let link = links.join(card);
     let has = |entry: &str| link.join(entry).exists();
     let kind = std::fs::read_to_string(link.join("type")).unwrap_or_default();
@@ -73,7 +77,7 @@ fn choose(routes: &str, links: &Path, named: Option<&str>) -> Result<(String, Ip
         Err(CardError::HasMaster(card))
     } else if has("bridge") {
         Err(CardError::IsBridge(card))
-    } else if kind.trim() != ETHERNET {
+    } else if kind.trim() != ARPHRD_ETHER {
         Err(CardError::NotEthernet(card))
     } else {
         Ok((card, gateway))
@@ -110,7 +114,7 @@ mod tests {
             route("vmbr0", 400),
         ]
         .concat();
-        let chosen = |named: Option<&str>| choose(&routes, links.path(), named);
+        let chosen = |named: Option<&str>| choose_card(&routes, links.path(), named);
         let eth0 = Ok(("eth0".to_owned(), Ipv4Addr::new(10, 0, 0, 1)));
         let table = [
             (None, eth0.clone()),

@@ -16,13 +16,13 @@ use crate::NetError;
 use crate::program::IP;
 
 pub use boot_config::{BootConfig, FileChange, NetworkConfigurator};
-pub use card_selection::{CardError, card_for_bridge, gateway_through};
+pub use card_selection::{CardError, card_for_bridge, gateway_of_link};
 
 /// The bridge that VMs in the network `lan` are connected to.
 pub const LAN_BRIDGE: &str = "br0";
 /// The port of the discard service.
 const DISCARD_PORT: u16 = 9;
-const IN_USE: &str = "Device or resource busy";
+const BUSY_ERROR_TEXT: &str = "Device or resource busy";
 
 /// The commands for `ip -batch` that make a change, and those that undo it, however much of it was made.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +80,7 @@ struct Neighbour {
 }
 
 impl LinkAddress {
-    fn text(&self) -> String {
+    fn to_ip_arguments(&self) -> String {
         let mut text = self.local.to_string();
         // Writing into a String cannot fail.
         if let Some(peer) = self.peer {
@@ -131,7 +131,7 @@ impl LinkConfig {
             uses_dhcp: addresses
                 .clone()
                 .any(|address| address.dynamic && address.local.is_ipv4()),
-            addresses: addresses.map(LinkAddress::text).collect(),
+            addresses: addresses.map(LinkAddress::to_ip_arguments).collect(),
             routes: [direct, through].concat(),
         }
     }
@@ -160,21 +160,21 @@ impl LinkConfig {
              link set dev {LAN_BRIDGE} up\n\
              {}address flush dev {card} scope global\n{}",
             self.mac,
-            replace_commands("address", &self.addresses, LAN_BRIDGE),
-            replace_commands("route", &self.routes, LAN_BRIDGE),
+            ip_replace_commands("address", &self.addresses, LAN_BRIDGE),
+            ip_replace_commands("route", &self.routes, LAN_BRIDGE),
         )
     }
 
     fn removal_commands(&self, card: &str) -> String {
         format!(
             "link set dev {card} nomaster\n{}link del dev {LAN_BRIDGE}\n{}",
-            replace_commands("address", &self.addresses, card),
-            replace_commands("route", &self.routes, card),
+            ip_replace_commands("address", &self.addresses, card),
+            ip_replace_commands("route", &self.routes, card),
         )
     }
 }
 
-fn replace_commands(what: &str, texts: &[String], link: &str) -> String {
+fn ip_replace_commands(what: &str, texts: &[String], link: &str) -> String {
     texts
         .iter()
         .map(|text| format!("{what} replace {} dev {link}\n", text.trim()))
@@ -182,9 +182,9 @@ fn replace_commands(what: &str, texts: &[String], link: &str) -> String {
 }
 
 /// Runs the commands of a change. `Ok(false)` if VMs use the card directly, so that it cannot be in a bridge.
-pub async fn apply(commands: &str) -> Result<bool, NetError> {
+pub async fn apply_commands(commands: &str) -> Result<bool, NetError> {
     match IP.run(&["-batch", "-"], commands).await {
-        Err(NetError::Failed { message, .. }) if message.contains(IN_USE) => Ok(false),
+        Err(NetError::Failed { message, .. }) if message.contains(BUSY_ERROR_TEXT) => Ok(false),
         done => done.map(|_| true),
     }
 }
@@ -201,7 +201,7 @@ pub async fn undo(commands: &str) -> Result<(), NetError> {
 }
 
 /// The other ports of the bridge: the network cards of VMs.
-pub async fn other_ports(card: &str) -> Result<Vec<String>, NetError> {
+pub async fn guest_ports(card: &str) -> Result<Vec<String>, NetError> {
     #[derive(Deserialize)]
     struct Port {
         ifname: String,
@@ -212,7 +212,7 @@ pub async fn other_ports(card: &str) -> Result<Vec<String>, NetError> {
 }
 
 /// Whether this neighbour has answered ARP on this link.
-pub async fn is_reachable(neighbour: Ipv4Addr, link: &str) -> Result<bool, NetError> {
+pub async fn answers_arp(neighbour: Ipv4Addr, link: &str) -> Result<bool, NetError> {
     // The kernel asks for the address when there is a packet for it.
     if let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)) {
         let _ = socket.send_to(&[], (neighbour, DISCARD_PORT));

@@ -16,15 +16,15 @@ use crate::program::IP;
 use crate::{DesiredNetworks, NetError, VlanNet};
 
 /// What `ip` says if the kernel has no VLANs; the second is of older versions.
-const UNSUPPORTED: [&str; 2] = ["Unknown device type", "Operation not supported"];
+const NO_VLAN_SUPPORT_ERRORS: [&str; 2] = ["Unknown device type", "Operation not supported"];
 
 /// The commands for `ip -batch` that connect a host to a VLAN of one of its cards.
 pub fn vlan_batch(vlan: VlanId, card: &str) -> String {
-    commands(vlan, card, false, false)
+    setup_commands(vlan, card, false, false)
 }
 
-fn commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) -> String {
-    let (bridge, link) = (vlan.bridge(), vlan.link());
+fn setup_commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) -> String {
+    let (bridge, link) = (vlan.bridge_name(), vlan.link_name());
     let mut commands = String::new();
     if !has_link {
         commands += &format!("link add link {card} name {link} type vlan id {vlan}\n");
@@ -43,16 +43,16 @@ fn commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) -> Strin
 }
 
 /// Connects this host to the desired VLANs. Returns those that failed, with the reasons.
-pub async fn connect(
+pub async fn connect_vlans(
     observed: &ObservedLinks,
     desired: &DesiredNetworks,
 ) -> Result<BTreeMap<ShortName, String>, NetError> {
     let mut refused = BTreeMap::new();
     for network in &desired.vlans {
-        let reason = match observed.batch_for(network, desired) {
+        let reason = match observed.commands_for_vlan(network, desired) {
             Ok(batch) => match IP.run(&["-batch", "-"], &batch).await {
                 Ok(_) => continue,
-                Err(NetError::Failed { message, .. }) => add_hint(message),
+                Err(NetError::Failed { message, .. }) => add_kernel_support_hint(message),
                 Err(error) => return Err(error),
             },
             Err(reason) => reason,
@@ -62,8 +62,8 @@ pub async fn connect(
     Ok(refused)
 }
 
-fn add_hint(message: String) -> String {
-    match UNSUPPORTED.iter().any(|words| message.contains(words)) {
+fn add_kernel_support_hint(message: String) -> String {
+    match NO_VLAN_SUPPORT_ERRORS.iter().any(|words| message.contains(words)) {
         true => format!(
             "the host kernel has no VLAN support: load the 8021q module (modprobe 8021q). ip reported: {message}"
         ),
@@ -77,18 +77,18 @@ impl Link {
     }
 
     /// The VLAN that the link was made for; `None` if it is not ours.
-    fn own_vlan(&self) -> Option<VlanId> {
+    fn managed_vlan_id(&self) -> Option<VlanId> {
         let vlan = VlanId::from_link_name(&self.name)?;
         let is_ours = match self.kind() {
-            Some("bridge") => self.name == vlan.bridge().as_str(),
-            Some("vlan") => self.name == vlan.link(),
+            Some("bridge") => self.name == vlan.bridge_name().as_str(),
+            Some("vlan") => self.name == vlan.link_name(),
             _ => false,
         };
         is_ours.then_some(vlan)
     }
 
     /// Whether the link carries a VLAN of a card.
-    fn carries(&self, vlan: VlanId, card: &str) -> bool {
+    fn carries_vlan(&self, vlan: VlanId, card: &str) -> bool {
         let id = self.info.data.get("id").and_then(serde_json::Value::as_u64);
         self.kind() == Some("vlan") && self.lower.as_deref() == Some(card) && id == Some(u64::from(u32::from(vlan)))
     }
@@ -100,13 +100,15 @@ impl ObservedLinks {
         match link.kind() {
             None | Some("bond" | "team") => Some(link),
             Some("vlan") => self.underlying_card(self.link(link.lower.as_deref()?)?),
-            Some("bridge") => self.ports(&link.name).find_map(|port| self.underlying_card(port)),
+            Some("bridge") => self
+                .bridge_ports(&link.name)
+                .find_map(|port| self.underlying_card(port)),
             _ => None,
         }
     }
 
     /// The network card that has the VLANs of a bridge.
-    fn card_for(&self, bridge: &BridgeName, desired: &DesiredNetworks) -> Result<&str, String> {
+    fn trunk_card(&self, bridge: &BridgeName, desired: &DesiredNetworks) -> Result<&str, String> {
         if let Some(link) = self.link(bridge.as_str()) {
             let card = self.underlying_card(link);
             return card
@@ -122,16 +124,16 @@ impl ObservedLinks {
     }
 
     /// The commands that connect this host to a VLAN, or why it cannot be connected.
-    fn batch_for(&self, network: &VlanNet, desired: &DesiredNetworks) -> Result<String, String> {
+    fn commands_for_vlan(&self, network: &VlanNet, desired: &DesiredNetworks) -> Result<String, String> {
         let vlan = network.vlan;
-        let own = |name: &str| self.link(name).filter(|link| link.own_vlan() == Some(vlan));
-        let link = own(&vlan.link());
+        let own = |name: &str| self.link(name).filter(|link| link.managed_vlan_id() == Some(vlan));
+        let link = own(&vlan.link_name());
         let before = link.and_then(|link| link.lower.as_deref());
         // The default route may be missing for a moment. Running VMs stay connected.
         let card = self
-            .card_for(&network.bridge, desired)
+            .trunk_card(&network.bridge, desired)
             .or_else(|reason| before.ok_or(reason))?;
-        let other = |link: &&Link| link.carries(vlan, card) && link.own_vlan().is_none();
+        let other = |link: &&Link| link.carries_vlan(vlan, card) && link.managed_vlan_id().is_none();
         if let Some(Link { name, .. }) = self.links.iter().find(other) {
             return Err(format!(
                 "VLAN {vlan} on {card} already exists as {name}: create the network with the \
@@ -140,33 +142,37 @@ impl ObservedLinks {
         }
         let stays = before == Some(card);
         let removed = match link.is_some() && !stays {
-            true => format!("link del dev {}\n", vlan.link()),
+            true => format!("link del dev {}\n", vlan.link_name()),
             false => String::new(),
         };
-        Ok(removed + &commands(vlan, card, stays, own(vlan.bridge().as_str()).is_some()))
+        Ok(removed + &setup_commands(vlan, card, stays, own(vlan.bridge_name().as_str()).is_some()))
     }
 
     /// Our links for VLANs that are no longer desired and have no VM attached.
     pub(super) fn unused_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = &Link> {
         self.obsolete_vlans(desired)
-            .filter(move |(_, vlan)| !self.has_guests_in(*vlan))
+            .filter(move |(_, vlan)| !self.vlan_has_guests(*vlan))
             .map(|(link, _)| link)
     }
 
     /// The bridges of VLANs that are no longer desired but still have a VM attached.
     pub(super) fn leftover_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = String> {
         self.obsolete_vlans(desired)
-            .filter(move |(_, vlan)| self.has_guests_in(*vlan))
-            .map(|(_, vlan)| vlan.bridge().to_string())
+            .filter(move |(_, vlan)| self.vlan_has_guests(*vlan))
+            .map(|(_, vlan)| vlan.bridge_name().to_string())
     }
 
     fn obsolete_vlans(&self, desired: &DesiredNetworks) -> impl Iterator<Item = (&Link, VlanId)> {
-        let links = self.links.iter().filter_map(|link| Some((link, link.own_vlan()?)));
+        let links = self
+            .links
+            .iter()
+            .filter_map(|link| Some((link, link.managed_vlan_id()?)));
         links.filter(move |(_, vlan)| !desired.vlans.iter().any(|network| network.vlan == *vlan))
     }
 
-    fn has_guests_in(&self, vlan: VlanId) -> bool {
-        self.ports(vlan.bridge().as_str()).any(|port| port.name != vlan.link())
+    fn vlan_has_guests(&self, vlan: VlanId) -> bool {
+        self.bridge_ports(vlan.bridge_name().as_str())
+            .any(|port| port.name != vlan.link_name())
     }
 }
 
@@ -240,7 +246,7 @@ link set dev pb30 up
             (&[link("eth0", "veth", "")], "eth0"),
         ];
         for (links, uplink) in table {
-            let batch = seen(links).batch_for(&iot(), &wanted(uplink));
+            let batch = seen(links).commands_for_vlan(&iot(), &wanted(uplink));
             assert_eq!(batch.as_deref(), Ok(MADE), "{links:?}");
         }
         assert_eq!(vlan_batch(iot().vlan, "eth0"), MADE);
@@ -253,9 +259,12 @@ link set dev pb30 up
         let links = [&cards[..], &ours("eth0")[..]].concat();
         // The default route is missing for a moment.
         for uplink in ["eth0", ""] {
-            assert_eq!(seen(&links).batch_for(&iot(), &wanted(uplink)).as_ref(), Ok(&confirmed));
+            assert_eq!(
+                seen(&links).commands_for_vlan(&iot(), &wanted(uplink)).as_ref(),
+                Ok(&confirmed)
+            );
         }
-        let moved = seen(&links).batch_for(&iot(), &wanted("eth1")).unwrap();
+        let moved = seen(&links).commands_for_vlan(&iot(), &wanted("eth1")).unwrap();
         let moves = "link del dev pl30\nlink add link eth1 name pl30 type vlan id 30\n";
         assert_eq!(moved, format!("{moves}{confirmed}"));
     }
@@ -275,10 +284,10 @@ link set dev pb30 up
             ),
         ];
         for (links, expected) in table {
-            let reason = seen(links).batch_for(&iot(), &wanted("")).unwrap_err();
+            let reason = seen(links).commands_for_vlan(&iot(), &wanted("")).unwrap_err();
             assert!(reason.contains(expected), "{reason}");
         }
-        let reason = add_hint("Error: Unknown device type.".to_owned());
+        let reason = add_kernel_support_hint("Error: Unknown device type.".to_owned());
         assert!(reason.contains("modprobe 8021q"), "{reason}");
     }
 

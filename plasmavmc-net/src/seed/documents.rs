@@ -4,9 +4,9 @@ use serde_json::{Map, Value, json};
 
 use super::{Seed, SeedNic};
 
-const MACHINE_ID: &str = include_str!("machine-id.sh");
-const RESOLVED: &str = include_str!("resolved.sh");
-const GUEST_AGENT: &str = include_str!("guest-agent.sh");
+const MACHINE_ID_SCRIPT: &str = include_str!("machine-id.sh");
+const SYSTEMD_RESOLVED_SCRIPT: &str = include_str!("resolved.sh");
+const GUEST_AGENT_SCRIPT: &str = include_str!("guest-agent.sh");
 
 pub(super) fn meta_data(seed: &Seed<'_>) -> String {
     // The user gets these keys in addition to those in the user-data.
@@ -20,12 +20,12 @@ pub(super) fn meta_data(seed: &Seed<'_>) -> String {
 
 /// Our commands are scripts of their own, because a `bootcmd` or `runcmd` in the user-data would replace ours.
 pub(super) fn vendor_data(seed: &Seed<'_>) -> String {
-    let settings = settings(seed).to_string();
+    let settings = cloud_config(seed).to_string();
     let parts = [
         ("text/cloud-config", settings.as_str()),
-        ("text/cloud-boothook", MACHINE_ID),
-        ("text/cloud-boothook", RESOLVED),
-        ("text/x-shellscript", GUEST_AGENT),
+        ("text/cloud-boothook", MACHINE_ID_SCRIPT),
+        ("text/cloud-boothook", SYSTEMD_RESOLVED_SCRIPT),
+        ("text/x-shellscript", GUEST_AGENT_SCRIPT),
     ];
     let parts = parts.map(|(kind, content)| format!("--part\nContent-Type: {kind}\n\n{content}\n"));
     format!(
@@ -34,7 +34,7 @@ pub(super) fn vendor_data(seed: &Seed<'_>) -> String {
     )
 }
 
-pub(super) fn settings(seed: &Seed<'_>) -> Value {
+pub(super) fn cloud_config(seed: &Seed<'_>) -> Value {
     let cloud_init = seed.cloud_init;
     let mut settings = json!({
         // By default, the keys of root only print that another user should log in.
@@ -44,7 +44,7 @@ pub(super) fn settings(seed: &Seed<'_>) -> Value {
         "updates": { "network": { "when": ["boot-new-instance", "boot"] } },
     });
     if !has_user_shorthand(&cloud_init.user_data) {
-        settings["user"] = user(seed);
+        settings["user"] = default_user_config(seed);
     }
     // Alpine reads its name servers only from here, and other distributions only from the network-config.
     let name_servers: Vec<_> = seed.nics.iter().flat_map(|nic| &nic.name_servers).collect();
@@ -57,7 +57,7 @@ pub(super) fn settings(seed: &Seed<'_>) -> Value {
 }
 
 /// cloud-init adds the groups and the shell that the distribution gives to its default user.
-fn user(seed: &Seed<'_>) -> Value {
+fn default_user_config(seed: &Seed<'_>) -> Value {
     let name = seed.cloud_init.user.as_str();
     let sudo = "ALL=(ALL) NOPASSWD:ALL";
     match &seed.cloud_init.password_hash {
@@ -79,13 +79,13 @@ pub(super) fn network_config(nics: &[SeedNic]) -> String {
     let mut ethernets = Map::new();
     for (index, nic) in nics.iter().enumerate() {
         let name = format!("eth{index}");
-        let ethernet = ethernet(&name, nic);
+        let ethernet = ethernet_config(&name, nic);
         ethernets.insert(name, ethernet);
     }
     json!({ "ethernets": ethernets, "version": 2 }).to_string()
 }
 
-fn ethernet(name: &str, nic: &SeedNic) -> Value {
+fn ethernet_config(name: &str, nic: &SeedNic) -> Value {
     let mut ethernet = match nic.address {
         Some((address, prefix)) => json!({ "addresses": [format!("{address}/{prefix}")] }),
         // The default identifier comes from the machine id, which a clone shares with its source when it first boots.

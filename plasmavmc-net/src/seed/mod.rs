@@ -38,12 +38,12 @@ pub struct SeedNic {
 
 impl Seed<'_> {
     /// The same bytes for the same seed, on every host. They contain the hash of the user's password.
-    pub fn image(&self) -> Vec<u8> {
+    pub fn iso_image(&self) -> Vec<u8> {
         let user_data = match self.cloud_init.user_data.as_str() {
             "" => "#cloud-config\n{}\n",
             text => text,
         };
-        iso::image(
+        iso::build_image(
             "cidata",
             &[
                 ("meta-data", documents::meta_data(self).as_bytes()),

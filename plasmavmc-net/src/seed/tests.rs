@@ -75,7 +75,7 @@ proptest! {
             ("network-config", contents[1].as_slice()),
             ("z", contents[2].as_slice()),
         ];
-        let image = iso::image("cidata", &files);
+        let image = iso::build_image("cidata", &files);
         for tree in [PRIMARY, JOLIET] {
             let (label, found) = read(&image, tree);
             prop_assert_eq!(label, "cidata");
@@ -173,7 +173,7 @@ fn the_image_holds_the_documents_and_is_the_same_on_every_host() {
     for (given, user_data) in table {
         let cloud_init = cloud_init("me", given);
         let seed = seed(&host_name, &cloud_init);
-        let image = seed.image();
+        let image = seed.iso_image();
         let files = [
             ("meta-data", documents::meta_data(&seed)),
             ("network-config", documents::network_config(&seed.nics)),
@@ -186,7 +186,7 @@ fn the_image_holds_the_documents_and_is_the_same_on_every_host() {
             found,
             files.each_ref().map(|(name, text)| (name.to_string(), text.as_bytes()))
         );
-        assert_eq!(image, seed.image());
+        assert_eq!(image, seed.iso_image());
     }
 }
 
@@ -203,7 +203,7 @@ fn the_user_exists_unless_the_user_data_names_another_one() {
     ];
     for (user_data, exists) in table {
         let cloud_init = cloud_init("me", user_data);
-        let settings = documents::settings(&seed(&host_name, &cloud_init));
+        let settings = documents::cloud_config(&seed(&host_name, &cloud_init));
         assert_eq!(settings["user"]["name"] == "me", exists, "{user_data}");
     }
 }
@@ -212,7 +212,7 @@ fn the_user_exists_unless_the_user_data_names_another_one() {
 fn root_logs_in_with_its_keys_if_it_is_the_user_and_has_no_password_unless_one_is_given() {
     let host_name = VmName::new("web").unwrap();
     let cloud_init = cloud_init("root", "");
-    let settings = documents::settings(&seed(&host_name, &cloud_init));
+    let settings = documents::cloud_config(&seed(&host_name, &cloud_init));
     assert_eq!(settings["disable_root"], false);
     let user = json!({ "hashed_passwd": "*", "name": "root", "sudo": "ALL=(ALL) NOPASSWD:ALL" });
     assert_eq!(settings["user"], user);

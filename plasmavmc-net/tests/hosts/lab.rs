@@ -34,11 +34,11 @@ pub const VAULT: u16 = 9;
 pub const STRANGER: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 99);
 
 /// A network namespace. Dropping it ends its processes and removes it.
-pub struct Space {
+pub struct NetNamespace {
     name: String,
 }
 
-impl Space {
+impl NetNamespace {
     fn new(role: &str) -> Self {
         static MADE: AtomicU32 = AtomicU32::new(0);
         let number = MADE.fetch_add(1, Ordering::Relaxed);
@@ -124,7 +124,7 @@ impl Space {
     }
 }
 
-impl Drop for Space {
+impl Drop for NetNamespace {
     fn drop(&mut self) {
         let listed = Command::new("ip").args(["netns", "pids", &self.name]).output();
         let listed = listed.map(|output| output.stdout).unwrap_or_default();
@@ -157,20 +157,20 @@ fn run(program: &str, arguments: &[&str], input: &str) -> String {
 }
 
 /// A host with what is tested here.
-pub struct Server {
-    pub space: Space,
+pub struct NamespaceHost {
+    pub space: NetNamespace,
     pub address: Ipv4Addr,
     host: HostNetwork,
     state: TempDir,
 }
 
-impl Server {
+impl NamespaceHost {
     fn new(address: Ipv4Addr) -> Self {
         // dnsmasq has few rights when it reads its files.
         let readable = Permissions::from_mode(0o755);
         let state = tempfile::Builder::new().permissions(readable).tempdir().unwrap();
         Self {
-            space: Space::new("server"),
+            space: NetNamespace::new("server"),
             address,
             host: HostNetwork::new(state.path().to_owned()),
             state,
@@ -200,13 +200,13 @@ pub fn runtime() -> tokio::runtime::Runtime {
 }
 
 /// A VM with one card, which is called eth0 inside.
-pub struct Vm {
-    pub space: Space,
+pub struct NamespaceVm {
+    pub space: NetNamespace,
     pub card: GuestNic,
     pub server: usize,
 }
 
-impl Vm {
+impl NamespaceVm {
     /// `last` is the last byte of its addresses. Without a network the VM is on a bridge `br0` that people made.
     pub fn new(name: &str, server: usize, network: Option<u16>, last: u8) -> Self {
         let card = GuestNic {
@@ -219,7 +219,7 @@ impl Vm {
             ports: None,
         };
         Self {
-            space: Space::new(name),
+            space: NetNamespace::new(name),
             card,
             server,
         }
@@ -237,7 +237,7 @@ impl Vm {
     }
 
     /// Connects the card to the bridge of its network, with the guest's address if it has one.
-    pub fn plug(&self, servers: &[Server]) {
+    pub fn plug(&self, servers: &[NamespaceHost]) {
         let (GuestNic { tap, mac, .. }, bridge, name) = (&self.card, self.bridge(), &self.space.name);
         servers[self.server].space.ip(&format!(
             "link add name {tap} type veth peer name eth0 address {mac} netns {name}\n\
@@ -251,7 +251,7 @@ impl Vm {
         }
     }
 
-    pub fn unplug(&self, servers: &[Server]) {
+    pub fn unplug(&self, servers: &[NamespaceHost]) {
         servers[self.server]
             .space
             .ip(&format!("link del dev {}\n", self.card.tap));
@@ -263,7 +263,7 @@ pub fn subnet(number: u16) -> Ipv4Net {
 }
 
 /// All VMs of a network, on any server.
-fn names(number: u16, vms: &[&Vm]) -> BTreeMap<Ipv4Addr, VmName> {
+fn names(number: u16, vms: &[&NamespaceVm]) -> BTreeMap<Ipv4Addr, VmName> {
     let cards = vms.iter().map(|vm| &vm.card);
     let names = cards.filter_map(|card| match card.address {
         Some((other, address)) if other == number => Some((address, card.name.clone())),
@@ -273,17 +273,17 @@ fn names(number: u16, vms: &[&Vm]) -> BTreeMap<Ipv4Addr, VmName> {
 }
 
 /// Servers and a stranger on one switch.
-pub struct Lab {
-    pub servers: Vec<Server>,
-    pub stranger: Space,
-    pub switch: Space,
+pub struct NetworkLab {
+    pub servers: Vec<NamespaceHost>,
+    pub stranger: NetNamespace,
+    pub switch: NetNamespace,
 }
 
-impl Lab {
+impl NetworkLab {
     pub fn new(servers: u8) -> Self {
-        let switch = Space::new("switch");
+        let switch = NetNamespace::new("switch");
         switch.ip("link add name switch type bridge\nlink set dev switch up\n");
-        let plug = |space: &Space, address: Ipv4Addr| {
+        let plug = |space: &NetNamespace, address: Ipv4Addr| {
             let (name, port) = (&space.name, format!("port{}", address.octets()[3]));
             switch.ip(&format!(
                 "link add name {port} type veth peer name eth0 netns {name}\nlink set dev {port} master switch up\n"
@@ -291,12 +291,12 @@ impl Lab {
             space.ip(&format!("address add {address}/24 dev eth0\nlink set dev eth0 up\n"));
         };
         let servers = (1..=servers).map(|last| {
-            let server = Server::new(Ipv4Addr::new(10, 77, 0, last));
+            let server = NamespaceHost::new(Ipv4Addr::new(10, 77, 0, last));
             plug(&server.space, server.address);
             server
         });
         let servers = servers.collect();
-        let stranger = Space::new("stranger");
+        let stranger = NetNamespace::new("stranger");
         plug(&stranger, STRANGER);
         Self {
             servers,
@@ -306,7 +306,7 @@ impl Lab {
     }
 
     /// What a server of the cluster wants for these VMs.
-    pub fn wanted(&self, server: usize, vms: &[&Vm]) -> DesiredNetworks {
+    pub fn wanted(&self, server: usize, vms: &[&NamespaceVm]) -> DesiredNetworks {
         let here = vms.iter().filter(|vm| vm.server == server);
         let guests: Vec<GuestNic> = here.map(|vm| vm.card.clone()).collect();
         let numbers: BTreeSet<u16> = guests.iter().filter_map(|card| Some(card.address?.0)).collect();
@@ -333,7 +333,7 @@ impl Lab {
     }
 
     /// Makes the networks of all servers, and then connects the VMs.
-    pub fn start(&mut self, vms: &[&Vm]) {
+    pub fn start(&mut self, vms: &[&NamespaceVm]) {
         for server in 0..self.servers.len() {
             let wanted = self.wanted(server, vms);
             self.servers[server].apply(&wanted);

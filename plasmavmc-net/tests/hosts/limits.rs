@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use plasmavmc_net::Macvtap;
 use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
 
-use crate::lab::{Lab, Space, Vm, runtime};
+use crate::lab::{NamespaceVm, NetNamespace, NetworkLab, runtime};
 
 /// Together 4 MiB: several times what a guest with 1 MiB per second may send at once.
 const PACKETS: usize = 4096;
@@ -16,7 +16,7 @@ const PACKET_BYTES: usize = 1024;
 const LIMIT: Option<NonZeroU64> = NonZeroU64::new(1);
 
 /// Sends packets that nobody answers, and calls `each` after every one.
-fn flood(from: &Space, target: Ipv4Addr, mut each: impl FnMut()) {
+fn flood(from: &NetNamespace, target: Ipv4Addr, mut each: impl FnMut()) {
     let socket = from.socket(Ipv4Addr::UNSPECIFIED, 0);
     for _ in 0..PACKETS {
         socket.send_to(&[7; PACKET_BYTES], (target, 9)).unwrap();
@@ -26,12 +26,15 @@ fn flood(from: &Space, target: Ipv4Addr, mut each: impl FnMut()) {
 
 #[test]
 fn a_limited_guest_sends_and_receives_less_than_the_others_on_its_host() {
-    let mut lab = Lab::new(1);
-    let (db, nas) = (Vm::new("db", 0, Some(7), 11), Vm::new("nas", 0, Some(7), 12));
-    let mut web = Vm::new("web", 0, Some(7), 10);
+    let mut lab = NetworkLab::new(1);
+    let (db, nas) = (
+        NamespaceVm::new("db", 0, Some(7), 11),
+        NamespaceVm::new("nas", 0, Some(7), 12),
+    );
+    let mut web = NamespaceVm::new("web", 0, Some(7), 10);
     web.card.bandwidth_mb = LIMIT;
     lab.start(&[&web, &db, &nas]);
-    let arrived = |from: &Vm, to: &Vm| {
+    let arrived = |from: &NamespaceVm, to: &NamespaceVm| {
         from.space.check(&to.space, to.address(), true);
         let before = to.space.received("eth0");
         flood(&from.space, to.address(), || {});
@@ -45,7 +48,7 @@ fn a_limited_guest_sends_and_receives_less_than_the_others_on_its_host() {
 }
 
 /// How many bytes a guest on the card of its host gets out and in.
-pub fn through_card(lab: &Lab, bandwidth_mb: Option<NonZeroU64>, ports: Option<AllowedPorts>) -> [usize; 2] {
+pub fn through_card(lab: &NetworkLab, bandwidth_mb: Option<NonZeroU64>, ports: Option<AllowedPorts>) -> [usize; 2] {
     let mac = [0x52, 0x54, 0, 0, 0, 0x10];
     let direct = Macvtap {
         card: InterfaceName::new("eth0").unwrap(),
@@ -82,7 +85,7 @@ pub fn through_card(lab: &Lab, bandwidth_mb: Option<NonZeroU64>, ports: Option<A
 
 #[test]
 fn a_limited_guest_on_the_card_of_its_host_sends_and_receives_less() {
-    let lab = Lab::new(1);
+    let lab = NetworkLab::new(1);
     let (free, limited) = (through_card(&lab, None, None), through_card(&lab, LIMIT, None));
     for (free, limited) in free.into_iter().zip(limited) {
         assert!(limited * 2 < free, "{limited} bytes of {free}");

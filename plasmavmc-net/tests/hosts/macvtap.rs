@@ -9,7 +9,7 @@ use plasmavmc_net::Macvtap;
 use plasmavmc_types::{InterfaceName, MacAddress};
 
 use crate::SOON;
-use crate::lab::{Lab, runtime};
+use crate::lab::{NetworkLab, runtime};
 
 const OWN: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0x10];
 const FALSE: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0x11];
@@ -27,7 +27,7 @@ fn send(queue: &OwnedFd, sender: [u8; 6]) {
 
 #[test]
 fn a_guest_on_the_card_of_its_host_sends_only_with_its_own_address_and_leaves_no_link() {
-    let lab = Lab::new(1);
+    let lab = NetworkLab::new(1);
     let direct = Macvtap {
         card: InterfaceName::new("eth0").unwrap(),
         tap: "pv1".to_owned(),

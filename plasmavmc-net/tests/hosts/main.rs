@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
-use lab::{Lab, STRANGER, Space, VAULT, Vm, subnet};
+use lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, VAULT, subnet};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::BindToDevice;
 use plasmavmc_net::{DesiredNetworks, VlanNet};
@@ -21,11 +21,11 @@ const SOON: Duration = Duration::from_secs(5);
 
 #[test]
 fn guests_reach_their_network_and_the_world_and_nobody_else_reaches_them() {
-    let mut lab = Lab::new(2);
-    let web = Vm::new("web", 0, Some(7), 10);
-    let db = Vm::new("db", 1, Some(7), 11);
-    let other = Vm::new("other", 0, Some(8), 12);
-    let hidden = Vm::new("hidden", 0, Some(VAULT), 13);
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let db = NamespaceVm::new("db", 1, Some(7), 11);
+    let other = NamespaceVm::new("other", 0, Some(8), 12);
+    let hidden = NamespaceVm::new("hidden", 0, Some(VAULT), 13);
     lab.start(&[&web, &db, &other, &hidden]);
 
     let host = &lab.servers[0];
@@ -49,9 +49,9 @@ fn guests_reach_their_network_and_the_world_and_nobody_else_reaches_them() {
 
 #[test]
 fn a_guest_gets_its_address_from_its_host_and_finds_others_by_name() {
-    let mut lab = Lab::new(2);
-    let web = Vm::new("web", 0, Some(7), 10);
-    let db = Vm::new("db", 1, Some(7), 11);
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let db = NamespaceVm::new("db", 1, Some(7), 11);
     lab.start(&[&web, &db]);
     let wanted = lab.wanted(0, &[&web, &db]);
     assert_eq!(lab.servers[0].apply(&wanted).warnings, [""; 0]);
@@ -64,7 +64,7 @@ fn a_guest_gets_its_address_from_its_host_and_finds_others_by_name() {
     assert_eq!(resolved(&web.space, server, "db.net7.internal"), Some(db.address()));
     assert_eq!(resolved(&web.space, server, "nobody.net7.internal"), None);
 
-    let late = Vm::new("late", 1, Some(7), 12);
+    let late = NamespaceVm::new("late", 1, Some(7), 12);
     let wanted = lab.wanted(0, &[&web, &db, &late]);
     lab.servers[0].apply(&wanted);
     let deadline = Instant::now() + SOON;
@@ -75,11 +75,17 @@ fn a_guest_gets_its_address_from_its_host_and_finds_others_by_name() {
 
 #[test]
 fn a_guest_speaks_only_with_its_own_addresses() {
-    let mut lab = Lab::new(1);
+    let mut lab = NetworkLab::new(1);
     let lan = "link add name br0 type bridge\nlink set dev br0 up\n";
     lab.servers[0].space.ip(lan);
-    let (web, db) = (Vm::new("web", 0, Some(7), 10), Vm::new("db", 0, Some(7), 11));
-    let (nas, tv) = (Vm::new("nas", 0, None, 12), Vm::new("tv", 0, None, 13));
+    let (web, db) = (
+        NamespaceVm::new("web", 0, Some(7), 10),
+        NamespaceVm::new("db", 0, Some(7), 11),
+    );
+    let (nas, tv) = (
+        NamespaceVm::new("nas", 0, None, 12),
+        NamespaceVm::new("tv", 0, None, 13),
+    );
     lab.start(&[&web, &db, &nas, &tv]);
     let (at_nas, at_tv) = (Ipv4Addr::new(10, 1, 0, 12), Ipv4Addr::new(10, 1, 0, 13));
     nas.space.ip(&format!("address add {at_nas}/24 dev eth0\n"));
@@ -100,9 +106,9 @@ fn a_guest_speaks_only_with_its_own_addresses() {
 
 #[test]
 fn only_hosts_of_the_cluster_send_into_a_tunnel() {
-    let mut lab = Lab::new(2);
-    let web = Vm::new("web", 0, Some(7), 10);
-    let db = Vm::new("db", 1, Some(7), 11);
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let db = NamespaceVm::new("db", 1, Some(7), 11);
     lab.start(&[&web, &db]);
     // The tunnel learns the sender of every frame that it accepts. The guest's packet has the address of its host.
     let senders = [(&lab.stranger, 0x51), (&db.space, 0x52), (&lab.servers[1].space, 0x53)];
@@ -126,9 +132,9 @@ fn only_hosts_of_the_cluster_send_into_a_tunnel() {
 
 #[test]
 fn a_restarted_server_changes_nothing_and_a_network_that_is_gone_leaves_nothing() {
-    let mut lab = Lab::new(2);
-    let web = Vm::new("web", 0, Some(7), 10);
-    let db = Vm::new("db", 1, Some(7), 11);
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let db = NamespaceVm::new("db", 1, Some(7), 11);
     let own = lab.servers[0].space.links();
     lab.start(&[&web, &db]);
     let wanted = lab.wanted(0, &[&web, &db]);
@@ -155,8 +161,11 @@ fn a_restarted_server_changes_nothing_and_a_network_that_is_gone_leaves_nothing(
 
 #[test]
 fn a_network_that_would_hide_another_is_refused_and_the_others_are_made() {
-    let mut lab = Lab::new(1);
-    let (web, other) = (Vm::new("web", 0, Some(7), 10), Vm::new("other", 0, Some(8), 11));
+    let mut lab = NetworkLab::new(1);
+    let (web, other) = (
+        NamespaceVm::new("web", 0, Some(7), 10),
+        NamespaceVm::new("other", 0, Some(8), 11),
+    );
     let wanted = lab.wanted(0, &[&web, &other]);
     let server = &mut lab.servers[0];
     server.space.ip(&format!("route add {} via {STRANGER}\n", subnet(7)));
@@ -168,13 +177,16 @@ fn a_network_that_would_hide_another_is_refused_and_the_others_are_made() {
 
 #[test]
 fn a_host_takes_no_packets_from_the_vlan_of_its_guests() {
-    let mut lab = Lab::new(1);
+    let mut lab = NetworkLab::new(1);
     // Not every kernel has VLANs, and this bridge has no network card: the test makes the bridge of the VLAN itself.
     lab.servers[0].space.ip("link add name br0 type bridge\n\
                              link add name pb30 type bridge\n\
                              link set dev pb30 up\n\
                              address add 10.1.0.1/24 dev pb30\n");
-    let (tv, lamp) = (Vm::new("tv", 0, None, 12), Vm::new("lamp", 0, None, 13));
+    let (tv, lamp) = (
+        NamespaceVm::new("tv", 0, None, 12),
+        NamespaceVm::new("lamp", 0, None, 13),
+    );
     let name = ShortName::new("iot").unwrap();
     let vlan = VlanNet {
         name: name.clone(),
@@ -199,7 +211,7 @@ fn a_host_takes_no_packets_from_the_vlan_of_its_guests() {
 }
 
 /// The address that a guest without one is offered.
-fn offered(vm: &Vm) -> Ipv4Addr {
+fn offered(vm: &NamespaceVm) -> Ipv4Addr {
     let socket = vm.space.within(|| {
         // Without an address the guest would find no way back to the sender of an answer, and drop it.
         for links in ["all", "eth0"] {
@@ -222,7 +234,7 @@ fn offered(vm: &Vm) -> Ipv4Addr {
 }
 
 /// Asks a name server for the IPv4 address of a name.
-fn resolved(guest: &Space, server: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
+fn resolved(guest: &NetNamespace, server: Ipv4Addr, name: &str) -> Option<Ipv4Addr> {
     let mut request = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         request.push(u8::try_from(label.len()).unwrap());

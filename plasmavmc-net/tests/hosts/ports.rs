@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use plasmavmc_types::AllowedPorts;
 
-use crate::lab::{Lab, Vm};
+use crate::lab::{NamespaceVm, NetworkLab};
 use crate::limits::through_card;
 
 const CONNECTED: Duration = Duration::from_secs(4);
@@ -15,7 +15,7 @@ const PACKETS: usize = 10;
 
 /// Checks whether a guest gets a connection to a port of another one.
 #[track_caller]
-fn check_tcp(from: &Vm, to: &Vm, target: IpAddr, port: u16, expected: bool) {
+fn check_tcp(from: &NamespaceVm, to: &NamespaceVm, target: IpAddr, port: u16, expected: bool) {
     let _listener = to
         .space
         .within(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).unwrap());
@@ -28,10 +28,13 @@ fn check_tcp(from: &Vm, to: &Vm, target: IpAddr, port: u16, expected: bool) {
 
 #[test]
 fn a_guest_accepts_connections_only_at_its_ports_and_begins_any() {
-    let mut lab = Lab::new(1);
+    let mut lab = NetworkLab::new(1);
     let lan = "link add name br0 type bridge\nlink set dev br0 up\n";
     lab.servers[0].space.ip(lan);
-    let (mut web, tv) = (Vm::new("web", 0, None, 12), Vm::new("tv", 0, None, 13));
+    let (mut web, tv) = (
+        NamespaceVm::new("web", 0, None, 12),
+        NamespaceVm::new("tv", 0, None, 13),
+    );
     web.card.ports = AllowedPorts::new("80,8000-8100").ok();
     lab.start(&[&web, &tv]);
     for (vm, last) in [(&web, 12), (&tv, 13)] {
@@ -69,7 +72,7 @@ fn a_guest_accepts_connections_only_at_its_ports_and_begins_any() {
 
 #[test]
 fn a_guest_on_the_card_of_its_host_gets_nothing_at_other_ports() {
-    let lab = Lab::new(1);
+    let lab = NetworkLab::new(1);
     // The packets go to port 9.
     let [open, closed] = ["9", "22"].map(|ports| through_card(&lab, None, AllowedPorts::new(ports).ok())[1]);
     assert!(closed * 2 < open, "{closed} bytes of {open}");

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::BridgeError;
-use crate::config::{Config, is_unspecified};
+use crate::config::{Config, is_wildcard_address};
 use crate::serve::load_identity;
 
 /// Shorter than the delay after which the watcher rolls the change back.
@@ -47,7 +47,7 @@ impl ConnectivityCheck {
     }
 
     async fn wait_for_gateway(&self, link: &str) {
-        while !matches!(plasmavmc_net::bridge::is_reachable(self.gateway, link).await, Ok(true)) {
+        while !matches!(plasmavmc_net::bridge::answers_arp(self.gateway, link).await, Ok(true)) {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -67,11 +67,11 @@ async fn wait_for_connection(address: &str) {
 
 /// The cluster ports of the other servers, which the server of this host knows. None if it belongs to no cluster.
 pub async fn peer_addresses(config: &Config) -> Result<Vec<String>, BridgeError> {
-    if !config.directories.is_member() {
+    if !config.directories.has_cluster_state() {
         return Ok(Vec::new());
     }
     let listen = &config.server.listen;
-    let own = match is_unspecified(listen) {
+    let own = match is_wildcard_address(listen) {
         true => format!("127.0.0.1:{}", listen.port()),
         false => listen.to_string(),
     };

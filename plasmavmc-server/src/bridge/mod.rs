@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use plasmavmc_net::NetError;
 use plasmavmc_net::bridge::{
     BootConfig, BridgeChange, CardError, FileChange, LAN_BRIDGE, LinkConfig, NetworkConfigurator, card_for_bridge,
-    gateway_through, other_ports,
+    gateway_of_link, guest_ports,
 };
 use plasmavmc_types::InterfaceName;
 use serde::{Deserialize, Serialize};
@@ -99,7 +99,7 @@ impl BridgeSetupRecord {
     }
 
     /// Saves the old contents of the files, then changes them.
-    fn store(&self, path: &Path) -> Result<(), BridgeError> {
+    fn save_and_edit_files(&self, path: &Path) -> Result<(), BridgeError> {
         // A host that has not run a server yet has no such directory.
         let made = path.parent().map_or(Ok(()), std::fs::create_dir_all);
         let text = made.and_then(|()| Ok(serde_json::to_vec_pretty(self)?));
@@ -133,7 +133,7 @@ pub async fn set_up(config: &Config, named: Option<&InterfaceName>, dry_run: boo
         let peers = peer_addresses(config).await?;
         let connectivity = ConnectivityCheck { gateway, peers };
         apply_with_rollback(config, &made.card, &change, &connectivity, LAN_BRIDGE).await?;
-        let stored = made.store(&BridgeSetupRecord::path(config));
+        let stored = made.save_and_edit_files(&BridgeSetupRecord::path(config));
         println!("added {} to bridge {LAN_BRIDGE}; connectivity check passed", made.card);
         stored?;
         for file in &made.files {
@@ -158,11 +158,11 @@ pub async fn remove(config: &Config, dry_run: bool) -> Result<(), BridgeError> {
     let path = BridgeSetupRecord::path(config);
     let made = BridgeSetupRecord::read(&path)?;
     let card = made.card.as_str();
-    let vms = other_ports(card).await?;
+    let vms = guest_ports(card).await?;
     if !vms.is_empty() {
         return Err(BridgeError::HasVms(vms.join(", ")));
     }
-    let gateway = gateway_through(LAN_BRIDGE)?;
+    let gateway = gateway_of_link(LAN_BRIDGE)?;
     let link_state = LinkConfig::read(LAN_BRIDGE).await?;
     let change = link_state.plan_removal(card);
     if dry_run {
@@ -197,7 +197,7 @@ async fn apply_with_rollback(
     link: &str,
 ) -> Result<(), BridgeError> {
     let undo = NetworkRollback::arm(&config.directories.run, &change.undo).await?;
-    let failure = match plasmavmc_net::bridge::apply(&change.commands).await {
+    let failure = match plasmavmc_net::bridge::apply_commands(&change.commands).await {
         Ok(true) => connectivity
             .find_unreachable(link)
             .await

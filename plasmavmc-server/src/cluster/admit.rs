@@ -11,7 +11,7 @@ use chainfire::proto::StatusResponse;
 use plasmavmc_api::access::authority;
 use plasmavmc_api::{ApiError, ClusterError, Member};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::visible::is_unconfirmed;
+use plasmavmc_core::vms::visible::is_host_loss_unconfirmed;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
 use plasmavmc_store::{SingletonId, Transaction};
 use plasmavmc_types::{Address, HostId, HostName, HostRecord, Validator};
@@ -40,7 +40,7 @@ pub async fn admit(member: &Member, request: &AdmitRequest) -> Result<AdmitRespo
         if record.is_witness() && has_max_voters(&before) {
             return Err(ClusterError::WitnessWithoutVote { voters: MAX_VOTERS }.into());
         }
-        let write = records::serialize_on_config(token.consume(Transaction::new())?, view.config.get(&SingletonId));
+        let write = records::lock_via_config_write(token.consume(Transaction::new())?, view.config.get(&SingletonId));
         Ok(Some(write.create(record.clone())))
     });
     admitted.await?;
@@ -58,7 +58,7 @@ enum JoinKind {
 
 fn check_join(view: &ClusterView, joining: &HostRecord) -> Result<JoinKind, ClusterError> {
     let existing = view.hosts.get(&joining.id());
-    if is_unconfirmed(view, joining.id()) {
+    if is_host_loss_unconfirmed(view, joining.id()) {
         let host = joining.name().to_string();
         return Err(ClusterError::HostUnconfirmed { host });
     }
@@ -87,12 +87,12 @@ fn check_join(view: &ClusterView, joining: &HostRecord) -> Result<JoinKind, Clus
 
 fn parse_host_record(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
     let mut checks = Validator::new("join request");
-    let id = checks.take("host_id", request.host_id.parse::<HostId>());
-    let name = checks.take("name", request.name.parse::<HostName>());
-    let api = checks.take("api_address", request.api_address.parse::<Address>());
-    let cluster = checks.take("cluster_address", request.cluster_address.parse::<Address>());
+    let id = checks.ok_or_record("host_id", request.host_id.parse::<HostId>());
+    let name = checks.ok_or_record("name", request.name.parse::<HostName>());
+    let api = checks.ok_or_record("api_address", request.api_address.parse::<Address>());
+    let cluster = checks.ok_or_record("cluster_address", request.cluster_address.parse::<Address>());
     let (Some(id), Some(name), Some(api), Some(cluster)) = (id, name, api, cluster) else {
-        checks.finish(())?;
+        checks.into_result(())?;
         return Err(ApiError::Internal(
             "a field is missing, but validation reported no error".to_owned(),
         ));
@@ -114,7 +114,7 @@ fn has_max_voters(status: &StatusResponse) -> bool {
 }
 
 fn admit_response(place: &Member, status: StatusResponse) -> AdmitResponse {
-    let authority = place.keys.active();
+    let authority = place.keys.active_ca();
     AdmitResponse {
         as_learner: has_max_voters(&status),
         cluster_id: status.cluster_id,

@@ -89,7 +89,7 @@ pub fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &A
 }
 
 /// The local IP address to advertise: the saved one if this machine still has it, else that of the default route.
-pub async fn own_ip(saved: Option<IpAddr>) -> IpAddr {
+pub async fn ip_to_advertise(saved: Option<IpAddr>) -> IpAddr {
     // A host that had no network when it founded its cluster is known by a loopback address.
     if let Some(saved) = saved.filter(|saved| !saved.is_loopback())
         && UdpSocket::bind((saved, 0)).await.is_ok()
@@ -182,11 +182,11 @@ mod tests {
     async fn an_address_stays_as_long_as_this_machine_has_it() {
         let outwards = resolve_source_ip(&DEFAULT_ROUTE_PROBES[..]).await.ok();
         if let Some(own) = outwards {
-            assert_eq!(own_ip(Some(own)).await, own);
+            assert_eq!(ip_to_advertise(Some(own)).await, own);
         }
         for saved in ["192.0.2.77", "127.0.0.9"].map(|saved| saved.parse().unwrap()) {
             // A machine without any network has no better one.
-            assert_eq!(own_ip(Some(saved)).await, outwards.unwrap_or(saved));
+            assert_eq!(ip_to_advertise(Some(saved)).await, outwards.unwrap_or(saved));
         }
         assert_eq!(
             resolve_source_ip("127.0.0.1:9").await.unwrap(),

@@ -33,11 +33,11 @@ use tokio::sync::{Mutex, watch};
 use tonic::{Code, Request, Status};
 
 use super::endpoint::{
-    AdvertisedAddresses, MemberEndpoint, certificate_names, own_ip, replace_authority, resolve_source_ip,
+    AdvertisedAddresses, MemberEndpoint, certificate_names, ip_to_advertise, replace_authority, resolve_source_ip,
 };
 use super::member::{MemberError, MemberStarter, RunningMember, StartedStore};
 use super::records;
-use super::records::RecordRefresh;
+use super::records::RecordRefreshOutcome;
 use crate::config::StartupMode;
 
 /// How long a member may take to admit this host.
@@ -62,7 +62,7 @@ pub struct Enrolment {
 impl Enrolment {
     pub fn new(starter: MemberStarter, listen_address: SocketAddr) -> Self {
         let starts_automatically = starter.config.startup_mode != StartupMode::Wait;
-        let state = match starts_automatically || starter.config.directories.is_member() {
+        let state = match starts_automatically || starter.config.directories.has_cluster_state() {
             true => Membership::Starting,
             false => Membership::NotJoined,
         };
@@ -82,11 +82,11 @@ impl Enrolment {
 
     /// Whether this host belongs to a cluster, since now or an earlier run.
     pub fn is_member(&self) -> bool {
-        self.starter.config.directories.is_member()
+        self.starter.config.directories.has_cluster_state()
     }
 
     /// What the client port accepts.
-    pub fn accept_mode(&self) -> AcceptMode {
+    pub fn client_accept_mode(&self) -> AcceptMode {
         AcceptMode::Both(self.client_port_tls.subscribe())
     }
 
@@ -113,12 +113,12 @@ impl Enrolment {
     }
 
     /// Continues as the member that this host already is.
-    pub async fn resume(self: &Arc<Self>) -> Result<(), MemberError> {
+    pub async fn resume_membership(self: &Arc<Self>) -> Result<(), MemberError> {
         let mut running = self.running.lock().await;
         let directory = &self.starter.config.directories.tls;
         let authority = Authority::load(directory)?.ok_or_else(|| MemberError::NoAuthority(directory.clone()))?;
         let known = self.starter.identity.address;
-        let ip = own_ip(known).await;
+        let ip = ip_to_advertise(known).await;
         if let Some(known) = known.filter(|known| *known != ip && self.starter.config.cluster_advertise.is_none()) {
             tracing::warn!(
                 "the address of this host changed from {known} to {ip}. The other hosts are updated as soon as a \
@@ -139,7 +139,7 @@ impl Enrolment {
         task::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = this.refresh_record(&place, &addresses, leadership) => {}
+                () = this.refresh_host_record(&place, &addresses, leadership) => {}
             }
         });
         Ok(())
@@ -180,12 +180,12 @@ impl Enrolment {
 
     async fn bootstrap_locked(&self, running: &mut Option<RunningMember>) -> Result<Arc<Member>, ApiError> {
         let endpoint = self.prepare_bootstrap().await.map_err(bootstrap_error)?;
-        let record = records::own_record(&self.starter.identity, &endpoint.addresses)?;
+        let record = records::own_host_record(&self.starter.identity, &endpoint.addresses)?;
         let joined = self
             .start_store(StartMode::Bootstrap, endpoint)
             .await
             .map_err(bootstrap_error)?;
-        if let Err(error) = records::bootstrap(&*joined.kv, joined.leadership.clone(), &record).await {
+        if let Err(error) = records::write_initial_records(&*joined.kv, joined.leadership.clone(), &record).await {
             joined.shutdown().await;
             return Err(error);
         }
@@ -198,7 +198,7 @@ impl Enrolment {
     /// Generates the keys of a new cluster. Existing keys are not reused: they may belong to a cluster that this host
     /// has left, whose hosts still have them.
     async fn prepare_bootstrap(&self) -> Result<MemberEndpoint, MemberError> {
-        let ip = own_ip(None).await;
+        let ip = ip_to_advertise(None).await;
         if self.starter.config.cluster_advertise.is_none() && ip.is_loopback() {
             tracing::warn!(
                 "this host has no default route, so no other host can join yet: connect the \
@@ -305,7 +305,7 @@ impl Enrolment {
             match answer.unwrap_or_else(late) {
                 Ok(answer) => return Ok(answer),
                 Err(status) => {
-                    reasons.push(format!("{server}: {}", failure_reason(&status)));
+                    reasons.push(format!("{server}: {}", join_failure_reason(&status)));
                     // Any other member would give the same answer.
                     if is_refusal(status.code()) {
                         break;
@@ -369,7 +369,12 @@ impl Enrolment {
     }
 
     /// Completes what an earlier start left undone, as soon as the cluster accepts writes.
-    async fn refresh_record(&self, place: &Member, addresses: &AdvertisedAddresses, leadership: watch::Receiver<bool>) {
+    async fn refresh_host_record(
+        &self,
+        place: &Member,
+        addresses: &AdvertisedAddresses,
+        leadership: watch::Receiver<bool>,
+    ) {
         let mut written: Option<Address> = None;
         while written.as_ref() != Some(&addresses.cluster) {
             // Raft may keep the old address for a while. The host record must match it, because Raft members are mapped
@@ -378,8 +383,8 @@ impl Enrolment {
             if let Some(cluster) = known.filter(|known| written.as_ref() != Some(known)) {
                 let api = addresses.api.clone();
                 let found = AdvertisedAddresses { api, cluster };
-                match self.try_refresh(place, &found, &leadership).await {
-                    Ok(RecordRefresh::Removed) => {
+                match self.try_refresh_record(place, &found, &leadership).await {
+                    Ok(RecordRefreshOutcome::Removed) => {
                         tracing::error!(
                             "this host was removed from its cluster: to rejoin, start the server \
                              with an empty data directory"
@@ -387,7 +392,7 @@ impl Enrolment {
                         return;
                     }
                     Ok(refreshed) => {
-                        if refreshed == RecordRefresh::Changed {
+                        if refreshed == RecordRefreshOutcome::Changed {
                             tracing::info!("updated this host's addresses and name in the cluster");
                         }
                         written = Some(found.cluster);
@@ -399,29 +404,29 @@ impl Enrolment {
         }
     }
 
-    async fn try_refresh(
+    async fn try_refresh_record(
         &self,
         place: &Member,
         addresses: &AdvertisedAddresses,
         leadership: &watch::Receiver<bool>,
-    ) -> Result<RecordRefresh, ApiError> {
+    ) -> Result<RecordRefreshOutcome, ApiError> {
         let kv = &*place.backend.kv;
-        let record = records::own_record(&self.starter.identity, addresses)?;
+        let record = records::own_host_record(&self.starter.identity, addresses)?;
         place.backend.catch_up().await?;
-        if place.backend.cache.config().is_none() {
+        if place.backend.cache.cluster_config().is_none() {
             // The server was killed while it founded the cluster.
-            records::bootstrap(kv, leadership.clone(), &record).await?;
+            records::write_initial_records(kv, leadership.clone(), &record).await?;
         }
-        let settings = place.backend.cache.config();
+        let settings = place.backend.cache.cluster_config();
         let namesake = place
             .backend
             .cache
             .read(|view| records::host_with_same_name(view, &record).map(HostRecord::id));
         if let Some(host) = namesake {
             tracing::error!(%host, name = %record.name(), "the name is already in use by another host: choose a different name for this host");
-            return Ok(RecordRefresh::Unchanged);
+            return Ok(RecordRefreshOutcome::Unchanged);
         }
-        records::refresh(kv, &record, settings.as_ref()).await
+        records::refresh_host_record(kv, &record, settings.as_ref()).await
     }
 
     /// Stops everything that runs.
@@ -446,7 +451,7 @@ fn raft_address(place: &Member, own: &Address) -> Option<Address> {
 }
 
 /// Why a server has not admitted this host.
-fn failure_reason(status: &Status) -> String {
+fn join_failure_reason(status: &Status) -> String {
     // A connection that fails has its reason in the causes.
     let Some(cause) = std::error::Error::source(status) else {
         return status.message().to_owned();

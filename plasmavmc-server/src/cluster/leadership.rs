@@ -14,7 +14,7 @@ pub fn watch_leadership(node: Node, stop: CancellationToken) -> watch::Receiver<
     task::spawn(async move {
         let on_state =
             |state: Option<RaftRoleState>| send_if_changed(&leads, state.is_some_and(|state| state.is_leader));
-        stop.run_until_cancelled(for_each_state(&node, on_state)).await;
+        stop.run_until_cancelled(for_each_role_state(&node, on_state)).await;
         leads.send_replace(false);
     });
     leadership
@@ -30,7 +30,7 @@ pub fn watch_voter_count(node: Node, stop: CancellationToken) -> watch::Receiver
                 send_if_changed(&count, state.watch_voter_count);
             }
         };
-        stop.run_until_cancelled(for_each_state(&node, on_state)).await;
+        stop.run_until_cancelled(for_each_role_state(&node, on_state)).await;
     });
     voters
 }
@@ -42,7 +42,7 @@ struct RaftRoleState {
 }
 
 /// Reports every state of the member, and `None` while it does not serve. Ends with the node.
-async fn for_each_state(node: &Node, on_state: impl Fn(Option<RaftRoleState>)) {
+async fn for_each_role_state(node: &Node, on_state: impl Fn(Option<RaftRoleState>)) {
     let mut phase = node.phase();
     loop {
         let serving = match &*phase.borrow_and_update() {

@@ -206,7 +206,7 @@ impl MemberStarter {
         );
         let endpoint = joined.endpoint;
         let (members, accepted) = watch::channel(Some(Arc::clone(&endpoint.tls.cluster_port)));
-        let host = self.local_host(&backend, &joined.node, &endpoint.keys, agent.as_ref());
+        let host = self.build_local_node(&backend, &joined.node, &endpoint.keys, agent.as_ref());
         let service = Arc::new(NodeService::new(Arc::clone(&host)));
         let member = Arc::new(Member::from(MemberInner {
             backend,
@@ -217,7 +217,10 @@ impl MemberStarter {
             keys: endpoint.keys,
             tls: endpoint.tls,
         }));
-        let key_rotation = task::spawn(rotate::follow(Arc::clone(&member), [members, endpoint.client_port_tls]));
+        let key_rotation = task::spawn(rotate::run_rekey_loop(
+            Arc::clone(&member),
+            [members, endpoint.client_port_tls],
+        ));
         let alerter = Alerter::new(&member, joined.leadership.clone());
         task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
         let port_forwarding = agent.as_ref().map(|agent| {
@@ -270,7 +273,7 @@ impl MemberStarter {
         )
     }
 
-    fn local_host(
+    fn build_local_node(
         &self,
         backend: &Backend,
         node: &Node,
@@ -288,11 +291,11 @@ impl MemberStarter {
             consoles: agent.map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.map(HostAgent::installer).unwrap_or_default(),
             disks: agent.map(HostAgent::disks),
-            packages: self.packages(),
+            packages: self.package_installer(),
         }))
     }
 
-    fn packages(&self) -> PackageInstaller {
+    fn package_installer(&self) -> PackageInstaller {
         let is_forbidden = self.config.server.no_remote_upgrade;
         PackageInstaller::new(&self.config.directories.state, self.kvm.clone(), is_forbidden)
     }
@@ -329,18 +332,18 @@ impl RunningMember {
     pub async fn stop(self) {
         self.stop_controller.cancel();
         if let Some(port_forwarding) = self.port_forwarding {
-            wait_for_component("port forwarding", port_forwarding).await;
+            await_component_stop("port forwarding", port_forwarding).await;
         }
-        wait_for_component("the key rotation task", self.key_rotation).await;
-        wait_for_component("the operation engine", self.member.backend.engine.wait_for_tasks()).await;
-        wait_for_component("the controller", self.controller.join()).await;
+        await_component_stop("the key rotation task", self.key_rotation).await;
+        await_component_stop("the operation engine", self.member.backend.engine.wait_for_tasks()).await;
+        await_component_stop("the controller", self.controller.join()).await;
         if let Some(agent) = self.agent {
-            wait_for_component("the host agent", agent.stop()).await;
+            await_component_stop("the host agent", agent.stop()).await;
         }
         self.stop_cache.cancel();
         self.stop_port.cancel();
-        wait_for_component("the store member", self.member.node.shutdown()).await;
-        wait_for_component("the cluster port", self.port_task).await;
+        await_component_stop("the store member", self.member.node.shutdown()).await;
+        await_component_stop("the cluster port", self.port_task).await;
     }
 }
 
@@ -348,7 +351,7 @@ fn run_operations(member: &Arc<Member>, disks: DiskManager) {
     let engine = &member.backend.engine;
     let member = Arc::clone(member);
     engine.spawn(operations::run_scheduler(member.backend.clone()));
-    engine.serve(move |running, operation| match operation.task {
+    engine.run_operations(move |running, operation| match operation.task {
         Task::Workflow(_) => task::boxed(workflows::run(Arc::clone(&member), running)),
         task => task::boxed(operations::run(
             operations::DiskJob::new(&member.backend, &disks, running),
@@ -380,12 +383,12 @@ impl HostCheckCache {
         }
     }
 
-    async fn check(&self, host: HostId, calls_store: bool) -> Result<(), ApiError> {
+    async fn check_membership(&self, host: HostId, calls_store: bool) -> Result<(), ApiError> {
         let since = self.checked_at.lock().get(&host).copied();
         if calls_store && since.is_some_and(|since| since.elapsed() < HOST_CHECK_TTL) {
             return Ok(());
         }
-        self.member.backend.check_host(host).await?;
+        self.member.backend.check_host_is_member(host).await?;
         self.checked_at.lock().insert(host, Instant::now());
         Ok(())
     }
@@ -399,7 +402,7 @@ async fn reject_removed_hosts(State(host_checks): State<HostCheckCache>, request
     let calls_store = path.starts_with("/chainfire.");
     let host = remote.and_then(|remote| certificate_host_id(remote.certificate.as_ref()?));
     if let Some(host) = host
-        && let Err(error) = host_checks.check(host, calls_store).await
+        && let Err(error) = host_checks.check_membership(host, calls_store).await
     {
         return Status::from(error).into_http();
     }
@@ -436,7 +439,7 @@ fn agent_config(config: &Config) -> AgentConfig {
 }
 
 /// Ignores the result: a panic in a task has already been logged.
-async fn wait_for_component(component: &str, ending: impl Future) {
+async fn await_component_stop(component: &str, ending: impl Future) {
     if tokio::time::timeout(COMPONENT_STOP_TIMEOUT, ending).await.is_err() {
         tracing::warn!(
             "timed out waiting for {component} to stop; continuing the shutdown, no acknowledged writes are lost"

@@ -34,9 +34,9 @@ mod tests;
 mod timings;
 mod tokens;
 
-pub use endpoint::{AdvertisedAddresses, load_or_generate_authority, own_ip};
+pub use endpoint::{AdvertisedAddresses, ip_to_advertise, load_or_generate_authority};
 pub use enrolment::Enrolment;
 pub use identity::{HostIdentity, IdentityError};
 pub use member::{MemberError, MemberStarter};
-pub use records::own_record;
+pub use records::own_host_record;
 pub use service::ClusterService;

@@ -30,8 +30,8 @@ use super::status::status;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const USAGE_INTERVAL: Duration = Duration::from_secs(5);
 /// The minimum pause after a refresh of all VMs. It is longer after a slow refresh, to use at most a fifth of a CPU.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_FACTOR: u32 = 4;
+const MIN_REFRESH_PAUSE: Duration = Duration::from_millis(50);
+const REFRESH_PAUSE_FACTOR: u32 = 4;
 const MAX_MESSAGE_VMS: usize = 25;
 const OPERATIONS_PAGE_SIZE: u32 = 30;
 
@@ -67,7 +67,7 @@ impl OverviewPublishers {
             role,
         };
         let messages = stream::unfold((client, permit), |(mut client, permit)| async move {
-            let messages = client.next().await?;
+            let messages = client.next_messages().await?;
             Some((stream::iter(messages), (client, permit)))
         });
         let ended = stream::once(async { Err(ApiError::Stopping.into()) });
@@ -98,9 +98,9 @@ impl OverviewPublishers {
         };
         tokio::select! {
             () = unwanted => {}
-            () = follow_records(&backend, &sender) => {}
-            () = follow_status(&member, &backend.scope, &sender) => {}
-            () = follow_usage(&member, &backend, &sender) => {}
+            () = publish_records(&backend, &sender) => {}
+            () = publish_status(&member, &backend.scope, &sender) => {}
+            () = publish_usage(&member, &backend, &sender) => {}
         }
     }
 
@@ -121,13 +121,13 @@ fn replace_if_changed<T: PartialEq>(existing: &mut Option<Arc<T>>, now: T) -> bo
     is_new
 }
 
-async fn follow_records(backend: &Backend, sender: &watch::Sender<OverviewSnapshot>) {
+async fn publish_records(backend: &Backend, sender: &watch::Sender<OverviewSnapshot>) {
     // A server that has just started would show an empty cluster.
     while backend.cache.wait_until_loaded(REFRESH_INTERVAL).await.is_err() {
-        sleep(MIN_PAUSE).await;
+        sleep(MIN_REFRESH_PAUSE).await;
     }
     loop {
-        let (began, changes) = (Instant::now(), backend.cache.changes());
+        let (began, changes) = (Instant::now(), backend.cache.subscribe());
         let before = Arc::clone(&sender.borrow().vms);
         let (vms, operations) = (Arc::new(visible_vms(backend, &before)), recent_operations(backend));
         let hosts = hosts::list(backend, true).await.unwrap_or_default();
@@ -136,7 +136,7 @@ async fn follow_records(backend: &Backend, sender: &watch::Sender<OverviewSnapsh
             replace_if_changed(&mut snapshot.hosts, hosts);
             replace_if_changed(&mut snapshot.operations, operations);
         });
-        sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, REFRESH_INTERVAL)).await;
+        sleep((began.elapsed() * REFRESH_PAUSE_FACTOR).clamp(MIN_REFRESH_PAUSE, REFRESH_INTERVAL)).await;
         // Refresh after the timeout even without a change.
         let _ = timeout(REFRESH_INTERVAL, wait_for_relevant_change(changes)).await;
     }
@@ -151,7 +151,7 @@ async fn wait_for_relevant_change(mut changes: ChangeStream) {
 fn visible_vms(backend: &Backend, before: &BTreeMap<VmId, Arc<api::Vm>>) -> BTreeMap<VmId, Arc<api::Vm>> {
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let presenter = VmPresenter::new(view, heartbeat_ages);
-        let ids = view.vms.keys().filter(|id| backend.scope.can_see(view, **id));
+        let ids = view.vms.keys().filter(|id| backend.scope.can_see_vm(view, **id));
         let shown = ids.filter_map(|id| {
             let vm = api::Vm {
                 heartbeat_age_ms: 0,
@@ -187,7 +187,7 @@ fn recent_operations(backend: &Backend) -> ListOperationsResponse {
     }
 }
 
-async fn follow_status(member: &Member, scope: &Scope, sender: &watch::Sender<OverviewSnapshot>) {
+async fn publish_status(member: &Member, scope: &Scope, sender: &watch::Sender<OverviewSnapshot>) {
     loop {
         // It fails while the member of the store restarts, and there is no quorum here then.
         let existing = || sender.borrow().status.as_deref().cloned().unwrap_or_default();
@@ -206,11 +206,11 @@ async fn follow_status(member: &Member, scope: &Scope, sender: &watch::Sender<Ov
     }
 }
 
-async fn follow_usage(member: &Member, backend: &Backend, sender: &watch::Sender<OverviewSnapshot>) {
+async fn publish_usage(member: &Member, backend: &Backend, sender: &watch::Sender<OverviewSnapshot>) {
     loop {
         let mut usages = telemetry::list_usage(member).await;
         backend.cache.read(|view| {
-            let is_seen = |vm: &str| vm.parse().is_ok_and(|vm| backend.scope.can_see(view, vm));
+            let is_seen = |vm: &str| vm.parse().is_ok_and(|vm| backend.scope.can_see_vm(view, vm));
             usages.vms.retain(|vm, _| is_seen(vm));
         });
         sender.send_if_modified(|snapshot| replace_if_changed(&mut snapshot.usages, usages));
@@ -227,7 +227,7 @@ struct OverviewSubscriber {
 
 impl OverviewSubscriber {
     /// The messages for the next snapshot. Each is made only when the client has room for it.
-    async fn next(&mut self) -> Option<impl Iterator<Item = Overview> + Send + use<>> {
+    async fn next_messages(&mut self) -> Option<impl Iterator<Item = Overview> + Send + use<>> {
         self.snapshots.changed().await.ok()?;
         let refreshed = self.snapshots.wait_for(|snapshot| snapshot.refreshes > 0);
         let now = refreshed.map(|now| now.map(|now| now.clone())).await.ok()?;
@@ -248,22 +248,22 @@ impl OverviewSubscriber {
                 ..Default::default()
             })
         });
-        Some(parts.chain(std::iter::once_with(move || final_message(&sent, &now))))
+        Some(parts.chain(std::iter::once_with(move || last_update_message(&sent, &now))))
     }
 }
 
 /// The last message of an update: all changes except added and modified VMs.
-fn final_message(sent: &OverviewSnapshot, now: &OverviewSnapshot) -> Overview {
-    fn if_changed<T: Clone>(sent: &Option<Arc<T>>, now: &Option<Arc<T>>) -> Option<T> {
+fn last_update_message(sent: &OverviewSnapshot, now: &OverviewSnapshot) -> Overview {
+    fn clone_if_changed<T: Clone>(sent: &Option<Arc<T>>, now: &Option<Arc<T>>) -> Option<T> {
         let is_new = |now: &&Arc<T>| sent.as_ref().is_none_or(|sent| !Arc::ptr_eq(sent, now));
         now.as_ref().filter(is_new).map(|now| T::clone(now))
     }
     let removed = sent.vms.keys().filter(|id| !now.vms.contains_key(id));
     Overview {
-        status: if_changed(&sent.status, &now.status),
-        hosts: if_changed(&sent.hosts, &now.hosts),
-        operations: if_changed(&sent.operations, &now.operations),
-        usages: if_changed(&sent.usages, &now.usages),
+        status: clone_if_changed(&sent.status, &now.status),
+        hosts: clone_if_changed(&sent.hosts, &now.hosts),
+        operations: clone_if_changed(&sent.operations, &now.operations),
+        usages: clone_if_changed(&sent.usages, &now.usages),
         vms: Vec::new(),
         removed: removed.map(ToString::to_string).collect(),
         is_current: true,

@@ -59,7 +59,7 @@ pub struct RaftPeerClient {
 impl PeerProbe for RaftPeerClient {
     fn report_alive(&self) {
         if let Ok(member) = self.node.member() {
-            member.contact().controller_tick();
+            member.leader_contact().controller_tick();
         }
     }
 

@@ -18,14 +18,17 @@ use super::identity::HostIdentity;
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of the cluster, for a change that builds on them.
-pub fn settings(view: &ClusterView) -> Result<Stored<ClusterConfig>, ApiError> {
+pub fn cluster_config(view: &ClusterView) -> Result<Stored<ClusterConfig>, ApiError> {
     let missing =
         || ApiError::Internal("the cluster configuration is missing, or was written by a newer version".to_owned());
     view.config.get(&SingletonId).cloned().ok_or_else(missing)
 }
 
 /// The record of this host with its current name and addresses.
-pub fn own_record(identity: &HostIdentity, addresses: &AdvertisedAddresses) -> Result<HostRecord, ValidationError> {
+pub fn own_host_record(
+    identity: &HostIdentity,
+    addresses: &AdvertisedAddresses,
+) -> Result<HostRecord, ValidationError> {
     let record = HostRecord::new(identity.host_id, identity.name.clone(), vec![addresses.api.clone()])?;
     let record = record.with_cluster_address(Some(addresses.cluster.clone()));
     Ok(record.with_witness(identity.witness))
@@ -33,7 +36,7 @@ pub fn own_record(identity: &HostIdentity, addresses: &AdvertisedAddresses) -> R
 
 /// Writes the settings of a new cluster and its first host, once. A founder that was killed before this does it at its
 /// next start.
-pub async fn bootstrap(
+pub async fn write_initial_records(
     kv: &dyn Kv,
     mut leadership: watch::Receiver<bool>,
     record: &HostRecord,
@@ -78,7 +81,7 @@ fn default_networks() -> Result<[Network; 2], ValidationError> {
 
 /// What happened to this host's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RecordRefresh {
+pub enum RecordRefreshOutcome {
     Unchanged,
     Changed,
     /// The host was removed from the cluster.
@@ -87,14 +90,14 @@ pub enum RecordRefresh {
 
 /// Updates this host's addresses in its record, and its name if one was given. `settings` must be those that were read
 /// when the name was found to be free.
-pub async fn refresh(
+pub async fn refresh_host_record(
     kv: &dyn Kv,
     own: &HostRecord,
     settings: Option<&Stored<ClusterConfig>>,
-) -> Result<RecordRefresh, ApiError> {
+) -> Result<RecordRefreshOutcome, ApiError> {
     let key = Key::HostRecord(own.id());
     let Some(stored) = kv.get(kv_key(&key), Default::default()).await?.kv else {
-        return Ok(RecordRefresh::Removed);
+        return Ok(RecordRefreshOutcome::Removed);
     };
     let existing =
         serde_json::from_slice::<HostRecord>(&stored.value).map_err(|error| ApiError::Internal(error.to_string()))?;
@@ -104,20 +107,20 @@ pub async fn refresh(
         .with_departure(existing.departure().copied());
     let next = next.with_parallel_migrations(existing.parallel_migrations());
     if next == existing {
-        return Ok(RecordRefresh::Unchanged);
+        return Ok(RecordRefreshOutcome::Unchanged);
     }
     let write = Transaction::new().expect(key, stored.mod_revision).put(next.clone());
     let write = match next.name() == existing.name() {
         true => write,
-        false => serialize_on_config(write, settings),
+        false => lock_via_config_write(write, settings),
     };
     commit(kv, write).await?;
-    Ok(RecordRefresh::Changed)
+    Ok(RecordRefreshOutcome::Changed)
 }
 
 /// Host names have no keys of their own. So each write that gives a name also rewrites the settings unchanged: of two
 /// concurrent writes, one then fails and is decided again.
-pub fn serialize_on_config(write: Transaction, settings: Option<&Stored<ClusterConfig>>) -> Transaction {
+pub fn lock_via_config_write(write: Transaction, settings: Option<&Stored<ClusterConfig>>) -> Transaction {
     match settings {
         Some(settings) => write.expect(Key::CONFIG, settings.revision).put(settings.value.clone()),
         None => write.expect_absent(Key::CONFIG),

@@ -17,7 +17,7 @@ use super::reachability;
 /// The most VMs that a refusal names.
 const MAX_LISTED_VMS: usize = 5;
 
-pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), ApiError> {
+pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<(), ApiError> {
     let backend = &place.backend;
     backend.catch_up().await?;
     let candidate = backend.read_with_heartbeats(|view, heartbeat_ages| {
@@ -33,7 +33,7 @@ pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), Api
         let host = record.name().to_string();
         return Err(ClusterError::HostAlive { host }.into());
     }
-    remove_member(place, &address).await?;
+    remove_raft_member(place, &address).await?;
     let decision = Decision {
         at_ms: wall_ms(),
         kind: "remove".to_owned(),
@@ -49,7 +49,7 @@ pub async fn remove(place: &Member, host: &str, is_dead: bool) -> Result<(), Api
     let write = Transaction::new()
         .with_decision(decision)
         .expect(Key::HostRecord(id), candidate.record.revision)
-        .expect_seen(Key::Session(id), candidate.session.as_ref())
+        .expect_unchanged(Key::Session(id), candidate.session.as_ref())
         .delete(Key::HostRecord(id))
         .delete(Key::Session(id))
         .delete(Key::Heartbeat(id));
@@ -120,7 +120,7 @@ fn check_removable(
 }
 
 /// Removes the Raft member at this address, if there is one.
-async fn remove_member(place: &Member, address: &str) -> Result<(), ApiError> {
+async fn remove_raft_member(place: &Member, address: &str) -> Result<(), ApiError> {
     use chainfire::proto::cluster_server::Cluster as _;
     let service = MemberService::new(place.node.clone());
     let refused = |status: tonic::Status| {

@@ -38,21 +38,21 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub type PortTls = watch::Sender<Option<Arc<ServerConfig>>>;
 
 /// Replaces the key. Returns the fingerprint of the new authority.
-pub async fn rotate(member: &Member) -> Result<String, ApiError> {
+pub async fn rotate_cluster_key(member: &Member) -> Result<String, ApiError> {
     member.backend.catch_up().await?;
     if let Some(begun) = current_rotation(member).filter(|change| change.step == KeyRotationStep::Shown) {
-        complete(member, &begun.authority).await?;
+        complete_rotation(member, &begun.authority).await?;
     }
     let authority = distribute_authority(member).await?;
-    complete(member, &authority).await?;
+    complete_rotation(member, &authority).await?;
     tracing::info!(%authority, "rotated the cluster key");
     Ok(authority)
 }
 
 /// Lets hosts drop the old CA once all of them present this one.
-async fn complete(member: &Member, authority: &str) -> Result<(), ApiError> {
+async fn complete_rotation(member: &Member, authority: &str) -> Result<(), ApiError> {
     wait_for_rollout(member, authority).await?;
-    commit_step(member, authority, KeyRotationStep::Done).await
+    commit_rotation_step(member, authority, KeyRotationStep::Done).await
 }
 
 /// Distributes a new CA to every host, then lets them present it.
@@ -61,13 +61,13 @@ pub(super) async fn distribute_authority(member: &Member) -> Result<String, ApiE
     check_all_responded(&call_all_hosts(member, &AuthorityRequest::default()).await)?;
     let authority = Authority::generate().map_err(|error| ApiError::Internal(error_chain(&error)))?;
     let fingerprint = authority.fingerprint().to_string();
-    commit_step(member, &fingerprint, KeyRotationStep::Offered).await?;
+    commit_rotation_step(member, &fingerprint, KeyRotationStep::Offered).await?;
     let request = AuthorityRequest {
         ca_certificate: authority.certificate_pem().to_owned(),
         ca_key: authority.key_pem().to_owned(),
     };
     check_all_responded(&call_all_hosts(member, &request).await)?;
-    commit_step(member, &fingerprint, KeyRotationStep::Shown).await?;
+    commit_rotation_step(member, &fingerprint, KeyRotationStep::Shown).await?;
     Ok(fingerprint)
 }
 
@@ -93,7 +93,7 @@ type AuthorityReply = (String, Result<String, Status>);
 /// Sends this to every host, also to witnesses.
 async fn call_all_hosts(member: &Member, request: &AuthorityRequest) -> Vec<AuthorityReply> {
     let members: Vec<(HostId, String)> = member.backend.cache.read(|view| {
-        let members = peers::members(view);
+        let members = peers::member_addresses(view);
         members.map(|(id, name, _)| (id, name.to_string())).collect()
     });
     let calls = members.into_iter().map(|(id, name)| async move {
@@ -138,15 +138,15 @@ fn current_rotation(member: &Member) -> Option<KeyRotation> {
 }
 
 /// Commits the next step, unless another server has started a new rotation.
-async fn commit_step(member: &Member, authority: &str, step: KeyRotationStep) -> Result<(), ApiError> {
+async fn commit_rotation_step(member: &Member, authority: &str, step: KeyRotationStep) -> Result<(), ApiError> {
     let next = KeyRotation {
         authority: authority.to_owned(),
         step,
     };
-    member.backend.change(|view| next_step(view, &next)).await
+    member.backend.change(|view| step_transaction(view, &next)).await
 }
 
-fn next_step(view: &ClusterView, next: &KeyRotation) -> Result<Option<Transaction>, ApiError> {
+fn step_transaction(view: &ClusterView, next: &KeyRotation) -> Result<Option<Transaction>, ApiError> {
     let missing = || ApiError::Internal("the cluster configuration is missing".to_owned());
     let settings = view.config.get(&SingletonId).ok_or_else(missing)?;
     let now = settings.value.key_change.as_ref();
@@ -178,7 +178,7 @@ fn next_step(view: &ClusterView, next: &KeyRotation) -> Result<Option<Transactio
 }
 
 /// What to tell operators while the old key is still accepted.
-pub async fn warning(member: &Member) -> Option<String> {
+pub async fn old_key_warning(member: &Member) -> Option<String> {
     let change = current_rotation(member).filter(|change| change.step != KeyRotationStep::Done)?;
     let hosts = active_authorities(member).await;
     let behind = match rekey::lagging_hosts(&change.authority, &hosts).as_slice() {
@@ -192,7 +192,7 @@ pub async fn warning(member: &Member) -> Option<String> {
 }
 
 /// Applies each rotation step on this host, until the server stops.
-pub async fn follow(member: Arc<Member>, ports: [PortTls; 2]) {
+pub async fn run_rekey_loop(member: Arc<Member>, ports: [PortTls; 2]) {
     let mut applied = None;
     loop {
         let next_change = member.backend.wait_for(|view| {
@@ -203,7 +203,7 @@ pub async fn follow(member: Arc<Member>, ports: [PortTls; 2]) {
         let Ok(change) = next_change.await else {
             return;
         };
-        match apply_step(&member).await {
+        match apply_rotation_step(&member).await {
             Ok(has_dropped) => {
                 applied = Some(change);
                 if has_dropped {
@@ -222,8 +222,8 @@ pub async fn follow(member: Arc<Member>, ports: [PortTls; 2]) {
 }
 
 /// Returns whether this host has dropped an authority.
-async fn apply_step(member: &Member) -> Result<bool, ApiError> {
-    if !is_due(member) {
+async fn apply_rotation_step(member: &Member) -> Result<bool, ApiError> {
+    if !is_rekey_due(member) {
         // Usual after a start, which must not wait for a quorum here.
         return Ok(false);
     }
@@ -232,16 +232,16 @@ async fn apply_step(member: &Member) -> Result<bool, ApiError> {
     apply_due_actions(member).map_err(|error| ApiError::CannotStoreKey(error_chain(&error)))
 }
 
-fn is_due(member: &Member) -> bool {
+fn is_rekey_due(member: &Member) -> bool {
     let keys = member.keys.lock();
-    due_action(current_rotation(member).as_ref(), &keys).is_some()
+    due_rekey_action(current_rotation(member).as_ref(), &keys).is_some()
 }
 
-fn due_action(change: Option<&KeyRotation>, keys: &plasmavmc_identity::LockedKeyring<'_>) -> Option<RekeyAction> {
+fn due_rekey_action(change: Option<&KeyRotation>, keys: &plasmavmc_identity::LockedKeyring<'_>) -> Option<RekeyAction> {
     let held = HostAuthorities {
-        active: keys.active().to_string(),
-        next: keys.next().map(|next| next.to_string()),
-        has_old: keys.has_old(),
+        active: keys.active_fingerprint().to_string(),
+        next: keys.next_fingerprint().map(|next| next.to_string()),
+        has_old: keys.has_old_ca(),
     };
     rekey::next_action(change, &held)
 }
@@ -251,10 +251,10 @@ fn apply_due_actions(member: &Member) -> Result<bool, plasmavmc_identity::Identi
     let mut keys = member.keys.lock();
     let change = current_rotation(member);
     loop {
-        match due_action(change.as_ref(), &keys) {
-            Some(RekeyAction::ActivateNext) => keys.activate_next()?,
+        match due_rekey_action(change.as_ref(), &keys) {
+            Some(RekeyAction::ActivateNext) => keys.activate_next_ca()?,
             Some(RekeyAction::DropOthers) => {
-                keys.drop_inactive()?;
+                keys.drop_inactive_cas()?;
                 return Ok(true);
             }
             None => return Ok(false),
@@ -288,7 +288,7 @@ mod tests {
             ..ClusterConfig::default()
         };
         view.config.insert(SingletonId, Stored::new(config, 7));
-        let written = next_step(&view, &change(next));
+        let written = step_transaction(&view, &change(next));
         assert_eq!(written.is_ok(), expected, "{now:?} {next:?}");
     }
 

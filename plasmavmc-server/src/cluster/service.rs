@@ -8,7 +8,7 @@ use chainfire::wire::{CallKind, error_from_status};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_api::caller::{Caller, ReadOnlyMarker, scope_of};
-use plasmavmc_api::error::{RpcResult, respond};
+use plasmavmc_api::error::{RpcResult, to_rpc_result};
 use plasmavmc_api::{ApiError, Member, MembershipWatch, current_member};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_identity::Invitation;
@@ -53,7 +53,7 @@ impl ClusterService {
 impl Calls for ClusterService {
     async fn status(&self, request: Request<ClusterStatusRequest>) -> RpcResult<ClusterStatus> {
         let scope = scope_of(&request);
-        respond(status::status(&*self.member()?, &scope).await)
+        to_rpc_result(status::status(&*self.member()?, &scope).await)
     }
 
     type WatchOverviewStream = BoxStream<'static, Result<Overview, Status>>;
@@ -69,15 +69,15 @@ impl Calls for ClusterService {
 
     async fn init(&self, _: Request<InitRequest>) -> RpcResult<ClusterStatus> {
         let member = self.enrolment.bootstrap().await?;
-        respond(status::status(&member, &Scope::All).await)
+        to_rpc_result(status::status(&member, &Scope::All).await)
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> RpcResult<ClusterStatus> {
         let invitation = request.get_ref().invitation.parse::<Invitation>();
         let invitation =
-            invitation.map_err(|problem| ApiError::field("invitation", format!("is invalid: {problem}")))?;
+            invitation.map_err(|problem| ApiError::invalid_field("invitation", format!("is invalid: {problem}")))?;
         let member = self.enrolment.join(invitation).await?;
-        respond(status::status(&member, &Scope::All).await)
+        to_rpc_result(status::status(&member, &Scope::All).await)
     }
 
     async fn create_token(&self, request: Request<CreateTokenRequest>) -> RpcResult<CreateTokenResponse> {
@@ -96,20 +96,20 @@ impl Calls for ClusterService {
         if !is_encrypted {
             return Err(Status::permission_denied("joining a cluster requires TLS"));
         }
-        respond(admit::admit(&*self.member()?, request.get_ref()).await)
+        to_rpc_result(admit::admit(&*self.member()?, request.get_ref()).await)
     }
 
     async fn remove_host(&self, request: Request<RemoveHostRequest>) -> RpcResult<ClusterStatus> {
         let RemoveHostRequest { id, dead } = request.into_inner();
         let member = self.member()?;
-        remove::remove(&member, &id, dead).await?;
-        respond(status::status(&member, &Scope::All).await)
+        remove::remove_host(&member, &id, dead).await?;
+        to_rpc_result(status::status(&member, &Scope::All).await)
     }
 
     async fn rotate_authority(&self, _: Request<RotateAuthorityRequest>) -> RpcResult<RotateAuthorityResponse> {
         let member = self.member()?;
         // A task of its own, so that it continues if the caller disconnects.
-        let rotating = task::spawn(async move { rotate::rotate(&member).await });
+        let rotating = task::spawn(async move { rotate::rotate_cluster_key(&member).await });
         let authority = rotating
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))??;
@@ -118,7 +118,7 @@ impl Calls for ClusterService {
 
     async fn set_timings(&self, request: Request<SetTimingsRequest>) -> RpcResult<SetTimingsResponse> {
         let member = self.member()?;
-        respond(timings::set(&member.backend, request.get_ref()).await)
+        to_rpc_result(timings::set(&member.backend, request.get_ref()).await)
     }
 
     async fn set_ssh_keys(&self, request: Request<SetSshKeysRequest>) -> RpcResult<SetSshKeysResponse> {

@@ -63,9 +63,9 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     let mut warnings = store_warnings(&status, &store.problem, &store.repaired);
     let full_disk = local_member.commits.disk_full_error();
     warnings.extend(full_disk.map(|error| format!("changes are blocked: {error}")));
-    warnings.extend(rotate::warning(local_member).await);
+    warnings.extend(rotate::old_key_warning(local_member).await);
     warnings.append(&mut status.warnings);
-    let unreadable = backend.cache.unreadable();
+    let unreadable = backend.cache.unreadable_entries();
     let unreadable = unreadable.iter().filter(|_| !scope.is_limited());
     warnings.extend(unreadable.map(|value| {
         format!(
@@ -138,7 +138,7 @@ fn add_protection_status(
     heartbeat_ages: &HeartbeatAges,
     voters: usize,
 ) {
-    let coverage = backups::coverage(view, |vm| scope.can_see(view, vm));
+    let coverage = backups::coverage(view, |vm| scope.can_see_vm(view, vm));
     status.backups = Some(plasmavmc_proto::api::BackupCoverage {
         vms: coverage.vms,
         backed_up: coverage.backed_up,
@@ -147,7 +147,7 @@ fn add_protection_status(
         oldest_booted_at_ms: coverage.oldest_booted_ms,
     });
     status.heartbeat_ms = view.timings().heartbeat_ms;
-    status.other_timings = super::timings::outdated_hosts(view);
+    status.other_timings = super::timings::hosts_with_old_timings(view);
     status.freeze_after_ms = view.timings().freeze_after_ms;
     status.failover_after_ms = view.timings().failover_after_ms;
     let leases = protection::leased_vms(view).into_iter().map(|(host, vms)| HostLease {
@@ -157,10 +157,10 @@ fn add_protection_status(
     });
     status.leases = leases.collect();
     let mut unprotected = protection::unprotected_vms(view, voters);
-    unprotected.retain(|entry| scope.can_see(view, entry.vm));
+    unprotected.retain(|entry| scope.can_see_vm(view, entry.vm));
     let mut losses = protection::capacity_shortfalls(view, heartbeat_ages);
     for loss in &mut losses {
-        loss.unplaceable.retain(|vm| scope.can_see(view, *vm));
+        loss.unplaceable.retain(|vm| scope.can_see_vm(view, *vm));
     }
     // The cluster waits some seconds before it fences a host, but the user is shown the outage earlier.
     let is_late = |name: &str| {
@@ -177,7 +177,7 @@ fn add_protection_status(
         .collect();
     status.tolerance = Some(tolerance_to_api(
         view,
-        protection::tolerance(&voting, &unprotected, &losses),
+        protection::fault_tolerance(&voting, &unprotected, &losses),
     ));
     let unprotected = unprotected.into_iter().map(|entry| Unprotected {
         vm: view.vm_name(entry.vm),
@@ -218,7 +218,7 @@ fn members(
 ) -> Vec<ClusterMember> {
     let own = store.member.as_ref().map_or(0, |member| member.id);
     let is_alive = |address: &str| {
-        let mut hosts = peers::members(view).filter(|(.., known)| known.as_str() == address);
+        let mut hosts = peers::member_addresses(view).filter(|(.., known)| known.as_str() == address);
         hosts.any(|(id, ..)| visible::host(view, heartbeat_ages, id).state == HostState::Alive)
     };
     let role = |member: &chainfire::proto::Member| match member.id == store.leader_id {

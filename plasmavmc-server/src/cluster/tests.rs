@@ -22,14 +22,14 @@ use super::{ClusterService, Enrolment, MemberStarter, rotate, tokens};
 use crate::config::Config;
 use crate::serve::load_identity;
 
-struct Server {
+struct TestServer {
     enrolment: Arc<Enrolment>,
     listens: SocketAddr,
     stop: CancellationToken,
     directory: tempfile::TempDir,
 }
 
-impl Server {
+impl TestServer {
     async fn start(name: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -53,7 +53,7 @@ impl Server {
         let routes = add_cluster_service(Routes::default(), service, 1 << 20).into_axum_router();
         tokio::spawn(serve_connections(
             listener,
-            enrolment.accept_mode(),
+            enrolment.client_accept_mode(),
             routes,
             10,
             stop.clone(),
@@ -83,7 +83,11 @@ impl Server {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_nothing() {
-    let (first, second, third) = tokio::join!(Server::start("h1"), Server::start("h2"), Server::start("h3"));
+    let (first, second, third) = tokio::join!(
+        TestServer::start("h1"),
+        TestServer::start("h2"),
+        TestServer::start("h3")
+    );
     let place = first.enrolment.bootstrap().await.unwrap();
     let (invitation, _) = tokens::create(&place, 0, 1).await.unwrap();
 
@@ -127,7 +131,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
     second.enrolment.join(invitation.clone()).await.unwrap();
     assert_eq!(
         second.authority().unwrap().fingerprint(),
-        place.keys.active().fingerprint()
+        place.keys.active_ca().fingerprint()
     );
     let refused = third.refused(&invitation).await;
     assert!(refused.contains("no uses left"), "{refused}");
@@ -139,12 +143,16 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_reaches_all_hosts_and_invitations_of_before_give_it_to_nobody() {
-    let (first, second, third) = tokio::join!(Server::start("h1"), Server::start("h2"), Server::start("h3"));
+    let (first, second, third) = tokio::join!(
+        TestServer::start("h1"),
+        TestServer::start("h2"),
+        TestServer::start("h3")
+    );
     let place = first.enrolment.bootstrap().await.unwrap();
     let (invitation, _) = tokens::create(&place, 0, 2).await.unwrap();
     second.enrolment.join(invitation.clone()).await.unwrap();
-    rotate::rotate(&place).await.unwrap();
-    let new = place.keys.active().fingerprint();
+    rotate::rotate_cluster_key(&place).await.unwrap();
+    let new = place.keys.active_ca().fingerprint();
     assert_ne!(new, invitation.authority);
     for server in [&first, &second] {
         assert_eq!(server.authority().unwrap().fingerprint(), new);
@@ -167,9 +175,9 @@ async fn a_new_key_reaches_all_hosts_and_invitations_of_before_give_it_to_nobody
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing() {
-    let server = Server::start("h1").await;
+    let server = TestServer::start("h1").await;
     let place = server.enrolment.bootstrap().await.unwrap();
-    let authority = place.keys.active();
+    let authority = place.keys.active_ca();
     let (_, port) = place.node.options().advertise.rsplit_once(':').unwrap();
     let address = format!("127.0.0.1:{port}");
     let removed = HostId::from_uuid(Uuid::from_u128(9));
@@ -194,25 +202,25 @@ async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_key_of_an_interrupted_replacement_is_not_kept() {
-    let server = Server::start("h1").await;
+    let server = TestServer::start("h1").await;
     let place = server.enrolment.bootstrap().await.unwrap();
     let begun = rotate::distribute_authority(&place).await.unwrap();
-    let key = rotate::rotate(&place).await.unwrap();
+    let key = rotate::rotate_cluster_key(&place).await.unwrap();
     assert_ne!(key, begun);
-    assert_eq!(place.keys.active().fingerprint().to_string(), key);
+    assert_eq!(place.keys.active_ca().fingerprint().to_string(), key);
     server.ends().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_does_not_take_the_keys_of_one_that_its_host_has_left() {
-    let server = Server::start("h1").await;
+    let server = TestServer::start("h1").await;
     let left = Authority::generate().unwrap();
     left.save(&server.directory.path().join("tls")).unwrap();
     let place = server.enrolment.bootstrap().await.unwrap();
-    assert_ne!(place.keys.active().fingerprint(), left.fingerprint());
+    assert_ne!(place.keys.active_ca().fingerprint(), left.fingerprint());
     assert_eq!(
         server.authority().unwrap().fingerprint(),
-        place.keys.active().fingerprint()
+        place.keys.active_ca().fingerprint()
     );
     server.ends().await;
 }

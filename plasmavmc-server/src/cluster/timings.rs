@@ -16,7 +16,7 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ClusterConfig, Key, Transaction};
 use plasmavmc_types::{Decision, HostId, Timings, TimingsFields};
 
-use super::records::settings;
+use super::records::cluster_config;
 use super::status::known_hosts;
 
 /// The kind of the recorded decision.
@@ -25,7 +25,7 @@ const DECISION_KIND: &str = "timings";
 /// Changes the given timings. A request for the current values changes nothing.
 pub async fn set(backend: &Backend, request: &SetTimingsRequest) -> Result<SetTimingsResponse, ApiError> {
     let changed = backend.change_returning(|view| {
-        let stored = settings(view)?;
+        let stored = cluster_config(view)?;
         let before = stored.value.timings;
         let after = merge_request(before, request)?;
         if after == before {
@@ -38,13 +38,13 @@ pub async fn set(backend: &Backend, request: &SetTimingsRequest) -> Result<SetTi
         };
         let write = Transaction::new().expect(Key::CONFIG, stored.revision).put(config);
         Ok((
-            Some(write.with_decision(change_decision(&before, &after))),
+            Some(write.with_decision(decision_for_change(&before, &after))),
             (before, after),
         ))
     });
     let (before, after) = changed.await?;
     if after != before {
-        tracing::info!("{}", change_decision(&before, &after).text);
+        tracing::info!("{}", decision_for_change(&before, &after).text);
     }
     Ok(SetTimingsResponse {
         before: Some(to_api(&before)),
@@ -56,7 +56,7 @@ pub async fn set(backend: &Backend, request: &SetTimingsRequest) -> Result<SetTi
 pub async fn sync_store_timings(cache: Cache, node: Node) {
     let mut revision = cache.revision();
     loop {
-        if let Ok(stored) = cache.read(settings) {
+        if let Ok(stored) = cache.read(cluster_config) {
             node.set_timing_scale(stored.value.timings.store_timeout_factor());
         }
         if revision.changed().await.is_err() {
@@ -86,7 +86,7 @@ fn check_hosts_report_timings(view: &ClusterView) -> Result<(), ApiError> {
     }
 }
 
-fn change_decision(before: &Timings, after: &Timings) -> Decision {
+fn decision_for_change(before: &Timings, after: &Timings) -> Decision {
     let changed = |name: &str, before: u64, after: u64| {
         let (was, is) = (format_duration(before), format_duration(after));
         (before != after).then(|| format!("{name} {is} (was {was})"))
@@ -116,7 +116,7 @@ fn to_api(timings: &Timings) -> ClusterTimings {
 }
 
 /// Hosts whose last heartbeat was sent under other timings than the current ones.
-pub fn outdated_hosts(view: &ClusterView) -> Vec<HostTimings> {
+pub fn hosts_with_old_timings(view: &ClusterView) -> Vec<HostTimings> {
     let behind = hosts_in_session(view).filter(|(_, host)| terms::has_outdated_terms(view, host));
     let reported = behind.filter_map(|(id, host)| {
         let reported = terms::LeaseTerms::from_heartbeat(&host.heartbeat.as_ref()?.value);
@@ -130,14 +130,14 @@ pub fn outdated_hosts(view: &ClusterView) -> Vec<HostTimings> {
 }
 
 fn hosts_in_session(view: &ClusterView) -> impl Iterator<Item = (&HostId, &HostView)> {
-    known_hosts(view).filter(|(id, _)| view.open_epoch(**id).is_some())
+    known_hosts(view).filter(|(id, _)| view.open_session_epoch(**id).is_some())
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
-    use plasmavmc_api::simulated::Played;
+    use plasmavmc_api::simulated::SimulatedCluster;
     use tonic::Code;
     use tonic_types::StatusExt;
 
@@ -163,7 +163,7 @@ mod tests {
         }
     }
 
-    fn decisions(cluster: &Played) -> Vec<String> {
+    fn decisions(cluster: &SimulatedCluster) -> Vec<String> {
         let is_ours = |decision: &&plasmavmc_core::view::Stored<Decision>| decision.value.kind == DECISION_KIND;
         cluster.cache.read(|view| {
             let decisions = view.decisions.values().filter(is_ours);
@@ -173,7 +173,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_asked_for_is_changed_and_told_of_once() {
-        let cluster = Played::of_hosts(3).await;
+        let cluster = SimulatedCluster::with_hosts(3).await;
         let request = asked(None, Some(2500), Some(4000));
         // 2.5 s does not fit a heartbeat interval of 1 s.
         let refused = set(&cluster.backend, &request).await.unwrap_err();
@@ -185,7 +185,7 @@ mod tests {
         let changed = set(&cluster.backend, &request).await.unwrap();
         assert_eq!(changed.before, Some(timings(1000, 4000, 6000)));
         assert_eq!(changed.after, Some(timings(500, 2500, 4000)));
-        let stored = cluster.cache.config().unwrap();
+        let stored = cluster.cache.cluster_config().unwrap();
         assert_eq!(stored.value.timings.freeze_after_ms, 2500);
         assert_eq!(
             decisions(&cluster),
@@ -196,14 +196,14 @@ mod tests {
         // A repeated request writes nothing.
         let again = set(&cluster.backend, &request).await.unwrap();
         assert_eq!((again.before, again.after), (changed.after, changed.after));
-        assert_eq!(cluster.cache.config().unwrap().revision, stored.revision);
+        assert_eq!(cluster.cache.cluster_config().unwrap().revision, stored.revision);
         assert_eq!(decisions(&cluster).len(), 1);
     }
 
     #[tokio::test]
     async fn timings_that_do_not_fit_are_refused_with_every_rule() {
-        let cluster = Played::of_hosts(3).await;
-        let before = cluster.cache.config().unwrap();
+        let cluster = SimulatedCluster::with_hosts(3).await;
+        let before = cluster.cache.cluster_config().unwrap();
         let check = async |request: SetTimingsRequest, fields: &[&str]| {
             let refused = set(&cluster.backend, &request).await.unwrap_err();
             let status = tonic::Status::from(refused);
@@ -232,16 +232,16 @@ mod tests {
             "failover_after_ms",
         ];
         check(asked(Some(70_000), Some(999), Some(1)), &all).await;
-        assert_eq!(cluster.cache.config(), Some(before));
+        assert_eq!(cluster.cache.cluster_config(), Some(before));
     }
 
     #[tokio::test]
     async fn hosts_that_heartbeat_under_other_timings_are_named_until_they_do_not() {
-        let cluster = Played::of_hosts(2).await;
-        assert_eq!(cluster.cache.read(outdated_hosts), []);
+        let cluster = SimulatedCluster::with_hosts(2).await;
+        assert_eq!(cluster.cache.read(hosts_with_old_timings), []);
         // Simulated hosts always report the initial timings of a cluster.
         set(&cluster.backend, &asked(None, None, Some(7000))).await.unwrap();
-        let behind_now = cluster.cache.read(outdated_hosts);
+        let behind_now = cluster.cache.read(hosts_with_old_timings);
         let reported = |host: &str| HostTimings {
             host: host.to_owned(),
             freeze_after_ms: 4000,
@@ -253,18 +253,18 @@ mod tests {
             "{behind_now:?}"
         );
         set(&cluster.backend, &asked(None, None, Some(6000))).await.unwrap();
-        assert_eq!(cluster.cache.read(outdated_hosts), []);
+        assert_eq!(cluster.cache.read(hosts_with_old_timings), []);
     }
 
     #[tokio::test]
     async fn of_changes_that_race_each_is_made_on_what_the_other_left() {
-        let cluster = Played::of_hosts(1).await;
+        let cluster = SimulatedCluster::with_hosts(1).await;
         let (slow, quick) = (asked(None, None, Some(9000)), asked(Some(500), None, None));
         let both = async { tokio::join!(set(&cluster.backend, &slow), set(&cluster.backend, &quick)) };
         let (one, other) = tokio::time::timeout(Duration::from_secs(20), both).await.unwrap();
         one.unwrap();
         other.unwrap();
-        let stored = cluster.cache.config().unwrap().value.timings;
+        let stored = cluster.cache.cluster_config().unwrap().value.timings;
         assert_eq!((stored.heartbeat_ms, stored.failover_after_ms), (500, 9000));
     }
 

@@ -11,16 +11,16 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, JoinTokenRecord, Key, SingletonId, Transaction};
 use plasmavmc_types::{TokenId, UserName};
 
-const DEFAULT_VALID_S: u32 = 3600;
+const DEFAULT_TTL_S: u32 = 3600;
 /// A lost token must not stay dangerous forever.
-const MAX_VALID_S: u32 = 7 * 24 * 3600;
+const MAX_TTL_S: u32 = 7 * 24 * 3600;
 const MAX_USES: u32 = 100;
 
 /// Makes a token. Returns the line that new hosts join with, which is shown once, and when it expires.
 pub async fn create(member: &Member, valid_s: u32, uses: u32) -> Result<(Invitation, u64), ApiError> {
-    let valid_s = if valid_s == 0 { DEFAULT_VALID_S } else { valid_s };
+    let valid_s = if valid_s == 0 { DEFAULT_TTL_S } else { valid_s };
     let uses = if uses == 0 { 1 } else { uses };
-    require_at_most("valid_s", valid_s, MAX_VALID_S)?;
+    require_at_most("valid_s", valid_s, MAX_TTL_S)?;
     require_at_most("uses", uses, MAX_USES)?;
     let id = format!("{:012x}", rand::random::<u64>() >> 16);
     let secret = Secret::generate();
@@ -34,7 +34,7 @@ pub async fn create(member: &Member, valid_s: u32, uses: u32) -> Result<(Invitat
     let created = member.backend.change(|view| {
         authority::check_no_key_rotation(view)?;
         // A server that has not yet seen a key rotation must not create an invitation either.
-        let write = Transaction::new().expect_seen(Key::CONFIG, view.config.get(&SingletonId));
+        let write = Transaction::new().expect_unchanged(Key::CONFIG, view.config.get(&SingletonId));
         Ok(Some(write.create(Entry::Token(key.clone(), token))))
     });
     created.await?;
@@ -45,7 +45,10 @@ fn require_at_most(field: &str, value: u32, max: u32) -> Result<(), ApiError> {
     if value <= max {
         return Ok(());
     }
-    Err(ApiError::field(field, format!("must be at most {max}, not {value}")))
+    Err(ApiError::invalid_field(
+        field,
+        format!("must be at most {max}, not {value}"),
+    ))
 }
 
 /// A token of this cluster that a caller presented with its secret.

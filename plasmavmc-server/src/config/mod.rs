@@ -26,12 +26,12 @@ use plasmavmc_types::{Address, PoolName};
 
 pub use name::{ServerAlias, default_host_name};
 pub use settings::{Command, LogSettings, PoolKind, PoolSettings, RecoverFlags};
-use settings::{FileSettings, ServerSettings, Settings, VmSettings};
+use settings::{FileAccessSettings, ServerSettings, Settings, VmSettings};
 use sources::RawSettings;
 
-const SYSTEM_FILE: &str = "/etc/plasmavmc/server.toml";
-const SYSTEM_STATE: &str = "/var/lib/plasmavmc";
-const SYSTEM_RUN: &str = "/run/plasmavmc";
+const SYSTEM_CONFIG_FILE: &str = "/etc/plasmavmc/server.toml";
+const SYSTEM_STATE_DIR: &str = "/var/lib/plasmavmc";
+const SYSTEM_RUN_DIR: &str = "/run/plasmavmc";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -51,7 +51,7 @@ pub struct Config {
     pub check_config: bool,
     pub server: ServerSettings,
     pub vms: VmSettings,
-    pub files: FileSettings,
+    pub files: FileAccessSettings,
     pub log: LogSettings,
     pub pools: Vec<PoolSettings>,
     /// Where clients reach this server. `None` if the settings do not say it: see `cluster::Addresses`.
@@ -81,17 +81,17 @@ pub struct Directories {
 
 impl Directories {
     /// Whether a server with these directories has joined a cluster.
-    pub fn is_member(&self) -> bool {
+    pub fn has_cluster_state(&self) -> bool {
         self.chainfire.join("identity.json").exists()
     }
 
     /// `is_self_contained`: the command line asks to keep everything in `dir`.
     fn from_settings(settings: &Settings, is_self_contained: bool) -> Self {
-        let state = settings.server.dir.clone().unwrap_or_else(|| SYSTEM_STATE.into());
+        let state = settings.server.dir.clone().unwrap_or_else(|| SYSTEM_STATE_DIR.into());
         let default_run = if is_self_contained {
             state.join("run")
         } else {
-            SYSTEM_RUN.into()
+            SYSTEM_RUN_DIR.into()
         };
         let run = settings.vms.run_dir.clone().unwrap_or(default_run);
         Self {
@@ -138,14 +138,14 @@ impl Config {
             <PoolSettings as clap::Args>::augment_args(clap::Command::new("pool")),
         );
         let (mut values, pools) = file.read(&declared, &pool);
-        values.extend(sources::from_flags(&matches, &declared, &working_dir));
+        values.extend(sources::settings_from_flags(&matches, &declared, &working_dir));
         // An empty name means the host name, as in an environment file that leaves it open.
         values.retain(|setting, given| setting != "name" || given.texts != [""]);
         let mut problems = file.problems;
         let settings: Settings = sources::parse_settings(&values, &mut problems)?;
         let mut checks = ConfigValidator { values, problems };
         let directories = Directories::from_settings(&settings, matches.contains_id("dir"));
-        let pools = checks.pools(pools, &directories);
+        let pools = checks.parse_pools(pools, &directories);
         let (advertise, cluster_advertise) = checks.advertised_addresses(&settings.server);
         let startup_mode = checks.startup_mode(&settings);
         if !checks.problems.is_empty() {
@@ -189,7 +189,7 @@ fn read_config_file(matches: &ArgMatches, working_dir: &Path) -> Result<(PathBuf
     let path = match (named, matches.get_one::<OsString>("dir")) {
         (Some(file), _) => working_dir.join(file),
         (None, Some(dir)) => working_dir.join(dir).join("server.toml"),
-        (None, None) => SYSTEM_FILE.into(),
+        (None, None) => SYSTEM_CONFIG_FILE.into(),
     };
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && named.is_none() => Ok((path, String::new())),
@@ -202,7 +202,7 @@ fn read_config_file(matches: &ArgMatches, working_dir: &Path) -> Result<(PathBuf
 }
 
 /// Whether an address means "every address of this machine", which no peer can connect to.
-pub fn is_unspecified(address: &Listen) -> bool {
+pub fn is_wildcard_address(address: &Listen) -> bool {
     address.host().parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
@@ -241,10 +241,10 @@ impl ConfigValidator {
         let (origin, address) = match configured {
             Some(address) => (setting, address.to_string()),
             // The address or its port is known once the server runs.
-            None if listen.port() == 0 || is_unspecified(listen) => return None,
+            None if listen.port() == 0 || is_wildcard_address(listen) => return None,
             None => (other, listen.to_string()),
         };
-        if address.parse().is_ok_and(|address| is_unspecified(&address)) {
+        if address.parse().is_ok_and(|address| is_wildcard_address(&address)) {
             let problem = format!(
                 "{address} is a wildcard address and cannot be advertised: specify an address \
                  that others can connect to, or omit this setting"
@@ -271,7 +271,7 @@ impl ConfigValidator {
     }
 
     /// The pools of the file. A pool called default always exists.
-    fn pools(&mut self, tables: Vec<(String, RawSettings)>, directories: &Directories) -> Vec<PoolSettings> {
+    fn parse_pools(&mut self, tables: Vec<(String, RawSettings)>, directories: &Directories) -> Vec<PoolSettings> {
         let mut pools: Vec<PoolSettings> = Vec::new();
         for (origin, values) in tables {
             match sources::parse_settings::<PoolSettings>(&values, &mut self.problems) {

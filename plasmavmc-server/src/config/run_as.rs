@@ -6,11 +6,11 @@ use std::path::Path;
 use plasmavmc_guard::wire::ProcessOwner;
 
 /// Finds the user with this name, and all its groups.
-pub fn find(name: &str) -> Result<ProcessOwner, String> {
-    find_in(name, Path::new("/etc/passwd"), Path::new("/etc/group"))
+pub fn find_user(name: &str) -> Result<ProcessOwner, String> {
+    find_user_in_files(name, Path::new("/etc/passwd"), Path::new("/etc/group"))
 }
 
-fn find_in(name: &str, passwd_file: &Path, group_file: &Path) -> Result<ProcessOwner, String> {
+fn find_user_in_files(name: &str, passwd_file: &Path, group_file: &Path) -> Result<ProcessOwner, String> {
     let read =
         |path: &Path| std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()));
     let (passwd, group) = (read(passwd_file)?, read(group_file)?);
@@ -51,7 +51,7 @@ mod tests {
         let (passwd, group) = (directory.path().join("passwd"), directory.path().join("group"));
         std::fs::write(&passwd, "root:x:0:0::/:/bin/sh\nvm:x:64:65::/:/bin/sh\nbad:x:y\n").unwrap();
         std::fs::write(&group, "root:x:0:\nkvm:x:108:other,vm\nvm:x:65:\nbroken\n").unwrap();
-        let find = |name| find_in(name, &passwd, &group);
+        let find = |name| find_user_in_files(name, &passwd, &group);
         let owner = find("vm").unwrap();
         assert_eq!((owner.uid, owner.gid, owner.groups), (64, 65, vec![65, 108]));
         assert!(find("nobody").unwrap_err().contains("not found in"));

@@ -43,7 +43,7 @@ pub struct Settings {
     #[command(flatten, next_help_heading = "[vms]")]
     pub vms: VmSettings,
     #[command(flatten, next_help_heading = "[files]")]
-    pub files: FileSettings,
+    pub files: FileAccessSettings,
     #[command(flatten, next_help_heading = "[log]")]
     pub log: LogSettings,
 }
@@ -136,7 +136,7 @@ pub struct VmSettings {
     pub memory_percent: u32,
     /// User to run QEMU as, if the server runs as root. With this option, VMs with disks or images
     /// cannot start
-    #[arg(long, value_name = "USER", value_parser = run_as::find)]
+    #[arg(long, value_name = "USER", value_parser = run_as::find_user)]
     pub run_as: Option<ProcessOwner>,
     /// Parent cgroup (v2) for the per-VM cgroups
     #[arg(long, value_name = "DIR")]
@@ -144,7 +144,7 @@ pub struct VmSettings {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct FileSettings {
+pub struct FileAccessSettings {
     /// Directories from which VMs can use disks, images and kernels by path
     #[arg(
         long = "allow-files",
@@ -162,7 +162,7 @@ pub struct FileSettings {
 #[derive(Debug, clap::Args)]
 pub struct LogSettings {
     /// Log level: error, warn, info, debug or trace, globally or per module
-    #[arg(long = "log", default_value = DEFAULT_FILTER, value_parser = parse_log_filter)]
+    #[arg(long = "log", default_value = DEFAULT_LOG_FILTER, value_parser = parse_log_filter)]
     pub filter: String,
     /// Log in JSON format, one object per line
     #[arg(long = "log-json")]
@@ -271,7 +271,7 @@ fn parse_log_filter(text: &str) -> Result<String, tracing_subscriber::filter::Pa
 }
 
 /// Messages of the libraries below the store are logged only on request.
-const DEFAULT_FILTER: &str = "info,openraft=off,chunked_wal=warn,raft_log=warn";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=off,chunked_wal=warn,raft_log=warn";
 
 const END_VMS_HELP: &str = "\
 The unit plasmavmc-guests does this at every shutdown, after the guests had time to power off. To do it manually, run 'plasmavmc host prepare-shutdown --this-host' first. Otherwise, a running server starts the VMs again:

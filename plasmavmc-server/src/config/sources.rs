@@ -28,7 +28,7 @@ pub struct RawSetting {
 pub type RawSettings = BTreeMap<String, RawSetting>;
 
 /// The values of flags and variables. Relative paths start in the working directory.
-pub fn from_flags(matches: &ArgMatches, declared: &Command, working_dir: &Path) -> RawSettings {
+pub fn settings_from_flags(matches: &ArgMatches, declared: &Command, working_dir: &Path) -> RawSettings {
     let mut values = RawSettings::new();
     for arg in declared.get_arguments() {
         let name = arg.get_id().as_str();
@@ -75,7 +75,7 @@ impl ConfigFile<'_> {
                 {
                     let settings: Vec<&Arg> = pool.get_arguments().collect();
                     for table in tables {
-                        let origin = self.origin(table.span());
+                        let origin = self.file_and_line(table.span());
                         let table = table.get_ref().as_table().into_iter();
                         pools
                             .extend(table.map(|table| (origin.clone(), self.read_table("[[pool]]", &settings, table))));
@@ -106,8 +106,8 @@ impl ConfigFile<'_> {
                 self.add_problem(key.span(), &problem);
                 continue;
             };
-            let origin = format!("{}: {name}", self.origin(value.span()));
-            let texts = self.texts(value).into_iter();
+            let origin = format!("{}: {name}", self.file_and_line(value.span()));
+            let texts = self.flag_values(value).into_iter();
             let texts = texts.map(|text| resolve_path(arg, self.base, text.into())).collect();
             values.insert(name.to_owned(), RawSetting { origin, texts });
         }
@@ -115,22 +115,22 @@ impl ConfigFile<'_> {
     }
 
     /// A value as the text that a flag would have.
-    fn texts(&self, value: &Spanned<DeValue<'_>>) -> Vec<String> {
+    fn flag_values(&self, value: &Spanned<DeValue<'_>>) -> Vec<String> {
         match value.get_ref() {
             DeValue::String(text) => vec![text.to_string()],
             DeValue::Integer(number) => vec![number.to_string()],
-            DeValue::Array(items) => items.iter().flat_map(|item| self.texts(item)).collect(),
+            DeValue::Array(items) => items.iter().flat_map(|item| self.flag_values(item)).collect(),
             _ => vec![self.text[value.span()].to_owned()],
         }
     }
 
-    fn origin(&self, span: Range<usize>) -> String {
+    fn file_and_line(&self, span: Range<usize>) -> String {
         let line = self.text[..span.start].matches('\n').count() + 1;
         format!("{}:{line}", self.path.display())
     }
 
     fn add_problem(&mut self, span: Range<usize>, problem: &str) {
-        self.problems.push(format!("{}: {problem}", self.origin(span)));
+        self.problems.push(format!("{}: {problem}", self.file_and_line(span)));
     }
 }
 

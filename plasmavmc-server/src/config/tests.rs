@@ -5,11 +5,11 @@ use plasmavmc_types::InterfaceName;
 
 use super::*;
 
-struct Site {
+struct ConfigFixture {
     directory: tempfile::TempDir,
 }
 
-impl Site {
+impl ConfigFixture {
     fn new(file: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("server.toml"), file).unwrap();
@@ -32,7 +32,7 @@ fn invitation() -> String {
 
 /// Loads a file with flags, and looks for each of these texts in the reported errors.
 fn check(file: &str, flags: &[&str], expected: &[&str]) {
-    let ConfigError::Settings(problems) = Site::new(file).load(flags).unwrap_err() else {
+    let ConfigError::Settings(problems) = ConfigFixture::new(file).load(flags).unwrap_err() else {
         panic!("{file}: {flags:?}: a wrong command line");
     };
     let text = problems.join("\n");
@@ -50,7 +50,7 @@ fn the_help_begins_with_what_the_program_does() {
 
 #[test]
 fn one_directory_holds_everything_by_default() {
-    let site = Site::new("");
+    let site = ConfigFixture::new("");
     let config = site.load(&[]).unwrap();
     let dir = site.directory.path();
     assert_eq!(config.server.listen.to_string(), "0.0.0.0:50051");
@@ -66,7 +66,7 @@ fn one_directory_holds_everything_by_default() {
 
 #[test]
 fn an_installed_host_keeps_what_tells_its_boots_apart_when_it_is_booted() {
-    let site = Site::new("");
+    let site = ConfigFixture::new("");
     let file = site.directory.path().join("server.toml");
     let check = |state: &str| {
         let directories = load(&["--config", file.to_str().unwrap()]).unwrap().directories;
@@ -81,7 +81,7 @@ fn an_installed_host_keeps_what_tells_its_boots_apart_when_it_is_booted() {
 
 #[test]
 fn a_bridge_gets_the_card_that_is_named() {
-    let command = |line: &[&str]| Site::new("").load(line).unwrap().command;
+    let command = |line: &[&str]| ConfigFixture::new("").load(line).unwrap().command;
     let named = command(&["setup-bridge", "enp3s0", "--dry-run"]);
     let is_named = |card: &Option<InterfaceName>| card.as_ref().is_some_and(|card| card.as_str() == "enp3s0");
     assert!(
@@ -106,7 +106,7 @@ fn a_witness_joins_and_never_founds() {
     let invitation = invitation();
     let join = ["--join", invitation.as_str()];
     let is_witness = |file: &str, flags: &[&str]| {
-        let config = Site::new(file).load(&[&join, flags].concat());
+        let config = ConfigFixture::new(file).load(&[&join, flags].concat());
         config.unwrap().server.witness
     };
     assert!(!is_witness("", &[]));
@@ -120,7 +120,7 @@ fn a_witness_joins_and_never_founds() {
 
 #[test]
 fn flags_count_more_than_the_file() {
-    let site = Site::new("[server]\nlisten = \"127.0.0.1:1000\"\nname = \"filed\"\n[vms]\naccel = \"tcg\"\n");
+    let site = ConfigFixture::new("[server]\nlisten = \"127.0.0.1:1000\"\nname = \"filed\"\n[vms]\naccel = \"tcg\"\n");
     let config = site.load(&["--listen", "127.0.0.1:2000", "--init"]).unwrap();
     assert_eq!(config.server.listen.to_string(), "127.0.0.1:2000");
     assert_eq!(config.advertise.unwrap().as_str(), "127.0.0.1:2000");
@@ -133,7 +133,7 @@ fn flags_count_more_than_the_file() {
 fn pools_are_read() {
     let file =
         "[[pool]]\nname = \"a\"\npath = \"disks\"\n[[pool]]\nname = \"b\"\nkind = \"shared\"\npath = \"/mnt/b\"\n";
-    let site = Site::new(file);
+    let site = ConfigFixture::new(file);
     let config = site.load(&[]).unwrap();
     let kinds: Vec<_> = config.pools.iter().map(|pool| pool.kind).collect();
     assert_eq!(kinds[..2], [PoolKind::Dir, PoolKind::Shared]);
@@ -143,7 +143,7 @@ fn pools_are_read() {
 #[test]
 fn the_default_pool_is_there_unless_a_pool_of_that_name_says_where_it_lies() {
     let check = |name: &str, expected: &[(&str, &str)]| {
-        let site = Site::new(&format!("[[pool]]\nname = \"{name}\"\npath = \"disks\"\n"));
+        let site = ConfigFixture::new(&format!("[[pool]]\nname = \"{name}\"\npath = \"disks\"\n"));
         let root = site.directory.path();
         let found = site.load(&[]).unwrap().pools;
         let found: Vec<_> = found
@@ -160,7 +160,7 @@ fn the_default_pool_is_there_unless_a_pool_of_that_name_says_where_it_lies() {
 #[test]
 fn files_are_named_below_directories_that_the_settings_name() {
     let check = |file: &str, flags: &[&str], expected: &[&str]| {
-        let site = Site::new(file);
+        let site = ConfigFixture::new(file);
         let expected: Vec<_> = expected
             .iter()
             .map(|directory| site.directory.path().join(directory))
@@ -186,7 +186,11 @@ fn an_empty_path_is_no_directory() {
         &["server.toml:2: allow: a value is required"],
     );
     assert_eq!(
-        Site::new("[server]\nname = \"\"\n").load(&[]).unwrap().server.name,
+        ConfigFixture::new("[server]\nname = \"\"\n")
+            .load(&[])
+            .unwrap()
+            .server
+            .name,
         None
     );
 }
@@ -262,7 +266,7 @@ fn joining_needs_a_whole_invitation() {
     for wrong in ["10.0.0.1:50051", cut] {
         check("", &["--join", wrong], &["--join: the invitation is incomplete"]);
     }
-    let config = Site::new("").load(&["--join", &whole]).unwrap();
+    let config = ConfigFixture::new("").load(&["--join", &whole]).unwrap();
     assert_eq!(config.startup_mode, StartupMode::Join(whole.parse().unwrap()));
 }
 
@@ -277,14 +281,14 @@ fn a_malformed_invitation_is_refused_without_its_secret() {
         &["--join", id, rest],
         &["--join", key],
     ] {
-        let refused = Site::new("").load(words).unwrap_err().to_string();
+        let refused = ConfigFixture::new("").load(words).unwrap_err().to_string();
         assert!(refused.contains("--join") && !refused.contains("secret"), "{refused}");
     }
 }
 
 #[test]
 fn names_are_hosts_without_ports() {
-    let config = Site::new("[server]\nnames = [\"vms.example.com\"]\n")
+    let config = ConfigFixture::new("[server]\nnames = [\"vms.example.com\"]\n")
         .load(&[])
         .unwrap();
     assert_eq!(config.server.names[0].as_str(), "vms.example.com");
@@ -301,7 +305,7 @@ fn names_are_hosts_without_ports() {
 fn a_value_of_the_file_is_as_good_as_a_flag() {
     let file = "[vms]\nreserve_memory_mb = 16_384\nqemu = \"qemu\"\nguard = \"bin/guard\"\n[files]\nallow = [\"/a,b\"]\n\
                 [log]\njson = true\n";
-    let site = Site::new(file);
+    let site = ConfigFixture::new(file);
     let config = site.load(&[]).unwrap();
     assert_eq!(config.vms.reserve_memory_mb, 16_384);
     assert_eq!(config.vms.qemu.unwrap(), Path::new("qemu"));
@@ -317,6 +321,6 @@ fn the_file_that_is_installed_can_be_uncommented() {
     let lines: Vec<&str> = installed.lines().filter(is_setting).collect();
     // The installation creates the user that the file names.
     let file = lines.join("\n").replace('#', "").replace("\"plasmavmc\"", "\"root\"");
-    let config = Site::new(&file).load(&[]).unwrap();
+    let config = ConfigFixture::new(&file).load(&[]).unwrap();
     assert_eq!(config.pools.len(), 2);
 }

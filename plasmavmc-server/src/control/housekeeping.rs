@@ -35,16 +35,16 @@ pub(super) struct Housekeeping {
 
 impl Housekeeping {
     pub async fn run(&mut self, kv: &dyn Kv, cache: &Cache, now_ms: u64) {
-        delete(kv, cache.read(old_decisions)).await;
+        delete_expired_keys(kv, cache.read(old_decisions)).await;
         let now = Instant::now();
         if self.next_sweep.is_none_or(|at| at <= now) {
             let (requests, tokens) = cache.read(|view| (old_requests(view, now_ms), old_tokens(view, now_ms)));
             let calls = cache.read(old_audit_records);
             let has_more = [&requests, &tokens, &calls].iter().any(|old| old.len() == BATCH_SIZE);
             self.next_sweep = (!has_more).then(|| now + SWEEP_INTERVAL);
-            delete(kv, requests).await;
-            delete(kv, tokens).await;
-            delete(kv, calls).await;
+            delete_expired_keys(kv, requests).await;
+            delete_expired_keys(kv, tokens).await;
+            delete_expired_keys(kv, calls).await;
         }
     }
 }
@@ -103,7 +103,7 @@ fn old_audit_records(view: &ClusterView) -> ExpiredKeys {
         .collect()
 }
 
-async fn delete(kv: &dyn Kv, old: ExpiredKeys) {
+async fn delete_expired_keys(kv: &dyn Kv, old: ExpiredKeys) {
     if old.is_empty() {
         return;
     }

@@ -30,7 +30,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-pub use step::{StepReport, execute_plan};
+pub use step::{PlanExecutionReport, execute_plan};
 pub use uptimes::PeerProbe;
 
 use housekeeping::Housekeeping;
@@ -38,7 +38,7 @@ use plasmavmc_store::clock::{millis, wall_ms};
 use plasmavmc_store::{Cache, Key, kv_key, task};
 
 /// Changes within this time are handled together.
-const DEBOUNCE: Duration = Duration::from_millis(20);
+const CHANGE_DEBOUNCE: Duration = Duration::from_millis(20);
 /// Interval of checks without a change, because deadlines and pauses expire without one.
 const PLAN_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for the store and the cache to show what was committed.
@@ -144,7 +144,7 @@ impl ControlLoop {
             let asked = (last_revision == 0).then(Instant::now);
             // The view must show everything that was committed before this term, and everything that this controller
             // committed.
-            if let Err(problem) = self.catch_up(last_revision).await {
+            if let Err(problem) = self.wait_for_revision(last_revision).await {
                 tracing::warn!(problem, "the controller is waiting for the store");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
@@ -157,7 +157,7 @@ impl ControlLoop {
                 heartbeat_ages.leading_for_ms = Some(millis(began - leads_since));
                 heartbeat_ages.contact.quorum_age_ms = confirmed.map(|at| millis(began - at));
                 let own = heartbeat_ages.contact.listening_since_revision;
-                heartbeat_ages.contact.listening_since_revision = self.uptimes.lowest_revision(own, view, began);
+                heartbeat_ages.contact.listening_since_revision = self.uptimes.min_listening_revision(own, view, began);
                 plasmavmc_core::plan::plan(view, &heartbeat_ages, now_ms)
             });
             let report = execute_plan(&*self.kv, planned).await;
@@ -172,7 +172,7 @@ impl ControlLoop {
                     if changed.is_err() {
                         return;
                     }
-                    sleep_until(began + DEBOUNCE).await;
+                    sleep_until(began + CHANGE_DEBOUNCE).await;
                 }
                 _ = timer.tick() => {}
             }
@@ -194,7 +194,7 @@ impl ControlLoop {
     }
 
     /// Waits until the view shows a revision; 0: everything that was committed up to now.
-    async fn catch_up(&self, revision: u64) -> Result<(), String> {
+    async fn wait_for_revision(&self, revision: u64) -> Result<(), String> {
         let target = match revision {
             0 => {
                 let read = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);

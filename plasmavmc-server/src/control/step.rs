@@ -10,7 +10,7 @@ const MAX_CONCURRENT_COMMITS: usize = 32;
 
 /// Result of a plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct StepReport {
+pub struct PlanExecutionReport {
     pub done: usize,
     /// Actions whose state has changed since the decision. They are planned again.
     pub raced: usize,
@@ -23,17 +23,17 @@ pub struct StepReport {
 }
 
 /// Executes each action as one transaction, several at a time. The actions do not affect each other.
-pub async fn execute_plan(kv: &dyn Kv, planned: Vec<ControlAction>) -> StepReport {
+pub async fn execute_plan(kv: &dyn Kv, planned: Vec<ControlAction>) -> PlanExecutionReport {
     let commits = planned.into_iter().map(|action| async move {
         let committed = commit(kv, action.change.clone());
         let outcome = match failpoint::for_control_action(action.kind) {
-            Some(step) => step.around(committed).await,
+            Some(step) => step.wrap(committed).await,
             None => committed.await,
         };
         (action, outcome)
     });
     let mut commits = stream::iter(commits).buffer_unordered(MAX_CONCURRENT_COMMITS);
-    let mut report = StepReport::default();
+    let mut report = PlanExecutionReport::default();
     while let Some((action, outcome)) = commits.next().await {
         match outcome {
             Ok(committed) => {

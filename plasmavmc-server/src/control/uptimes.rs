@@ -54,7 +54,7 @@ impl SharedUptimes {
     }
 
     /// The lowest revision since which a live member has been listening: this one with `own`, or another.
-    pub fn lowest_revision(&self, own: Option<u64>, view: &ClusterView, now: Instant) -> Option<u64> {
+    pub fn min_listening_revision(&self, own: Option<u64>, view: &ClusterView, now: Instant) -> Option<u64> {
         self.uptimes
             .lock()
             .min_revision(own, &view.timings(), self.elapsed_ms(now))
@@ -121,7 +121,7 @@ impl UptimePoller {
                 self.shared
                     .uptimes
                     .lock()
-                    .record(member, since, self.shared.elapsed_ms(sent_at));
+                    .record_report(member, since, self.shared.elapsed_ms(sent_at));
             }
         }
     }
@@ -129,6 +129,6 @@ impl UptimePoller {
 
 /// All members but this one.
 fn other_members(view: &ClusterView, own: HostId) -> Vec<(HostId, Address)> {
-    let others = peers::members(view).filter(|(host, ..)| *host != own);
+    let others = peers::member_addresses(view).filter(|(host, ..)| *host != own);
     others.map(|(host, _, address)| (host, address.clone())).collect()
 }

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use plasmavmc_core::stored::Recovery;
+use plasmavmc_core::stored::QuorumRecovery;
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_store::{ClusterConfig, DecisionId, Entry, Key, SingletonId, kv_key};
 use plasmavmc_types::{Decision, HostId, HostRecord, ReplicaRecord, Session, SessionState};
@@ -74,10 +74,10 @@ pub fn recovery_writes(
         });
         changed.extend(unconfirmed.map(|session| Entry::Session(*host, session)));
     }
-    for (id, vm) in view.vms.iter().filter(|(_, vm)| may_have_moved(vm)) {
+    for (id, vm) in view.vms.iter().filter(|(_, vm)| vm_may_have_moved(vm)) {
         let placed = vm.placement.as_ref().filter(|placed| placed.value.host == own);
         if let Some(placed) = placed {
-            let next = placed.value.next_in(recovery.generation, own);
+            let next = placed.value.next_in_generation(recovery.generation, own);
             changed.push(Entry::Placement(
                 *id,
                 next.ok_or(RecoveryPlanError::IncarnationsExhausted)?,
@@ -92,7 +92,7 @@ pub fn recovery_writes(
         changed.extend(unclean.map(|copies| Entry::Replicas(*id, copies)));
     }
     let id = DecisionId { at_ms: now_ms, salt: 0 };
-    changed.push(Entry::Decision(id, decision(own, recovery, now_ms)));
+    changed.push(Entry::Decision(id, recovery_decision(own, recovery, now_ms)));
     let written = changed
         .iter()
         .map(|entry| (kv_key(&entry.key()), entry.encode().into()));
@@ -100,14 +100,14 @@ pub fn recovery_writes(
 }
 
 /// What is left of a deleted VM is cleaned up as usual, so it does not count.
-fn may_have_moved(vm: &VmView) -> bool {
+fn vm_may_have_moved(vm: &VmView) -> bool {
     let is_deleted = vm.record.as_ref().is_some_and(|record| record.value.is_deleted());
     let is_leased = vm.status.as_ref().is_some_and(|status| status.value.leased);
     let migrates = vm.migration.as_ref().is_some_and(|it| it.value.receiver.is_some());
     (is_leased || migrates) && !is_deleted
 }
 
-fn decision(own: HostId, recovery: Recovery, now_ms: u64) -> Decision {
+fn recovery_decision(own: HostId, recovery: QuorumRecovery, now_ms: u64) -> Decision {
     let text = "the cluster was recovered from this host's data: VMs on other hosts wait until those \
          hosts are declared dead";
     Decision {
@@ -119,7 +119,7 @@ fn decision(own: HostId, recovery: Recovery, now_ms: u64) -> Decision {
         evidence: vec![format!(
             "generation {}: incarnations begin above {}",
             recovery.generation,
-            recovery.floor()
+            recovery.incarnation_floor()
         )],
     }
 }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     fn stored() -> BTreeMap<Bytes, Bytes> {
-        let all = samples::one_of_each();
+        let all = samples::entry_of_each_kind();
         let written = all.iter().map(|entry| (kv_key(&entry.key()), entry.encode().into()));
         written.collect()
     }
@@ -153,7 +153,7 @@ mod tests {
         let (id, vm) = known.vms.first_key_value().unwrap();
         let (id, at) = (*id, vm.placement.as_ref().unwrap().value);
         // The sample VM was deleted.
-        assert!(!may_have_moved(vm) && vm.status.as_ref().unwrap().value.leased);
+        assert!(!vm_may_have_moved(vm) && vm.status.as_ref().unwrap().value.leased);
         let vm = known.vms.get_mut(&id).unwrap();
         (vm.record, vm.replicas.as_mut().unwrap().value.clean) = (None, true);
         let own = known.hosts[&at.host].record.clone().unwrap().value;

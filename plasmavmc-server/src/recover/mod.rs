@@ -23,7 +23,7 @@ use plasmavmc_types::ValidationError;
 use rustls::ClientConfig;
 
 use crate::cluster::{
-    AdvertisedAddresses, HostIdentity, IdentityError, load_or_generate_authority, own_ip, own_record,
+    AdvertisedAddresses, HostIdentity, IdentityError, ip_to_advertise, load_or_generate_authority, own_host_record,
 };
 use crate::config::{Config, RecoverFlags};
 use crate::serve::{DataDirError, claim_directory, load_identity};
@@ -63,7 +63,7 @@ pub enum RecoverError {
 /// Runs the command, and reports on standard output.
 pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), RecoverError> {
     let root = &config.directories.chainfire;
-    if flags.backup.is_none() && !config.directories.is_member() {
+    if flags.backup.is_none() && !config.directories.has_cluster_state() {
         return Err(RecoverError::NoMember(config.directories.state.clone()));
     }
     let _claim = claim_directory(config)?;
@@ -76,7 +76,7 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
         Some(file) => ClusterRecovery::from_backup(file, root)?,
         None => ClusterRecovery::from_member(root, KvLimits::default()).await?,
     };
-    let view = parse_view(&survivor.values()?)?;
+    let view = parse_view(&survivor.key_values()?)?;
     let authority = Authority::load(&config.directories.tls)?;
     let lacks_keys = authority.is_none();
     let tls = authority.map(|authority| peer_client_tls(config, &identity, authority));
@@ -94,9 +94,9 @@ pub async fn recover(config: &Config, flags: &RecoverFlags) -> Result<(), Recove
     if !flags.accept {
         return Err(RecoverError::NotAccepted(command_line(config, flags)));
     }
-    let ip = own_ip(identity.address).await;
+    let ip = ip_to_advertise(identity.address).await;
     let addresses = AdvertisedAddresses::from_config(config, SocketAddr::new(ip, config.server.listen.port()), ip)?;
-    let own = own_record(&identity, &addresses)?;
+    let own = own_host_record(&identity, &addresses)?;
     let changes = recovery_writes(&view, &own, wall_ms())?;
     // Before the store, because a member without keys does not start.
     load_or_generate_authority(&config.directories.tls)?;

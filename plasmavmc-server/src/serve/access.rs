@@ -122,7 +122,7 @@ pub async fn authorize(
     headers: &HeaderMap,
 ) -> Result<Option<Identity>, ApiError> {
     let remote = remote.ok_or_else(|| ApiError::Internal("the request has no connection information".to_owned()))?;
-    if !remote.is_encrypted && !is_local(&remote) {
+    if !remote.is_encrypted && !is_local_peer(&remote) {
         // Outside of a cluster there is no certificate, so nothing can be encrypted.
         return Err(current_member(membership).err().unwrap_or(ApiError::NotEncrypted));
     }
@@ -161,7 +161,7 @@ async fn authenticate(
     if let Some(host) = remote.certificate.as_ref().and_then(certificate_host_id) {
         let member = current_member(membership);
         if let Ok(member) = &member {
-            member.backend.check_host(host).await?;
+            member.backend.check_host_is_member(host).await?;
         }
         let name = member.map(|member| member.backend.cache.read(|view| view.host_name(host)));
         return Ok(admin(format!("host {}", name.unwrap_or_else(|_| host.to_string()))));
@@ -203,7 +203,7 @@ fn is_native_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Whether the connection comes from this machine. The kernel drops packets from outside that have such a source.
-pub fn is_local(remote: &PeerInfo) -> bool {
+pub fn is_local_peer(remote: &PeerInfo) -> bool {
     let ip = remote.address.ip().to_canonical();
     ip.is_loopback() || remote.local.is_some_and(|local| local.ip().to_canonical() == ip)
 }

@@ -55,7 +55,7 @@ impl AllowedHosts {
     }
 
     /// Why a call must be refused, if it must.
-    fn rejection(&self, request: &Request) -> Option<ApiError> {
+    fn rejection_reason(&self, request: &Request) -> Option<ApiError> {
         let requested = request_authority(request);
         if let Some(requested) = &requested
             && !self.is_allowed(requested)
@@ -78,7 +78,7 @@ impl AllowedHosts {
         let is_address = host.starts_with('[') || host.parse::<Ipv4Addr>().is_ok();
         is_address
             || !host.contains('.')
-            || is_private(&host)
+            || is_private_domain(&host)
             || self.0.contains(&host)
             || local_host_names().contains(&host)
     }
@@ -91,8 +91,8 @@ pub fn request_authority(request: &Request) -> Option<String> {
 }
 
 /// Answers only calls that use a name of this machine.
-pub async fn check(State(names): State<AllowedHosts>, request: Request, next: Next) -> Response {
-    match names.rejection(&request) {
+pub async fn check_host_header(State(names): State<AllowedHosts>, request: Request, next: Next) -> Response {
+    match names.rejection_reason(&request) {
         None => next.run(request).await,
         Some(error) => error_response(request.headers(), StatusCode::MISDIRECTED_REQUEST, error.into()),
     }
@@ -105,7 +105,7 @@ fn normalize_host(text: &str) -> Option<String> {
     (!host.is_empty()).then_some(host)
 }
 
-fn is_private(host: &str) -> bool {
+fn is_private_domain(host: &str) -> bool {
     let is_below = |domain: &&str| host.strip_suffix(*domain).is_some_and(|rest| rest.ends_with('.'));
     PRIVATE_DOMAINS.iter().any(is_below)
 }
@@ -197,7 +197,7 @@ mod tests {
     fn a_page_of_another_site_is_refused_whatever_it_calls() {
         let problem = |host: &str, origin: &str| {
             let request = Request::builder().header(HOST, host).header(ORIGIN, origin);
-            names().rejection(&request.body(axum::body::Body::empty()).unwrap())
+            names().rejection_reason(&request.body(axum::body::Body::empty()).unwrap())
         };
         assert_eq!(problem("127.0.0.1:50051", "http://127.0.0.1:50051"), None);
         assert_eq!(problem("127.0.0.1:50051", "https://vms.example.com"), None);

@@ -39,7 +39,7 @@ const _: () = assert!(plasmavmc_core::audit::MAX_TRACKED_CALLS + BATCH_SIZE <= 2
 /// records of them, nor keep it busy.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long repeated calls are counted before their number is stored.
-const REPEAT_WINDOW: Duration = Duration::from_secs(600);
+const DEDUP_WINDOW: Duration = Duration::from_secs(600);
 /// The maximum length of the error text in a record.
 const MAX_ERROR_LEN: usize = 200;
 
@@ -147,7 +147,7 @@ pub fn status_outcome(status: &Status) -> CallOutcome {
 
 async fn run_writer(membership: MembershipWatch, mut queue: mpsc::Receiver<AuditRecord>) {
     let mut repeated = AuditDeduplicator::default();
-    let mut counted_until = Instant::now() + REPEAT_WINDOW;
+    let mut counted_until = Instant::now() + DEDUP_WINDOW;
     let mut waiting = Vec::new();
     let mut writes_at = Instant::now();
     let mut is_open = true;
@@ -159,22 +159,22 @@ async fn run_writer(membership: MembershipWatch, mut queue: mpsc::Receiver<Audit
             () = sleep_until(writes_at), if !waiting.is_empty() => {}
         }
         let named = records.into_iter().map(|record| resolve_vm_name(&membership, record));
-        waiting.extend(named.filter_map(|record| repeated.admit(record)));
+        waiting.extend(named.filter_map(|record| repeated.deduplicate(record)));
         if Instant::now() >= counted_until {
             waiting.extend(repeated.flush());
-            counted_until = Instant::now() + REPEAT_WINDOW;
+            counted_until = Instant::now() + DEDUP_WINDOW;
         }
         waiting.truncate(QUEUE_CAPACITY);
         if Instant::now() >= writes_at && !waiting.is_empty() {
             let later = waiting.split_off(waiting.len().min(BATCH_SIZE));
-            store(&membership, mem::replace(&mut waiting, later)).await;
+            store_records(&membership, mem::replace(&mut waiting, later)).await;
             writes_at = Instant::now() + WRITE_INTERVAL;
         }
     }
     waiting.truncate(BATCH_SIZE);
     waiting.extend(repeated.flush());
     if !waiting.is_empty() {
-        store(&membership, waiting).await;
+        store_records(&membership, waiting).await;
     }
 }
 
@@ -202,7 +202,7 @@ fn vm_name(view: &ClusterView, vm: &VmRef) -> Option<String> {
     name.map(ToString::to_string)
 }
 
-async fn store(membership: &MembershipWatch, records: Vec<AuditRecord>) {
+async fn store_records(membership: &MembershipWatch, records: Vec<AuditRecord>) {
     // A server without a cluster has no store.
     let Ok(member) = current_member(membership) else {
         return;

@@ -20,10 +20,13 @@ static DECODE_PERMITS: Semaphore = Semaphore::const_new(1);
 
 /// Limits the body of a request that is not a stream. Until it is decoded, received bytes count in the client's share.
 pub fn limit_body(body: Body, permit: ClientPermit) -> Body {
-    Body::from_stream(stream::once(receive(body, permit)).try_flatten())
+    Body::from_stream(stream::once(receive_body(body, permit)).try_flatten())
 }
 
-async fn receive(body: Body, mut permit: ClientPermit) -> Result<impl Stream<Item = Result<Bytes, Status>>, Status> {
+async fn receive_body(
+    body: Body,
+    mut permit: ClientPermit,
+) -> Result<impl Stream<Item = Result<Bytes, Status>>, Status> {
     let (mut parts, mut whole) = (body.into_data_stream(), Vec::new());
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
     let late = |_| ApiError::RequestTimeout(RECEIVE_TIMEOUT);

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use chainfire::claim::{Claim, ClaimError, claim};
+use chainfire::claim::{DirectoryLock, DirectoryLockError, claim};
 
 use crate::config::Config;
 
@@ -18,18 +18,18 @@ pub enum DataDirError {
 }
 
 /// Creates and locks the persistent state directory.
-pub fn prepare(config: &Config) -> Result<Claim, DataDirError> {
+pub fn create_and_lock(config: &Config) -> Result<DirectoryLock, DataDirError> {
     let directories = &config.directories;
     create_dir(&directories.state)?;
     let path = directories.state.join("server.lock");
     claim(&path).map_err(|error| match error {
-        ClaimError::Io(source) => DataDirError::Io { path, source },
-        ClaimError::Held => DataDirError::InUse { path },
+        DirectoryLockError::Io(source) => DataDirError::Io { path, source },
+        DirectoryLockError::Held => DataDirError::InUse { path },
     })
 }
 
 /// Creates the runtime and pool directories for VMs.
-pub fn prepare_for_vms(config: &Config) -> Result<(), DataDirError> {
+pub fn create_vm_dirs(config: &Config) -> Result<(), DataDirError> {
     let directories = &config.directories;
     for directory in [&directories.run, &directories.vms] {
         create_dir(directory)?;

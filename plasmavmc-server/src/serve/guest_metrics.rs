@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::metrics::{PREFIX, append_registry};
+use super::metrics::{METRIC_PREFIX, append_registry};
 
 /// A guest that has been silent for longer has no metrics: old values would look like current ones.
 const MAX_REPORT_AGE_MS: u64 = 60_000;
@@ -23,8 +23,8 @@ type VmGaugeFamily = Family<VmLabels, Gauge<f64, AtomicU64>>;
 
 /// Appends the metrics of these guests to another text. They are made anew each time, because not every caller sees the
 /// same guests.
-pub fn append_to(other: &str, guests: Vec<(String, Telemetry)>) -> String {
-    let (metrics, mut registry) = (GuestMetrics::default(), Registry::with_prefix(PREFIX));
+pub fn append_metrics(other: &str, guests: Vec<(String, Telemetry)>) -> String {
+    let (metrics, mut registry) = (GuestMetrics::default(), Registry::with_prefix(METRIC_PREFIX));
     metrics.register(&mut registry);
     metrics.record(guests);
     append_registry(other, &registry)
@@ -112,7 +112,7 @@ mod tests {
                 age_ms,
                 ..Telemetry::default()
             };
-            append_to("a 1\n# EOF\n", vec![("web".to_owned(), telemetry)])
+            append_metrics("a 1\n# EOF\n", vec![("web".to_owned(), telemetry)])
         };
         assert!(shown(0).contains("plasmavmc_guest_cpu_ratio{vm=\"web\"} 0.25"));
         assert!(!shown(MAX_REPORT_AGE_MS).contains("web"));

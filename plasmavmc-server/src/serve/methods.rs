@@ -93,7 +93,7 @@ impl MethodTable {
     }
 
     /// The reflection service, for these methods only.
-    pub fn reflection(&self) -> Builder<'static> {
+    pub fn reflection_builder(&self) -> Builder<'static> {
         let builder = Builder::configure().register_file_descriptor_set(self.descriptors.clone());
         self.services.iter().fold(builder, Builder::with_service_name)
     }

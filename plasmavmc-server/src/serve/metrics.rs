@@ -14,7 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 
-pub const PREFIX: &str = "plasmavmc";
+pub const METRIC_PREFIX: &str = "plasmavmc";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct CallLabels {
@@ -46,7 +46,7 @@ pub struct ServerMetrics {
 
 impl Default for ServerMetrics {
     fn default() -> Self {
-        let mut registry = Registry::with_prefix(PREFIX);
+        let mut registry = Registry::with_prefix(METRIC_PREFIX);
         let seconds = Family::new_with_constructor(call_duration as fn() -> Histogram);
         let (calls, vms, hosts, operations) = Default::default();
         let revision = Gauge::default();

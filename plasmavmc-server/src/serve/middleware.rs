@@ -31,7 +31,7 @@ use super::metrics::ServerMetrics;
 use super::{access, audit, body_limits, guest_metrics};
 
 /// Callers may send an id of their own, which then appears in the log.
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
 const MAX_REQUEST_ID_LEN: usize = 64;
 /// A call that takes longer is logged, unless it is a stream.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ pub struct MiddlewareState {
 
 impl MiddlewareState {
     /// Why a call is refused, if it is.
-    fn rejection(&self, method: Option<MethodInfo>, path: &str) -> Option<ApiError> {
+    fn rejection_reason(&self, method: Option<MethodInfo>, path: &str) -> Option<ApiError> {
         match method {
             None => Some(ApiError::UnknownMethod(path.to_owned())),
             Some(_) if path.starts_with("/chainfire.") => current_member(&self.membership).err(),
@@ -68,7 +68,7 @@ impl MiddlewareState {
         request.extensions_mut().insert(caller);
         if let Some(key) = login.as_ref().and_then(browser::BrowserCredential::parse) {
             let (_, browser) = key
-                .find(&*current_member(&self.membership)?)
+                .find_login(&*current_member(&self.membership)?)
                 .ok_or(BrowserLoginError::Ended)?;
             request.extensions_mut().insert(browser);
         }
@@ -113,7 +113,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
         .audit
         .begin_call(&who, ip, name, audit::is_audited(needs, name), object);
     request.extensions_mut().insert(call.target.clone());
-    let admitted = admitted.and_then(|caller| calls.rejection(method, &path).map_or(Ok(caller), Err));
+    let admitted = admitted.and_then(|caller| calls.rejection_reason(method, &path).map_or(Ok(caller), Err));
     let mut response = match admitted.and_then(|caller| calls.attach_identity(caller, login, &mut request)) {
         Err(error @ ApiError::UnknownMethod(_)) => {
             error_response(request.headers(), StatusCode::NOT_FOUND, error.into())
@@ -143,10 +143,10 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
     if !path.starts_with("/grpc.health.") {
         let code = status.as_ref().map_or(Code::Ok, Status::code);
         calls.metrics.record_call(name, code_name(code), took);
-        span.in_scope(|| log(status.as_ref(), took, is_mutation(needs, &path)));
+        span.in_scope(|| log_call(status.as_ref(), took, is_mutation(needs, &path)));
     }
     if let Ok(value) = HeaderValue::from_str(&id) {
-        response.headers_mut().insert(REQUEST_ID, value);
+        response.headers_mut().insert(REQUEST_ID_HEADER, value);
     }
     response
 }
@@ -182,7 +182,7 @@ pub fn error_response(headers: &HeaderMap, code: StatusCode, status: Status) -> 
 }
 
 fn request_id(headers: &HeaderMap) -> String {
-    let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
+    let given = headers.get(REQUEST_ID_HEADER).and_then(|id| id.to_str().ok());
     let is_valid =
         |id: &&str| !id.is_empty() && id.len() <= MAX_REQUEST_ID_LEN && id.bytes().all(|byte| byte.is_ascii_graphic());
     match given.filter(is_valid) {
@@ -191,7 +191,7 @@ fn request_id(headers: &HeaderMap) -> String {
     }
 }
 
-fn log(status: Option<&Status>, took: Duration, is_change: bool) {
+fn log_call(status: Option<&Status>, took: Duration, is_change: bool) {
     let took_ms = took.as_millis();
     match status.filter(|status| status.code() != Code::Ok) {
         Some(status) if matches!(status.code(), Code::Internal | Code::Unknown) => {
@@ -219,7 +219,7 @@ pub async fn metrics(
     let refused = match admitted {
         // The metrics contain VM names.
         Ok(Some(caller)) if caller.scope.is_limited() => {
-            Some(ApiError::from(Rejection::needs_full_view("read the metrics")))
+            Some(ApiError::from(Rejection::needs_all_vm_access("read the metrics")))
         }
         Ok(_) => None,
         Err(error) => Some(error),
@@ -236,7 +236,7 @@ pub async fn metrics(
         member
             .backend
             .read_with_heartbeats(|view, heartbeat_ages| calls.metrics.update_from_view(view, heartbeat_ages));
-        text = guest_metrics::append_to(&text, member.local.all_telemetry());
+        text = guest_metrics::append_metrics(&text, member.local.all_telemetry());
     }
     let text = calls.metrics.append_to(&text);
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -35,13 +35,13 @@ use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
-use plasmavmc_kvm::qemu::Qemu;
+use plasmavmc_kvm::qemu::TestQemu;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::local_socket_name;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
-pub use data_dir::{DataDirError, prepare as claim_directory};
+pub use data_dir::{DataDirError, create_and_lock as claim_directory};
 
 use crate::cluster::{ClusterService, Enrolment, HostIdentity, IdentityError, MemberError, MemberStarter, identity};
 use crate::config::{Config, StartupMode, default_host_name};
@@ -88,13 +88,13 @@ pub enum ServeError {
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeError> {
     // About eight descriptors per VM, and one per client. The guard gives QEMUs limits of their own.
     chainfire::fd_limit::raise_limit();
-    let _claim = data_dir::prepare(&config)?;
+    let _claim = data_dir::create_and_lock(&config)?;
     let identity = load_identity(&config)?;
     let kvm = match identity.witness {
         true => None,
         false => {
-            data_dir::prepare_for_vms(&config)?;
-            Some(Arc::new(kvm_host(&config).await?))
+            data_dir::create_vm_dirs(&config)?;
+            Some(Arc::new(init_hypervisor(&config).await?))
         }
     };
     let listener = transport::bind(&config.server.listen.to_string()).await?;
@@ -127,7 +127,12 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         store_metrics,
         stop: streams.clone(),
     };
-    let clients = serve_clients(listener, enrolment.accept_mode(), port.router()?, streams.clone());
+    let clients = serve_clients(
+        listener,
+        enrolment.client_accept_mode(),
+        port.router()?,
+        streams.clone(),
+    );
     let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
@@ -167,7 +172,7 @@ fn serve_clients(
 /// Resumes, bootstraps or joins as configured, then returns only if the store stops by itself.
 async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Result<(), ServeError> {
     if enrolment.is_member() {
-        enrolment.resume().await?;
+        enrolment.resume_membership().await?;
     } else {
         match startup_mode {
             StartupMode::Wait => tracing::info!(
@@ -196,7 +201,7 @@ pub fn load_identity(config: &Config) -> Result<HostIdentity, IdentityError> {
         name: config.server.name.as_ref(),
         default_name: &default_host_name(),
         witness: config.server.witness,
-        is_member: config.directories.is_member(),
+        is_member: config.directories.has_cluster_state(),
     };
     HostIdentity::load_or_create(&config.directories.state, options)
 }
@@ -218,8 +223,10 @@ fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime
         .build()
 }
 
-async fn kvm_host(config: &Config) -> Result<Hypervisor, ServeError> {
-    let qemu = Qemu::find(config.vms.qemu.as_deref()).await.map_err(ServeError::Qemu)?;
+async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {
+    let qemu = TestQemu::find(config.vms.qemu.as_deref())
+        .await
+        .map_err(ServeError::Qemu)?;
     let guard = config.vms.guard.clone().unwrap_or_else(default_guard_path);
     if !guard.is_file() {
         return Err(ServeError::NoGuard(guard));

@@ -11,7 +11,7 @@ use http::header::HeaderValue;
 use http::{Method, StatusCode, header};
 use plasmavmc_api::{MembershipWatch, current_member};
 
-use super::access::is_local;
+use super::access::is_local_peer;
 use super::allowed_hosts::request_authority;
 
 /// The terminal needs inline styles, and the VNC viewer uses data URLs for cursors. More `connect-src` sources are
@@ -25,7 +25,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
     let takes_gzip = accepted.is_some_and(|accepted| accepted.to_str().is_ok_and(|text| text.contains("gzip")));
     let is_read = [Method::GET, Method::HEAD].contains(request.method());
     let path = request.uri().path();
-    let Some(file) = is_read.then(|| plasmavmc_web::find(path)).flatten() else {
+    let Some(file) = is_read.then(|| plasmavmc_web::find_asset(path)).flatten() else {
         // A page of an earlier version may ask for its files.
         let is_file = is_read && path != "/metrics" && path.rfind('/') == Some(0);
         return match is_file {
@@ -35,7 +35,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
     };
     let member = current_member(&membership);
     let remote = request.extensions().get::<PeerInfo>();
-    if !remote.is_some_and(|remote| remote.is_encrypted || is_local(remote)) {
+    if !remote.is_some_and(|remote| remote.is_encrypted || is_local_peer(remote)) {
         return match member {
             Ok(_) => Redirect::temporary(&format!("https://{}/", request_authority(&request).unwrap_or_default()))
                 .into_response(),

@@ -67,13 +67,13 @@ const SERVICE_NAMES: [&str; 17] = [
 ];
 
 /// What the client port serves.
-pub(super) fn methods() -> Result<MethodTable, tonic_reflection::server::Error> {
+pub(super) fn method_table() -> Result<MethodTable, tonic_reflection::server::Error> {
     MethodTable::for_services(&[&SERVICE_NAMES[..], &["grpc.health.v1.Health"]].concat())
 }
 
 impl ClientPort {
     pub fn router(self) -> Result<axum::Router, tonic_reflection::server::Error> {
-        let methods = Arc::new(methods()?);
+        let methods = Arc::new(method_table()?);
         let calls = MiddlewareState {
             metrics: ServerMetrics::default(),
             methods: Arc::clone(&methods),
@@ -88,9 +88,9 @@ impl ClientPort {
             membership: calls.membership.clone(),
         });
         let store = KvService::new(kv, self.stop).into_server();
-        let reflection = methods.reflection().build_v1()?;
-        let alpha_reflection = methods.reflection().build_v1alpha()?;
-        let routes = api::add_cluster_service(services(service), Arc::new(self.cluster), MAX_REQUEST_BYTES)
+        let reflection = methods.reflection_builder().build_v1()?;
+        let alpha_reflection = methods.reflection_builder().build_v1alpha()?;
+        let routes = api::add_cluster_service(service_routes(service), Arc::new(self.cluster), MAX_REQUEST_BYTES)
             .add_service(store.max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(health_service)
             .add_service(reflection.max_decoding_message_size(MAX_REFLECTION_BYTES))
@@ -106,18 +106,21 @@ impl ClientPort {
             .layer(from_fn_with_state(calls.clone(), middleware::handle_call));
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
         Ok(axum::Router::new()
-            .route(websocket::PATH, any(websocket::open).with_state(grpc.clone()))
+            .route(
+                websocket::CONSOLE_ROUTE,
+                any(websocket::handle_upgrade).with_state(grpc.clone()),
+            )
             .route(
                 "/metrics",
                 get(middleware::metrics).with_state((calls, self.store_metrics)),
             )
             .fallback_service(grpc)
             .layer(page)
-            .layer(from_fn_with_state(self.allowed_hosts, allowed_hosts::check)))
+            .layer(from_fn_with_state(self.allowed_hosts, allowed_hosts::check_host_header)))
     }
 }
 
-fn services(service: Arc<Api>) -> Routes {
+fn service_routes(service: Arc<Api>) -> Routes {
     let routes = api::add_vm_service(Routes::default(), service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_guest_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_host_service(routes, service.clone(), MAX_REQUEST_BYTES);

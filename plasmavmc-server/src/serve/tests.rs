@@ -14,14 +14,14 @@ use super::*;
 mod access;
 mod audit;
 
-struct Port {
+struct ClientPortFixture {
     address: String,
     enrolment: Arc<Enrolment>,
     stop: CancellationToken,
     _directory: tempfile::TempDir,
 }
 
-impl Port {
+impl ClientPortFixture {
     async fn of_a_new_cluster() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let unused = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -57,7 +57,7 @@ impl Port {
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (accepts, router) = (enrolment.accept_mode(), port.router().unwrap());
+        let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
         tokio::spawn(serve_clients(listener, accepts, router, stop.clone()).unwrap());
         Self {
             address,
@@ -99,7 +99,7 @@ impl Port {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_is_read_on_the_client_port_and_never_written() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let mut store = KvClient::connect(format!("http://{}", port.address)).await.unwrap();
     let all = RangeRequest {
         prefix: "/".into(),
@@ -127,7 +127,7 @@ async fn the_store_is_read_on_the_client_port_and_never_written() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_web_page_that_lets_its_name_lead_here_is_refused() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     for name in ["127.0.0.1", "[::1]", "localhost", "pve1", "pve1.lan"] {
         port.list_vms_as(name).await.unwrap();
     }
@@ -154,7 +154,7 @@ async fn a_web_page_that_lets_its_name_lead_here_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_proxy_nor_a_browser_passes_for_root() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let proxied = port
         .ask("GET /metrics", "host: localhost\r\nx-forwarded-for: 10.0.0.9\r\n")
         .await;
@@ -168,7 +168,8 @@ async fn neither_a_proxy_nor_a_browser_passes_for_root() {
         ("GET /consoles/serial/web", socket, "HTTP/1.1 4"),
     ] {
         let headers = format!("host: evil.local\r\ncontent-length: 5\r\n{headers}\r\n");
-        let answer = Port::exchange(TcpStream::connect(&port.address).await.unwrap(), request, &headers).await;
+        let answer =
+            ClientPortFixture::exchange(TcpStream::connect(&port.address).await.unwrap(), request, &headers).await;
         assert!(answer.contains(refusal), "{request}: {answer}");
     }
     port.ends().await;
@@ -176,7 +177,7 @@ async fn neither_a_proxy_nor_a_browser_passes_for_root() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invented_methods_are_one_line_of_the_metrics() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let grpc = "host: localhost\r\ncontent-type: application/grpc\r\ncontent-length: 5\r\n";
     for number in 0..3 {
         let answer = port

@@ -28,10 +28,10 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 use tonic::transport::server::TcpConnectInfo;
 
-use super::access::browser::SCHEME;
+use super::access::browser::AUTH_SCHEME;
 
-pub const PATH: &str = "/consoles/{kind}/{vm}";
-const PROTOCOL: &str = "plasmavmc";
+pub const CONSOLE_ROUTE: &str = "/consoles/{kind}/{vm}";
+const SUBPROTOCOL: &str = "plasmavmc";
 /// Browsers set no headers for a WebSocket, so the key of the login is offered as a second protocol.
 const KEY_PROTOCOL_PREFIX: &str = "plasmavmc.key.";
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
@@ -40,7 +40,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// A browser that neither reads nor answers pings for this long is gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn open(
+pub async fn handle_upgrade(
     State(api): State<Router>,
     Path((kind, vm)): Path<(String, String)>,
     upgrade: WebSocketUpgrade,
@@ -55,7 +55,7 @@ pub async fn open(
     let key = upgrade
         .requested_protocols()
         .find_map(|protocol| protocol.to_str().ok()?.strip_prefix(KEY_PROTOCOL_PREFIX));
-    let Some(key) = key.and_then(|key| HeaderValue::from_str(&format!("{SCHEME}{key}")).ok()) else {
+    let Some(key) = key.and_then(|key| HeaderValue::from_str(&format!("{AUTH_SCHEME}{key}")).ok()) else {
         return (StatusCode::FORBIDDEN, "log in to open a console\n").into_response();
     };
     headers.insert(AUTHORIZATION, key);
@@ -75,7 +75,7 @@ pub async fn open(
         caller.insert(peer.clone());
     }
     let upgrade = upgrade
-        .protocols([PROTOCOL])
+        .protocols([SUBPROTOCOL])
         .max_message_size(MAX_MESSAGE_BYTES)
         .max_frame_size(MAX_MESSAGE_BYTES);
     upgrade.on_upgrade(move |socket| {
@@ -83,7 +83,7 @@ pub async fn open(
         let request =
             tonic::Request::from_parts(MetadataMap::from_headers(headers), caller, ReceiverStream::new(input));
         let output = stream::once(open_console(api, is_screen, vm, request)).try_flatten();
-        relay(socket, input_sender, output.boxed())
+        relay_console(socket, input_sender, output.boxed())
     })
 }
 
@@ -107,7 +107,9 @@ async fn open_console(
             data,
             ..Default::default()
         };
-        let output = vms.connect(request.map(|input| messages(first, later, input))).await?;
+        let output = vms
+            .connect(request.map(|input| request_stream(first, later, input)))
+            .await?;
         Ok(output.into_inner().map_ok(|output| output.data).boxed())
     } else {
         let first = ConsoleInput {
@@ -118,17 +120,19 @@ async fn open_console(
             data,
             ..Default::default()
         };
-        let output = vms.console(request.map(|input| messages(first, later, input))).await?;
+        let output = vms
+            .console(request.map(|input| request_stream(first, later, input)))
+            .await?;
         Ok(output.into_inner().map_ok(|output| output.data).boxed())
     }
 }
 
-fn messages<T>(first: T, later: fn(Vec<u8>) -> T, input: ReceiverStream<Vec<u8>>) -> impl Stream<Item = T> {
+fn request_stream<T>(first: T, later: fn(Vec<u8>) -> T, input: ReceiverStream<Vec<u8>>) -> impl Stream<Item = T> {
     stream::iter([first]).chain(input.map(later))
 }
 
 /// Passes bytes both ways, until one side ends. The API ends its streams when the server stops.
-async fn relay(socket: WebSocket, input_sender: mpsc::Sender<Vec<u8>>, mut output: ConsoleByteStream) {
+async fn relay_console(socket: WebSocket, input_sender: mpsc::Sender<Vec<u8>>, mut output: ConsoleByteStream) {
     let (mut to_browser, mut from_browser) = socket.split();
     let receiving = async {
         while let Ok(Some(Ok(message))) = timeout(IDLE_TIMEOUT, from_browser.next()).await {

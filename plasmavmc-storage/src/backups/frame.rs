@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::BackupError;
 
 /// No file or block is larger.
-const MAX_DATA_BYTES: usize = 256 << 20;
+const MAX_PAYLOAD_BYTES: usize = 256 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerRequest {
@@ -94,7 +94,7 @@ impl WorkerFrame {
             return Err(io::Error::other("the process exited"));
         }
         let (frame, length): (Self, usize) = serde_json::from_str(line)?;
-        match length <= MAX_DATA_BYTES {
+        match length <= MAX_PAYLOAD_BYTES {
             true => Ok((frame, vec![0; length])),
             false => Err(io::Error::other("a frame is too large")),
         }
@@ -116,7 +116,7 @@ impl WorkerFrame {
         output.flush()
     }
 
-    pub fn unexpected(&self) -> BackupError {
+    pub fn unexpected_error(&self) -> BackupError {
         BackupError::Worker(format!("unexpected message {self:?}"))
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_types::Repository;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::{Backup, BackupError, BackupManifest, WorkerFrame, WorkerRequest};
 
-const PROGRAM: &str = "plasmavmc-backup";
+const WORKER_PROGRAM: &str = "plasmavmc-backup";
 /// A worker sends a keepalive every few seconds, but has a lower CPU priority than the guests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -28,7 +28,7 @@ pub struct BackupWorker {
 impl BackupWorker {
     /// Starts the program, which is beside this one.
     pub async fn start(repository: &Repository, request: WorkerRequest) -> Result<Self, BackupError> {
-        let program = std::env::current_exe()?.with_file_name(PROGRAM);
+        let program = std::env::current_exe()?.with_file_name(WORKER_PROGRAM);
         if !program.is_file() {
             return Err(BackupError::Worker(format!("{} is not installed", program.display())));
         }
@@ -60,7 +60,7 @@ impl BackupWorker {
     }
 
     /// Carries out a request without an answer.
-    pub async fn run(repository: &Repository, request: WorkerRequest) -> Result<(), BackupError> {
+    pub async fn run_request(repository: &Repository, request: WorkerRequest) -> Result<(), BackupError> {
         Self::start(repository, request).await?.wait_done().await
     }
 
@@ -78,61 +78,61 @@ impl BackupWorker {
                 written = &mut written => if written.is_ok() { return Ok(()) } else { break },
                 filled = timeout(IDLE_TIMEOUT, self.output.fill_buf()) => drop(filled.map_err(|_| timeout_error())??),
             }
-            if let (other, _) = read(&mut self.output).await?
+            if let (other, _) = read_frame(&mut self.output).await?
                 && other != WorkerFrame::Alive
             {
-                return Err(other.unexpected());
+                return Err(other.unexpected_error());
             }
         }
-        Err(receive(&mut self.output).await?.0.unexpected())
+        Err(receive_frame(&mut self.output).await?.0.unexpected_error())
     }
 
-    pub async fn receive(&mut self) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
-        receive(&mut self.output).await
+    pub async fn receive_frame(&mut self) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+        receive_frame(&mut self.output).await
     }
 
     /// Waits for the end of a request without an answer.
     pub async fn wait_done(mut self) -> Result<(), BackupError> {
-        match self.receive().await?.0 {
+        match self.receive_frame().await?.0 {
             WorkerFrame::Done => Ok(()),
-            other => Err(other.unexpected()),
+            other => Err(other.unexpected_error()),
         }
     }
 
-    pub async fn backups(&mut self) -> Result<Vec<Backup>, BackupError> {
-        match self.receive().await?.0 {
+    pub async fn read_backup_list(&mut self) -> Result<Vec<Backup>, BackupError> {
+        match self.receive_frame().await?.0 {
             WorkerFrame::Backups(backups) => Ok(backups),
-            other => Err(other.unexpected()),
+            other => Err(other.unexpected_error()),
         }
     }
 
-    pub async fn sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
-        match self.receive().await?.0 {
+    pub async fn read_sizes(&mut self) -> Result<BTreeMap<String, u64>, BackupError> {
+        match self.receive_frame().await?.0 {
             WorkerFrame::Sizes(sizes) => Ok(sizes),
-            other => Err(other.unexpected()),
+            other => Err(other.unexpected_error()),
         }
     }
 
     /// The first part of the answer to [`Request::Read`].
     pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
-        let backup = self.backups().await?.pop();
-        let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected())?;
-        let (sizes, mut files) = (self.sizes().await?, BTreeMap::new());
+        let backup = self.read_backup_list().await?.pop();
+        let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
         loop {
-            match self.receive().await? {
+            match self.receive_frame().await? {
                 (WorkerFrame::File(name), data) => drop(files.insert(name, data)),
                 (WorkerFrame::Done, _) => return Ok(BackupManifest { backup, sizes, files }),
-                (other, _) => return Err(other.unexpected()),
+                (other, _) => return Err(other.unexpected_error()),
             }
         }
     }
 
     /// Ends a [`Request::Write`].
-    pub async fn finish(mut self) -> Result<Backup, BackupError> {
+    pub async fn finish_backup(mut self) -> Result<Backup, BackupError> {
         self.send(&WorkerFrame::Done, &[]).await?;
-        match self.receive().await?.0 {
+        match self.receive_frame().await?.0 {
             WorkerFrame::Saved(backup) => Ok(backup),
-            other => Err(other.unexpected()),
+            other => Err(other.unexpected_error()),
         }
     }
 }
@@ -141,16 +141,16 @@ fn timeout_error() -> BackupError {
     BackupError::Worker(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
 }
 
-async fn receive(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     loop {
-        match read(output).await? {
+        match read_frame(output).await? {
             (WorkerFrame::Alive, _) => {}
             other => return Ok(other),
         }
     }
 }
 
-async fn read(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+async fn read_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     let read = async {
         let mut line = String::new();
         output.read_line(&mut line).await?;

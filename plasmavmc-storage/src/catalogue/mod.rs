@@ -11,7 +11,7 @@ use serde::Deserialize;
 use crate::fetch::Checksum;
 use crate::import::SourceFormat;
 
-const BUILT_IN: &str = include_str!("images.toml");
+const BUILT_IN_CATALOGUE: &str = include_str!("images.toml");
 /// How many names are suggested for one that is unknown.
 const MAX_SUGGESTIONS: usize = 3;
 /// More of a name is not compared.
@@ -71,13 +71,13 @@ impl Catalogue {
     /// Loads the built-in images for this host's architecture, and those in the administrator's file, which take
     /// precedence.
     pub fn load(own: Option<&Path>) -> Result<Self, CatalogueError> {
-        let mut offers = read(Path::new("images.toml"), BUILT_IN, ARCH)?;
+        let mut offers = parse_catalogue(Path::new("images.toml"), BUILT_IN_CATALOGUE, ARCH)?;
         if let Some(path) = own {
             let text = std::fs::read_to_string(path).map_err(|source| CatalogueError::Read {
                 path: path.to_owned(),
                 source,
             })?;
-            offers.extend(read(path, &text, ARCH)?);
+            offers.extend(parse_catalogue(path, &text, ARCH)?);
         }
         Ok(Self(offers))
     }
@@ -108,7 +108,7 @@ impl Catalogue {
     }
 }
 
-fn read(path: &Path, text: &str, arch: &str) -> Result<BTreeMap<ImageName, CatalogueImage>, CatalogueError> {
+fn parse_catalogue(path: &Path, text: &str, arch: &str) -> Result<BTreeMap<ImageName, CatalogueImage>, CatalogueError> {
     let list: CatalogueFile = toml::from_str(text).map_err(|source| CatalogueError::Invalid {
         path: path.to_owned(),
         source,
@@ -148,7 +148,7 @@ mod tests {
             ("x86_64", 12, "debian-13-genericcloud-amd64.qcow2"),
             ("aarch64", 11, "debian-13-genericcloud-arm64.qcow2"),
         ] {
-            let offers = read(Path::new("images.toml"), BUILT_IN, arch).unwrap();
+            let offers = parse_catalogue(Path::new("images.toml"), BUILT_IN_CATALOGUE, arch).unwrap();
             assert_eq!(offers.len(), count, "{arch}");
             assert!(offers[&ImageName::new("debian-13").unwrap()].url.ends_with(debian));
             for offer in offers.values() {
@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     fn an_unknown_name_brings_up_those_that_may_be_meant() {
-        let offers = read(Path::new("images.toml"), BUILT_IN, "x86_64").unwrap();
+        let offers = parse_catalogue(Path::new("images.toml"), BUILT_IN_CATALOGUE, "x86_64").unwrap();
         let catalogue = Catalogue(offers);
         let table: [(&str, &[&str]); 7] = [
             ("debain-12", &["debian-12", "debian-13"]),

@@ -24,7 +24,7 @@ impl Checksum {
 
     /// The checksum of a file in a publisher's list. If the list has only one, it is the right one whatever name stands
     /// beside it: some publishers write the name of the build there.
-    pub(super) fn find(list: &str, file: &str) -> Option<Self> {
+    pub(super) fn find_in_list(list: &str, file: &str) -> Option<Self> {
         let entries: Vec<(&str, Self)> = list.lines().filter_map(parse_line).collect();
         let named = entries.iter().find(|(name, _)| *name == file);
         let only = entries.first().filter(|_| entries.len() == 1);
@@ -32,7 +32,7 @@ impl Checksum {
     }
 
     /// Computes the checksum of a local file with the same algorithm.
-    pub(super) fn compute_for(&self, path: &Path) -> io::Result<Self> {
+    pub(super) fn compute_for_file(&self, path: &Path) -> io::Result<Self> {
         let mut hash: Box<dyn DynDigest> = match self.0.len() {
             64 => Box::new(Sha256::default()),
             _ => Box::new(Sha512::default()),
@@ -106,7 +106,7 @@ mod tests {
             (String::new(), None),
         ] {
             let expected = found.map(|digits| Checksum(digits.to_lowercase()));
-            assert_eq!(Checksum::find(&list, "x.qcow2"), expected, "{list}");
+            assert_eq!(Checksum::find_in_list(&list, "x.qcow2"), expected, "{list}");
         }
     }
 
@@ -116,7 +116,7 @@ mod tests {
         std::fs::write(&file, "abc").unwrap();
         for (digits, start) in [(64, "ba7816bf8f01cfea"), (128, "ddaf35a193617aba")] {
             let expected = Checksum::new(&"0".repeat(digits)).unwrap();
-            let found = expected.compute_for(file.path()).unwrap().to_string();
+            let found = expected.compute_for_file(file.path()).unwrap().to_string();
             assert!(found.len() == digits && found.starts_with(start), "{found}");
         }
     }

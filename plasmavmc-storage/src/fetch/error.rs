@@ -35,8 +35,10 @@ pub enum FetchError {
     Interrupted { url: String, source: ureq::Error },
     #[error("{url} requires {} MiB, but only {} MiB are available: free some space first", bytes >> 20, max_bytes >> 20)]
     TooBig { url: String, bytes: u64, max_bytes: u64 },
-    #[error("{list} has no checksum for {file}: the publisher might have renamed the file. Specify its URL manually")]
-    NotListed { list: String, file: String },
+    #[error(
+        "{list} has no checksum for {file_io}: the publisher might have renamed the file. Specify its URL manually"
+    )]
+    NotListed { list: String, file_io: String },
     #[error(
         "checksum mismatch for {url}: got {found}, expected {expected}. The download was deleted. \
          If the publisher has just replaced the file, try again in an hour"
@@ -77,7 +79,7 @@ impl FetchError {
         }
     }
 
-    pub(super) fn file(path: &Path, source: io::Error) -> Self {
+    pub(super) fn file_io(path: &Path, source: io::Error) -> Self {
         let path = path.to_owned();
         Self::File { path, source }
     }

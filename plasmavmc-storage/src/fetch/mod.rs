@@ -33,7 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Even a server that sends a byte now and then has to come to an end.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const MAX_REDIRECTS: u32 = 8;
-const MAX_LIST_BYTES: u64 = 1 << 20;
+const MAX_CHECKSUM_LIST_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// What to download.
@@ -57,17 +57,17 @@ pub fn fetch(
     progress: &dyn Fn(Progress) -> ControlFlow<()>,
 ) -> Result<(), FetchError> {
     let agent = http_client(request.url, IDLE_TIMEOUT)?;
-    let had_bytes = download(&agent, request, into, progress).inspect_err(|_| remove_empty(into))?;
+    let had_bytes = download(&agent, request, into, progress).inspect_err(|_| remove_file_if_empty(into))?;
     let Some(expected) = request.checksum else {
         return Ok(());
     };
     let found = expected
-        .compute_for(into)
-        .map_err(|source| FetchError::file(into, source))?;
+        .compute_for_file(into)
+        .map_err(|source| FetchError::file_io(into, source))?;
     if found == *expected {
         return Ok(());
     }
-    fs::remove_file(into).map_err(|source| FetchError::file(into, source))?;
+    fs::remove_file(into).map_err(|source| FetchError::file_io(into, source))?;
     if had_bytes > 0 {
         // The part was of another file. It is gone, so this happens once.
         return fetch(request, into, progress);
@@ -79,7 +79,7 @@ pub fn fetch(
     })
 }
 
-fn remove_empty(file: &Path) {
+fn remove_file_if_empty(file: &Path) {
     if fs::metadata(file).is_ok_and(|file| file.len() == 0) {
         // If this fails, the cause of the failed download says more.
         let _ = fs::remove_file(file);
@@ -88,16 +88,20 @@ fn remove_empty(file: &Path) {
 
 /// Reads the publisher's list of checksums, and finds that of the file at `url`.
 pub fn published_checksum(list: &str, url: &str) -> Result<Checksum, FetchError> {
-    let mut response = get(&http_client(list, IDLE_TIMEOUT)?, list, 0)?;
-    let body = response.body_mut().with_config().limit(MAX_LIST_BYTES).lossy_utf8(true);
+    let mut response = get_from_offset(&http_client(list, IDLE_TIMEOUT)?, list, 0)?;
+    let body = response
+        .body_mut()
+        .with_config()
+        .limit(MAX_CHECKSUM_LIST_BYTES)
+        .lossy_utf8(true);
     let text = body
         .read_to_string()
         .map_err(|error| FetchError::from_ureq(list, error))?;
     let path = url.split(['?', '#']).next().unwrap_or(url);
     let file = path.rsplit('/').next().unwrap_or(path);
-    Checksum::find(&text, file).ok_or_else(|| FetchError::NotListed {
+    Checksum::find_in_list(&text, file).ok_or_else(|| FetchError::NotListed {
         list: list.to_owned(),
-        file: file.to_owned(),
+        file_io: file.to_owned(),
     })
 }
 
@@ -138,7 +142,7 @@ pub fn http_client(url: &str, idle_timeout: Duration) -> Result<Agent, FetchErro
 }
 
 /// Asks for a file from this byte on.
-fn get(agent: &Agent, url: &str, from: u64) -> Result<ureq::http::Response<Body>, FetchError> {
+fn get_from_offset(agent: &Agent, url: &str, from: u64) -> Result<ureq::http::Response<Body>, FetchError> {
     let mut request = agent.get(url);
     if from > 0 {
         request = request.header("Range", format!("bytes={from}-"));
@@ -159,18 +163,18 @@ fn download(
     progress: &dyn Fn(Progress) -> ControlFlow<()>,
 ) -> Result<u64, FetchError> {
     let FetchRequest { url, max_bytes, .. } = request;
-    let on_disk = |source| FetchError::file(into, source);
+    let on_disk = |source| FetchError::file_io(into, source);
     let opened = File::options().append(true).create(true).mode(0o600).open(into);
     let mut file = opened.map_err(on_disk)?;
     let mut had_bytes = file.metadata().map_err(on_disk)?.len();
     if request.checksum.is_none() {
         had_bytes = 0;
     }
-    let mut response = get(agent, url, had_bytes)?;
+    let mut response = get_from_offset(agent, url, had_bytes)?;
     if response.status() == 416 {
         // The part is as long as the file, or longer: it may be another one.
         had_bytes = 0;
-        response = get(agent, url, had_bytes)?;
+        response = get_from_offset(agent, url, had_bytes)?;
     }
     if response.status() != 206 {
         had_bytes = 0;

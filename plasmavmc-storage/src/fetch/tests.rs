@@ -13,7 +13,7 @@ const IMAGE: &[u8] = b"an image, as its publisher made it";
 type Answer = dyn Fn(&str, Option<usize>, &mut TcpStream) + Send + Sync;
 
 /// An HTTP server that closes every connection after one response.
-struct Publisher {
+struct TestHttpServer {
     address: SocketAddr,
     /// The `range` of every request so far.
     ranges: Arc<Mutex<Vec<Option<usize>>>>,
@@ -21,7 +21,7 @@ struct Publisher {
     thread: Option<JoinHandle<()>>,
 }
 
-impl Publisher {
+impl TestHttpServer {
     fn start(answer: Box<Answer>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -58,7 +58,7 @@ impl Publisher {
     }
 }
 
-impl Drop for Publisher {
+impl Drop for TestHttpServer {
     fn drop(&mut self) {
         self.ends.store(true, Ordering::Relaxed);
         let _ = TcpStream::connect(self.address);
@@ -96,19 +96,22 @@ fn serve(file: &'static [u8]) -> Box<Answer> {
     })
 }
 
-struct Download {
+struct DownloadFixture {
     _directory: tempfile::TempDir,
     into: PathBuf,
     checksum: Checksum,
 }
 
-impl Download {
+impl DownloadFixture {
     /// `part`: what an earlier download left.
     fn after(part: &[u8]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let right = directory.path().join("right");
         fs::write(&right, IMAGE).unwrap();
-        let checksum = Checksum::new(&"0".repeat(64)).unwrap().compute_for(&right).unwrap();
+        let checksum = Checksum::new(&"0".repeat(64))
+            .unwrap()
+            .compute_for_file(&right)
+            .unwrap();
         let into = directory.path().join("part");
         if !part.is_empty() {
             fs::write(&into, part).unwrap();
@@ -142,8 +145,8 @@ fn a_download_goes_on_where_the_last_one_stopped_and_starts_anew_if_that_was_ano
         (&[b'x'; 99], &[Some(99), None]),
     ];
     for (part, ranges) in table {
-        let publisher = Publisher::start(serve(IMAGE));
-        let download = Download::after(part);
+        let publisher = TestHttpServer::start(serve(IMAGE));
+        let download = DownloadFixture::after(part);
         download.fetch(&publisher.url("image")).unwrap();
         assert_eq!(fs::read(&download.into).unwrap(), IMAGE);
         assert_eq!(publisher.ranges(), ranges);
@@ -152,8 +155,8 @@ fn a_download_goes_on_where_the_last_one_stopped_and_starts_anew_if_that_was_ano
 
 #[test]
 fn without_a_checksum_an_old_part_is_not_trusted() {
-    let publisher = Publisher::start(serve(IMAGE));
-    let (url, download) = (publisher.url("image"), Download::after(b"an older "));
+    let publisher = TestHttpServer::start(serve(IMAGE));
+    let (url, download) = (publisher.url("image"), DownloadFixture::after(b"an older "));
     let wanted = FetchRequest {
         checksum: None,
         ..download.wanted(&url)
@@ -166,14 +169,14 @@ fn without_a_checksum_an_old_part_is_not_trusted() {
 fn a_broken_connection_leaves_what_arrived_for_the_next_attempt() {
     let is_first = AtomicBool::new(true);
     let rest = serve(IMAGE);
-    let publisher = Publisher::start(Box::new(move |path, from, stream| {
+    let publisher = TestHttpServer::start(Box::new(move |path, from, stream| {
         if is_first.swap(false, Ordering::Relaxed) {
             respond(stream, "200 OK", "", IMAGE.len(), &IMAGE[..20]);
         } else {
             rest(path, from, stream);
         }
     }));
-    let (url, download) = (publisher.url("image"), Download::after(b""));
+    let (url, download) = (publisher.url("image"), DownloadFixture::after(b""));
     let broken = download.fetch(&url).unwrap_err();
     assert!(matches!(broken, FetchError::Interrupted { .. }), "{broken}");
     assert_eq!(fs::read(&download.into).unwrap(), &IMAGE[..20]);
@@ -183,7 +186,7 @@ fn a_broken_connection_leaves_what_arrived_for_the_next_attempt() {
 
 #[test]
 fn what_a_publisher_does_wrong_is_told_in_words_that_help() {
-    let publisher = Publisher::start(Box::new(|path, _, stream| match path {
+    let publisher = TestHttpServer::start(Box::new(|path, _, stream| match path {
         "/liar" => respond(stream, "200 OK", "", 8, b"a trojan"),
         "/circle" => respond(stream, "302 Found", "location: /circle\r\n", 0, b""),
         "/away" => respond(stream, "302 Found", "location: ftp://host/image\r\n", 0, b""),
@@ -199,7 +202,7 @@ fn what_a_publisher_does_wrong_is_told_in_words_that_help() {
         ("busy", "status 503): try again later"),
         ("moved", "Specify the new URL manually"),
     ] {
-        let download = Download::after(b"");
+        let download = DownloadFixture::after(b"");
         let error = download.fetch(&publisher.url(path)).unwrap_err();
         assert!(error.to_string().contains(words), "{path}: {error}");
         assert!(!download.into.exists(), "{path} left a file");
@@ -208,7 +211,7 @@ fn what_a_publisher_does_wrong_is_told_in_words_that_help() {
 
 #[test]
 fn only_addresses_of_the_web_are_opened() {
-    let download = Download::after(b"");
+    let download = DownloadFixture::after(b"");
     for url in [
         "file:///etc/passwd",
         "file:/etc/passwd",
@@ -242,12 +245,12 @@ fn an_encrypted_address_may_not_lead_to_an_unencrypted_one() {
 
 #[test]
 fn a_silent_server_is_given_up_and_a_slow_download_can_be_stopped() {
-    let publisher = Publisher::start(Box::new(|_, _, stream| {
+    let publisher = TestHttpServer::start(Box::new(|_, _, stream| {
         respond(stream, "200 OK", "", IMAGE.len(), &IMAGE[..5]);
         // Until the client has gone.
         let _ = stream.read(&mut [0]);
     }));
-    let (url, download) = (publisher.url("image"), Download::after(b""));
+    let (url, download) = (publisher.url("image"), DownloadFixture::after(b""));
     let agent = http_client(&url, Duration::from_millis(200)).unwrap();
     let silent = super::download(&agent, download.wanted(&url), &download.into, &|_| {
         ControlFlow::Continue(())
@@ -266,7 +269,7 @@ fn a_silent_server_is_given_up_and_a_slow_download_can_be_stopped() {
 
 #[test]
 fn the_checksum_of_a_file_is_found_in_the_list_beside_it() {
-    let publisher = Publisher::start(Box::new(|_, _, stream| {
+    let publisher = TestHttpServer::start(Box::new(|_, _, stream| {
         let list = format!("{}  image.qcow2\n{}  other.qcow2\n", "aa".repeat(32), "bb".repeat(32));
         respond(
             stream,

@@ -10,13 +10,13 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
-use super::check::{UntrustedFile, refused};
-use super::partial::{IMAGE, PartialImage};
+use super::check::{UntrustedFile, refusal_error};
+use super::partial::{IMAGE_FILE, PartialImage};
 use super::{ImportError, SourceFormat};
 use crate::sandbox::sandboxed_command;
 
@@ -27,7 +27,7 @@ const MAX_STDERR_BYTES: u64 = 16 << 10;
 const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How large an image may become, as a multiple of its file. Real images stay far below...
-const MAX_GROWTH: u64 = 100;
+const MAX_GROWTH_FACTOR: u64 = 100;
 /// ...and this much is allowed in any case.
 const MIN_SIZE_LIMIT_BYTES: u64 = 64 << 20;
 
@@ -62,7 +62,7 @@ impl Conversion {
             "file": { "driver": "file", "filename": "/proc/self/fd/0" },
         });
         let node = format!("json:{node}");
-        let mut command = self.command(qemu_img).await;
+        let mut command = self.qemu_img_command(qemu_img).await;
         command.stdin(self.source.file.try_clone().map_err(failed)?);
         let stderr = convert(command, &node, result, &self.partial, percent)
             .await
@@ -71,14 +71,17 @@ impl Conversion {
     }
 
     fn max_output_bytes(&self) -> u64 {
-        self.source.bytes.saturating_mul(MAX_GROWTH).max(MIN_SIZE_LIMIT_BYTES)
+        self.source
+            .bytes
+            .saturating_mul(MAX_GROWTH_FACTOR)
+            .max(MIN_SIZE_LIMIT_BYTES)
     }
 
     fn classify_error(&self, stderr: String) -> ImportError {
         let is_too_large = stderr.contains("File too large");
         if is_too_large && self.max_output_bytes() <= self.available_bytes {
-            return refused(format!(
-                "unpacks to more than {MAX_GROWTH} times its size: possible decompression bomb"
+            return refusal_error(format!(
+                "unpacks to more than {MAX_GROWTH_FACTOR} times its size: possible decompression bomb"
             ));
         }
         if is_too_large || stderr.contains("No space left") {
@@ -89,7 +92,7 @@ impl Conversion {
     }
 
     /// The command that starts `qemu-img`. Its arguments are missing.
-    async fn command(&self, qemu_img: &Path) -> Command {
+    async fn qemu_img_command(&self, qemu_img: &Path) -> Command {
         let file_bytes = self.max_output_bytes().min(self.available_bytes);
         let limits = [
             format!("--cpu={}", conversion_timeout(self.source.bytes).as_secs()),
@@ -110,7 +113,7 @@ pub(super) async fn convert(
     percent: &AtomicU64,
 ) -> io::Result<Option<String>> {
     let mut child = command
-        .args(["convert", "-p", "-O", format, node, IMAGE])
+        .args(["convert", "-p", "-O", format, node, IMAGE_FILE])
         .current_dir(&partial.directory)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

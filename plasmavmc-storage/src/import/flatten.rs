@@ -15,8 +15,8 @@ use tokio::process::Command;
 use super::convert::convert;
 use super::partial::PartialImage;
 use super::{
-    ConvertedImage, ImportError, SourceFormat, TargetPool, blocking_in_time, finish, supervise, take_slot,
-    watch_free_space,
+    ConvertedImage, ImportError, SourceFormat, TargetPool, acquire_import_slot, blocking_with_timeout,
+    supervise_conversion, sync_and_hash, watch_free_space,
 };
 
 /// Converts a disk that nobody writes to a plain qcow2 image in the pool, without a backing file. The caller publishes
@@ -28,19 +28,19 @@ pub async fn flatten(
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
 ) -> Result<ConvertedImage, ImportError> {
     let directory = pool.directory.to_owned();
-    let partial = blocking_in_time(pool.directory, move || take_slot(&directory)).await?;
+    let partial = blocking_with_timeout(pool.directory, move || acquire_import_slot(&directory)).await?;
     let percent = AtomicU64::new(0);
     let work = async {
         tokio::select! {
-            written = write(qemu_img, disk, &partial, pool, &percent) => written?,
+            written = write_flat_image(qemu_img, disk, &partial, pool, &percent) => written?,
             error = watch_free_space(&partial, pool) => return Err(error),
         }
-        finish(partial, SourceFormat::Qcow2, pool.directory).await
+        sync_and_hash(partial, SourceFormat::Qcow2, pool.directory).await
     };
-    supervise(work, &percent, disk.size_bytes, pool, progress).await
+    supervise_conversion(work, &percent, disk.size_bytes, pool, progress).await
 }
 
-async fn write(
+async fn write_flat_image(
     qemu_img: &Path,
     disk: &DiskContent,
     partial: &PartialImage,

@@ -38,7 +38,7 @@ pub use flatten::flatten;
 pub use partial::remove_leftovers;
 
 /// How often an import reports progress and checks the free space.
-const TICK: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// Storage that takes longer than this to show the header of a file, or to rename one, hangs.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(60);
 const HASH_BUFFER_BYTES: usize = 1 << 20;
@@ -79,7 +79,7 @@ pub struct TargetPool<'a> {
     pub keep_free_bytes: u64,
 }
 
-/// An image that is in the pool now, as [`ImageDigest::volume`].
+/// An image that is in the pool now, as [`ImageDigest::volume_name`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImportedImage {
     pub digest: ImageDigest,
@@ -108,7 +108,7 @@ impl ConvertedImage {
             let published = partial.publish(&target);
             published.map_err(|source| ImportError::io("create", &target, source))
         };
-        blocking_in_time(&pool, publish).await?;
+        blocking_with_timeout(&pool, publish).await?;
         Ok(self.imported)
     }
 }
@@ -158,7 +158,10 @@ pub async fn import(
     progress: impl Fn(Progress) -> ControlFlow<()> + Send,
 ) -> Result<ConvertedImage, ImportError> {
     let (path, directory, keep_free_bytes) = (source.to_owned(), pool.directory.to_owned(), pool.keep_free_bytes);
-    let conversion = blocking_in_time(pool.directory, move || begin(&path, format, directory, keep_free_bytes)).await?;
+    let conversion = blocking_with_timeout(pool.directory, move || {
+        prepare_conversion(&path, format, directory, keep_free_bytes)
+    })
+    .await?;
     let total_bytes = conversion.source.bytes;
     let percent = AtomicU64::new(0);
     let work = async {
@@ -166,18 +169,18 @@ pub async fn import(
             converted = conversion.run(qemu_img, &percent) => converted?,
             error = watch_free_space(&conversion.partial, pool) => return Err(error),
         }
-        finish(conversion.partial, format, pool.directory).await
+        sync_and_hash(conversion.partial, format, pool.directory).await
     };
-    supervise(work, &percent, total_bytes, pool, progress).await
+    supervise_conversion(work, &percent, total_bytes, pool, progress).await
 }
 
-fn timed_out(pool: &Path, waited: Duration) -> ImportError {
+fn timeout_error(pool: &Path, waited: Duration) -> ImportError {
     let pool = pool.to_owned();
     ImportError::TimedOut { pool, waited }
 }
 
 /// Limits the time of a conversion, shows its progress, and ends it when the caller says so.
-async fn supervise(
+async fn supervise_conversion(
     work: impl Future<Output = Result<ConvertedImage, ImportError>>,
     percent: &AtomicU64,
     total_bytes: u64,
@@ -186,10 +189,10 @@ async fn supervise(
 ) -> Result<ConvertedImage, ImportError> {
     let limit = conversion_timeout(total_bytes);
     let mut work = pin!(timeout(limit, work));
-    let mut ticks = interval(TICK);
+    let mut ticks = interval(PROGRESS_INTERVAL);
     loop {
         tokio::select! {
-            done = &mut work => return done.unwrap_or_else(|_| Err(timed_out(pool.directory, limit))),
+            done = &mut work => return done.unwrap_or_else(|_| Err(timeout_error(pool.directory, limit))),
             _ = ticks.tick() => {
                 let done_bytes = total_bytes / 100 * percent.load(Ordering::Relaxed);
                 let done = Progress { done_bytes, total_bytes };
@@ -202,11 +205,16 @@ async fn supervise(
 }
 
 /// Validates the file, and takes an import slot in the pool.
-fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64) -> Result<Conversion, ImportError> {
+fn prepare_conversion(
+    path: &Path,
+    format: SourceFormat,
+    pool: PathBuf,
+    keep_free_bytes: u64,
+) -> Result<Conversion, ImportError> {
     let source = UntrustedFile::open(path)?;
-    source.check(format)?;
+    source.check_format(format)?;
     let in_pool = |source| ImportError::io("create an image in", &pool, source);
-    let partial = take_slot(&pool)?;
+    let partial = acquire_import_slot(&pool)?;
     let user = partial.chown_to_sandbox(&source.file).map_err(in_pool)?;
     let free_bytes = free_bytes(&partial.image).map_err(in_pool)?;
     let available_bytes = free_bytes.saturating_sub(keep_free_bytes);
@@ -223,21 +231,21 @@ fn begin(path: &Path, format: SourceFormat, pool: PathBuf, keep_free_bytes: u64)
     })
 }
 
-fn take_slot(pool: &Path) -> Result<PartialImage, ImportError> {
-    let begun = PartialImage::begin(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
+fn acquire_import_slot(pool: &Path) -> Result<PartialImage, ImportError> {
+    let begun = PartialImage::create(pool).map_err(|source| ImportError::io("create an image in", pool, source))?;
     begun.ok_or_else(|| ImportError::Busy { pool: pool.to_owned() })
 }
 
 /// Syncs the image periodically, so that the final sync is short. Returns when the pool gets too full.
 async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> ImportError {
     loop {
-        sleep(TICK).await;
+        sleep(PROGRESS_INTERVAL).await;
         let (image, directory) = (partial.image.clone(), pool.directory.to_owned());
         let check = move || {
             let free = image.sync_data().and_then(|()| free_bytes(&image));
             free.map_err(|source| ImportError::io("write to", &directory, source))
         };
-        match blocking(check).await {
+        match run_blocking(check).await {
             Ok(free_bytes) if free_bytes >= pool.keep_free_bytes => {}
             Ok(_) => {
                 let pool = pool.directory.to_owned();
@@ -249,15 +257,19 @@ async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> Impor
 }
 
 /// Hashes the image while the rest of it is written to the disk.
-async fn finish(partial: PartialImage, format: SourceFormat, pool: &Path) -> Result<ConvertedImage, ImportError> {
+async fn sync_and_hash(
+    partial: PartialImage,
+    format: SourceFormat,
+    pool: &Path,
+) -> Result<ConvertedImage, ImportError> {
     let (image, path) = (partial.image.clone(), pool.to_owned());
-    let written = blocking(move || {
+    let written = run_blocking(move || {
         let written = image.sync_data();
         written.map_err(|source| ImportError::io("write to", &path, source))
     });
-    let ((digest, file_bytes), ()) = tokio::try_join!(hash(partial.image.clone(), pool), written)?;
-    let target = pool.join(digest.volume().as_str());
-    blocking(move || {
+    let ((digest, file_bytes), ()) = tokio::try_join!(hash_image(partial.image.clone(), pool), written)?;
+    let target = pool.join(digest.volume_name().as_str());
+    run_blocking(move || {
         let image = UntrustedFile::new(partial.image.clone(), &target)?;
         let size_bytes = match format {
             SourceFormat::Iso => image.bytes,
@@ -278,18 +290,18 @@ async fn finish(partial: PartialImage, format: SourceFormat, pool: &Path) -> Res
 }
 
 /// Returns the digest and the length of an image in this pool.
-async fn hash(image: Arc<File>, pool: &Path) -> Result<(ImageDigest, u64), ImportError> {
+async fn hash_image(image: Arc<File>, pool: &Path) -> Result<(ImageDigest, u64), ImportError> {
     let (sender, receiver) = oneshot::channel();
     spawn_blocking(move || {
         // If the import is stopped, nobody waits any more.
-        let hashed = hash_while(&image, || !sender.is_closed());
+        let hashed = hash_cancellable(&image, || !sender.is_closed());
         let _ = sender.send(hashed);
     });
     let hashed = receiver.await.map_err(|_| ImportError::Cancelled)?;
     hashed.map_err(|source| ImportError::io("read an image in", pool, source))
 }
 
-fn hash_while(image: &File, should_continue: impl Fn() -> bool) -> io::Result<(ImageDigest, u64)> {
+fn hash_cancellable(image: &File, should_continue: impl Fn() -> bool) -> io::Result<(ImageDigest, u64)> {
     let mut hash = blake3::Hasher::new();
     let mut buffer = vec![0; HASH_BUFFER_BYTES];
     let mut done_bytes = 0;
@@ -308,18 +320,18 @@ fn hash_while(image: &File, should_continue: impl Fn() -> bool) -> io::Result<(I
 }
 
 /// Runs file operations on a thread for them, because storage may take its time.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
 ) -> Result<T, ImportError> {
     // Without a result, the whole process is ending.
     spawn_blocking(work).await.unwrap_or(Err(ImportError::Cancelled))
 }
 
-/// Like [`blocking`], for work that is short unless the storage of the pool hangs.
-async fn blocking_in_time<T: Send + 'static>(
+/// Like [`run_blocking`], for work that is short unless the storage of the pool hangs.
+async fn blocking_with_timeout<T: Send + 'static>(
     pool: &Path,
     work: impl FnOnce() -> Result<T, ImportError> + Send + 'static,
 ) -> Result<T, ImportError> {
-    let done = timeout(STORAGE_TIMEOUT, blocking(work)).await;
-    done.unwrap_or_else(|_| Err(timed_out(pool, STORAGE_TIMEOUT)))
+    let done = timeout(STORAGE_TIMEOUT, run_blocking(work)).await;
+    done.unwrap_or_else(|_| Err(timeout_error(pool, STORAGE_TIMEOUT)))
 }

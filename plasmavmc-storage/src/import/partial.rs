@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use rustix::process::{getegid, geteuid};
 
-pub(super) const IMAGE: &str = "image";
-const LOCK: &str = "lock";
+pub(super) const IMAGE_FILE: &str = "image";
+const LOCK_FILE: &str = "lock";
 /// How many images may be imported into a pool at the same time.
 pub(super) const MAX_CONCURRENT_IMPORTS: u32 = 8;
 /// A user without any rights. No account has this number; other programs run as 65534 (nobody).
@@ -25,13 +25,13 @@ pub(super) struct PartialImage {
     _lock: File,
 }
 
-fn directories(pool: &Path) -> impl Iterator<Item = PathBuf> {
+fn slot_directories(pool: &Path) -> impl Iterator<Item = PathBuf> {
     (0..MAX_CONCURRENT_IMPORTS).map(|number| pool.join(format!(".import-{number}")))
 }
 
 /// Removes what a crash left behind in a pool. Imports that run, on this host or another, are left alone.
 pub fn remove_leftovers(pool: &Path) -> io::Result<()> {
-    for directory in directories(pool).filter(|directory| directory.exists()) {
+    for directory in slot_directories(pool).filter(|directory| directory.exists()) {
         drop(PartialImage::try_acquire(directory)?);
     }
     Ok(())
@@ -39,8 +39,8 @@ pub fn remove_leftovers(pool: &Path) -> io::Result<()> {
 
 impl PartialImage {
     /// `None` if too many images are being imported already.
-    pub fn begin(pool: &Path) -> io::Result<Option<Self>> {
-        for directory in directories(pool) {
+    pub fn create(pool: &Path) -> io::Result<Option<Self>> {
+        for directory in slot_directories(pool) {
             if let Some(partial) = Self::try_acquire(directory)? {
                 return Ok(Some(partial));
             }
@@ -55,7 +55,7 @@ impl PartialImage {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let path = directory.join(LOCK);
+        let path = directory.join(LOCK_FILE);
         let opened = File::options()
             .create(true)
             .truncate(false)
@@ -76,7 +76,7 @@ impl PartialImage {
         if lock.metadata()?.nlink() == 0 {
             return Ok(None);
         }
-        let path = directory.join(IMAGE);
+        let path = directory.join(IMAGE_FILE);
         let _ = fs::remove_file(&path);
         let image = File::options()
             .read(true)
@@ -115,7 +115,7 @@ impl PartialImage {
         self.image.set_permissions(Permissions::from_mode(0o400))?;
         self.image.sync_all()?;
         if !target.try_exists()? {
-            fs::rename(self.directory.join(IMAGE), target)?;
+            fs::rename(self.directory.join(IMAGE_FILE), target)?;
         }
         let pool = target.parent().unwrap_or(Path::new("/"));
         File::open(pool)?.sync_all()
@@ -131,8 +131,8 @@ pub(super) fn free_bytes(file: &File) -> io::Result<u64> {
 impl Drop for PartialImage {
     fn drop(&mut self) {
         // What stays is removed by the next import.
-        let _ = fs::remove_file(self.directory.join(IMAGE));
-        let _ = fs::remove_file(self.directory.join(LOCK));
+        let _ = fs::remove_file(self.directory.join(IMAGE_FILE));
+        let _ = fs::remove_file(self.directory.join(LOCK_FILE));
         let _ = fs::remove_dir(&self.directory);
     }
 }
@@ -150,20 +150,20 @@ mod tests {
             names.sort();
             names
         };
-        let running = PartialImage::begin(pool.path()).unwrap().unwrap();
+        let running = PartialImage::create(pool.path()).unwrap().unwrap();
         // The kernel releases the lock of a process that ends.
         let crashed = pool.path().join(".import-3");
         fs::create_dir(&crashed).unwrap();
-        for name in [LOCK, IMAGE] {
+        for name in [LOCK_FILE, IMAGE_FILE] {
             fs::write(crashed.join(name), "left").unwrap();
         }
         remove_leftovers(pool.path()).unwrap();
         assert_eq!(names(), [".import-0"]);
 
         let others: Vec<PartialImage> = (1..MAX_CONCURRENT_IMPORTS)
-            .map(|_| PartialImage::begin(pool.path()).unwrap().unwrap())
+            .map(|_| PartialImage::create(pool.path()).unwrap().unwrap())
             .collect();
-        assert!(PartialImage::begin(pool.path()).unwrap().is_none());
+        assert!(PartialImage::create(pool.path()).unwrap().is_none());
         drop((running, others));
         assert!(names().is_empty());
     }

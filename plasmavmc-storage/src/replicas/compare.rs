@@ -15,7 +15,7 @@ use tokio::net::UnixStream;
 use tokio::process::Command;
 
 use super::daemon::LOCAL_EXPORT_NAME;
-use super::{ReplicaError, StorageDaemon, close};
+use super::{ReplicaError, StorageDaemon, close_replica};
 use crate::map;
 use crate::nbd::NbdClient;
 
@@ -30,7 +30,7 @@ pub struct ChunkDigests {
 
 impl ChunkDigests {
     /// The parts of this disk that are different in the other one.
-    pub fn differences(&self, other: &Self) -> Vec<Range<u64>> {
+    pub fn differing_ranges(&self, other: &Self) -> Vec<Range<u64>> {
         let mut found: Vec<Range<u64>> = Vec::new();
         for (number, digest) in (0..).zip(&self.chunks) {
             if other.chunks.get(number as usize) == Some(digest) {
@@ -56,7 +56,8 @@ pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
     qemu_img.current_dir(directory);
     let server = json!({ "type": "unix", "path": name });
     let node = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": export } });
-    let (_, with_data) = map::blocks(qemu_img, &format!("json:{node}"), CHUNK_BYTES, |extent| !extent.zero).await?;
+    let (_, with_data) =
+        map::matching_blocks(qemu_img, &format!("json:{node}"), CHUNK_BYTES, |extent| !extent.zero).await?;
     let directory = tokio::fs::File::open(directory).await?;
     let stream = UnixStream::connect(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())).await?;
     let mut disk = NbdClient::open(stream, export).await?;
@@ -80,13 +81,13 @@ pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
 impl StorageDaemon {
     /// Reads the file of a replica that is not open.
     pub async fn digests(&self, disk: &Disk, placed: &VmResources) -> Result<ChunkDigests, ReplicaError> {
-        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
-        close(path).await?;
+        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+        close_replica(path).await?;
         let disk = Disk {
             read_only: true,
             ..disk.clone()
         };
-        let served = self.serve(&disk, placed, false).await?;
+        let served = self.export_locally(&disk, placed, false).await?;
         let read = digests(&served.socket(), LOCAL_EXPORT_NAME).await;
         served.stop().await;
         read.map_err(ReplicaError::io("read", path))
@@ -105,7 +106,7 @@ mod tests {
         };
         let check = |here: &[u8], there: &[u8], expected: &[Range<u64>]| {
             assert_eq!(
-                digests(here).differences(&digests(there)),
+                digests(here).differing_ranges(&digests(there)),
                 expected,
                 "{here:?} {there:?}"
             );
@@ -145,7 +146,7 @@ mod tests {
         assert!(written.unwrap().success());
         let start = 400 << 30;
         assert_eq!(
-            read().await.differences(&empty),
+            read().await.differing_ranges(&empty),
             std::slice::from_ref(&(start..start + CHUNK_BYTES))
         );
     }

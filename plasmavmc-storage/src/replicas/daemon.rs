@@ -13,7 +13,7 @@ use std::time::Duration;
 use plasmavmc_kvm::argv::{VmResources, disk_node};
 use plasmavmc_kvm::guard_client::ProcessHandle;
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
-use plasmavmc_kvm::launcher::Launch;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::qmp;
 use plasmavmc_kvm::qmp::{ConnectError, Qmp};
 use plasmavmc_kvm::replicas::ReplicaName;
@@ -27,12 +27,12 @@ use tokio::process::Child;
 use tokio::time::{Instant, timeout};
 
 use super::ReplicaError;
-use super::stall::is_busy;
+use super::stall::is_process_busy;
 use crate::import::read_stderr;
 use crate::nbd::NbdClient;
 use crate::sandbox::sandboxed_command;
 
-const PROGRAM: &str = "qemu-storage-daemon";
+const DAEMON_PROGRAM: &str = "qemu-storage-daemon";
 pub(super) const LOCAL_EXPORT_NAME: &str = "content";
 /// On a busy host.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -106,11 +106,11 @@ impl LocalExport {
 
 impl StorageDaemon {
     /// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
-    pub async fn open(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
+    pub async fn export_replica(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
         let ReplicaExportParams { disk, placed, keys, .. } = params;
-        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
-        close(path).await?;
-        let (socket, address) = listen(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
+        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+        close_replica(path).await?;
+        let (socket, address) = listen_tcp(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
         let export = json!({
             "type": "nbd",
             "id": "replica",
@@ -119,10 +119,10 @@ impl StorageDaemon {
             "writable": true,
         });
         // Without it the replica works as well, but gets no snapshots.
-        let monitor = listen_in(keys, &monitor_name(disk)).ok();
+        let monitor = listen_unix(keys, &monitor_socket_name(disk)).ok();
         let sockets = DaemonSockets { nbd: socket, monitor };
         let mut child = self.start(disk, placed, sockets, &export, Some(keys)).await?;
-        let greeted = timeout(START_TIMEOUT, wait_for_greeting(address));
+        let greeted = timeout(START_TIMEOUT, wait_for_nbd_greeting(address));
         let problem = tokio::select! {
             greeted = greeted => match greeted {
                 Ok(Ok(())) => return Ok(address),
@@ -135,19 +135,19 @@ impl StorageDaemon {
     }
 
     /// Opens a disk for this process alone. `is_backup_running`: through [`LocalExport::nbd`].
-    pub async fn serve(
+    pub async fn export_locally(
         &self,
         disk: &Disk,
         placed: &VmResources,
         is_written: bool,
     ) -> Result<LocalExport, ReplicaError> {
-        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
+        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
         let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
         // Nobody else can enter it.
         let directory = tempfile::tempdir().map_err(unreachable)?;
         let sockets = DaemonSockets {
-            nbd: listen_in(directory.path(), LOCAL_EXPORT_NAME).map_err(unreachable)?,
-            monitor: Some(listen_in(directory.path(), &monitor_name(disk)).map_err(unreachable)?),
+            nbd: listen_unix(directory.path(), LOCAL_EXPORT_NAME).map_err(unreachable)?,
+            monitor: Some(listen_unix(directory.path(), &monitor_socket_name(disk)).map_err(unreachable)?),
         };
         let node = disk_node(&disk.name);
         let export = json!({ "type": "nbd", "id": LOCAL_EXPORT_NAME, "node-name": node, "name": LOCAL_EXPORT_NAME, "writable": is_written });
@@ -171,14 +171,14 @@ impl StorageDaemon {
         export: &Value,
         keys: Option<&Path>,
     ) -> Result<Child, ReplicaError> {
-        let (path, _) = placed.resolve(&format!("disks[{}]", disk.name), &disk.location)?;
-        let nodes = VerifiedDisk::check(disk, placed).await?.block_nodes()?;
+        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+        let nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
         // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
         let is_ours = keys.is_none();
-        let program = if is_ours { "setpriv" } else { PROGRAM };
+        let program = if is_ours { "setpriv" } else { DAEMON_PROGRAM };
         let mut command = sandboxed_command(Path::new(program), self.user, &[]).await;
         if is_ours {
-            command.args(["--pdeathsig=KILL", "--", PROGRAM]);
+            command.args(["--pdeathsig=KILL", "--", DAEMON_PROGRAM]);
         }
         if sockets.monitor.is_some() {
             command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
@@ -216,24 +216,26 @@ impl StorageDaemon {
 }
 
 /// Listens at a socket in a directory, however long the path of that is.
-fn listen_in(directory: &Path, name: &str) -> io::Result<OwnedFd> {
+fn listen_unix(directory: &Path, name: &str) -> io::Result<OwnedFd> {
     let opened = std::fs::File::open(directory)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", opened.as_raw_fd()));
-    layers::remove(&path)?;
+    layers::remove_if_exists(&path)?;
     Ok(std::os::unix::net::UnixListener::bind(path)?.into())
 }
 
-fn monitor_name(disk: &Disk) -> String {
+fn monitor_socket_name(disk: &Disk) -> String {
     format!("{}.sock", disk.name)
 }
 
 /// Connects to the monitor of the program that has a replica open. `keys` is the directory of [`ReplicaExportParams::keys`].
 pub async fn monitor(keys: &Path, disk: &Disk) -> Result<Qmp, ConnectError> {
-    Ok(qmp::connect(&keys.join(monitor_name(disk)), START_TIMEOUT).await?.qmp)
+    Ok(qmp::connect(&keys.join(monitor_socket_name(disk)), START_TIMEOUT)
+        .await?
+        .qmp)
 }
 
 /// QEMU 7.2 does not set `TCP_NODELAY` for its connections, which makes them ten times slower. They inherit it.
-fn listen(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
+fn listen_tcp(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
@@ -248,7 +250,7 @@ fn listen(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
 }
 
 /// The program greets when it has opened the disk.
-async fn wait_for_greeting(address: SocketAddr) -> io::Result<()> {
+async fn wait_for_nbd_greeting(address: SocketAddr) -> io::Result<()> {
     TcpStream::connect(address).await?.read_u64().await.map(drop)
 }
 
@@ -263,7 +265,7 @@ async fn start_error(child: &mut Child, path: &Path, problem: String) -> Replica
 }
 
 /// Stops every daemon that has this file open as a replica, whichever server process started it.
-pub async fn close(path: &Path) -> Result<(), ReplicaError> {
+pub async fn close_replica(path: &Path) -> Result<(), ReplicaError> {
     let found = find_daemons().map_err(ReplicaError::io("list the processes using", path))?;
     for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
         let pid = opened.pid;
@@ -294,7 +296,7 @@ async fn wait_for_exit(pid: i32, lifeline: &ProcessHandle) -> bool {
         if timeout(POLL_INTERVAL, lifeline.wait_for_exit()).await.is_ok() {
             return true;
         }
-        if is_busy(pid) {
+        if is_process_busy(pid) {
             busy_at = Instant::now();
         }
     }
@@ -336,7 +338,7 @@ fn parse_cmdline(line: &[u8]) -> Option<(PathBuf, String)> {
         .split(|byte| *byte == 0)
         .map(|text| str::from_utf8(text).unwrap_or(""))
         .collect();
-    arguments.iter().find(|argument| argument.ends_with(PROGRAM))?;
+    arguments.iter().find(|argument| argument.ends_with(DAEMON_PROGRAM))?;
     let values = |option: &str| -> Vec<Value> {
         let pairs = arguments.windows(2).filter(|pair| pair[0] == option);
         pairs.filter_map(|pair| serde_json::from_str(pair[1]).ok()).collect()

@@ -28,11 +28,13 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
 pub use compare::{ChunkDigests, digests};
-pub use daemon::{LocalExport, ReplicaExport, ReplicaExportParams, StorageDaemon, close, list_exports, monitor};
+pub use daemon::{
+    LocalExport, ReplicaExport, ReplicaExportParams, StorageDaemon, close_replica, list_exports, monitor,
+};
 pub use stall::StallWatch;
 
 /// How many files may be put aside for one disk.
-const MAX_ASIDE: u32 = 1000;
+const MAX_SET_ASIDE_FILES: u32 = 1000;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
@@ -63,11 +65,11 @@ impl ReplicaError {
 /// Creates the file of a replica, empty. If the disk is a clone, its images have to be on this host.
 pub async fn create(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result<(), ImageError> {
     let field = format!("disks[{}]", disk.name);
-    let (path, _) = placed.resolve(&field, &disk.location)?;
+    let (path, _) = placed.resolve_image(&field, &disk.location)?;
     match disk.backing.first() {
         None => images.create(&field, path, disk.format, disk.size_mb).await,
         Some(below) => {
-            let (base, _) = placed.resolve(&field, &below.location)?;
+            let (base, _) = placed.resolve_image(&field, &below.location)?;
             let base = (base, below.format);
             images.clone_linked(&field, path, base, Some(disk.size_mb)).await
         }
@@ -77,15 +79,15 @@ pub async fn create(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Resu
 /// Stops the storage daemons of a replica, and grows it to the current size of the disk.
 pub async fn grow(images: &QemuImg, disk: &Disk, placed: &VmResources) -> Result<(), ReplicaError> {
     let field = format!("disks[{}]", disk.name);
-    let (path, _) = placed.resolve(&field, &disk.location)?;
-    close(path).await?;
+    let (path, _) = placed.resolve_image(&field, &disk.location)?;
+    close_replica(path).await?;
     images.resize(&field, path, disk.format, disk.size_mb).await?;
     Ok(())
 }
 
 /// Gives a file another name beside its own, so that nothing overwrites it. Returns the new name.
 pub async fn move_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
-    close(path).await?;
+    close_replica(path).await?;
     let file = path.to_owned();
     let moved = spawn_blocking(move || rename_aside(&file));
     let moved = moved.await.unwrap_or_else(|stopped| Err(stopped.into()));
@@ -93,7 +95,7 @@ pub async fn move_aside(path: &Path) -> Result<PathBuf, ReplicaError> {
 }
 
 fn rename_aside(path: &Path) -> io::Result<PathBuf> {
-    for number in 1..=MAX_ASIDE {
+    for number in 1..=MAX_SET_ASIDE_FILES {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".aside-{number}"));
         let aside = PathBuf::from(name);
@@ -103,7 +105,7 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
         }
     }
     Err(io::Error::other(format!(
-        "cannot keep more than {MAX_ASIDE} diverged replicas of this disk: delete old ones from the pool"
+        "cannot keep more than {MAX_SET_ASIDE_FILES} diverged replicas of this disk: delete old ones from the pool"
     )))
 }
 

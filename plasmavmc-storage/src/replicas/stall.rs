@@ -19,7 +19,7 @@ struct ThreadStatus {
     sleeps: u64,
 }
 
-fn threads(pid: i32) -> impl Iterator<Item = ThreadStatus> {
+fn thread_statuses(pid: i32) -> impl Iterator<Item = ThreadStatus> {
     let entries = std::fs::read_dir(format!("/proc/{pid}/task"))
         .into_iter()
         .flatten()
@@ -36,8 +36,8 @@ fn threads(pid: i32) -> impl Iterator<Item = ThreadStatus> {
 }
 
 /// Whether a process computes or waits for storage.
-pub(super) fn is_busy(pid: i32) -> bool {
-    threads(pid).any(|thread| !matches!(thread.state, 'S' | 'T' | 'Z'))
+pub(super) fn is_process_busy(pid: i32) -> bool {
+    thread_statuses(pid).any(|thread| !matches!(thread.state, 'S' | 'T' | 'Z'))
 }
 
 /// Stops the daemons of replicas whose disk hangs. They would go on answering the probes of the VM's host, whose guest would wait
@@ -51,11 +51,11 @@ pub struct StallWatch {
 
 impl StallWatch {
     /// Call about once a second. Checks the daemons of the files that `is_ours` accepts.
-    pub fn poll(&mut self, is_ours: impl Fn(&std::path::Path) -> bool) -> io::Result<()> {
+    pub fn stop_stalled_daemons(&mut self, is_ours: impl Fn(&std::path::Path) -> bool) -> io::Result<()> {
         let (before, now) = (std::mem::take(self), Instant::now());
         for (opened, lifeline) in find_daemons()?.into_iter().filter(|(opened, _)| is_ours(&opened.path)) {
             let mut hangs = false;
-            for thread in threads(opened.pid).filter(|thread| thread.state == 'D') {
+            for thread in thread_statuses(opened.pid).filter(|thread| thread.state == 'D') {
                 let key = (opened.pid, thread.id, thread.sleeps);
                 let since = before.waiting.get(&key).copied().unwrap_or(now);
                 self.waiting.insert(key, since);

@@ -57,7 +57,10 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
         }],
         ..VmResources::default()
     };
-    let served = StorageDaemon::default().serve(&disk, &placed, false).await.unwrap();
+    let served = StorageDaemon::default()
+        .export_locally(&disk, &placed, false)
+        .await
+        .unwrap();
     let (qmp, volume) = (served.monitor(&disk).await.unwrap(), volume.clone());
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();

@@ -10,7 +10,7 @@
 
 use chainfire::kv::Revision;
 use plasmavmc_core::failover::liveness::max_commit_gap_ms;
-use plasmavmc_core::view::ObserverContact;
+use plasmavmc_core::view::ObserverConnectivity;
 use plasmavmc_types::Timings;
 use tokio::time::Instant;
 
@@ -18,7 +18,7 @@ use crate::clock::millis;
 
 /// When commits arrived, by this server's own clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct CommitFlow {
+pub struct CommitArrivals {
     /// When this process began to receive commits as they happen, and the revision that the view showed then.
     listening_since: Option<(Instant, Revision)>,
     /// The time of the first commit after the last gap.
@@ -26,7 +26,7 @@ pub struct CommitFlow {
     last: Option<Instant>,
 }
 
-impl CommitFlow {
+impl CommitArrivals {
     /// Everything was listed. The arrival times of changes since the previous listing are unknown.
     pub fn record_listing(&mut self, now: Instant) {
         self.gapless_since = Some(now);
@@ -45,17 +45,17 @@ impl CommitFlow {
 
     /// A commit arrived.
     pub fn record_commit(&mut self, now: Instant, timings: &Timings) {
-        if self.is_gap(now, timings) {
+        if self.has_commit_gap(now, timings) {
             self.gapless_since = Some(now);
         }
         self.last = Some(now);
     }
 
-    pub fn contact(&self, now: Instant, timings: &Timings) -> ObserverContact {
+    pub fn observer_contact(&self, now: Instant, timings: &Timings) -> ObserverConnectivity {
         let since = |at: Option<Instant>| at.map_or(0, |at| millis(now.saturating_duration_since(at)));
-        ObserverContact {
+        ObserverConnectivity {
             quorum_age_ms: None,
-            gapless_for_ms: if self.is_gap(now, timings) {
+            gapless_for_ms: if self.has_commit_gap(now, timings) {
                 0
             } else {
                 since(self.gapless_since)
@@ -65,7 +65,7 @@ impl CommitFlow {
         }
     }
 
-    fn is_gap(&self, now: Instant, timings: &Timings) -> bool {
+    fn has_commit_gap(&self, now: Instant, timings: &Timings) -> bool {
         self.last
             .is_none_or(|last| millis(now.saturating_duration_since(last)) > max_commit_gap_ms(timings))
     }
@@ -81,24 +81,28 @@ mod tests {
     fn a_gap_begins_the_flow_anew_and_the_listening_goes_on() {
         let (timings, start) = (Timings::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        let mut flow = CommitFlow::default();
-        assert_eq!(flow.contact(at(0), &timings), ObserverContact::default());
+        let mut flow = CommitArrivals::default();
+        assert_eq!(flow.observer_contact(at(0), &timings), ObserverConnectivity::default());
         flow.record_listing(at(0));
-        assert_eq!(flow.contact(at(500), &timings).listening_since_revision, None);
-        assert_eq!(flow.contact(at(500), &timings).listening_for_ms, 0);
+        assert_eq!(flow.observer_contact(at(500), &timings).listening_since_revision, None);
+        assert_eq!(flow.observer_contact(at(500), &timings).listening_for_ms, 0);
         flow.start_listening(at(0), 7);
         for ms in [1000, 2000, 4000] {
             flow.record_commit(at(ms), &timings);
         }
-        let contact = flow.contact(at(5000), &timings);
+        let contact = flow.observer_contact(at(5000), &timings);
         assert_eq!((contact.gapless_for_ms, contact.listening_for_ms), (5000, 5000));
-        assert_eq!(flow.contact(at(6001), &timings).gapless_for_ms, 0, "none came lately");
+        assert_eq!(
+            flow.observer_contact(at(6001), &timings).gapless_for_ms,
+            0,
+            "none came lately"
+        );
         flow.record_commit(at(6001), &timings);
-        let contact = flow.contact(at(7000), &timings);
+        let contact = flow.observer_contact(at(7000), &timings);
         assert_eq!((contact.gapless_for_ms, contact.listening_for_ms), (999, 7000));
         flow.record_listing(at(7000));
         flow.start_listening(at(7000), 9);
-        let contact = flow.contact(at(8000), &timings);
+        let contact = flow.observer_contact(at(8000), &timings);
         assert_eq!(
             (contact.listening_for_ms, contact.listening_since_revision),
             (8000, Some(7))

@@ -23,7 +23,7 @@ fn heartbeat_ages(state: &CacheState, now: Instant) -> HeartbeatAges {
     HeartbeatAges {
         age_ms: state.last_heartbeat.iter().map(|(host, at)| (*host, ago(at))).collect(),
         leading_for_ms: None,
-        contact: state.flow.contact(now, &state.view.timings()),
+        contact: state.flow.observer_contact(now, &state.view.timings()),
     }
 }
 
@@ -65,7 +65,7 @@ pub struct CacheChange {
 
 impl CacheChange {
     /// The change as events and readers need it. `None` if the new value cannot be read.
-    pub fn typed(&self) -> Option<Changed<'_>> {
+    pub fn as_typed(&self) -> Option<Changed<'_>> {
         (!self.is_unreadable).then(|| Changed::of(&self.key, self.before.as_ref(), self.after.as_ref()))
     }
 }
@@ -250,7 +250,7 @@ impl Cache {
     }
 
     /// All changes after the current view.
-    pub fn changes(&self) -> ChangeStream {
+    pub fn subscribe(&self) -> ChangeStream {
         self.read_and_subscribe(|_| ()).1
     }
 
@@ -266,7 +266,7 @@ impl Cache {
     }
 
     /// Reads the view together with all changes that led to exactly that state; `changes` continues after it.
-    pub fn catch_up<R>(
+    pub fn read_with_changes<R>(
         &self,
         changes: &mut ChangeStream,
         reader: impl FnOnce(&ClusterView, &[Arc<Vec<CacheChange>>]) -> R,
@@ -287,7 +287,7 @@ impl Cache {
     }
 
     /// The settings of the cluster, once it is founded.
-    pub fn config(&self) -> Option<Stored<ClusterConfig>> {
+    pub fn cluster_config(&self) -> Option<Stored<ClusterConfig>> {
         self.read(|view| view.config.get(&SingletonId).cloned())
     }
 
@@ -297,12 +297,12 @@ impl Cache {
     }
 
     /// The values that this version cannot read, and why.
-    pub fn unreadable(&self) -> Vec<UnreadableEntry> {
+    pub fn unreadable_entries(&self) -> Vec<UnreadableEntry> {
         self.shared.state.read().unreadable.values().cloned().collect()
     }
 
     /// Why this version must not write: the stored data has another format.
-    pub fn unknown_format(&self) -> Option<String> {
+    pub fn format_mismatch(&self) -> Option<String> {
         let state = self.shared.state.read();
         state.unreadable.get(&Key::CONFIG).map(|config| config.problem.clone())
     }

@@ -90,12 +90,12 @@ impl Reflector {
     /// Lists and watches the store until something fails.
     async fn list_and_watch(&self, backoff: &mut Duration) -> Result<Infallible, SyncError> {
         let cached = *self.revision.borrow();
-        let (mut listed, mut revision) = self.list(Consistency::Stale).await?;
+        let (mut listed, mut revision) = self.list_all_keys(Consistency::Stale).await?;
         if revision < cached {
-            (listed, revision) = self.list(Consistency::Linearizable).await?;
+            (listed, revision) = self.list_all_keys(Consistency::Linearizable).await?;
         }
         self.shared.listings.fetch_add(1, Ordering::Relaxed);
-        self.update(|state, now| state.relist(listed, revision, now));
+        self.update_view(|state, now| state.relist(listed, revision, now));
         // Watches everything, not only our keys. Otherwise the revision would stand still while other keys are written,
         // and readers that wait for it would wait in vain.
         let watch = self.kv.watch(kv::Key::new(), revision + 1);
@@ -112,7 +112,7 @@ impl Reflector {
     }
 
     /// All keys at one revision.
-    async fn list(&self, consistency: Consistency) -> Result<(Vec<KeyUpdate>, Revision), SyncError> {
+    async fn list_all_keys(&self, consistency: Consistency) -> Result<(Vec<KeyUpdate>, Revision), SyncError> {
         let mut query = Some(RangeQuery {
             consistency,
             ..RangeQuery::prefix(KEY_PREFIX)
@@ -141,12 +141,12 @@ impl Reflector {
         let events = u64::try_from(updates.len()).unwrap_or(u64::MAX);
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         self.shared.events.fetch_add(events, Ordering::Relaxed);
-        self.update(|state, now| state.apply(updates, revision, now));
+        self.update_view(|state, now| state.apply_batch(updates, revision, now));
     }
 
     /// Changes the view as a whole. Readers of changes get them under the same lock, so that a new reader sees each
     /// change either in the view or as a change.
-    fn update(&self, change: impl FnOnce(&mut CacheState, Instant) -> Vec<CacheChange>) {
+    fn update_view(&self, change: impl FnOnce(&mut CacheState, Instant) -> Vec<CacheChange>) {
         let (mut state, now) = (self.shared.state.write(), Instant::now());
         let changes = change(&mut state, now);
         let revision = state.view.revision;

@@ -11,7 +11,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::HostId;
 use tokio::time::Instant;
 
-use super::flow::CommitFlow;
+use super::flow::CommitArrivals;
 use super::{CacheChange, UnreadableEntry};
 
 /// The new state of one key.
@@ -63,7 +63,7 @@ pub(super) struct CacheState {
     pub unknown: BTreeMap<Key, UnknownFields>,
     /// When the last change of each host's heartbeat was applied here.
     pub last_heartbeat: BTreeMap<HostId, Instant>,
-    pub flow: CommitFlow,
+    pub flow: CommitArrivals,
     /// Every stored key with the revision of its value, readable or not. Listings are compared with it.
     revisions: BTreeMap<Key, Revision>,
 }
@@ -86,7 +86,8 @@ impl CacheState {
             .collect();
         let mut updates = listed;
         updates.retain(|update| {
-            self.revisions.get(&update.key) != Some(&update.revision) || (is_rollback && !self.contains(update))
+            self.revisions.get(&update.key) != Some(&update.revision)
+                || (is_rollback && !self.is_update_applied(update))
         });
         updates.sort_by_key(|update| update.revision);
         updates.extend(gone.into_iter().map(|key| KeyUpdate {
@@ -107,7 +108,7 @@ impl CacheState {
     }
 
     /// Applies the updates in order; afterwards the view is at `revision`.
-    pub fn apply(&mut self, updates: Vec<KeyUpdate>, revision: Revision, now: Instant) -> Vec<CacheChange> {
+    pub fn apply_batch(&mut self, updates: Vec<KeyUpdate>, revision: Revision, now: Instant) -> Vec<CacheChange> {
         let changes = self.apply_updates(updates, revision, now);
         self.flow.record_commit(now, &self.view.timings());
         changes
@@ -183,7 +184,7 @@ impl CacheState {
     }
 
     /// Whether the view already has the value of this update.
-    fn contains(&self, update: &KeyUpdate) -> bool {
+    fn is_update_applied(&self, update: &KeyUpdate) -> bool {
         let Some(Ok(read)) = &update.value else {
             return false;
         };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 
-use plasmavmc_core::stored::{KeptDisks, PlacementMode, Recovery, StoreFormat};
+use plasmavmc_core::stored::{KeptDisks, PlacementMode, QuorumRecovery, StoreFormat};
 use plasmavmc_types::*;
 use uuid::Uuid;
 
@@ -28,19 +28,19 @@ pub fn host_id(n: u128) -> HostId {
     HostId::from_uuid(uuid(n))
 }
 
-pub fn label(text: &str) -> ShortName {
+pub fn short_name(text: &str) -> ShortName {
     ShortName::new(text).unwrap()
 }
 
 fn volume(name: String) -> Volume {
     Volume {
         pool: PoolName::new(name.clone()).unwrap(),
-        volume: label(&name),
+        volume: short_name(&name),
     }
 }
 
 /// A small VM.
-pub fn record(n: u128) -> VmRecord {
+pub fn vm_record(n: u128) -> VmRecord {
     let name = VmName::new(format!("vm-{n}")).unwrap();
     let number = VmNumber::new(u32::try_from(n).unwrap() + 100).unwrap();
     VmRecord::create(vm_id(n), number, VmSpec::new(VmSpecFields::new(name, 1, 512)).unwrap()).unwrap()
@@ -64,7 +64,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
         lease_ms: 4000,
         // These bytes are frozen. `random` covers fields that were added later.
         failover_ms: 0,
-        capacity: Capacity {
+        capacity: HostCapacity {
             vcpus: 8,
             memory_mb: 16_384,
         },
@@ -130,7 +130,7 @@ pub fn operation(n: u128) -> Operation {
 
 pub fn network() -> Network {
     Network {
-        name: label("lan"),
+        name: short_name("lan"),
         kind: NetworkKind::Lan(Lan {
             bridge: BridgeName::new("br0").unwrap(),
             bridges: [(HostName::new("alpha").unwrap(), BridgeName::new("vmbr0").unwrap())].into(),
@@ -164,7 +164,7 @@ pub fn kept_disks() -> KeptDisks {
     }
 }
 
-pub fn job() -> Operation {
+pub fn pull_image_operation() -> Operation {
     Operation {
         id: OperationId::from_uuid(uuid(6)),
         task: Task::PullImage {
@@ -188,7 +188,7 @@ pub fn job() -> Operation {
     }
 }
 
-pub fn request() -> RequestRecord {
+pub fn request_record() -> RequestRecord {
     RequestRecord {
         content_sha256: [7; 32],
         vm: Some(vm_id(1)),
@@ -197,7 +197,7 @@ pub fn request() -> RequestRecord {
     }
 }
 
-pub fn token() -> JoinTokenRecord {
+pub fn join_token() -> JoinTokenRecord {
     JoinTokenRecord {
         secret_sha256: [9; 32],
         expires_at_ms: 1_700_000_000_000,
@@ -229,7 +229,7 @@ pub fn audit_record() -> AuditRecord {
     }
 }
 
-pub fn config() -> ClusterConfig {
+pub fn cluster_config() -> ClusterConfig {
     let fields = TimingsFields {
         heartbeat_ms: 500,
         freeze_after_ms: 3000,
@@ -240,7 +240,7 @@ pub fn config() -> ClusterConfig {
         timings: Timings::new(fields).unwrap(),
         placement: PlacementMode::Pack,
         // The value in a cluster that was never recovered.
-        recovery: Recovery::default(),
+        recovery: QuorumRecovery::default(),
         ssh_keys: Vec::new(),
         key_change: None,
         balance_per_hour: None,
@@ -255,7 +255,7 @@ pub fn host_record() -> HostRecord {
         .with_cluster_address(Some("alpha:50052".parse().unwrap()))
 }
 
-pub fn status() -> VmStatus {
+pub fn vm_status() -> VmStatus {
     VmStatus::new(VmStatusFields {
         memory_mb: None,
         incarnation: Incarnation::from_raw(3),
@@ -272,7 +272,7 @@ pub fn status() -> VmStatus {
         agent: AgentHealth::NotResponding,
         last_exit: Some(QemuExit::Signal(9)),
         conditions: vec![Condition {
-            name: label("crashed"),
+            name: short_name("crashed"),
             text: "QEMU died".to_owned(),
         }],
         crashes_at_ms: vec![1_700_000_000_000, 1_700_000_000_500],
@@ -289,7 +289,7 @@ pub fn status() -> VmStatus {
 fn full_disks() -> Vec<Disk> {
     let volume = |name: &str| DiskLocation::Volume {
         pool: PoolName::new("nfs").unwrap(),
-        volume: label(name),
+        volume: short_name(name),
     };
     let disk = Disk {
         read_only: true,
@@ -302,12 +302,12 @@ fn full_disks() -> Vec<Disk> {
         aio: DiskAio::Native,
         discard: DiskDiscard::Ignore,
         serial: Some(DiskSerial::new("S1").unwrap()),
-        ..Disk::new(label("root"), volume("root"), 10_240)
+        ..Disk::new(short_name("root"), volume("root"), 10_240)
     };
     let raw = Disk {
         format: DiskFormat::Raw,
         ..Disk::new(
-            label("data"),
+            short_name("data"),
             DiskLocation::File {
                 path: "/srv/data".into(),
             },
@@ -318,11 +318,11 @@ fn full_disks() -> Vec<Disk> {
 }
 
 /// A VM with no field at its default.
-pub fn full_record() -> VmRecord {
+pub fn full_vm_record() -> VmRecord {
     let nic = Nic {
         queues: 4,
         ..Nic::new(
-            label("net0"),
+            short_name("net0"),
             "52:54:00:12:34:56".parse().unwrap(),
             NicNetwork::Bridge(BridgeName::new("br0").unwrap()),
         )
@@ -341,14 +341,14 @@ pub fn full_record() -> VmRecord {
         }),
         disks: full_disks(),
         cdroms: vec![Cdrom {
-            name: label("cd"),
+            name: short_name("cd"),
             image: Some(DiskLocation::File {
                 path: "/srv/seed.iso".into(),
             }),
             iso: None,
         }],
         nics: vec![nic],
-        boot_order: vec![label("root"), label("net0")],
+        boot_order: vec![short_name("root"), short_name("net0")],
         display: Display::None,
         rng: false,
         balloon: false,
@@ -391,19 +391,19 @@ pub fn full_record() -> VmRecord {
 
 pub fn environment() -> Environment {
     Environment {
-        name: label("shop"),
+        name: short_name("shop"),
         objects: [
             EnvironmentObject::Vm {
                 id: vm_id(1),
                 name: VmName::new("web-1").unwrap(),
             },
-            EnvironmentObject::Network(label("backend")),
+            EnvironmentObject::Network(short_name("backend")),
             EnvironmentObject::Image(image().name),
         ]
         .into(),
         scripts: [CompletedScript {
             vm: vm_id(1),
-            name: label("packages"),
+            name: short_name("packages"),
             sha256: "00ff".to_owned(),
         }]
         .into(),
@@ -412,7 +412,7 @@ pub fn environment() -> Environment {
     }
 }
 
-pub fn copies() -> ReplicaRecord {
+pub fn replica_record() -> ReplicaRecord {
     let copy = |state, left_at_ms| Replica {
         id: ReplicaEpoch::FIRST,
         state,
@@ -464,7 +464,7 @@ fn migration() -> plasmavmc_types::Migration {
 }
 
 /// One value of each kind, with no field at its default.
-pub fn one_of_each() -> Vec<Entry> {
+pub fn entry_of_each_kind() -> Vec<Entry> {
     let (vm, host) = (vm_id(1), host_id(2));
     let placement = Placement {
         host,
@@ -475,16 +475,16 @@ pub fn one_of_each() -> Vec<Entry> {
         salt: 0xbeef,
     };
     vec![
-        config().into(),
+        cluster_config().into(),
         host_record().into(),
         Entry::Session(host, session(3).fenced()),
         Entry::Heartbeat(host, heartbeat(0x0102)),
-        full_record().into(),
+        full_vm_record().into(),
         Entry::Placement(vm, placement),
-        Entry::Status(vm, status()),
-        Entry::Replicas(vm, copies()),
+        Entry::Status(vm, vm_status()),
+        Entry::Replicas(vm, replica_record()),
         Entry::Migration(vm, migration()),
-        Entry::Snapshots(vm, points::of_vm()),
+        Entry::Snapshots(vm, points::restore_points()),
         Entry::PoolStamps(host, [(PoolName::new("default").unwrap(), 17)].into()),
         Entry::Name(VmName::new("web-1").unwrap(), vm),
         Entry::Number(VmNumber::new(101).unwrap(), vm),
@@ -500,18 +500,18 @@ pub fn one_of_each() -> Vec<Entry> {
             },
         ),
         Entry::KeptDisks(vm_id(3), kept_disks()),
-        job().into(),
-        Entry::Request(RequestId::new("r-1").unwrap(), request()),
+        pull_image_operation().into(),
+        Entry::Request(RequestId::new("r-1").unwrap(), request_record()),
         operation(5).into(),
         Entry::Decision(decided, decision(17)),
-        Entry::Token(TokenId::new("t-1").unwrap(), token()),
+        Entry::Token(TokenId::new("t-1").unwrap(), join_token()),
         Entry::User(UserName::new("alice").unwrap(), user()),
         Entry::Audit(decided, audit_record()),
         environment().into(),
         Entry::Login(TokenId::new("l-2").unwrap(), login()),
         Entry::Alerts(super::SingletonId, alerts()),
-        Entry::BackupTarget(points::name("nas"), points::target()),
-        Entry::BackupPlan(points::name("nightly"), points::plan()),
+        Entry::BackupTarget(points::short_name("nas"), points::backup_target()),
+        Entry::BackupPlan(points::short_name("nightly"), points::backup_plan()),
     ]
 }
 

@@ -1,25 +1,25 @@
 //! Samples of what is stored about snapshots and backups.
 
 use plasmavmc_types::{
-    BackupFailure, BackupPlan, BackupState, BackupTarget, BootedBackup, Consistency, LastBackup, OperationId,
+    BackupFailure, BackupPlan, BackupState, BackupTarget, BootTestedBackup, Consistency, LastBackup, OperationId,
     Repository, RestorePoints, Retention, ShortName, Snapshot, Volume,
 };
 
-pub fn name(text: &str) -> ShortName {
+pub fn short_name(text: &str) -> ShortName {
     ShortName::new(text).unwrap()
 }
 
-pub fn of_vm() -> RestorePoints {
+pub fn restore_points() -> RestorePoints {
     let job = OperationId::from_uuid(uuid::Uuid::from_u128(5));
     let snapshot = Snapshot {
-        name: name("before"),
+        name: short_name("before"),
         description: "d".to_owned(),
         job,
         created_at_ms: 1,
         consistency: Consistency::Frozen,
         volumes: vec![Volume {
             pool: "default".parse().unwrap(),
-            volume: name("root"),
+            volume: short_name("root"),
         }],
         on_replicas: true,
         hosts: [].into(),
@@ -36,7 +36,7 @@ pub fn of_vm() -> RestorePoints {
             at_ms: 3,
             text: "full".to_owned(),
         }),
-        booted: Some(BootedBackup {
+        booted: Some(BootTestedBackup {
             id,
             created_at_ms,
             tested_at_ms: 4,
@@ -46,7 +46,7 @@ pub fn of_vm() -> RestorePoints {
     };
     RestorePoints {
         snapshots: vec![snapshot],
-        backups: [(name("nas"), state)].into(),
+        backups: [(short_name("nas"), state)].into(),
         sealing: None,
         replacing: Some(job),
         stopped_by: Some(job),
@@ -56,7 +56,7 @@ pub fn of_vm() -> RestorePoints {
     }
 }
 
-pub fn target() -> BackupTarget {
+pub fn backup_target() -> BackupTarget {
     BackupTarget {
         repository: Repository {
             url: "/mnt".to_owned(),
@@ -71,9 +71,9 @@ pub fn target() -> BackupTarget {
     }
 }
 
-pub fn plan() -> BackupPlan {
+pub fn backup_plan() -> BackupPlan {
     BackupPlan {
-        target: name("nas"),
+        target: short_name("nas"),
         vms: vec!["web".parse().unwrap()],
         labels: [("env".parse().unwrap(), "prod".parse().unwrap())].into(),
         every_s: 60.try_into().unwrap(),

@@ -11,11 +11,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use uuid::Uuid;
 
-use super::{label, vm_id, volume};
+use super::{short_name, vm_id, volume};
 use crate::RequestRecord;
 
 /// The name of a user in a guest.
-const USER: &str = "[a-z_][a-z0-9_-]{0,31}";
+const USER_NAME_PATTERN: &str = "[a-z_][a-z0-9_-]{0,31}";
 
 fn any_uuid() -> impl Strategy<Value = Uuid> {
     any::<u128>().prop_map(Uuid::from_u128)
@@ -29,24 +29,24 @@ fn any_image_name() -> impl Strategy<Value = ImageName> {
     "[a-z][a-z0-9]{0,9}([.-][a-z0-9]{1,9}){0,3}".prop_map(|name| ImageName::new(name).unwrap())
 }
 
-fn any_location(place: &'static str) -> impl Strategy<Value = DiskLocation> {
+fn any_disk_location(place: &'static str) -> impl Strategy<Value = DiskLocation> {
     any::<bool>().prop_map(move |is_file| match is_file {
         true => DiskLocation::File {
             path: format!("/srv/{place}").into(),
         },
         false => DiskLocation::Volume {
             pool: PoolName::new("nfs").unwrap(),
-            volume: label(place),
+            volume: short_name(place),
         },
     })
 }
 
 prop_compose! {
     fn any_disk(name: &'static str)(
-        location in any_location(name),
+        location in any_disk_location(name),
         size_mb in 1u64..1_000_000,
         is_clone in any::<bool>(),
-        backing in any_location("base"),
+        backing in any_disk_location("base"),
         format in select(vec![DiskFormat::Qcow2, DiskFormat::Raw]),
         bus in select(vec![DiskBus::VirtioBlk, DiskBus::VirtioScsi, DiskBus::Sata]),
         read_only in any::<bool>(),
@@ -76,14 +76,14 @@ prop_compose! {
             serial: serial.map(|text| DiskSerial::new(text).unwrap()),
             iops: NonZeroU32::new(iops),
             bandwidth_mb: NonZeroU64::new(bandwidth_mb),
-            ..Disk::new(label(name), location, size_mb)
+            ..Disk::new(short_name(name), location, size_mb)
         }
     }
 }
 
 fn any_nic() -> impl Strategy<Value = Nic> {
     let network = select(vec![
-        NicNetwork::Named(label("lan")),
+        NicNetwork::Named(short_name("lan")),
         NicNetwork::Bridge(BridgeName::new("br0").unwrap()),
         NicNetwork::User,
     ]);
@@ -97,14 +97,18 @@ fn any_nic() -> impl Strategy<Value = Nic> {
             queues: if has_queues { queues } else { 1 },
             address: address.filter(|_| has_address).map(Ipv4Addr::from),
             bandwidth_mb: NonZeroU64::new(bandwidth_mb).filter(|_| network != NicNetwork::User),
-            ..Nic::new(label("net0"), MacAddress::new([0x52, a, b, c, d, e]).unwrap(), network)
+            ..Nic::new(
+                short_name("net0"),
+                MacAddress::new([0x52, a, b, c, d, e]).unwrap(),
+                network,
+            )
         }
     })
 }
 
 prop_compose! {
     fn any_cloud_init()(
-        user in USER,
+        user in USER_NAME_PATTERN,
         ssh_keys in vec("ssh-ed25519 [A-Za-z0-9+/]{1,68}", 0..3),
         password_hash in option::of("[$]6[$][A-Za-z0-9./]{1,86}"),
         user_data in option::of("[ -~]{0,50}"),
@@ -194,7 +198,7 @@ prop_compose! {
         ]),
         direct_boot in option::of((any::<bool>(), "[a-z =]{0,20}")),
         disks in (option::of(any_disk("root")), option::of(any_disk("data"))),
-        cdrom in option::of((option::of(any_location("iso")), option::of(any_image_name()))),
+        cdrom in option::of((option::of(any_disk_location("iso")), option::of(any_image_name()))),
         nic in option::of(any_nic()),
         (is_shown, rng, balloon, pvpanic, is_watched, is_ordered) in any::<(bool, bool, bool, bool, bool, bool)>(),
         policies in any_policies(),
@@ -214,7 +218,7 @@ prop_compose! {
             firmware,
             direct_boot: direct_boot.map(boot),
             disks: disks.0.into_iter().chain(disks.1).collect(),
-            cdroms: cdrom.map(|(image, iso)| Cdrom { name: label("cd"), image, iso }).into_iter().collect(),
+            cdroms: cdrom.map(|(image, iso)| Cdrom { name: short_name("cd"), image, iso }).into_iter().collect(),
             boot_order: nics.iter().filter(|_| is_ordered).map(|nic| nic.name.clone()).collect(),
             nics,
             display: if is_shown { Display::Vnc } else { Display::None },
@@ -253,7 +257,7 @@ temporary: false,
     }
 }
 
-fn any_state() -> impl Strategy<Value = ObservedState> {
+fn any_observed_state() -> impl Strategy<Value = ObservedState> {
     prop_oneof![
         Just(ObservedState::Starting),
         Just(ObservedState::Running),
@@ -269,7 +273,7 @@ fn any_state() -> impl Strategy<Value = ObservedState> {
 prop_compose! {
     pub fn any_status()(
         (incarnation, leased, attempt) in (1u64.., any::<bool>(), any_uuid()),
-        state in any_state(),
+        state in any_observed_state(),
         (pid, start_time_ticks) in (1u32.., any::<u64>()),
         qemu in option::of("[a-z-]{1,16}"),
         agent in select(vec![
@@ -295,7 +299,7 @@ prop_compose! {
             qemu: qemu.map(QemuRunState::from),
             agent,
             last_exit,
-            conditions: text.map(|text| Condition { name: label("crashed"), text }).into_iter().collect(),
+            conditions: text.map(|text| Condition { name: short_name("crashed"), text }).into_iter().collect(),
             crashes_at_ms,
             generation,
             since_ms,
@@ -311,7 +315,7 @@ prop_compose! {
     }
 }
 
-fn any_kind() -> impl Strategy<Value = OperationKind> {
+fn any_operation_kind() -> impl Strategy<Value = OperationKind> {
     any::<bool>().prop_flat_map(|force| {
         select(vec![
             OperationKind::Create,
@@ -342,7 +346,7 @@ prop_compose! {
     pub fn any_operation()(
         (id, vm) in (any_uuid(), any_uuid()),
         vm_name in any_name(),
-        kind in any_kind(),
+        kind in any_operation_kind(),
         state in any_operation_state(),
         step in ".{0,50}",
         (created_at_ms, updated_at_ms, deadline_ms, cancel_requested) in any::<(u64, u64, u64, bool)>(),
@@ -401,7 +405,7 @@ prop_compose! {
         digest in any::<[u8; 32]>(),
         (size_mb, file_bytes, created_at_ms) in any::<(u64, u64, u64)>(),
         (source, published) in (".{0,50}", ".{0,50}"),
-        user in option::of(USER),
+        user in option::of(USER_NAME_PATTERN),
         iso in any::<bool>(),
     ) -> Image {
         Image {
@@ -432,7 +436,7 @@ fn any_lan() -> impl Strategy<Value = NetworkKind> {
     })
 }
 
-fn any_private() -> impl Strategy<Value = NetworkKind> {
+fn any_private_network() -> impl Strategy<Value = NetworkKind> {
     let subnet = (any::<[u8; 3]>(), 16u8..=28).prop_map(|([a, b, c], size)| {
         let within = Ipv4Net::new(Ipv4Addr::new(10, a, b, c), size).unwrap();
         within.trunc()
@@ -443,8 +447,8 @@ fn any_private() -> impl Strategy<Value = NetworkKind> {
 }
 
 pub fn any_network() -> impl Strategy<Value = Network> {
-    (any_name(), prop_oneof![any_lan(), any_private()]).prop_map(|(name, kind)| Network {
-        name: label(&name),
+    (any_name(), prop_oneof![any_lan(), any_private_network()]).prop_map(|(name, kind)| Network {
+        name: short_name(&name),
         kind,
     })
 }
@@ -508,7 +512,7 @@ prop_compose! {
             sequence: HeartbeatSequence(sequence),
             lease_ms,
             failover_ms: spare_ms.map_or(0, |spare_ms| Timings::min_failover_ms(lease_ms) + spare_ms),
-            capacity: Capacity { vcpus, memory_mb },
+            capacity: HostCapacity { vcpus, memory_mb },
             usage: Usage { vms, vcpus: vcpus_used, memory_mb: memory_used_mb },
             facts: HostInfo {
                 processor: None,

@@ -26,7 +26,7 @@ async fn is_empty(kv: &MemoryKv) -> bool {
 }
 
 #[track_caller]
-fn assert_raced(outcome: Result<Committed, WriteError>) {
+fn assert_raced(outcome: Result<CommitReceipt, WriteError>) {
     assert_eq!(outcome, Err(WriteError::Conflict));
 }
 
@@ -42,22 +42,22 @@ fn placement() -> Entry {
 async fn a_vm_is_created_once_with_a_name_and_a_number_of_its_own() {
     let kv = MemoryKv::default();
     let create = |record: VmRecord| commit(&kv, Transaction::new().create_vm(record));
-    assert_eq!(create(record(1)).await.unwrap().revision, 1);
+    assert_eq!(create(vm_record(1)).await.unwrap().revision, 1);
     let stored = get(&kv, Key::VmRecord(vm_id(1))).await.unwrap();
-    assert_eq!(stored.value, Entry::from(record(1)));
-    assert_raced(create(record(1)).await);
+    assert_eq!(stored.value, Entry::from(vm_record(1)));
+    assert_raced(create(vm_record(1)).await);
 
     let named_alike = |n: u128, other: u128| {
-        let spec: VmSpec = record(n)
+        let spec: VmSpec = vm_record(n)
             .spec()
-            .edit(|f| f.name = record(other).spec().name.clone())
+            .edit(|f| f.name = vm_record(other).spec().name.clone())
             .unwrap();
-        VmRecord::create(vm_id(n), record(n).number(), spec).unwrap()
+        VmRecord::create(vm_id(n), vm_record(n).number(), spec).unwrap()
     };
     assert_raced(create(named_alike(2, 1)).await);
-    let numbered_alike = VmRecord::create(vm_id(3), record(1).number(), record(3).spec().clone()).unwrap();
+    let numbered_alike = VmRecord::create(vm_id(3), vm_record(1).number(), vm_record(3).spec().clone()).unwrap();
     assert_raced(create(numbered_alike).await);
-    assert_eq!(create(record(2)).await.unwrap().revision, 2);
+    assert_eq!(create(vm_record(2)).await.unwrap().revision, 2);
 }
 
 #[tokio::test]
@@ -84,7 +84,7 @@ async fn a_status_counts_only_in_its_session_and_placement() {
             .expect(Key::Session(host), opened)
             .expect(Key::Placement(vm), opened)
             .expect(Key::Status(vm), seen)
-            .put(Entry::Status(vm, status()));
+            .put(Entry::Status(vm, vm_status()));
         commit(&kv, report)
     };
     let first = report(0).await.unwrap().revision;
@@ -137,7 +137,7 @@ async fn requests_and_operations_are_new_when_they_are_made() {
     let id = RequestId::new("r-1").unwrap();
     let ask = || {
         let asked = Transaction::new()
-            .create(Entry::Request(id.clone(), request()))
+            .create(Entry::Request(id.clone(), request_record()))
             .create(operation(5));
         commit(&kv, asked.with_decision(decision(17)))
     };
@@ -155,9 +155,9 @@ async fn requests_and_operations_are_new_when_they_are_made() {
 #[tokio::test]
 async fn a_forgotten_vm_leaves_nothing_and_only_as_it_was_seen() {
     let (kv, id) = (MemoryKv::default(), vm_id(1));
-    commit(&kv, Transaction::new().create_vm(record(1))).await.unwrap();
+    commit(&kv, Transaction::new().create_vm(vm_record(1))).await.unwrap();
     // Its name and its number are free at once.
-    let deleted = record(1).delete().unwrap();
+    let deleted = vm_record(1).delete().unwrap();
     let tombstone = Transaction::new().expect(Key::VmRecord(id), 1).put(deleted.clone());
     let revision = commit(&kv, tombstone).await.unwrap().revision;
     let left = kv.range(RangeQuery::prefix("")).await.unwrap().kvs;
@@ -180,14 +180,14 @@ async fn a_forgotten_vm_leaves_nothing_and_only_as_it_was_seen() {
 async fn a_vm_gets_a_name_that_nobody_has() {
     let kv = MemoryKv::default();
     for n in [1, 2] {
-        commit(&kv, Transaction::new().create_vm(record(n))).await.unwrap();
+        commit(&kv, Transaction::new().create_vm(vm_record(n))).await.unwrap();
     }
     let renamed = |to: &str| {
         let to = VmName::new(to).unwrap();
-        let spec = record(1).spec().edit(|fields| fields.name = to).unwrap();
-        let next = record(1).with_spec(spec).unwrap();
+        let spec = vm_record(1).spec().edit(|fields| fields.name = to).unwrap();
+        let next = vm_record(1).with_spec(spec).unwrap();
         let renamed = Transaction::new().expect(Key::VmRecord(vm_id(1)), 1);
-        commit(&kv, renamed.update_vm(&record(1), next))
+        commit(&kv, renamed.update_vm(&vm_record(1), next))
     };
     assert_raced(renamed("vm-2").await);
     renamed("web").await.unwrap();
@@ -205,13 +205,13 @@ fn addressed(n: u128, last: u8) -> VmRecord {
     let nic = Nic {
         address: Some(address),
         ..Nic::new(
-            label("net0"),
+            short_name("net0"),
             MacAddress::new([2; 6]).unwrap(),
             NicNetwork::Named(network),
         )
     };
-    let spec = record(n).spec().edit(|fields| fields.nics = vec![nic]);
-    VmRecord::create(vm_id(n), record(n).number(), spec.unwrap()).unwrap()
+    let spec = vm_record(n).spec().edit(|fields| fields.nics = vec![nic]);
+    VmRecord::create(vm_id(n), vm_record(n).number(), spec.unwrap()).unwrap()
 }
 
 #[tokio::test]
@@ -243,10 +243,10 @@ async fn an_address_belongs_to_one_vm_until_that_gives_it_up() {
 
 /// A store that accepts everything and never answers.
 #[derive(Debug)]
-struct Silent;
+struct UnresponsiveKv;
 
 #[async_trait]
-impl Kv for Silent {
+impl Kv for UnresponsiveKv {
     async fn get(&self, _: kv::Key, _: Consistency) -> Result<GetResult, KvError> {
         std::future::pending().await
     }
@@ -266,8 +266,8 @@ impl Kv for Silent {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_does_not_answer_may_have_written() {
-    let kv: Arc<dyn Kv> = Arc::new(Silent);
-    let outcome = commit(&*kv, Transaction::new().create_vm(record(1))).await;
+    let kv: Arc<dyn Kv> = Arc::new(UnresponsiveKv);
+    let outcome = commit(&*kv, Transaction::new().create_vm(vm_record(1))).await;
     assert!(
         matches!(outcome, Err(WriteError::Kv(KvError::OutcomeUnknown { .. }))),
         "{outcome:?}"
@@ -280,7 +280,7 @@ async fn the_stores_own_refusals_are_passed_on() {
         txn_ops: 2,
         ..chainfire::kv::KvLimits::default()
     };
-    let outcome = commit(&MemoryKv::new(limits), Transaction::new().create_vm(record(1))).await;
+    let outcome = commit(&MemoryKv::new(limits), Transaction::new().create_vm(vm_record(1))).await;
     assert!(
         matches!(outcome, Err(WriteError::Kv(KvError::TxnTooManyOps { .. }))),
         "{outcome:?}"

@@ -11,7 +11,7 @@ fn heartbeat() -> HeartbeatFields {
         sequence: HeartbeatSequence(1),
         lease_ms: 4000,
         failover_ms: 6000,
-        capacity: Capacity {
+        capacity: HostCapacity {
             vcpus: 8,
             memory_mb: 16_384,
         },
@@ -42,27 +42,27 @@ fn a_host_without_an_address_or_with_one_twice_is_refused() {
     assert!(
         HostRecord::new(id, name.clone(), vec![])
             .unwrap_err()
-            .mentions("addresses")
+            .mentions_field("addresses")
     );
     let twice = HostRecord::new(id, name, vec![address.clone(), address]).unwrap_err();
-    assert!(twice.mentions("addresses[1]"), "{twice}");
+    assert!(twice.mentions_field("addresses[1]"), "{twice}");
 }
 
 #[test]
 fn a_heartbeat_counts_only_in_its_own_open_session() {
     let heartbeat = Heartbeat::new(heartbeat()).unwrap();
-    assert!(heartbeat.belongs_to(&session()));
-    assert!(!heartbeat.belongs_to(&session().fenced()));
+    assert!(heartbeat.is_in_open_session(&session()));
+    assert!(!heartbeat.is_in_open_session(&session().fenced()));
     let later = Session {
         epoch: Epoch::from_raw(2),
         ..session()
     };
-    assert!(!heartbeat.belongs_to(&later));
+    assert!(!heartbeat.is_in_open_session(&later));
     let clone = Session {
         instance: InstanceNonce::from_uuid(Uuid::from_u128(9)),
         ..session()
     };
-    assert!(!heartbeat.belongs_to(&clone));
+    assert!(!heartbeat.is_in_open_session(&clone));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn a_heartbeat_needs_a_session_a_lease_and_a_capacity() {
     let spoilt = HeartbeatFields {
         epoch: Epoch::from_raw(0),
         lease_ms: 0,
-        capacity: Capacity { vcpus: 0, memory_mb: 0 },
+        capacity: HostCapacity { vcpus: 0, memory_mb: 0 },
         ..heartbeat()
     };
     let invalid = Heartbeat::new(spoilt.clone()).unwrap_err();
@@ -88,7 +88,7 @@ fn a_heartbeat_leaves_a_margin_between_its_lease_and_a_fence_or_does_not_say_whe
             ..heartbeat()
         });
         assert_eq!(made.is_ok(), is_taken, "{lease_ms} {failover_ms}");
-        assert!(made.err().is_none_or(|invalid| invalid.mentions("failover_ms")));
+        assert!(made.err().is_none_or(|invalid| invalid.mentions_field("failover_ms")));
     };
     check(4000, 0, true);
     check(4000, 5000, true);
@@ -108,7 +108,7 @@ fn facts_are_few_and_short() {
         let mut fields = heartbeat();
         change(&mut fields.facts);
         let refused = Heartbeat::new(fields).unwrap_err();
-        assert!(refused.mentions(field), "{refused}");
+        assert!(refused.mentions_field(field), "{refused}");
         assert_eq!(refused.problems().len(), 1, "{refused}");
     };
     check(|f| f.accelerator = "x".repeat(513), "facts.accelerator");

@@ -180,7 +180,7 @@ impl Operation {
     }
 
     /// The VM and the action, if this is a lifecycle operation.
-    pub const fn lifecycle(&self) -> Option<(VmId, OperationKind)> {
+    pub const fn as_lifecycle(&self) -> Option<(VmId, OperationKind)> {
         match self.task {
             Task::Lifecycle { vm, kind, .. } => Some((vm, kind)),
             _ => None,
@@ -188,13 +188,13 @@ impl Operation {
     }
 
     /// The action, if this is a lifecycle operation.
-    pub fn action(&self) -> Option<OperationKind> {
-        self.lifecycle().map(|(_, kind)| kind)
+    pub fn lifecycle_kind(&self) -> Option<OperationKind> {
+        self.as_lifecycle().map(|(_, kind)| kind)
     }
 
     /// Whether this is a lifecycle operation whose action passes the test.
-    pub fn has_action(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
-        self.action().is_some_and(test)
+    pub fn lifecycle_kind_matches(&self, test: impl FnOnce(OperationKind) -> bool) -> bool {
+        self.lifecycle_kind().is_some_and(test)
     }
 
     pub const fn workflow(&self) -> Option<&Workflow> {

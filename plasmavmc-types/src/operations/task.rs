@@ -119,7 +119,7 @@ impl DiskTask {
     }
 
     /// The target that it writes to or reads from.
-    pub const fn target(&self) -> Option<&ShortName> {
+    pub const fn backup_target(&self) -> Option<&ShortName> {
         match self {
             Self::Backup { target, .. }
             | Self::Restore { target, .. }

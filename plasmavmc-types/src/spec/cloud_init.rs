@@ -95,7 +95,7 @@ pub struct CloudInit {
 
 impl CloudInit {
     /// The maximum number of SSH keys per guest.
-    pub const MAX_KEYS: usize = 64;
+    pub const MAX_SSH_KEYS: usize = 64;
 
     pub fn new(user: UserName) -> Self {
         Self {
@@ -106,8 +106,8 @@ impl CloudInit {
         }
     }
 
-    pub(super) fn check(&self, checks: &mut Validator) {
-        checks.require_at_most("cloud_init.ssh_keys", self.ssh_keys.len(), Self::MAX_KEYS);
+    pub(super) fn validate(&self, checks: &mut Validator) {
+        checks.require_max_entries("cloud_init.ssh_keys", self.ssh_keys.len(), Self::MAX_SSH_KEYS);
         let bytes = self.user_data.len();
         checks.require(bytes <= MAX_USER_DATA_BYTES, "cloud_init.user_data", || {
             format!(

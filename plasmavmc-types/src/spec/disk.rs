@@ -208,12 +208,12 @@ impl Disk {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
+    pub(super) fn validate(&self, field: &str, checks: &mut Validator) {
         let has_size = (1..=MAX_DISK_MB).contains(&self.size_mb);
         checks.require(has_size, format!("{field}.size_mb"), || {
             format!("is {} MiB, expected 1 to {MAX_DISK_MB} MiB", self.size_mb)
         });
-        self.location.check(&format!("{field}.location"), checks);
+        self.location.validate(&format!("{field}.location"), checks);
         checks.require(
             !(self.read_only && self.bus == DiskBus::Sata),
             format!("{field}.read_only"),
@@ -243,14 +243,14 @@ impl Disk {
     }
 
     fn check_backing(&self, field: &str, checks: &mut Validator) {
-        checks.require_at_most(field, self.backing.len(), MAX_BACKING_DEPTH);
+        checks.require_max_entries(field, self.backing.len(), MAX_BACKING_DEPTH);
         // Only a qcow2 image can have a backing image; a raw image can only be the last one.
         let formats = std::iter::once(self.format).chain(self.backing.iter().map(|image| image.format));
         for (index, (above, image)) in formats.zip(&self.backing).enumerate() {
             checks.require(above == DiskFormat::Qcow2, format!("{field}[{index}]"), || {
                 "is below a raw image, which cannot have a backing file".to_owned()
             });
-            image.location.check(&format!("{field}[{index}].location"), checks);
+            image.location.validate(&format!("{field}[{index}].location"), checks);
         }
         let chain = std::iter::once(&self.location).chain(self.backing.iter().map(|image| &image.location));
         checks.require_unique(chain, |index| match index.checked_sub(1) {
@@ -270,9 +270,9 @@ impl Cdrom {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
+    pub(super) fn validate(&self, field: &str, checks: &mut Validator) {
         if let Some(image) = &self.image {
-            image.check(&format!("{field}.image"), checks);
+            image.validate(&format!("{field}.image"), checks);
         }
     }
 }
@@ -282,7 +282,7 @@ impl DiskLocation {
         matches!(self, Self::Volume { .. })
     }
 
-    fn check(&self, field: &str, checks: &mut Validator) {
+    fn validate(&self, field: &str, checks: &mut Validator) {
         if let DiskLocation::File { path } = self {
             let problem = check_path(path);
             checks.require(problem.is_none(), format!("{field}.path"), || {
@@ -327,7 +327,7 @@ impl Volume {
         format!("{UEFI_VARS}.{vm}")
     }
 
-    pub fn is_at(&self, location: &DiskLocation) -> bool {
+    pub fn matches_location(&self, location: &DiskLocation) -> bool {
         matches!(location, DiskLocation::Volume { pool, volume } if *pool == self.pool && *volume == self.volume)
     }
 

@@ -32,8 +32,8 @@ impl ExposedPort {
     }
 }
 
-pub(super) fn check(ports: &[ExposedPort], checks: &mut Validator) {
-    checks.require_at_most("exposed_ports", ports.len(), MAX_PORTS);
+pub(super) fn validate_ports(ports: &[ExposedPort], checks: &mut Validator) {
+    checks.require_max_entries("exposed_ports", ports.len(), MAX_PORTS);
     let field = |index| format!("exposed_ports[{index}].port");
     for (index, exposed) in ports.iter().enumerate() {
         if let Some((port, purpose)) = RESERVED_PORTS.iter().find(|(port, _)| exposed.port.get() == *port) {

@@ -31,7 +31,7 @@ impl Default for Cpu {
 }
 
 impl Cpu {
-    pub(crate) fn check(&self, vcpus: u32, checks: &mut Validator) {
+    pub(crate) fn validate(&self, vcpus: u32, checks: &mut Validator) {
         let divides = self.sockets > 0 && vcpus.is_multiple_of(self.sockets);
         checks.require(divides, "cpu.sockets", || {
             format!("is {}, which does not divide the {vcpus} vCPUs evenly", self.sockets)
@@ -61,7 +61,7 @@ pub struct DirectBoot {
 }
 
 impl DirectBoot {
-    fn check(&self, checks: &mut Validator) {
+    fn validate(&self, checks: &mut Validator) {
         let files = [
             ("direct_boot.kernel", Some(&self.kernel)),
             ("direct_boot.initrd", self.initrd.as_ref()),
@@ -71,7 +71,7 @@ impl DirectBoot {
             checks.require(problem.is_none(), field, || problem.unwrap_or_default());
         }
         let field = "direct_boot.cmdline";
-        checks.require_short(field, &self.cmdline, MAX_CMDLINE_BYTES);
+        checks.require_max_bytes(field, &self.cmdline, MAX_CMDLINE_BYTES);
         checks.require(!self.cmdline.contains(char::is_control), field, || {
             "has a control character".to_owned()
         });
@@ -99,8 +99,8 @@ pub enum GuestWatchdog {
     I6300esb,
 }
 
-pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
-    fields.cpu.check(fields.vcpus, checks);
+pub(super) fn validate(fields: &VmSpecFields, checks: &mut Validator) {
+    fields.cpu.validate(fields.vcpus, checks);
     let is_secure = fields.firmware == Firmware::Uefi { secure_boot: true };
     let family = fields.machine.family();
     checks.require(!is_secure || family == MachineFamily::Q35, "firmware", || {
@@ -110,6 +110,6 @@ pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
         )
     });
     if let Some(direct_boot) = &fields.direct_boot {
-        direct_boot.check(checks);
+        direct_boot.validate(checks);
     }
 }

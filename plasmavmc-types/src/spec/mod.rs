@@ -70,13 +70,13 @@ pub struct VmSpecFields {
     #[serde(default)]
     pub display: Display,
     /// Gives the guest random numbers from the host, so that it does not wait for entropy at boot.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub rng: bool,
     /// Lets the host reclaim memory that the guest does not need.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub balloon: bool,
     /// Lets the guest report a kernel panic.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub pvpanic: bool,
     #[serde(default)]
     pub watchdog: GuestWatchdog,
@@ -134,7 +134,7 @@ fn default_priority() -> u8 {
     VmSpecFields::DEFAULT_PRIORITY
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -192,26 +192,26 @@ impl VmSpec {
     /// Returns this spec with its unordered lists sorted like those of `other`. Devices are matched by name, so their
     /// position in the guest does not depend on their order in a request.
     #[must_use]
-    pub fn ordered_as(&self, other: &Self) -> Self {
-        fn order<T, K: PartialEq>(list: &mut [T], other: &[T], key: impl Fn(&T) -> &K) {
+    pub fn with_list_order_of(&self, other: &Self) -> Self {
+        fn sort_like<T, K: PartialEq>(list: &mut [T], other: &[T], key: impl Fn(&T) -> &K) {
             let position = |entry: &T| other.iter().position(|known| key(known) == key(entry));
             list.sort_by_key(|entry| position(entry).unwrap_or(usize::MAX));
         }
         let mut fields = self.0.clone();
-        order(&mut fields.disks, &other.disks, |disk| &disk.name);
-        order(&mut fields.cdroms, &other.cdroms, |cdrom| &cdrom.name);
-        order(&mut fields.nics, &other.nics, |nic| &nic.name);
-        order(&mut fields.depends_on, &other.depends_on, |needed| &needed.vm);
-        order(&mut fields.exposed_ports, &other.exposed_ports, |exposed| &exposed.port);
+        sort_like(&mut fields.disks, &other.disks, |disk| &disk.name);
+        sort_like(&mut fields.cdroms, &other.cdroms, |cdrom| &cdrom.name);
+        sort_like(&mut fields.nics, &other.nics, |nic| &nic.name);
+        sort_like(&mut fields.depends_on, &other.depends_on, |needed| &needed.vm);
+        sort_like(&mut fields.exposed_ports, &other.exposed_ports, |exposed| &exposed.port);
         let (affinity, known) = (&mut fields.affinity, &other.affinity);
-        order(&mut affinity.hosts, &known.hosts, |host| host);
-        order(&mut affinity.prefer_hosts, &known.prefer_hosts, |host| host);
-        order(&mut affinity.apart_from, &known.apart_from, |vm| vm);
-        order(&mut affinity.together_with, &known.together_with, |vm| vm);
-        order(&mut affinity.prefer_apart_from, &known.prefer_apart_from, |vm| vm);
-        order(&mut affinity.prefer_together_with, &known.prefer_together_with, |vm| vm);
+        sort_like(&mut affinity.hosts, &known.hosts, |host| host);
+        sort_like(&mut affinity.prefer_hosts, &known.prefer_hosts, |host| host);
+        sort_like(&mut affinity.apart_from, &known.apart_from, |vm| vm);
+        sort_like(&mut affinity.together_with, &known.together_with, |vm| vm);
+        sort_like(&mut affinity.prefer_apart_from, &known.prefer_apart_from, |vm| vm);
+        sort_like(&mut affinity.prefer_together_with, &known.prefer_together_with, |vm| vm);
         if let (Some(cloud_init), Some(known)) = (&mut fields.cloud_init, &other.cloud_init) {
-            order(&mut cloud_init.ssh_keys, &known.ssh_keys, |key| key);
+            sort_like(&mut cloud_init.ssh_keys, &known.ssh_keys, |key| key);
         }
         Self(fields)
     }
@@ -220,28 +220,28 @@ impl VmSpec {
         let mut checks = Validator::new("VM spec");
         checks.require_range("vcpus", fields.vcpus, 1..=MAX_VCPUS);
         checks.require_range("memory_mb", fields.memory_mb, MIN_MEMORY_MB..=MAX_MEMORY_MB);
-        machine::check(&fields, &mut checks);
+        machine::validate(&fields, &mut checks);
         check_devices(&fields, &mut checks);
         check_boot_order(&fields, &mut checks);
-        fields.restart.check(&mut checks);
-        checks.require_at_most("depends_on", fields.depends_on.len(), MAX_DEPENDENCIES);
+        fields.restart.validate(&mut checks);
+        checks.require_max_entries("depends_on", fields.depends_on.len(), MAX_DEPENDENCIES);
         let needed = fields.depends_on.iter().map(|dependency| dependency.vm);
         checks.require_unique(needed, |index| format!("depends_on[{index}].vm"));
-        fields.affinity.check(&mut checks);
-        checks.require_at_most("labels", fields.labels.len(), MAX_LABELS);
-        checks.require_short("notes", &fields.notes, MAX_NOTES_BYTES);
+        fields.affinity.validate(&mut checks);
+        checks.require_max_entries("labels", fields.labels.len(), MAX_LABELS);
+        checks.require_max_bytes("notes", &fields.notes, MAX_NOTES_BYTES);
         let is_text = |letter: char| !letter.is_control() || letter == '\n' || letter == '\t';
         checks.require(fields.notes.chars().all(is_text), "notes", || {
             "has control characters".to_owned()
         });
         if let Some(cloud_init) = &fields.cloud_init {
-            cloud_init.check(&mut checks);
+            cloud_init.validate(&mut checks);
         }
         checks.require_range("start_delay_s", fields.start_delay_s, 0..=MAX_START_DELAY_S);
-        exposed::check(&fields.exposed_ports, &mut checks);
-        ready::check(&fields, &mut checks);
-        replicas::check(&fields, &mut checks);
-        checks.finish(Self(fields))
+        exposed::validate_ports(&fields.exposed_ports, &mut checks);
+        ready::validate_condition(&fields, &mut checks);
+        replicas::validate_replicas(&fields, &mut checks);
+        checks.into_result(Self(fields))
     }
 
     /// The volumes that are created for this VM.
@@ -271,7 +271,7 @@ impl VmSpec {
     }
 
     /// The locations of all disks, their backing images, and the images in CD-ROM drives.
-    pub fn locations(&self) -> impl Iterator<Item = &DiskLocation> {
+    pub fn disk_locations(&self) -> impl Iterator<Item = &DiskLocation> {
         let disks = self.0.disks.iter().flat_map(|disk| {
             let backing = disk.backing.iter().map(|image| &image.location);
             std::iter::once(&disk.location).chain(backing)
@@ -282,13 +282,13 @@ impl VmSpec {
     /// The VMs that this one depends on, or has an affinity rule about.
     pub fn referenced_vms(&self) -> BTreeSet<VmId> {
         let needed = self.0.depends_on.iter().map(|needed| needed.vm);
-        let others = self.0.affinity.vms().into_iter().flat_map(|(_, vms)| vms);
+        let others = self.0.affinity.vms_by_rule().into_iter().flat_map(|(_, vms)| vms);
         needed.chain(others.copied()).collect()
     }
 
     /// The pools of all volumes, each once.
     pub fn pools(&self) -> BTreeSet<&PoolName> {
-        let pools = self.locations().filter_map(|location| match location {
+        let pools = self.disk_locations().filter_map(|location| match location {
             DiskLocation::Volume { pool, .. } => Some(pool),
             DiskLocation::File { .. } => None,
         });
@@ -307,17 +307,17 @@ fn check_devices(fields: &VmSpecFields, checks: &mut Validator) {
     let VmSpecFields {
         disks, cdroms, nics, ..
     } = fields;
-    checks.require_at_most("disks", disks.len(), MAX_DISKS);
-    checks.require_at_most("cdroms", cdroms.len(), MAX_CDROMS);
-    checks.require_at_most("nics", nics.len(), MAX_NICS);
+    checks.require_max_entries("disks", disks.len(), MAX_DISKS);
+    checks.require_max_entries("cdroms", cdroms.len(), MAX_CDROMS);
+    checks.require_max_entries("nics", nics.len(), MAX_NICS);
     for (index, disk) in disks.iter().enumerate() {
-        disk.check(&format!("disks[{index}]"), checks);
+        disk.validate(&format!("disks[{index}]"), checks);
     }
     for (index, cdrom) in cdroms.iter().enumerate() {
-        cdrom.check(&format!("cdroms[{index}]"), checks);
+        cdrom.validate(&format!("cdroms[{index}]"), checks);
     }
     for (index, nic) in nics.iter().enumerate() {
-        nic.check(&format!("nics[{index}]"), checks);
+        nic.validate(&format!("nics[{index}]"), checks);
     }
     checks.require_unique(device_names(fields), |index| match index.checked_sub(disks.len()) {
         None => format!("disks[{index}].name"),

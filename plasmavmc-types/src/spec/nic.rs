@@ -88,7 +88,7 @@ impl Nic {
         }
     }
 
-    pub(super) fn check(&self, field: &str, checks: &mut Validator) {
+    pub(super) fn validate(&self, field: &str, checks: &mut Validator) {
         let queues = format!("{field}.queues");
         checks.require_range(&queues, self.queues, 1..=MAX_QUEUES);
         let is_named = matches!(self.network, NicNetwork::Named(_));

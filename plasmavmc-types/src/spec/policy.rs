@@ -39,17 +39,17 @@ pub struct Affinity {
 const MAX_AFFINITIES: usize = 64;
 
 impl Affinity {
-    pub(crate) fn check(&self, checks: &mut Validator) {
+    pub(crate) fn validate(&self, checks: &mut Validator) {
         let hosts = [
             ("affinity.hosts", &self.hosts),
             ("affinity.prefer_hosts", &self.prefer_hosts),
         ];
         for (field, hosts) in hosts {
-            checks.require_at_most(field, hosts.len(), MAX_AFFINITIES);
+            checks.require_max_entries(field, hosts.len(), MAX_AFFINITIES);
             checks.require_unique(hosts, |index| format!("{field}[{index}]"));
         }
-        for (field, vms) in self.vms() {
-            checks.require_at_most(field, vms.len(), MAX_AFFINITIES);
+        for (field, vms) in self.vms_by_rule() {
+            checks.require_max_entries(field, vms.len(), MAX_AFFINITIES);
             checks.require_unique(vms, |index| format!("{field}[{index}]"));
         }
         let opposites = [
@@ -75,7 +75,7 @@ impl Affinity {
     }
 
     /// The lists of VMs, with their names.
-    pub fn vms(&self) -> [(&'static str, &[VmId]); 4] {
+    pub fn vms_by_rule(&self) -> [(&'static str, &[VmId]); 4] {
         [
             ("affinity.apart_from", &self.apart_from),
             ("affinity.together_with", &self.together_with),
@@ -122,7 +122,7 @@ impl RestartPolicy {
     pub const DEFAULT_TRIES: u32 = 3;
     pub const DEFAULT_WINDOW_S: u32 = 600;
 
-    pub(crate) fn check(self, checks: &mut Validator) {
+    pub(crate) fn validate(self, checks: &mut Validator) {
         if let RestartPolicy::OnCrash { tries, window_s } = self {
             checks.require_range("restart.on_crash.tries", tries, 1..=100);
             checks.require_range("restart.on_crash.window_s", window_s, 10..=86_400);

@@ -16,7 +16,7 @@ pub struct AllowedPorts(Vec<(u16, u16)>);
 
 impl AllowedPorts {
     pub fn new(text: &str) -> Result<Self, ValidationError> {
-        let ranges = text.split(',').map(range).collect::<Result<Vec<_>, _>>()?;
+        let ranges = text.split(',').map(parse_range).collect::<Result<Vec<_>, _>>()?;
         if ranges.len() > MAX_RANGES {
             let problem = format!("has {} entries, at most {MAX_RANGES} are allowed", ranges.len());
             return Err(ValidationError::new("list of ports", problem));
@@ -48,7 +48,7 @@ impl AllowedPorts {
     }
 }
 
-fn range(text: &str) -> Result<(u16, u16), ValidationError> {
+fn parse_range(text: &str) -> Result<(u16, u16), ValidationError> {
     let number = |text: &str| text.trim().parse::<NonZeroU16>().ok().map(NonZeroU16::get);
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = number(first).zip(number(last)).filter(|(first, last)| first <= last);

@@ -18,7 +18,7 @@ pub enum ReadyCondition {
     Script(String),
 }
 
-pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
+pub(super) fn validate_condition(fields: &VmSpecFields, checks: &mut Validator) {
     if let Some(ReadyCondition::Script(script)) = &fields.ready_when {
         checks.require_range("ready_when.script bytes", script.len(), 1..=MAX_SCRIPT_BYTES);
         checks.require(fields.agent != AgentPolicy::None, "ready_when.script", || {

@@ -13,7 +13,7 @@ pub(super) fn is_one(copies: &u32) -> bool {
     *copies == 1
 }
 
-pub(super) fn check(fields: &VmSpecFields, checks: &mut Validator) {
+pub(super) fn validate_replicas(fields: &VmSpecFields, checks: &mut Validator) {
     checks.require_range("replicas", fields.replicas, 1..=MAX_REPLICAS);
     if fields.replicas <= 1 {
         return;

@@ -374,7 +374,7 @@ fn cdroms_share_the_names_and_may_be_booted() {
 fn an_edit_is_checked_like_a_new_one() {
     let spec = VmSpec::new(fields()).unwrap();
     assert_eq!(spec.edit(|f| f.memory_mb = 1024).unwrap().memory_mb, 1024);
-    assert!(spec.edit(|f| f.memory_mb = 0).unwrap_err().mentions("memory_mb"));
+    assert!(spec.edit(|f| f.memory_mb = 0).unwrap_err().mentions_field("memory_mb"));
 }
 
 #[test]

@@ -43,13 +43,13 @@ pub fn network_from_api(
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Result<Network, ValidationError> {
     let mut checks = Validator::new("network");
-    let name = checks.take("name", ShortName::new(network.name));
+    let name = checks.ok_or_record("name", ShortName::new(network.name));
     let kind = match network.bridge.is_empty() && network.bridges.is_empty() && network.vlan == 0 {
         true => {
             checks.require(!network.direct, "direct", || {
                 "is set, but does not apply to a private network".to_owned()
             });
-            read_private(&mut checks, &network.subnet, network.isolated, free)
+            read_private_network(&mut checks, &network.subnet, network.isolated, free)
         }
         false => {
             checks.require(network.subnet.is_empty(), "subnet", || {
@@ -69,25 +69,25 @@ pub fn network_from_api(
     };
     let read = name.zip(kind).map(|(name, kind)| Network { name, kind });
     checks
-        .finish(read)?
+        .into_result(read)?
         .ok_or_else(|| ValidationError::new("network", "is incomplete"))
 }
 
-fn read_private(
+fn read_private_network(
     checks: &mut Validator,
     subnet: &str,
     isolated: bool,
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Option<NetworkKind> {
-    let free = checks.take("", free())?;
+    let free = checks.ok_or_record("", free())?;
     let subnet = match subnet {
         "" => free.subnet,
         text => {
             let malformed = |_| ValidationError::new("subnet", format!("{text:?} is not of the form 10.90.7.0/24"));
-            checks.take("subnet", text.parse().map_err(malformed))?
+            checks.ok_or_record("subnet", text.parse().map_err(malformed))?
         }
     };
-    let private = checks.take("", PrivateNetwork::new(free.number, subnet, !isolated))?;
+    let private = checks.ok_or_record("", PrivateNetwork::new(free.number, subnet, !isolated))?;
     Some(NetworkKind::Private(private))
 }
 
@@ -98,15 +98,15 @@ fn read_vlan(checks: &mut Validator, number: u32, direct: bool) -> Option<VlanId
     checks.require(!direct, "direct", || {
         "is set, but a VLAN needs no permission to use the network card".to_owned()
     });
-    checks.take("vlan", VlanId::new(number))
+    checks.ok_or_record("vlan", VlanId::new(number))
 }
 
 fn read_lan(checks: &mut Validator, bridge: String, bridges: BTreeMap<String, String>, direct: bool) -> Option<Lan> {
-    let bridge = checks.take("bridge", BridgeName::new(bridge));
+    let bridge = checks.ok_or_record("bridge", BridgeName::new(bridge));
     let bridges = bridges.into_iter().filter_map(|(host, bridge)| {
         let field = format!("bridges.{host}");
-        let host = checks.take(&field, HostName::new(host))?;
-        Some((host, checks.take(&field, BridgeName::new(bridge))?))
+        let host = checks.ok_or_record(&field, HostName::new(host))?;
+        Some((host, checks.ok_or_record(&field, BridgeName::new(bridge))?))
     });
     let bridges = bridges.collect();
     Some(Lan {
@@ -173,7 +173,7 @@ mod tests {
         };
         let invalid = read(wrong).unwrap_err();
         for field in ["vlan", "direct", "isolated", "subnet"] {
-            assert!(invalid.mentions(field), "{field}: {invalid}");
+            assert!(invalid.mentions_field(field), "{field}: {invalid}");
         }
     }
 
@@ -194,8 +194,8 @@ mod tests {
             direct: true,
             ..network("")
         };
-        assert!(read(direct).unwrap_err().mentions("direct"));
-        assert!(read(network("10.1.0.0")).unwrap_err().mentions("subnet"));
-        assert!(read(network("8.8.8.0/24")).unwrap_err().mentions("subnet"));
+        assert!(read(direct).unwrap_err().mentions_field("direct"));
+        assert!(read(network("10.1.0.0")).unwrap_err().mentions_field("subnet"));
+        assert!(read(network("8.8.8.0/24")).unwrap_err().mentions_field("subnet"));
     }
 }

@@ -111,7 +111,7 @@ breaks! {
 
 impl Break {
     /// The rules that would hide the effect of this break. They are disabled together with it.
-    pub const fn companions(self) -> &'static [Break] {
+    pub const fn masking_rules(self) -> &'static [Break] {
         match self {
             Break::DeadlineFromAnswer => &[Break::NoAnswerTimeout],
             Break::FenceWithoutQuorum => &[Break::NoGapRule],
@@ -127,7 +127,7 @@ impl Break {
     }
 
     /// Whether the break is a fault that the design does not tolerate, not a disabled rule.
-    pub fn is_fault(self) -> bool {
+    pub fn is_untolerated_fault(self) -> bool {
         self == Break::GuardHeldUp
     }
 
@@ -150,7 +150,7 @@ impl Break {
     }
 
     /// Breaks that exist only to be combined with others.
-    pub const fn is_helper(self) -> bool {
+    pub const fn is_combination_only(self) -> bool {
         matches!(
             self,
             Break::NoBarrierAtStart
@@ -169,11 +169,11 @@ impl Break {
 pub struct BreakSet(BTreeSet<Break>);
 
 impl BreakSet {
-    pub fn with_companions(one: Break) -> Self {
-        Self(one.companions().iter().copied().chain([one]).collect())
+    pub fn with_masking_rules(one: Break) -> Self {
+        Self(one.masking_rules().iter().copied().chain([one]).collect())
     }
 
-    pub fn has(&self, one: Break) -> bool {
+    pub fn contains(&self, one: Break) -> bool {
         self.0.contains(&one)
     }
 

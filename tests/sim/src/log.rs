@@ -37,7 +37,7 @@ impl SimLog {
         }
     }
 
-    pub fn facts(&self) -> impl Iterator<Item = &LogLine> {
+    pub fn fact_lines(&self) -> impl Iterator<Item = &LogLine> {
         self.lines.iter().filter(|line| line.level == LogLevel::Fact)
     }
 }

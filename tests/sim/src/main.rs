@@ -88,7 +88,7 @@ fn main() -> ExitCode {
             }
         }
         Command::Breaks { seeds } => run::check_all_breaks(seeds),
-        Command::Plan { hosts } => scale::print(hosts),
+        Command::Plan { hosts } => scale::print_cost_table(hosts),
         Command::Scenario { paths, log, write } => scenario::run_all(&paths, log, write),
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }

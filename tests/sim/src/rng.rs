@@ -9,12 +9,12 @@ impl Rng {
     pub fn new(seed: u64) -> Self {
         let mut rng = Self(seed ^ 0x9e37_79b9_7f4a_7c15);
         // Without this, consecutive seeds would start with similar numbers.
-        rng.draw();
-        rng.draw();
+        rng.next_u64();
+        rng.next_u64();
         rng
     }
 
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -24,7 +24,7 @@ impl Rng {
 
     /// From 0 up to, but not including, the bound; 0 if the bound is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        if bound == 0 { 0 } else { self.draw() % bound }
+        if bound == 0 { 0 } else { self.next_u64() % bound }
     }
 
     pub fn index(&mut self, len: usize) -> usize {
@@ -39,7 +39,7 @@ impl Rng {
         range.0 + self.below(range.1 - range.0 + 1)
     }
 
-    pub fn percent(&mut self, chance: u64) -> bool {
+    pub fn percent_chance(&mut self, chance: u64) -> bool {
         chance > 0 && self.below(100) < chance
     }
 

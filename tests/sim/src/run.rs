@@ -31,16 +31,21 @@ pub struct SeedResult {
 
 /// Simulates one seed to its end.
 pub fn simulate_seed(seed: u64, broken: Option<Break>, log_level: Option<LogLevel>) -> (SeedResult, World) {
-    simulate(
+    simulate_with_breaks(
         seed,
         broken,
-        broken.map(BreakSet::with_companions).unwrap_or_default(),
+        broken.map(BreakSet::with_masking_rules).unwrap_or_default(),
         log_level,
     )
 }
 
 /// The faults are those that suit `broken`, but only the rules in `disabled` are disabled.
-fn simulate(seed: u64, broken: Option<Break>, disabled: BreakSet, log_level: Option<LogLevel>) -> (SeedResult, World) {
+fn simulate_with_breaks(
+    seed: u64,
+    broken: Option<Break>,
+    disabled: BreakSet,
+    log_level: Option<LogLevel>,
+) -> (SeedResult, World) {
     let (mut setup, events) = generate_setup(seed, broken);
     setup.breaks = disabled;
     let (heal_at_ms, converge_timeout_ms) = (setup.heal_at_ms, setup.converge_timeout_ms);
@@ -50,7 +55,7 @@ fn simulate(seed: u64, broken: Option<Break>, disabled: BreakSet, log_level: Opt
         world.schedule_at(at_ms, crate::world::SimEvent::External(what));
     }
     if FaultProfile::for_seed(seed, broken) == FaultProfile::SingleFailure {
-        world.check_survival(heal_at_ms - 5000, heal_at_ms);
+        world.check_vms_survive(heal_at_ms - 5000, heal_at_ms);
     }
     world.run_until(heal_at_ms);
     let mut converged_after_ms = 0;
@@ -97,7 +102,7 @@ pub fn run_seed(seed: u64, broken: Option<Break>, trace: bool) -> bool {
         );
     }
     let mut summary = RunSummary::default();
-    summary.add(&result);
+    summary.add_seed_result(&result);
     print_json(&summary);
     result.violations.is_empty() != broken.is_some()
 }
@@ -114,7 +119,7 @@ pub struct RunSummary {
 }
 
 impl RunSummary {
-    fn add(&mut self, result: &SeedResult) {
+    fn add_seed_result(&mut self, result: &SeedResult) {
         self.seeds += 1;
         self.violations += result.violations.len() as u64;
         self.counts += result.counts;
@@ -168,9 +173,12 @@ fn run_worker(shared: &WorkerState, end: u64, broken: Option<Break>, began: Inst
         }
         let (mut result, _) = simulate_seed(seed, broken, None);
         // A violation is due to the break only if the same faults cause none without it.
-        if broken.is_some_and(|broken| !broken.is_fault())
+        if broken.is_some_and(|broken| !broken.is_untolerated_fault())
             && !result.violations.is_empty()
-            && let Some(violation) = simulate(seed, broken, BreakSet::default(), None).0.violations.first()
+            && let Some(violation) = simulate_with_breaks(seed, broken, BreakSet::default(), None)
+                .0
+                .violations
+                .first()
         {
             eprintln!(
                 "seed {seed} fails without the break too: {}: {}",
@@ -179,7 +187,7 @@ fn run_worker(shared: &WorkerState, end: u64, broken: Option<Break>, began: Inst
             result.violations.clear();
         }
         let Ok(mut sum) = shared.sum.lock() else { return };
-        sum.0.add(&result);
+        sum.0.add_seed_result(&result);
         if !result.violations.is_empty() {
             if broken.is_some() {
                 shared.stop.store(true, Ordering::Relaxed);
@@ -221,7 +229,7 @@ pub fn detect_break(from: u64, seeds: u64, broken: Break) -> BreakDetection {
         caught: first.is_some(),
         seed: first.map(|(seed, _)| *seed),
         seeds: sum.seeds,
-        with: broken.companions().iter().map(|it| it.word()).collect(),
+        with: broken.masking_rules().iter().map(|it| it.word()).collect(),
         false_fences: sum.counts.false_fences,
         rule: first.and_then(|(_, violations)| Some(violations.first()?.rule)),
     }
@@ -231,7 +239,7 @@ pub fn detect_break(from: u64, seeds: u64, broken: Break) -> BreakDetection {
 pub fn check_all_breaks(seeds: u64) -> bool {
     let mut missed = Vec::new();
     let mut table = BTreeMap::new();
-    for broken in Break::ALL.iter().copied().filter(|it| !it.is_helper()) {
+    for broken in Break::ALL.iter().copied().filter(|it| !it.is_combination_only()) {
         let caught = detect_break(1, seeds, broken);
         let seed = caught.seed.map_or("-".to_owned(), |seed| seed.to_string());
         let with = if caught.with.is_empty() {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use plasmavmc_core::plan::plan;
-use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverContact, Stored};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverConnectivity, Stored};
 use plasmavmc_types::{
-    Address, AttemptId, BootId, Capacity, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostId, HostInfo,
+    Address, AttemptId, BootId, Epoch, Heartbeat, HeartbeatFields, HeartbeatSequence, HostCapacity, HostId, HostInfo,
     HostName, HostRecord, Incarnation, InstanceNonce, ObservedState, Placement, QemuProcess, Session, SessionState,
     Usage, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
 };
@@ -31,8 +31,8 @@ pub struct PlanningCost {
 }
 
 /// Fails this many hosts of a cluster at once, and plans until every VM is placed again.
-pub fn measure_cost(hosts: u32, vms: u32, failed: u32) -> Result<PlanningCost, ValidationError> {
-    let (mut view, heartbeat_ages) = cluster(hosts, vms, failed)?;
+pub fn measure_planning_cost(hosts: u32, vms: u32, failed: u32) -> Result<PlanningCost, ValidationError> {
+    let (mut view, heartbeat_ages) = build_cluster(hosts, vms, failed)?;
     let mut took = Vec::new();
     loop {
         let began = Instant::now();
@@ -45,7 +45,7 @@ pub fn measure_cost(hosts: u32, vms: u32, failed: u32) -> Result<PlanningCost, V
             let revision = view.revision + 1;
             action.change.apply_to(&mut view, revision);
             if let Some(vm) = action.vm {
-                mark_running(&mut view, vm)?;
+                mark_vm_running(&mut view, vm)?;
             }
         }
     }
@@ -70,15 +70,15 @@ pub fn measure_cost(hosts: u32, vms: u32, failed: u32) -> Result<PlanningCost, V
 }
 
 /// The limit for the largest step on the leader, which must also process heartbeats.
-const MAX_STEP_MS: f64 = 50.0;
+const MAX_PLAN_STEP_MS: f64 = 50.0;
 
 /// Prints a row for each size, doubling each time, and the last one as JSON. Returns whether the largest size is within
 /// the limit, which applies only to an optimised build: the build of the tests plans three times as long.
-pub fn print(hosts: u32) -> bool {
+pub fn print_cost_table(hosts: u32) -> bool {
     let mut last = None;
     for halvings in (0..4).rev() {
         let size = (hosts >> halvings).max(20);
-        match measure_cost(size, size * 20, size / 20) {
+        match measure_planning_cost(size, size * 20, size / 20) {
             Ok(cost) => {
                 eprintln!(
                     "{:>5} hosts, {:>6} VMs, {:>3} failed: {:>3} steps, median {:.1} ms, longest {:.1} ms, {} to {} VMs a host",
@@ -101,52 +101,54 @@ pub fn print(hosts: u32) -> bool {
     }
     let Some(cost) = last else { return false };
     println!("{}", serde_json::json!(cost));
-    cfg!(debug_assertions) || cost.longest_step_ms <= MAX_STEP_MS
+    cfg!(debug_assertions) || cost.longest_step_ms <= MAX_PLAN_STEP_MS
 }
 
-fn id(kind: u128, number: u32) -> Uuid {
+fn numbered_uuid(kind: u128, number: u32) -> Uuid {
     Uuid::from_u128((kind << 96) | u128::from(number))
 }
 
-fn cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, HeartbeatAges), ValidationError> {
+fn build_cluster(hosts: u32, vms: u32, failed: u32) -> Result<(ClusterView, HeartbeatAges), ValidationError> {
     let mut view = ClusterView::default();
     let mut heartbeat_ages = HeartbeatAges {
         leading_for_ms: Some(60_000),
-        contact: ObserverContact {
+        contact: ObserverConnectivity {
             quorum_age_ms: Some(100),
             gapless_for_ms: 60_000,
             listening_for_ms: 600_000,
-            ..ObserverContact::default()
+            ..ObserverConnectivity::default()
         },
         ..HeartbeatAges::default()
     };
     for number in 1..=hosts {
         add_host(&mut view, number, number <= failed)?;
-        heartbeat_ages.age_ms.insert(HostId::from_uuid(id(2, number)), 500);
+        heartbeat_ages
+            .age_ms
+            .insert(HostId::from_uuid(numbered_uuid(2, number)), 500);
     }
     for number in 1..=vms {
-        let vm = VmId::from_uuid(id(1, number));
+        let vm = VmId::from_uuid(numbered_uuid(1, number));
         let name = VmName::new(format!("vm{number}"))?;
         let spec = VmSpec::new(VmSpecFields::new(name.clone(), 1, 128))?;
         let record = VmRecord::create(vm, VmNumber::new(100 + number)?, spec)?;
         view.revision += 1;
-        let host = HostId::from_uuid(id(2, (number - 1) % hosts + 1));
+        let host = HostId::from_uuid(numbered_uuid(2, (number - 1) % hosts + 1));
         let stored = view.vms.entry(vm).or_default();
         stored.record = Some(Stored::new(record, view.revision));
         stored.placement = Some(Stored::new(Placement::first(host), view.revision));
         view.names.insert(name, Stored::new(vm, view.revision));
-        mark_running(&mut view, vm)?;
+        mark_vm_running(&mut view, vm)?;
     }
     Ok((view, heartbeat_ages))
 }
 
 fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), ValidationError> {
-    let host = HostId::from_uuid(id(2, number));
+    let host = HostId::from_uuid(numbered_uuid(2, number));
     let name = HostName::new(format!("h{number}"))?;
     let address: Address = format!("h{number}:50051").parse()?;
     let (instance, boot_id) = (
-        InstanceNonce::from_uuid(id(3, number)),
-        BootId::from_uuid(id(4, number)),
+        InstanceNonce::from_uuid(numbered_uuid(3, number)),
+        BootId::from_uuid(numbered_uuid(4, number)),
     );
     let session = Session {
         epoch: Epoch::FIRST,
@@ -165,7 +167,7 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
         sequence: HeartbeatSequence(1),
         lease_ms: 4000,
         failover_ms: 6000,
-        capacity: Capacity {
+        capacity: HostCapacity {
             vcpus: 64,
             memory_mb: 65_536,
         },
@@ -181,7 +183,7 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
 }
 
 /// The new host has started the VM.
-fn mark_running(view: &mut ClusterView, vm: VmId) -> Result<(), ValidationError> {
+fn mark_vm_running(view: &mut ClusterView, vm: VmId) -> Result<(), ValidationError> {
     view.revision += 1;
     let revision = view.revision;
     let Some(stored) = view.vms.get_mut(&vm) else {
@@ -191,7 +193,7 @@ fn mark_running(view: &mut ClusterView, vm: VmId) -> Result<(), ValidationError>
         .placement
         .as_ref()
         .map_or(Incarnation::FIRST, |at| at.value.incarnation);
-    let claim = VmStatus::claim(incarnation, true, AttemptId::from_uuid(id(5, 1)))?;
+    let claim = VmStatus::claim(incarnation, true, AttemptId::from_uuid(numbered_uuid(5, 1)))?;
     let status = claim.edit(|fields| {
         fields.state = ObservedState::Running;
         fields.process = Some(QemuProcess {

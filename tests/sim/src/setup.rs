@@ -135,7 +135,7 @@ impl VmSetup {
     }
 
     /// The transaction with which a client creates it. `number` makes it unique.
-    pub fn create(&self, number: u64, operation: u64, now_ms: u64) -> Option<Transaction> {
+    pub fn create_transaction(&self, number: u64, operation: u64, now_ms: u64) -> Option<Transaction> {
         let vmid = VmNumber::new(100 + u32::try_from(number).ok()?).ok()?;
         let record = VmRecord::from_fields(VmRecordFields {
             created_at_ms: now_ms,
@@ -247,7 +247,7 @@ pub struct SimSetup {
 }
 
 impl HostSetup {
-    pub fn record(&self, number: u64) -> Option<HostRecord> {
+    pub fn host_record(&self, number: u64) -> Option<HostRecord> {
         let address: Address = format!("{}:50051", self.name).parse().ok()?;
         HostRecord::new(
             ids::host(number),

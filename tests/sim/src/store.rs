@@ -14,7 +14,7 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{Epoch, HostId, Timings};
 
 /// What the commit of a migration is called in the log.
-pub const MIGRATION_COMMIT: &str = "live migration";
+pub const MIGRATION_COMMIT_LABEL: &str = "live migration";
 
 /// The author of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl SimTxn {
             view.edit_settings(|config| config.timings = timings);
         }
         view.revision = revision;
-        trim(view);
+        trim_history(view);
     }
 }
 
@@ -69,7 +69,7 @@ impl SimTxn {
 /// needs them.
 const MAX_HISTORY: usize = 24;
 
-fn trim(view: &mut ClusterView) {
+fn trim_history(view: &mut ClusterView) {
     while view.decisions.len() > MAX_HISTORY {
         view.decisions.pop_first();
     }
@@ -211,26 +211,26 @@ impl SimStore {
     }
 
     /// The index of the newest commit.
-    pub fn last(&self) -> usize {
+    pub fn last_index(&self) -> usize {
         self.first + self.commits.len() - 1
     }
 
-    pub fn newest(&self) -> &Arc<ClusterView> {
+    pub fn latest_view(&self) -> &Arc<ClusterView> {
         &self.commits[self.commits.len() - 1].view
     }
 
     /// The commit at an index. For older ones, returns the oldest that is kept.
-    pub fn at(&self, index: usize) -> &Commit {
+    pub fn commit_at(&self, index: usize) -> &Commit {
         if index == 0 {
             return &self.initial;
         }
-        let index = index.clamp(self.first, self.last()) - self.first;
+        let index = index.clamp(self.first, self.last_index()) - self.first;
         &self.commits[index]
     }
 
     /// Appends the transaction and returns its revision. The caller has checked its compares.
     pub fn append(&mut self, txn: &SimTxn) -> u64 {
-        let mut view = (**self.newest()).clone();
+        let mut view = (**self.latest_view()).clone();
         let revision = view.revision + 1;
         txn.apply_to(&mut view, revision);
         self.commits.push_back(Commit {

@@ -17,13 +17,13 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::{ANSWERS_TIMEOUT, HOSTS, VM, World, is_passing};
-use crate::lab::cluster::access::{RemoteUser, channel, invite};
-use crate::lab::cluster::bare;
+use super::{CALL_TIMEOUT, HIDDEN_VM, HOSTS, TlsTorture, is_transient};
+use crate::lab::cluster::access::{RemoteUser, channel, invite_user};
+use crate::lab::cluster::bare_vm_request;
 
 /// How long a new key or the failure of another host may interrupt a client.
-const MINUTE: Duration = Duration::from_secs(60);
-const BETWEEN: Duration = Duration::from_millis(250);
+const MAX_INTERRUPTION: Duration = Duration::from_secs(60);
+const CALL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Copy)]
 enum Call {
@@ -46,7 +46,7 @@ impl Call {
     ];
 
     /// The refusal that a caller must get, if there is one. Limited users see only VMs of their own.
-    fn refusal(self, role: Role, is_limited: bool) -> Option<Code> {
+    fn expected_refusal(self, role: Role, is_limited: bool) -> Option<Code> {
         let needs = match self {
             Call::List | Call::Get => Role::Viewer,
             Call::SshKeys | Call::Create | Call::Delete => Role::Operator,
@@ -60,19 +60,19 @@ impl Call {
     }
 
     /// Looks for a VM of root, or creates and deletes this one.
-    async fn make(self, person: &RemoteUser, own: &str) -> Result<(), Status> {
+    async fn send(self, person: &RemoteUser, own: &str) -> Result<(), Status> {
         let mut vms = VmServiceClient::new(person.channel.clone());
         match self {
             Call::List => {
                 let listed = vms.list_vms(person.request(ListVmsRequest::default())).await?;
-                match listed.into_inner().vms.iter().any(|vm| vm.name == VM) {
+                match listed.into_inner().vms.iter().any(|vm| vm.name == HIDDEN_VM) {
                     true => Ok(()),
                     false => Err(Status::not_found("it is not in the list")),
                 }
             }
             Call::Get => {
                 let request = GetVmRequest {
-                    id: VM.to_owned(),
+                    id: HIDDEN_VM.to_owned(),
                     stale: false,
                 };
                 vms.get_vm(person.request(request)).await.map(drop)
@@ -85,10 +85,10 @@ impl Call {
             Call::Create => {
                 let request = CreateVmRequest {
                     powered_off: true,
-                    ..bare(own)
+                    ..bare_vm_request(own)
                 };
                 let created = vms.create_vm(person.request(request)).await;
-                accepting(Code::AlreadyExists, created.map(drop))
+                ignore_code(Code::AlreadyExists, created.map(drop))
             }
             Call::Delete => {
                 let request = DeleteVmRequest {
@@ -96,7 +96,7 @@ impl Call {
                     ..DeleteVmRequest::default()
                 };
                 let deleted = vms.delete_vm(person.request(request)).await;
-                accepting(Code::NotFound, deleted.map(drop))
+                ignore_code(Code::NotFound, deleted.map(drop))
             }
             Call::Users => {
                 let mut users = UserServiceClient::new(person.channel.clone());
@@ -107,7 +107,7 @@ impl Call {
 }
 
 /// With this code, an earlier attempt has succeeded, and its answer was lost.
-fn accepting(done: Code, outcome: Result<(), Status>) -> Result<(), Status> {
+fn ignore_code(done: Code, outcome: Result<(), Status>) -> Result<(), Status> {
     match outcome {
         Err(status) if status.code() == done => Ok(()),
         outcome => outcome,
@@ -116,7 +116,7 @@ fn accepting(done: Code, outcome: Result<(), Status>) -> Result<(), Status> {
 
 /// What an outcome means for a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum CallVerdict {
     Right,
     WronglyAllowed,
     WronglyRefused,
@@ -125,25 +125,25 @@ enum Verdict {
     Failed,
 }
 
-impl Verdict {
-    fn of(refusal: Option<Code>, outcome: &Result<(), Status>) -> Self {
+impl CallVerdict {
+    fn classify(refusal: Option<Code>, outcome: &Result<(), Status>) -> Self {
         let status = match (outcome, refusal) {
-            (Ok(()), None) => return Verdict::Right,
-            (Ok(()), Some(_)) => return Verdict::WronglyAllowed,
+            (Ok(()), None) => return CallVerdict::Right,
+            (Ok(()), Some(_)) => return CallVerdict::WronglyAllowed,
             (Err(status), _) => status,
         };
         match status.code() {
-            code if Some(code) == refusal => Verdict::Right,
-            _ if is_passing(status) => Verdict::Interrupted,
-            Code::PermissionDenied | Code::Unauthenticated | Code::NotFound => Verdict::WronglyRefused,
-            _ => Verdict::Failed,
+            code if Some(code) == refusal => CallVerdict::Right,
+            _ if is_transient(status) => CallVerdict::Interrupted,
+            Code::PermissionDenied | Code::Unauthenticated | Code::NotFound => CallVerdict::WronglyRefused,
+            _ => CallVerdict::Failed,
         }
     }
 }
 
 /// One client, which uses one host.
 struct Caller<'a> {
-    world: &'a World<'a>,
+    world: &'a TlsTorture<'a>,
     host: usize,
     name: String,
     role: Role,
@@ -153,7 +153,7 @@ struct Caller<'a> {
 }
 
 /// Lets all clients call until the time is over.
-pub async fn call(world: &World<'_>) -> Result<()> {
+pub async fn run_callers(world: &TlsTorture<'_>) -> Result<()> {
     let of_root = (0..HOSTS).map(|host| (format!("root-{host}"), Role::Admin, None));
     let own = Limits {
         key: "owner".to_owned(),
@@ -174,78 +174,78 @@ pub async fn call(world: &World<'_>) -> Result<()> {
             only,
             login: None,
         };
-        caller.work()
+        caller.run()
     });
     futures::future::join_all(callers).await;
     Ok(())
 }
 
 impl Caller<'_> {
-    async fn work(mut self) {
+    async fn run(mut self) {
         let mut round = 0;
-        while !self.world.is_over() {
+        while !self.world.is_finished() {
             let own = format!("of-{}-{round}", self.name);
             for call in Call::ALL {
-                self.call(call, &own).await;
-                self.world.pause(BETWEEN).await;
+                self.call_with_retries(call, &own).await;
+                self.world.sleep(CALL_INTERVAL).await;
             }
             round += 1;
         }
     }
 
     /// Makes a call, and repeats it as long as it is interrupted.
-    async fn call(&mut self, call: Call, own: &str) {
-        let refusal = call.refusal(self.role, self.only.is_some());
+    async fn call_with_retries(&mut self, call: Call, own: &str) {
+        let refusal = call.expected_refusal(self.role, self.only.is_some());
         let mut begun = Instant::now();
-        while !self.world.is_over() {
-            let outcome = self.attempt(call, own).await;
-            let verdict = Verdict::of(refusal, &outcome);
+        while !self.world.is_finished() {
+            let outcome = self.call_once(call, own).await;
+            let verdict = CallVerdict::classify(refusal, &outcome);
             let is_final = match verdict {
-                Verdict::Right | Verdict::WronglyAllowed => true,
+                CallVerdict::Right | CallVerdict::WronglyAllowed => true,
                 // While its host is down, and shortly after, it can expect nothing.
-                _ if !self.world.has_settled(self.host) => {
+                _ if !self.world.has_caught_up(self.host) => {
                     begun = Instant::now();
                     false
                 }
-                Verdict::Interrupted => begun.elapsed() > MINUTE,
-                Verdict::WronglyRefused | Verdict::Failed => true,
+                CallVerdict::Interrupted => begun.elapsed() > MAX_INTERRUPTION,
+                CallVerdict::WronglyRefused | CallVerdict::Failed => true,
             };
             if is_final {
-                return self.count(call, verdict, &outcome);
+                return self.record_verdict(call, verdict, &outcome);
             }
-            self.world.pause(BETWEEN).await;
+            self.world.sleep(CALL_INTERVAL).await;
         }
     }
 
-    fn count(&self, call: Call, verdict: Verdict, outcome: &Result<(), Status>) {
-        self.world.count(|report| {
+    fn record_verdict(&self, call: Call, verdict: CallVerdict, outcome: &Result<(), Status>) {
+        self.world.update_report(|report| {
             report.calls += 1;
             match verdict {
-                Verdict::Right => {}
-                Verdict::WronglyAllowed => report.wrongly_allowed += 1,
-                Verdict::WronglyRefused => report.wrongly_refused += 1,
-                Verdict::Interrupted | Verdict::Failed => report.failed_calls += 1,
+                CallVerdict::Right => {}
+                CallVerdict::WronglyAllowed => report.wrongly_allowed += 1,
+                CallVerdict::WronglyRefused => report.wrongly_refused += 1,
+                CallVerdict::Interrupted | CallVerdict::Failed => report.failed_calls += 1,
             }
         });
-        if verdict != Verdict::Right {
-            let (name, host) = (&self.name, self.world.cluster.name(self.host));
+        if verdict != CallVerdict::Right {
+            let (name, host) = (&self.name, self.world.cluster.host_name(self.host));
             self.world
-                .problem(format!("{name} on {host}, {call:?}: {verdict:?}, {outcome:?}"));
+                .add_problem(format!("{name} on {host}, {call:?}: {verdict:?}, {outcome:?}"));
         }
     }
 
-    async fn attempt(&mut self, call: Call, own: &str) -> Result<(), Status> {
+    async fn call_once(&mut self, call: Call, own: &str) -> Result<(), Status> {
         let attempt = async {
-            let person = self.person().await;
+            let person = self.logged_in_user().await;
             let person = person.map_err(|error| Status::unavailable(format!("no login: {error:#}")))?;
-            call.make(person, own).await
+            call.send(person, own).await
         };
         let late = |_| Err(Status::deadline_exceeded("no answer"));
-        timeout(ANSWERS_TIMEOUT, attempt).await.unwrap_or_else(late)
+        timeout(CALL_TIMEOUT, attempt).await.unwrap_or_else(late)
     }
 
     /// Logs in again if the key of the cluster was replaced.
-    async fn person(&mut self) -> Result<&RemoteUser> {
+    async fn logged_in_user(&mut self) -> Result<&RemoteUser> {
         let authority = self.world.authority(self.host)?;
         let is_valid = |(key, _): &(Fingerprint, RemoteUser)| *key == authority.fingerprint();
         if !self.login.as_ref().is_some_and(is_valid) {
@@ -266,11 +266,11 @@ impl Caller<'_> {
             };
             return Ok((authority.fingerprint(), person));
         }
-        let root = self.world.cluster.client_with_timeout(self.host, ANSWERS_TIMEOUT)?;
+        let root = self.world.cluster.client_with_timeout(self.host, CALL_TIMEOUT)?;
         let name = self.name.clone();
         let removed = root.users().delete_user(DeleteUserRequest { name }).await;
-        accepting(Code::NotFound, removed.map(drop))?;
-        let invitation = invite(&root, &self.name, self.role, self.only.clone()).await?;
+        ignore_code(Code::NotFound, removed.map(drop))?;
+        let invitation = invite_user(&root, &self.name, self.role, self.only.clone()).await?;
         Ok((invitation.authority, RemoteUser::with_server(&api, &invitation)?))
     }
 }
@@ -290,10 +290,10 @@ mod tests {
             (Call::Delete, denied, None, None),
             (Call::Users, denied, denied, denied),
         ] {
-            assert_eq!(call.refusal(Role::Viewer, false), viewer, "{call:?}");
-            assert_eq!(call.refusal(Role::Operator, false), operator, "{call:?}");
-            assert_eq!(call.refusal(Role::Operator, true), limited, "{call:?}");
-            assert_eq!(call.refusal(Role::Admin, false), None, "{call:?}");
+            assert_eq!(call.expected_refusal(Role::Viewer, false), viewer, "{call:?}");
+            assert_eq!(call.expected_refusal(Role::Operator, false), operator, "{call:?}");
+            assert_eq!(call.expected_refusal(Role::Operator, true), limited, "{call:?}");
+            assert_eq!(call.expected_refusal(Role::Admin, false), None, "{call:?}");
         }
     }
 
@@ -302,17 +302,21 @@ mod tests {
         let refused = |code| Err(Status::new(code, ""));
         let denied = Some(Code::PermissionDenied);
         for (refusal, outcome, expected) in [
-            (None, Ok(()), Verdict::Right),
-            (denied, Ok(()), Verdict::WronglyAllowed),
-            (denied, refused(Code::PermissionDenied), Verdict::Right),
-            (denied, refused(Code::Unauthenticated), Verdict::WronglyRefused),
-            (None, refused(Code::PermissionDenied), Verdict::WronglyRefused),
-            (None, refused(Code::Unauthenticated), Verdict::WronglyRefused),
-            (None, refused(Code::Unavailable), Verdict::Interrupted),
-            (denied, refused(Code::Aborted), Verdict::Interrupted),
-            (None, refused(Code::Internal), Verdict::Failed),
+            (None, Ok(()), CallVerdict::Right),
+            (denied, Ok(()), CallVerdict::WronglyAllowed),
+            (denied, refused(Code::PermissionDenied), CallVerdict::Right),
+            (denied, refused(Code::Unauthenticated), CallVerdict::WronglyRefused),
+            (None, refused(Code::PermissionDenied), CallVerdict::WronglyRefused),
+            (None, refused(Code::Unauthenticated), CallVerdict::WronglyRefused),
+            (None, refused(Code::Unavailable), CallVerdict::Interrupted),
+            (denied, refused(Code::Aborted), CallVerdict::Interrupted),
+            (None, refused(Code::Internal), CallVerdict::Failed),
         ] {
-            assert_eq!(Verdict::of(refusal, &outcome), expected, "{refusal:?} {outcome:?}");
+            assert_eq!(
+                CallVerdict::classify(refusal, &outcome),
+                expected,
+                "{refusal:?} {outcome:?}"
+            );
         }
     }
 }

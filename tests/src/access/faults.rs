@@ -11,97 +11,97 @@ use rand::RngExt;
 use tonic::Code;
 use uuid::Uuid;
 
-use super::renewals::BETWEEN;
-use super::{ANSWERS_TIMEOUT, HOSTS, PATIENCE, World};
-use crate::failover::until_elsewhere;
+use super::renewals::ROTATION_INTERVAL;
+use super::{CALL_TIMEOUT, HOSTS, TlsTorture, WAIT_TIMEOUT};
+use crate::failover::until_failed_over;
 use crate::lab::cluster::client::is_formed;
-use crate::lab::cluster::{NamespaceCluster, bare, until};
+use crate::lab::cluster::{NamespaceCluster, bare_vm_request, until};
 
 /// The host that comes and goes.
-pub const FOURTH: usize = HOSTS;
-const JOINED_TIMEOUT: Duration = Duration::from_secs(60);
+pub const EXTRA_HOST: usize = HOSTS;
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub async fn disturb(world: &World<'_>) -> Result<()> {
+pub async fn inject_faults(world: &TlsTorture<'_>) -> Result<()> {
     let mut turn = 0;
-    while !world.is_over() {
+    while !world.is_finished() {
         match turn % 3 {
-            0 => loses_power(world).await.context("a power cut")?,
-            1 => restarts(world).await.context("a restart")?,
-            _ => comes_and_goes(world).await.context("the fourth host")?,
+            0 => power_cycle_host(world).await.context("a power cut")?,
+            1 => restart_server(world).await.context("a restart")?,
+            _ => add_and_remove_host(world).await.context("the fourth host")?,
         }
         // All hosts are up, so the key can be replaced. The next fault comes at any moment of another replacement.
-        let before = world.renewals();
-        until("the key to be replaced", PATIENCE, async || {
-            match world.renewals() > before || world.is_over() {
+        let before = world.rotation_count();
+        until("the key to be replaced", WAIT_TIMEOUT, async || {
+            match world.rotation_count() > before || world.is_finished() {
                 true => Ok(()),
                 false => Err("all hosts are up, and it is not"),
             }
         })
         .await?;
         let later = rand::rng().random_range(0.5..1.2);
-        world.pause(BETWEEN.mul_f64(later)).await;
+        world.sleep(ROTATION_INTERVAL.mul_f64(later)).await;
         turn += 1;
     }
     Ok(())
 }
 
-async fn loses_power(world: &World<'_>) -> Result<()> {
+async fn power_cycle_host(world: &TlsTorture<'_>) -> Result<()> {
     let _outage = world.outage.lock().await;
-    let vms = world.until_calm().await?;
+    let vms = world.until_converged().await?;
     let any = rand::rng().random_range(0..vms.len());
     let vm = vms.values().nth(any).context("a VM")?;
     let host = world.cluster.host_index(&vm.host)?;
     let asked = (host + 1) % HOSTS;
-    let client = world.cluster.client_with_timeout(asked, ANSWERS_TIMEOUT)?;
+    let client = world.cluster.client_with_timeout(asked, CALL_TIMEOUT)?;
     client
-        .until_vm(&vm.id, "a VM to be leased", PATIENCE, |vm| vm.leased)
+        .until_vm(&vm.id, "a VM to be leased", WAIT_TIMEOUT, |vm| vm.leased)
         .await?;
     eprintln!("{} loses its power", vm.host);
-    world.goes_down(host);
+    world.record_host_down(host);
     world.cluster.lab()[host].power_cut()?;
-    until_elsewhere(world.cluster, asked, vm, PATIENCE).await?;
-    world.count(|report| report.failovers += 1);
-    world.comes_back(host).await
+    until_failed_over(world.cluster, asked, vm, WAIT_TIMEOUT).await?;
+    world.update_report(|report| report.failovers += 1);
+    world.restart_and_wait(host).await
 }
 
-async fn restarts(world: &World<'_>) -> Result<()> {
+async fn restart_server(world: &TlsTorture<'_>) -> Result<()> {
     let _outage = world.outage.lock().await;
     let host = rand::rng().random_range(0..HOSTS);
-    eprintln!("the server of {} is restarted", world.cluster.name(host));
+    eprintln!("the server of {} is restarted", world.cluster.host_name(host));
     let server = world.cluster.server(host).context("a server")?;
-    world.goes_down(host);
+    world.record_host_down(host);
     server.terminate();
-    until("a server to end", PATIENCE, async || {
+    until("a server to end", WAIT_TIMEOUT, async || {
         server.exit_status().ok_or("it runs")
     })
     .await?;
-    world.count(|report| report.restarts += 1);
-    world.comes_back(host).await
+    world.update_report(|report| report.restarts += 1);
+    world.restart_and_wait(host).await
 }
 
-async fn comes_and_goes(world: &World<'_>) -> Result<()> {
+async fn add_and_remove_host(world: &TlsTorture<'_>) -> Result<()> {
     let _outage = world.outage.lock().await;
-    let (cluster, name) = (world.cluster, world.cluster.name(FOURTH));
+    let (cluster, name) = (world.cluster, world.cluster.host_name(EXTRA_HOST));
     eprintln!("{name} joins");
-    cluster.lab()[FOURTH].power_cut()?;
-    cluster.wipe(FOURTH)?;
-    cluster.lab()[FOURTH].power_on()?;
-    joins(cluster, FOURTH).await?;
-    world.is_back(FOURTH);
-    works(cluster).await?;
+    cluster.lab()[EXTRA_HOST].power_cut()?;
+    cluster.wipe_host(EXTRA_HOST)?;
+    cluster.lab()[EXTRA_HOST].power_on()?;
+    join_with_retries(cluster, EXTRA_HOST).await?;
+    world.record_host_up(EXTRA_HOST);
+    check_host_runs_vm(cluster).await?;
 
-    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
-    let id = until("the id of a host", PATIENCE, async || {
+    let client = cluster.client_with_timeout(0, CALL_TIMEOUT)?;
+    let id = until("the id of a host", WAIT_TIMEOUT, async || {
         let hosts = client.list_hosts().await?;
         let host = hosts.into_iter().find(|host| host.name == name).context("it is gone")?;
         anyhow::Ok(host.id.parse::<HostId>()?)
     })
     .await?;
-    world.goes_down(FOURTH);
-    cluster.lab()[FOURTH].power_cut()?;
-    let authority = world.authority(FOURTH)?;
-    until("a host to be removed", PATIENCE, async || {
-        match client.remove_dead(&name).await {
+    world.record_host_down(EXTRA_HOST);
+    cluster.lab()[EXTRA_HOST].power_cut()?;
+    let authority = world.authority(EXTRA_HOST)?;
+    until("a host to be removed", WAIT_TIMEOUT, async || {
+        match client.remove_dead_host(&name).await {
             Err(status) if status.code() != Code::NotFound => Err(status.to_string()),
             // If it is not found, the answer to an earlier attempt was lost.
             _ => Ok(()),
@@ -109,33 +109,33 @@ async fn comes_and_goes(world: &World<'_>) -> Result<()> {
     })
     .await?;
     eprintln!("{name} is removed");
-    world.revoke("the certificate of a removed host", authority, id);
-    world.until_calm().await?;
-    world.count(|report| report.removed += 1);
+    world.record_revoked("the certificate of a removed host", authority, id);
+    world.until_converged().await?;
+    world.update_report(|report| report.removed += 1);
     Ok(())
 }
 
 /// A VM runs on the fourth host, and is deleted.
-async fn works(cluster: &NamespaceCluster) -> Result<()> {
-    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
+async fn check_host_runs_vm(cluster: &NamespaceCluster) -> Result<()> {
+    let client = cluster.client_with_timeout(0, CALL_TIMEOUT)?;
     let request = CreateVmRequest {
         affinity: Some(Affinity {
-            hosts: vec![cluster.name(FOURTH)],
+            hosts: vec![cluster.host_name(EXTRA_HOST)],
             ..Affinity::default()
         }),
         request_id: Uuid::new_v4().to_string(),
-        ..bare("on-the-fourth")
+        ..bare_vm_request("on-the-fourth")
     };
-    let vm = until("a VM to be created", PATIENCE, async || {
+    let vm = until("a VM to be created", WAIT_TIMEOUT, async || {
         client
-            .create(request.clone())
+            .create_vm(request.clone())
             .await
             .map_err(|status| status.to_string())
     })
     .await?;
-    client.until_state(&vm.id, State::Running, PATIENCE).await?;
-    until("a VM to be deleted", PATIENCE, async || {
-        match client.delete(&vm.id, true).await {
+    client.until_vm_state(&vm.id, State::Running, WAIT_TIMEOUT).await?;
+    until("a VM to be deleted", WAIT_TIMEOUT, async || {
+        match client.delete_vm(&vm.id, true).await {
             Err(status) if status.code() != Code::NotFound => Err(status.to_string()),
             _ => Ok(()),
         }
@@ -144,9 +144,9 @@ async fn works(cluster: &NamespaceCluster) -> Result<()> {
 }
 
 /// Lets the next host join. A new key voids invitations, so this may take several.
-pub async fn joins(cluster: &NamespaceCluster, host: usize) -> Result<()> {
-    until("a host to join", PATIENCE, async || {
-        let joined = joins_with_an_invitation(cluster, host).await;
+pub async fn join_with_retries(cluster: &NamespaceCluster, host: usize) -> Result<()> {
+    until("a host to join", WAIT_TIMEOUT, async || {
+        let joined = invite_and_join(cluster, host).await;
         joined.map_err(|error| format!("{error:#}"))
     })
     .await?;
@@ -156,12 +156,12 @@ pub async fn joins(cluster: &NamespaceCluster, host: usize) -> Result<()> {
     Ok(())
 }
 
-async fn joins_with_an_invitation(cluster: &NamespaceCluster, host: usize) -> Result<()> {
-    let client = cluster.client_with_timeout(0, ANSWERS_TIMEOUT)?;
+async fn invite_and_join(cluster: &NamespaceCluster, host: usize) -> Result<()> {
+    let client = cluster.client_with_timeout(0, CALL_TIMEOUT)?;
     let invitation = client.create_invitation(1).await?;
     cluster.start_server(host, &["--join", &invitation])?;
     let server = cluster.server(host).context("a server")?;
-    let joined = until("it to be a member", JOINED_TIMEOUT, async || {
+    let joined = until("it to be a member", JOIN_TIMEOUT, async || {
         if server.exit_status().is_some() {
             return Ok(false);
         }

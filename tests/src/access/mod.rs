@@ -25,27 +25,27 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use self::outages::Outages;
-use self::strangers::Revoked;
+use self::strangers::RevokedCert;
 use crate::bench::failover::wall_ms;
-use crate::failover::torture::{Seen, until_all_run};
-use crate::failover::{Sampler, movable, running_leased};
+use crate::failover::torture::{VmsById, until_all_run};
+use crate::failover::{QemuSampler, create_leased, ha_vm_request};
 use crate::lab::cluster::NamespaceCluster;
 
 /// The hosts that stay. One more comes and goes.
 const HOSTS: usize = 3;
 const VMS: usize = 4;
 /// One of these VMs, which limited users must not see.
-const VM: &str = "vm-0";
+const HIDDEN_VM: &str = "vm-0";
 const QUICK_MINUTES: u64 = 3;
 /// How long one attempt of a client may take.
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the test waits, to distinguish slow from never.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long after its return a host may not know yet what has happened meanwhile.
-const SETTLES_TIMEOUT_MS: u64 = 10_000;
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT_MS: u64 = 10_000;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A mistake that repeats itself must not fill the last line.
-const PROBLEMS: usize = 50;
+const MAX_PROBLEMS: usize = 50;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -103,64 +103,64 @@ pub fn run(options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let minutes = if options.quick { QUICK_MINUTES } else { options.minutes };
     let cluster = NamespaceCluster::build(HOSTS + 1)?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
-        form(&cluster).await?;
-        let world = World::new(&cluster, &sampler, Duration::from_secs(60 * minutes));
+        form_cluster(&cluster).await?;
+        let world = TlsTorture::new(&cluster, &sampler, Duration::from_secs(60 * minutes));
         torture(&world).await;
-        Ok(world.sum_up())
+        Ok(world.into_report())
     })?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     report.double_runs = doubles.len();
     let doubles = doubles.iter().map(|double| format!("{double:?}"));
-    report.problems.extend(doubles.take(PROBLEMS));
+    report.problems.extend(doubles.take(MAX_PROBLEMS));
     report.seconds = begun.elapsed().as_secs_f64();
     Ok(report)
 }
 
 /// Founds the cluster, and starts its VMs.
-async fn form(cluster: &NamespaceCluster) -> Result<()> {
+async fn form_cluster(cluster: &NamespaceCluster) -> Result<()> {
     cluster.init().await?;
     for host in 1..HOSTS {
-        faults::joins(cluster, host).await?;
+        faults::join_with_retries(cluster, host).await?;
     }
     for host in 0..HOSTS {
         cluster.until_heartbeats(HOSTS - 1, host).await?;
     }
     let client = cluster.client(0)?;
     for number in 0..VMS {
-        running_leased(&client, movable(&format!("vm-{number}"))).await?;
+        create_leased(&client, ha_vm_request(&format!("vm-{number}"))).await?;
     }
     Ok(())
 }
 
-async fn torture(world: &World<'_>) {
+async fn torture(world: &TlsTorture<'_>) {
     tokio::join!(
-        world.part("the renewals", renewals::renew(world)),
-        world.part("the faults", faults::disturb(world)),
-        world.part("the callers", callers::call(world)),
-        world.part("the strangers", strangers::knock(world)),
-        world.part("the fences", watch_fences(world)),
+        world.run_task("the renewals", renewals::run_rotations(world)),
+        world.run_task("the faults", faults::inject_faults(world)),
+        world.run_task("the callers", callers::run_callers(world)),
+        world.run_task("the strangers", strangers::probe_all_hosts(world)),
+        world.run_task("the fences", watch_fences(world)),
     );
     if !world.has_failed.load(Ordering::Relaxed) {
-        let last = renewals::only_the_last_one_is_left(world);
-        world.part("the last new key", last).await;
-        let calm = async { world.until_calm().await.map(drop) };
-        world.part("the end", calm).await;
+        let last = renewals::check_final_rotation(world);
+        world.run_task("the last new key", last).await;
+        let calm = async { world.until_converged().await.map(drop) };
+        world.run_task("the end", calm).await;
     }
 }
 
 /// Notes every fence. Only the latest one of each host is shown, so somebody has to look all the time.
-async fn watch_fences(world: &World<'_>) -> Result<()> {
+async fn watch_fences(world: &TlsTorture<'_>) -> Result<()> {
     let mut turn = 0;
-    while !world.is_over() {
-        let client = world.cluster.client_with_timeout(turn % HOSTS, ANSWERS_TIMEOUT)?;
+    while !world.is_finished() {
+        let client = world.cluster.client_with_timeout(turn % HOSTS, CALL_TIMEOUT)?;
         // A host that is down does not answer. The next one is asked then.
         let hosts = client.list_hosts().await.unwrap_or_default();
         let fenced = hosts.into_iter().filter(|host| host.fenced_at_ms > 0);
         let fences = fenced.map(|host| (host.name, host.fenced_at_ms));
         world.fences.lock().extend(fences);
-        world.pause(LOOK_AGAIN).await;
+        world.sleep(POLL_INTERVAL).await;
         turn += 1;
     }
     Ok(())
@@ -168,15 +168,15 @@ async fn watch_fences(world: &World<'_>) -> Result<()> {
 
 /// Whether to try again, as the command line does: there was no answer, the server cannot give one yet, or it does not
 /// know the outcome because a host has failed.
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     let is_broken = std::error::Error::source(status).is_some();
     is_broken || [Code::Unavailable, Code::DeadlineExceeded, Code::Aborted, Code::Unknown].contains(&status.code())
 }
 
 /// What all parts of a run share.
-struct World<'a> {
+struct TlsTorture<'a> {
     cluster: &'a NamespaceCluster,
-    sampler: &'a Sampler,
+    sampler: &'a QemuSampler,
     ends: Instant,
     /// Hosts may be in any state.
     has_failed: AtomicBool,
@@ -187,12 +187,12 @@ struct World<'a> {
     fences: Mutex<BTreeSet<(String, u64)>>,
     /// The fingerprints of all new keys.
     new_keys: Mutex<BTreeSet<String>>,
-    revoked: Mutex<Vec<Revoked>>,
+    revoked_certs: Mutex<Vec<RevokedCert>>,
     report: Mutex<Report>,
 }
 
-impl<'a> World<'a> {
-    fn new(cluster: &'a NamespaceCluster, sampler: &'a Sampler, span: Duration) -> Self {
+impl<'a> TlsTorture<'a> {
+    fn new(cluster: &'a NamespaceCluster, sampler: &'a QemuSampler, span: Duration) -> Self {
         let world = Self {
             cluster,
             sampler,
@@ -202,67 +202,67 @@ impl<'a> World<'a> {
             outages: Mutex::default(),
             fences: Mutex::default(),
             new_keys: Mutex::default(),
-            revoked: Mutex::default(),
+            revoked_certs: Mutex::default(),
             report: Mutex::default(),
         };
-        world.goes_down(faults::FOURTH);
+        world.record_host_down(faults::EXTRA_HOST);
         world
     }
 
-    fn is_over(&self) -> bool {
+    fn is_finished(&self) -> bool {
         Instant::now() >= self.ends || self.has_failed.load(Ordering::Relaxed)
     }
 
     /// Runs one part. If it fails, all others end, too.
-    async fn part(&self, what: &str, work: impl Future<Output = Result<()>>) {
+    async fn run_task(&self, what: &str, work: impl Future<Output = Result<()>>) {
         if let Err(error) = work.await {
-            self.problem(format!("{what}: {error:#}"));
+            self.add_problem(format!("{what}: {error:#}"));
             self.has_failed.store(true, Ordering::Relaxed);
         }
     }
 
     /// Here, time has to pass: there is no condition to wait for.
-    async fn pause(&self, span: Duration) {
+    async fn sleep(&self, span: Duration) {
         tokio::time::sleep(span).await;
     }
 
-    fn count(&self, change: impl FnOnce(&mut Report)) {
+    fn update_report(&self, change: impl FnOnce(&mut Report)) {
         change(&mut self.report.lock());
     }
 
-    fn problem(&self, text: String) {
+    fn add_problem(&self, text: String) {
         eprintln!("{text}");
         let mut report = self.report.lock();
-        if report.problems.len() < PROBLEMS {
+        if report.problems.len() < MAX_PROBLEMS {
             report.problems.push(text);
         }
     }
 
-    fn goes_down(&self, host: usize) {
-        self.outages.lock().begin(&self.cluster.name(host), wall_ms());
+    fn record_host_down(&self, host: usize) {
+        self.outages.lock().begin(&self.cluster.host_name(host), wall_ms());
     }
 
-    fn is_back(&self, host: usize) {
-        self.outages.lock().end(&self.cluster.name(host), wall_ms());
+    fn record_host_up(&self, host: usize) {
+        self.outages.lock().end(&self.cluster.host_name(host), wall_ms());
     }
 
     /// Whether a host is up, and has had time to learn what happened before.
-    fn has_settled(&self, host: usize) -> bool {
-        let since_ms = wall_ms().saturating_sub(SETTLES_TIMEOUT_MS);
-        self.outages.lock().is_up_since(&self.cluster.name(host), since_ms)
+    fn has_caught_up(&self, host: usize) -> bool {
+        let since_ms = wall_ms().saturating_sub(CATCH_UP_TIMEOUT_MS);
+        self.outages.lock().is_up_since(&self.cluster.host_name(host), since_ms)
     }
 
     /// Starts the server of a host again, and waits until everything runs.
-    async fn comes_back(&self, host: usize) -> Result<()> {
+    async fn restart_and_wait(&self, host: usize) -> Result<()> {
         self.cluster.lab()[host].power_on()?;
         self.cluster.start_server(host, &[])?;
-        self.until_calm().await?;
-        self.is_back(host);
+        self.until_converged().await?;
+        self.record_host_up(host);
         Ok(())
     }
 
     /// Waits until the hosts that stay form the cluster, and each VM runs once.
-    async fn until_calm(&self) -> Result<Seen> {
+    async fn until_converged(&self) -> Result<VmsById> {
         for host in 0..HOSTS {
             self.cluster.until_formed(host, HOSTS).await?;
         }
@@ -287,24 +287,25 @@ impl<'a> World<'a> {
     }
 
     /// Notes that there is a new key, and that those from before must open nothing any more.
-    fn renewed(&self, new: &str, before: Vec<Authority>) {
+    fn record_rotation(&self, new: &str, before: Vec<Authority>) {
         for authority in before {
             if authority.fingerprint().to_string() != new {
-                self.revoke("a replaced key", authority, HostId::from_uuid(Uuid::nil()));
+                self.record_revoked("a replaced key", authority, HostId::from_uuid(Uuid::nil()));
             }
         }
         self.new_keys.lock().insert(new.to_owned());
     }
 
-    fn renewals(&self) -> usize {
+    fn rotation_count(&self) -> usize {
         self.new_keys.lock().len()
     }
 
-    fn revoke(&self, how: &'static str, authority: Authority, host: HostId) {
-        let mut revoked = self.revoked.lock();
-        let is_known = |known: &Revoked| known.host == host && known.authority.fingerprint() == authority.fingerprint();
+    fn record_revoked(&self, how: &'static str, authority: Authority, host: HostId) {
+        let mut revoked = self.revoked_certs.lock();
+        let is_known =
+            |known: &RevokedCert| known.host == host && known.authority.fingerprint() == authority.fingerprint();
         if !revoked.iter().any(is_known) {
-            revoked.push(Revoked {
+            revoked.push(RevokedCert {
                 how,
                 authority,
                 host,
@@ -313,19 +314,19 @@ impl<'a> World<'a> {
         }
     }
 
-    fn revoked(&self) -> Vec<Revoked> {
-        self.revoked.lock().clone()
+    fn revoked_certs(&self) -> Vec<RevokedCert> {
+        self.revoked_certs.lock().clone()
     }
 
     /// Those that every host must know by now.
-    fn revoked_for_a_while(&self) -> Vec<Revoked> {
-        let before_ms = wall_ms().saturating_sub(SETTLES_TIMEOUT_MS);
-        let mut revoked = self.revoked();
+    fn revoked_everywhere(&self) -> Vec<RevokedCert> {
+        let before_ms = wall_ms().saturating_sub(CATCH_UP_TIMEOUT_MS);
+        let mut revoked = self.revoked_certs();
         revoked.retain(|revoked| revoked.since_ms < before_ms);
         revoked
     }
 
-    fn sum_up(self) -> Report {
+    fn into_report(self) -> Report {
         let mut report = self.report.into_inner();
         let (outages, fences) = (self.outages.into_inner(), self.fences.into_inner());
         let false_fences = outages.false_fences(&fences);
@@ -333,7 +334,7 @@ impl<'a> World<'a> {
         let told = false_fences
             .iter()
             .map(|(host, at_ms)| format!("{host} was up and was fenced at {at_ms} ms"));
-        report.problems.extend(told.take(PROBLEMS));
+        report.problems.extend(told.take(MAX_PROBLEMS));
         report.renewals = self.new_keys.into_inner().len();
         report
     }

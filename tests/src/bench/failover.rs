@@ -15,12 +15,12 @@ use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, ExplainVmRequest, HaPoli
 use serde_json::{Value, json};
 
 use crate::failover::writers::Writers;
-use crate::failover::{Sampler, leader, leased_on, movable, until_elsewhere};
-use crate::lab::cluster::{Client, NamespaceCluster, micro, until};
-use crate::replicas::{journaling, until_protected};
+use crate::failover::{QemuSampler, create_leased_on, ha_vm_request, leader, until_failed_over};
+use crate::lab::cluster::{Client, NamespaceCluster, micro_request, until};
+use crate::replicas::{journal_guest, until_protected};
 
 const HOSTS: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -59,7 +59,7 @@ pub fn run(options: &Options) -> Result<Figures> {
         (options.trials, options.many)
     };
     let cluster = NamespaceCluster::build(HOSTS)?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let figures = cluster.run(async || {
         cluster.form().await?;
         let writers = Writers::start(&cluster, options.writers).await?;
@@ -67,7 +67,7 @@ pub fn run(options: &Options) -> Result<Figures> {
         let mut leaders = Vec::new();
         for trial in 0..trials {
             for (is_leader, kind, found) in [(false, "follower", &mut followers), (true, "leader", &mut leaders)] {
-                let seen = one(&cluster, is_leader, trial, options.replicated)
+                let seen = measure_failover(&cluster, is_leader, trial, options.replicated)
                     .await
                     .with_context(|| format!("{kind}, trial {trial}"))?;
                 eprintln!(
@@ -77,29 +77,36 @@ pub fn run(options: &Options) -> Result<Figures> {
                 found.push(seen);
             }
         }
-        let mut figures = figures(&followers, &leaders);
+        let mut figures = summarize_trials(&followers, &leaders);
         if many > 0 {
-            let took = at_once(&cluster, many).await.context("many VMs at once")?;
+            let took = measure_mass_failover(&cluster, many)
+                .await
+                .context("many VMs at once")?;
             figures.insert("many_vms", json!(many));
             figures.insert("many_vms_s", json!(rounded(took)));
         }
         figures.insert("writers", json!(options.writers));
-        figures.insert("written", json!(writers.written()));
+        figures.insert("written", json!(writers.acked_writes()));
         Ok(figures)
     })?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
     Ok(figures)
 }
 
-fn guest(name: &str) -> Result<CreateVmRequest> {
-    let mut request = micro(name, "")?;
+fn ha_guest_request(name: &str) -> Result<CreateVmRequest> {
+    let mut request = micro_request(name, "")?;
     request.set_ha(HaPolicy::Auto);
     Ok(request)
 }
 
 /// Cuts the power of a host whose VM has a guest with an agent.
-async fn one(cluster: &NamespaceCluster, is_leader: bool, trial: usize, replicated: bool) -> Result<Trial> {
+async fn measure_failover(
+    cluster: &NamespaceCluster,
+    is_leader: bool,
+    trial: usize,
+    replicated: bool,
+) -> Result<Trial> {
     let leads = leader(cluster, 0).await?;
     let victim = (0..HOSTS).find(|host| (*host == leads) == is_leader).context("one")?;
     let asked = (0..HOSTS)
@@ -107,25 +114,27 @@ async fn one(cluster: &NamespaceCluster, is_leader: bool, trial: usize, replicat
         .context("another")?;
     let name = format!("trial-{trial}-{is_leader}");
     let vm = match replicated {
-        true => protected_on(cluster, victim, journaling(&name, DiskFormat::Qcow2)?).await?,
-        false => leased_on(cluster, victim, guest(&name)?).await?,
+        true => create_protected_on(cluster, victim, journal_guest(&name, DiskFormat::Qcow2)?).await?,
+        false => create_leased_on(cluster, victim, ha_guest_request(&name)?).await?,
     };
     let client = cluster.client(asked)?;
     client
-        .until_vm(&vm.id, "its agent to answer", PATIENCE, |vm| vm.agent == "responding")
+        .until_vm(&vm.id, "its agent to answer", WAIT_TIMEOUT, |vm| {
+            vm.agent == "responding"
+        })
         .await?;
     let (cut, cut_ms) = (Instant::now(), wall_ms());
     cluster.lab()[victim].power_cut()?;
-    until_elsewhere(cluster, asked, &vm, PATIENCE).await?;
+    until_failed_over(cluster, asked, &vm, WAIT_TIMEOUT).await?;
     let executing = cut.elapsed().as_secs_f64();
     let is_ready = |seen: &Vm| seen.agent == "responding" && seen.host != vm.host;
     client
-        .until_vm(&vm.id, "its agent to answer again", PATIENCE, is_ready)
+        .until_vm(&vm.id, "its agent to answer again", WAIT_TIMEOUT, is_ready)
         .await?;
     let ready = cut.elapsed().as_secs_f64();
-    let (fenced, placed) = decided(&client, &vm, cut_ms).await?;
-    client.delete(&vm.id, true).await?;
-    bring_back(cluster, victim, asked).await?;
+    let (fenced, placed) = decision_times(&client, &vm, cut_ms).await?;
+    client.delete_vm(&vm.id, true).await?;
+    restart_host(cluster, victim, asked).await?;
     Ok(Trial {
         fenced,
         placed,
@@ -134,15 +143,15 @@ async fn one(cluster: &NamespaceCluster, is_leader: bool, trial: usize, replicat
     })
 }
 
-async fn protected_on(cluster: &NamespaceCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
-    request.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(host)];
+async fn create_protected_on(cluster: &NamespaceCluster, host: usize, mut request: CreateVmRequest) -> Result<Vm> {
+    request.affinity.get_or_insert_default().prefer_hosts = vec![cluster.host_name(host)];
     let client = cluster.client(host)?;
     let vm = until_protected(&client, &client.create_running(request).await?.id).await?;
-    ensure!(vm.host == cluster.name(host), "{vm:?}");
+    ensure!(vm.host == cluster.host_name(host), "{vm:?}");
     Ok(vm)
 }
 
-async fn bring_back(cluster: &NamespaceCluster, victim: usize, asked: usize) -> Result<()> {
+async fn restart_host(cluster: &NamespaceCluster, victim: usize, asked: usize) -> Result<()> {
     cluster.lab()[victim].power_on()?;
     cluster.start_server(victim, &[])?;
     for host in [asked, victim] {
@@ -152,7 +161,7 @@ async fn bring_back(cluster: &NamespaceCluster, victim: usize, asked: usize) -> 
 }
 
 /// When the cluster decided on the fence and on the new host, in seconds from the power cut.
-async fn decided(client: &Client, vm: &Vm, cut_ms: u64) -> Result<(f64, f64)> {
+async fn decision_times(client: &Client, vm: &Vm, cut_ms: u64) -> Result<(f64, f64)> {
     let request = ExplainVmRequest { id: vm.id.clone() };
     let explained = client.vms().explain_vm(request).await?.into_inner();
     let moved = explained.decisions.iter().find(|decision| decision.kind == "failover");
@@ -168,28 +177,28 @@ async fn decided(client: &Client, vm: &Vm, cut_ms: u64) -> Result<(f64, f64)> {
 }
 
 /// Cuts the power of a host with many VMs. Returns the time until the last of them executes elsewhere.
-async fn at_once(cluster: &NamespaceCluster, many: usize) -> Result<f64> {
+async fn measure_mass_failover(cluster: &NamespaceCluster, many: usize) -> Result<f64> {
     let leads = leader(cluster, 0).await?;
     let victim = (leads + 1) % HOSTS;
-    let first = leased_on(cluster, victim, movable("many-0")).await?;
+    let first = create_leased_on(cluster, victim, ha_vm_request("many-0")).await?;
     let client = cluster.client(leads)?;
     for host in (0..HOSTS).filter(|host| *host != victim) {
-        client.drain(&cluster.name(host)).await?;
+        client.drain_host(&cluster.host_name(host)).await?;
     }
     let mut vms = vec![first];
     for number in 1..many {
-        vms.push(crate::failover::running_leased(&client, movable(&format!("many-{number}"))).await?);
+        vms.push(crate::failover::create_leased(&client, ha_vm_request(&format!("many-{number}"))).await?);
     }
     for host in (0..HOSTS).filter(|host| *host != victim) {
-        client.activate(&cluster.name(host)).await?;
+        client.activate_host(&cluster.host_name(host)).await?;
     }
     let cut = Instant::now();
     cluster.lab()[victim].power_cut()?;
-    until("all of them to run elsewhere", PATIENCE, async || {
-        let seen = client.list().await.map_err(|status| status.to_string())?;
+    until("all of them to run elsewhere", WAIT_TIMEOUT, async || {
+        let seen = client.list_vms().await.map_err(|status| status.to_string())?;
         let there = seen
             .iter()
-            .filter(|vm| vm.state() == State::Running && vm.host != cluster.name(victim));
+            .filter(|vm| vm.state() == State::Running && vm.host != cluster.host_name(victim));
         match there.count() {
             count if count == vms.len() => Ok(()),
             count => Err(format!("{count} of {}", vms.len())),
@@ -199,18 +208,18 @@ async fn at_once(cluster: &NamespaceCluster, many: usize) -> Result<f64> {
     let took = cut.elapsed().as_secs_f64();
     eprintln!("{many} VMs executing elsewhere after {took:.2} s");
     for vm in &vms {
-        client.delete(&vm.id, true).await?;
+        client.delete_vm(&vm.id, true).await?;
     }
     Ok(took)
 }
 
-fn figures(followers: &[Trial], leaders: &[Trial]) -> Figures {
+fn summarize_trials(followers: &[Trial], leaders: &[Trial]) -> Figures {
     let mut figures = Figures::new();
     let of = |trials: &[Trial], what: fn(&Trial) -> f64| trials.iter().map(what).collect::<Vec<f64>>();
     let all: Vec<Trial> = followers.iter().chain(leaders).copied().collect();
     for (name, trials) in [("follower", followers), ("leader", leaders)] {
         let executing = of(trials, |trial| trial.executing);
-        let (p50, p99) = (at(&executing, 0.5), at(&executing, 0.99));
+        let (p50, p99) = (percentile(&executing, 0.5), percentile(&executing, 0.99));
         eprintln!("{name}: executing elsewhere after {p50:.2} s (p50), {p99:.2} s (p99)");
         let keys = match name {
             "follower" => ("follower_p50_s", "follower_p99_s"),
@@ -219,7 +228,7 @@ fn figures(followers: &[Trial], leaders: &[Trial]) -> Figures {
         figures.insert(keys.0, json!(rounded(p50)));
         figures.insert(keys.1, json!(rounded(p99)));
     }
-    let mid = |what: fn(&Trial) -> f64| rounded(at(&of(&all, what), 0.5));
+    let mid = |what: fn(&Trial) -> f64| rounded(percentile(&of(&all, what), 0.5));
     figures.insert("ready_p50_s", json!(mid(|trial| trial.ready)));
     figures.insert(
         "phases",
@@ -235,7 +244,7 @@ fn figures(followers: &[Trial], leaders: &[Trial]) -> Figures {
 }
 
 /// The smallest time that at least this share does not exceed.
-fn at(times: &[f64], share: f64) -> f64 {
+fn percentile(times: &[f64], share: f64) -> f64 {
     let mut sorted = times.to_vec();
     sorted.sort_by(f64::total_cmp);
     let index = (share * sorted.len() as f64).ceil() as usize;

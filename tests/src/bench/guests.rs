@@ -24,14 +24,14 @@ use crate::lab::stats::rounded;
 
 pub const AGENT_DISK_MB: u64 = 256;
 const LOADER: &str = "ld-linux-x86-64.so.2";
-const RUN: &str = "echo $$ >/run/reporter
+const AGENT_SCRIPT: &str = "echo $$ >/run/reporter
 exec /data/ld-linux-x86-64.so.2 --library-path /data /data/plasmavmc-agent \
     --port /dev/virtio-ports/org.plasmavmc.agent.0
 ";
 const GUESTS: usize = 500;
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The kernel counts the time of processes in these ticks.
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -46,9 +46,9 @@ pub type Figures = BTreeMap<&'static str, Value>;
 
 /// plasmavmc-agent as a process. Dropping it kills it.
 #[derive(Debug)]
-pub struct Agent(Child);
+pub struct AgentProcess(Child);
 
-impl Agent {
+impl AgentProcess {
     pub fn start(port: &Path) -> Result<Self> {
         let child = Command::new(agent_binary()?)
             .arg("--port")
@@ -60,12 +60,12 @@ impl Agent {
     }
 
     /// A file of the process in /proc.
-    pub fn proc(&self, name: &str) -> PathBuf {
+    pub fn proc_file(&self, name: &str) -> PathBuf {
         PathBuf::from(format!("/proc/{}/{name}", self.0.id()))
     }
 
     fn processor_seconds(&self) -> Result<f64> {
-        let stat = std::fs::read_to_string(self.proc("stat"))?;
+        let stat = std::fs::read_to_string(self.proc_file("stat"))?;
         // The name in parentheses may contain spaces. `utime` and `stime` are the 12th and 13th field after it.
         let (_, fields) = stat.rsplit_once(')').context("an unknown format of /proc/PID/stat")?;
         let ticks = fields.split_whitespace().skip(11).take(2);
@@ -74,7 +74,7 @@ impl Agent {
     }
 }
 
-impl Drop for Agent {
+impl Drop for AgentProcess {
     fn drop(&mut self) {
         // It may have ended already; it is reaped in both cases.
         let _ = self.0.kill();
@@ -95,7 +95,7 @@ pub fn disk_with_agent(directory: &Path) -> Result<PathBuf> {
         std::fs::copy(path, files.join(path.file_name().context("a library without a name")?))?;
     }
     ensure!(files.join(LOADER).is_file(), "{needed}");
-    std::fs::write(files.join("run"), RUN)?;
+    std::fs::write(files.join("run"), AGENT_SCRIPT)?;
     std::fs::File::create(&image)?.set_len(AGENT_DISK_MB << 20)?;
     let made = Command::new("mkfs.ext4")
         .args(["-q", "-F", "-d"])
@@ -108,17 +108,17 @@ pub fn disk_with_agent(directory: &Path) -> Result<PathBuf> {
 }
 
 /// Waits until a guest has reported after `since`.
-pub async fn reported(telemetry: &Telemetry, since: Instant) -> Result<Report> {
+pub async fn until_reported(telemetry: &Telemetry, since: Instant) -> Result<Report> {
     let start = Instant::now();
     loop {
-        if let Some(known) = telemetry.latest()
+        if let Some(known) = telemetry.latest_report()
             && Duration::from_millis(known.age_ms + 1) <= since.elapsed()
             && let Some(report) = known.latest
         {
             return Ok(report);
         }
-        ensure!(start.elapsed() < ANSWERS_TIMEOUT, "the guest does not report");
-        tokio::time::sleep(BETWEEN_LOOKS).await;
+        ensure!(start.elapsed() < RESPONSE_TIMEOUT, "the guest does not report");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -136,12 +136,12 @@ async fn measure_agent(directory: &Path, span: Duration, figures: &mut Figures) 
     let port = directory.join("agent.sock");
     let telemetry = Telemetry::listen(&port, "measured", None)?;
     let begun = Instant::now();
-    let agent = Agent::start(&port)?;
-    reported(&telemetry, begun).await?;
+    let agent = AgentProcess::start(&port)?;
+    until_reported(&telemetry, begun).await?;
     let (begun, before) = (Instant::now(), agent.processor_seconds()?);
     tokio::time::sleep(span).await;
     let used = agent.processor_seconds()? - before;
-    let rss_mb = resident_kb(&agent.proc("status"))? / 1024.0;
+    let rss_mb = resident_kb(&agent.proc_file("status"))? / 1024.0;
     figures.insert("agent_cpu_pct", rounded(100.0 * used / begun.elapsed().as_secs_f64()));
     figures.insert("agent_rss_mb", rounded(rss_mb));
     Ok(())
@@ -158,14 +158,14 @@ async fn measure_host(directory: &Path, span: Duration, figures: &mut Figures) -
         .map(|port| Telemetry::listen(port, "played", None))
         .collect();
     let hosts = hosts?;
-    let playing = tokio::task::spawn_blocking(move || play(&ports, span));
+    let playing = tokio::task::spawn_blocking(move || simulate_guests(&ports, span));
     let begun = Instant::now();
     for host in &hosts {
-        reported(host, begun).await?;
+        until_reported(host, begun).await?;
     }
-    let (begun, before) = (Instant::now(), processor_time());
+    let (begun, before) = (Instant::now(), thread_cpu_time());
     playing.await??;
-    let used = processor_time().saturating_sub(before);
+    let used = thread_cpu_time().saturating_sub(before);
     figures.insert(
         "telemetry_500_cpu_pct",
         rounded(100.0 * used.as_secs_f64() / begun.elapsed().as_secs_f64()),
@@ -178,20 +178,20 @@ async fn measure_host(directory: &Path, span: Duration, figures: &mut Figures) -
 }
 
 /// Answers the ping of every host, then sends a report to each every 10 s.
-fn play(ports: &[PathBuf], span: Duration) -> Result<()> {
+fn simulate_guests(ports: &[PathBuf], span: Duration) -> Result<()> {
     let mut guests = Vec::new();
     for port in ports {
         let mut stream = UnixStream::connect(port)?;
-        stream.set_read_timeout(Some(ANSWERS_TIMEOUT))?;
-        let session = pinged(&mut stream)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        let session = read_ping(&mut stream)?;
         let hello = Hello {
             session,
             ..Hello::default()
         };
-        stream.write_all(&framed(to_host::Message::Hello(hello))?)?;
+        stream.write_all(&encode_frame(to_host::Message::Hello(hello))?)?;
         guests.push(stream);
     }
-    let report = framed(to_host::Message::Report(usual_report()))?;
+    let report = encode_frame(to_host::Message::Report(typical_report()))?;
     for guest in &mut guests {
         guest.write_all(&report)?;
     }
@@ -213,7 +213,7 @@ fn pause(duration: Duration) {
     std::thread::sleep(duration);
 }
 
-fn pinged(stream: &mut UnixStream) -> Result<u64> {
+fn read_ping(stream: &mut UnixStream) -> Result<u64> {
     let mut decoder = Decoder::default();
     loop {
         let mut bytes = [0; 256];
@@ -227,12 +227,12 @@ fn pinged(stream: &mut UnixStream) -> Result<u64> {
     }
 }
 
-fn framed(message: to_host::Message) -> Result<Vec<u8>> {
+fn encode_frame(message: to_host::Message) -> Result<Vec<u8>> {
     let message = ToHost { message: Some(message) };
     frame::encode(&message.encode_to_vec()).context("the message is too long")
 }
 
-fn usual_report() -> Report {
+fn typical_report() -> Report {
     let disk = |path: &str| FileSystem {
         path: path.to_owned(),
         size_kb: 10 << 20,
@@ -260,7 +260,7 @@ fn usual_report() -> Report {
 }
 
 /// The time that this thread has used.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }

@@ -25,12 +25,12 @@ use crate::lab::cluster::until;
 use crate::lab::machine::disk;
 
 const SIZE_MB: u64 = 512;
-const SOON: Duration = Duration::from_secs(30);
+const QMP_TIMEOUT: Duration = Duration::from_secs(30);
 /// What Linux counts processor time in.
 const TICKS_PER_S: f64 = 100.0;
 
 /// Name, number of writes, and the arguments of `qemu-img bench`. It has no random offsets, so it takes long steps.
-const LOADS: [(&str, u32, &str); 3] = [
+const WORKLOADS: [(&str, u32, &str); 3] = [
     ("sequential_1m", 512, "-s 1M -d 4"),
     ("scattered_4k", 20_000, "-s 4k -S 7100k -d 16"),
     ("scattered_4k_flushed", 1000, "-s 4k -S 7100k -d 1 --flush-interval 1"),
@@ -48,20 +48,20 @@ pub struct Options {
 
 /// For one write. The processor time is that of QEMU and of the program of the replica.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Cost {
+pub struct WriteCost {
     pub time_us: f64,
     pub cpu_us: f64,
 }
 
 #[derive(Debug, Serialize)]
-pub struct Compared {
-    pub solo: Cost,
-    pub replicated: Cost,
+pub struct CostComparison {
+    pub solo: WriteCost,
+    pub replicated: WriteCost,
     pub time_ratio: f64,
 }
 
 /// A QEMU without a machine, and the processes that work for it.
-struct Side {
+struct BenchQemu {
     directory: PathBuf,
     _qemu: Child,
     pids: Vec<u32>,
@@ -73,7 +73,7 @@ async fn new_disk(file: &Path) -> Result<Disk> {
     Ok(disk)
 }
 
-impl Side {
+impl BenchQemu {
     /// `replica`: the file for one.
     async fn start(directory: PathBuf, replica: Option<&Path>) -> Result<Self> {
         std::fs::create_dir(&directory)?;
@@ -82,7 +82,7 @@ impl Side {
         let mut command = Command::new("qemu-system-x86_64");
         command.args("-nodefaults -display none -machine none -S -mon chardev=copies,mode=control".split(' '));
         command.args(["-chardev", "socket,id=copies,path=copies.sock,server=on,wait=off"]);
-        for node in VerifiedDisk::check(&disk, &VmResources::default())
+        for node in VerifiedDisk::verify(&disk, &VmResources::default())
             .await?
             .block_nodes()?
             .into_iter()
@@ -98,21 +98,21 @@ impl Side {
         let mut fields = VmSpecFields::new(VmName::new("bench")?, 1, 64);
         fields.disks = vec![disk.clone()];
         let spec = VmSpec::new(fields)?;
-        let copies = until("QEMU", SOON, async || {
+        let copies = until("QEMU", QMP_TIMEOUT, async || {
             Replication::connect(&directory, &spec, None).await
         })
         .await?;
         let mut pids = vec![qemu.id().context("QEMU has ended")?];
         if let Some(file) = replica {
-            pids.push(join(&copies, file).await?);
+            pids.push(attach_replica(&copies, file).await?);
         }
         copies.close().await;
-        let qmp = connect_oob(&directory.join("copies.sock"), SOON).await?.qmp;
+        let qmp = connect_oob(&directory.join("copies.sock"), QMP_TIMEOUT).await?.qmp;
         let address = json!({ "addr": { "type": "unix", "data": { "path": "load.sock" } } });
-        qmp.execute_raw("nbd-server-start", address, SOON).await?;
+        qmp.execute_raw("nbd-server-start", address, QMP_TIMEOUT).await?;
         let export =
             json!({ "type": "nbd", "id": "a", "name": "a", "node-name": top_node(&disk.name), "writable": true });
-        qmp.execute_raw("block-export-add", export, SOON).await?;
+        qmp.execute_raw("block-export-add", export, QMP_TIMEOUT).await?;
         Ok(Self {
             directory,
             _qemu: qemu,
@@ -133,7 +133,7 @@ impl Side {
         Ok(ticks / TICKS_PER_S)
     }
 
-    async fn write(&self, writes: u32, arguments: &str) -> Result<Cost> {
+    async fn measure_writes(&self, writes: u32, arguments: &str) -> Result<WriteCost> {
         let mut bench = Command::new("qemu-img");
         bench.args(["bench", "-w", "--pattern=7", "-f", "raw", "-c", &writes.to_string()]);
         bench.args(arguments.split(' ')).arg("nbd+unix:///a?socket=load.sock");
@@ -141,7 +141,7 @@ impl Side {
         let output = bench.current_dir(&self.directory).output().await?;
         ensure!(output.status.success(), "{output:?}");
         let each_us = |seconds: f64| (seconds * 1e6 / f64::from(writes)).round();
-        Ok(Cost {
+        Ok(WriteCost {
             time_us: each_us(begun.elapsed().as_secs_f64()),
             cpu_us: each_us(self.cpu_s()? - cpu_s),
         })
@@ -149,7 +149,7 @@ impl Side {
 }
 
 /// Gives an empty disk an empty replica. Returns the process that writes it.
-async fn join(copies: &Replication, file: &Path) -> Result<u32> {
+async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
     let (disk, name, key) = (
         new_disk(file).await?,
         ReplicaName::new("b", 1, 1),
@@ -164,32 +164,40 @@ async fn join(copies: &Replication, file: &Path) -> Result<u32> {
         address: "127.0.0.1:0".parse()?,
         keys,
     };
-    let disks = [(disk.name.clone(), StorageDaemon::default().open(opening).await?)].into();
+    let disks = [(
+        disk.name.clone(),
+        StorageDaemon::default().export_replica(opening).await?,
+    )]
+    .into();
     let replica = ReplicaEndpoint { name, disks, key };
-    copies.track("b").await?;
-    copies.attach(&replica).await?;
-    copies.join(&replica.name, &[]).await?;
+    copies.start_dirty_tracking("b").await?;
+    copies.attach_replica(&replica).await?;
+    copies.add_replica(&replica.name, &[]).await?;
     let opened = replicas::list_exports()?.into_iter().find(|opened| opened.path == file);
     Ok(opened.context("no program has the replica")?.pid.try_into()?)
 }
 
-fn median(mut costs: Vec<Cost>) -> Cost {
+fn median(mut costs: Vec<WriteCost>) -> WriteCost {
     costs.sort_by(|one, other| one.time_us.total_cmp(&other.time_us));
     costs[costs.len() / 2]
 }
 
-async fn measure(directory: &Path, replica: &Path, rounds: u8) -> Result<BTreeMap<&'static str, Compared>> {
-    let solo = Side::start(directory.join("solo"), None).await?;
-    let replicated = Side::start(directory.join("replicated"), Some(replica)).await?;
+async fn measure_workloads(
+    directory: &Path,
+    replica: &Path,
+    rounds: u8,
+) -> Result<BTreeMap<&'static str, CostComparison>> {
+    let solo = BenchQemu::start(directory.join("solo"), None).await?;
+    let replicated = BenchQemu::start(directory.join("replicated"), Some(replica)).await?;
     let mut figures = BTreeMap::new();
-    for (name, writes, arguments) in LOADS {
+    for (name, writes, arguments) in WORKLOADS {
         let (mut alone, mut twice) = (Vec::new(), Vec::new());
         for _ in 0..rounds {
-            alone.push(solo.write(writes, arguments).await?);
-            twice.push(replicated.write(writes, arguments).await?);
+            alone.push(solo.measure_writes(writes, arguments).await?);
+            twice.push(replicated.measure_writes(writes, arguments).await?);
         }
         let (solo, replicated) = (median(alone), median(twice));
-        let compared = Compared {
+        let compared = CostComparison {
             solo,
             replicated,
             time_ratio: (replicated.time_us / solo.time_us * 100.0).round() / 100.0,
@@ -200,13 +208,13 @@ async fn measure(directory: &Path, replica: &Path, rounds: u8) -> Result<BTreeMa
     Ok(figures)
 }
 
-pub async fn run(options: &Options) -> Result<BTreeMap<&'static str, Compared>> {
+pub async fn run(options: &Options) -> Result<BTreeMap<&'static str, CostComparison>> {
     let directory = tempfile::tempdir()?;
     let file = directory.path().join("replica");
     let measured = tokio::select! {
-        measured = measure(directory.path(), &file, if options.quick { 3 } else { options.rounds }) => measured,
+        measured = measure_workloads(directory.path(), &file, if options.quick { 3 } else { options.rounds }) => measured,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
     };
-    replicas::close(&file).await?;
+    replicas::close_replica(&file).await?;
     measured
 }

@@ -40,19 +40,19 @@ enum Command {
 
 fn main() -> Result<()> {
     match Arguments::parse().command {
-        Command::Cluster(options) => print(run_cluster(&options)),
-        Command::Failover(options) => print(failover::run(&options)),
-        Command::Move(options) => print(bench_move::run(&options)),
-        Command::Page => page::drive("tests/bench.mjs"),
-        Command::Disk(options) => print(on_one_thread(replicas::run(&options))),
-        Command::Backup(options) => print(bench_backup::run(&options)),
-        Command::Image(options) => print(images::run(&options)),
-        Command::Guest(options) => print(on_one_thread(guests::run(&options))),
-        Command::Apply(options) => print(bench_apply::run(&options)),
+        Command::Cluster(options) => print_figures(run_cluster(&options)),
+        Command::Failover(options) => print_figures(failover::run(&options)),
+        Command::Move(options) => print_figures(bench_move::run(&options)),
+        Command::Page => page::run_browser_script("tests/bench.mjs"),
+        Command::Disk(options) => print_figures(on_one_thread(replicas::run(&options))),
+        Command::Backup(options) => print_figures(bench_backup::run(&options)),
+        Command::Image(options) => print_figures(images::run(&options)),
+        Command::Guest(options) => print_figures(on_one_thread(guests::run(&options))),
+        Command::Apply(options) => print_figures(bench_apply::run(&options)),
     }
 }
 
-fn print(figures: Result<impl Serialize>) -> Result<()> {
+fn print_figures(figures: Result<impl Serialize>) -> Result<()> {
     println!("{}", serde_json::to_string(&figures?)?);
     Ok(())
 }

@@ -65,9 +65,9 @@ enum Command {
     /// The key of the cluster is replaced again and again, while hosts fail and everybody calls.
     Tls(access::Options),
     #[command(hide = true)]
-    VmOwner(adopt::At),
+    VmOwner(adopt::ChildArgs),
     #[command(hide = true)]
-    VmHeir(adopt::At),
+    VmHeir(adopt::ChildArgs),
     /// Create an empty lab, print where its hosts are, and keep it until the input ends.
     Lab {
         #[arg(long, default_value_t = 3)]
@@ -79,46 +79,53 @@ enum Command {
 
 fn main() -> ExitCode {
     let done = match Arguments::parse().command {
-        Command::Kv(options) => kv::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Kv(options) => kv::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Corrupt(options) => run_corrupt(&options),
-        Command::Follower(options) => follower::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Follower(options) => {
+            follower::run(&options).and_then(|report| print_figures(&report, report.is_success()))
+        }
         Command::Adopt(options) => {
-            block_on(adopt::run(&options)).and_then(|report| print(&report, report.is_success()))
+            block_on(adopt::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Channel(options) => {
-            block_on(channel::run(&options)).and_then(|report| print(&report, report.is_success()))
+            block_on(channel::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
-        Command::Api(options) => block_on(race::run(&options)).and_then(|report| print(&report, report.is_success())),
+        Command::Api(options) => {
+            block_on(race::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
+        }
         Command::Failpoints(options) => run_failpoints(&options),
-        Command::Ha(options) => failover::torture::run(&options).and_then(|report| print(&report, report.is_success())),
-        Command::Disks(options) => {
-            plasmavmc_tests::replicas::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+        Command::Ha(options) => {
+            failover::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }
-        Command::Layers(options) => {
-            plasmavmc_tests::snapshots::torture::run(&options).and_then(|report| print(&report, report.is_success()))
-        }
-        Command::Migrate(options) => {
-            plasmavmc_tests::migration::torture::run(&options).and_then(|report| print(&report, report.is_success()))
-        }
+        Command::Disks(options) => plasmavmc_tests::replicas::torture::run(&options)
+            .and_then(|report| print_figures(&report, report.is_success())),
+        Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
+            .and_then(|report| print_figures(&report, report.is_success())),
+        Command::Migrate(options) => plasmavmc_tests::migration::torture::run(&options)
+            .and_then(|report| print_figures(&report, report.is_success())),
         Command::Drain(options) => {
-            plasmavmc_tests::migration::drain::run(&options).and_then(|report| print(&report, true))
+            plasmavmc_tests::migration::drain::run(&options).and_then(|report| print_figures(&report, true))
         }
         Command::Comeback(options) => {
-            block_on(comeback::run(&options)).and_then(|report| print(&report, report.is_success()))
+            block_on(comeback::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
-        Command::Crowd(options) => networks::run(&options).and_then(|report| print(&report, report.is_success())),
-        Command::Life(options) => block_on(life::run(&options)).and_then(|report| print(&report, report.is_success())),
+        Command::Crowd(options) => {
+            networks::run(&options).and_then(|report| print_figures(&report, report.is_success()))
+        }
+        Command::Life(options) => {
+            block_on(life::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
+        }
         Command::Debian(options) => {
-            block_on(debian::run(&options)).and_then(|report| print(&report, report.is_success()))
+            block_on(debian::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
-        Command::Patch(options) => patch::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Patch(options) => patch::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Apply(options) => {
-            environments::torture::run(&options).and_then(|report| print(&report, report.is_success()))
+            environments::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Examples(options) => {
-            environments::examples::run(&options).and_then(|report| print(&report, report.is_success()))
+            environments::examples::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }
-        Command::Tls(options) => access::run(&options).and_then(|report| print(&report, report.is_success())),
+        Command::Tls(options) => access::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),
         Command::VmHeir(at) => block_on(adopt::run_heir(&at)).map(|()| true),
         Command::Lab { hosts, disk_mib } => hold_lab(hosts, disk_mib).map(|()| true),
@@ -134,7 +141,7 @@ fn main() -> ExitCode {
 }
 
 /// The last line of output is the result.
-fn print(report: &impl Serialize, success: bool) -> anyhow::Result<bool> {
+fn print_figures(report: &impl Serialize, success: bool) -> anyhow::Result<bool> {
     println!("{}", serde_json::to_string(report)?);
     Ok(success)
 }
@@ -145,7 +152,7 @@ fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Resul
 
 fn run_corrupt(options: &corrupt::Options) -> anyhow::Result<bool> {
     let report = corrupt::run(options)?;
-    print(&report, report.is_success())
+    print_figures(&report, report.is_success())
 }
 
 /// Those of a single host, and then those that need a cluster.
@@ -157,7 +164,7 @@ fn run_failpoints(options: &Failpoints) -> anyhow::Result<bool> {
         Err(error) => report.violations.push(format!("{error:#}")),
     }
     report.seconds += begun.elapsed().as_secs_f64();
-    print(&report, report.is_success())
+    print_figures(&report, report.is_success())
 }
 
 fn hold_lab(hosts: usize, disk_mib: u32) -> anyhow::Result<()> {

@@ -31,16 +31,16 @@ pub fn run(options: &Options) -> Result<Figures> {
     let cluster = NamespaceCluster::build(HOSTS)?;
     cluster.run(async || {
         cluster.form().await?;
-        measure(&cluster, if options.quick { 1 } else { ROUNDS }).await
+        measure_noop_apply(&cluster, if options.quick { 1 } else { ROUNDS }).await
     })
 }
 
-async fn measure(cluster: &NamespaceCluster, rounds: usize) -> Result<Figures> {
+async fn measure_noop_apply(cluster: &NamespaceCluster, rounds: usize) -> Result<Figures> {
     let file = cluster.lab().directory().join("many.yaml");
-    std::fs::write(&file, declared().to_string())?;
+    std::fs::write(&file, environment_file().to_string())?;
     let file = file.display().to_string();
     let begun = Instant::now();
-    apply(cluster, 0, &file, &[]).await?.with_status(0)?;
+    apply(cluster, 0, &file, &[]).await?.expect_status(0)?;
     let first_s = begun.elapsed().as_secs_f64();
     eprintln!("{} objects are created after {first_s:.2} s", VMS + NETWORKS);
 
@@ -71,7 +71,7 @@ async fn measure(cluster: &NamespaceCluster, rounds: usize) -> Result<Figures> {
 }
 
 /// The VMs have addresses in the networks, which the cluster chooses.
-fn declared() -> Value {
+fn environment_file() -> Value {
     let networks = (0..NETWORKS).map(|number| (format!("net-{number}"), json!({})));
     let networks: Map<String, Value> = networks.collect();
     let vms = (0..VMS).map(|number| {

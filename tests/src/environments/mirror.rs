@@ -18,8 +18,8 @@ use crate::lab::cluster::run_tool;
 use crate::lab::machine::guest_dir_containing;
 
 /// The debian guest has this address in its list of mirrors.
-pub const MIRROR: &str = "10.77.0.1:5000";
-const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
+pub const MIRROR_ADDRESS: &str = "10.77.0.1:5000";
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 /// Name, tag and program of each image. The wiki shows what its database has answered, which it finds by its
 /// variables.
@@ -41,21 +41,25 @@ pub async fn serve(directory: &Path) -> Result<AbortOnDropHandle<()>> {
     let packages = guest_dir_containing("mirror", "busybox")?;
     std::fs::create_dir(directory)?;
     symlink(packages.join("debian"), directory.join("debian"))?;
-    let layer = layer(directory, &packages.join("busybox"))?;
+    let layer = build_image_layer(directory, &packages.join("busybox"))?;
     for (name, tag, program) in IMAGES {
         add_image(&directory.join("v2").join(name), tag, program, &layer)?;
     }
-    let listener = TcpListener::bind(MIRROR).await?;
-    let routes = axum::Router::new().fallback(file).with_state(directory.to_owned());
+    let listener = TcpListener::bind(MIRROR_ADDRESS).await?;
+    let routes = axum::Router::new()
+        .fallback(serve_file)
+        .with_state(directory.to_owned());
     // It fails only if it cannot accept connections, which the guests then show.
     let serving = async move { drop(axum::serve(listener, routes).await) };
     Ok(AbortOnDropHandle::new(tokio::spawn(serving)))
 }
 
-async fn file(State(directory): State<PathBuf>, uri: Uri) -> Response {
+async fn serve_file(State(directory): State<PathBuf>, uri: Uri) -> Response {
     let path = uri.path().trim_start_matches('/');
     match tokio::fs::read(directory.join(path)).await {
-        Ok(bytes) if path.contains("/manifests/") => ([(header::CONTENT_TYPE, MANIFEST)], bytes).into_response(),
+        Ok(bytes) if path.contains("/manifests/") => {
+            ([(header::CONTENT_TYPE, MANIFEST_MEDIA_TYPE)], bytes).into_response()
+        }
         Ok(bytes) => bytes.into_response(),
         // Docker asks this first, to learn that there is a registry.
         Err(_) if path == "v2/" => StatusCode::OK.into_response(),
@@ -64,7 +68,7 @@ async fn file(State(directory): State<PathBuf>, uri: Uri) -> Response {
 }
 
 /// The files of both images, as a tar archive.
-fn layer(directory: &Path, busybox: &Path) -> Result<Vec<u8>> {
+fn build_image_layer(directory: &Path, busybox: &Path) -> Result<Vec<u8>> {
     let programs = directory.join("layer/bin");
     std::fs::create_dir_all(&programs)?;
     std::fs::copy(busybox, programs.join("busybox"))?;
@@ -93,7 +97,7 @@ fn add_image(repository: &Path, tag: &str, program: &str, layer: &[u8]) -> Resul
     });
     let manifest = json!({
         "schemaVersion": 2,
-        "mediaType": MANIFEST,
+        "mediaType": MANIFEST_MEDIA_TYPE,
         "config": blob("application/vnd.docker.container.image.v1+json", config.to_string().as_bytes())?,
         "layers": [blob("application/vnd.docker.image.rootfs.diff.tar", layer)?],
     });

@@ -15,19 +15,19 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::lab::cluster::{Client, NamespaceCluster, micro, until};
+use crate::lab::cluster::{Client, NamespaceCluster, micro_request, until};
 
-pub use typed::{Said, Typed, typed};
+pub use typed::{CliOutput, CliProcess, run_cli};
 
 /// Long enough for all guests of a file to boot under TCG, one after the other.
-pub const APPLIED_TIMEOUT: Duration = Duration::from_secs(300);
-const PLANNED_TIMEOUT: Duration = Duration::from_secs(60);
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(300);
+const DIFF_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit status of `plasmavmc diff` if it finds changes.
-const CHANGES: i32 = 8;
+const EXIT_HAS_CHANGES: i32 = 8;
 
 /// A change that `plasmavmc diff` finds.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Change {
+pub struct PlannedChange {
     pub kind: String,
     pub name: String,
     pub action: String,
@@ -36,33 +36,33 @@ pub struct Change {
 }
 
 #[derive(Debug, Deserialize)]
-struct Plan {
+struct DiffOutput {
     #[serde(default)]
-    changes: Vec<Change>,
+    changes: Vec<PlannedChange>,
 }
 
 /// Runs `plasmavmc diff`, and returns what it would change.
-pub async fn diff(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Vec<Change>> {
+pub async fn diff(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Vec<PlannedChange>> {
     let words = [&["-o", "json", "diff", "-f", file], flags].concat();
-    let said = typed(cluster, host, &words, PLANNED_TIMEOUT).await?;
-    let plan: Plan = serde_json::from_str(&said.stdout).with_context(|| format!("no plan: {said:?}"))?;
-    said.with_status(if plan.changes.is_empty() { 0 } else { CHANGES })?;
+    let said = run_cli(cluster, host, &words, DIFF_TIMEOUT).await?;
+    let plan: DiffOutput = serde_json::from_str(&said.stdout).with_context(|| format!("no plan: {said:?}"))?;
+    said.expect_status(if plan.changes.is_empty() { 0 } else { EXIT_HAS_CHANGES })?;
     Ok(plan.changes)
 }
 
 /// Starts `plasmavmc apply`.
-pub fn begin_apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Typed> {
-    Typed::begin(cluster, host, &[&["apply", "--yes", "-f", file], flags].concat())
+pub fn spawn_apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<CliProcess> {
+    CliProcess::spawn(cluster, host, &[&["apply", "--yes", "-f", file], flags].concat())
 }
 
 /// Runs `plasmavmc apply` until it ends.
-pub async fn apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<Said> {
-    begin_apply(cluster, host, file, flags)?.ended(APPLIED_TIMEOUT).await
+pub async fn apply(cluster: &NamespaceCluster, host: usize, file: &str, flags: &[&str]) -> Result<CliOutput> {
+    spawn_apply(cluster, host, file, flags)?.wait(APPLY_TIMEOUT).await
 }
 
 /// Waits until no server works on anything.
 pub async fn until_idle(client: &Client) -> Result<()> {
-    until("all operations to end", APPLIED_TIMEOUT, async || {
+    until("all operations to end", APPLY_TIMEOUT, async || {
         let open = client.open_operations().await?;
         ensure!(open.is_empty(), "{open:?}");
         anyhow::Ok(())
@@ -71,8 +71,10 @@ pub async fn until_idle(client: &Client) -> Result<()> {
 }
 
 /// The `defaults` of a file whose VMs are micro guests, which have a guest agent.
-pub fn micro_guests() -> Result<Value> {
-    let boot = micro("any", "")?.direct_boot.context("a guest without a kernel")?;
+pub fn micro_guest_defaults() -> Result<Value> {
+    let boot = micro_request("any", "")?
+        .direct_boot
+        .context("a guest without a kernel")?;
     Ok(json!({
         "vcpus": 1,
         "memory_mb": 256,

@@ -16,26 +16,26 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::{APPLIED_TIMEOUT, Typed, apply, begin_apply, micro_guests, typed, until_idle};
-use crate::failover::torture::{Seen, until_all_run};
-use crate::failover::{Sampler, Striker, leader};
+use super::{APPLY_TIMEOUT, CliProcess, apply, micro_guest_defaults, run_cli, spawn_apply, until_idle};
+use crate::failover::torture::{VmsById, until_all_run};
+use crate::failover::{FaultInjector, QemuSampler, leader};
 use crate::lab::cluster::{Client, NamespaceCluster, until};
 use crate::lab::machine::debian_disk;
 
 const HOSTS: usize = 3;
 /// Chains of three VMs, each of which needs the one before it.
-const CHAINS: usize = 4;
+const DEPENDENCY_CHAINS: usize = 4;
 const NETWORK: &str = "backend";
 /// How often the file is applied before the round counts as stuck.
-const MAX_RUNS: usize = 5;
+const MAX_APPLY_ATTEMPTS: usize = 5;
 /// About as long as an undisturbed apply takes under TCG.
-const UNDISTURBED: Duration = Duration::from_secs(30);
+const TYPICAL_APPLY_TIME: Duration = Duration::from_secs(30);
 /// Long enough for a host to be fenced.
-const LONGEST_ABSENCE_MS: u64 = 8000;
+const MAX_OUTAGE_MS: u64 = 8000;
 /// With `--debian`, these boot from an image.
-const DEBIAN: [&str; 2] = ["db-1", "db-2"];
+const DEBIAN_VMS: [&str; 2] = ["db-1", "db-2"];
 const IMAGE: &str = "debian-12";
-const REMOVED_TIMEOUT: Duration = Duration::from_secs(180);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -56,7 +56,7 @@ pub struct Options {
 /// What dies during an apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kill {
+pub enum KillTarget {
     Client,
     /// The one that the client talks to.
     Server,
@@ -65,15 +65,20 @@ pub enum Kill {
     Host,
 }
 
-impl Kill {
-    const ALL: [Kill; 4] = [Kill::Client, Kill::Server, Kill::Leader, Kill::Host];
+impl KillTarget {
+    const ALL: [KillTarget; 4] = [
+        KillTarget::Client,
+        KillTarget::Server,
+        KillTarget::Leader,
+        KillTarget::Host,
+    ];
 }
 
 /// The result, as one JSON object.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
     pub rounds: usize,
-    pub kills: BTreeMap<Kill, u32>,
+    pub kills: BTreeMap<KillTarget, u32>,
     /// VMs that ran twice at the same time.
     pub doubled: usize,
     /// Declared VMs that did not run in the end.
@@ -102,12 +107,12 @@ impl Report {
 pub fn run(options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let cluster = NamespaceCluster::build(HOSTS)?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
-        rage(&cluster, &sampler, options).await
+        run_rounds(&cluster, &sampler, options).await
     })?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     report.doubled = doubles.len();
     for double in doubles {
         report.add_problem(format!("{double:?}"));
@@ -116,17 +121,17 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn rage(cluster: &NamespaceCluster, sampler: &Sampler, options: &Options) -> Result<Report> {
-    let needs = chains();
+async fn run_rounds(cluster: &NamespaceCluster, sampler: &QemuSampler, options: &Options) -> Result<Report> {
+    let needs = vm_dependencies();
     let file = cluster.lab().directory().join("torture.yaml");
-    std::fs::write(&file, declared(&needs, options.debian)?.to_string())?;
+    std::fs::write(&file, environment_file(&needs, options.debian)?.to_string())?;
     if options.debian {
         let disk = debian_disk()?.display().to_string();
         let import = ["image", "import", &disk, "--replace", "--name", IMAGE];
-        typed(cluster, 0, &import, APPLIED_TIMEOUT).await?.with_status(0)?;
+        run_cli(cluster, 0, &import, APPLY_TIMEOUT).await?.expect_status(0)?;
     }
     let mut torture = Torture {
-        striker: Striker {
+        striker: FaultInjector {
             cluster,
             random: StdRng::seed_from_u64(options.seed),
             tally: BTreeMap::new(),
@@ -134,11 +139,15 @@ async fn rage(cluster: &NamespaceCluster, sampler: &Sampler, options: &Options) 
         sampler,
         file: file.display().to_string(),
         needs,
-        networks: networks(&cluster.client(0)?).await?,
+        network_names: network_names(&cluster.client(0)?).await?,
         report: Report::default(),
     };
-    let rounds = if options.quick { Kill::ALL.len() } else { options.rounds };
-    for (round, kill) in Kill::ALL.into_iter().rev().cycle().take(rounds).enumerate() {
+    let rounds = if options.quick {
+        KillTarget::ALL.len()
+    } else {
+        options.rounds
+    };
+    for (round, kill) in KillTarget::ALL.into_iter().rev().cycle().take(rounds).enumerate() {
         torture.report.rounds += 1;
         if let Err(error) = torture.round(kill).await {
             let problem = format!("round {round}, {kill:?}: {error:#}");
@@ -153,9 +162,9 @@ async fn rage(cluster: &NamespaceCluster, sampler: &Sampler, options: &Options) 
 }
 
 /// Each VM, with the one that it needs.
-fn chains() -> BTreeMap<String, Option<String>> {
+fn vm_dependencies() -> BTreeMap<String, Option<String>> {
     let mut needs = BTreeMap::new();
-    for chain in 1..=CHAINS {
+    for chain in 1..=DEPENDENCY_CHAINS {
         let mut before = None;
         for part in ["db", "app", "web"] {
             let name = format!("{part}-{chain}");
@@ -165,12 +174,12 @@ fn chains() -> BTreeMap<String, Option<String>> {
     needs
 }
 
-fn declared(needs: &BTreeMap<String, Option<String>>, with_debian: bool) -> Result<Value> {
-    let micro = micro_guests()?;
+fn environment_file(needs: &BTreeMap<String, Option<String>>, with_debian: bool) -> Result<Value> {
+    let micro = micro_guest_defaults()?;
     let debian = json!({ "vcpus": 1, "memory_mb": 512, "disks": { "root": { "image": IMAGE, "size_mb": 4096 } } });
     let vms = needs.iter().map(|(name, needed)| {
         let depends_on: Vec<Value> = needed.iter().map(|vm| json!({ "vm": vm, "until": "ready" })).collect();
-        let is_debian = with_debian && DEBIAN.contains(&name.as_str());
+        let is_debian = with_debian && DEBIAN_VMS.contains(&name.as_str());
         let template = if is_debian { "debian" } else { "micro" };
         (name.clone(), json!({ "template": template, "depends_on": depends_on }))
     });
@@ -184,7 +193,7 @@ fn declared(needs: &BTreeMap<String, Option<String>>, with_debian: bool) -> Resu
     }))
 }
 
-async fn networks(client: &Client) -> Result<BTreeSet<String>> {
+async fn network_names(client: &Client) -> Result<BTreeSet<String>> {
     let listed = client.networks().list_networks(ListNetworksRequest::default()).await?;
     Ok(listed
         .into_inner()
@@ -195,20 +204,20 @@ async fn networks(client: &Client) -> Result<BTreeSet<String>> {
 }
 
 struct Torture<'a> {
-    striker: Striker<'a>,
-    sampler: &'a Sampler,
+    striker: FaultInjector<'a>,
+    sampler: &'a QemuSampler,
     file: String,
     /// Each declared VM, with the one that it needs.
     needs: BTreeMap<String, Option<String>>,
     /// Those that exist without the file.
-    networks: BTreeSet<String>,
+    network_names: BTreeSet<String>,
     report: Report,
 }
 
 impl Torture<'_> {
-    async fn round(&mut self, kill: Kill) -> Result<()> {
+    async fn round(&mut self, kill: KillTarget) -> Result<()> {
         let begun = Instant::now();
-        let applied = self.apply_despite(kill).await;
+        let applied = self.apply_with_kill(kill).await;
         self.report.stuck += usize::from(applied.is_err());
         let (runs, took) = (applied?, begun.elapsed().as_secs_f64());
         eprintln!("  applied in {runs} runs after {took:.1} s");
@@ -220,13 +229,13 @@ impl Torture<'_> {
         let seen = match until_all_run(cluster, HOSTS, self.sampler, self.needs.len()).await {
             Ok((seen, _)) => seen,
             Err(error) => {
-                let lost = self.lost(&client).await?;
+                let lost = self.count_lost_vms(&client).await?;
                 self.report.lost += lost;
                 return Err(error);
             }
         };
         until_idle(&client).await?;
-        self.check_order(&seen)?;
+        self.check_start_order(&seen)?;
         self.check_objects(&client).await?;
         let again = apply(cluster, 0, &self.file, &[]).await?;
         ensure!(again.has_nothing_to_do(), "it is applied, but: {again:?}");
@@ -234,21 +243,21 @@ impl Torture<'_> {
     }
 
     /// Applies the file while something dies, and again until that succeeds. Returns how often it was applied.
-    async fn apply_despite(&mut self, kill: Kill) -> Result<usize> {
+    async fn apply_with_kill(&mut self, kill: KillTarget) -> Result<usize> {
         let cluster = self.striker.cluster;
         let mut host = self.striker.random.random_range(0..HOSTS);
-        let client = begin_apply(cluster, host, &self.file, &[])?;
+        let client = spawn_apply(cluster, host, &self.file, &[])?;
         // Most of the records are written at the beginning, so most of the kills happen there. A random moment is the
         // purpose here: there is no condition to wait for.
         let share: f64 = self.striker.random.random_range(0.0..1.0);
-        let moment = UNDISTURBED.mul_f64(share * share);
+        let moment = TYPICAL_APPLY_TIME.mul_f64(share * share);
         tokio::time::sleep(moment).await;
-        eprintln!("{kill:?} after {moment:.1?}, applied on {}", cluster.name(host));
-        self.strike(kill, host, &client).await?;
-        let mut said = client.ended(APPLIED_TIMEOUT).await?;
+        eprintln!("{kill:?} after {moment:.1?}, applied on {}", cluster.host_name(host));
+        self.kill_target(kill, host, &client).await?;
+        let mut said = client.wait(APPLY_TIMEOUT).await?;
         let mut runs = 1;
         while said.status != Some(0) {
-            ensure!(runs < MAX_RUNS, "not applied after {runs} runs: {said:?}");
+            ensure!(runs < MAX_APPLY_ATTEMPTS, "not applied after {runs} runs: {said:?}");
             eprintln!("  run {runs}: status {:?}, {}", said.status, said.stderr.trim());
             host = (host + 1) % HOSTS;
             cluster.until_formed(host, HOSTS).await?;
@@ -264,19 +273,19 @@ impl Torture<'_> {
     }
 
     /// `host` is that of the client. Afterwards all hosts are on and serve.
-    async fn strike(&mut self, kill: Kill, host: usize, client: &Typed) -> Result<()> {
+    async fn kill_target(&mut self, kill: KillTarget, host: usize, client: &CliProcess) -> Result<()> {
         const SERVER: [&str; 1] = ["plasmavmc-server"];
-        let held = Duration::from_millis(self.striker.random.random_range(0..LONGEST_ABSENCE_MS));
+        let held = Duration::from_millis(self.striker.random.random_range(0..MAX_OUTAGE_MS));
         match kill {
-            Kill::Client => client.kill(),
-            Kill::Server => self.striker.kill(host, &SERVER, held).await?,
-            Kill::Leader => {
+            KillTarget::Client => client.kill(),
+            KillTarget::Server => self.striker.kill_programs(host, &SERVER, held).await?,
+            KillTarget::Leader => {
                 let leads = leader(self.striker.cluster, host).await?;
-                self.striker.kill(leads, &SERVER, held).await?;
+                self.striker.kill_programs(leads, &SERVER, held).await?;
             }
-            Kill::Host => {
+            KillTarget::Host => {
                 let any = self.striker.random.random_range(0..HOSTS);
-                self.striker.power(&[any], held).await?;
+                self.striker.power_cycle(&[any], held).await?;
             }
         }
         *self.report.kills.entry(kill).or_default() += 1;
@@ -284,8 +293,8 @@ impl Torture<'_> {
     }
 
     /// How many of the declared VMs do not run.
-    async fn lost(&self, client: &Client) -> Result<usize> {
-        let listed = client.list().await?;
+    async fn count_lost_vms(&self, client: &Client) -> Result<usize> {
+        let listed = client.list_vms().await?;
         let runs = |name: &&String| {
             let mut vms = listed.iter();
             vms.any(|vm| vm.name == **name && vm.state() == State::Running)
@@ -294,7 +303,7 @@ impl Torture<'_> {
     }
 
     /// Checks that each VM was started after the one that it needs.
-    fn check_order(&self, seen: &Seen) -> Result<()> {
+    fn check_start_order(&self, seen: &VmsById) -> Result<()> {
         let starts = self.sampler.first_starts();
         let started = |name: &str| {
             let vm = seen.values().find(|vm| vm.name == name);
@@ -312,19 +321,19 @@ impl Torture<'_> {
     /// Checks that what is declared exists and belongs to the environment, and that nothing else exists.
     async fn check_objects(&self, client: &Client) -> Result<()> {
         let mut declared: BTreeSet<String> = self.needs.keys().cloned().collect();
-        let listed = client.list().await?;
+        let listed = client.list_vms().await?;
         let vms: BTreeSet<String> = listed.iter().map(|vm| vm.name.clone()).collect();
         ensure!(vms == declared, "there are the VMs {vms:?}");
-        let executing = self.sampler.executing();
+        let executing = self.sampler.running_qemus();
         let idle: Vec<&str> = listed
             .iter()
             .filter(|vm| !executing.contains_key(&vm.id))
             .map(|vm| vm.name.as_str())
             .collect();
         ensure!(idle.is_empty(), "{idle:?} do not execute");
-        let mut networks = networks(client).await?;
+        let mut networks = network_names(client).await?;
         ensure!(networks.remove(NETWORK), "the network is missing");
-        ensure!(networks == self.networks, "there are the networks {networks:?}");
+        ensure!(networks == self.network_names, "there are the networks {networks:?}");
 
         let request = ListEnvironmentsRequest {};
         let listed = client.environments().list_environments(request).await?.into_inner();
@@ -340,15 +349,15 @@ impl Torture<'_> {
         let client = self.striker.cluster.client(0)?;
         // The sampler also sees the QEMUs of other clusters on this machine.
         let mut deleted = BTreeSet::new();
-        until("an empty cluster", REMOVED_TIMEOUT, async || {
+        until("an empty cluster", REMOVAL_TIMEOUT, async || {
             // If the round failed, a server may still create VMs.
             let open = client.open_operations().await?;
             ensure!(open.is_empty(), "{open:?}");
-            for vm in client.list().await? {
-                client.delete(&vm.id, true).await?;
+            for vm in client.list_vms().await? {
+                client.delete_vm(&vm.id, true).await?;
                 deleted.insert(vm.id);
             }
-            for name in networks(&client).await?.difference(&self.networks) {
+            for name in network_names(&client).await?.difference(&self.network_names) {
                 let request = DeleteNetworkRequest { name: name.clone() };
                 client.networks().delete_network(request).await?;
             }
@@ -358,9 +367,9 @@ impl Torture<'_> {
                 let request = ForgetEnvironmentRequest { name: known.name };
                 client.environments().forget_environment(request).await?;
             }
-            let executing = self.sampler.executing().into_keys();
+            let executing = self.sampler.running_qemus().into_keys();
             let left = (
-                client.list().await?.len(),
+                client.list_vms().await?.len(),
                 executing.filter(|vm| deleted.contains(vm)).count(),
             );
             ensure!(left == (0, 0), "{} VMs and {} processes are left", left.0, left.1);
@@ -376,7 +385,7 @@ mod tests {
 
     #[test]
     fn every_vm_needs_the_one_before_it() {
-        let needs = chains();
+        let needs = vm_dependencies();
         assert_eq!(needs.len(), 12);
         let table = [("db-1", None), ("app-1", Some("db-1")), ("web-4", Some("app-4"))];
         for (name, needed) in table {

@@ -11,11 +11,11 @@ use crate::lab::hosts::Process;
 
 /// Runs a program with its output in two files of the directory that is its first argument. The log of a program on a
 /// host would have both in one, after those of earlier runs.
-const APART: &str = "to=$1; shift; exec \"$0\" \"$@\" >\"$to/stdout\" 2>\"$to/stderr\"";
+const REDIRECT_SCRIPT: &str = "to=$1; shift; exec \"$0\" \"$@\" >\"$to/stdout\" 2>\"$to/stderr\"";
 
 /// A command that runs. It is killed when this value is dropped.
 #[derive(Debug)]
-pub struct Typed {
+pub struct CliProcess {
     line: String,
     process: Process,
     output: TempDir,
@@ -23,20 +23,20 @@ pub struct Typed {
 
 /// How a command has ended.
 #[derive(Debug)]
-pub struct Said {
+pub struct CliOutput {
     /// `None`: it was killed.
     pub status: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Typed {
+impl CliProcess {
     /// Starts `plasmavmc` on a host, which asks the server there.
-    pub fn begin(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<Self> {
+    pub fn spawn(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<Self> {
         let output = tempfile::tempdir_in(cluster.lab().directory())?;
         let program = cluster.programs().cli.display().to_string();
         let to = output.path().display().to_string();
-        let mut arguments = vec!["-c", APART, program.as_str(), to.as_str()];
+        let mut arguments = vec!["-c", REDIRECT_SCRIPT, program.as_str(), to.as_str()];
         arguments.extend_from_slice(words);
         Ok(Self {
             line: words.join(" "),
@@ -46,11 +46,11 @@ impl Typed {
     }
 
     /// Waits for the end.
-    pub async fn ended(&self, within: Duration) -> Result<Said> {
+    pub async fn wait(&self, within: Duration) -> Result<CliOutput> {
         let what = format!("the end of {:?}", self.line);
         let ended = until(&what, within, async || self.process.exit_status().ok_or("it runs")).await;
         let ended = ended.with_context(|| self.output("stderr"))?;
-        Ok(Said {
+        Ok(CliOutput {
             status: ended.code(),
             stdout: self.output("stdout"),
             stderr: self.output("stderr"),
@@ -68,15 +68,15 @@ impl Typed {
     }
 }
 
-impl Drop for Typed {
+impl Drop for CliProcess {
     fn drop(&mut self) {
         self.kill();
     }
 }
 
-impl Said {
+impl CliOutput {
     /// Checks the exit status.
-    pub fn with_status(self, expected: i32) -> Result<Self> {
+    pub fn expect_status(self, expected: i32) -> Result<Self> {
         ensure!(self.status == Some(expected), "not status {expected}: {self:?}");
         Ok(self)
     }
@@ -89,6 +89,6 @@ impl Said {
 }
 
 /// Runs `plasmavmc` on a host until it ends.
-pub async fn typed(cluster: &NamespaceCluster, host: usize, words: &[&str], within: Duration) -> Result<Said> {
-    Typed::begin(cluster, host, words)?.ended(within).await
+pub async fn run_cli(cluster: &NamespaceCluster, host: usize, words: &[&str], within: Duration) -> Result<CliOutput> {
+    CliProcess::spawn(cluster, host, words)?.wait(within).await
 }

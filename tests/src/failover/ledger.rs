@@ -14,18 +14,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// The read interval: much shorter than the guest's write interval.
-const INTERVAL: Duration = Duration::from_millis(20);
+const READ_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct LedgerEntry {
     pub boot: String,
     pub count: u64,
 }
 
-impl Entry {
+impl LedgerEntry {
     /// Parses `count 17 boot 0a1b...`, padded with blanks. `None` if no guest has written yet.
     fn parse(sector: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(sector).ok()?;
@@ -45,12 +45,12 @@ impl Entry {
 /// Everything that was read: the last write of each boot, in the order of the boots.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ledger {
-    pub boots: Vec<Entry>,
+    pub boots: Vec<LedgerEntry>,
     pub faults: Vec<String>,
 }
 
 impl Ledger {
-    fn add(&mut self, entry: Entry) {
+    fn add(&mut self, entry: LedgerEntry) {
         match self.boots.iter().rposition(|known| known.boot == entry.boot) {
             None => self.boots.push(entry),
             Some(at) if at + 1 < self.boots.len() => self.faults.push(format!("an earlier guest writes: {entry:?}")),
@@ -65,25 +65,25 @@ impl Ledger {
         }
     }
 
-    pub fn newest(&self) -> Option<&Entry> {
+    pub fn newest(&self) -> Option<&LedgerEntry> {
         self.boots.last()
     }
 }
 
 /// Reads a disk repeatedly until it is dropped.
 #[derive(Debug)]
-pub struct Reader {
+pub struct LedgerReader {
     shared: Arc<(AtomicBool, Mutex<Ledger>)>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Reader {
+impl LedgerReader {
     /// Reads the raw image in this file.
-    pub fn of(image: &Path) -> Self {
+    pub fn start(image: &Path) -> Self {
         let shared = Arc::<(AtomicBool, Mutex<Ledger>)>::default();
         let (theirs, image) = (Arc::clone(&shared), image.to_owned());
         let reading = std::thread::Builder::new().name("ledger".to_owned());
-        let thread = reading.spawn(move || read(&theirs, &image)).ok();
+        let thread = reading.spawn(move || poll_disk(&theirs, &image)).ok();
         Self { shared, thread }
     }
 
@@ -92,7 +92,7 @@ impl Reader {
     }
 }
 
-impl Drop for Reader {
+impl Drop for LedgerReader {
     fn drop(&mut self) {
         self.shared.0.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -106,17 +106,17 @@ impl Drop for Reader {
     clippy::disallowed_methods,
     reason = "it samples: a thread of its own that waits for nothing but its turn"
 )]
-fn read((stop, ledger): &(AtomicBool, Mutex<Ledger>), image: &PathBuf) {
+fn poll_disk((stop, ledger): &(AtomicBool, Mutex<Ledger>), image: &PathBuf) {
     while !stop.load(Ordering::Relaxed) {
-        let mut sector = [0; SECTOR];
+        let mut sector = [0; SECTOR_BYTES];
         let file = std::fs::File::open(image);
         let is_read = file.and_then(|file| std::os::unix::fs::FileExt::read_exact_at(&file, &mut sector, 0));
         if is_read.is_ok()
-            && let Some(entry) = Entry::parse(&sector)
+            && let Some(entry) = LedgerEntry::parse(&sector)
         {
             ledger.lock().add(entry);
         }
-        std::thread::sleep(INTERVAL);
+        std::thread::sleep(READ_INTERVAL);
     }
 }
 
@@ -128,7 +128,7 @@ mod tests {
         let mut ledger = Ledger::default();
         for (boot, count) in writes {
             let text = format!("{:<511}\n", format!("count {count} boot {boot}"));
-            ledger.add(Entry::parse(text.as_bytes()).unwrap());
+            ledger.add(LedgerEntry::parse(text.as_bytes()).unwrap());
         }
         ledger
     }
@@ -147,8 +147,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_nobody_wrote_to_says_nothing() {
-        assert_eq!(Entry::parse(&[0; SECTOR]), None);
-        assert_eq!(Entry::parse(b"count x boot y"), None);
-        assert_eq!(Entry::parse(&[0xff; SECTOR]), None);
+        assert_eq!(LedgerEntry::parse(&[0; SECTOR_BYTES]), None);
+        assert_eq!(LedgerEntry::parse(b"count x boot y"), None);
+        assert_eq!(LedgerEntry::parse(&[0xff; SECTOR_BYTES]), None);
     }
 }

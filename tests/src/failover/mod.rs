@@ -1,6 +1,6 @@
 //! Failures of hosts, observed from outside.
 //!
-//! Must never: trust a server about which VMs run. The [`Sampler`] looks at the processes of this machine, which
+//! Must never: trust a server about which VMs run. The [`QemuSampler`] looks at the processes of this machine, which
 //! include those of all hosts.
 
 pub mod guests;
@@ -16,35 +16,35 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, HaPolicy, Vm, vm};
 
-pub use ledger::{Entry, Ledger, Reader};
-pub use sampler::{Double, Sampler, start_ticks, state_of};
-pub use strikes::{Striker, signal};
-pub use watched::watched;
+pub use ledger::{Ledger, LedgerEntry, LedgerReader};
+pub use sampler::{DoubleRun, QemuSampler, process_state, start_ticks};
+pub use strikes::{FaultInjector, signal};
+pub use watched::with_watched_cluster;
 
-use crate::lab::cluster::{Client, NamespaceCluster, bare, until};
+use crate::lab::cluster::{Client, NamespaceCluster, bare_vm_request, until};
 
-const ELECTED: Duration = Duration::from_secs(30);
-const LEASED: Duration = Duration::from_secs(30);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A VM without a guest, which is started elsewhere when its host dies.
-pub fn movable(name: &str) -> CreateVmRequest {
-    let mut request = bare(name);
+pub fn ha_vm_request(name: &str) -> CreateVmRequest {
+    let mut request = bare_vm_request(name);
     request.set_ha(HaPolicy::Auto);
     request
 }
 
 /// Creates a leased VM on this host. The other hosts are drained during its placement, so that afterwards no rule binds
 /// it to this host.
-pub async fn leased_on(cluster: &NamespaceCluster, host: usize, request: CreateVmRequest) -> Result<Vm> {
+pub async fn create_leased_on(cluster: &NamespaceCluster, host: usize, request: CreateVmRequest) -> Result<Vm> {
     let hosts = cluster.lab().hosts().len();
     let client = cluster.client(host)?;
     let others = || (0..hosts).filter(|other| *other != host);
     for other in others() {
-        client.drain(&cluster.name(other)).await?;
+        client.drain_host(&cluster.host_name(other)).await?;
     }
-    let vm = running_leased(&client, request).await?;
+    let vm = create_leased(&client, request).await?;
     for other in others() {
-        client.activate(&cluster.name(other)).await?;
+        client.activate_host(&cluster.host_name(other)).await?;
     }
     ensure!(cluster.host_index(&vm.host)? == host, "{vm:?}");
     Ok(vm)
@@ -66,7 +66,7 @@ pub async fn leader(cluster: &NamespaceCluster, asked: usize) -> Result<usize> {
 
 /// Makes the wanted member of three the leader: pauses the other two until it has started an election alone, so that
 /// its vote request is the first one after that.
-pub async fn until_leads(cluster: &NamespaceCluster, wanted: usize) -> Result<()> {
+pub async fn force_leader(cluster: &NamespaceCluster, wanted: usize) -> Result<()> {
     let client = cluster.client(wanted)?;
     for _ in 0..20 {
         let leads = leader(cluster, wanted).await?;
@@ -81,28 +81,28 @@ pub async fn until_leads(cluster: &NamespaceCluster, wanted: usize) -> Result<()
         leading.pause();
         other.pause();
         // By then it has started an election and got no votes.
-        let missed = until("one to be alone", ELECTED, async || {
+        let missed = until("one to be alone", ELECTION_TIMEOUT, async || {
             let status = client.status().await.map_err(|status| status.to_string())?;
             if status.has_quorum { Err(status.leader) } else { Ok(()) }
         })
         .await;
         other.resume();
         missed?;
-        let elected = until("another leader", ELECTED, async || {
+        let elected = until("another leader", ELECTION_TIMEOUT, async || {
             let status = client.status().await.map_err(|status| status.to_string())?;
-            let is_other = status.has_quorum && !status.leader.is_empty() && status.leader != cluster.name(leads);
+            let is_other = status.has_quorum && !status.leader.is_empty() && status.leader != cluster.host_name(leads);
             if is_other { Ok(()) } else { Err(status.leader) }
         })
         .await;
         leading.resume();
         elected?;
     }
-    bail!("{} never led", cluster.name(wanted));
+    bail!("{} never led", cluster.host_name(wanted));
 }
 
 /// Creates a VM and waits until it runs with a lease, so that it can be started elsewhere. If it names a kernel file,
 /// the other hosts report a moment later that they have it, too.
-pub async fn running_leased(client: &Client, request: CreateVmRequest) -> Result<Vm> {
+pub async fn create_leased(client: &Client, request: CreateVmRequest) -> Result<Vm> {
     let vm = client.create_running(request).await?;
     until_leased(client, &vm).await
 }
@@ -110,7 +110,9 @@ pub async fn running_leased(client: &Client, request: CreateVmRequest) -> Result
 /// Waits until a running VM can be started elsewhere, and checks that its process stays the same.
 pub async fn until_leased(client: &Client, vm: &Vm) -> Result<Vm> {
     let is_so = |seen: &Vm| seen.leased;
-    let leased = client.until_vm(&vm.id, "it to be leased", LEASED, is_so).await?;
+    let leased = client
+        .until_vm(&vm.id, "it to be leased", LEASE_WAIT_TIMEOUT, is_so)
+        .await?;
     ensure!(
         leased.pid == vm.pid && leased.incarnation == vm.incarnation,
         "{vm:?} {leased:?}"
@@ -119,11 +121,11 @@ pub async fn until_leased(client: &Client, vm: &Vm) -> Result<Vm> {
 }
 
 /// Waits until a VM runs on another host, in an existing process.
-pub async fn until_elsewhere(cluster: &NamespaceCluster, asked: usize, vm: &Vm, within: Duration) -> Result<Vm> {
+pub async fn until_failed_over(cluster: &NamespaceCluster, asked: usize, vm: &Vm, within: Duration) -> Result<Vm> {
     let client = cluster.client(asked)?;
     let began = Instant::now();
     until(&format!("{} to run elsewhere", vm.name), within, async || {
-        let seen = client.get(&vm.id).await.map_err(|status| status.to_string())?;
+        let seen = client.get_vm(&vm.id).await.map_err(|status| status.to_string())?;
         let is_there = seen.state() == vm::State::Running && seen.host != vm.host;
         if is_there {
             Ok(seen)

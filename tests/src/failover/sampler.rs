@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 
 /// Two processes of one VM that executed at the same time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Double {
+pub struct DoubleRun {
     pub vm: String,
     pub pids: Vec<u32>,
     pub after: Duration,
@@ -29,24 +29,24 @@ pub struct Double {
 
 /// Samples until it is dropped.
 #[derive(Debug)]
-pub struct Sampler {
-    shared: Arc<Shared>,
+pub struct QemuSampler {
+    shared: Arc<SamplerState>,
     thread: Option<JoinHandle<()>>,
 }
 
 #[derive(Debug, Default)]
-struct Shared {
+struct SamplerState {
     stop: AtomicBool,
-    looks: AtomicU64,
-    slowest_ms: AtomicU64,
-    doubles: Mutex<Vec<Double>>,
-    executing: Mutex<BTreeMap<String, Vec<u32>>>,
+    sample_count: AtomicU64,
+    max_gap_ms: AtomicU64,
+    double_runs: Mutex<Vec<DoubleRun>>,
+    running_qemus: Mutex<BTreeMap<String, Vec<u32>>>,
     first_starts: Mutex<BTreeMap<String, u64>>,
-    stopped: Mutex<BTreeSet<u32>>,
+    stopped_qemus: Mutex<BTreeSet<u32>>,
 }
 
-impl Shared {
-    fn note_starts(&self, executing: &BTreeMap<String, Vec<u32>>) {
+impl SamplerState {
+    fn record_first_starts(&self, executing: &BTreeMap<String, Vec<u32>>) {
         let mut starts = self.first_starts.lock();
         for (vm, pids) in executing {
             if !starts.contains_key(vm)
@@ -58,23 +58,23 @@ impl Shared {
     }
 }
 
-impl Sampler {
+impl QemuSampler {
     /// Watches the QEMUs that run below this directory.
     pub fn start(below: &std::path::Path) -> Self {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<SamplerState>::default();
         let (theirs, below) = (Arc::clone(&shared), below.to_owned());
         let watching = std::thread::Builder::new().name("sampler".to_owned());
-        let thread = watching.spawn(move || watch(&theirs, &below)).ok();
+        let thread = watching.spawn(move || sample_loop(&theirs, &below)).ok();
         Self { shared, thread }
     }
 
-    pub fn doubles(&self) -> Vec<Double> {
-        self.shared.doubles.lock().clone()
+    pub fn double_runs(&self) -> Vec<DoubleRun> {
+        self.shared.double_runs.lock().clone()
     }
 
     /// The processes that executed in the last sample, by VM.
-    pub fn executing(&self) -> BTreeMap<String, Vec<u32>> {
-        self.shared.executing.lock().clone()
+    pub fn running_qemus(&self) -> BTreeMap<String, Vec<u32>> {
+        self.shared.running_qemus.lock().clone()
     }
 
     /// When each VM was started for the first time, in the kernel's ticks. Later starts, such as on another host, do not
@@ -84,21 +84,21 @@ impl Sampler {
     }
 
     /// The QEMUs that were stopped in any sample.
-    pub fn stopped(&self) -> BTreeSet<u32> {
-        self.shared.stopped.lock().clone()
+    pub fn stopped_qemus(&self) -> BTreeSet<u32> {
+        self.shared.stopped_qemus.lock().clone()
     }
 
-    pub fn looks(&self) -> u64 {
-        self.shared.looks.load(Ordering::Relaxed)
+    pub fn sample_count(&self) -> u64 {
+        self.shared.sample_count.load(Ordering::Relaxed)
     }
 
     /// The longest time between two samples: shorter events may have been missed.
-    pub fn slowest_ms(&self) -> u64 {
-        self.shared.slowest_ms.load(Ordering::Relaxed)
+    pub fn max_gap_ms(&self) -> u64 {
+        self.shared.max_gap_ms.load(Ordering::Relaxed)
     }
 }
 
-impl Drop for Sampler {
+impl Drop for QemuSampler {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -112,40 +112,40 @@ impl Drop for Sampler {
     clippy::disallowed_methods,
     reason = "it samples: a thread of its own that waits for nothing but its turn"
 )]
-fn watch(shared: &Shared, below: &std::path::Path) {
+fn sample_loop(shared: &SamplerState, below: &std::path::Path) {
     let began = Instant::now();
     let mut known = BTreeMap::<u32, Option<String>>::new();
     let mut last = Instant::now();
     while !shared.stop.load(Ordering::Relaxed) {
         let mut executing = BTreeMap::<String, Vec<u32>>::new();
-        for (pid, vm) in look(&mut known, below) {
-            if executes(pid) {
+        for (pid, vm) in scan_qemus(&mut known, below) {
+            if can_execute(pid) {
                 executing.entry(vm).or_default().push(pid);
-            } else if state_of(pid) == 'T' {
-                shared.stopped.lock().insert(pid);
+            } else if process_state(pid) == 'T' {
+                shared.stopped_qemus.lock().insert(pid);
             }
         }
-        shared.executing.lock().clone_from(&executing);
-        shared.note_starts(&executing);
+        shared.running_qemus.lock().clone_from(&executing);
+        shared.record_first_starts(&executing);
         let doubles = executing.into_iter().filter(|(_, pids)| pids.len() > 1);
         // The two processes were checked at slightly different times, so both are checked again.
-        for (vm, pids) in doubles.filter(|(_, pids)| pids.iter().all(|pid| executes(*pid))) {
+        for (vm, pids) in doubles.filter(|(_, pids)| pids.iter().all(|pid| can_execute(*pid))) {
             let after = began.elapsed();
-            let mut doubles = shared.doubles.lock();
+            let mut doubles = shared.double_runs.lock();
             if !doubles.iter().any(|double| double.vm == vm && double.pids == pids) {
-                doubles.push(Double { vm, pids, after });
+                doubles.push(DoubleRun { vm, pids, after });
             }
         }
         let took = u64::try_from(last.elapsed().as_millis()).unwrap_or(u64::MAX);
-        shared.slowest_ms.fetch_max(took, Ordering::Relaxed);
-        shared.looks.fetch_add(1, Ordering::Relaxed);
+        shared.max_gap_ms.fetch_max(took, Ordering::Relaxed);
+        shared.sample_count.fetch_add(1, Ordering::Relaxed);
         last = Instant::now();
         std::thread::sleep(INTERVAL);
     }
 }
 
 /// All QEMUs, with their VMs.
-fn look(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> Vec<(u32, String)> {
+fn scan_qemus(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> Vec<(u32, String)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids: Vec<u32> = entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -166,7 +166,7 @@ fn look(known: &mut BTreeMap<u32, Option<String>>, below: &std::path::Path) -> V
 
 /// Whether the process can execute. One with a pending SIGKILL never returns from the kernel, though it is shown as
 /// running until it is gone.
-fn executes(pid: u32) -> bool {
+fn can_execute(pid: u32) -> bool {
     let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else {
         return false;
     };
@@ -179,11 +179,11 @@ fn executes(pid: u32) -> bool {
     let is_still = matches!(field("State").chars().next(), None | Some('T' | 't' | 'Z' | 'X'));
     let pending = ["SigPnd", "ShdPnd"].map(|name| u64::from_str_radix(&field(name), 16).unwrap_or_default());
     let is_killed = pending.iter().any(|signals| signals & SIGKILL_BIT != 0);
-    !is_still && !is_killed && !is_ending(pid)
+    !is_still && !is_killed && !is_exiting(pid)
 }
 
 /// The state that the kernel reports: `T` is stopped. `-` means that the process is gone.
-pub fn state_of(pid: u32) -> char {
+pub fn process_state(pid: u32) -> char {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat
         .rsplit_once(')')
@@ -199,11 +199,11 @@ pub fn start_ticks(pid: u32) -> Option<u64> {
 }
 
 /// Whether the kernel is already ending the process.
-fn is_ending(pid: u32) -> bool {
-    const ENDING: u64 = 0x4 | 0x400;
+fn is_exiting(pid: u32) -> bool {
+    const EXITING_FLAGS: u64 = 0x4 | 0x400;
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let flags = stat
         .rsplit_once(')')
         .and_then(|(_, rest)| rest.split_ascii_whitespace().nth(6)?.parse::<u64>().ok());
-    flags.is_none_or(|flags| flags & ENDING != 0)
+    flags.is_none_or(|flags| flags & EXITING_FLAGS != 0)
 }

@@ -61,7 +61,7 @@ impl Fault {
     ];
 
     /// Whether all VMs must keep their processes: such a fault may only pause them.
-    pub fn costs_a_pause_only(self) -> bool {
+    pub fn only_pauses_vms(self) -> bool {
         matches!(
             self,
             Fault::Blink | Fault::SwitchBlink | Fault::ServerRestarted | Fault::GuardKilled
@@ -69,7 +69,7 @@ impl Fault {
     }
 
     /// In milliseconds. A blink can end at any time before the host is fenced, even after it has frozen its VMs.
-    fn held_for_ms(self) -> std::ops::Range<u64> {
+    fn duration_range_ms(self) -> std::ops::Range<u64> {
         match self {
             Fault::Blink | Fault::SwitchBlink => 500..4800,
             Fault::ServerRestarted => 0..1000,
@@ -83,21 +83,21 @@ impl Fault {
 }
 
 /// Injects faults into a cluster.
-pub struct Striker<'a> {
+pub struct FaultInjector<'a> {
     pub cluster: &'a NamespaceCluster,
     pub random: StdRng,
     pub tally: BTreeMap<Fault, u32>,
 }
 
-impl Striker<'_> {
+impl FaultInjector<'_> {
     /// Injects a fault, holds it, and repairs it. Afterwards all hosts are on and serve.
-    pub async fn strike(&mut self, fault: Fault) -> Result<()> {
+    pub async fn inject(&mut self, fault: Fault) -> Result<()> {
         let hosts = self.cluster.lab().hosts().len();
         let leads = leader(self.cluster, self.random.random_range(0..hosts)).await?;
         let any = self.random.random_range(0..hosts);
         let followers: Vec<usize> = (0..hosts).filter(|host| *host != leads).collect();
         let follower = *followers.choose(&mut self.random).context("a follower")?;
-        let held = Duration::from_millis(self.random.random_range(fault.held_for_ms()));
+        let held = Duration::from_millis(self.random.random_range(fault.duration_range_ms()));
         eprintln!(
             "{fault:?} for {held:?} (leader h{}, other h{}, any h{})",
             leads + 1,
@@ -105,36 +105,39 @@ impl Striker<'_> {
             any + 1
         );
         match fault {
-            Fault::PowerCut => self.power(&[follower], held).await?,
-            Fault::PowerCutLeader => self.power(&[leads], held).await?,
-            Fault::AllPowerCut => self.power(&(0..hosts).collect::<Vec<_>>(), held).await?,
-            Fault::Blink | Fault::Cut => self.cut(follower, held).await?,
-            Fault::CutLeader => self.cut(leads, held).await?,
+            Fault::PowerCut => self.power_cycle(&[follower], held).await?,
+            Fault::PowerCutLeader => self.power_cycle(&[leads], held).await?,
+            Fault::AllPowerCut => self.power_cycle(&(0..hosts).collect::<Vec<_>>(), held).await?,
+            Fault::Blink | Fault::Cut => self.isolate_host(follower, held).await?,
+            Fault::CutLeader => self.isolate_host(leads, held).await?,
             Fault::CutOneWay => self.cut_one_way(any, held).await?,
-            Fault::SwitchOff | Fault::SwitchBlink => self.switch_off(held).await?,
-            Fault::ServerKilled => self.kill(follower, &["plasmavmc-server"], held).await?,
-            Fault::LeaderKilled => self.kill(leads, &["plasmavmc-server"], held).await?,
-            Fault::ServerRestarted => self.kill(any, &["plasmavmc-server"], held).await?,
+            Fault::SwitchOff | Fault::SwitchBlink => self.isolate_all_hosts(held).await?,
+            Fault::ServerKilled => self.kill_programs(follower, &["plasmavmc-server"], held).await?,
+            Fault::LeaderKilled => self.kill_programs(leads, &["plasmavmc-server"], held).await?,
+            Fault::ServerRestarted => self.kill_programs(any, &["plasmavmc-server"], held).await?,
             Fault::GuardKilled => self.kill_guard(any, held).await?,
-            Fault::ServerAndGuardKilled => self.kill(any, &["plasmavmc-guard", "plasmavmc-server"], held).await?,
-            Fault::ServerStopped => self.stop(any, held).await?,
-            Fault::DiskFull => self.fill(any, held).await?,
+            Fault::ServerAndGuardKilled => {
+                self.kill_programs(any, &["plasmavmc-guard", "plasmavmc-server"], held)
+                    .await?
+            }
+            Fault::ServerStopped => self.pause_server(any, held).await?,
+            Fault::DiskFull => self.fill_disk(any, held).await?,
         }
         *self.tally.entry(fault).or_default() += 1;
         Ok(())
     }
 
     /// A fixed time is the purpose here: there is no condition to wait for.
-    async fn hold(held: Duration) {
+    async fn hold_fault(held: Duration) {
         tokio::time::sleep(held).await;
     }
 
     /// Cuts the power of these hosts, and turns them on again in any order.
-    pub async fn power(&mut self, hosts: &[usize], held: Duration) -> Result<()> {
+    pub async fn power_cycle(&mut self, hosts: &[usize], held: Duration) -> Result<()> {
         for host in hosts {
             self.cluster.lab()[*host].power_cut()?;
         }
-        Self::hold(held).await;
+        Self::hold_fault(held).await;
         let mut back = hosts.to_vec();
         back.shuffle(&mut self.random);
         for host in back {
@@ -144,12 +147,12 @@ impl Striker<'_> {
         Ok(())
     }
 
-    async fn cut(&self, island: usize, held: Duration) -> Result<()> {
+    async fn isolate_host(&self, island: usize, held: Duration) -> Result<()> {
         let hosts = self.cluster.lab().hosts().len();
         let mainland: Vec<usize> = (0..hosts).filter(|host| *host != island).collect();
         self.cluster.lab().partition(&[&[island], &mainland])?;
-        Self::hold(held).await;
-        Ok(self.cluster.lab().heal()?)
+        Self::hold_fault(held).await;
+        Ok(self.cluster.lab().heal_network()?)
     }
 
     async fn cut_one_way(&mut self, host: usize, held: Duration) -> Result<()> {
@@ -158,26 +161,26 @@ impl Striker<'_> {
         } else {
             self.cluster.lab().block_outbound(host)?;
         }
-        Self::hold(held).await;
-        Ok(self.cluster.lab().heal()?)
+        Self::hold_fault(held).await;
+        Ok(self.cluster.lab().heal_network()?)
     }
 
-    async fn switch_off(&self, held: Duration) -> Result<()> {
+    async fn isolate_all_hosts(&self, held: Duration) -> Result<()> {
         let hosts: Vec<[usize; 1]> = (0..self.cluster.lab().hosts().len()).map(|host| [host]).collect();
         let alone: Vec<&[usize]> = hosts.iter().map(<[usize; 1]>::as_slice).collect();
         self.cluster.lab().partition(&alone)?;
-        Self::hold(held).await;
-        Ok(self.cluster.lab().heal()?)
+        Self::hold_fault(held).await;
+        Ok(self.cluster.lab().heal_network()?)
     }
 
     /// Kills programs of a host, and starts its server again.
-    pub async fn kill(&self, host: usize, programs: &[&str], held: Duration) -> Result<()> {
+    pub async fn kill_programs(&self, host: usize, programs: &[&str], held: Duration) -> Result<()> {
         for program in programs {
             for pid in self.cluster.program_pids(host, program) {
                 signal(pid, Signal::KILL)?;
             }
         }
-        Self::hold(held).await;
+        Self::hold_fault(held).await;
         self.cluster.start_server(host, &[])
     }
 
@@ -185,25 +188,25 @@ impl Striker<'_> {
         for pid in self.cluster.program_pids(host, "plasmavmc-guard") {
             signal(pid, Signal::KILL)?;
         }
-        Self::hold(held).await;
+        Self::hold_fault(held).await;
         Ok(())
     }
 
-    async fn stop(&self, host: usize, held: Duration) -> Result<()> {
+    async fn pause_server(&self, host: usize, held: Duration) -> Result<()> {
         let pids = self.cluster.program_pids(host, "plasmavmc-server");
         for pid in &pids {
             signal(*pid, Signal::STOP)?;
         }
-        Self::hold(held).await;
+        Self::hold_fault(held).await;
         for pid in pids {
             signal(pid, Signal::CONT)?;
         }
         Ok(())
     }
 
-    async fn fill(&self, host: usize, held: Duration) -> Result<()> {
+    async fn fill_disk(&self, host: usize, held: Duration) -> Result<()> {
         self.cluster.lab()[host].fill_disk()?;
-        Self::hold(held).await;
+        Self::hold_fault(held).await;
         Ok(self.cluster.lab()[host].free_disk()?)
     }
 }

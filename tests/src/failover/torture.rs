@@ -12,16 +12,16 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde::Serialize;
 
-use super::guests::{counting, read, until_counted};
-use super::strikes::{Fault, Striker};
-use super::{Entry, Reader, Sampler, movable, running_leased};
+use super::guests::{counter_guest, start_ledger_reader, until_ledger_entry};
+use super::strikes::{Fault, FaultInjector};
+use super::{LedgerEntry, LedgerReader, QemuSampler, create_leased, ha_vm_request};
 use crate::lab::cluster::{Client, NamespaceCluster, until};
 use crate::lab::hosts::HostDiskKind;
 
 /// The promised limit: everything runs again this long after a fault is repaired.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the test waits, to distinguish slow from never.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const DISK_MIB: u32 = 256;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -74,20 +74,20 @@ pub struct Report {
 
 impl Report {
     /// Counts moved VMs, and VMs that the fault should not have changed. Returns how many VMs changed.
-    fn compare(&mut self, what: &str, fault: Fault, before: &Seen, after: &Seen) -> usize {
-        let changed = changed(before, after);
+    fn record_vm_changes(&mut self, what: &str, fault: Fault, before: &VmsById, after: &VmsById) -> usize {
+        let changed = changed_vms(before, after);
         let starts = after
             .iter()
             .map(|(id, vm)| vm.incarnation - before.get(id).map_or(0, |vm| vm.incarnation));
         self.moves += starts.sum::<u64>();
-        if fault.costs_a_pause_only() && !changed.is_empty() {
+        if fault.only_pauses_vms() && !changed.is_empty() {
             self.spurious_reboots += u32::try_from(changed.len()).unwrap_or(u32::MAX);
             self.problems.push(format!("{what}: {}", changed.join("; ")));
         }
         changed.len()
     }
 
-    fn sum_up(&mut self, mut converged: Vec<f64>, tally: BTreeMap<Fault, u32>) {
+    fn record_totals(&mut self, mut converged: Vec<f64>, tally: BTreeMap<Fault, u32>) {
         converged.sort_by(f64::total_cmp);
         self.max_converge_s = converged.last().copied().unwrap_or_default();
         self.p50_converge_s = converged.get(converged.len() / 2).copied().unwrap_or_default();
@@ -113,41 +113,41 @@ impl Report {
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
     let cluster = NamespaceCluster::build_with_pool(options.hosts, HostDiskKind::Limited { mib: DISK_MIB })?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
         cluster.until_pool_shared().await?;
-        rage(&cluster, options, &sampler).await
+        inject_faults(&cluster, options, &sampler).await
     })?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     for double in &doubles {
         report.problems.push(format!("{double:?}"));
     }
     report.double_runs = doubles.len();
-    report.slowest_look_ms = sampler.slowest_ms();
-    report.looks = sampler.looks();
+    report.slowest_look_ms = sampler.max_gap_ms();
+    report.looks = sampler.sample_count();
     report.seconds = began.elapsed().as_secs_f64();
     Ok(report)
 }
 
 /// Creates VMs without guests, and guests that count.
-async fn populate(cluster: &NamespaceCluster, options: &Options) -> Result<Vec<Witness>> {
+async fn create_vms(cluster: &NamespaceCluster, options: &Options) -> Result<Vec<CounterGuest>> {
     let client = cluster.client(0)?;
     for number in options.guests..options.vms {
-        running_leased(&client, movable(&format!("vm-{number}"))).await?;
+        create_leased(&client, ha_vm_request(&format!("vm-{number}"))).await?;
     }
     let mut witnesses = Vec::new();
     for number in 0..options.guests.min(options.vms) {
-        let vm = running_leased(&client, counting(&format!("guest-{number}"))?).await?;
-        witnesses.push(Witness::of(cluster, vm).await?);
+        let vm = create_leased(&client, counter_guest(&format!("guest-{number}"))?).await?;
+        witnesses.push(CounterGuest::attach(cluster, vm).await?);
     }
     Ok(witnesses)
 }
 
-async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
-    let mut witnesses = populate(cluster, options).await?;
+async fn inject_faults(cluster: &NamespaceCluster, options: &Options, sampler: &QemuSampler) -> Result<Report> {
+    let mut witnesses = create_vms(cluster, options).await?;
     let mut report = Report::default();
-    let mut striker = Striker {
+    let mut striker = FaultInjector {
         cluster,
         random: StdRng::seed_from_u64(options.seed),
         tally: BTreeMap::new(),
@@ -165,7 +165,7 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
             None => *Fault::ALL.choose(&mut striker.random).context("a fault")?,
         };
         striker
-            .strike(fault)
+            .inject(fault)
             .await
             .with_context(|| format!("{fault:?}, number {number}"))?;
         let (after, took) = match until_all_run(cluster, options.hosts, sampler, options.vms).await {
@@ -179,23 +179,25 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
         converged.push(took.as_secs_f64());
         report.late += u32::from(took > CONVERGE_TIMEOUT);
         for witness in &mut witnesses {
-            let is_same = before.get(&witness.vm).map(place) == after.get(&witness.vm).map(place);
-            report.guest_faults.extend(witness.goes_on(fault, is_same).await.err());
+            let is_same = before.get(&witness.vm).map(process_and_host) == after.get(&witness.vm).map(process_and_host);
+            report
+                .guest_faults
+                .extend(witness.check_still_writing(fault, is_same).await.err());
         }
-        let changed = report.compare(&format!("{fault:?}, number {number}"), fault, &before, &after);
+        let changed = report.record_vm_changes(&format!("{fault:?}, number {number}"), fault, &before, &after);
         eprintln!(
             "  {}/{faults}: all run after {:.1} s, {} changed, {} doubles",
             number + 1,
             took.as_secs_f64(),
             changed,
-            sampler.doubles().len()
+            sampler.double_runs().len()
         );
         before = after;
-        if !sampler.doubles().is_empty() {
+        if !sampler.double_runs().is_empty() {
             break;
         }
     }
-    report.sum_up(converged, striker.tally);
+    report.record_totals(converged, striker.tally);
     for witness in &witnesses {
         let ledger = witness.reader.ledger();
         report.guest_boots += ledger.boots.len();
@@ -205,18 +207,18 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
 }
 
 /// A guest whose disk proves that it runs only once, and continues after a pause.
-struct Witness {
+struct CounterGuest {
     vm: String,
     name: String,
-    reader: Reader,
+    reader: LedgerReader,
     /// Its last write before the fault.
-    before: Entry,
+    before: LedgerEntry,
 }
 
-impl Witness {
-    async fn of(cluster: &NamespaceCluster, vm: Vm) -> Result<Self> {
-        let reader = read(cluster, &vm.name)?;
-        let before = until_counted(&reader, &format!("{} to count", vm.name), |_| true).await?;
+impl CounterGuest {
+    async fn attach(cluster: &NamespaceCluster, vm: Vm) -> Result<Self> {
+        let reader = start_ledger_reader(cluster, &vm.name)?;
+        let before = until_ledger_entry(&reader, &format!("{} to count", vm.name), |_| true).await?;
         let (vm, name) = (vm.id, vm.name);
         Ok(Self {
             vm,
@@ -227,14 +229,14 @@ impl Witness {
     }
 
     /// Checks that the guest keeps writing: in the same boot if the process is the same, otherwise in another one.
-    async fn goes_on(&mut self, fault: Fault, is_same: bool) -> Result<(), String> {
+    async fn check_still_writing(&mut self, fault: Fault, is_same: bool) -> Result<(), String> {
         let before = self.before.clone();
         let what = format!("{} to write on", self.name);
-        let wrote_on = |entry: &Entry| match is_same {
+        let wrote_on = |entry: &LedgerEntry| match is_same {
             true => *entry != before,
             false => entry.boot != before.boot,
         };
-        let now = until_counted(&self.reader, &what, wrote_on).await;
+        let now = until_ledger_entry(&self.reader, &what, wrote_on).await;
         let now = now.map_err(|error| format!("{fault:?}: {error:#}"))?;
         self.before = now.clone();
         match is_same && now.boot != before.boot {
@@ -245,23 +247,23 @@ impl Witness {
 }
 
 /// VMs by their ids.
-pub type Seen = BTreeMap<String, Vm>;
+pub type VmsById = BTreeMap<String, Vm>;
 
 /// Waits until the first hosts all report the same running VMs, and these processes really run, because stored states
 /// may be outdated. Also returns how long it took.
 pub async fn until_all_run(
     cluster: &NamespaceCluster,
     hosts: usize,
-    sampler: &Sampler,
+    sampler: &QemuSampler,
     vms: usize,
-) -> Result<(Seen, Duration)> {
+) -> Result<(VmsById, Duration)> {
     let began = Instant::now();
     let clients: Vec<Client> = (0..hosts)
         .map(|host| cluster.client_with_timeout(host, Duration::from_secs(5)))
         .collect::<Result<_>>()?;
-    let seen = until("all VMs to run", PATIENCE, async || {
-        let seen = all_run(&clients, vms).await?;
-        as_executing(seen, sampler)
+    let seen = until("all VMs to run", WAIT_TIMEOUT, async || {
+        let seen = check_all_running(&clients, vms).await?;
+        with_sampled_pids(seen, sampler)
     })
     .await?;
     Ok((seen, began.elapsed()))
@@ -269,8 +271,8 @@ pub async fn until_all_run(
 
 /// Replaces each VM's process id by the one on this machine, because a host that was off starts numbering again. Fails
 /// if a VM is reported as running but does not run.
-fn as_executing(mut seen: Seen, sampler: &Sampler) -> Result<Seen, String> {
-    let executing = sampler.executing();
+fn with_sampled_pids(mut seen: VmsById, sampler: &QemuSampler) -> Result<VmsById, String> {
+    let executing = sampler.running_qemus();
     for vm in seen.values_mut() {
         match executing.get(&vm.id).map(Vec::as_slice) {
             Some([pid]) => vm.pid = *pid,
@@ -280,12 +282,12 @@ fn as_executing(mut seen: Seen, sampler: &Sampler) -> Result<Seen, String> {
     Ok(seen)
 }
 
-async fn all_run(clients: &[Client], vms: usize) -> Result<Seen, String> {
-    let mut first: Option<Seen> = None;
+async fn check_all_running(clients: &[Client], vms: usize) -> Result<VmsById, String> {
+    let mut first: Option<VmsById> = None;
     for client in clients {
-        let listed = client.list().await.map_err(|status| status.to_string())?;
+        let listed = client.list_vms().await.map_err(|status| status.to_string())?;
         let wanted = listed.into_iter().filter(|vm| vm.power_on);
-        let seen: Seen = wanted.map(|vm| (vm.id.clone(), vm)).collect();
+        let seen: VmsById = wanted.map(|vm| (vm.id.clone(), vm)).collect();
         if seen.len() != vms {
             return Err(format!("{} of {vms} VMs are there", seen.len()));
         }
@@ -295,7 +297,7 @@ async fn all_run(clients: &[Client], vms: usize) -> Result<Seen, String> {
         }
         match &first {
             None => first = Some(seen),
-            Some(first) if changed(first, &seen).is_empty() => {}
+            Some(first) if changed_vms(first, &seen).is_empty() => {}
             Some(_) => return Err("the hosts say different things".to_owned()),
         }
     }
@@ -303,14 +305,14 @@ async fn all_run(clients: &[Client], vms: usize) -> Result<Seen, String> {
 }
 
 /// The VM's process and host.
-fn place(vm: &Vm) -> (u32, &str, u64) {
+fn process_and_host(vm: &Vm) -> (u32, &str, u64) {
     (vm.pid, &vm.host, vm.incarnation)
 }
 
 /// The VMs that changed their process or host.
-fn changed(before: &Seen, after: &Seen) -> Vec<String> {
+fn changed_vms(before: &VmsById, after: &VmsById) -> Vec<String> {
     let pairs = before.iter().filter_map(|(id, vm)| Some((vm, after.get(id)?)));
-    let others = pairs.filter(|(vm, other)| place(vm) != place(other));
+    let others = pairs.filter(|(vm, other)| process_and_host(vm) != process_and_host(other));
     others
         .map(|(vm, other)| {
             format!(

@@ -11,11 +11,11 @@ use crate::lab::cluster::{NamespaceCluster, until};
 use crate::lab::machine::debian_disk;
 
 const IMAGE: &str = "debian-12";
-const PREPARE: &str = include_str!("patch.sh");
-const DONE_TIMEOUT: Duration = Duration::from_secs(300);
+const PREPARE_SCRIPT: &str = include_str!("patch.sh");
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// All guests boot at the same time, under TCG, and cloud-init runs in each.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(3600);
-const PATCHED_TIMEOUT: Duration = Duration::from_secs(3600);
+const PATCH_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -48,27 +48,27 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
         cluster.init().await?;
-        patch(&cluster, options.vms.into()).await
+        test_patching(&cluster, options.vms.into()).await
     })
 }
 
-async fn patch(cluster: &NamespaceCluster, count: usize) -> Result<Report> {
+async fn test_patching(cluster: &NamespaceCluster, count: usize) -> Result<Report> {
     let begun = Instant::now();
-    boot(cluster, count).await?;
+    boot_guests(cluster, count).await?;
     let before: BTreeSet<u32> = cluster.qemus(0).into_iter().collect();
     ensure!(before.len() == count, "{} QEMUs for {count} VMs", before.len());
 
-    let (is_done, said) = patch_without_server(cluster).await?;
+    let (is_done, said) = patch_with_server_kill(cluster).await?;
     eprintln!("{said}");
     ensure!(
         !is_done && said.contains("halted at guest-3"),
         "the first run did not halt"
     );
-    let (is_done, said) = typed(cluster, &["patch"], PATCHED_TIMEOUT).await?;
+    let (is_done, said) = run_cli(cluster, &["patch"], PATCH_TIMEOUT).await?;
     eprintln!("{said}");
     ensure!(is_done, "the second run failed");
     // Without notes, the last lines are one for each guest.
-    let (_, said) = typed(cluster, &["patch", "--quiet"], PATCHED_TIMEOUT).await?;
+    let (_, said) = run_cli(cluster, &["patch", "--quiet"], PATCH_TIMEOUT).await?;
     eprintln!("{said}");
 
     let last = said.lines().rev().take(count);
@@ -84,13 +84,13 @@ async fn patch(cluster: &NamespaceCluster, count: usize) -> Result<Report> {
 }
 
 /// Starts the guests, and waits until cloud-init has prepared all of them.
-async fn boot(cluster: &NamespaceCluster, count: usize) -> Result<()> {
+async fn boot_guests(cluster: &NamespaceCluster, count: usize) -> Result<()> {
     let disk = debian_disk()?.display().to_string();
     let file = cluster.lab().directory().join("user-data");
-    std::fs::write(&file, format!("#!/bin/sh\n{PREPARE}"))?;
+    std::fs::write(&file, format!("#!/bin/sh\n{PREPARE_SCRIPT}"))?;
     let file = file.display().to_string();
     let import = ["image", "import", &disk, "--replace", "--name", IMAGE];
-    let (is_done, said) = typed(cluster, &import, DONE_TIMEOUT).await?;
+    let (is_done, said) = run_cli(cluster, &import, COMMAND_TIMEOUT).await?;
     ensure!(is_done, "importing the image: {said}");
     let names: Vec<String> = (1..=count).map(|number| format!("guest-{number}")).collect();
     for name in &names {
@@ -105,7 +105,7 @@ async fn boot(cluster: &NamespaceCluster, count: usize) -> Result<()> {
             "--user-data",
             &file,
         ];
-        let (is_done, said) = typed(cluster, &create, DONE_TIMEOUT).await?;
+        let (is_done, said) = run_cli(cluster, &create, COMMAND_TIMEOUT).await?;
         ensure!(is_done, "creating {name}: {said}");
     }
     let client = cluster.client(0)?;
@@ -119,9 +119,9 @@ async fn boot(cluster: &NamespaceCluster, count: usize) -> Result<()> {
 }
 
 /// Patches all guests, and kills the only server during the first update.
-async fn patch_without_server(cluster: &NamespaceCluster) -> Result<(bool, String)> {
+async fn patch_with_server_kill(cluster: &NamespaceCluster) -> Result<(bool, String)> {
     let process = cluster.spawn_program(0, &cluster.programs().cli, &["patch"])?;
-    until("the first update to begin", PATCHED_TIMEOUT, async || {
+    until("the first update to begin", PATCH_TIMEOUT, async || {
         let said = process.log_tail(40);
         match said.contains("installing updates") {
             true => Ok(()),
@@ -131,13 +131,13 @@ async fn patch_without_server(cluster: &NamespaceCluster) -> Result<(bool, Strin
     .await?;
     cluster.server(0).context("a server")?.kill();
     cluster.start_server(0, &[])?;
-    let status = until("the end of the first run", PATCHED_TIMEOUT, async || {
+    let status = until("the end of the first run", PATCH_TIMEOUT, async || {
         process.exit_status().ok_or("it runs")
     })
     .await?;
     Ok((status.success(), process.log_tail(40)))
 }
 
-async fn typed(cluster: &NamespaceCluster, words: &[&str], within: Duration) -> Result<(bool, String)> {
+async fn run_cli(cluster: &NamespaceCluster, words: &[&str], within: Duration) -> Result<(bool, String)> {
     cluster.run_program(0, &cluster.programs().cli, words, within).await
 }

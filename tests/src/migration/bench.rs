@@ -11,18 +11,18 @@ use plasmavmc_proto::api::DirectBoot;
 use plasmavmc_proto::api::operation::State;
 use serde::Serialize;
 
-use super::guest::longest_gap;
-use super::torture::Spread;
-use super::{HOSTS, SETTLES, begin, form};
-use crate::lab::cluster::{NamespaceCluster, micro, private_nic, until};
+use super::guest::measure_downtime;
+use super::torture::MedianAndWorst;
+use super::{HOSTS, SETTLE_TIMEOUT, form_cluster, start_migration};
+use crate::lab::cluster::{NamespaceCluster, micro_request, private_nic, until};
 use crate::lab::libvirt;
 
 const MEMORY_MB: u64 = 512;
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
-const OURS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
-const THEIRS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
+const OUR_GUEST_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 200);
+const LIBVIRT_GUEST_IP: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 201);
 /// Puts the card of a host into a bridge.
-const BRIDGE: &str = "address=$(ip -brief -4 address show eth0 | awk '{print $3}')
+const BRIDGE_SCRIPT: &str = "address=$(ip -brief -4 address show eth0 | awk '{print $3}')
     ip link add br0 address $(ip -brief link show eth0 | awk '{print $3}') type bridge
     ip address flush eth0; ip link set eth0 master br0; ip address add $address dev br0; ip link set br0 up";
 
@@ -47,35 +47,41 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = NamespaceCluster::build_for_migrations(HOSTS)?;
     cluster.run(async || {
         for host in 0..HOSTS {
-            run_on(&cluster, host, "sh", &["-ec", BRIDGE]).await?;
+            run_on_host(&cluster, host, "sh", &["-ec", BRIDGE_SCRIPT]).await?;
         }
-        form(&cluster).await?;
+        form_cluster(&cluster).await?;
         let client = cluster.client(0)?;
-        let mut request = micro("ours", &format!("micro.ip={OURS}/24"))?;
+        let mut request = micro_request("ours", &format!("micro.ip={OUR_GUEST_IP}/24"))?;
         (request.memory_mb, request.nics) = (MEMORY_MB, vec![private_nic("lan", "")]);
         let vm = client.create_running(request).await?;
         let first = cluster.host_index(&vm.host)?;
-        start_theirs(&cluster, first).await?;
-        for address in [OURS, THEIRS] {
-            longest_gap(address, PROBE_INTERVAL * 20, async { Ok(()) }).await?;
+        start_libvirt_guest(&cluster, first).await?;
+        for address in [OUR_GUEST_IP, LIBVIRT_GUEST_IP] {
+            measure_downtime(address, PROBE_INTERVAL * 20, async { Ok(()) }).await?;
         }
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for from in (first..).take(options.rounds.into()).map(|round| round % HOSTS) {
             let to = (from + 1) % HOSTS;
             let migrates = async {
-                let operation = begin(&client, &vm.id, cluster.name(to), 0).await?;
-                client.until_finished(&operation.id, SETTLES).await
+                let operation = start_migration(&client, &vm.id, cluster.host_name(to), 0).await?;
+                client.until_operation_ends(&operation.id, SETTLE_TIMEOUT).await
             };
-            let (ended, pause) = longest_gap(OURS, PROBE_INTERVAL, migrates).await?;
+            let (ended, pause) = measure_downtime(OUR_GUEST_IP, PROBE_INTERVAL, migrates).await?;
             ensure!(ended.state() == State::Done, "{ended:?}");
-            let (daemon, memory) = (uri(&cluster, to), format!("tcp://{}", cluster.lab()[to].address()));
+            let (daemon, memory) = (
+                libvirt_uri(&cluster, to),
+                format!("tcp://{}", cluster.lab()[to].address()),
+            );
             let words = ["migrate", "--live", "theirs", &daemon, &memory];
-            let ((), their_pause) = longest_gap(THEIRS, PROBE_INTERVAL, virsh(&cluster, from, &words)).await?;
+            let ((), their_pause) =
+                measure_downtime(LIBVIRT_GUEST_IP, PROBE_INTERVAL, virsh(&cluster, from, &words)).await?;
             eprintln!("ours {pause:.0?}, libvirt {their_pause:.0?}");
             ours.push(pause.as_millis());
             theirs.push(their_pause.as_millis());
         }
-        let (ours, theirs) = Spread::of(ours).zip(Spread::of(theirs)).context("no rounds")?;
+        let (ours, theirs) = MedianAndWorst::from_samples(ours)
+            .zip(MedianAndWorst::from_samples(theirs))
+            .context("no rounds")?;
         Ok(Report {
             rounds: options.rounds,
             pause_p50_ms: ours.median,
@@ -87,12 +93,12 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 /// Starts libvirt on all hosts, and its guest on one. They end with the hosts.
-async fn start_theirs(cluster: &NamespaceCluster, first: usize) -> Result<()> {
+async fn start_libvirt_guest(cluster: &NamespaceCluster, first: usize) -> Result<()> {
     for host in 0..HOSTS {
         let directory = cluster.lab().directory().join(format!("libvirt-{host}"));
         std::fs::create_dir(&directory)?;
         // libvirt does not migrate between hosts with the same name or id. It looks up its name while the guest pauses.
-        let (name, address) = (cluster.name(host), cluster.lab()[host].address());
+        let (name, address) = (cluster.host_name(host), cluster.lab()[host].address());
         let named = format!("hostname {name}; echo {address} {name} >$1/hosts; mount --bind $1/hosts /etc/hosts");
         let script = format!("{named}\n{}", libvirt::DAEMON_SCRIPT);
         let id = format!("host_uuid = \"00000000-0000-4000-8000-00000000000{host}\"");
@@ -102,15 +108,18 @@ async fn start_theirs(cluster: &NamespaceCluster, first: usize) -> Result<()> {
             "--mount", "--uts", "sh", "-c", &script, "sh", &directory, &settings, "--listen",
         ];
         cluster.spawn_program(host, Path::new("unshare"), &words)?;
-        until("libvirt", SETTLES, async || virsh(cluster, host, &["version"]).await).await?;
+        until("libvirt", SETTLE_TIMEOUT, async || {
+            virsh(cluster, host, &["version"]).await
+        })
+        .await?;
     }
-    let boot = micro("theirs", &format!("micro.ip={THEIRS}/24"))?.direct_boot;
+    let boot = micro_request("theirs", &format!("micro.ip={LIBVIRT_GUEST_IP}/24"))?.direct_boot;
     let domain = cluster.lab().directory().join("domain.xml");
-    std::fs::write(&domain, description(&boot.context("the guest has no kernel")?))?;
+    std::fs::write(&domain, domain_xml(&boot.context("the guest has no kernel")?))?;
     virsh(cluster, first, &["create", &domain.to_string_lossy()]).await
 }
 
-fn description(
+fn domain_xml(
     DirectBoot {
         kernel,
         initrd,
@@ -127,13 +136,13 @@ fn description(
     )
 }
 
-fn uri(cluster: &NamespaceCluster, host: usize) -> String {
+fn libvirt_uri(cluster: &NamespaceCluster, host: usize) -> String {
     format!("qemu+tcp://{}/system", cluster.lab()[host].address())
 }
 
 async fn virsh(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Result<()> {
-    let uri = uri(cluster, host);
-    run_on(
+    let uri = libvirt_uri(cluster, host);
+    run_on_host(
         cluster,
         host,
         "virsh",
@@ -142,8 +151,10 @@ async fn virsh(cluster: &NamespaceCluster, host: usize, words: &[&str]) -> Resul
     .await
 }
 
-async fn run_on(cluster: &NamespaceCluster, host: usize, program: &str, words: &[&str]) -> Result<()> {
-    let (is_done, said) = cluster.run_program(host, Path::new(program), words, SETTLES).await?;
+async fn run_on_host(cluster: &NamespaceCluster, host: usize, program: &str, words: &[&str]) -> Result<()> {
+    let (is_done, said) = cluster
+        .run_program(host, Path::new(program), words, SETTLE_TIMEOUT)
+        .await?;
     ensure!(is_done, "{program} {words:?}: {said}");
     Ok(())
 }

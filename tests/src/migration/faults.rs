@@ -10,13 +10,13 @@ use rand::rngs::StdRng;
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::{HOSTS, SETTLES, begin, qemus_of};
+use super::{HOSTS, SETTLE_TIMEOUT, start_migration, vm_qemus};
 use crate::failover::{leader, signal};
 use crate::lab::cluster::{NamespaceCluster, until};
-use crate::operations::ENV;
+use crate::operations::FAILPOINT_ENV;
 
 /// Lets the memory of a micro guest take about two seconds, so that a random time meets it.
-const SLOW_MB: u64 = 50;
+const SLOW_BANDWIDTH_MB: u64 = 50;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub enum Side {
@@ -25,7 +25,7 @@ pub enum Side {
 }
 
 /// The failpoints of a migration, and whose server reaches them.
-pub const STEPS: [(&str, Side); 11] = [
+pub const FAILPOINTS: [(&str, Side); 11] = [
     ("migration-receive-before", Side::Destination),
     ("migration-receive-after", Side::Destination),
     ("migration-write-after", Side::Destination),
@@ -71,7 +71,7 @@ impl Fault {
 
 /// One migration, and what goes wrong in it.
 #[derive(Debug, Clone, Copy)]
-pub struct Case {
+pub struct FaultCase {
     /// The server that dies at a failpoint, which holds the migration at this step. `None`: the fault comes at any time.
     pub step: Option<(&'static str, Side)>,
     pub fault: Fault,
@@ -79,16 +79,16 @@ pub struct Case {
     after: Duration,
 }
 
-impl Case {
+impl FaultCase {
     /// The first cases are the failpoints, each without another fault.
-    pub fn number(number: usize, random: &mut StdRng) -> Self {
+    pub fn nth(number: usize, random: &mut StdRng) -> Self {
         let any = Self {
-            step: STEPS.get(random.random_range(0..2 * STEPS.len())).copied(),
+            step: FAILPOINTS.get(random.random_range(0..2 * FAILPOINTS.len())).copied(),
             fault: Fault::ALL[random.random_range(1..Fault::ALL.len())],
             victim: [Side::Source, Side::Destination][random.random_range(0..2)],
             after: Duration::from_millis(random.random_range(0..3000)),
         };
-        match STEPS.get(number) {
+        match FAILPOINTS.get(number) {
             Some(step) => Self {
                 step: Some(*step),
                 fault: Fault::Nothing,
@@ -99,7 +99,7 @@ impl Case {
     }
 
     /// Whether the fault may cost a guest its memory, if it strikes the host that has the VM.
-    pub fn may_crash(&self) -> bool {
+    pub fn may_crash_guest(&self) -> bool {
         match self.fault {
             Fault::CutOff | Fault::QemuKilled | Fault::PowerCut => true,
             // With a dead server, each of these is a second failure, which may end the lease of either host.
@@ -109,25 +109,30 @@ impl Case {
     }
 
     /// Begins the migration, strikes, and repairs. Afterwards all hosts are on and serve.
-    pub async fn play(&self, cluster: &NamespaceCluster, vm: &str, (from, to): (usize, usize)) -> Result<Operation> {
+    pub async fn migrate_with_fault(
+        &self,
+        cluster: &NamespaceCluster,
+        vm: &str,
+        (from, to): (usize, usize),
+    ) -> Result<Operation> {
         let host = |side| if side == Side::Source { from } else { to };
         let third = (0..HOSTS)
             .find(|host| ![from, to].contains(host))
             .context("a third host")?;
         if let Some((name, side)) = self.step {
             cluster.server(host(side)).context("a server")?.kill();
-            cluster.start_server_with_env(host(side), &[], &[(ENV, name)])?;
+            cluster.start_server_with_env(host(side), &[], &[(FAILPOINT_ENV, name)])?;
             cluster.until_formed(host(side), HOSTS).await?;
         }
         let (client, leads) = (cluster.client(third)?, leader(cluster, third).await?);
-        let bandwidth_mb = if self.step.is_some() { 0 } else { SLOW_MB };
+        let bandwidth_mb = if self.step.is_some() { 0 } else { SLOW_BANDWIDTH_MB };
         // A server that has just started may not offer its shared pool yet.
-        let begins = async || begin(&client, vm, cluster.name(to), bandwidth_mb).await;
-        let operation = until("the migration to be admitted", SETTLES, begins).await?;
+        let begins = async || start_migration(&client, vm, cluster.host_name(to), bandwidth_mb).await;
+        let operation = until("the migration to be admitted", SETTLE_TIMEOUT, begins).await?;
         match self.step {
             Some((name, side)) => {
                 let server = cluster.server(host(side)).context("a server")?;
-                until(&format!("a server to die at {name}"), SETTLES, async || {
+                until(&format!("a server to die at {name}"), SETTLE_TIMEOUT, async || {
                     ensure!(
                         server.exit_status().is_some(),
                         "{:?}",
@@ -154,7 +159,7 @@ impl Case {
             Fault::ServerKilled => cluster.server(victim).context("a server")?.kill(),
             Fault::LeaderKilled => cluster.server(leads).context("a server")?.kill(),
             Fault::GuardKilled => kill(cluster.program_pids(victim, "plasmavmc-guard"))?,
-            Fault::QemuKilled => kill(qemus_of(cluster, victim, vm))?,
+            Fault::QemuKilled => kill(vm_qemus(cluster, victim, vm))?,
             Fault::LinkCut => cluster.lab().partition(&[&[from], &[to]])?,
             Fault::CutOff => cluster.lab().partition(&[&[victim], &[third, from + to - victim]])?,
             Fault::PowerCut => cluster.lab()[victim].power_cut()?,
@@ -174,9 +179,9 @@ impl Case {
             _ => Duration::ZERO,
         };
         tokio::time::sleep(lasts).await;
-        cluster.lab().heal()?;
+        cluster.lab().heal_network()?;
         for host in (0..HOSTS).filter(|host| !cluster.lab()[*host].has_power()) {
-            cluster.boot(host)?;
+            cluster.boot_host(host)?;
         }
         for host in 0..HOSTS {
             cluster.until_formed(host, HOSTS).await?;

@@ -13,8 +13,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{MissedTickBehavior, timeout};
 
-use super::{HOSTS, SETTLES, qemus_of};
-use crate::failover::guests::{KEEPS_RESTARTING, writing};
+use super::{HOSTS, SETTLE_TIMEOUT, vm_qemus};
+use crate::failover::guests::{ALWAYS_RESTART, workload_guest};
 use crate::lab::cluster::namespaced::SHARED_POOL;
 use crate::lab::cluster::{NamespaceCluster, private_nic, until};
 use crate::replicas::{Journal, is_protected};
@@ -23,27 +23,27 @@ const SHELL_PORT: u16 = 7;
 /// Nothing listens there, so the guest's kernel answers by itself.
 const CLOSED_PORT: u16 = 9;
 /// Changes a part of its memory again and again, and notes if it does not read what it has written.
-const CHECKS_MEMORY: &str = "touch /damage; while :; do \
+const MEMORY_CHECK_SCRIPT: &str = "touch /damage; while :; do \
     sum=$(head -c 65536 /dev/urandom | tee /memory | md5sum); usleep 300000; \
     [ \"$sum\" = \"$(md5sum </memory)\" ] || echo damaged >/damage; done &";
 
 /// Where the disk of a guest is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Disks {
+pub enum DiskLocation {
     Shared,
     Replicated,
     Local,
 }
 
-impl Disks {
+impl DiskLocation {
     pub const ALL: [Self; 3] = [Self::Shared, Self::Replicated, Self::Local];
 }
 
 #[derive(Debug)]
 pub struct Guest {
     pub vm: Vm,
-    pub disks: Disks,
+    pub disks: DiskLocation,
     pub journal: Journal,
     pub address: Ipv4Addr,
     /// A shell in the guest, and how often it was asked: it counts that, too.
@@ -51,46 +51,50 @@ pub struct Guest {
 }
 
 impl Guest {
-    pub async fn start(cluster: &NamespaceCluster, number: u8, disks: Disks, memory_mb: u64) -> Result<Self> {
+    pub async fn start(cluster: &NamespaceCluster, number: u8, disks: DiskLocation, memory_mb: u64) -> Result<Self> {
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         let listens = format!("mount -t devtmpfs dev /dev; nc -l -p {SHELL_PORT} -e /bin/sh & exec /init");
         let words = format!("journal micro.ip={address}/24 rdinit=/bin/sh -- -c \"{listens}\"");
-        let pool = if disks == Disks::Shared { SHARED_POOL } else { "default" };
-        let mut request = writing(&format!("guest-{number}"), &words, pool, 16)?;
+        let pool = if disks == DiskLocation::Shared {
+            SHARED_POOL
+        } else {
+            "default"
+        };
+        let mut request = workload_guest(&format!("guest-{number}"), &words, pool, 16)?;
         request
             .disks
             .iter_mut()
             .for_each(|disk| disk.set_format(DiskFormat::Qcow2));
         request.set_ha(HaPolicy::Auto);
         (request.memory_mb, request.nics) = (memory_mb, vec![private_nic("lan", "")]);
-        request.replicas = if disks == Disks::Replicated { 2 } else { 1 };
-        request.restart = Some(KEEPS_RESTARTING);
+        request.replicas = if disks == DiskLocation::Replicated { 2 } else { 1 };
+        request.restart = Some(ALWAYS_RESTART);
         let vm = cluster.client(0)?.create_running(request).await?;
-        let journal = Journal::of(cluster, &vm.id);
+        let journal = Journal::follow(cluster, &vm.id);
         let mut guest = Self {
-            shell: (connect(address).await?, 0),
+            shell: (connect_shell(address).await?, 0),
             vm,
             disks,
             journal,
             address,
         };
-        guest.settle(cluster).await?;
+        guest.until_healthy(cluster).await?;
         Ok(guest)
     }
 
     /// After the guest has booted again.
     pub async fn reconnect(&mut self) -> Result<()> {
-        self.shell = (connect(self.address).await?, 0);
+        self.shell = (connect_shell(self.address).await?, 0);
         Ok(())
     }
 
     /// Fails unless it is the same guest on the same connection, and its memory is sound.
-    pub async fn check(&mut self) -> Result<()> {
+    pub async fn check_intact(&mut self) -> Result<()> {
         let (shell, asked) = &mut self.shell;
         *asked += 1;
         shell.write_all(b"n=$((n+1)); echo $n $(cat /damage)\n").await?;
         let mut answer = String::new();
-        timeout(SETTLES, shell.read_line(&mut answer))
+        timeout(SETTLE_TIMEOUT, shell.read_line(&mut answer))
             .await
             .context("its connection is silent")??;
         ensure!(
@@ -101,36 +105,36 @@ impl Guest {
     }
 
     /// Waits until the guest writes, in the only QEMU of its VM, and is as well protected as its disks allow.
-    pub async fn settle(&mut self, cluster: &NamespaceCluster) -> Result<()> {
-        self.journal.writes().await?;
+    pub async fn until_healthy(&mut self, cluster: &NamespaceCluster) -> Result<()> {
+        self.journal.until_more_writes().await?;
         let client = cluster.client(0)?;
-        self.vm = until("the VM to be in one place", SETTLES, async || {
-            let vm = client.get(&self.vm.id).await?;
+        self.vm = until("the VM to be in one place", SETTLE_TIMEOUT, async || {
+            let vm = client.get_vm(&self.vm.id).await?;
             let is_protected = match self.disks {
-                Disks::Shared => vm.leased,
-                Disks::Replicated => is_protected(&vm),
-                Disks::Local => true,
+                DiskLocation::Shared => vm.leased,
+                DiskLocation::Replicated => is_protected(&vm),
+                DiskLocation::Local => true,
             };
             ensure!(vm.state() == State::Running && is_protected, "{vm:?}");
-            let hosts = (0..HOSTS).flat_map(|host| qemus_of(cluster, host, &vm.id).into_iter().map(move |_| host));
+            let hosts = (0..HOSTS).flat_map(|host| vm_qemus(cluster, host, &vm.id).into_iter().map(move |_| host));
             let hosts: Vec<usize> = hosts.collect();
             ensure!(hosts == [cluster.host_index(&vm.host)?], "QEMUs on {hosts:?}: {vm:?}");
             Ok(vm)
         })
         .await?;
-        let said = self.journal.said();
+        let said = self.journal.summary();
         ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
         Ok(())
     }
 
     /// Waits until no host has files of the VM that it does not need.
-    pub async fn until_nothing_is_left(&self, cluster: &NamespaceCluster) -> Result<()> {
+    pub async fn until_no_leftovers(&self, cluster: &NamespaceCluster) -> Result<()> {
         let copies = match self.disks {
-            Disks::Shared => 0,
-            Disks::Local => 1,
-            Disks::Replicated => 2,
+            DiskLocation::Shared => 0,
+            DiskLocation::Local => 1,
+            DiskLocation::Replicated => 2,
         };
-        until("surplus copies to be deleted", SETTLES, async || {
+        until("surplus copies to be deleted", SETTLE_TIMEOUT, async || {
             let mut files = Vec::new();
             for host in 0..HOSTS {
                 let names = std::fs::read_dir(cluster.local_pool(host))?.flatten();
@@ -145,7 +149,7 @@ impl Guest {
 }
 
 /// Does something, and returns the longest time in which the guest with this address did not answer meanwhile.
-pub async fn longest_gap<T>(
+pub async fn measure_downtime<T>(
     address: Ipv4Addr,
     probe_every: Duration,
     during: impl Future<Output = Result<T>>,
@@ -170,7 +174,7 @@ pub async fn longest_gap<T>(
                 .map(drop)
                 .ok_or("silent")
         };
-        until("the guest to answer", SETTLES, has_answered).await?;
+        until("the guest to answer", SETTLE_TIMEOUT, has_answered).await?;
         anyhow::Ok(done)
     };
     let done = tokio::select! {
@@ -189,9 +193,9 @@ async fn probe(address: SocketAddr, answers: Arc<Mutex<Vec<Instant>>>) {
     }
 }
 
-async fn connect(address: Ipv4Addr) -> Result<BufReader<TcpStream>> {
+async fn connect_shell(address: Ipv4Addr) -> Result<BufReader<TcpStream>> {
     let connects = async || TcpStream::connect((address, SHELL_PORT)).await;
-    let mut shell = until("the guest to listen", SETTLES, connects).await?;
-    shell.write_all(format!("{CHECKS_MEMORY}\n").as_bytes()).await?;
+    let mut shell = until("the guest to listen", SETTLE_TIMEOUT, connects).await?;
+    shell.write_all(format!("{MEMORY_CHECK_SCRIPT}\n").as_bytes()).await?;
     Ok(BufReader::new(shell))
 }

@@ -11,20 +11,20 @@ use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CreateImageRequest, DeleteImageRequest, Disk, PullImageRequest};
 use tonic::Code;
 
-use super::life::{Life, disk};
-use super::persistent::Persistent;
+use super::life::{VmLifecycle, disk};
+use super::persistent::RetryingClient;
 use crate::lab::cluster::node::SPARE_POOL;
-use crate::lab::cluster::{Client, LoopbackCluster, Publisher, bare, small_images};
+use crate::lab::cluster::{Client, LoopbackCluster, Publisher, bare_vm_request, small_images};
 
 const IMAGE: &str = "small";
-const GOLDEN: &str = "golden";
+const GOLDEN_IMAGE: &str = "golden";
 /// Larger than the image.
-const GROWN_MB: u64 = 16;
+const GROWN_DISK_MB: u64 = 16;
 
-pub async fn whole(cluster: &LoopbackCluster, client: &Persistent<'_>, case: &str) -> Result<()> {
+pub async fn run_lifecycle(cluster: &LoopbackCluster, client: &RetryingClient<'_>, case: &str) -> Result<()> {
     let files = small_images(cluster.directory(), &[IMAGE])?;
     let publisher = Publisher::start(&files, "127.0.0.1:0").await?;
-    let mut life = Life {
+    let mut life = VmLifecycle {
         cluster,
         client,
         case: case.to_owned(),
@@ -35,50 +35,50 @@ pub async fn whole(cluster: &LoopbackCluster, client: &Persistent<'_>, case: &st
         url: publisher.url(&format!("{IMAGE}.qcow2")),
         ..PullImageRequest::default()
     };
-    life.carry_out("pull", async |client, _, _| {
+    life.run_action("pull", async |client, _, _| {
         client.images().pull_image(request.clone()).await
     })
     .await?;
 
     let name = format!("vm-{case}");
-    let mut request = bare(&name);
+    let mut request = bare_vm_request(&name);
     request.disks.push(Disk {
         image: IMAGE.to_owned(),
-        size_mb: GROWN_MB - 4,
+        size_mb: GROWN_DISK_MB - 4,
         ..disk(SPARE_POOL, &name)
     });
     life.create(request).await?;
 
-    client.begin("grow");
-    let mut disks = life.get().await?.spec.unwrap_or_default().disks;
+    client.begin_step("grow");
+    let mut disks = life.get_vm().await?.spec.unwrap_or_default().disks;
     for disk in &mut disks {
-        disk.size_mb = GROWN_MB;
+        disk.size_mb = GROWN_DISK_MB;
     }
     life.change_disks(disks).await?;
     delete_image(client, IMAGE).await?;
     life.restart(true).await?;
     life.stop(true).await?;
-    life.carry_out("create an image", async |client, vm, _| {
+    life.run_action("create an image", async |client, vm, _| {
         let request = CreateImageRequest {
-            name: GOLDEN.to_owned(),
+            name: GOLDEN_IMAGE.to_owned(),
             vm,
             ..CreateImageRequest::default()
         };
         client.images().create_image(request).await
     })
     .await?;
-    delete_image(client, GOLDEN).await?;
+    delete_image(client, GOLDEN_IMAGE).await?;
     life.delete().await
 }
 
-async fn delete_image(client: &Persistent<'_>, name: &str) -> Result<()> {
-    client.begin("delete the image");
+async fn delete_image(client: &RetryingClient<'_>, name: &str) -> Result<()> {
+    client.begin_step("delete the image");
     let request = DeleteImageRequest { name: name.to_owned() };
     let call = async |client: Client| client.images().delete_image(request.clone()).await;
     let deleted = client.call(call).await?;
     // The first request may have been executed although its answer was lost.
     let was_deleted =
-        client.died_in().is_some() && deleted.as_ref().is_err_and(|status| status.code() == Code::NotFound);
+        client.crash_step().is_some() && deleted.as_ref().is_err_and(|status| status.code() == Code::NotFound);
     ensure!(deleted.is_ok() || was_deleted, "{deleted:?}");
     Ok(())
 }

@@ -26,12 +26,12 @@ use serde::Serialize;
 
 use crate::lab::cluster::node::SPARE_POOL;
 use crate::lab::cluster::{LoopbackCluster, Programs, Sandbox};
-use life::Guest;
-use persistent::Persistent;
+use life::GuestKind;
+use persistent::RetryingClient;
 pub use together::run as run_together;
 
 /// The environment variable that arms a failpoint of the server.
-pub const ENV: &str = "PLASMAVMC_FAILPOINT";
+pub const FAILPOINT_ENV: &str = "PLASMAVMC_FAILPOINT";
 
 /// Which failpoints to test, and how many times each is passed before it kills.
 #[derive(Debug, Clone, clap::Args)]
@@ -51,16 +51,16 @@ pub struct Failpoints {
 }
 
 /// Failpoints that need a guest with an agent.
-const OF_GUESTS: [&str; 3] = ["stop-", "reboot-", "power-"];
+const GUEST_FAILPOINTS: [&str; 3] = ["stop-", "reboot-", "power-"];
 
 /// Failpoints in the handling of images.
-const OF_IMAGES: [&str; 4] = ["engine-", "import-", "copy-", "clean-"];
+const IMAGE_FAILPOINTS: [&str; 4] = ["engine-", "import-", "copy-", "clean-"];
 
 /// Failpoints in the handling of failed hosts, which a single host does not reach. See `together`.
-const OF_CLUSTERS: [&str; 5] = ["fence-", "failover-", "freeze-", "thaw-", "leave-"];
+const CLUSTER_FAILPOINTS: [&str; 5] = ["fence-", "failover-", "freeze-", "thaw-", "leave-"];
 
 impl Failpoints {
-    fn wants(&self, name: &str) -> bool {
+    fn is_selected(&self, name: &str) -> bool {
         let begins = |list: &[String]| list.iter().any(|start| name.starts_with(start.as_str()));
         // Nothing changes between two steps: a death before one is a death after the previous one.
         let is_new = !self.quick || name.ends_with("-after");
@@ -77,10 +77,10 @@ impl Failpoints {
             "the server does not list its failpoints: {listed:?}"
         );
         let all = String::from_utf8(listed.stdout)?;
-        let is_of_clusters = |name: &str| OF_CLUSTERS.iter().any(|start| name.starts_with(start));
+        let is_of_clusters = |name: &str| CLUSTER_FAILPOINTS.iter().any(|start| name.starts_with(start));
         // `torture migrate` reaches these.
         let all = all.lines().filter(|name| !name.starts_with("migration-"));
-        let chosen = all.filter(|name| self.wants(name) && is_of_clusters(name) == of_clusters);
+        let chosen = all.filter(|name| self.is_selected(name) && is_of_clusters(name) == of_clusters);
         Ok(chosen.map(str::to_owned).collect())
     }
 }
@@ -104,7 +104,7 @@ impl Report {
     }
 
     /// How many times a server died.
-    pub fn died(&self) -> u32 {
+    pub fn crash_count(&self) -> u32 {
         self.deaths.values().flat_map(BTreeMap::values).sum()
     }
 }
@@ -123,7 +123,7 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
         let mut reached = false;
         for hit in 1..=options.hits {
             let case = Instant::now();
-            let outcome = one_case(&cluster, name, hit, options.quick).await;
+            let outcome = test_failpoint(&cluster, name, hit, options.quick).await;
             report.cases += 1;
             report.slowest_s = report.slowest_s.max(case.elapsed().as_secs_f64());
             match outcome {
@@ -140,7 +140,9 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
                     let violation = format!("{name}:{hit}: {error:#}");
                     eprintln!("{violation}\n{}", cluster.log_tails());
                     report.violations.push(violation);
-                    clear(&cluster).await.context("clearing up after a violation")?;
+                    clean_up_cluster(&cluster)
+                        .await
+                        .context("clearing up after a violation")?;
                 }
             }
         }
@@ -153,62 +155,62 @@ pub async fn run(options: &Failpoints) -> Result<Report> {
 }
 
 /// Takes a VM through its lifecycle. Returns the step in which the server died, if it did.
-async fn one_case(cluster: &LoopbackCluster, name: &str, hit: u32, quick: bool) -> Result<Option<&'static str>> {
+async fn test_failpoint(cluster: &LoopbackCluster, name: &str, hit: u32, quick: bool) -> Result<Option<&'static str>> {
     let armed = format!("{name}:{hit}");
     // A host opens only one session in its lifetime.
     if name.starts_with("session-") {
         let cluster = LoopbackCluster::prepare_at(Sandbox::new()?, Programs::with_failpoints()?, 1)?;
         let node = cluster.nodes().first().context("a node")?;
-        node.start(cluster.programs(), &["--init"], &[(ENV, &armed)])?;
-        let client = Persistent::new(&cluster, node, quick)?;
-        let outcome = one_life(&cluster, &client, &armed, Subject::Vm(Guest::Bare)).await;
+        node.start(cluster.programs(), &["--init"], &[(FAILPOINT_ENV, &armed)])?;
+        let client = RetryingClient::new(&cluster, node, quick)?;
+        let outcome = run_armed_lifecycle(&cluster, &client, &armed, LifecycleSubject::Vm(GuestKind::Bare)).await;
         return outcome.with_context(|| cluster.log_tails());
     }
     let node = cluster.nodes().first().context("a node")?;
     node.kill();
-    cluster.restart(node, &[(ENV, &armed)])?;
+    cluster.restart_node(node, &[(FAILPOINT_ENV, &armed)])?;
     let begins = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
-    let subject = if begins(&OF_IMAGES) {
-        Subject::Image
-    } else if begins(&OF_GUESTS) {
-        Subject::Vm(Guest::Micro)
+    let subject = if begins(&IMAGE_FAILPOINTS) {
+        LifecycleSubject::Image
+    } else if begins(&GUEST_FAILPOINTS) {
+        LifecycleSubject::Vm(GuestKind::Micro)
     } else {
-        Subject::Vm(Guest::Bare)
+        LifecycleSubject::Vm(GuestKind::Bare)
     };
-    one_life(cluster, &Persistent::new(cluster, node, quick)?, &armed, subject).await
+    run_armed_lifecycle(cluster, &RetryingClient::new(cluster, node, quick)?, &armed, subject).await
 }
 
 /// What goes through its lifecycle.
-enum Subject {
-    Vm(Guest),
+enum LifecycleSubject {
+    Vm(GuestKind),
     Image,
 }
 
-async fn one_life(
+async fn run_armed_lifecycle(
     cluster: &LoopbackCluster,
-    client: &Persistent<'_>,
+    client: &RetryingClient<'_>,
     armed: &str,
-    subject: Subject,
+    subject: LifecycleSubject,
 ) -> Result<Option<&'static str>> {
     // Replaces characters that request ids and names cannot contain.
     let case = armed.replace(':', "-");
     match subject {
-        Subject::Vm(guest) => life::whole(cluster, client, &case, guest).await?,
-        Subject::Image => images::whole(cluster, client, &case).await?,
+        LifecycleSubject::Vm(guest) => life::run_lifecycle(cluster, client, &case, guest).await?,
+        LifecycleSubject::Image => images::run_lifecycle(cluster, client, &case).await?,
     }
-    Ok(client.died_in())
+    Ok(client.crash_step())
 }
 
 /// Cleans up, so that one violation does not fail the following cases.
-async fn clear(cluster: &LoopbackCluster) -> Result<()> {
+async fn clean_up_cluster(cluster: &LoopbackCluster) -> Result<()> {
     let node = cluster.nodes().first().context("a node")?;
     node.kill();
-    cluster.restart(node, &[])?;
+    cluster.restart_node(node, &[])?;
     let client = cluster.until_serving(node).await?;
-    client.activate(&node.name).await?;
-    for vm in client.list().await? {
+    client.activate_host(&node.name).await?;
+    for vm in client.list_vms().await? {
         // If a VM cannot be deleted, the following cases report it.
-        let _ = client.delete(&vm.id, true).await;
+        let _ = client.delete_vm(&vm.id, true).await;
     }
     let images = client.images().list_images(ListImagesRequest::default()).await?;
     for image in images.into_inner().images {

@@ -8,11 +8,11 @@ use tonic::{Code, Status};
 
 use crate::lab::cluster::{Client, LoopbackCluster, Node};
 
-const PATIENCE: Duration = Duration::from_secs(120);
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
-pub struct Persistent<'a> {
+pub struct RetryingClient<'a> {
     cluster: &'a LoopbackCluster,
     node: &'a Node,
     client: Client,
@@ -21,7 +21,7 @@ pub struct Persistent<'a> {
     step: Mutex<(&'static str, Option<&'static str>)>,
 }
 
-impl<'a> Persistent<'a> {
+impl<'a> RetryingClient<'a> {
     pub fn new(cluster: &'a LoopbackCluster, node: &'a Node, is_quick: bool) -> Result<Self> {
         Ok(Self {
             cluster,
@@ -32,7 +32,7 @@ impl<'a> Persistent<'a> {
         })
     }
 
-    pub fn begin(&self, step: &'static str) {
+    pub fn begin_step(&self, step: &'static str) {
         self.step.lock().0 = step;
     }
 
@@ -41,12 +41,12 @@ impl<'a> Persistent<'a> {
     }
 
     /// Whether the rest of a lifecycle can be skipped.
-    pub fn has_seen_enough(&self) -> bool {
-        self.is_quick && self.died_in().is_some()
+    pub fn can_skip_rest(&self) -> bool {
+        self.is_quick && self.crash_step().is_some()
     }
 
     /// The step in which the server died.
-    pub fn died_in(&self) -> Option<&'static str> {
+    pub fn crash_step(&self) -> Option<&'static str> {
         self.step.lock().1
     }
 
@@ -55,22 +55,22 @@ impl<'a> Persistent<'a> {
         let begun = Instant::now();
         loop {
             let answer = call(self.client.clone()).await;
-            self.revive()?;
+            self.restart_dead_server()?;
             match answer {
-                Err(status) if is_no_answer(&status) => {
-                    if begun.elapsed() > PATIENCE {
-                        bail!("no answer within {PATIENCE:?}: {status}");
+                Err(status) if is_outcome_unknown(&status) => {
+                    if begun.elapsed() > RETRY_TIMEOUT {
+                        bail!("no answer within {RETRY_TIMEOUT:?}: {status}");
                     }
                 }
                 answer => return Ok(answer),
             }
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
     /// Restarts the server if the failpoint has killed it. This happens only once, since the failpoint is not armed
     /// again.
-    pub fn revive(&self) -> Result<()> {
+    pub fn restart_dead_server(&self) -> Result<()> {
         let Some(end) = self.node.unexpected_exit() else {
             return Ok(());
         };
@@ -79,13 +79,13 @@ impl<'a> Persistent<'a> {
             bail!("the server died unarmed: {end}");
         }
         step.1 = Some(step.0);
-        self.cluster.restart(self.node, &[])?;
+        self.cluster.restart_node(self.node, &[])?;
         Ok(())
     }
 }
 
 /// Errors that do not show whether the call was executed.
-fn is_no_answer(status: &Status) -> bool {
+fn is_outcome_unknown(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown

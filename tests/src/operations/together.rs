@@ -14,17 +14,17 @@ use parking_lot::Mutex;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ClusterTimings, PrepareHostShutdownRequest, Vm};
 
-use super::{ENV, Failpoints};
-use crate::failover::{Sampler, leased_on, movable, state_of, until_leads};
+use super::{FAILPOINT_ENV, Failpoints};
+use crate::failover::{QemuSampler, create_leased_on, force_leader, ha_vm_request, process_state};
 use crate::lab::cluster::{NamespaceCluster, until};
 
 const HOSTS: usize = 3;
 /// The host that is lost, cut off or shut down.
 const VICTIM: usize = 0;
 const ARMED_LEADER: usize = 1;
-const CONVERGES: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The usual lease. A machine under load may need seconds to end a cut, and must not fence the host meanwhile.
-const PATIENT: ClusterTimings = ClusterTimings {
+const SLOW_FENCE_TIMINGS: ClusterTimings = ClusterTimings {
     heartbeat_ms: 1000,
     freeze_after_ms: 4000,
     failover_after_ms: 15_000,
@@ -37,16 +37,16 @@ pub fn run(options: &Failpoints) -> Result<u32> {
         return Ok(0);
     }
     let cluster = NamespaceCluster::build_with_failpoints(HOSTS)?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let outcome = cluster.run(async || {
         cluster.form().await?;
-        let together = Together::new(&cluster);
+        let together = FailpointCluster::new(&cluster);
         for place in &places {
-            together.dies_at(place).await.with_context(|| place.clone())?;
+            together.test_failpoint(place).await.with_context(|| place.clone())?;
         }
         Ok(())
     });
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}; {outcome:?}");
     ensure!(
         !sampler.first_starts().is_empty(),
@@ -58,19 +58,19 @@ pub fn run(options: &Failpoints) -> Result<u32> {
 
 /// A cluster whose servers die at failpoints.
 #[derive(Debug)]
-struct Together<'a> {
+struct FailpointCluster<'a> {
     cluster: &'a NamespaceCluster,
-    arms: Mutex<Arms>,
+    arms: Mutex<FailpointState>,
 }
 
 #[derive(Debug, Default)]
-struct Arms {
+struct FailpointState {
     /// The host whose server has an armed failpoint and has not died yet.
     armed: Option<usize>,
     has_died: bool,
 }
 
-impl<'a> Together<'a> {
+impl<'a> FailpointCluster<'a> {
     fn new(cluster: &'a NamespaceCluster) -> Self {
         Self {
             cluster,
@@ -78,108 +78,109 @@ impl<'a> Together<'a> {
         }
     }
 
-    async fn dies_at(&self, place: &str) -> Result<()> {
+    async fn test_failpoint(&self, place: &str) -> Result<()> {
         match place.split('-').next() {
-            Some("fence" | "failover") => self.host_is_lost(place).await,
-            Some("leave") => self.host_is_shut_down(place).await,
-            _ => self.host_is_cut_off(place).await,
+            Some("fence" | "failover") => self.test_power_loss(place).await,
+            Some("leave") => self.test_shutdown(place).await,
+            _ => self.test_partition(place).await,
         }
     }
 
     /// The victim loses its power, and the leader dies at the failpoint.
-    async fn host_is_lost(&self, place: &str) -> Result<()> {
-        let vm = self.vm(place).await?;
-        self.arm(place, ARMED_LEADER).await?;
-        until_leads(self.cluster, ARMED_LEADER).await?;
+    async fn test_power_loss(&self, place: &str) -> Result<()> {
+        let vm = self.create_victim_vm(place).await?;
+        self.arm_failpoint(place, ARMED_LEADER).await?;
+        force_leader(self.cluster, ARMED_LEADER).await?;
         // If no living server has heard the victim before, it gets the time of a boot before it is fenced.
         for asked in [1, 2] {
             self.cluster.until_heartbeats(asked, VICTIM).await?;
         }
         self.cluster.lab()[VICTIM].power_cut()?;
-        let moved = self.until_runs(&vm).await?;
-        self.has_died(place)?;
+        let moved = self.until_vm_runs(&vm).await?;
+        self.check_failpoint_hit(place)?;
         ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
         self.cluster.lab()[VICTIM].power_on()?;
-        self.end(&vm).await
+        self.reset_cluster(&vm).await
     }
 
     /// The victim is cut off until its VM is frozen, and its server dies at the failpoint.
-    async fn host_is_cut_off(&self, place: &str) -> Result<()> {
-        self.cluster.client(1)?.set_timings(PATIENT).await?;
-        let vm = self.vm(place).await?;
-        self.arm(place, VICTIM).await?;
+    async fn test_partition(&self, place: &str) -> Result<()> {
+        self.cluster.client(1)?.set_timings(SLOW_FENCE_TIMINGS).await?;
+        let vm = self.create_victim_vm(place).await?;
+        self.arm_failpoint(place, VICTIM).await?;
         let qemus = self.cluster.qemus(VICTIM);
         self.cluster.lab().partition(&[&[VICTIM], &[1, 2]])?;
-        until("the VM to be frozen", CONVERGES, async || {
-            self.revive().map_err(|error| error.to_string())?;
-            let states: String = qemus.iter().map(|pid| state_of(*pid)).collect();
+        until("the VM to be frozen", CONVERGE_TIMEOUT, async || {
+            self.restart_dead_server().map_err(|error| error.to_string())?;
+            let states: String = qemus.iter().map(|pid| process_state(*pid)).collect();
             if states == "T" { Ok(()) } else { Err(states) }
         })
         .await?;
-        self.cluster.lab().heal()?;
-        self.until_runs(&vm).await?;
-        until(&format!("a server to die at {place}"), CONVERGES, async || {
-            self.revive().map_err(|error| error.to_string())?;
-            self.has_died(place).map_err(|error| error.to_string())
+        self.cluster.lab().heal_network()?;
+        self.until_vm_runs(&vm).await?;
+        until(&format!("a server to die at {place}"), CONVERGE_TIMEOUT, async || {
+            self.restart_dead_server().map_err(|error| error.to_string())?;
+            self.check_failpoint_hit(place).map_err(|error| error.to_string())
         })
         .await?;
-        self.end(&vm).await
+        self.reset_cluster(&vm).await
     }
 
     /// The victim is prepared for shutdown, and its server dies at the failpoint.
-    async fn host_is_shut_down(&self, place: &str) -> Result<()> {
-        let vm = self.vm(place).await?;
-        self.arm(place, VICTIM).await?;
+    async fn test_shutdown(&self, place: &str) -> Result<()> {
+        let vm = self.create_victim_vm(place).await?;
+        self.arm_failpoint(place, VICTIM).await?;
         let client = self.cluster.client(1)?;
         let request = PrepareHostShutdownRequest {
-            id: self.cluster.name(VICTIM),
+            id: self.cluster.host_name(VICTIM),
             timeout_ms: 3000,
             migrate_ms: Some(0),
             ..Default::default()
         };
         client.hosts().prepare_host_shutdown(request).await?;
         let moved = self.until_runs_where(&vm, |seen| seen.host != vm.host).await?;
-        self.has_died(place)?;
+        self.check_failpoint_hit(place)?;
         ensure!(moved.incarnation > vm.incarnation, "{moved:?}");
         ensure!(
             self.cluster.qemus(VICTIM).is_empty(),
             "it runs on a host that it has left"
         );
-        client.activate(&self.cluster.name(VICTIM)).await?;
-        self.end(&vm).await
+        client.activate_host(&self.cluster.host_name(VICTIM)).await?;
+        self.reset_cluster(&vm).await
     }
 
-    async fn vm(&self, place: &str) -> Result<Vm> {
-        leased_on(self.cluster, VICTIM, movable(place)).await
+    async fn create_victim_vm(&self, place: &str) -> Result<Vm> {
+        create_leased_on(self.cluster, VICTIM, ha_vm_request(place)).await
     }
 
     /// Restarts the server of a host with the failpoint armed: it dies the first time it gets there.
-    async fn arm(&self, place: &str, host: usize) -> Result<()> {
-        self.kill(host).await?;
-        self.cluster.start_server_with_env(host, &[], &[(ENV, place)])?;
+    async fn arm_failpoint(&self, place: &str, host: usize) -> Result<()> {
+        self.kill_server(host).await?;
+        self.cluster
+            .start_server_with_env(host, &[], &[(FAILPOINT_ENV, place)])?;
         self.cluster.until_formed(host, HOSTS).await?;
         // Before its first heartbeat the server knows no lease, and leaves freezing to the guard.
         self.cluster.until_heartbeats((host + 1) % HOSTS, host).await?;
-        *self.arms.lock() = Arms {
+        *self.arms.lock() = FailpointState {
             armed: Some(host),
             has_died: false,
         };
         Ok(())
     }
 
-    async fn kill(&self, host: usize) -> Result<()> {
+    async fn kill_server(&self, host: usize) -> Result<()> {
         let Some(server) = self.cluster.server(host) else {
             return Ok(());
         };
         server.kill();
-        until("the end of a server", CONVERGES, async || {
+        until("the end of a server", CONVERGE_TIMEOUT, async || {
             server.exit_status().map(drop).ok_or("it runs")
         })
         .await
     }
 
     /// Restarts the server that died, without a failpoint.
-    fn revive(&self) -> Result<()> {
+    fn restart_dead_server(&self) -> Result<()> {
         for host in 0..HOSTS {
             let has_power = self.cluster.lab()[host].has_power();
             let has_ended = self
@@ -199,12 +200,12 @@ impl<'a> Together<'a> {
         Ok(())
     }
 
-    fn has_died(&self, place: &str) -> Result<()> {
+    fn check_failpoint_hit(&self, place: &str) -> Result<()> {
         ensure!(self.arms.lock().has_died, "no server got to {place}");
         Ok(())
     }
 
-    async fn until_runs(&self, vm: &Vm) -> Result<Vm> {
+    async fn until_vm_runs(&self, vm: &Vm) -> Result<Vm> {
         let needs_move = !self.cluster.lab()[VICTIM].has_power();
         self.until_runs_where(vm, |seen| !needs_move || seen.host != vm.host)
             .await
@@ -212,9 +213,9 @@ impl<'a> Together<'a> {
 
     async fn until_runs_where(&self, vm: &Vm, is_there: impl Fn(&Vm) -> bool) -> Result<Vm> {
         let client = self.cluster.client(1)?;
-        until(&format!("{} to run", vm.name), CONVERGES, async || {
-            self.revive().map_err(|error| error.to_string())?;
-            let seen = client.get(&vm.id).await.map_err(|status| status.to_string())?;
+        until(&format!("{} to run", vm.name), CONVERGE_TIMEOUT, async || {
+            self.restart_dead_server().map_err(|error| error.to_string())?;
+            let seen = client.get_vm(&vm.id).await.map_err(|status| status.to_string())?;
             let host = self.cluster.host_index(&seen.host).map_err(|error| error.to_string())?;
             let executes = self.cluster.qemus(host).len() == 1;
             if seen.state() == State::Running && is_there(&seen) && executes {
@@ -227,10 +228,10 @@ impl<'a> Together<'a> {
     }
 
     /// Restores the initial state for the next failpoint.
-    async fn end(&self, vm: &Vm) -> Result<()> {
+    async fn reset_cluster(&self, vm: &Vm) -> Result<()> {
         let armed = self.arms.lock().armed.take();
         if let Some(host) = armed {
-            self.kill(host).await?;
+            self.kill_server(host).await?;
         }
         let has_server = |host: usize| {
             self.cluster
@@ -243,7 +244,7 @@ impl<'a> Together<'a> {
         for host in 0..HOSTS {
             self.cluster.until_formed(host, HOSTS).await?;
         }
-        self.cluster.client(1)?.delete(&vm.id, true).await?;
+        self.cluster.client(1)?.delete_vm(&vm.id, true).await?;
         Ok(())
     }
 }

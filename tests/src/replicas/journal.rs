@@ -15,13 +15,13 @@ use tokio::task::JoinHandle;
 
 use crate::lab::cluster::{NamespaceCluster, until};
 
-const INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A guest may have to boot first.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Everything that a guest has said.
 #[derive(Debug, Clone, Default)]
-pub struct Said {
+pub struct JournalSummary {
     pub acked: u64,
     /// The highest record that was acknowledged.
     pub newest: u64,
@@ -37,8 +37,8 @@ pub struct Said {
     last_at: Option<Instant>,
 }
 
-impl Said {
-    fn add(&mut self, line: &str, now: Instant) {
+impl JournalSummary {
+    fn parse_line(&mut self, line: &str, now: Instant) {
         let said = line.trim().strip_suffix('.').and_then(|line| line.split_once(' '));
         let Some((word, Ok(number))) = said.map(|(word, number)| (word, number.parse::<u64>())) else {
             return;
@@ -63,12 +63,12 @@ impl Said {
 /// Follows the console of a guest until it is dropped.
 #[derive(Debug)]
 pub struct Journal {
-    said: Arc<Mutex<Said>>,
+    summary: Arc<Mutex<JournalSummary>>,
     task: JoinHandle<()>,
 }
 
 impl Journal {
-    pub fn of(cluster: &NamespaceCluster, vm: &str) -> Self {
+    pub fn follow(cluster: &NamespaceCluster, vm: &str) -> Self {
         let hosts = 0..cluster.lab().hosts().len();
         let logs = hosts.map(|host| {
             cluster
@@ -77,23 +77,23 @@ impl Journal {
                 .join(vm)
                 .join("console.log")
         });
-        let said = Arc::<Mutex<Said>>::default();
-        let task = tokio::spawn(follow(logs.collect(), Arc::clone(&said)));
-        Self { said, task }
+        let summary = Arc::<Mutex<JournalSummary>>::default();
+        let task = tokio::spawn(tail_consoles(logs.collect(), Arc::clone(&summary)));
+        Self { summary, task }
     }
 
-    pub fn said(&self) -> Said {
-        self.said.lock().clone()
+    pub fn summary(&self) -> JournalSummary {
+        self.summary.lock().clone()
     }
 
     pub fn take_longest_pause(&self) -> Duration {
-        std::mem::take(&mut self.said.lock().longest_pause)
+        std::mem::take(&mut self.summary.lock().longest_pause)
     }
 
     /// Waits until some more writes were acknowledged.
-    pub async fn writes(&self) -> Result<Said> {
-        let before = self.said().acked;
-        until("the guest to write", WRITES_TIMEOUT, async || match self.said() {
+    pub async fn until_more_writes(&self) -> Result<JournalSummary> {
+        let before = self.summary().acked;
+        until("the guest to write", WRITES_TIMEOUT, async || match self.summary() {
             said if said.acked >= before + 5 => Ok(said),
             said => Err(format!("{said:?}")),
         })
@@ -107,10 +107,10 @@ impl Drop for Journal {
     }
 }
 
-async fn follow(logs: Vec<PathBuf>, said: Arc<Mutex<Said>>) {
+async fn tail_consoles(logs: Vec<PathBuf>, said: Arc<Mutex<JournalSummary>>) {
     // Oldest first. Each with its inode, which is not used again as long as it is open, and the end of its last line.
     let mut open = Vec::<(u64, File, Vec<u8>)>::new();
-    let mut every = tokio::time::interval(INTERVAL);
+    let mut every = tokio::time::interval(POLL_INTERVAL);
     loop {
         every.tick().await;
         for file in logs.iter().filter_map(|log| File::open(log).ok()) {
@@ -127,7 +127,7 @@ async fn follow(logs: Vec<PathBuf>, said: Arc<Mutex<Said>>) {
         for (_, _, rest) in &mut open {
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = rest.drain(..=end).collect();
-                said.lock().add(&String::from_utf8_lossy(&line), Instant::now());
+                said.lock().parse_line(&String::from_utf8_lossy(&line), Instant::now());
             }
         }
     }
@@ -140,8 +140,8 @@ mod tests {
     #[test]
     fn a_boot_that_finds_less_has_lost_writes() {
         let check = |lines: &str, lost: u64, faults: usize| {
-            let mut said = Said::default();
-            lines.split(';').for_each(|line| said.add(line, Instant::now()));
+            let mut said = JournalSummary::default();
+            lines.split(';').for_each(|line| said.parse_line(line, Instant::now()));
             assert_eq!((said.lost, said.faults.len()), (lost, faults), "{lines}");
         };
         check("found 0.;acked 1.;acked 2.;acked 3;found 3.;acked 4.", 0, 0);

@@ -11,9 +11,9 @@ use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use super::faults::Fault;
-use super::{Journal, PROTECTED_TIMEOUT, compare, journaling, until_protected};
-use crate::failover::guests::KEEPS_RESTARTING;
-use crate::failover::{Sampler, Striker};
+use super::{Journal, PROTECTED_TIMEOUT, compare_replicas, journal_guest, until_protected};
+use crate::failover::guests::ALWAYS_RESTART;
+use crate::failover::{FaultInjector, QemuSampler};
 use crate::lab::cluster::NamespaceCluster;
 
 const HOSTS: usize = 3;
@@ -74,12 +74,12 @@ struct Guest {
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
     let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?;
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let mut report = cluster.run(async || {
         cluster.form().await?;
-        rage(&cluster, options, &sampler).await
+        inject_faults(&cluster, options, &sampler).await
     })?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     report
         .problems
         .extend(doubles.iter().map(|double| format!("{double:?}")));
@@ -88,27 +88,27 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn populate(cluster: &NamespaceCluster, guests: u8) -> Result<Vec<Guest>> {
+async fn start_guests(cluster: &NamespaceCluster, guests: u8) -> Result<Vec<Guest>> {
     let mut all = Vec::new();
     for (number, format) in (0..guests).zip([DiskFormat::Qcow2, DiskFormat::Raw].into_iter().cycle()) {
-        let mut request = journaling(&format!("guest-{number}"), format)?;
-        request.restart = Some(KEEPS_RESTARTING);
+        let mut request = journal_guest(&format!("guest-{number}"), format)?;
+        request.restart = Some(ALWAYS_RESTART);
         let vm = cluster.client(0)?.create_running(request).await?;
-        let journal = Journal::of(cluster, &vm.id);
+        let journal = Journal::follow(cluster, &vm.id);
         all.push(Guest { vm, journal });
     }
     Ok(all)
 }
 
-async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) -> Result<Report> {
-    let mut guests = populate(cluster, options.guests).await?;
+async fn inject_faults(cluster: &NamespaceCluster, options: &Options, sampler: &QemuSampler) -> Result<Report> {
+    let mut guests = start_guests(cluster, options.guests).await?;
     let mut report = Report::default();
-    let mut striker = Striker {
+    let mut striker = FaultInjector {
         cluster,
         random: StdRng::seed_from_u64(options.seed),
         tally: BTreeMap::new(),
     };
-    settle(cluster, &mut guests, &mut report).await?;
+    verify_guests(cluster, &mut guests, &mut report).await?;
     let faults = if options.quick {
         Fault::ALL.len()
     } else {
@@ -122,9 +122,9 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
         let (began, vm) = (Instant::now(), &aim.vm);
         eprintln!("{}/{faults}: {fault:?} of {} on {}", number + 1, vm.name, vm.host);
         aim.journal.take_longest_pause();
-        let struck = striker.strike_copies(fault, vm).await;
+        let struck = striker.inject_replica_fault(fault, vm).await;
         struck.with_context(|| format!("{fault:?}, number {number}"))?;
-        if fault.is_of_replica() && aim.journal.writes().await.is_ok() {
+        if fault.affects_only_replica() && aim.journal.until_more_writes().await.is_ok() {
             let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
             let longest = report.max_pause_ms_by_kind.entry(fault).or_default();
             (*longest, report.max_pause_ms) = (pause_ms.max(*longest), pause_ms.max(report.max_pause_ms));
@@ -132,24 +132,24 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
         if fault == Fault::SlowLinkInJoin {
             // The comparison of the copies stops the guest, too, so the pause is taken before it.
             until_protected(&cluster.client_with_timeout(0, Duration::from_secs(60))?, &vm.id).await?;
-            aim.journal.writes().await?;
+            aim.journal.until_more_writes().await?;
             let pause_ms = u64::try_from(aim.journal.take_longest_pause().as_millis())?;
             report.max_resync_pause_ms = pause_ms.max(report.max_resync_pause_ms);
         }
         report.faults += 1;
         *report.kinds.entry(fault).or_default() += 1;
-        if let Err(error) = settle(cluster, &mut guests, &mut report).await {
+        if let Err(error) = verify_guests(cluster, &mut guests, &mut report).await {
             report.stuck += 1;
             report.problems.push(format!("{fault:?}, number {number}: {error:#}"));
         }
-        let is_lost = guests.iter().any(|guest| guest.journal.said().lost > 0);
-        if !report.is_success() || is_lost || !sampler.doubles().is_empty() {
+        let is_lost = guests.iter().any(|guest| guest.journal.summary().lost > 0);
+        if !report.is_success() || is_lost || !sampler.double_runs().is_empty() {
             eprintln!("{}", cluster.log_tails(80));
             break;
         }
         eprintln!("  protected again after {:.1} s", began.elapsed().as_secs_f64());
     }
-    for said in guests.iter().map(|guest| guest.journal.said()) {
+    for said in guests.iter().map(|guest| guest.journal.summary()) {
         report.acked += said.acked;
         report.lost_writes += said.lost;
         report.boots += said.boots;
@@ -159,7 +159,7 @@ async fn rage(cluster: &NamespaceCluster, options: &Options, sampler: &Sampler) 
 }
 
 /// Waits until all guests write and are protected, and compares their copies.
-async fn settle(cluster: &NamespaceCluster, guests: &mut [Guest], report: &mut Report) -> Result<()> {
+async fn verify_guests(cluster: &NamespaceCluster, guests: &mut [Guest], report: &mut Report) -> Result<()> {
     for host in 0..HOSTS {
         cluster.until_formed(host, HOSTS).await?;
     }
@@ -168,9 +168,9 @@ async fn settle(cluster: &NamespaceCluster, guests: &mut [Guest], report: &mut R
         let began = Instant::now();
         // What the store says may be from before the fault, until the guest has written.
         let compared = loop {
-            guest.journal.writes().await?;
+            guest.journal.until_more_writes().await?;
             guest.vm = until_protected(&client, &guest.vm.id).await?;
-            match compare(cluster, &client, &guest.vm, &guest.journal).await {
+            match compare_replicas(cluster, &client, &guest.vm, &guest.journal).await {
                 Ok(Some(compared)) => break compared,
                 unsettled if began.elapsed() < PROTECTED_TIMEOUT => eprintln!("  not compared yet: {unsettled:?}"),
                 unsettled => anyhow::bail!("{} does not stay protected: {unsettled:?}", guest.vm.name),
@@ -179,7 +179,7 @@ async fn settle(cluster: &NamespaceCluster, guests: &mut [Guest], report: &mut R
         report.compared += 1;
         report.unequal += u32::from(!compared.are_equal);
         report.lost_writes += compared.lost as u64;
-        guest.journal.writes().await?;
+        guest.journal.until_more_writes().await?;
     }
     Ok(())
 }

@@ -8,12 +8,12 @@ use plasmavmc_proto::api::{Disk, HaPolicy};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{UNPACK, script};
-use crate::lab::cluster::{NamespaceCluster, micro, pool_disk};
+use super::{UNPACK_SCRIPT, run_script};
+use crate::lab::cluster::{NamespaceCluster, micro_request, pool_disk};
 use crate::lab::stats::median;
 
 /// Prints how many hundredths of a second 200 writes of 4 KiB and their flushes take, at a place that `$1` chooses.
-const WRITES: &str = r#"writes() {
+const TIMED_WRITES_SCRIPT: &str = r#"writes() {
     guest db "t() { tr -d . </proc/uptime | cut -d' ' -f1; }; a=\$(t); for i in \$(seq 20); do
         dd if=/dev/urandom of=/dev/vdb bs=4k count=10 seek=\$(($1 % 200 * 320 + i * 16)) oflag=direct conv=notrunc,fsync 2>/dev/null
     done; expr \$(t) - \$a"
@@ -22,7 +22,7 @@ const WRITES: &str = r#"writes() {
 
 /// Holds a full backup to the directory `$to` and lets it go on, in turn, because the machine's speed drifts. The first sample after each
 /// switch is left out.
-const IN_TURN: &str = r#"
+const TOGGLE_BACKUP_SCRIPT: &str = r#"
     plasmavmc backup target add $to $LAB/$to >/dev/null
     job=$(plasmavmc backup create db --target $to --no-wait); soon says 'uploading disks' plasmavmc op get $job
     worker=$(pgrep --ns $$ --nslist net -x plasmavmc-backu); n=0
@@ -41,7 +41,7 @@ pub struct Options {
 }
 
 #[derive(Debug, Serialize)]
-pub struct Run {
+pub struct BackupStats {
     read_mb: f64,
     added_mb: f64,
     seconds: f64,
@@ -49,7 +49,7 @@ pub struct Run {
 
 /// The median time of a write of the guest, without a full backup and with it.
 #[derive(Debug, Serialize)]
-pub struct Latency {
+pub struct WriteLatency {
     without_ms: f64,
     with_ms: f64,
     ratio: f64,
@@ -58,15 +58,15 @@ pub struct Latency {
 #[derive(Debug, Serialize)]
 pub struct Report {
     /// While the guest is idle.
-    full: Run,
+    full: BackupStats,
     /// 1 % of the disk has changed, in pieces of 1 MiB...
-    incremental: Run,
+    incremental: BackupStats,
     /// ...and of 64 KiB, evenly spread.
-    scattered: Run,
+    scattered: BackupStats,
     /// With a repository in memory, which stands for one on another machine...
-    latency: Latency,
+    latency: WriteLatency,
     /// ...and with one on the disk of the pool.
-    latency_on_one_disk: Latency,
+    latency_on_one_disk: WriteLatency,
     restore_seconds: f64,
     /// The restored disk and the one that restic unpacks have the hash of the original, the guest boots, and restic finds
     /// no error. Otherwise there is no report.
@@ -74,7 +74,7 @@ pub struct Report {
 }
 
 /// The report of a backup that has ended. `command` prints its operation.
-fn run_of(printed: &str) -> Result<Run> {
+fn parse_backup_stats(printed: &str) -> Result<BackupStats> {
     let operation: Value = serde_json::from_str(printed)?;
     let step = operation["step"].as_str().context("a step")?;
     let figure = |word: &str| step.split_once(word)?.0.rsplit(' ').next()?.parse().ok();
@@ -84,20 +84,20 @@ fn run_of(printed: &str) -> Result<Run> {
             .or_else(|| operation[field].as_str()?.parse().ok())
             .context("a time")
     };
-    Ok(Run {
+    Ok(BackupStats {
         read_mb: figure(" MiB read").context("what was read")?,
         added_mb: figure(" MiB added").context("what was added")?,
         seconds: (time("updated_at_ms")? - time("created_at_ms")?) / 1000.0,
     })
 }
 
-/// `samples` is what [`IN_TURN`] has printed.
-fn latency_of(samples: &str) -> Latency {
+/// `samples` is what [`TOGGLE_BACKUP_SCRIPT`] has printed.
+fn parse_latency(samples: &str) -> WriteLatency {
     let [without_ms, with_ms] = ["without ", "with "].map(|kind| {
         let times = samples.lines().filter_map(|line| line.strip_prefix(kind)?.parse().ok());
         median(&times.collect::<Vec<f64>>()).map_or(f64::NAN, |hundredths| hundredths / 20.0)
     });
-    Latency {
+    WriteLatency {
         without_ms,
         with_ms,
         ratio: with_ms / without_ms,
@@ -108,13 +108,14 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = NamespaceCluster::build(1)?;
     cluster.run(async || {
         cluster.init().await?;
-        measure(&cluster, options.size_mb).await
+        measure_backups(&cluster, options.size_mb).await
     })
 }
 
-async fn measure(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
-    let type_in = async |text: &str| script(cluster, 0, &format!("{WRITES}{UNPACK}{text}")).await;
-    let mut request = micro("db", "")?;
+async fn measure_backups(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
+    let type_in =
+        async |text: &str| run_script(cluster, 0, &format!("{TIMED_WRITES_SCRIPT}{UNPACK_SCRIPT}{text}")).await;
+    let mut request = micro_request("db", "")?;
     let disk = |(name, size_mb): (&str, u64)| Disk {
         name: name.to_owned(),
         size_mb,
@@ -128,7 +129,7 @@ async fn measure(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
          rm data; plasmavmc vm start db --wait=agent; plasmavmc backup target add nas $LAB/repository >key"
     ))
     .await?;
-    let full = run_of(&type_in("plasmavmc backup create db -o json").await?)?;
+    let full = parse_backup_stats(&type_in("plasmavmc backup create db -o json").await?)?;
     let change = async |piece_kb: u64| {
         let (count, block) = (
             size_mb * 1024 / 100 / piece_kb,
@@ -137,7 +138,7 @@ async fn measure(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
         let changes = format!(
             "guest db 'for i in $(seq {count}); do dd if=/dev/urandom of=/dev/vda {block} seek=$((i * 100 - 1)) 2>/dev/null; done'"
         );
-        run_of(
+        parse_backup_stats(
             &type_in(&format!(
                 "plasmavmc -q backup create db; {changes}; plasmavmc backup create db -o json"
             ))
@@ -159,8 +160,8 @@ async fn measure(cluster: &NamespaceCluster, size_mb: u64) -> Result<Report> {
         "plasmavmc vm delete copy --force; rm -r repository; mkdir far; mount -t tmpfs -o size={}M far far",
         2 * size_mb
     );
-    let latency = latency_of(&type_in(&format!("{elsewhere}; to=far; {IN_TURN} umount far")).await?);
-    let latency_on_one_disk = latency_of(&type_in(&format!("to=near; {IN_TURN}")).await?);
+    let latency = parse_latency(&type_in(&format!("{elsewhere}; to=far; {TOGGLE_BACKUP_SCRIPT} umount far")).await?);
+    let latency_on_one_disk = parse_latency(&type_in(&format!("to=near; {TOGGLE_BACKUP_SCRIPT}")).await?);
     Ok(Report {
         full,
         incremental,

@@ -13,14 +13,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, HaPolicy};
 
-use crate::lab::cluster::{NamespaceCluster, micro, pool_disk, until};
+use crate::lab::cluster::{NamespaceCluster, micro_request, pool_disk, until};
 
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(400);
 pub const DISKS: [&str; 2] = ["a", "b"];
-const RECORDS: usize = 1024;
+const JOURNAL_RECORDS: usize = 1024;
 const RECORD_BYTES: usize = 4096;
 /// What every script can use.
-const PRELUDE: &str = r#"
+const SCRIPT_PRELUDE: &str = r#"
 set -eo pipefail
 trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 exec </dev/null >"$OUT/stdout" 2>"$OUT/stderr"
@@ -36,9 +36,9 @@ guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 "#;
 
 /// Runs a script of bash on a host, in the directory of the lab, and returns its standard output.
-pub async fn script(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<String> {
+pub async fn run_script(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<String> {
     let output = tempfile::tempdir_in(cluster.lab().directory())?;
-    let pool = cluster.dir(host).join("pools/default");
+    let pool = cluster.server_dir(host).join("pools/default");
     let variables = [
         ("OUT", output.path()),
         ("CLI", &cluster.programs().cli),
@@ -49,7 +49,11 @@ pub async fn script(cluster: &NamespaceCluster, host: usize, text: &str) -> Resu
     let variables: String = variables
         .map(|(name, path)| format!("{name}='{}'\n", path.display()))
         .concat();
-    let process = cluster.spawn_program(host, Path::new("bash"), &["-c", &format!("{variables}{PRELUDE}{text}")])?;
+    let process = cluster.spawn_program(
+        host,
+        Path::new("bash"),
+        &["-c", &format!("{variables}{SCRIPT_PRELUDE}{text}")],
+    )?;
     let ended = until("the end of a script", SCRIPT_TIMEOUT, async || {
         process.exit_status().ok_or("it runs")
     })
@@ -61,8 +65,8 @@ pub async fn script(cluster: &NamespaceCluster, host: usize, text: &str) -> Resu
 }
 
 /// A guest that writes its journal to two disks.
-pub fn pairing(name: &str, pool: &str, copies: u32) -> Result<CreateVmRequest> {
-    let mut request = micro(name, "micro.do=journal-pair")?;
+pub fn two_disk_guest(name: &str, pool: &str, copies: u32) -> Result<CreateVmRequest> {
+    let mut request = micro_request(name, "micro.do=journal-pair")?;
     let disk = |disk: &str| Disk {
         name: disk.to_owned(),
         size_mb: 16,
@@ -74,8 +78,8 @@ pub fn pairing(name: &str, pool: &str, copies: u32) -> Result<CreateVmRequest> {
 }
 
 /// The highest record of a disk, if it has exactly those before it as well.
-fn highest(disk: &[u8]) -> Option<u64> {
-    let records = disk.chunks(RECORD_BYTES).take(RECORDS);
+fn highest_record(disk: &[u8]) -> Option<u64> {
+    let records = disk.chunks(RECORD_BYTES).take(JOURNAL_RECORDS);
     let number = |record| {
         String::from_utf8_lossy(record)
             .trim_matches(['\0', '\n'])
@@ -87,19 +91,19 @@ fn highest(disk: &[u8]) -> Option<u64> {
     let expected = |slot: u64| {
         highest
             .checked_sub(slot)
-            .map_or(0, |rest| highest - rest % RECORDS as u64)
+            .map_or(0, |rest| highest - rest % JOURNAL_RECORDS as u64)
     };
-    (0..RECORDS as u64).map(expected).eq(numbers).then_some(highest)
+    (0..JOURNAL_RECORDS as u64).map(expected).eq(numbers).then_some(highest)
 }
 
 /// The last record that is on both disks. `None`: the guest has never had this content.
-pub fn moment_of([first, second]: &[Vec<u8>; 2]) -> Option<u64> {
-    let (first, second) = (highest(first)?, highest(second)?);
+pub fn last_common_record([first, second]: &[Vec<u8>; 2]) -> Option<u64> {
+    let (first, second) = (highest_record(first)?, highest_record(second)?);
     (first == second || first == second + 1).then_some(second)
 }
 
 /// What a qcow2 file has, with all its layers.
-pub fn content_of(file: &Path, scratch: &Path) -> Result<Vec<u8>> {
+pub fn read_qcow2(file: &Path, scratch: &Path) -> Result<Vec<u8>> {
     let raw = scratch.join("content");
     let converted = Command::new("qemu-img")
         .args(["convert", "-U", "-f", "qcow2", "-O", "raw"])
@@ -114,7 +118,7 @@ pub fn content_of(file: &Path, scratch: &Path) -> Result<Vec<u8>> {
 }
 
 /// Defines `unpack BACKUP DISK FILE` for a script: what the README in each backup says, with Debian's restic.
-pub const UNPACK: &str = r#"
+pub const UNPACK_SCRIPT: &str = r#"
 unpack() {
     rm -rf unpacked "$3"
     restic --no-cache --no-lock --quiet restore "$1" --target unpacked
@@ -131,20 +135,20 @@ mod tests {
     #[test]
     fn only_what_the_guest_has_lived_through_is_a_moment() {
         let disk = |numbers: &mut dyn Iterator<Item = usize>| {
-            let mut disk = vec![0; RECORDS * RECORD_BYTES];
+            let mut disk = vec![0; JOURNAL_RECORDS * RECORD_BYTES];
             for number in numbers {
                 let text = format!("{number}\n");
-                disk[number % RECORDS * RECORD_BYTES..][..text.len()].copy_from_slice(text.as_bytes());
+                disk[number % JOURNAL_RECORDS * RECORD_BYTES..][..text.len()].copy_from_slice(text.as_bytes());
             }
             disk
         };
-        let check = |first, second| moment_of(&[disk(&mut (1..=first)), disk(&mut (1..=second))]);
+        let check = |first, second| last_common_record(&[disk(&mut (1..=first)), disk(&mut (1..=second))]);
         assert_eq!(
             [check(0, 0), check(7, 7), check(2001, 2000)],
             [Some(0), Some(7), Some(2000)]
         );
         assert_eq!([check(7, 8), check(9, 7)], [None, None]);
         let gap = disk(&mut (1..=1500).filter(|number| *number != 1400));
-        assert_eq!(moment_of(&[gap, disk(&mut (1..=1500))]), None);
+        assert_eq!(last_common_record(&[gap, disk(&mut (1..=1500))]), None);
     }
 }

@@ -14,19 +14,19 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::{DISKS, UNPACK, content_of, moment_of, pairing, script};
-use crate::failover::guests::KEEPS_RESTARTING;
-use crate::failover::{Sampler, Striker, signal};
+use super::{DISKS, UNPACK_SCRIPT, last_common_record, read_qcow2, run_script, two_disk_guest};
+use crate::failover::guests::ALWAYS_RESTART;
+use crate::failover::{FaultInjector, QemuSampler, signal};
 use crate::lab::cluster::{NamespaceCluster, until};
 use crate::replicas::faults::Fault as CopiesFault;
-use crate::replicas::{Journal, PROTECTED_TIMEOUT, daemons, hosts_of, until_protected};
+use crate::replicas::{Journal, PROTECTED_TIMEOUT, primary_and_replica, replica_daemons, until_protected};
 
 const HOSTS: usize = 3;
 const VM: &str = "pair";
 const SERVER: &str = "plasmavmc-server";
 /// Then the next step is to delete one.
 const MAX_SNAPSHOTS: usize = 4;
-const RESTIC: &str = "export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD_FILE=$LAB/key\n";
+const RESTIC_ENV: &str = "export RESTIC_REPOSITORY=$LAB/repository RESTIC_PASSWORD_FILE=$LAB/key\n";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -40,7 +40,7 @@ pub struct Options {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Step {
+pub enum DiskOperation {
     Snapshot,
     Merge,
     Revert,
@@ -59,7 +59,7 @@ enum Fault {
 }
 
 /// What is quickly over comes more often.
-const FAULTS: [(Fault, u32); 14] = [
+const FAULT_WEIGHTS: [(Fault, u32); 14] = [
     (Fault::OwnerServerKilled, 12),
     (Fault::ReplicaServerKilled, 3),
     (Fault::WorkersKilled, 3),
@@ -92,7 +92,7 @@ pub struct Report {
     /// Except during migrations, which have two processes: `torture migrate` checks those.
     pub double_runs: usize,
     /// How often each step was begun, and how often its command has succeeded.
-    pub steps: BTreeMap<Step, (u32, u32)>,
+    pub steps: BTreeMap<DiskOperation, (u32, u32)>,
     pub kinds: BTreeMap<String, u32>,
     pub problems: Vec<String>,
     pub seconds: f64,
@@ -109,7 +109,7 @@ pub fn run(options: &Options) -> Result<Report> {
     let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?;
     let mut report = cluster.run(async || {
         cluster.form().await?;
-        rage(&cluster, options).await
+        run_rounds(&cluster, options).await
     })?;
     report.seconds = began.elapsed().as_secs_f64();
     Ok(report)
@@ -117,7 +117,7 @@ pub fn run(options: &Options) -> Result<Report> {
 
 struct Torture<'a> {
     cluster: &'a NamespaceCluster,
-    striker: Striker<'a>,
+    striker: FaultInjector<'a>,
     vm: Vm,
     journal: Journal,
     /// The moments of the snapshots and backups that exist, by name or id.
@@ -126,40 +126,40 @@ struct Torture<'a> {
     report: Report,
 }
 
-async fn rage(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
-    let mut request = pairing(VM, "default", 2)?;
-    request.restart = Some(KEEPS_RESTARTING);
+async fn run_rounds(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
+    let mut request = two_disk_guest(VM, "default", 2)?;
+    request.restart = Some(ALWAYS_RESTART);
     let vm = cluster.client(0)?.create_running(request).await?;
-    script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
+    run_script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
     let mut torture = Torture {
         cluster,
-        striker: Striker {
+        striker: FaultInjector {
             cluster,
             random: StdRng::seed_from_u64(options.seed),
             tally: BTreeMap::new(),
         },
-        journal: Journal::of(cluster, &vm.id),
+        journal: Journal::follow(cluster, &vm.id),
         vm,
         snapshots: BTreeMap::new(),
         backups: BTreeMap::new(),
         report: Report::default(),
     };
-    torture.settle().await?;
+    torture.until_guest_healthy().await?;
     while torture.report.faults < options.faults && torture.report.is_success() {
-        if let Err(error) = torture.round().await {
+        if let Err(error) = torture.run_round().await {
             torture
                 .report
                 .problems
                 .push(format!("number {}: {error:#}", torture.report.faults));
         }
     }
-    let checked = script(
+    let checked = run_script(
         cluster,
         0,
-        &format!("{RESTIC}restic --no-cache --no-lock check --read-data"),
+        &format!("{RESTIC_ENV}restic --no-cache --no-lock check --read-data"),
     )
     .await;
-    let (said, mut report) = (torture.journal.said(), torture.report);
+    let (said, mut report) = (torture.journal.summary(), torture.report);
     report.problems.extend(checked.err().map(|error| format!("{error:#}")));
     report.problems.extend(said.faults);
     report.acked = said.acked;
@@ -171,7 +171,7 @@ async fn rage(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
 
 impl Torture<'_> {
     /// The next step, its command, and the moment that it takes the guest back to.
-    fn choose(&mut self) -> (Step, String, Option<u64>) {
+    fn choose_operation(&mut self) -> (DiskOperation, String, Option<u64>) {
         let random = &mut self.striker.random;
         let mut any = |points: &BTreeMap<String, u64>| {
             let all: Vec<(String, u64)> = points.clone().into_iter().collect();
@@ -180,36 +180,40 @@ impl Torture<'_> {
         let (snapshot, backup) = (any(&self.snapshots), any(&self.backups));
         let is_full = self.snapshots.len() >= MAX_SNAPSHOTS;
         match (if is_full { 0 } else { random.random_range(0..15) }, snapshot, backup) {
-            (0..2, Some((name, _)), _) => (Step::Merge, format!("vm snapshot delete {VM} {name}"), None),
-            (2..4, Some((name, moment)), _) => (Step::Revert, format!("vm snapshot revert {VM} {name}"), Some(moment)),
+            (0..2, Some((name, _)), _) => (DiskOperation::Merge, format!("vm snapshot delete {VM} {name}"), None),
+            (2..4, Some((name, moment)), _) => (
+                DiskOperation::Revert,
+                format!("vm snapshot revert {VM} {name}"),
+                Some(moment),
+            ),
             (4 | 14, _, Some((id, moment))) => (
-                Step::Restore,
+                DiskOperation::Restore,
                 format!("backup restore {VM} --backup {id}"),
                 Some(moment),
             ),
-            (5, ..) => (Step::Migrate, format!("vm migrate {VM}"), None),
-            (6..9, ..) => (Step::Backup, format!("backup create {VM}"), None),
+            (5, ..) => (DiskOperation::Migrate, format!("vm migrate {VM}"), None),
+            (6..9, ..) => (DiskOperation::Backup, format!("backup create {VM}"), None),
             _ => (
-                Step::Snapshot,
+                DiskOperation::Snapshot,
                 format!("vm snapshot create {VM} s{}", self.report.faults),
                 None,
             ),
         }
     }
 
-    async fn round(&mut self) -> Result<()> {
-        let (cluster, began, before) = (self.cluster, Instant::now(), self.journal.said());
-        let (step, line, back_to) = self.choose();
-        let sampler = (step != Step::Migrate).then(|| Sampler::start(cluster.lab().directory()));
-        let (fault, _) = *FAULTS.choose_weighted(&mut self.striker.random, |(_, weight)| *weight)?;
+    async fn run_round(&mut self) -> Result<()> {
+        let (cluster, began, before) = (self.cluster, Instant::now(), self.journal.summary());
+        let (step, line, back_to) = self.choose_operation();
+        let sampler = (step != DiskOperation::Migrate).then(|| QemuSampler::start(cluster.lab().directory()));
+        let (fault, _) = *FAULT_WEIGHTS.choose_weighted(&mut self.striker.random, |(_, weight)| *weight)?;
         let lasts_ms = match step {
-            Step::Snapshot | Step::Merge => 700,
-            Step::Revert => 1000,
-            Step::Backup | Step::Migrate => 2000,
-            Step::Restore => 4500,
+            DiskOperation::Snapshot | DiskOperation::Merge => 700,
+            DiskOperation::Revert => 1000,
+            DiskOperation::Backup | DiskOperation::Migrate => 2000,
+            DiskOperation::Restore => 4500,
         };
         let after = Duration::from_millis(self.striker.random.random_range(0..lasts_ms));
-        let (owner, replica) = hosts_of(cluster, &self.vm)?;
+        let (owner, replica) = primary_and_replica(cluster, &self.vm)?;
         let third = (0..HOSTS)
             .find(|host| ![owner, replica].contains(host))
             .context("a third host")?;
@@ -218,19 +222,19 @@ impl Torture<'_> {
             "{}: {line}, and {fault:?} after {after:?}, on {}",
             self.report.faults, self.vm.host
         );
-        let (command, typed) = (format!("timeout 100 plasmavmc {line}"), self.journal.said().newest);
+        let (command, typed) = (format!("timeout 100 plasmavmc {line}"), self.journal.summary().newest);
         let strikes = async {
             tokio::time::sleep(after).await;
-            strike(&mut self.striker, fault, &self.vm, (owner, replica)).await
+            inject_fault(&mut self.striker, fault, &self.vm, (owner, replica)).await
         };
-        let (ended, struck) = tokio::join!(script(cluster, third, &command), strikes);
+        let (ended, struck) = tokio::join!(run_script(cluster, third, &command), strikes);
         struck?;
         let counts = self.report.steps.entry(step).or_default();
         *counts = (counts.0 + 1, counts.1 + u32::from(ended.is_ok()));
         *self.report.kinds.entry(format!("{fault:?}")).or_default() += 1;
-        self.settle().await?;
-        self.report.double_runs += sampler.map_or(0, |sampler| sampler.doubles().len());
-        let said = self.journal.said();
+        self.until_guest_healthy().await?;
+        self.report.double_runs += sampler.map_or(0, |sampler| sampler.double_runs().len());
+        let said = self.journal.summary();
         match (&said.setbacks[before.setbacks.len()..], back_to) {
             ([], _) => ensure!(
                 back_to.is_none_or(|moment| ended.is_err() || moment >= typed),
@@ -240,8 +244,8 @@ impl Torture<'_> {
             _ => self.report.lost_writes += said.lost - before.lost,
         }
         let known = self.report.points;
-        self.read_points(typed..=said.newest + 1).await?;
-        let makes_one = matches!(step, Step::Snapshot | Step::Backup) && ended.is_ok();
+        self.verify_restore_points(typed..=said.newest + 1).await?;
+        let makes_one = matches!(step, DiskOperation::Snapshot | DiskOperation::Backup) && ended.is_ok();
         ensure!(!makes_one || self.report.points > known, "{line} has left nothing");
         let outcome = ended.map_or_else(
             |error| error.to_string().lines().rev().take(2).collect(),
@@ -252,7 +256,7 @@ impl Torture<'_> {
     }
 
     /// Waits until no job is open, the guest writes, and it is protected.
-    async fn settle(&mut self) -> Result<()> {
+    async fn until_guest_healthy(&mut self) -> Result<()> {
         for host in 0..HOSTS {
             self.cluster.until_formed(host, HOSTS).await?;
         }
@@ -262,16 +266,16 @@ impl Torture<'_> {
             open => Err(format!("{open:?}")),
         };
         until("all jobs to end", PROTECTED_TIMEOUT, is_quiet).await?;
-        self.journal.writes().await?;
+        self.journal.until_more_writes().await?;
         self.vm = until_protected(&client, &self.vm.id).await?;
-        self.journal.writes().await.map(drop)
+        self.journal.until_more_writes().await.map(drop)
     }
 
     /// Reads all snapshots, and the backups that are new. New ones have to be from `window`; others must not change.
-    async fn read_points(&mut self, window: RangeInclusive<u64>) -> Result<()> {
+    async fn verify_restore_points(&mut self, window: RangeInclusive<u64>) -> Result<()> {
         let (cluster, id) = (self.cluster, self.vm.id.clone());
         let mut read = Vec::new();
-        let stored = script(
+        let stored = run_script(
             cluster,
             0,
             &format!("plasmavmc kv get /vms/{id}/points -o json || true"),
@@ -287,7 +291,8 @@ impl Torture<'_> {
                 snapshot["name"].as_str().context("a name")?,
                 snapshot["job"].as_str().context("a job")?,
             );
-            let moments = moments_of(cluster, &id, &tag.replace('-', ""), snapshot["on_replicas"] == true).await?;
+            let moments =
+                snapshot_last_records(cluster, &id, &tag.replace('-', ""), snapshot["on_replicas"] == true).await?;
             let known = self.snapshots.get(name).copied();
             let first = known.or(moments.first().copied().flatten());
             self.report.points += usize::from(known.is_none());
@@ -306,13 +311,13 @@ impl Torture<'_> {
             if self.backups.contains_key(&name) || name.contains("tmp") {
                 continue;
             }
-            script(
+            run_script(
                 cluster,
                 0,
-                &format!("{RESTIC}{UNPACK}unpack {name} a a.raw; unpack {name} b b.raw"),
+                &format!("{RESTIC_ENV}{UNPACK_SCRIPT}unpack {name} a a.raw; unpack {name} b b.raw"),
             )
             .await?;
-            let moment = moment_of(&[std::fs::read(lab.join("a.raw"))?, std::fs::read(lab.join("b.raw"))?]);
+            let moment = last_common_record(&[std::fs::read(lab.join("a.raw"))?, std::fs::read(lab.join("b.raw"))?]);
             self.report.points += 1;
             self.backups.insert(name.clone(), moment.unwrap_or_default());
             read.push((name, moment, moment.is_some_and(|moment| window.contains(&moment))));
@@ -329,7 +334,12 @@ impl Torture<'_> {
 }
 
 /// The moment of a snapshot on each host that has it.
-async fn moments_of(cluster: &NamespaceCluster, vm: &str, tag: &str, on_replicas: bool) -> Result<Vec<Option<u64>>> {
+async fn snapshot_last_records(
+    cluster: &NamespaceCluster,
+    vm: &str,
+    tag: &str,
+    on_replicas: bool,
+) -> Result<Vec<Option<u64>>> {
     let tags = [Some(tag.to_owned()), on_replicas.then(|| format!("{tag}r"))];
     let mut moments = Vec::new();
     for (host, tag) in (0..HOSTS).flat_map(|host| tags.iter().flatten().map(move |tag| (host, tag))) {
@@ -339,31 +349,36 @@ async fn moments_of(cluster: &NamespaceCluster, vm: &str, tag: &str, on_replicas
             if !files.iter().all(|file| file.exists()) {
                 return Ok(None);
             }
-            let [first, second] = files.each_ref().map(|file| content_of(file, cluster.lab().directory()));
-            Ok::<_, anyhow::Error>(Some(moment_of(&[first?, second?])))
+            let [first, second] = files.each_ref().map(|file| read_qcow2(file, cluster.lab().directory()));
+            Ok::<_, anyhow::Error>(Some(last_common_record(&[first?, second?])))
         });
         moments.extend(read.await?);
     }
     Ok(moments)
 }
 
-async fn strike(striker: &mut Striker<'_>, fault: Fault, vm: &Vm, (owner, replica): (usize, usize)) -> Result<()> {
+async fn inject_fault(
+    striker: &mut FaultInjector<'_>,
+    fault: Fault,
+    vm: &Vm,
+    (owner, replica): (usize, usize),
+) -> Result<()> {
     match fault {
-        Fault::OwnerServerKilled => striker.kill(owner, &[SERVER], Duration::ZERO).await,
-        Fault::ReplicaServerKilled => striker.kill(replica, &[SERVER], Duration::ZERO).await,
+        Fault::OwnerServerKilled => striker.kill_programs(owner, &[SERVER], Duration::ZERO).await,
+        Fault::ReplicaServerKilled => striker.kill_programs(replica, &[SERVER], Duration::ZERO).await,
         Fault::WorkersKilled => {
             let is_worker = |pid: &u32| {
                 std::fs::read_to_string(format!("/proc/{pid}/cmdline"))
                     .is_ok_and(|line| line.ends_with("plasmavmc-backup\0worker\0"))
             };
             let workers = striker.cluster.lab()[owner].processes().into_iter().filter(is_worker);
-            let all: Vec<u32> = workers.chain(daemons(striker.cluster, owner)).collect();
+            let all: Vec<u32> = workers.chain(replica_daemons(striker.cluster, owner)).collect();
             if let Some(pid) = all.choose(&mut striker.random) {
                 // It may have ended by itself.
                 let _ = signal(*pid, Signal::KILL);
             }
             Ok(())
         }
-        Fault::OfCopies(fault) => striker.strike_copies(fault, vm).await,
+        Fault::OfCopies(fault) => striker.inject_replica_fault(fault, vm).await,
     }
 }

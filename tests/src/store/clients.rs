@@ -10,17 +10,17 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio_util::sync::CancellationToken;
 
-use crate::lab::history::reading::Scope;
-use crate::lab::history::{Action, Answer, End, Guard, Nanos, Op, Reading};
+use crate::lab::history::reading::ReadScope;
+use crate::lab::history::{Action, Answer, CasCondition, Nanos, Op, OpOutcome, ReadResult};
 use crate::lab::store::{CallFailure, MemberClient};
 
 /// The timeout of a client's call. It is short, so that a hanging member costs little time.
-pub const CALL: Duration = Duration::from_millis(1500);
-const AFTER_FAILURE_MS: u64 = 30;
+pub const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
+const FAILURE_BACKOFF_MS: u64 = 30;
 
 /// What the clients of one phase share.
 #[derive(Debug)]
-pub struct Desk {
+pub struct SharedWorkload {
     pub prefix: Key,
     pub keys: u32,
     pub started: Instant,
@@ -29,7 +29,7 @@ pub struct Desk {
     pub transactions: AtomicU64,
 }
 
-impl Desk {
+impl SharedWorkload {
     pub fn now(&self) -> Nanos {
         Nanos::try_from(self.started.elapsed().as_nanos()).unwrap_or(Nanos::MAX)
     }
@@ -43,7 +43,7 @@ impl Desk {
 #[derive(Debug)]
 pub struct Client {
     pub number: u32,
-    pub desk: Arc<Desk>,
+    pub desk: Arc<SharedWorkload>,
     pub members: Vec<MemberClient>,
     pub random: StdRng,
     at: usize,
@@ -51,11 +51,11 @@ pub struct Client {
     /// The last known state of each key, for compare-and-swap.
     seen: HashMap<Key, KeyValue>,
     ops: Vec<Op>,
-    readings: Vec<Reading>,
+    readings: Vec<ReadResult>,
 }
 
 impl Client {
-    pub fn new(number: u32, desk: Arc<Desk>, members: Vec<MemberClient>, random: StdRng) -> Self {
+    pub fn new(number: u32, desk: Arc<SharedWorkload>, members: Vec<MemberClient>, random: StdRng) -> Self {
         Self {
             at: number as usize % members.len(),
             number,
@@ -70,37 +70,37 @@ impl Client {
     }
 
     /// Runs until it is stopped.
-    pub async fn work(mut self) -> (Vec<Op>, Vec<Reading>) {
+    pub async fn run(mut self) -> (Vec<Op>, Vec<ReadResult>) {
         while !self.desk.stop.is_cancelled() {
             if self.random.random_bool(0.02) {
-                self.move_on();
+                self.switch_member();
             }
-            let done = self.step().await;
+            let done = self.random_call().await;
             if done.is_err() {
-                self.move_on();
+                self.switch_member();
             }
             // The clients share two cores with all members: without pauses they would delay the faults.
             let pause = if done.is_ok() {
                 self.random.random_range(0..6)
             } else {
-                AFTER_FAILURE_MS
+                FAILURE_BACKOFF_MS
             };
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         (self.ops, self.readings)
     }
 
-    fn move_on(&mut self) {
+    fn switch_member(&mut self) {
         self.at = (self.at + 1) % self.members.len();
     }
 
-    async fn step(&mut self) -> Result<(), CallFailure> {
+    async fn random_call(&mut self) -> Result<(), CallFailure> {
         let number = self.random.random_range(0..self.desk.keys);
         let key = self.desk.key(number);
         match self.random.random_range(0..100) {
             0..30 => self.get(key).await,
             30..55 => self.put(key).await,
-            55..75 => self.swap(key).await,
+            55..75 => self.compare_and_swap(key).await,
             75..81 => self.delete(key).await,
             81..87 => self.put_pair(number).await,
             87..94 => self.list(false).await,
@@ -124,19 +124,23 @@ impl Client {
         value.into()
     }
 
-    fn begin(&self, key: Key, action: Action) -> Op {
+    fn begin_op(&self, key: Key, action: Action) -> Op {
         Op {
             txn: self.desk.transactions.fetch_add(1, Ordering::Relaxed),
             client: self.number,
             key,
             action,
             invoked: self.desk.now(),
-            end: End::Unknown,
+            end: OpOutcome::Unknown,
         }
     }
 
     /// Records how a call ended. A call that was certainly refused changed nothing and is left out.
-    fn end(&mut self, ops: Vec<Op>, outcome: Result<(Revision, Answer), CallFailure>) -> Result<(), CallFailure> {
+    fn record_outcome(
+        &mut self,
+        ops: Vec<Op>,
+        outcome: Result<(Revision, Answer), CallFailure>,
+    ) -> Result<(), CallFailure> {
         let at = self.desk.now();
         match outcome {
             Ok((revision, answer)) => {
@@ -144,7 +148,7 @@ impl Client {
                     if op.is_write() {
                         self.desk.acknowledged.fetch_add(1, Ordering::Relaxed);
                     }
-                    op.end = End::Known {
+                    op.end = OpOutcome::Known {
                         at,
                         revision,
                         answer: answer.clone(),
@@ -163,28 +167,28 @@ impl Client {
     }
 
     async fn get(&mut self, key: Key) -> Result<(), CallFailure> {
-        let op = self.begin(key.clone(), Action::Get);
+        let op = self.begin_op(key.clone(), Action::Get);
         let outcome = self.member().get(&key, false).await;
         match &outcome {
             Ok((_, Some(row))) => drop(self.seen.insert(key, row.clone())),
             Ok((_, None)) => drop(self.seen.remove(&key)),
             Err(_) => {}
         }
-        self.end(vec![op], outcome.map(|(revision, row)| (revision, Answer::Row(row))))
+        self.record_outcome(vec![op], outcome.map(|(revision, row)| (revision, Answer::Row(row))))
     }
 
     async fn put(&mut self, key: Key) -> Result<(), CallFailure> {
         let value = self.new_value();
-        let op = self.begin(key.clone(), Action::Put { value: value.clone() });
+        let op = self.begin_op(key.clone(), Action::Put { value: value.clone() });
         let outcome = self.member().put(&key, &value).await;
-        self.end(vec![op], outcome.map(|revision| (revision, Answer::Written)))
+        self.record_outcome(vec![op], outcome.map(|revision| (revision, Answer::Written)))
     }
 
     /// Writes two keys in one transaction.
     async fn put_pair(&mut self, number: u32) -> Result<(), CallFailure> {
         let keys = [self.desk.key(number), self.desk.key((number + 1) % self.desk.keys)];
         let puts = keys.map(|key| (key, self.new_value()));
-        let mut first = self.begin(
+        let mut first = self.begin_op(
             puts[0].0.clone(),
             Action::Put {
                 value: puts[0].1.clone(),
@@ -197,32 +201,32 @@ impl Client {
             },
             ..first.clone()
         };
-        first.end = End::Unknown;
+        first.end = OpOutcome::Unknown;
         let outcome = self.member().put_all(&puts).await;
-        self.end(vec![first, second], outcome.map(|revision| (revision, Answer::Written)))
+        self.record_outcome(vec![first, second], outcome.map(|revision| (revision, Answer::Written)))
     }
 
     async fn delete(&mut self, key: Key) -> Result<(), CallFailure> {
-        let op = self.begin(key.clone(), Action::Delete);
+        let op = self.begin_op(key.clone(), Action::Delete);
         let outcome = self.member().delete(&key).await;
-        self.end(
+        self.record_outcome(
             vec![op],
             outcome.map(|(revision, existed)| (revision, Answer::Deleted { existed })),
         )
     }
 
-    async fn swap(&mut self, key: Key) -> Result<(), CallFailure> {
+    async fn compare_and_swap(&mut self, key: Key) -> Result<(), CallFailure> {
         let value = self.new_value();
         let guard = match self.seen.get(&key) {
-            None => Guard::Revision(0),
-            Some(row) if self.random.random_bool(0.2) => Guard::Value(row.value.clone()),
-            Some(row) => Guard::Revision(row.mod_revision),
+            None => CasCondition::Revision(0),
+            Some(row) if self.random.random_bool(0.2) => CasCondition::Value(row.value.clone()),
+            Some(row) => CasCondition::Revision(row.mod_revision),
         };
         let action = Action::Cas {
             guard: guard.clone(),
             value: value.clone(),
         };
-        let op = self.begin(key.clone(), action);
+        let op = self.begin_op(key.clone(), action);
         let outcome = self.member().compare_and_swap(&key, &guard, &value).await;
         // In both cases the next guard should use a fresh read.
         self.seen.remove(&key);
@@ -236,7 +240,7 @@ impl Client {
             };
             self.seen.insert(key, row);
         }
-        self.end(
+        self.record_outcome(
             vec![op],
             outcome.map(|(revision, swapped)| (revision, Answer::Swapped(swapped))),
         )
@@ -248,12 +252,12 @@ impl Client {
         let listing = self.member().list(&self.desk.prefix, page, stale).await?;
         // Every page shows the revision of the first, so only the first page must be up to date. A listing that ends
         // later is checked less strictly than possible.
-        self.readings.push(Reading {
+        self.readings.push(ReadResult {
             reader: format!("client {} at {}", self.number, self.members[self.at].address),
             invoked,
             returned: self.desk.now(),
             linearizable: !stale,
-            scope: Scope::Prefix(self.desk.prefix.clone()),
+            scope: ReadScope::Prefix(self.desk.prefix.clone()),
             revision: listing.revision,
             rows: listing.rows,
         });

@@ -17,20 +17,20 @@ use serde::Serialize;
 
 use super::damage;
 use super::damage::Damage;
-use super::writes::Writes;
-use crate::lab::history::Guard;
+use super::writes::AckedWrites;
+use crate::lab::history::CasCondition;
 use crate::lab::hosts::Lab;
 use crate::lab::store::{ExpectedCluster, Listing, StoreCluster, state_divergence};
 
 const MEMBERS: usize = 3;
 const KEYS: u64 = 40;
-const PREFIX: &str = "/corrupt/";
+const KEY_PREFIX: &str = "/corrupt/";
 /// How long a damaged member may take to recover or to refuse.
-const HEALING: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the thin pair is watched without the third member.
-const THIN: Duration = Duration::from_millis(2500);
-const GLANCE: Duration = Duration::from_millis(500);
-const WRITE: Duration = Duration::from_secs(20);
+const PAIR_OBSERVATION_TIME: Duration = Duration::from_millis(2500);
+const QUICK_READ_TIMEOUT: Duration = Duration::from_millis(500);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The options of the run.
 #[derive(Debug, Clone, clap::Args)]
@@ -70,13 +70,13 @@ impl Report {
 }
 
 /// What happened to a damaged member.
-enum Fate {
+enum RecoveryOutcome {
     Serves { id: u64 },
     Refused { reason: String },
     Stuck { detail: String },
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for RecoveryOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Serves { id } => write!(f, "serves as member {id}"),
@@ -96,10 +96,10 @@ async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
     let seed = options
         .seed
         .unwrap_or_else(|| rand::rng().random_range(0..u64::from(u32::MAX)));
-    let mut bench = Bench {
+    let mut bench = CorruptionTest {
         fleet: StoreCluster::bootstrap(lab, MEMBERS, Vec::new()).await?,
         random: StdRng::seed_from_u64(seed),
-        writes: Writes::default(),
+        writes: AckedWrites::default(),
         report: Report {
             seed,
             ..Report::default()
@@ -108,7 +108,7 @@ async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
     for case in 0..options.cases {
         let before = (bench.report.wrong_answers, bench.report.lost_writes, bench.report.stuck);
         bench
-            .case(case)
+            .run_case(case)
             .await
             .with_context(|| format!("case {case} of seed {seed}"))?;
         if before != (bench.report.wrong_answers, bench.report.lost_writes, bench.report.stuck) {
@@ -119,20 +119,20 @@ async fn run_cases(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
     Ok(bench.report)
 }
 
-struct Bench<'lab> {
+struct CorruptionTest<'lab> {
     fleet: StoreCluster<'lab>,
     random: StdRng,
-    writes: Writes,
+    writes: AckedWrites,
     report: Report,
 }
 
-impl Bench<'_> {
-    async fn case(&mut self, case: u64) -> anyhow::Result<()> {
+impl CorruptionTest<'_> {
+    async fn run_case(&mut self, case: u64) -> anyhow::Result<()> {
         let victim = self.random.random_range(0..MEMBERS);
-        self.write(20, None).await?;
+        self.write_keys(20, None).await?;
         if case % 4 == 3 {
             self.fleet.admin_client(victim)?.snapshot().await?;
-            self.write(10, None).await?;
+            self.write_keys(10, None).await?;
         }
         let id = self
             .fleet
@@ -149,59 +149,59 @@ impl Bench<'_> {
             let (away, lagging) = ((victim + 1) % MEMBERS, (victim + 2) % MEMBERS);
             self.fleet.kill(lagging);
             // Only the victim and the member that will be away have these writes.
-            self.write(10, Some(away)).await?;
-            damage = self.spoil(victim)?;
+            self.write_keys(10, Some(away)).await?;
+            damage = self.corrupt_member(victim)?;
             self.fleet.kill(away);
             self.fleet.restart(lagging)?;
-            self.launch(victim)?;
+            self.restart_member(victim)?;
             started = Instant::now();
             self.observe_pair(victim, lagging).await?;
             self.fleet.restart(away)?;
             self.report.thin_cases += 1;
         } else {
-            damage = self.spoil(victim)?;
+            damage = self.corrupt_member(victim)?;
             if self.random.random() {
-                self.write(10, Some((victim + 1) % MEMBERS)).await?;
+                self.write_keys(10, Some((victim + 1) % MEMBERS)).await?;
             }
-            self.launch(victim)?;
+            self.restart_member(victim)?;
             started = Instant::now();
         }
-        let fate = self.heal(victim, started).await?;
+        let fate = self.await_recovery(victim, started).await?;
         let healing = started.elapsed();
         self.report.slowest_healing_s = self.report.slowest_healing_s.max(healing.as_secs_f64());
         eprintln!(
             "case {case}{}: {damage}: {fate}, after {healing:.1?}",
             if thin { " (thin)" } else { "" }
         );
-        self.settle(victim, id, fate).await?;
+        self.restore_and_verify(victim, id, fate).await?;
         self.report.cases += 1;
         Ok(())
     }
 
-    fn spoil(&mut self, victim: usize) -> anyhow::Result<Damage> {
+    fn corrupt_member(&mut self, victim: usize) -> anyhow::Result<Damage> {
         self.fleet.kill(victim);
         let directory = self.fleet.dir(victim);
-        let damage = damage::inflict(&directory, &mut self.random)?.context("a member without files")?;
-        *self.report.by_file.entry(damage::kind(&damage.file)).or_default() += 1;
+        let damage = damage::damage_random_file(&directory, &mut self.random)?.context("a member without files")?;
+        *self.report.by_file.entry(damage::file_kind(&damage.file)).or_default() += 1;
         Ok(damage)
     }
 
-    fn launch(&mut self, victim: usize) -> anyhow::Result<()> {
+    fn restart_member(&mut self, victim: usize) -> anyhow::Result<()> {
         self.fleet.restart(victim)
     }
 
     /// Writes through the given member or any, and records the revision of every write.
-    async fn write(&mut self, count: u64, through: Option<usize>) -> anyhow::Result<()> {
-        let end = Instant::now() + WRITE;
+    async fn write_keys(&mut self, count: u64, through: Option<usize>) -> anyhow::Result<()> {
+        let end = Instant::now() + WRITE_TIMEOUT;
         for _ in 0..count {
-            let key = Key::from(format!("{PREFIX}{}", self.random.random_range(0..KEYS)));
+            let key = Key::from(format!("{KEY_PREFIX}{}", self.random.random_range(0..KEYS)));
             let number = self.writes.made.len();
             let padding = "=".repeat(self.random.random_range(0..1500));
             let value = Value::from(format!("write {number} {padding}"));
             let member = through.unwrap_or_else(|| self.random.random_range(0..MEMBERS));
             let client = self.fleet.admin_client(member)?;
             // Guarded by the current revision, so that a retried write takes effect at most once.
-            let guard = Guard::Revision(self.writes.last_change(&key));
+            let guard = CasCondition::Revision(self.writes.last_change(&key));
             let revision = loop {
                 let outcome = client.compare_and_swap(&key, &guard, &value).await;
                 if let Ok((revision, true)) = outcome {
@@ -213,7 +213,7 @@ impl Bench<'_> {
                     break row.mod_revision;
                 }
                 if Instant::now() > end {
-                    anyhow::bail!("not written with a quorum within {WRITE:?}: {outcome:?}");
+                    anyhow::bail!("not written with a quorum within {WRITE_TIMEOUT:?}: {outcome:?}");
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             };
@@ -225,12 +225,12 @@ impl Bench<'_> {
     /// Watches a pair of members: one may have lost writes, the other never had them. They may serve together only if
     /// the damaged one still has everything, which a linearizable listing shows.
     async fn observe_pair(&mut self, victim: usize, lagging: usize) -> anyhow::Result<()> {
-        let end = Instant::now() + THIN;
+        let end = Instant::now() + PAIR_OBSERVATION_TIME;
         while Instant::now() < end {
-            self.check_stale(victim).await?;
-            if let Some(listing) = self.glance(lagging, false).await? {
+            self.check_stale_read(victim).await?;
+            if let Some(listing) = self.try_list(lagging, false).await? {
                 let last = self.writes.last_revision();
-                if let Some(fault) = self.writes.fault(last, &listing.rows) {
+                if let Some(fault) = self.writes.listing_mismatch(last, &listing.rows) {
                     // Whether the writes are permanently lost is checked when the third member is back.
                     eprintln!("WRONG: the pair serves without acknowledged writes: {fault}");
                     self.report.wrong_answers += 1;
@@ -243,17 +243,17 @@ impl Bench<'_> {
     }
 
     /// Lists all keys, if the member answers quickly.
-    async fn glance(&self, member: usize, stale: bool) -> anyhow::Result<Option<Listing>> {
-        let (client, prefix) = (self.fleet.admin_client(member)?, Key::from(PREFIX));
-        let listing = tokio::time::timeout(GLANCE, client.list(&prefix, 0, stale)).await;
+    async fn try_list(&self, member: usize, stale: bool) -> anyhow::Result<Option<Listing>> {
+        let (client, prefix) = (self.fleet.admin_client(member)?, Key::from(KEY_PREFIX));
+        let listing = tokio::time::timeout(QUICK_READ_TIMEOUT, client.list(&prefix, 0, stale)).await;
         Ok(listing.ok().and_then(Result::ok))
     }
 
     /// Checks a stale listing of a member, if it serves any: it may be old, but must have been correct at its revision.
-    async fn check_stale(&mut self, member: usize) -> anyhow::Result<()> {
-        if let Some(listing) = self.glance(member, true).await? {
+    async fn check_stale_read(&mut self, member: usize) -> anyhow::Result<()> {
+        if let Some(listing) = self.try_list(member, true).await? {
             self.report.answers_checked += 1;
-            if let Some(fault) = self.writes.fault(listing.revision, &listing.rows) {
+            if let Some(fault) = self.writes.listing_mismatch(listing.revision, &listing.rows) {
                 eprintln!("WRONG: a stale listing: {fault}");
                 self.report.wrong_answers += 1;
             }
@@ -261,21 +261,21 @@ impl Bench<'_> {
         Ok(())
     }
 
-    async fn heal(&mut self, victim: usize, started: Instant) -> anyhow::Result<Fate> {
+    async fn await_recovery(&mut self, victim: usize, started: Instant) -> anyhow::Result<RecoveryOutcome> {
         let mut detail = String::new();
-        while started.elapsed() < HEALING {
+        while started.elapsed() < RECOVERY_TIMEOUT {
             let process = self.fleet.process(victim)?;
             if let Some(status) = process.exit_status() {
                 let reason = process.log_tail(1);
                 let silent = status.success() || reason.trim().is_empty();
                 return Ok(match silent {
-                    true => Fate::Stuck {
+                    true => RecoveryOutcome::Stuck {
                         detail: format!("ended with {status} and no reason"),
                     },
-                    false => Fate::Refused { reason },
+                    false => RecoveryOutcome::Refused { reason },
                 });
             }
-            self.check_stale(victim).await?;
+            self.check_stale_read(victim).await?;
             match self
                 .fleet
                 .await_converged(
@@ -289,7 +289,7 @@ impl Bench<'_> {
             {
                 Ok(()) => {
                     let status = self.fleet.admin_client(victim)?.status().await?;
-                    return Ok(Fate::Serves {
+                    return Ok(RecoveryOutcome::Serves {
                         id: status.member.context("a member")?.id,
                     });
                 }
@@ -298,7 +298,7 @@ impl Bench<'_> {
             self.check_digests().await?;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        Ok(Fate::Stuck { detail })
+        Ok(RecoveryOutcome::Stuck { detail })
     }
 
     async fn check_digests(&mut self) -> anyhow::Result<()> {
@@ -314,15 +314,15 @@ impl Bench<'_> {
     }
 
     /// Counts the result, restores the cluster, and checks every acknowledged write on every member.
-    async fn settle(&mut self, victim: usize, old_id: u64, fate: Fate) -> anyhow::Result<()> {
+    async fn restore_and_verify(&mut self, victim: usize, old_id: u64, fate: RecoveryOutcome) -> anyhow::Result<()> {
         match fate {
-            Fate::Serves { id } if id == old_id => self.report.repaired += 1,
-            Fate::Serves { .. } => self.report.reseeded += 1,
-            Fate::Refused { .. } => {
+            RecoveryOutcome::Serves { id } if id == old_id => self.report.repaired += 1,
+            RecoveryOutcome::Serves { .. } => self.report.reseeded += 1,
+            RecoveryOutcome::Refused { .. } => {
                 self.report.refused += 1;
-                self.replace(victim, old_id).await?;
+                self.replace_member(victim, old_id).await?;
             }
-            Fate::Stuck { .. } => {
+            RecoveryOutcome::Stuck { .. } => {
                 self.report.stuck += 1;
                 return Ok(());
             }
@@ -331,11 +331,11 @@ impl Bench<'_> {
             let listing = self
                 .fleet
                 .admin_client(member)?
-                .list(&Key::from(PREFIX), 7, false)
+                .list(&Key::from(KEY_PREFIX), 7, false)
                 .await?;
             let last = self.writes.last_revision();
             self.report.answers_checked += 1;
-            if let Some(fault) = self.writes.fault(last, &listing.rows) {
+            if let Some(fault) = self.writes.listing_mismatch(last, &listing.rows) {
                 eprintln!("LOST: {fault}");
                 self.report.lost_writes += 1;
             }
@@ -343,10 +343,10 @@ impl Bench<'_> {
         self.check_digests().await
     }
 
-    async fn replace(&mut self, victim: usize, old_id: u64) -> anyhow::Result<()> {
+    async fn replace_member(&mut self, victim: usize, old_id: u64) -> anyhow::Result<()> {
         self.fleet.kill(victim);
         let other = self.fleet.admin_client((victim + 1) % MEMBERS)?;
-        let end = Instant::now() + WRITE;
+        let end = Instant::now() + WRITE_TIMEOUT;
         loop {
             // The other member may have just been started.
             let failure = match other.status().await {
@@ -368,7 +368,7 @@ impl Bench<'_> {
                     voters: MEMBERS,
                     same_state: true,
                 },
-                HEALING,
+                RECOVERY_TIMEOUT,
             )
             .await
     }

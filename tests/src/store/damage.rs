@@ -26,18 +26,18 @@ impl fmt::Display for Damage {
 }
 
 /// Damages one file under a directory that no process uses. `None` if all files are empty or missing.
-pub fn inflict(directory: &Path, random: &mut StdRng) -> anyhow::Result<Option<Damage>> {
+pub fn damage_random_file(directory: &Path, random: &mut StdRng) -> anyhow::Result<Option<Damage>> {
     // Picks a kind of file first, then a file of that kind. Otherwise the many small files would get all the damage.
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
-    for file in files(directory)? {
+    for file in list_files(directory)? {
         kinds
-            .entry(kind(file.strip_prefix(directory).unwrap_or(&file)))
+            .entry(file_kind(file.strip_prefix(directory).unwrap_or(&file)))
             .or_default()
             .push(file);
     }
     let kinds: Vec<(String, Vec<PathBuf>)> = kinds.into_iter().collect();
-    let chosen = kinds.choose_weighted(random, |(kind, _)| weight(kind)).ok();
-    let chosen = chosen.and_then(|(_, files)| files.choose_weighted(random, |file| extent(file)).ok());
+    let chosen = kinds.choose_weighted(random, |(kind, _)| kind_weight(kind)).ok();
+    let chosen = chosen.and_then(|(_, files)| files.choose_weighted(random, |file| size_weight(file)).ok());
     let Some(path) = chosen else {
         return Ok(None);
     };
@@ -45,8 +45,8 @@ pub fn inflict(directory: &Path, random: &mut StdRng) -> anyhow::Result<Option<D
     let length = file.metadata()?.len();
     let what = match random.random_range(0..10) {
         0..6 => flip_bits(&file, length, random),
-        6..9 => cut(&file, length, random),
-        _ => zero(&file, length, random),
+        6..9 => truncate_file(&file, length, random),
+        _ => zero_range(&file, length, random),
     };
     let what = what.with_context(|| format!("damaging {}", path.display()))?;
     Ok(Some(Damage {
@@ -56,7 +56,7 @@ pub fn inflict(directory: &Path, random: &mut StdRng) -> anyhow::Result<Option<D
 }
 
 /// The part of a store that a file belongs to: the first component of its path.
-pub fn kind(relative: &Path) -> String {
+pub fn file_kind(relative: &Path) -> String {
     let first = relative.components().next();
     first
         .map(|part| part.as_os_str().to_string_lossy().into_owned())
@@ -64,7 +64,7 @@ pub fn kind(relative: &Path) -> String {
 }
 
 /// Directories contain the main data of the store; single files are many and small.
-fn weight(kind: &str) -> u32 {
+fn kind_weight(kind: &str) -> u32 {
     match kind {
         "log" => 5,
         "state" | "snapshots" => 3,
@@ -74,7 +74,7 @@ fn weight(kind: &str) -> u32 {
 }
 
 /// Bigger files are hit more often, but small ones still get some damage.
-fn extent(file: &Path) -> u32 {
+fn size_weight(file: &Path) -> u32 {
     std::fs::metadata(file)
         .map_or(0, |file| file.len())
         .checked_ilog2()
@@ -82,7 +82,7 @@ fn extent(file: &Path) -> u32 {
         + 1
 }
 
-fn files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list_files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| format!("listing {}", directory.display()))? {
         let entry = entry?;
@@ -93,7 +93,7 @@ fn files(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
             continue;
         }
         if entry.file_type()?.is_dir() {
-            found.extend(files(&entry.path())?);
+            found.extend(list_files(&entry.path())?);
         } else if entry.metadata()?.len() > 0 {
             found.push(entry.path());
         }
@@ -119,7 +119,7 @@ fn flip_bits(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<S
     Ok(format!("flipped {} of {length} bytes", places.join(" ")))
 }
 
-fn cut(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<String> {
+fn truncate_file(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<String> {
     // Half of the cuts are near the end, where a lost tail is hard to notice.
     let lost = if random.random_bool(0.5) {
         random.random_range(1..=length.min(300))
@@ -130,7 +130,7 @@ fn cut(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<String>
     Ok(format!("cut {lost} of {length} bytes"))
 }
 
-fn zero(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<String> {
+fn zero_range(file: &File, length: u64, random: &mut StdRng) -> std::io::Result<String> {
     let offset = random.random_range(0..length);
     let count = random.random_range(1..=512).min(length - offset);
     file.write_all_at(&vec![0; usize::try_from(count).unwrap_or(0)], offset)?;
@@ -148,13 +148,16 @@ mod tests {
     fn damage_changes_a_file() {
         let directory = OwnedDirectory::create("damage-test").expect("a directory");
         let mut random = StdRng::seed_from_u64(3);
-        assert_eq!(inflict(directory.path(), &mut random).expect("nothing to do"), None);
+        assert_eq!(
+            damage_random_file(directory.path(), &mut random).expect("nothing to do"),
+            None
+        );
         std::fs::create_dir(directory.path().join("log")).expect("a directory");
         let file = directory.path().join("log/chunk");
         let content = vec![0xa5; 1000];
         for _ in 0..50 {
             std::fs::write(&file, &content).expect("a file");
-            let damage = inflict(directory.path(), &mut random)
+            let damage = damage_random_file(directory.path(), &mut random)
                 .expect("damage")
                 .expect("a file to damage");
             assert_eq!(damage.file, Path::new("log/chunk"));

@@ -62,7 +62,7 @@ impl Fault {
 /// A defect that is built into a member, to check that the checkers find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Sabotage {
+pub enum PlantedBug {
     /// The member acknowledges writes before it syncs the log.
     AckBeforeFsync,
     /// The member serves a stale read as linearizable.
@@ -71,7 +71,7 @@ pub enum Sabotage {
     WatchSkip,
 }
 
-impl Sabotage {
+impl PlantedBug {
     /// The environment variables that enable it in a member built with the feature `faults`.
     pub fn env(self) -> Vec<(String, String)> {
         let name = match self {
@@ -98,7 +98,7 @@ impl Sabotage {
 
 /// The faults of one phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mix {
+pub struct FaultMix {
     /// One after the other; each is repaired before the next.
     pub in_turn: Vec<Fault>,
     /// At the same time.
@@ -108,14 +108,14 @@ pub struct Mix {
 /// Chooses the faults of each phase: first every fault once, then at random.
 #[derive(Debug)]
 pub struct Schedule {
-    first: Vec<Mix>,
-    sabotage: Option<Sabotage>,
+    first: Vec<FaultMix>,
+    sabotage: Option<PlantedBug>,
     random: StdRng,
 }
 
 impl Schedule {
-    pub fn new(sabotage: Option<Sabotage>, random: StdRng) -> Self {
-        let groups = Fault::ALL.chunks(3).rev().map(|faults| Mix {
+    pub fn new(sabotage: Option<PlantedBug>, random: StdRng) -> Self {
+        let groups = Fault::ALL.chunks(3).rev().map(|faults| FaultMix {
             in_turn: faults.to_vec(),
             meanwhile: Vec::new(),
         });
@@ -131,9 +131,9 @@ impl Schedule {
         }
     }
 
-    pub fn next(&mut self) -> Mix {
+    pub fn next(&mut self) -> FaultMix {
         if let Some(sabotage) = self.sabotage {
-            return Mix {
+            return FaultMix {
                 in_turn: sabotage.faults(),
                 meanwhile: Vec::new(),
             };
@@ -142,23 +142,23 @@ impl Schedule {
             return mix;
         }
         match self.random.random_range(0..4) {
-            0 => Mix {
-                in_turn: self.some(&Fault::ALL, 3),
+            0 => FaultMix {
+                in_turn: self.sample_faults(&Fault::ALL, 3),
                 meanwhile: Vec::new(),
             },
-            1 => Mix {
-                in_turn: self.some(&Fault::OVERLAPPING, 2),
-                meanwhile: self.some(&Fault::KILLS, 1),
+            1 => FaultMix {
+                in_turn: self.sample_faults(&Fault::OVERLAPPING, 2),
+                meanwhile: self.sample_faults(&Fault::KILLS, 1),
             },
             // Kills are short, so one phase fits many, and their effect depends on the moment.
-            _ => Mix {
-                in_turn: self.some(&Fault::KILLS, 2),
+            _ => FaultMix {
+                in_turn: self.sample_faults(&Fault::KILLS, 2),
                 meanwhile: Vec::new(),
             },
         }
     }
 
-    fn some(&mut self, faults: &[Fault], count: usize) -> Vec<Fault> {
+    fn sample_faults(&mut self, faults: &[Fault], count: usize) -> Vec<Fault> {
         let mut chosen: Vec<Fault> = faults.sample(&mut self.random, count).copied().collect();
         chosen.shuffle(&mut self.random);
         chosen
@@ -167,25 +167,25 @@ impl Schedule {
 
 /// Counts the injected faults.
 #[derive(Debug, Default, Clone)]
-pub struct Tally {
+pub struct FaultCounts {
     /// Processes that were ended by SIGKILL or a power cut.
     pub kills: u64,
     pub faults: BTreeMap<Fault, u64>,
 }
 
-impl Tally {
-    pub fn count(&mut self, fault: Fault) {
+impl FaultCounts {
+    pub fn record(&mut self, fault: Fault) {
         *self.faults.entry(fault).or_default() += 1;
     }
 
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.kills += other.kills;
         for (fault, count) in &other.faults {
             *self.faults.entry(*fault).or_default() += count;
         }
     }
 
-    pub fn missed(&self) -> Vec<Fault> {
+    pub fn never_injected(&self) -> Vec<Fault> {
         Fault::ALL
             .into_iter()
             .filter(|fault| !self.faults.contains_key(fault))
@@ -202,11 +202,15 @@ mod tests {
     #[test]
     fn the_first_phases_of_a_run_meet_every_fault() {
         let mut schedule = Schedule::new(None, StdRng::seed_from_u64(1));
-        let mut tally = Tally::default();
-        assert_eq!(tally.missed().len(), Fault::ALL.len());
+        let mut tally = FaultCounts::default();
+        assert_eq!(tally.never_injected().len(), Fault::ALL.len());
         for _ in 0..Fault::ALL.len().div_ceil(3) {
-            schedule.next().in_turn.into_iter().for_each(|fault| tally.count(fault));
+            schedule
+                .next()
+                .in_turn
+                .into_iter()
+                .for_each(|fault| tally.record(fault));
         }
-        assert_eq!(tally.missed(), []);
+        assert_eq!(tally.never_injected(), []);
     }
 }

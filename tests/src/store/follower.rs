@@ -23,13 +23,13 @@ const WRITERS: usize = 16;
 const KEYS: u64 = 1_000;
 const VALUE_BYTES: usize = 256;
 /// The timeout after which a write counts as failed.
-const WRITE: Duration = Duration::from_secs(5);
-const WHOLE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_secs(4);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE_DURATION: Duration = Duration::from_secs(4);
 /// How long to observe after a follower's return: longer than any election takes.
-const AFTERMATH: Duration = Duration::from_secs(1);
+const OBSERVE_AFTER_RETURN: Duration = Duration::from_secs(1);
 /// Interval for checking whether writes have started.
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How a follower becomes absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
@@ -81,10 +81,10 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         hosts: MEMBERS,
         disk: HostDiskKind::Limited { mib: DISK_MIB },
     })?;
-    lab.run(torment(&lab, options))
+    lab.run(run_absences(&lab, options))
 }
 
-async fn torment(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
+async fn run_absences(lab: &Lab, options: &Options) -> anyhow::Result<Report> {
     let fleet = StoreCluster::bootstrap(lab, MEMBERS, Vec::new()).await?;
     let mut report = Report::default();
     for turn in 0..options.times {
@@ -116,7 +116,7 @@ async fn leave_and_return(
         voters: MEMBERS,
         same_state: false,
     };
-    fleet.await_converged(whole, WHOLE).await?;
+    fleet.await_converged(whole, CONVERGE_TIMEOUT).await?;
     let leader = fleet.leader().await.context("nobody leads")?;
     let term = term(fleet, leader).await?;
     let follower = (leader + 1 + turn as usize % (MEMBERS - 1)) % MEMBERS;
@@ -130,20 +130,20 @@ async fn leave_and_return(
         }
         Absence::Pause => {
             fleet.pause(follower);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(PAUSE_DURATION).await;
             fleet.resume(follower);
         }
         Absence::Cut => {
             let others: Vec<usize> = (0..MEMBERS).filter(|host| *host != follower).collect();
             fleet.lab().partition(&[&[follower], &others])?;
             tokio::time::sleep(Duration::from_secs_f64(options.cut_s)).await;
-            fleet.lab().heal()?;
+            fleet.lab().heal_network()?;
         }
     }
-    fleet.await_converged(whole, WHOLE).await?;
-    tokio::time::sleep(AFTERMATH).await;
+    fleet.await_converged(whole, CONVERGE_TIMEOUT).await?;
+    tokio::time::sleep(OBSERVE_AFTER_RETURN).await;
 
-    let seen = writers.end().await;
+    let seen = writers.stop().await;
     report.term_changes += self::term(fleet, leader).await? - term;
     report.failed_writes += seen.failed;
     report.acknowledged_writes += seen.acknowledged;
@@ -154,12 +154,12 @@ async fn leave_and_return(
 }
 
 async fn term(fleet: &StoreCluster<'_>, host: usize) -> anyhow::Result<u64> {
-    let status = fleet.client(host, WRITE)?.status().await;
+    let status = fleet.client(host, WRITE_TIMEOUT)?.status().await;
     Ok(status.map_err(|failure| anyhow::anyhow!("{failure}"))?.term)
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct WriteStats {
     acknowledged: u64,
     failed: u64,
     longest: Duration,
@@ -168,16 +168,20 @@ struct Seen {
 
 /// Clients that write through the leader until they are stopped, each on its own connection.
 struct Writers {
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<WriteStats>>,
     running: JoinSet<()>,
 }
 
 impl Writers {
     fn start(fleet: &StoreCluster<'_>, leader: usize) -> anyhow::Result<Self> {
-        let seen = Arc::<Mutex<Seen>>::default();
+        let seen = Arc::<Mutex<WriteStats>>::default();
         let mut running = JoinSet::new();
         for place in 0..WRITERS as u64 {
-            running.spawn(write(fleet.client(leader, WRITE)?, place, Arc::clone(&seen)));
+            running.spawn(write_loop(
+                fleet.client(leader, WRITE_TIMEOUT)?,
+                place,
+                Arc::clone(&seen),
+            ));
         }
         Ok(Self { seen, running })
     }
@@ -185,19 +189,21 @@ impl Writers {
     async fn await_writing(&self) -> anyhow::Result<()> {
         let writing = async {
             while self.seen.lock().acknowledged == 0 {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(WHOLE, writing).await.context("nothing is written")
+        tokio::time::timeout(CONVERGE_TIMEOUT, writing)
+            .await
+            .context("nothing is written")
     }
 
-    async fn end(mut self) -> Seen {
+    async fn stop(mut self) -> WriteStats {
         self.running.shutdown().await;
         std::mem::take(&mut *self.seen.lock())
     }
 }
 
-async fn write(client: MemberClient, place: u64, seen: Arc<Mutex<Seen>>) {
+async fn write_loop(client: MemberClient, place: u64, seen: Arc<Mutex<WriteStats>>) {
     let value = Value::from(vec![b'v'; VALUE_BYTES]);
     for number in (place..).step_by(WRITERS) {
         let key = Key::from(format!("/follower/{}", number % KEYS));

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
-use super::faults::{Fault, Sabotage, Schedule, Tally};
+use super::faults::{Fault, FaultCounts, PlantedBug, Schedule};
 use super::phase;
 use super::phase::{Outcome, Plan};
 use crate::lab::history::ViolationKind;
@@ -19,7 +19,7 @@ const HOSTS: usize = 5;
 /// Enough for the data of a run. A member that keeps more would fill its disk.
 const DISK_MIB: u32 = 512;
 /// Further violations are counted but not printed.
-const SHOWN_VIOLATIONS: usize = 20;
+const MAX_PRINTED_VIOLATIONS: usize = 20;
 
 /// The options of the run.
 #[derive(Debug, Clone, clap::Args)]
@@ -27,14 +27,14 @@ pub struct Options {
     /// Duration in minutes. Every fault occurs once, even if that takes longer.
     #[arg(long, default_value_t = 10.0)]
     pub minutes: f64,
-    #[arg(long, value_enum, default_value_t = Members::Both)]
-    pub members: Members,
+    #[arg(long, value_enum, default_value_t = VoterCount::Both)]
+    pub members: VoterCount,
     /// Repeats the faults of an earlier run (their effects still differ).
     #[arg(long)]
     pub seed: Option<u64>,
     /// Run members with this defect, and succeed if the checkers find it.
     #[arg(long = "break", value_enum)]
-    pub sabotage: Option<Sabotage>,
+    pub sabotage: Option<PlantedBug>,
     /// Inject every fault once, on three members.
     #[arg(long)]
     pub quick: bool,
@@ -42,7 +42,7 @@ pub struct Options {
 
 /// The number of voters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Members {
+pub enum VoterCount {
     #[value(name = "3")]
     Three,
     #[value(name = "5")]
@@ -69,7 +69,7 @@ pub struct Report {
     pub minutes: f64,
     pub violation_kinds: BTreeMap<ViolationKind, usize>,
     #[serde(rename = "break", skip_serializing_if = "Option::is_none")]
-    pub sabotage: Option<Sabotage>,
+    pub sabotage: Option<PlantedBug>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caught: Option<bool>,
 }
@@ -83,18 +83,18 @@ impl Report {
         }
     }
 
-    fn has_proof(&self) -> bool {
-        self.violation_kinds.keys().any(|kind| kind.is_proof())
+    fn has_safety_violation(&self) -> bool {
+        self.violation_kinds.keys().any(|kind| kind.is_safety_violation())
     }
 
-    fn add(&mut self, outcome: &Outcome) {
+    fn add_phase(&mut self, outcome: &Outcome) {
         self.phases += 1;
         self.operations += outcome.verdict.operations;
         self.unknown_outcomes += outcome.unknown;
         self.compacted_replays += outcome.compacted_replays;
         self.slowest_recovery_s = self.slowest_recovery_s.max(outcome.recovered_in.as_secs_f64());
         for violation in &outcome.verdict.violations {
-            if self.violations < SHOWN_VIOLATIONS {
+            if self.violations < MAX_PRINTED_VIOLATIONS {
                 eprintln!("VIOLATION: {violation}");
             }
             self.violations += 1;
@@ -117,12 +117,12 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
         sabotage: options.sabotage,
         ..Report::default()
     };
-    let mut tally = Tally::default();
+    let mut tally = FaultCounts::default();
     let sizes: &[usize] = match options.members {
         _ if options.quick || options.sabotage.is_some() => &[3],
-        Members::Three => &[3],
-        Members::Five => &[5],
-        Members::Both => &[3, 5],
+        VoterCount::Three => &[3],
+        VoterCount::Five => &[5],
+        VoterCount::Both => &[3, 5],
     };
     let minutes = if options.quick { 0.0 } else { options.minutes };
     let share = Duration::from_secs_f64(minutes * 60.0 / sizes.len() as f64);
@@ -133,7 +133,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
             hosts: HOSTS,
             disk: HostDiskKind::Limited { mib: DISK_MIB },
         })?;
-        lab.run(torture(&lab, options, *voters, share, &mut report, &mut tally))?;
+        lab.run(run_phases(&lab, options, *voters, share, &mut report, &mut tally))?;
         if report.violations > 0 {
             eprintln!(
                 "logs of members: set {}=1 to keep the lab's directory",
@@ -146,30 +146,30 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     report.missed = if options.sabotage.is_some() {
         Vec::new()
     } else {
-        tally.missed()
+        tally.never_injected()
     };
     report.faults = tally.faults;
     report.minutes = started.elapsed().as_secs_f64() / 60.0;
-    report.caught = options.sabotage.map(|_| report.has_proof());
+    report.caught = options.sabotage.map(|_| report.has_safety_violation());
     Ok(report)
 }
 
-async fn torture(
+async fn run_phases(
     lab: &Lab,
     options: &Options,
     voters: usize,
     share: Duration,
     report: &mut Report,
-    tally: &mut Tally,
+    tally: &mut FaultCounts,
 ) -> anyhow::Result<()> {
-    let env = options.sabotage.map(Sabotage::env).unwrap_or_default();
+    let env = options.sabotage.map(PlantedBug::env).unwrap_or_default();
     let fleet = StoreCluster::bootstrap(lab, voters, env).await?;
     let mut schedule = Schedule::new(options.sabotage, StdRng::seed_from_u64(report.seed ^ voters as u64));
     let length = Duration::from_secs(if options.quick { 3 } else { 7 });
     let end = Instant::now() + share;
-    let mut struck = Tally::default();
+    let mut struck = FaultCounts::default();
     // Faults that have not occurred yet are still injected after the time is over.
-    while Instant::now() < end || (options.sabotage.is_none() && !struck.missed().is_empty()) {
+    while Instant::now() < end || (options.sabotage.is_none() && !struck.never_injected().is_empty()) {
         let plan = Plan {
             number: report.phases,
             seed: report.seed,
@@ -179,9 +179,9 @@ async fn torture(
         };
         let started = Instant::now();
         let outcome = phase::run(&fleet, &plan).await?;
-        struck.add(&outcome.tally);
-        tally.add(&outcome.tally);
-        report.add(&outcome);
+        struck.merge(&outcome.tally);
+        tally.merge(&outcome.tally);
+        report.add_phase(&outcome);
         eprintln!(
             "phase {}: {:?}: {} operations, {} unknown, {} kills, recovered in {:.1?}, {:.1?} in all, {} violations",
             plan.number,

@@ -19,4 +19,4 @@ mod phase;
 mod watchers;
 mod writes;
 
-pub use faults::{Fault, Sabotage};
+pub use faults::{Fault, PlantedBug};

@@ -12,28 +12,28 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::clients::{CALL, Client, Desk};
-use super::faults::{Mix, Tally};
+use super::clients::{CALL_TIMEOUT, Client, SharedWorkload};
+use super::faults::{FaultCounts, FaultMix};
 use super::nemesis::Nemesis;
 use super::watchers::Watcher;
-use crate::lab::history::reading::Scope;
-use crate::lab::history::{History, Reading, Verdict, Violation, WatchRun, judge};
+use crate::lab::history::reading::ReadScope;
+use crate::lab::history::{History, ReadResult, Verdict, Violation, WatchRun, check_history};
 use crate::lab::store::{ExpectedCluster, MemberClient, StoreCluster};
 
 const KEYS: u32 = 8;
 const CLIENTS: u32 = 10;
 const WATCHERS: usize = 3;
 /// How long it may take after the repairs until members agree and clients get answers.
-const RECOVERY: Duration = Duration::from_secs(40);
-const LAST_CALL: Duration = Duration::from_secs(10);
-const PROGRESS: u64 = 20;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(10);
+const MIN_RECOVERY_ACKS: u64 = 20;
 
 /// The plan of a phase.
 #[derive(Debug)]
 pub struct Plan {
     pub number: u64,
     pub seed: u64,
-    pub mix: Mix,
+    pub mix: FaultMix,
     pub length: Duration,
     pub voters: usize,
 }
@@ -42,36 +42,36 @@ pub struct Plan {
 #[derive(Debug, Default)]
 pub struct Outcome {
     pub verdict: Verdict,
-    pub tally: Tally,
+    pub tally: FaultCounts,
     pub unknown: usize,
     pub recovered_in: Duration,
     /// Members that could not replay the whole phase, because their history was compacted.
     pub compacted_replays: usize,
 }
 
-type Watched = (Vec<WatchRun>, Result<(), String>);
+type WatcherResult = (Vec<WatchRun>, Result<(), String>);
 
 /// All clients and watchers of a phase.
-struct Crew {
-    desk: Arc<Desk>,
+struct ClientTasks {
+    desk: Arc<SharedWorkload>,
     from: Revision,
-    clients: JoinSet<(Vec<crate::lab::history::Op>, Vec<Reading>)>,
-    watchers: JoinSet<Watched>,
+    clients: JoinSet<(Vec<crate::lab::history::Op>, Vec<ReadResult>)>,
+    watchers: JoinSet<WatcherResult>,
     until: watch::Sender<Option<Revision>>,
 }
 
 /// Runs a phase.
 pub async fn run(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Outcome> {
-    let mut crew = hire(fleet, plan).await?;
+    let mut crew = spawn_clients(fleet, plan).await?;
     let mut outcome = Outcome::default();
     let mut problems = Vec::new();
 
-    rage(fleet, plan, &mut outcome.tally, &mut problems).await;
+    inject_faults(fleet, plan, &mut outcome.tally, &mut problems).await;
     problems.extend(fleet.unexpected_exits().into_iter().map(|(_, words)| words));
-    Nemesis::mend(fleet)?;
+    Nemesis::repair_all(fleet)?;
 
     let mended = Instant::now();
-    problems.extend(recover(fleet, plan, &crew.desk).await.err());
+    problems.extend(await_recovery(fleet, plan, &crew.desk).await.err());
     outcome.recovered_in = mended.elapsed();
     crew.desk.stop.cancel();
 
@@ -85,9 +85,9 @@ pub async fn run(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Outcom
         history.readings.extend(readings);
     }
     outcome.unknown = history.ops.iter().filter(|op| op.is_unknown()).count();
-    let diverged = agree(fleet, plan).await;
+    let diverged = check_convergence(fleet, plan).await;
 
-    match last_reading(fleet, &crew.desk).await {
+    match final_read(fleet, &crew.desk).await {
         Ok(last) => {
             let _ = crew.until.send(Some(last.revision));
             history.last = Some(last);
@@ -97,7 +97,7 @@ pub async fn run(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Outcom
             crew.watchers.abort_all();
         }
     }
-    let replays = replay(
+    let replays = replay_watches(
         fleet,
         &crew.desk,
         crew.from,
@@ -117,29 +117,29 @@ pub async fn run(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Outcom
         problems.extend(end.err());
     }
 
-    outcome.verdict = tokio::task::spawn_blocking(move || judge(&history)).await?;
+    outcome.verdict = tokio::task::spawn_blocking(move || check_history(&history)).await?;
     let late = problems.into_iter().map(|detail| Violation::NotConverged { detail });
     outcome.verdict.violations.extend(late);
     outcome.verdict.violations.extend(diverged);
     Ok(outcome)
 }
 
-fn clients_of(fleet: &StoreCluster<'_>) -> anyhow::Result<Vec<MemberClient>> {
+fn member_clients(fleet: &StoreCluster<'_>) -> anyhow::Result<Vec<MemberClient>> {
     fleet
-        .enrolled()
+        .member_hosts()
         .into_iter()
-        .map(|host| fleet.client(host, CALL))
+        .map(|host| fleet.client(host, CALL_TIMEOUT))
         .collect()
 }
 
-fn random(plan: &Plan, stream: u64) -> StdRng {
+fn seeded_rng(plan: &Plan, stream: u64) -> StdRng {
     StdRng::seed_from_u64(plan.seed ^ (plan.number << 32) ^ stream)
 }
 
-async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
+async fn spawn_clients(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<ClientTasks> {
     let prefix = Key::from(format!("/torture/{}/", plan.number));
-    let members = clients_of(fleet)?;
-    let desk = Arc::new(Desk {
+    let members = member_clients(fleet)?;
+    let desk = Arc::new(SharedWorkload {
         prefix: prefix.clone(),
         keys: KEYS,
         started: Instant::now(),
@@ -147,7 +147,7 @@ async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
         acknowledged: AtomicU64::new(0),
         transactions: AtomicU64::new(0),
     });
-    let first = last_reading(fleet, &desk).await.map_err(anyhow::Error::msg)?;
+    let first = final_read(fleet, &desk).await.map_err(anyhow::Error::msg)?;
     anyhow::ensure!(
         first.rows.is_empty(),
         "the keys of phase {} are there already",
@@ -160,10 +160,10 @@ async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
         let client = Client::new(
             number,
             Arc::clone(&desk),
-            clients_of(fleet)?,
-            random(plan, number.into()),
+            member_clients(fleet)?,
+            seeded_rng(plan, number.into()),
         );
-        clients.spawn(client.work());
+        clients.spawn(client.run());
     }
     let (until, target) = watch::channel(None);
     let mut watchers = JoinSet::new();
@@ -179,7 +179,7 @@ async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
         };
         watchers.spawn(watcher.watch(target.clone()));
     }
-    Ok(Crew {
+    Ok(ClientTasks {
         desk,
         from,
         clients,
@@ -188,40 +188,40 @@ async fn hire(fleet: &StoreCluster<'_>, plan: &Plan) -> anyhow::Result<Crew> {
     })
 }
 
-async fn rage(fleet: &StoreCluster<'_>, plan: &Plan, tally: &mut Tally, problems: &mut Vec<String>) {
+async fn inject_faults(fleet: &StoreCluster<'_>, plan: &Plan, tally: &mut FaultCounts, problems: &mut Vec<String>) {
     let nemesis = |stream| Nemesis {
         fleet,
-        random: random(plan, stream),
-        tally: Tally::default(),
+        random: seeded_rng(plan, stream),
+        tally: FaultCounts::default(),
     };
     let (mut first, mut second) = (nemesis(1 << 20), nemesis(1 << 21));
     let end = Instant::now() + plan.length;
     let (one, two) = tokio::join!(
-        first.rage(&plan.mix.in_turn, end),
-        second.rage(&plan.mix.meanwhile, end)
+        first.inject_until(&plan.mix.in_turn, end),
+        second.inject_until(&plan.mix.meanwhile, end)
     );
     for (nemesis, done) in [(first, one), (second, two)] {
-        tally.add(&nemesis.tally);
+        tally.merge(&nemesis.tally);
         problems.extend(done.err().map(|error| format!("{error:#}")));
     }
 }
 
 /// Waits until members agree and clients get answers again.
-async fn recover(fleet: &StoreCluster<'_>, plan: &Plan, desk: &Desk) -> Result<(), String> {
+async fn await_recovery(fleet: &StoreCluster<'_>, plan: &Plan, desk: &SharedWorkload) -> Result<(), String> {
     let whole = ExpectedCluster {
         voters: plan.voters,
         same_state: false,
     };
     fleet
-        .await_converged(whole, RECOVERY)
+        .await_converged(whole, RECOVERY_TIMEOUT)
         .await
         .map_err(|error| format!("{error:#}"))?;
     let before = desk.acknowledged.load(Ordering::Relaxed);
-    let end = Instant::now() + RECOVERY;
-    while desk.acknowledged.load(Ordering::Relaxed) < before + PROGRESS {
+    let end = Instant::now() + RECOVERY_TIMEOUT;
+    while desk.acknowledged.load(Ordering::Relaxed) < before + MIN_RECOVERY_ACKS {
         if Instant::now() > end {
             return Err(format!(
-                "members are whole, yet clients were not served within {RECOVERY:?}"
+                "members are whole, yet clients were not served within {RECOVERY_TIMEOUT:?}"
             ));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -230,12 +230,12 @@ async fn recover(fleet: &StoreCluster<'_>, plan: &Plan, desk: &Desk) -> Result<(
 }
 
 /// Without writes, all members must reach the same state.
-async fn agree(fleet: &StoreCluster<'_>, plan: &Plan) -> Option<Violation> {
+async fn check_convergence(fleet: &StoreCluster<'_>, plan: &Plan) -> Option<Violation> {
     let same = ExpectedCluster {
         voters: plan.voters,
         same_state: true,
     };
-    let error = fleet.await_converged(same, RECOVERY).await.err()?;
+    let error = fleet.await_converged(same, RECOVERY_TIMEOUT).await.err()?;
     let detail = format!("{error:#}");
     Some(match detail.starts_with("after ") {
         true => Violation::NotConverged { detail },
@@ -243,21 +243,21 @@ async fn agree(fleet: &StoreCluster<'_>, plan: &Plan) -> Option<Violation> {
     })
 }
 
-async fn last_reading(fleet: &StoreCluster<'_>, desk: &Desk) -> Result<Reading, String> {
-    let members = clients_of(fleet).map_err(|error| error.to_string())?;
-    let end = Instant::now() + LAST_CALL;
+async fn final_read(fleet: &StoreCluster<'_>, desk: &SharedWorkload) -> Result<ReadResult, String> {
+    let members = member_clients(fleet).map_err(|error| error.to_string())?;
+    let end = Instant::now() + FINAL_READ_TIMEOUT;
     let mut last = String::new();
     for turn in 0.. {
         let member = &members[turn % members.len()];
         let invoked = desk.now();
         match member.list(&desk.prefix, 0, false).await {
             Ok(listing) => {
-                return Ok(Reading {
+                return Ok(ReadResult {
                     reader: format!("the last reading at {}", member.address),
                     invoked,
                     returned: desk.now(),
                     linearizable: true,
-                    scope: Scope::Prefix(desk.prefix.clone()),
+                    scope: ReadScope::Prefix(desk.prefix.clone()),
                     revision: listing.revision,
                     rows: listing.rows,
                 });
@@ -269,19 +269,19 @@ async fn last_reading(fleet: &StoreCluster<'_>, desk: &Desk) -> Result<Reading, 
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    Err(format!("no member could be read within {LAST_CALL:?}: {last}"))
+    Err(format!("no member could be read within {FINAL_READ_TIMEOUT:?}: {last}"))
 }
 
 /// Lets every member replay the phase.
-async fn replay(
+async fn replay_watches(
     fleet: &StoreCluster<'_>,
-    desk: &Desk,
+    desk: &SharedWorkload,
     from: Revision,
     to: Option<Revision>,
-) -> anyhow::Result<Vec<Watched>> {
+) -> anyhow::Result<Vec<WatcherResult>> {
     let Some(to) = to else { return Ok(Vec::new()) };
     let (_sender, until) = watch::channel(Some(to));
-    let watchers = clients_of(fleet)?.into_iter().map(|member| Watcher {
+    let watchers = member_clients(fleet)?.into_iter().map(|member| Watcher {
         name: format!("the replay of {}", member.address),
         prefix: desk.prefix.clone(),
         from,

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use chainfire::kv::{Key, Revision};
 use tokio::sync::watch;
 
-use crate::lab::history::{SeenBatch, WatchRun};
+use crate::lab::history::{ReceivedBatch, WatchRun};
 use crate::lab::store::{MemberClient, WatchEnd};
 
 /// After this much silence a watcher tries the next member.
-const IDLE: Duration = Duration::from_millis(1000);
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1000);
+const FAILURE_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a watcher may take to receive the rest after all repairs.
-const CATCH_UP: Duration = Duration::from_secs(20);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The name of a watcher, and what it watches.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ impl Watcher {
     /// Watches until it has received everything up to the revision that is later sent through `until`. Returns an error
     /// if that does not happen in time.
     pub async fn watch(self, mut until: watch::Receiver<Option<Revision>>) -> (Vec<WatchRun>, Result<(), String>) {
-        let mut runs = vec![self.run(self.from)];
+        let mut runs = vec![self.new_run(self.from)];
         let mut deadline = None;
         for turn in 0.. {
             let member = &self.members[turn % self.members.len()];
@@ -36,30 +36,30 @@ impl Watcher {
                 let target = *until.borrow_and_update();
                 let covered = runs.last().map_or(0, WatchRun::covered_to);
                 if let Some(target) = target {
-                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + CATCH_UP);
+                    let deadline = *deadline.get_or_insert_with(|| Instant::now() + CATCH_UP_TIMEOUT);
                     if covered > target {
                         return (runs, Ok(()));
                     }
                     if Instant::now() > deadline {
-                        let problem = format!("{} got to {covered} of {target} in {CATCH_UP:?}", self.name);
+                        let problem = format!("{} got to {covered} of {target} in {CATCH_UP_TIMEOUT:?}", self.name);
                         return (runs, Err(problem));
                     }
                 }
                 let end = tokio::select! {
-                    end = follow(member, &mut runs) => end,
+                    end = watch_member(member, &mut runs) => end,
                     Ok(()) = until.changed() => continue,
                 };
                 if end.lost_history() {
-                    runs.push(self.run(0));
+                    runs.push(self.new_run(0));
                 }
                 break;
             }
-            tokio::time::sleep(AFTER_FAILURE).await;
+            tokio::time::sleep(FAILURE_BACKOFF).await;
         }
         (runs, Ok(()))
     }
 
-    fn run(&self, from: Revision) -> WatchRun {
+    fn new_run(&self, from: Revision) -> WatchRun {
         WatchRun {
             watcher: self.name.clone(),
             prefix: self.prefix.clone(),
@@ -71,7 +71,7 @@ impl Watcher {
 
 /// Follows one member as long as it sends messages. Dropping this future between two messages loses nothing: everything
 /// received is recorded, and the next call resumes after it.
-async fn follow(member: &MemberClient, runs: &mut [WatchRun]) -> WatchEnd {
+async fn watch_member(member: &MemberClient, runs: &mut [WatchRun]) -> WatchEnd {
     let Some(run) = runs.last_mut() else {
         return WatchEnd::Idle;
     };
@@ -80,13 +80,13 @@ async fn follow(member: &MemberClient, runs: &mut [WatchRun]) -> WatchEnd {
         Err(failure) => return WatchEnd::Failed(failure),
     };
     loop {
-        match watching.next(IDLE).await {
+        match watching.next(IDLE_TIMEOUT).await {
             Ok((events, next_revision)) => {
                 // A run that starts "now" begins at the revision in the first message.
                 if run.from == 0 && run.batches.is_empty() {
                     run.from = next_revision;
                 }
-                run.batches.push(SeenBatch { events, next_revision });
+                run.batches.push(ReceivedBatch { events, next_revision });
             }
             Err(end) => return end,
         }

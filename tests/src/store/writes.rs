@@ -6,11 +6,11 @@ use chainfire::kv::{Key, KeyValue, Revision, Value};
 
 /// Every acknowledged write, by revision. With a single writer, this is the complete history.
 #[derive(Debug, Default)]
-pub struct Writes {
+pub struct AckedWrites {
     pub made: BTreeMap<Revision, (Key, Value)>,
 }
 
-impl Writes {
+impl AckedWrites {
     pub fn last_revision(&self) -> Revision {
         self.made.keys().next_back().copied().unwrap_or(0)
     }
@@ -23,14 +23,14 @@ impl Writes {
     }
 
     /// What a listing at a revision must show, as key, value and revision.
-    fn at(&self, revision: Revision) -> BTreeMap<&Key, (&Value, Revision)> {
+    fn state_at(&self, revision: Revision) -> BTreeMap<&Key, (&Value, Revision)> {
         let made = self.made.range(..=revision);
         made.map(|(at, (key, value))| (key, (value, *at))).collect()
     }
 
     /// Describes what is wrong with a listing, if anything.
-    pub fn fault(&self, revision: Revision, rows: &[KeyValue]) -> Option<String> {
-        let right = self.at(revision);
+    pub fn listing_mismatch(&self, revision: Revision, rows: &[KeyValue]) -> Option<String> {
+        let right = self.state_at(revision);
         let shown: BTreeMap<&Key, (&Value, Revision)> = rows
             .iter()
             .map(|row| (&row.key, (&row.value, row.mod_revision)))
@@ -55,7 +55,7 @@ mod tests {
 
     #[test]
     fn a_listing_must_show_a_state_that_once_was() {
-        let mut writes = Writes::default();
+        let mut writes = AckedWrites::default();
         writes.made.insert(1, ("a".into(), "1".into()));
         writes.made.insert(2, ("b".into(), "2".into()));
         writes.made.insert(4, ("a".into(), "3".into()));
@@ -67,13 +67,17 @@ mod tests {
             version: 1,
         };
         let (first, second, third) = (row("a", "1", 1), row("b", "2", 2), row("a", "3", 4));
-        assert_eq!(writes.fault(0, &[]), None);
-        assert_eq!(writes.fault(3, &[first.clone(), second.clone()]), None);
-        assert_eq!(writes.fault(4, &[third.clone(), second.clone()]), None);
-        assert!(writes.fault(4, &[first.clone(), second.clone()]).is_some());
-        assert!(writes.fault(2, std::slice::from_ref(&first)).is_some());
-        assert!(writes.fault(1, &[first, second]).is_some());
-        assert!(writes.fault(4, &[row("a", "2", 4), row("b", "2", 2)]).is_some());
-        assert!(writes.fault(2, &[third]).is_some());
+        assert_eq!(writes.listing_mismatch(0, &[]), None);
+        assert_eq!(writes.listing_mismatch(3, &[first.clone(), second.clone()]), None);
+        assert_eq!(writes.listing_mismatch(4, &[third.clone(), second.clone()]), None);
+        assert!(writes.listing_mismatch(4, &[first.clone(), second.clone()]).is_some());
+        assert!(writes.listing_mismatch(2, std::slice::from_ref(&first)).is_some());
+        assert!(writes.listing_mismatch(1, &[first, second]).is_some());
+        assert!(
+            writes
+                .listing_mismatch(4, &[row("a", "2", 4), row("b", "2", 2)])
+                .is_some()
+        );
+        assert!(writes.listing_mismatch(2, &[third]).is_some());
     }
 }

@@ -14,16 +14,16 @@ use plasmavmc_proto::api::{PauseVmRequest, RestartPolicy, ResumeVmRequest, Vm, o
 use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 
-use crate::lab::cluster::{Client, LoopbackCluster, Node, Programs, Sandbox, bare, until};
+use crate::lab::cluster::{Client, LoopbackCluster, Node, Programs, Sandbox, bare_vm_request, until};
 
 const NODES: usize = 3;
 /// Enough VMs that some share a host, and that each has recovered before its next turn.
 const VMS: usize = 12;
 /// The promised limit.
-const ADOPTED_TIMEOUT: Duration = Duration::from_secs(2);
-const TOLD_TIMEOUT: Duration = Duration::from_secs(1);
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(2);
+const CRASH_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the test waits at most.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -60,31 +60,31 @@ pub struct Report {
 
 impl Report {
     pub fn is_success(&self) -> bool {
-        let is_told = Duration::from_millis(self.told_p99_ms) <= TOLD_TIMEOUT;
+        let is_told = Duration::from_millis(self.told_p99_ms) <= CRASH_REPORT_TIMEOUT;
         self.violations.is_empty() && self.adopted_in_time == self.servers_killed && is_told
     }
 }
 
 pub async fn run(options: &Options) -> Result<Report> {
     let cluster = LoopbackCluster::start_at(Sandbox::new()?, Programs::find()?, NODES).await?;
-    let outcome = both(&cluster, options).await;
+    let outcome = kill_servers_and_qemus(&cluster, options).await;
     outcome.with_context(|| cluster.log_tails())
 }
 
-async fn both(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
+async fn kill_servers_and_qemus(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
     let begun = Instant::now();
     let mut report = Report::default();
     let first = cluster.client(0)?;
     let mut vms = Vec::new();
     for number in 0..VMS {
-        vms.push(created(&first, number).await?);
+        vms.push(create_restarting_vm(&first, number).await?);
     }
     kill_servers(cluster, &vms, options.servers, &mut report).await?;
     kill_qemus(cluster, &vms, options.qemus, &mut report).await?;
     for vm in &vms {
-        first.delete(&vm.id, true).await?;
+        first.delete_vm(&vm.id, true).await?;
     }
-    if let Err(error) = cluster.until_no_leftovers(&first, PATIENCE).await {
+    if let Err(error) = cluster.until_no_leftovers(&first, WAIT_TIMEOUT).await {
         report.violations.push(format!("{error:#}"));
     }
     report.seconds = begun.elapsed().as_secs_f64();
@@ -92,15 +92,15 @@ async fn both(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
 }
 
 /// A VM that is always restarted: its crash counter is reset as soon as possible.
-async fn created(client: &Client, number: usize) -> Result<Vm> {
-    let mut request = bare(&format!("vm-{number}"));
+async fn create_restarting_vm(client: &Client, number: usize) -> Result<Vm> {
+    let mut request = bare_vm_request(&format!("vm-{number}"));
     request.wait = true;
     request.restart = Some(RestartPolicy {
         never: false,
         tries: 100,
         window_s: 10,
     });
-    Ok(client.create(request).await?)
+    Ok(client.create_vm(request).await?)
 }
 
 async fn kill_servers(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report: &mut Report) -> Result<()> {
@@ -113,18 +113,18 @@ async fn kill_servers(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report
             continue;
         };
         let killed = node.kill();
-        for other in cluster.others(node) {
+        for other in cluster.other_nodes(node) {
             let client = other.client()?;
-            until(&format!("{} to answer", other.name), PATIENCE, async || {
-                client.get(&stays.id).await
+            until(&format!("{} to answer", other.name), WAIT_TIMEOUT, async || {
+                client.get_vm(&stays.id).await
             })
             .await?;
         }
         answered.push(killed.elapsed());
         let victim = (round % 2 == 0).then_some(dies);
-        match comes_back(cluster, node, stays, victim).await {
+        match time_server_recovery(cluster, node, stays, victim).await {
             Ok(took) => {
-                report.adopted_in_time += u32::from(took <= ADOPTED_TIMEOUT);
+                report.adopted_in_time += u32::from(took <= ADOPTION_TIMEOUT);
                 eprintln!(
                     "server {} killed, {round}: adopted after {} ms",
                     node.name,
@@ -139,22 +139,29 @@ async fn kill_servers(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report
         report.servers_killed += 1;
         cluster.until_all_formed().await?;
         for vm in [stays, dies] {
-            node.client()?.until_state(&vm.id, State::Running, PATIENCE).await?;
+            node.client()?
+                .until_vm_state(&vm.id, State::Running, WAIT_TIMEOUT)
+                .await?;
         }
     }
-    (report.adopted_p50_ms, _, report.adopted_max_ms) = figures(adopted);
-    (report.others_answer_p50_ms, _, report.others_answer_max_ms) = figures(answered);
+    (report.adopted_p50_ms, _, report.adopted_max_ms) = percentiles_ms(adopted);
+    (report.others_answer_p50_ms, _, report.others_answer_max_ms) = percentiles_ms(answered);
     Ok(())
 }
 
 /// Restarts a server. Returns the time until it has adopted its running VMs and reports only correct states.
-async fn comes_back(cluster: &LoopbackCluster, node: &Node, stays: &Vm, victim: Option<&Vm>) -> Result<Duration> {
-    let pid = only_qemu(cluster, stays)?;
-    let dead = victim.map(|vm| only_qemu(cluster, vm)).transpose()?;
+async fn time_server_recovery(
+    cluster: &LoopbackCluster,
+    node: &Node,
+    stays: &Vm,
+    victim: Option<&Vm>,
+) -> Result<Duration> {
+    let pid = sole_qemu_pid(cluster, stays)?;
+    let dead = victim.map(|vm| sole_qemu_pid(cluster, vm)).transpose()?;
     if let Some(dead) = dead {
         kill(dead)?;
     }
-    let started = cluster.restart(node, &[])?;
+    let started = cluster.restart_node(node, &[])?;
     let client = node.client()?;
     let id = stays.id.clone();
     // Only a server that has adopted the VM can pause it.
@@ -163,7 +170,7 @@ async fn comes_back(cluster: &LoopbackCluster, node: &Node, stays: &Vm, victim: 
         wait: true,
         request_id: format!("pause-{}-{}", node.name, started.elapsed().as_nanos()),
     };
-    let paused = until("the VM to obey", PATIENCE, async || {
+    let paused = until("the VM to obey", WAIT_TIMEOUT, async || {
         client.vms().pause_vm(request.clone()).await
     })
     .await?;
@@ -175,13 +182,13 @@ async fn comes_back(cluster: &LoopbackCluster, node: &Node, stays: &Vm, victim: 
     if let (Some(vm), Some(dead)) = (victim, dead) {
         let is_true = |seen: &Vm| seen.state() != State::Running || i64::from(seen.pid) != i64::from(dead);
         client
-            .until_vm(&vm.id, "its death to be told", PATIENCE, is_true)
+            .until_vm(&vm.id, "its death to be told", WAIT_TIMEOUT, is_true)
             .await?;
     }
     let took = started.elapsed();
-    let seen = client.get(&id).await?;
+    let seen = client.get_vm(&id).await?;
     ensure!(
-        i64::from(seen.pid) == i64::from(pid) && only_qemu(cluster, stays)? == pid,
+        i64::from(seen.pid) == i64::from(pid) && sole_qemu_pid(cluster, stays)? == pid,
         "its QEMU is not the one that ran: {seen:?}"
     );
     let request = ResumeVmRequest {
@@ -198,30 +205,30 @@ async fn kill_qemus(cluster: &LoopbackCluster, vms: &[Vm], rounds: u32, report: 
     let first = clients.first().context("a node")?;
     let (mut told, mut again) = (Vec::new(), Vec::new());
     for (round, vm) in vms.iter().cycle().take(rounds as usize).enumerate() {
-        let runs = first.until_state(&vm.id, State::Running, PATIENCE).await?;
+        let runs = first.until_vm_state(&vm.id, State::Running, WAIT_TIMEOUT).await?;
         let killed = Instant::now();
         kill(i32::try_from(runs.pid)?)?;
         let is_told = |seen: &Vm| seen.state() != State::Running || seen.pid != runs.pid;
         let each = clients
             .iter()
-            .map(|client| client.until_vm(&vm.id, "the death of a QEMU to be told", PATIENCE, is_told));
+            .map(|client| client.until_vm(&vm.id, "the death of a QEMU to be told", WAIT_TIMEOUT, is_told));
         futures::future::try_join_all(each).await?;
         told.push(killed.elapsed());
         // Only the first crash of each VM: pauses before later restarts grow.
         if round < vms.len() {
             let is_back = |seen: &Vm| seen.state() == State::Running && seen.pid != runs.pid;
-            let back = first.until_vm(&vm.id, "it to run again", PATIENCE, is_back).await?;
+            let back = first.until_vm(&vm.id, "it to run again", WAIT_TIMEOUT, is_back).await?;
             again.push(killed.elapsed());
-            only_qemu(cluster, &back)?;
+            sole_qemu_pid(cluster, &back)?;
         }
         report.qemus_killed += 1;
     }
-    (report.told_p50_ms, report.told_p99_ms, report.told_max_ms) = figures(told);
-    (report.again_p50_ms, _, report.again_max_ms) = figures(again);
+    (report.told_p50_ms, report.told_p99_ms, report.told_max_ms) = percentiles_ms(told);
+    (report.again_p50_ms, _, report.again_max_ms) = percentiles_ms(again);
     Ok(())
 }
 
-fn only_qemu(cluster: &LoopbackCluster, vm: &Vm) -> Result<i32> {
+fn sole_qemu_pid(cluster: &LoopbackCluster, vm: &Vm) -> Result<i32> {
     let pids = cluster.sandbox().vm_qemus(&vm.id);
     ensure!(pids.len() == 1, "{} has the QEMUs {pids:?}", vm.name);
     pids.first().copied().context("one")
@@ -232,7 +239,7 @@ fn kill(pid: i32) -> Result<()> {
 }
 
 /// Median, 99th percentile and maximum, in milliseconds.
-fn figures(mut all: Vec<Duration>) -> (u64, u64, u64) {
+fn percentiles_ms(mut all: Vec<Duration>) -> (u64, u64, u64) {
     all.sort_unstable();
     let at = |part: usize| {
         let index = (all.len() * part).div_ceil(100).saturating_sub(1);
@@ -249,7 +256,7 @@ mod tests {
     #[test]
     fn figures_are_of_all_that_was_measured() {
         let all = (1..=200).rev().map(Duration::from_millis).collect();
-        assert_eq!(figures(all), (100, 198, 200));
-        assert_eq!(figures(Vec::new()), (0, 0, 0));
+        assert_eq!(percentiles_ms(all), (100, 198, 200));
+        assert_eq!(percentiles_ms(Vec::new()), (0, 0, 0));
     }
 }

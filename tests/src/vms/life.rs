@@ -11,21 +11,21 @@ use plasmavmc_proto::api::{
 };
 use serde::Serialize;
 
-use crate::lab::cluster::{Client, LoopbackCluster, Programs, Sandbox, debian, micro, until};
+use crate::lab::cluster::{Client, LoopbackCluster, Programs, Sandbox, debian_request, micro_request, until};
 use crate::lab::stats::percentile;
 
 /// Long enough for a guest to power off and boot under TCG.
-const TIMEOUT_S: u32 = 120;
+const ACTION_TIMEOUT_S: u32 = 120;
 /// For guests that never power off.
-const GIVES_UP_S: u32 = 10;
+const HUNG_GUEST_TIMEOUT_S: u32 = 10;
 /// The host, and after it the controller, end an order a few seconds after its deadline.
-const GRACE_MS: u64 = 6000;
-const PATIENCE: Duration = Duration::from_secs(150);
+const DEADLINE_GRACE_MS: u64 = 6000;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long a guest may need to go down that was asked to just before its server died.
-const GOES_DOWN: Duration = Duration::from_secs(15);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Debian needs so many times as long as the micro guest may take.
-const DEBIAN_FACTOR: u32 = 5;
-const QUICK: u32 = 5;
+const DEBIAN_TIMEOUT_FACTOR: u32 = 5;
+const QUICK_ROUNDS: u32 = 5;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -80,37 +80,37 @@ impl Report {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Order {
+enum PowerAction {
     Stop,
     Reboot,
     Restart,
 }
 
 /// A guest with another program for its shutdown. The next boot has the original one again.
-struct Misbehaviour {
+struct ShutdownFault {
     what: &'static str,
     shutdown: &'static str,
     powers_off: bool,
 }
 
-const MISBEHAVIOURS: [Misbehaviour; 4] = [
-    Misbehaviour {
+const SHUTDOWN_FAULTS: [ShutdownFault; 4] = [
+    ShutdownFault {
         what: "ignores the shutdown",
         shutdown: "exit 0",
         powers_off: false,
     },
-    Misbehaviour {
+    ShutdownFault {
         what: "hangs in the shutdown",
         shutdown: "exec sleep 100000",
         powers_off: false,
     },
-    Misbehaviour {
+    ShutdownFault {
         what: "loses its agent in the shutdown",
         shutdown: "mv /bin/qemu-ga /bin/lost; killall -9 qemu-ga; sleep 2; exec /bin/micro poweroff",
         powers_off: true,
     },
     // Also if it was to be rebooted.
-    Misbehaviour {
+    ShutdownFault {
         what: "powers off before its agent has answered",
         shutdown: "exec poweroff -f",
         powers_off: true,
@@ -119,56 +119,68 @@ const MISBEHAVIOURS: [Misbehaviour; 4] = [
 
 pub async fn run(options: &Options) -> Result<Report> {
     let cluster = LoopbackCluster::start_at(Sandbox::new()?, Programs::find()?, 1).await?;
-    let outcome = all(&cluster, options).await;
+    let outcome = run_all_cases(&cluster, options).await;
     outcome.with_context(|| cluster.log_tails())
 }
 
-async fn all(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
+async fn run_all_cases(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
     let begun = Instant::now();
-    let times = |wanted: u32| if options.quick { wanted.min(QUICK) } else { wanted };
+    let times = |wanted: u32| {
+        if options.quick {
+            wanted.min(QUICK_ROUNDS)
+        } else {
+            wanted
+        }
+    };
     let client = cluster.client(0)?;
-    let id = client.create_running(micro("life", "")?).await?.id;
-    let mut life = Life {
+    let id = client.create_running(micro_request("life", "")?).await?.id;
+    let mut life = RebootTest {
         cluster,
         client,
         id,
         factor: 1,
         report: Report::default(),
     };
-    life.answers_anew("", PATIENCE).await?;
-    (life.report.restarts, life.report.p50_restart_s) = life.rounds(Order::Restart, times(options.restarts)).await?;
-    (life.report.reboots, life.report.p50_reboot_s) = life.rounds(Order::Reboot, times(options.reboots)).await?;
-    let misbehaviours = if options.well_behaved { &[][..] } else { &MISBEHAVIOURS };
+    life.until_new_boot("", WAIT_TIMEOUT).await?;
+    (life.report.restarts, life.report.p50_restart_s) =
+        life.run_rounds(PowerAction::Restart, times(options.restarts)).await?;
+    (life.report.reboots, life.report.p50_reboot_s) =
+        life.run_rounds(PowerAction::Reboot, times(options.reboots)).await?;
+    let misbehaviours = if options.well_behaved {
+        &[][..]
+    } else {
+        &SHUTDOWN_FAULTS
+    };
     for misbehaviour in misbehaviours {
-        for order in [Order::Stop, Order::Reboot, Order::Restart] {
-            let outcome = life.misbehaves(misbehaviour, order).await;
-            let is_right = life.judged(&format!("{order:?}, guest {}", misbehaviour.what), outcome);
+        for order in [PowerAction::Stop, PowerAction::Reboot, PowerAction::Restart] {
+            let outcome = life.test_shutdown_fault(misbehaviour, order).await;
+            let is_right = life.record_outcome(&format!("{order:?}, guest {}", misbehaviour.what), outcome);
             life.report.misbehaved += u32::from(is_right.is_some());
-            life.begins_afresh().await?;
+            life.force_restart().await?;
         }
     }
     for round in 0..times(options.kills) {
-        let outcome = life.loses_its_server(round).await;
-        let is_right = life.judged(&format!("server killed, {round}"), outcome);
+        let outcome = life.test_server_kill(round).await;
+        let is_right = life.record_outcome(&format!("server killed, {round}"), outcome);
         life.report.kills += u32::from(is_right.is_some());
-        life.begins_afresh().await?;
+        life.force_restart().await?;
     }
-    life.client.delete(&life.id, true).await?;
+    life.client.delete_vm(&life.id, true).await?;
     if options.debian > 0 && !options.quick {
-        life.id = life.client.create_running(debian("debian")?).await?.id;
-        life.factor = DEBIAN_FACTOR;
-        life.answers_anew("", PATIENCE * life.factor).await?;
-        (life.report.debian_restarts, _) = life.rounds(Order::Restart, options.debian).await?;
-        (life.report.debian_reboots, _) = life.rounds(Order::Reboot, options.debian).await?;
-        life.client.delete(&life.id, true).await?;
+        life.id = life.client.create_running(debian_request("debian")?).await?.id;
+        life.factor = DEBIAN_TIMEOUT_FACTOR;
+        life.until_new_boot("", WAIT_TIMEOUT * life.factor).await?;
+        (life.report.debian_restarts, _) = life.run_rounds(PowerAction::Restart, options.debian).await?;
+        (life.report.debian_reboots, _) = life.run_rounds(PowerAction::Reboot, options.debian).await?;
+        life.client.delete_vm(&life.id, true).await?;
     }
-    let left = cluster.until_no_leftovers(&life.client, PATIENCE).await;
-    life.judged("the end", left);
+    let left = cluster.until_no_leftovers(&life.client, WAIT_TIMEOUT).await;
+    life.record_outcome("the end", left);
     life.report.seconds = begun.elapsed().as_secs_f64();
     Ok(life.report)
 }
 
-struct Life<'a> {
+struct RebootTest<'a> {
     cluster: &'a LoopbackCluster,
     client: Client,
     id: String,
@@ -177,21 +189,21 @@ struct Life<'a> {
     report: Report,
 }
 
-impl Life<'_> {
+impl RebootTest<'_> {
     /// Returns how many rounds were right, and the median of their seconds.
-    async fn rounds(&mut self, order: Order, times: u32) -> Result<(u32, f64)> {
+    async fn run_rounds(&mut self, order: PowerAction, times: u32) -> Result<(u32, f64)> {
         let mut took = Vec::new();
         for round in 0..times {
-            let outcome = self.boots_anew(order).await;
-            match self.judged(&format!("{order:?} {round}"), outcome) {
+            let outcome = self.time_reboot(order).await;
+            match self.record_outcome(&format!("{order:?} {round}"), outcome) {
                 Some(seconds) => took.push(seconds),
-                None => self.begins_afresh().await?,
+                None => self.force_restart().await?,
             }
         }
         Ok((u32::try_from(took.len())?, percentile(&mut took, 0.5)))
     }
 
-    fn judged<T>(&mut self, what: &str, outcome: Result<T>) -> Option<T> {
+    fn record_outcome<T>(&mut self, what: &str, outcome: Result<T>) -> Option<T> {
         match outcome {
             Ok(right) => Some(right),
             Err(error) => {
@@ -202,72 +214,75 @@ impl Life<'_> {
         }
     }
 
-    async fn boots_anew(&mut self, order: Order) -> Result<f64> {
+    async fn time_reboot(&mut self, order: PowerAction) -> Result<f64> {
         let before = self.boot_id().await?;
         let begun = Instant::now();
-        let asked = self.ask(order, TIMEOUT_S * self.factor).await?;
-        is_done(&self.end_of(&asked).await?)?;
-        self.runs().await?;
-        self.answers_anew(&before, PATIENCE * self.factor).await?;
+        let asked = self.request_action(order, ACTION_TIMEOUT_S * self.factor).await?;
+        ensure_succeeded(&self.until_operation_ends(&asked).await?)?;
+        self.until_running().await?;
+        self.until_new_boot(&before, WAIT_TIMEOUT * self.factor).await?;
         Ok(begun.elapsed().as_secs_f64())
     }
 
-    async fn misbehaves(&mut self, misbehaviour: &Misbehaviour, order: Order) -> Result<()> {
+    async fn test_shutdown_fault(&mut self, misbehaviour: &ShutdownFault, order: PowerAction) -> Result<()> {
         let script = format!("#!/bin/sh\n{}\n", misbehaviour.shutdown);
         self.shell("cat >/bin/shutdown", script.as_bytes()).await?;
         let before = self.boot_id().await?;
         if !misbehaviour.powers_off {
-            let asked = self.ask(order, GIVES_UP_S).await?;
-            let ended = self.end_of(&asked).await?;
+            let asked = self.request_action(order, HUNG_GUEST_TIMEOUT_S).await?;
+            let ended = self.until_operation_ends(&asked).await?;
             let reason = ended.error.as_ref().map(|error| error.reason.as_str());
             let is_told = ended.state() == operation::State::Failed && reason == Some("GUEST_DID_NOT_POWER_OFF");
             ensure!(is_told, "{ended:?}");
-            return self.runs().await;
+            return self.until_running().await;
         }
-        let asked = self.ask(order, TIMEOUT_S).await?;
-        is_done(&self.end_of(&asked).await?)?;
-        if order == Order::Stop {
-            let stopped = self.client.until_state(&self.id, State::Stopped, PATIENCE).await?;
+        let asked = self.request_action(order, ACTION_TIMEOUT_S).await?;
+        ensure_succeeded(&self.until_operation_ends(&asked).await?)?;
+        if order == PowerAction::Stop {
+            let stopped = self
+                .client
+                .until_vm_state(&self.id, State::Stopped, WAIT_TIMEOUT)
+                .await?;
             ensure!(!stopped.power_on, "it is wanted on: {stopped:?}");
             return Ok(());
         }
-        self.runs().await?;
-        self.answers_anew(&before, PATIENCE).await.map(drop)
+        self.until_running().await?;
+        self.until_new_boot(&before, WAIT_TIMEOUT).await.map(drop)
     }
 
-    async fn loses_its_server(&mut self, round: u32) -> Result<()> {
+    async fn test_server_kill(&mut self, round: u32) -> Result<()> {
         let order = if round.is_multiple_of(2) {
-            Order::Restart
+            PowerAction::Restart
         } else {
-            Order::Reboot
+            PowerAction::Reboot
         };
         let before = self.boot_id().await?;
-        let asked = self.ask(order, TIMEOUT_S).await?;
+        let asked = self.request_action(order, ACTION_TIMEOUT_S).await?;
         // Another moment of the order each time.
         tokio::time::sleep(Duration::from_millis(u64::from(round) * 700 % 5000)).await;
         let node = self.cluster.nodes().first().context("a node")?;
         node.kill();
-        self.cluster.restart(node, &[])?;
-        let ended = self.end_of(&asked).await?;
+        self.cluster.restart_node(node, &[])?;
+        let ended = self.until_operation_ends(&asked).await?;
         let told = || format!("after {ended:?}");
         if ended.state() == operation::State::Done {
-            self.runs().await.with_context(told)?;
-            return self.answers_anew(&before, PATIENCE).await.map(drop);
+            self.until_running().await.with_context(told)?;
+            return self.until_new_boot(&before, WAIT_TIMEOUT).await.map(drop);
         }
         let error = ended.error.clone().unwrap_or_default();
         ensure!(!error.reason.is_empty() && !error.message.is_empty(), "{ended:?}");
         // Whether the guest was asked is not known. If it was, it goes down only now, and has to be started again.
-        let _ = self.answers_anew(&before, GOES_DOWN).await;
-        self.runs().await.with_context(told)?;
-        self.answers_anew("", PATIENCE).await.map(drop)
+        let _ = self.until_new_boot(&before, SHUTDOWN_TIMEOUT).await;
+        self.until_running().await.with_context(told)?;
+        self.until_new_boot("", WAIT_TIMEOUT).await.map(drop)
     }
 
     /// Gives the order, and does not wait for its end.
-    async fn ask(&self, order: Order, timeout_s: u32) -> Result<Operation> {
+    async fn request_action(&self, order: PowerAction, timeout_s: u32) -> Result<Operation> {
         let id = self.id.clone();
         let mut vms = self.client.vms();
         let asked = match order {
-            Order::Stop => {
+            PowerAction::Stop => {
                 let request = StopVmRequest {
                     id,
                     timeout_s,
@@ -275,7 +290,7 @@ impl Life<'_> {
                 };
                 vms.stop_vm(request).await?
             }
-            Order::Reboot => {
+            PowerAction::Reboot => {
                 let request = RebootVmRequest {
                     id,
                     timeout_s,
@@ -283,7 +298,7 @@ impl Life<'_> {
                 };
                 vms.reboot_vm(request).await?
             }
-            Order::Restart => {
+            PowerAction::Restart => {
                 let request = RestartVmRequest {
                     id,
                     timeout_s,
@@ -295,17 +310,23 @@ impl Life<'_> {
         Ok(asked.into_inner())
     }
 
-    async fn end_of(&mut self, asked: &Operation) -> Result<Operation> {
-        let ended = self.client.until_finished(&asked.id, PATIENCE * self.factor).await;
-        let is_late = |ended: &Operation| ended.updated_at_ms > ended.deadline_ms + GRACE_MS;
+    async fn until_operation_ends(&mut self, asked: &Operation) -> Result<Operation> {
+        let ended = self
+            .client
+            .until_operation_ends(&asked.id, WAIT_TIMEOUT * self.factor)
+            .await;
+        let is_late = |ended: &Operation| ended.updated_at_ms > ended.deadline_ms + DEADLINE_GRACE_MS;
         self.report.late += u32::from(ended.as_ref().map_or(true, is_late));
         ended
     }
 
     /// Waits until the VM is on, with one QEMU.
-    async fn runs(&mut self) -> Result<()> {
+    async fn until_running(&mut self) -> Result<()> {
         let runs = |vm: &Vm| vm.state() == State::Running && vm.power_on;
-        let seen = self.client.until_vm(&self.id, "the VM to run", PATIENCE, runs).await;
+        let seen = self
+            .client
+            .until_vm(&self.id, "the VM to run", WAIT_TIMEOUT, runs)
+            .await;
         self.report.stranded += u32::from(seen.is_err());
         seen?;
         let qemus = self.cluster.sandbox().vm_qemus(&self.id);
@@ -314,7 +335,7 @@ impl Life<'_> {
     }
 
     /// Waits until the guest answers in another boot than this one.
-    async fn answers_anew(&self, before: &str, within: Duration) -> Result<String> {
+    async fn until_new_boot(&self, before: &str, within: Duration) -> Result<String> {
         until("the guest to answer in a new boot", within, async || {
             match self.boot_id().await {
                 Ok(now) if now != before => Ok(now),
@@ -351,14 +372,14 @@ impl Life<'_> {
     }
 
     /// Pulls the plug, which must work whatever the guest does, and boots the guest in its original state.
-    async fn begins_afresh(&self) -> Result<()> {
-        is_done(&self.client.stop(&self.id, true).await?).context("forcing power off")?;
-        is_done(&self.client.start(&self.id).await?).context("starting it again")?;
-        self.answers_anew("", PATIENCE * self.factor).await.map(drop)
+    async fn force_restart(&self) -> Result<()> {
+        ensure_succeeded(&self.client.stop_vm(&self.id, true).await?).context("forcing power off")?;
+        ensure_succeeded(&self.client.start_vm(&self.id).await?).context("starting it again")?;
+        self.until_new_boot("", WAIT_TIMEOUT * self.factor).await.map(drop)
     }
 }
 
-fn is_done(operation: &Operation) -> Result<()> {
+fn ensure_succeeded(operation: &Operation) -> Result<()> {
     ensure!(operation.state() == operation::State::Done, "{operation:?}");
     Ok(())
 }

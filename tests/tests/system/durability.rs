@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use plasmavmc_tests::lab::hosts::Lab;
 use plasmavmc_tests::lab::store::{MemberClient, MemberEnv, StoreCluster};
 use plasmavmc_tests::lab::trace::{SystemCall, Tracer, UnixSeconds, now};
-use plasmavmc_tests::store::Sabotage;
+use plasmavmc_tests::store::PlantedBug;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 
@@ -21,7 +21,7 @@ const QUORUM: usize = 2;
 const PUTS: usize = 60;
 
 /// One put, as its client recorded it.
-struct Put {
+struct RecordedPut {
     /// Bytes that no other put contains.
     mark: String,
     sent: UnixSeconds,
@@ -29,12 +29,12 @@ struct Put {
 }
 
 /// The system calls of one member.
-struct Evidence {
+struct MemberTrace {
     dir: PathBuf,
     calls: Vec<SystemCall>,
 }
 
-impl Evidence {
+impl MemberTrace {
     /// Whether this member had written the bytes to a file and synced it before this time.
     fn synced(&self, mark: &str, before: UnixSeconds) -> bool {
         let is_ours = |call: &SystemCall| PathBuf::from(&call.target).starts_with(&self.dir) && call.succeeded;
@@ -51,7 +51,7 @@ impl Evidence {
     }
 
     /// When the reply to the client at a port was sent: the last packet before the client received it.
-    fn replied(&self, client_port: u16, put: &Put) -> Option<UnixSeconds> {
+    fn replied(&self, client_port: u16, put: &RecordedPut) -> Option<UnixSeconds> {
         let to_client = format!("->10.77.0.1:{client_port}]");
         let sends = self.calls.iter().filter(|call| call.target.ends_with(&to_client));
         let times = sends
@@ -83,7 +83,7 @@ fn synced_members_of_each_put(env: MemberEnv) -> Vec<usize> {
                 .put(&Key::from("traced"), &Value::from(mark.clone()))
                 .await
                 .expect("a put");
-            puts.push(Put {
+            puts.push(RecordedPut {
                 mark,
                 sent,
                 answered: now(),
@@ -92,8 +92,8 @@ fn synced_members_of_each_put(env: MemberEnv) -> Vec<usize> {
 
         let port = port.lock().expect("no panic").expect("the client has connected");
         let members = (0..MEMBERS).zip(tracers);
-        let evidence: Vec<Evidence> = members
-            .map(|(member, tracer)| Evidence {
+        let evidence: Vec<MemberTrace> = members
+            .map(|(member, tracer)| MemberTrace {
                 dir: lab[member].disk().to_owned(),
                 calls: tracer.finish().expect("system calls"),
             })
@@ -142,7 +142,7 @@ fn every_acknowledged_put_was_synced_on_a_quorum_before_the_reply() {
 
 #[test]
 fn acknowledging_before_the_sync_is_seen() {
-    let synced = synced_members_of_each_put(Sabotage::AckBeforeFsync.env());
+    let synced = synced_members_of_each_put(PlantedBug::AckBeforeFsync.env());
     let breaches = synced.iter().filter(|members| **members < QUORUM).count();
     assert!(
         breaches > PUTS / 2,

@@ -22,19 +22,19 @@ const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// The repeated call of a client.
 #[derive(Debug, Clone, Copy)]
-enum Work {
+enum Workload {
     List,
     Put,
     Get,
 }
 
-impl Work {
+impl Workload {
     async fn once(self, client: &MemberClient, number: u64) -> Result<()> {
         let key = |number: u64| Key::from(format!("listed/{:05}", number % LISTED));
         match self {
-            Work::List => drop(client.list(&Key::from("listed/"), 0, false).await?),
-            Work::Get => drop(client.get(&key(number), false).await?),
-            Work::Put => {
+            Workload::List => drop(client.list(&Key::from("listed/"), 0, false).await?),
+            Workload::Get => drop(client.get(&key(number), false).await?),
+            Workload::Put => {
                 let (key, value) = (format!("written/{}", number % 500), vec![b'x'; WRITTEN_BYTES]);
                 client.put(&Key::from(key), &Value::from(value)).await?;
             }
@@ -63,7 +63,7 @@ async fn under_load(lab: &Lab) -> Result<()> {
     fill(&fleet.admin_client(0)?).await.context("filling")?;
     let before = fleet.admin_client(0)?.status().await?;
 
-    let done = [Work::List, Work::Put, Work::Get].map(|work| (work, Arc::new(AtomicU64::new(0))));
+    let done = [Workload::List, Workload::Put, Workload::Get].map(|work| (work, Arc::new(AtomicU64::new(0))));
     let (start, started) = tokio::sync::watch::channel(None);
     let failed = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();

@@ -98,13 +98,13 @@ fn a_paused_process_stays_and_a_killed_one_goes() {
 }
 
 /// A socket on every host, to test whether a packet from one reaches another.
-struct Probes<'a> {
+struct LinkProbes<'a> {
     hosts: &'a [LabHost],
     sockets: Vec<UdpSocket>,
     round: u64,
 }
 
-impl<'a> Probes<'a> {
+impl<'a> LinkProbes<'a> {
     fn on(lab: &'a Lab, address: fn(&LabHost) -> IpAddr) -> Self {
         let open = |host: &LabHost| {
             let socket = host
@@ -161,16 +161,16 @@ fn partitions_cut_both_ways_one_way_and_heal() {
         |host: &LabHost| host.ipv4().into(),
         |host: &LabHost| IpAddr::from(host.ipv6()),
     ] {
-        let mut probes = Probes::on(&lab, address);
+        let mut probes = LinkProbes::on(&lab, address);
         assert_eq!(probes.dead_links(), []);
         lab.partition(&[&[0], &[1, 2]]).expect("a partition");
         assert_eq!(probes.dead_links(), [(0, 1), (0, 2), (1, 0), (2, 0)]);
         lab.partition(&[&[0, 1], &[1, 2]]).expect("a bridge");
         assert_eq!(probes.dead_links(), [(0, 2), (2, 0)]);
-        lab.heal().expect("healing");
+        lab.heal_network().expect("healing");
         lab.cut_one_way(1, 2).expect("a cut");
         assert_eq!(probes.dead_links(), [(1, 2)]);
-        lab.heal().expect("healing");
+        lab.heal_network().expect("healing");
         assert_eq!(probes.dead_links(), []);
     }
 }

@@ -14,16 +14,16 @@ pub struct Cli(pub Program);
 
 impl Cli {
     /// Creates an invitation with which this many hosts can join.
-    pub fn invitation(&self, uses: &str) -> Result<String> {
+    pub fn create_invitation(&self, uses: &str) -> Result<String> {
         let said = self.0.call(&["cluster", "token", "--uses", uses, "--quiet"])?;
         let invitation = said.split_whitespace().last().context("no invitation was printed")?;
         Ok(invitation.to_owned())
     }
 
     /// Fails unless this many hosts are in the cluster, send heartbeats and vote. Then the cluster can lose one.
-    pub fn check_alive(&self, hosts: usize) -> Result<()> {
-        let status: Value = self.0.json(&["cluster", "status"])?;
-        let alive = number(&status, "hosts_online");
+    pub fn check_hosts_alive(&self, hosts: usize) -> Result<()> {
+        let status: Value = self.0.call_json(&["cluster", "status"])?;
+        let alive = json_u64(&status, "hosts_online");
         let members = status["members"].as_array().into_iter().flatten();
         let voters = members.filter(|member| member["role"] != "learner").count();
         ensure!(
@@ -35,12 +35,12 @@ impl Cli {
 
     /// The state of a host, as the other hosts report it.
     pub fn host_state(&self, name: &str) -> Result<String> {
-        let host: Value = self.0.json(&["host", "get", name])?;
+        let host: Value = self.0.call_json(&["host", "get", name])?;
         Ok(host["state"].as_str().unwrap_or_default().to_lowercase())
     }
 
     pub fn vm(&self, name: &str) -> Result<Vm> {
-        let vm: Value = self.0.json(&["vm", "get", name])?;
+        let vm: Value = self.0.call_json(&["vm", "get", name])?;
         let text = |key: &str| vm[key].as_str().unwrap_or_default().to_owned();
         Ok(Vm {
             id: text("id"),
@@ -53,7 +53,7 @@ impl Cli {
     }
 
     /// Runs a script in a guest, and returns its output.
-    pub fn in_guest(&self, vm: &str, script: &str) -> Result<String> {
+    pub fn run_in_guest(&self, vm: &str, script: &str) -> Result<String> {
         self.0.call(&["guest", "exec", vm, "--", "sh", "-c", script])
     }
 }
@@ -72,7 +72,7 @@ pub struct Vm {
 }
 
 /// Protobuf's JSON format writes 64-bit numbers as strings.
-fn number(value: &Value, key: &str) -> Option<u64> {
+fn json_u64(value: &Value, key: &str) -> Option<u64> {
     let value = &value[key];
     value.as_u64().or_else(|| value.as_str()?.parse().ok())
 }
@@ -84,9 +84,9 @@ mod tests {
     #[test]
     fn numbers_are_read_as_protobuf_writes_them() {
         let value = serde_json::json!({ "small": 3, "big": "4", "none": "x" });
-        assert_eq!(number(&value, "small"), Some(3));
-        assert_eq!(number(&value, "big"), Some(4));
-        assert_eq!(number(&value, "none"), None);
-        assert_eq!(number(&value, "missing"), None);
+        assert_eq!(json_u64(&value, "small"), Some(3));
+        assert_eq!(json_u64(&value, "big"), Some(4));
+        assert_eq!(json_u64(&value, "none"), None);
+        assert_eq!(json_u64(&value, "missing"), None);
     }
 }

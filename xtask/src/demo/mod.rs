@@ -22,17 +22,17 @@ use server::Servers;
 use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
 use crate::deadline::Interrupt;
-use crate::root::Root;
-use crate::setup::{self, Purpose};
+use crate::root::RootAccess;
+use crate::setup::{self, ToolGroup};
 use crate::{guest, needs};
 
 const VM: &str = "demo";
 /// Scripts for the guest: it fills the beginning of its disk, and reads that.
-const WRITE: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
-const READ: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
-const AGAIN: &str = "The host of the VM loses its power.\n";
-const BOOTS_TIMEOUT: Duration = Duration::from_secs(180);
-const MOVED_TIMEOUT: Duration = Duration::from_secs(60);
+const WRITE_DISK_SCRIPT: &str = "dd if=/dev/urandom of=/dev/vda bs=64k count=16 iflag=fullblock conv=fsync";
+const CHECKSUM_SCRIPT: &str = "dd if=/dev/vda bs=64k count=16 2>/dev/null | md5sum";
+const POWER_CUT_MESSAGE: &str = "The host of the VM loses its power.\n";
+const BOOT_TIMEOUT: Duration = Duration::from_secs(180);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The programs that a cluster needs.
 #[derive(Debug, Clone)]
@@ -50,7 +50,7 @@ impl Programs {
         if let (Some(server), Some(guard), Some(cli)) = (server, guard, cli) {
             return Ok(Self { server, guard, cli });
         }
-        build::run(checkout, Profile::Dev, Targets::Programs(&build::PRODUCT))?;
+        build::run(checkout, Profile::Dev, Targets::Programs(&build::PRODUCT_BINARIES))?;
         let binary = |name| checkout.binary(Profile::Dev, name);
         Ok(Self {
             server: binary("plasmavmc-server"),
@@ -62,18 +62,18 @@ impl Programs {
 
 pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
     // The first run may install packages. If sudo wants a password, it asks before the compiler fills the terminal.
-    if !checkout.guests().join("micro").exists() {
-        Root::find();
+    if !checkout.guests_dir().join("micro").exists() {
+        RootAccess::find();
     }
-    let programs = needs::while_compiling(
-        || setup::ensure(checkout, Purpose::Demo).and_then(|()| guest::ensure_micro(checkout)),
+    let programs = needs::install_while_compiling(
+        || setup::ensure_tools(checkout, ToolGroup::Demo).and_then(|()| guest::ensure_micro(checkout)),
         || Programs::build(checkout),
     )?;
     let interrupt = Interrupt::install()?;
     let mut servers = Servers::new(programs, interrupt.clone(), &checkout.target.join("demo"))?;
-    if let Err(error) = play(checkout, &mut servers, &interrupt) {
+    if let Err(error) = run_steps(checkout, &mut servers, &interrupt) {
         if !interrupt.is_set() {
-            eprintln!("{}", servers.last_words());
+            eprintln!("{}", servers.log_tails());
         }
         return Err(error);
     }
@@ -81,13 +81,13 @@ pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
         println!("demo: every step succeeded");
         return Ok(ExitCode::SUCCESS);
     }
-    invite(checkout, &servers);
+    print_next_steps(checkout, &servers);
     // The user may kill and restart servers here, as the runbooks do.
-    let enters = enters();
-    while let Some(news) = interrupt.await_interrupt(|| servers.newly_ended().or_else(|| enters.try_recv().ok())) {
+    let enters = enter_presses();
+    while let Some(news) = interrupt.await_interrupt(|| servers.take_exit_notice().or_else(|| enters.try_recv().ok())) {
         println!("\n{news}");
-        if news == AGAIN
-            && let Err(error) = again(&mut servers, &interrupt)
+        if news == POWER_CUT_MESSAGE
+            && let Err(error) = repeat_failover(&mut servers, &interrupt)
         {
             println!("{error:#}");
         }
@@ -97,109 +97,109 @@ pub fn run(checkout: &Checkout, check: bool) -> Result<ExitCode> {
 }
 
 /// The page needs no login on the machine of its server.
-fn page(servers: &Servers) -> String {
+fn page_url(servers: &Servers) -> String {
     format!("http://{}/", servers.first_address())
 }
 
 /// Reports each time that the user presses Enter.
-fn enters() -> Receiver<String> {
+fn enter_presses() -> Receiver<String> {
     let (pressed, enters) = sync_channel(0);
     if std::io::stdin().is_terminal() {
         // Without this thread, Enter does nothing.
         let _ = std::thread::Builder::new().spawn(move || {
             std::io::stdin()
                 .lines()
-                .try_for_each(|_| pressed.send(AGAIN.to_owned()))
+                .try_for_each(|_| pressed.send(POWER_CUT_MESSAGE.to_owned()))
         });
     }
     enters
 }
 
-fn again(servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
+fn repeat_failover(servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
     let vm = servers.cli().vm(VM)?;
     ensure!(
         vm.state == "running" && vm.copies_in_sync >= 2,
         "Not yet: {VM} has to run, with its replica in sync."
     );
-    host_dies(servers, interrupt, &vm)?;
+    crash_host(servers, interrupt, &vm)?;
     let started = servers.power_on(&vm.host)?;
     await_guest(&servers.cli(), interrupt)?;
-    tell(started, &format!("{} is back. Enter does it again", vm.host));
+    print_event(started, &format!("{} is back. Enter does it again", vm.host));
     Ok(())
 }
 
-fn play(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
+fn run_steps(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) -> Result<()> {
     println!("\n1. Three hosts, each with a server, form a cluster. Here all of them are on this machine.\n");
-    servers.form()?;
+    servers.form_cluster()?;
     let cli = servers.cli();
     println!("{}", cli.0.call(&["host", "list"])?);
-    println!("\nWatch it in your browser: {}", page(servers));
+    println!("\nWatch it in your browser: {}", page_url(servers));
 
     println!("\n2. A VM is created: a small Linux, with a copy of its disk on a second host.\n");
     let begun = Instant::now();
-    create(checkout, &cli)?;
-    tell(begun, "it is on, and boots");
+    create_vm(checkout, &cli)?;
+    print_event(begun, "it is on, and boots");
     let vm = await_guest(&cli, interrupt)?;
-    tell(begun, &format!("its guest answers; it runs on {}", vm.host));
-    cli.in_guest(VM, WRITE)?;
-    let written = cli.in_guest(VM, READ)?;
-    tell(begun, "the guest has written 1 MiB to its disk");
+    print_event(begun, &format!("its guest answers; it runs on {}", vm.host));
+    cli.run_in_guest(VM, WRITE_DISK_SCRIPT)?;
+    let written = cli.run_in_guest(VM, CHECKSUM_SCRIPT)?;
+    print_event(begun, "the guest has written 1 MiB to its disk");
 
     println!(
         "\n3. Host {} loses its power: its server and the VM are gone at once.\n",
         vm.host
     );
-    let cut = host_dies(servers, interrupt, &vm)?;
-    let found = cli.in_guest(VM, READ)?;
+    let cut = crash_host(servers, interrupt, &vm)?;
+    let found = cli.run_in_guest(VM, CHECKSUM_SCRIPT)?;
     ensure!(found == written, "the disk has {found}, and had {written}");
-    tell(cut, "it has read its disk: no flushed write is lost");
+    print_event(cut, "it has read its disk: no flushed write is lost");
 
     println!("\n4. {} has power again.\n", vm.host);
     let started = servers.power_on(&vm.host)?;
     servers.await_alive(3)?;
-    tell(
+    print_event(
         started,
         "it is back in the cluster, and the VM stays on the source host",
     );
     await_guest(&cli, interrupt)?;
-    tell(started, "two hosts have all data of the VM again");
+    print_event(started, "two hosts have all data of the VM again");
     println!("\n{}\n", cli.0.call(&["vm", "list"])?);
     Ok(())
 }
 
 /// Simulates a power cut. The other hosts get no notification and have to detect it themselves.
-fn host_dies(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<Instant> {
+fn crash_host(servers: &mut Servers, interrupt: &Interrupt, vm: &Vm) -> Result<Instant> {
     let (cli, lost) = (servers.cli(), &vm.host);
     let cut = servers.power_cut(lost)?;
-    tell(cut, &format!("nothing runs on {lost} any more"));
-    interrupt.await_condition("the end of its session", MOVED_TIMEOUT, || {
+    print_event(cut, &format!("nothing runs on {lost} any more"));
+    interrupt.await_condition("the end of its session", FAILOVER_TIMEOUT, || {
         let state = cli.host_state(lost)?;
         ensure!(state == "fenced", "{lost} is {state}");
         Ok(())
     })?;
-    tell(
+    print_event(
         cut,
         &format!("{lost} was silent for too long: the others have locked it out"),
     );
-    let moved = interrupt.await_condition("the VM to run elsewhere", MOVED_TIMEOUT, || {
+    let moved = interrupt.await_condition("the VM to run elsewhere", FAILOVER_TIMEOUT, || {
         let moved = cli.vm(VM)?;
         ensure!(moved.state == "running" && moved.host != *lost, "{moved:?}");
         Ok(moved)
     })?;
-    tell(cut, &format!("the VM is on again, on {}", moved.host));
+    print_event(cut, &format!("the VM is on again, on {}", moved.host));
     let moved = await_vm(&cli, interrupt, |_| true)?;
-    tell(cut, "its guest has booted and answers");
+    print_event(cut, "its guest has booted and answers");
     ensure!(moved.id == vm.id, "it is another VM: {moved:?} was {vm:?}");
     Ok(cut)
 }
 
 /// Prints one line about the latest event.
-fn tell(since: Instant, what: &str) {
+fn print_event(since: Instant, what: &str) {
     println!("{:7.1} s  {what}", since.elapsed().as_secs_f64());
 }
 
-fn create(checkout: &Checkout, cli: &Cli) -> Result<()> {
-    let guest = checkout.guests().join("micro");
+fn create_vm(checkout: &Checkout, cli: &Cli) -> Result<()> {
+    let guest = checkout.guests_dir().join("micro");
     let file = |name: &str| guest.join(name).display().to_string();
     let cmdline = std::fs::read_to_string(guest.join("cmdline")).context("reading the guest's command line")?;
     let arguments = [
@@ -230,7 +230,7 @@ fn await_guest(cli: &Cli, interrupt: &Interrupt) -> Result<Vm> {
 }
 
 fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
-    interrupt.await_condition("the guest to answer", BOOTS_TIMEOUT, || {
+    interrupt.await_condition("the guest to answer", BOOT_TIMEOUT, || {
         let vm = cli.vm(VM)?;
         ensure!(
             vm.state == "running" && vm.agent == "responding" && is_wanted(&vm),
@@ -240,12 +240,12 @@ fn await_vm(cli: &Cli, interrupt: &Interrupt, is_wanted: impl Fn(&Vm) -> bool) -
     })
 }
 
-fn invite(checkout: &Checkout, servers: &Servers) {
+fn print_next_steps(checkout: &Checkout, servers: &Servers) {
     let cli = servers.cli();
     let program = cli.0.path.display();
     println!(
         "Open {} and press Enter here: the VM's host dies again, and you see the VM move.\n",
-        page(servers)
+        page_url(servers)
     );
     println!("The cluster stays up until Ctrl-C. In another terminal:\n");
     println!("  export PLASMAVMC_SERVER={}", servers.addresses());

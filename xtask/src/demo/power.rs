@@ -10,7 +10,7 @@ pub fn cut(directory: &Path) -> usize {
     let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|process| process.file_name().to_str()?.parse().ok());
     let ours: Vec<Pid> = pids
-        .filter(|pid| runs_in(*pid, directory))
+        .filter(|pid| runs_in_directory(*pid, directory))
         .filter_map(Pid::from_raw)
         .collect();
     for pid in &ours {
@@ -22,7 +22,7 @@ pub fn cut(directory: &Path) -> usize {
 
 /// The server has the directory on its command line; guard and QEMUs have it as their working directory. A process that
 /// has ended has neither.
-fn runs_in(pid: i32, directory: &Path) -> bool {
+fn runs_in_directory(pid: i32, directory: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
     let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
     if !name.starts_with("plasmavmc") && !name.starts_with("qemu-") {

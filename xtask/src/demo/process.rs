@@ -39,12 +39,12 @@ impl Process {
     }
 
     /// The exit status, unless the process still runs or was killed here.
-    pub fn ended_by_itself(&mut self) -> Option<ExitStatus> {
+    pub fn unexpected_exit(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok()?
     }
 
     /// Sends SIGKILL, so that the process can neither close connections nor write anything more.
-    pub fn end(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             // An error means that the process has already ended, which is what we want.
             let _ = child.kill();
@@ -53,7 +53,7 @@ impl Process {
     }
 
     /// The end of the process's log, for debugging.
-    pub fn last_words(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let tail = lines[lines.len().saturating_sub(15)..].join("\n");
@@ -63,6 +63,6 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }

@@ -19,7 +19,7 @@ pub struct Program {
 }
 
 impl Program {
-    pub fn json<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
+    pub fn call_json<T: DeserializeOwned>(&self, arguments: &[&str]) -> Result<T> {
         let text = self.call(&[arguments, &["-o", "json"]].concat())?;
         serde_json::from_str(&text).with_context(|| format!("{} answered {text:?}", arguments.join(" ")))
     }

@@ -12,14 +12,14 @@ use super::process::Process;
 use super::program::Program;
 use super::{Programs, power};
 use crate::deadline::Interrupt;
-use crate::site::Site;
+use crate::site::Sandbox;
 
-const NAMES: [&str; 3] = ["h1", "h2", "h3"];
+const HOST_NAMES: [&str; 3] = ["h1", "h2", "h3"];
 /// The default port, which users try first. If it is taken, the next ones are tried.
 const FIRST_PORT: u16 = 50051;
-const PORTS_APART: u16 = 10;
-const SERVES_TIMEOUT: Duration = Duration::from_secs(60);
-const DEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const PORT_STRIDE: u16 = 10;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Server {
     process: Process,
@@ -33,13 +33,13 @@ pub struct Servers {
     interrupt: Interrupt,
     servers: Vec<Server>,
     // Dropped last, because it stops the remaining processes.
-    site: Site,
+    site: Sandbox,
 }
 
 impl Servers {
     pub fn new(programs: Programs, interrupt: Interrupt, parent: &Path) -> Result<Self> {
-        let ports = free_ports(FIRST_PORT, NAMES.len())?;
-        let site = Site::below(parent, "demo-")?;
+        let ports = free_ports(FIRST_PORT, HOST_NAMES.len())?;
+        let site = Sandbox::new_in(parent, "demo-")?;
         let server = |(name, port): (&&'static str, u16)| Server {
             process: Process::new(name, site.directory()),
             api: format!("127.0.0.1:{port}"),
@@ -48,21 +48,21 @@ impl Servers {
         Ok(Self {
             programs,
             interrupt,
-            servers: NAMES.iter().zip(ports).map(server).collect(),
+            servers: HOST_NAMES.iter().zip(ports).map(server).collect(),
             site,
         })
     }
 
     /// Creates a cluster with the first server and lets the others join.
-    pub fn form(&mut self) -> Result<()> {
+    pub fn form_cluster(&mut self) -> Result<()> {
         self.start(0, &["--init"])?;
         self.await_alive(1)?;
-        let uses = (NAMES.len() - 1).to_string();
-        let invitation = self.cli().invitation(&uses)?;
-        for index in 1..NAMES.len() {
+        let uses = (HOST_NAMES.len() - 1).to_string();
+        let invitation = self.cli().create_invitation(&uses)?;
+        for index in 1..HOST_NAMES.len() {
             self.start(index, &["--join", &invitation])?;
         }
-        self.await_alive(NAMES.len())
+        self.await_alive(HOST_NAMES.len())
     }
 
     /// A client that may use any of the servers.
@@ -86,24 +86,24 @@ impl Servers {
 
     /// Simulates a power cut of a host: its server, its guard and its VMs are killed at once.
     pub fn power_cut(&mut self, name: &str) -> Result<Instant> {
-        let index = index_of(name)?;
+        let index = host_index(name)?;
         let directory = self.site.directory().join(name);
         let cut = Instant::now();
         let interrupt = &self.interrupt;
-        interrupt.await_condition(&format!("the end of {name}"), DEAD_TIMEOUT, || {
+        interrupt.await_condition(&format!("the end of {name}"), EXIT_TIMEOUT, || {
             match power::cut(&directory) {
                 0 => Ok(()),
                 left => Err(format!("{left} processes ran")),
             }
         })?;
-        self.servers[index].process.end();
+        self.servers[index].process.kill();
         Ok(cut)
     }
 
     /// Starts the host again with its old data.
     pub fn power_on(&mut self, name: &str) -> Result<Instant> {
         let started = Instant::now();
-        self.start(index_of(name)?, &[])?;
+        self.start(host_index(name)?, &[])?;
         Ok(started)
     }
 
@@ -138,27 +138,27 @@ impl Servers {
     pub fn await_alive(&mut self, hosts: usize) -> Result<()> {
         let cli = self.cli();
         let interrupt = self.interrupt.clone();
-        interrupt.await_condition(&format!("a cluster of {hosts}"), SERVES_TIMEOUT, || {
-            match self.ended_by_itself() {
+        interrupt.await_condition(&format!("a cluster of {hosts}"), STARTUP_TIMEOUT, || {
+            match self.unexpected_exit() {
                 Some(reason) => Err(anyhow!(reason)),
-                None => cli.check_alive(hosts),
+                None => cli.check_hosts_alive(hosts),
             }
         })
     }
 
     /// Reports a server that ended although this program did not kill it.
-    pub fn ended_by_itself(&mut self) -> Option<String> {
+    pub fn unexpected_exit(&mut self) -> Option<String> {
         self.servers.iter_mut().find_map(|server| {
-            let status = server.process.ended_by_itself()?;
+            let status = server.process.unexpected_exit()?;
             Some(format!("server {} ended by itself: {status}", server.process.name))
         })
     }
 
     /// Reports once that a server was ended from outside: how it ended, and how to start it again.
-    pub fn newly_ended(&mut self) -> Option<String> {
+    pub fn take_exit_notice(&mut self) -> Option<String> {
         let ended = self.servers.iter_mut().enumerate().find_map(|(index, server)| {
-            let status = server.process.ended_by_itself()?;
-            server.process.end();
+            let status = server.process.unexpected_exit()?;
+            server.process.kill();
             Some((index, status))
         });
         let (index, status) = ended?;
@@ -168,8 +168,8 @@ impl Servers {
     }
 
     /// The end of every server's log, for debugging.
-    pub fn last_words(&self) -> String {
-        self.servers.iter().map(|server| server.process.last_words()).collect()
+    pub fn log_tails(&self) -> String {
+        self.servers.iter().map(|server| server.process.log_tail()).collect()
     }
 
     pub fn directory(&self) -> &Path {
@@ -177,8 +177,8 @@ impl Servers {
     }
 }
 
-fn index_of(name: &str) -> Result<usize> {
-    let index = NAMES.iter().position(|known| *known == name);
+fn host_index(name: &str) -> Result<usize> {
+    let index = HOST_NAMES.iter().position(|known| *known == name);
     index.with_context(|| format!("no host is called {name:?}"))
 }
 
@@ -199,7 +199,7 @@ fn shell_line(command: &Command) -> String {
 
 /// Finds pairs of adjacent free ports on loopback, and returns the first port of each pair.
 fn free_ports(first: u16, count: usize) -> Result<Vec<u16>> {
-    let candidates = (first..u16::MAX - 1).step_by(usize::from(PORTS_APART));
+    let candidates = (first..u16::MAX - 1).step_by(usize::from(PORT_STRIDE));
     let is_free = |port: &u16| {
         [*port, port + 1]
             .iter()

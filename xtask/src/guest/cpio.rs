@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-const REGULAR: u32 = 0o100_000;
-const FOLDER: u32 = 0o040_000;
-const LINK: u32 = 0o120_000;
-const CHARACTER_DEVICE: u32 = 0o020_000;
+const MODE_REGULAR: u32 = 0o100_000;
+const MODE_DIRECTORY: u32 = 0o040_000;
+const MODE_SYMLINK: u32 = 0o120_000;
+const MODE_CHAR_DEVICE: u32 = 0o020_000;
 const TRAILER: &str = "TRAILER!!!";
 
 enum Entry {
@@ -26,11 +26,11 @@ pub struct Archive {
 }
 
 impl Archive {
-    pub fn folder(&mut self, path: &str) {
+    pub fn add_directory(&mut self, path: &str) {
         self.insert(path, Entry::Folder);
     }
 
-    pub fn file(&mut self, path: &str, content: impl Into<Vec<u8>>) {
+    pub fn add_file(&mut self, path: &str, content: impl Into<Vec<u8>>) {
         self.insert(
             path,
             Entry::File {
@@ -40,7 +40,7 @@ impl Archive {
         );
     }
 
-    pub fn program(&mut self, path: &str, content: impl Into<Vec<u8>>) {
+    pub fn add_executable(&mut self, path: &str, content: impl Into<Vec<u8>>) {
         self.insert(
             path,
             Entry::File {
@@ -50,7 +50,7 @@ impl Archive {
         );
     }
 
-    pub fn link(&mut self, path: &str, target: &str) {
+    pub fn add_symlink(&mut self, path: &str, target: &str) {
         self.insert(
             path,
             Entry::Link {
@@ -59,7 +59,7 @@ impl Archive {
         );
     }
 
-    pub fn character_device(&mut self, path: &str, major: u32, minor: u32) {
+    pub fn add_char_device(&mut self, path: &str, major: u32, minor: u32) {
         self.insert(path, Entry::CharacterDevice { major, minor });
     }
 
@@ -76,23 +76,25 @@ impl Archive {
         for (number, (path, entry)) in self.entries.iter().enumerate() {
             let inode = u32::try_from(number + 1).unwrap_or(u32::MAX);
             match entry {
-                Entry::Folder => append(&mut bytes, inode, path, FOLDER | 0o755, (0, 0), &[]),
+                Entry::Folder => append_entry(&mut bytes, inode, path, MODE_DIRECTORY | 0o755, (0, 0), &[]),
                 Entry::File { executable, content } => {
-                    let mode = REGULAR | if *executable { 0o755 } else { 0o644 };
-                    append(&mut bytes, inode, path, mode, (0, 0), content);
+                    let mode = MODE_REGULAR | if *executable { 0o755 } else { 0o644 };
+                    append_entry(&mut bytes, inode, path, mode, (0, 0), content);
                 }
-                Entry::Link { target } => append(&mut bytes, inode, path, LINK | 0o777, (0, 0), target.as_bytes()),
+                Entry::Link { target } => {
+                    append_entry(&mut bytes, inode, path, MODE_SYMLINK | 0o777, (0, 0), target.as_bytes())
+                }
                 Entry::CharacterDevice { major, minor } => {
-                    append(&mut bytes, inode, path, CHARACTER_DEVICE | 0o600, (*major, *minor), &[]);
+                    append_entry(&mut bytes, inode, path, MODE_CHAR_DEVICE | 0o600, (*major, *minor), &[]);
                 }
             }
         }
-        append(&mut bytes, 0, TRAILER, 0, (0, 0), &[]);
+        append_entry(&mut bytes, 0, TRAILER, 0, (0, 0), &[]);
         bytes
     }
 }
 
-fn append(bytes: &mut Vec<u8>, inode: u32, path: &str, mode: u32, device: (u32, u32), content: &[u8]) {
+fn append_entry(bytes: &mut Vec<u8>, inode: u32, path: &str, mode: u32, device: (u32, u32), content: &[u8]) {
     // 4 GiB in one file of an initramfs would not boot anywhere.
     let size = u32::try_from(content.len()).unwrap_or(u32::MAX);
     let name_size = u32::try_from(path.len() + 1).unwrap_or(u32::MAX);
@@ -119,9 +121,9 @@ mod tests {
 
     fn sample() -> Archive {
         let mut archive = Archive::default();
-        archive.program("bin/sh", "code");
-        archive.link("init", "bin/sh");
-        archive.character_device("dev/console", 5, 1);
+        archive.add_executable("bin/sh", "code");
+        archive.add_symlink("init", "bin/sh");
+        archive.add_char_device("dev/console", 5, 1);
         archive
     }
 
@@ -145,7 +147,7 @@ mod tests {
         let header = std::str::from_utf8(&bytes[at..at + 110]).unwrap();
         let field = |index: usize| u32::from_str_radix(&header[6 + 8 * index..14 + 8 * index], 16).unwrap();
         assert_eq!(&header[..6], "070701");
-        assert_eq!(field(1), CHARACTER_DEVICE | 0o600, "mode");
+        assert_eq!(field(1), MODE_CHAR_DEVICE | 0o600, "mode");
         assert_eq!((field(9), field(10)), (5, 1), "device");
         assert_eq!(field(11), 12, "length of the name");
         assert_eq!(at % 4, 0);

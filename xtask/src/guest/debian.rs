@@ -19,7 +19,7 @@ use crate::setup::apt;
 use crate::step;
 
 /// The file beside the disk that lists its packages, in the format of dpkg.
-pub const INSTALLED: &str = "installed";
+pub const PACKAGE_LIST_FILE: &str = "installed";
 pub const SUITE: &str = "bookworm";
 const PACKAGES: &[&str] = &[
     "systemd-sysv",
@@ -45,20 +45,20 @@ const PACKAGES: &[&str] = &[
 const ROOT_MB: u64 = 3000;
 const BOOT_MB: u64 = 128;
 /// Where the first partition begins.
-const START_MB: u64 = 1;
+const PARTITION_START_MB: u64 = 1;
 const SECTORS_PER_MB: u64 = 2048;
 /// The code that starts the active partition. The table of partitions follows it.
 const MBR: &str = "/usr/lib/syslinux/mbr/mbr.bin";
 /// Takes 13 seconds of the first boot where there is no KVM, for snapshots that no guest of ours has.
-const MASKED: &str = "etc/systemd/system/e2scrub_reap.service";
-const LABEL: &str = "plasma-root";
+const MASKED_UNIT: &str = "etc/systemd/system/e2scrub_reap.service";
+const ROOT_LABEL: &str = "plasma-root";
 /// systemd prints each step, because tests give up on a guest whose console is silent for minutes.
-const COMMAND_LINE: &str = "root=LABEL=plasma-root ro console=ttyS0 quiet systemd.show_status=true nokaslr \
+const KERNEL_CMDLINE: &str = "root=LABEL=plasma-root ro console=ttyS0 quiet systemd.show_status=true nokaslr \
                             mitigations=off no5lvl tsc=reliable no_timer_check cryptomgr.notests audit=0 \
                             i8042.noaux i8042.nokbd";
 
 /// Files of ours in the tree: where, and what.
-const FILES: &[(&str, &str)] = &[
+const EXTRA_FILES: &[(&str, &str)] = &[
     (
         "etc/cloud/cloud.cfg.d/90_plasmavmc.cfg",
         include_str!("files/debian-datasource.cfg"),
@@ -78,13 +78,13 @@ const FILES: &[(&str, &str)] = &[
 ];
 
 /// What must differ between VMs made of this disk, or is of no use in it.
-const REMOVED: &[&str] = &["var/cache/apt", "var/lib/apt/lists", "var/lib/cloud", "etc/resolv.conf"];
+const REMOVED_PATHS: &[&str] = &["var/cache/apt", "var/lib/apt/lists", "var/lib/cloud", "etc/resolv.conf"];
 
 pub fn recipe() -> Recipe {
     let mut recipe = Recipe::new("debian");
-    recipe.ingredient("debian.rs", include_str!("debian.rs"));
-    for (path, content) in FILES {
-        recipe.ingredient(path, content);
+    recipe.add_input("debian.rs", include_str!("debian.rs"));
+    for (path, content) in EXTRA_FILES {
+        recipe.add_input(path, content);
     }
     recipe
 }
@@ -94,21 +94,22 @@ pub fn build(scratch: &Path, output: &Path) -> Result<()> {
     let root = scratch.join("root");
     bootstrap(&root)?;
     step::announce("prepare the tree");
-    for (path, content) in FILES {
-        write(&root.join(path), content)?;
+    for (path, content) in EXTRA_FILES {
+        write_file(&root.join(path), content)?;
     }
-    for path in REMOVED {
-        remove(&root.join(path))?;
+    for path in REMOVED_PATHS {
+        remove_path(&root.join(path))?;
     }
     remove_host_keys(&root.join("etc/ssh"))?;
-    std::os::unix::fs::symlink("/dev/null", root.join(MASKED)).with_context(|| format!("cannot mask {MASKED}"))?;
+    std::os::unix::fs::symlink("/dev/null", root.join(MASKED_UNIT))
+        .with_context(|| format!("cannot mask {MASKED_UNIT}"))?;
 
     let boot = root.join("boot");
     // Left packed: the cloud kernel is packed for speed, not for size.
-    copy(&newest(&boot, "vmlinuz-")?, &output.join("kernel"))?;
-    copy(&newest(&boot, "initrd.img-")?, &output.join("initrd"))?;
-    write(&output.join("cmdline"), COMMAND_LINE)?;
-    copy(&root.join("var/lib/dpkg/status"), &output.join(INSTALLED))?;
+    copy_file(&newest_file(&boot, "vmlinuz-")?, &output.join("kernel"))?;
+    copy_file(&newest_file(&boot, "initrd.img-")?, &output.join("initrd"))?;
+    write_file(&output.join("cmdline"), KERNEL_CMDLINE)?;
+    copy_file(&root.join("var/lib/dpkg/status"), &output.join(PACKAGE_LIST_FILE))?;
     make_disk(scratch, &root, output)
 }
 
@@ -149,17 +150,17 @@ fn make_disk(scratch: &Path, root: &Path, output: &Path) -> Result<()> {
     step::run(
         "make the file system",
         Command::new("mkfs.ext4")
-            .args(["-q", "-F", "-L", LABEL, "-d"])
+            .args(["-q", "-F", "-L", ROOT_LABEL, "-d"])
             .arg(root)
             .arg(&system)
             .arg(format!("{ROOT_MB}M")),
     )?;
-    make_boot(scratch, output, &boot)?;
+    make_boot_partition(scratch, output, &boot)?;
     let file = std::fs::File::create(&raw).with_context(|| format!("cannot make {}", raw.display()))?;
-    file.set_len((START_MB + BOOT_MB + ROOT_MB) << 20)?;
+    file.set_len((PARTITION_START_MB + BOOT_MB + ROOT_MB) << 20)?;
     let table = scratch.join("partitions");
-    let (start, size) = (START_MB * SECTORS_PER_MB, BOOT_MB * SECTORS_PER_MB);
-    write(
+    let (start, size) = (PARTITION_START_MB * SECTORS_PER_MB, BOOT_MB * SECTORS_PER_MB);
+    write_file(
         &table,
         &format!(
             "label: dos\nstart={start}, size={size}, type=c, bootable\nstart={}, type=83\n",
@@ -173,8 +174,8 @@ fn make_disk(scratch: &Path, root: &Path, output: &Path) -> Result<()> {
     )?;
     for (part, at_mb) in [
         (Path::new(MBR), 0),
-        (boot.as_path(), START_MB),
-        (system.as_path(), START_MB + BOOT_MB),
+        (boot.as_path(), PARTITION_START_MB),
+        (system.as_path(), PARTITION_START_MB + BOOT_MB),
     ] {
         let mut dd = Command::new("dd");
         dd.arg(format!("if={}", part.display()))
@@ -194,17 +195,17 @@ fn make_disk(scratch: &Path, root: &Path, output: &Path) -> Result<()> {
 }
 
 /// The partition from which the disk boots.
-fn make_boot(scratch: &Path, output: &Path, boot: &Path) -> Result<()> {
+fn make_boot_partition(scratch: &Path, output: &Path, boot: &Path) -> Result<()> {
     let config = scratch.join("syslinux.cfg");
-    write(
+    write_file(
         &config,
-        &format!("DEFAULT linux\nLABEL linux\nKERNEL kernel\nAPPEND initrd=initrd {COMMAND_LINE}\n"),
+        &format!("DEFAULT linux\nLABEL linux\nKERNEL kernel\nAPPEND initrd=initrd {KERNEL_CMDLINE}\n"),
     )?;
     step::run(
         "make the boot partition",
         Command::new("mkfs.fat")
             .args(["-F", "32", "-n", "BOOT", "-h"])
-            .arg((START_MB * SECTORS_PER_MB).to_string())
+            .arg((PARTITION_START_MB * SECTORS_PER_MB).to_string())
             .arg("-C")
             .arg(boot)
             .arg((BOOT_MB * 1024).to_string())
@@ -221,7 +222,7 @@ fn make_boot(scratch: &Path, output: &Path, boot: &Path) -> Result<()> {
     step::run("make it start", Command::new("syslinux").arg("--install").arg(boot))
 }
 
-fn newest(folder: &Path, prefix: &str) -> Result<PathBuf> {
+fn newest_file(folder: &Path, prefix: &str) -> Result<PathBuf> {
     let entries = std::fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))?;
     entries
         .filter_map(|entry| Some(entry.ok()?.path()))
@@ -237,14 +238,14 @@ fn remove_host_keys(folder: &Path) -> Result<()> {
     for entry in std::fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with("ssh_host_") {
-            remove(&entry.path())?;
+            remove_path(&entry.path())?;
         }
     }
     Ok(())
 }
 
 /// Removes a file, a link or a whole folder, if it is there. Never what a link leads to.
-fn remove(path: &Path) -> Result<()> {
+fn remove_path(path: &Path) -> Result<()> {
     let Ok(found) = path.symlink_metadata() else {
         return Ok(());
     };
@@ -256,11 +257,11 @@ fn remove(path: &Path) -> Result<()> {
     removed.with_context(|| format!("cannot remove {}", path.display()))
 }
 
-fn write(path: &Path, content: &str) -> Result<()> {
+fn write_file(path: &Path, content: &str) -> Result<()> {
     std::fs::write(path, content).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn copy(from: &Path, to: &Path) -> Result<()> {
+fn copy_file(from: &Path, to: &Path) -> Result<()> {
     std::fs::copy(from, to).with_context(|| format!("cannot copy {} to {}", from.display(), to.display()))?;
     Ok(())
 }

@@ -12,13 +12,13 @@ use anyhow::{Context, Result, bail};
 
 /// Offsets of the boot protocol's header (Documentation/x86/boot.rst, version 2.08 and later).
 const SETUP_SECTORS: usize = 0x1f1;
-const MAGIC: usize = 0x202;
+const MAGIC_OFFSET: usize = 0x202;
 const PAYLOAD_OFFSET: usize = 0x248;
 const PAYLOAD_LENGTH: usize = 0x24c;
 const SECTOR: usize = 512;
 
 /// How a packed kernel begins, what unpacks it, and the Debian package of that.
-const PACKERS: [(&[u8], &str, &str); 3] = [
+const DECOMPRESSORS: [(&[u8], &str, &str); 3] = [
     (b"\xfd7zXZ\0", "xz", "xz-utils"),
     (b"\x28\xb5\x2f\xfd", "zstd", "zstd"),
     (b"\x1f\x8b", "gzip", "gzip"),
@@ -28,7 +28,7 @@ const PACKERS: [(&[u8], &str, &str); 3] = [
 pub fn unpack(packed: &Path, unpacked: &Path) -> Result<()> {
     let image = std::fs::read(packed).with_context(|| format!("cannot read {}", packed.display()))?;
     let payload = payload(&image).with_context(|| format!("{} is no kernel we can unpack", packed.display()))?;
-    let Some((_, program, package)) = PACKERS.iter().find(|(magic, ..)| payload.starts_with(magic)) else {
+    let Some((_, program, package)) = DECOMPRESSORS.iter().find(|(magic, ..)| payload.starts_with(magic)) else {
         bail!("{} is packed with neither xz, zstd nor gzip", packed.display());
     };
     let file = std::fs::File::create(unpacked).with_context(|| format!("cannot make {}", unpacked.display()))?;
@@ -49,7 +49,7 @@ pub fn unpack(packed: &Path, unpacked: &Path) -> Result<()> {
 
 /// The packed kernel behind the real-mode code, without the size that the build appends to it.
 fn payload(image: &[u8]) -> Option<&[u8]> {
-    if image.get(MAGIC..MAGIC + 4)? != b"HdrS" {
+    if image.get(MAGIC_OFFSET..MAGIC_OFFSET + 4)? != b"HdrS" {
         return None;
     }
     let word = |at: usize| Some(u32::from_le_bytes(image.get(at..at + 4)?.try_into().ok()?) as usize);
@@ -71,7 +71,7 @@ mod tests {
     fn image(payload: &[u8]) -> Vec<u8> {
         let mut image = vec![0; 2 * SECTOR + 16];
         image[SETUP_SECTORS] = 1;
-        image[MAGIC..MAGIC + 4].copy_from_slice(b"HdrS");
+        image[MAGIC_OFFSET..MAGIC_OFFSET + 4].copy_from_slice(b"HdrS");
         image[PAYLOAD_OFFSET..PAYLOAD_OFFSET + 4].copy_from_slice(&16_u32.to_le_bytes());
         let length = u32::try_from(payload.len() + 4).unwrap();
         image[PAYLOAD_LENGTH..PAYLOAD_LENGTH + 4].copy_from_slice(&length.to_le_bytes());
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn a_short_or_foreign_file_has_no_payload() {
         let whole = image(b"packed");
-        for length in [0, MAGIC, PAYLOAD_LENGTH, 2 * SECTOR, whole.len() - 5] {
+        for length in [0, MAGIC_OFFSET, PAYLOAD_LENGTH, 2 * SECTOR, whole.len() - 5] {
             assert_eq!(payload(&whole[..length]), None, "{length}");
         }
         assert_eq!(payload(&[0; 4096]), None);

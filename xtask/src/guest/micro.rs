@@ -14,7 +14,7 @@ use anyhow::{Context, Result, bail};
 use super::cpio::Archive;
 use super::kernel;
 use super::modules::{Module, Modules};
-use super::packages::{self, Depth};
+use super::packages::{self, DependencyDepth};
 use super::recipe::Recipe;
 use crate::step;
 
@@ -55,7 +55,7 @@ const SCRIPTS: &[(&str, &str)] = &[
 const OS_RELEASE: &str = include_str!("files/micro/os-release");
 
 /// What makes the kernel quick without KVM, by leaving out what a test guest has no use for.
-const COMMAND_LINE: &str = "console=ttyS0 quiet nokaslr mitigations=off no5lvl tsc=reliable no_timer_check \
+const KERNEL_CMDLINE: &str = "console=ttyS0 quiet nokaslr mitigations=off no5lvl tsc=reliable no_timer_check \
                             cryptomgr.notests audit=0 apparmor=0 i8042.noaux i8042.nokbd";
 
 pub fn recipe() -> Recipe {
@@ -66,39 +66,39 @@ pub fn recipe() -> Recipe {
         ("kernel.rs", include_str!("kernel.rs")),
         ("modules.rs", include_str!("modules.rs")),
     ] {
-        recipe.ingredient(name, source);
+        recipe.add_input(name, source);
     }
-    recipe.ingredient("os-release", OS_RELEASE);
+    recipe.add_input("os-release", OS_RELEASE);
     for (path, content) in SCRIPTS {
-        recipe.ingredient(path, content);
+        recipe.add_input(path, content);
     }
     recipe
 }
 
 /// Builds `kernel` and `initrd` in `output`, with `scratch` for everything else.
 pub fn build(scratch: &Path, output: &Path) -> Result<()> {
-    let root = packages::unpacked(scratch, &package_list()?)?;
+    let root = packages::download_and_unpack(scratch, &package_list()?)?;
     step::announce("assemble the micro guest");
-    let packed = the_kernel(&root)?;
+    let packed = find_kernel(&root)?;
     std::fs::copy(&packed, output.join("bzimage")).context("cannot copy the kernel")?;
     kernel::unpack(&packed, &output.join("kernel"))?;
-    std::fs::write(output.join("cmdline"), COMMAND_LINE).context("cannot write the command line")?;
+    std::fs::write(output.join("cmdline"), KERNEL_CMDLINE).context("cannot write the command line")?;
 
     let mut archive = Archive::default();
     add_shell(&mut archive, &root)?;
     add_agent(&mut archive, &root)?;
     add_modules(&mut archive, &root)?;
     for (path, content) in SCRIPTS {
-        archive.program(path, *content);
+        archive.add_executable(path, *content);
     }
-    archive.file("etc/os-release", OS_RELEASE);
-    archive.file("etc/hostname", "micro\n");
+    archive.add_file("etc/os-release", OS_RELEASE);
+    archive.add_file("etc/hostname", "micro\n");
     for folder in ["proc", "sys", "run", "tmp", "data", "root", "var/log"] {
-        archive.folder(folder);
+        archive.add_directory(folder);
     }
-    archive.link("var/run", "../run");
+    archive.add_symlink("var/run", "../run");
     // The kernel opens it for process 1 before anything is mounted.
-    archive.character_device("dev/console", 5, 1);
+    archive.add_char_device("dev/console", 5, 1);
     write_compressed(&archive.to_bytes(), &output.join("initrd"))
 }
 
@@ -106,20 +106,20 @@ fn package_list() -> Result<Vec<String>> {
     let mut list = vec![SHELL_PACKAGE.to_owned(), AGENT_PACKAGE.to_owned()];
     // The kernel package proper, whose name has the version in it.
     list.extend(
-        packages::needed_by(KERNEL_PACKAGE, Depth::Direct)?
+        packages::dependencies(KERNEL_PACKAGE, DependencyDepth::Direct)?
             .into_iter()
             .filter(|name| name.starts_with("linux-image-")),
     );
     // More than the agent loads, but which of them it does is known only when they are there.
     list.extend(
-        packages::needed_by(AGENT_PACKAGE, Depth::All)?
+        packages::dependencies(AGENT_PACKAGE, DependencyDepth::All)?
             .into_iter()
             .filter(|name| name.starts_with("lib") && !name.contains("perl")),
     );
     Ok(list)
 }
 
-pub fn the_kernel(root: &Path) -> Result<PathBuf> {
+pub fn find_kernel(root: &Path) -> Result<PathBuf> {
     let boot = root.join("boot");
     std::fs::read_dir(&boot)
         .with_context(|| format!("cannot read {}", boot.display()))?
@@ -132,24 +132,24 @@ pub fn the_kernel(root: &Path) -> Result<PathBuf> {
 }
 
 fn add_shell(archive: &mut Archive, root: &Path) -> Result<()> {
-    let busybox = first_of(root, &["bin/busybox", "usr/bin/busybox"])
+    let busybox = first_existing(root, &["bin/busybox", "usr/bin/busybox"])
         .with_context(|| format!("the package {SHELL_PACKAGE} has no busybox"))?;
     let output = Command::new(&busybox)
         .arg("--list")
         .output()
         .with_context(|| format!("cannot run {}", busybox.display()))?;
     for applet in String::from_utf8_lossy(&output.stdout).split_whitespace() {
-        archive.link(&format!("bin/{applet}"), "busybox");
+        archive.add_symlink(&format!("bin/{applet}"), "busybox");
     }
-    archive.program("bin/busybox", read(&busybox)?);
+    archive.add_executable("bin/busybox", read_file(&busybox)?);
     for alias in ["sbin", "usr/bin", "usr/sbin"] {
-        archive.link(alias, "/bin");
+        archive.add_symlink(alias, "/bin");
     }
     Ok(())
 }
 
 fn add_agent(archive: &mut Archive, root: &Path) -> Result<()> {
-    let agent = first_of(root, &["usr/sbin/qemu-ga", "usr/bin/qemu-ga"])
+    let agent = first_existing(root, &["usr/sbin/qemu-ga", "usr/bin/qemu-ga"])
         .with_context(|| format!("the package {AGENT_PACKAGE} has no qemu-ga"))?;
     let folders: Vec<PathBuf> = LIBRARY_FOLDERS.iter().map(|folder| root.join(folder)).collect();
     let find = |name: &str| {
@@ -159,18 +159,18 @@ fn add_agent(archive: &mut Archive, root: &Path) -> Result<()> {
             .find(|path| path.is_file())
     };
     let loader = find(LOADER).with_context(|| format!("{LOADER} is missing: the package libc6 lacks it"))?;
-    for library in libraries(&loader, &folders, &agent)? {
+    for library in shared_libraries(&loader, &folders, &agent)? {
         let path = find(&library)
             .with_context(|| format!("{library}, which qemu-ga needs, is in none of the packages it depends on"))?;
-        archive.program(&format!("lib/x86_64-linux-gnu/{library}"), read(&path)?);
+        archive.add_executable(&format!("lib/x86_64-linux-gnu/{library}"), read_file(&path)?);
     }
-    archive.program(&format!("lib64/{LOADER}"), read(&loader)?);
-    archive.program("bin/qemu-ga", read(&agent)?);
+    archive.add_executable(&format!("lib64/{LOADER}"), read_file(&loader)?);
+    archive.add_executable("bin/qemu-ga", read_file(&agent)?);
     Ok(())
 }
 
 /// The libraries that a program loads, by the word of the loader that will load them.
-fn libraries(loader: &Path, folders: &[PathBuf], program: &Path) -> Result<Vec<String>> {
+fn shared_libraries(loader: &Path, folders: &[PathBuf], program: &Path) -> Result<Vec<String>> {
     let search = std::env::join_paths(folders).context("a library folder has a colon in its path")?;
     let output = Command::new(loader)
         .arg("--library-path")
@@ -193,22 +193,22 @@ fn libraries(loader: &Path, folders: &[PathBuf], program: &Path) -> Result<Vec<S
 }
 
 fn add_modules(archive: &mut Archive, root: &Path) -> Result<()> {
-    let folder = first_of(root, &["lib/modules", "usr/lib/modules"])
+    let folder = first_existing(root, &["lib/modules", "usr/lib/modules"])
         .with_context(|| format!("the package {KERNEL_PACKAGE} has no modules"))?;
-    let modules = Modules::below(&folder)?;
-    let early = modules.in_order(EARLY_MODULES, &BTreeSet::new())?;
+    let modules = Modules::scan(&folder)?;
+    let early = modules.in_load_order(EARLY_MODULES, &BTreeSet::new())?;
     let inserted = early.iter().map(|module| module.name.clone()).collect();
-    let late = modules.in_order(LATE_MODULES, &inserted)?;
+    let late = modules.in_load_order(LATE_MODULES, &inserted)?;
     for (list, modules) in [("etc/modules.early", early), ("etc/modules.late", late)] {
-        archive.file(list, names(&modules));
+        archive.add_file(list, module_file_list(&modules));
         for Module { name, content } in modules {
-            archive.file(&format!("lib/modules/{name}.ko"), content);
+            archive.add_file(&format!("lib/modules/{name}.ko"), content);
         }
     }
     Ok(())
 }
 
-fn names(modules: &[Module]) -> String {
+fn module_file_list(modules: &[Module]) -> String {
     modules.iter().map(|module| format!("{}.ko\n", module.name)).collect()
 }
 
@@ -229,13 +229,13 @@ fn write_compressed(archive: &[u8], path: &Path) -> Result<()> {
     std::fs::remove_file(&plain).with_context(|| format!("cannot remove {}", plain.display()))
 }
 
-fn first_of(root: &Path, candidates: &[&str]) -> Option<PathBuf> {
+fn first_existing(root: &Path, candidates: &[&str]) -> Option<PathBuf> {
     candidates
         .iter()
         .map(|candidate| root.join(candidate))
         .find(|path| path.exists())
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+fn read_file(path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }

@@ -27,7 +27,7 @@ const PACKAGES: &[&str] = &[
 ];
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// Does what `dpkg-scanpackages` does, which is not installed everywhere.
-const INDEX: &str = r#"set -e
+const INDEX_SCRIPT: &str = r#"set -e
 rm -r lock partial
 for file in *.deb; do
     name=$(echo "$file" | sed 's/%3a/./; s/[+~]/./g')
@@ -38,14 +38,14 @@ done >Packages"#;
 
 pub fn recipe() -> Recipe {
     let mut recipe = Recipe::new("mirror");
-    recipe.ingredient("mirror.rs", include_str!("mirror.rs"));
-    recipe.ingredient("debian", &debian::recipe().key());
+    recipe.add_input("mirror.rs", include_str!("mirror.rs"));
+    recipe.add_input("debian", &debian::recipe().cache_key());
     recipe
 }
 
 /// Builds the repository in `output`, for the debian guest in `guest`.
 pub fn build(scratch: &Path, output: &Path, guest: &Path) -> Result<()> {
-    let unpacked = packages::unpacked(scratch, &["busybox-static".to_owned()])?;
+    let unpacked = packages::download_and_unpack(scratch, &["busybox-static".to_owned()])?;
     let mut places = ["bin/busybox", "usr/bin/busybox"].into_iter();
     let busybox = places.find(|path| unpacked.join(path).is_file());
     let busybox = unpacked.join(busybox.context("busybox-static has no busybox")?);
@@ -62,7 +62,7 @@ pub fn build(scratch: &Path, output: &Path, guest: &Path) -> Result<()> {
         format!("Dir::Etc::sourcelist={}", sources.display()),
         "Dir::Etc::sourceparts=-".to_owned(),
         format!("Dir::State::lists={}", lists.display()),
-        format!("Dir::State::status={}", guest.join(debian::INSTALLED).display()),
+        format!("Dir::State::status={}", guest.join(debian::PACKAGE_LIST_FILE).display()),
         format!("Dir::Cache::archives={}", repository.display()),
         // The caches of this machine must not describe the guest.
         "Dir::Cache::pkgcache=".to_owned(),
@@ -84,6 +84,6 @@ pub fn build(scratch: &Path, output: &Path, guest: &Path) -> Result<()> {
     apt::run("download what guests install", download.args(PACKAGES))?;
     step::run(
         "list the packages",
-        Command::new("sh").args(["-c", INDEX]).current_dir(&repository),
+        Command::new("sh").args(["-c", INDEX_SCRIPT]).current_dir(&repository),
     )
 }

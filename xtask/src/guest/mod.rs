@@ -28,16 +28,16 @@ use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 
 use crate::checkout::{Checkout, Profile};
-use crate::root::Root;
-use crate::setup::{self, Purpose};
+use crate::root::RootAccess;
+use crate::setup::{self, ToolGroup};
 use crate::step;
 
-const UNDER_WAY: &str = ".build-";
-const RECIPE: &str = "recipe";
+const BUILD_DIR_PREFIX: &str = ".build-";
+const RECIPE_FILE: &str = "recipe";
 
 /// The available guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Kind {
+pub enum GuestKind {
     /// Kernel and a small initramfs with busybox and the real qemu-ga: answers in seconds without KVM
     Micro,
     /// Debian 12 on a disk, with systemd, cloud-init, the guest agent and a SSH server (needs root to build)
@@ -46,102 +46,102 @@ pub enum Kind {
     Mirror,
 }
 
-impl Kind {
+impl GuestKind {
     fn name(self) -> &'static str {
         match self {
-            Kind::Micro => "micro",
-            Kind::Debian => "debian",
-            Kind::Mirror => "mirror",
+            GuestKind::Micro => "micro",
+            GuestKind::Debian => "debian",
+            GuestKind::Mirror => "mirror",
         }
     }
 
-    fn key(self) -> String {
+    fn cache_key(self) -> String {
         match self {
-            Kind::Micro => micro::recipe(),
-            Kind::Debian => debian::recipe(),
-            Kind::Mirror => mirror::recipe(),
+            GuestKind::Micro => micro::recipe(),
+            GuestKind::Debian => debian::recipe(),
+            GuestKind::Mirror => mirror::recipe(),
         }
-        .key()
+        .cache_key()
     }
 
     fn files(self) -> &'static [&'static str] {
         match self {
-            Kind::Micro => &["kernel", "bzimage", "initrd", "cmdline"],
-            Kind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2", debian::INSTALLED],
-            Kind::Mirror => &["debian/Packages", "busybox"],
+            GuestKind::Micro => &["kernel", "bzimage", "initrd", "cmdline"],
+            GuestKind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2", debian::PACKAGE_LIST_FILE],
+            GuestKind::Mirror => &["debian/Packages", "busybox"],
         }
     }
 
     fn build(self, guests: &Path, scratch: &Path, output: &Path) -> Result<()> {
         match self {
-            Kind::Micro => micro::build(scratch, output),
-            Kind::Debian => debian::build(scratch, output),
-            Kind::Mirror => mirror::build(scratch, output, &guests.join(Kind::Debian.name())),
+            GuestKind::Micro => micro::build(scratch, output),
+            GuestKind::Debian => debian::build(scratch, output),
+            GuestKind::Mirror => mirror::build(scratch, output, &guests.join(GuestKind::Debian.name())),
         }
     }
 }
 
 /// Builds the guest of demonstrations and benchmarks, unless it is cached.
 pub fn ensure_micro(checkout: &Checkout) -> Result<()> {
-    ensure(checkout, Kind::Micro).map(drop)
+    ensure_built(checkout, GuestKind::Micro).map(drop)
 }
 
 /// Builds the guest whose disk is a whole distribution, unless it is cached.
 pub fn ensure_debian(checkout: &Checkout) -> Result<()> {
-    ensure(checkout, Kind::Debian).map(drop)
+    ensure_built(checkout, GuestKind::Debian).map(drop)
 }
 
 /// Builds the debian guest and the packages that it can install, unless they are cached.
 pub fn ensure_mirror(checkout: &Checkout) -> Result<()> {
-    ensure(checkout, Kind::Mirror).map(drop)
+    ensure_built(checkout, GuestKind::Mirror).map(drop)
 }
 
 /// Builds the guest unless it is cached; the last line, on stdout, is its directory.
-pub fn run(checkout: &Checkout, kind: Kind) -> Result<ExitCode> {
-    let directory = ensure(checkout, kind)?;
+pub fn run(checkout: &Checkout, kind: GuestKind) -> Result<ExitCode> {
+    let directory = ensure_built(checkout, kind)?;
     println!("{}", directory.display());
     Ok(ExitCode::SUCCESS)
 }
 
-fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
+fn ensure_built(checkout: &Checkout, kind: GuestKind) -> Result<PathBuf> {
     if cfg!(not(target_arch = "x86_64")) {
         bail!(
             "guests are built for x86_64 only, and this machine is {}",
             std::env::consts::ARCH
         );
     }
-    if kind == Kind::Mirror {
+    if kind == GuestKind::Mirror {
         ensure_debian(checkout)?;
     }
-    let guests = &checkout.guests();
+    let guests = &checkout.guests_dir();
     let directory = guests.join(kind.name());
-    let key = kind.key();
-    if is_built_for(&directory, &key) {
+    let key = kind.cache_key();
+    if is_cached(&directory, &key) {
         return Ok(directory);
     }
     std::fs::create_dir_all(guests).with_context(|| format!("cannot make {}", guests.display()))?;
     // debootstrap works in a chroot.
-    if kind == Kind::Debian && Root::require()? == Root::Sudo {
+    if kind == GuestKind::Debian && RootAccess::require()? == RootAccess::Sudo {
         let mut xtask = Command::new(checkout.binary(Profile::Dev, "xtask"));
         xtask.args(["guest-image", kind.name()]);
-        let mut xtask = Root::Sudo.wrap(xtask);
+        let mut xtask = RootAccess::Sudo.wrap_command(xtask);
         xtask.stdin(Stdio::null()).stdout(std::io::stderr());
         let build = |_: &_| step::run("build the debian guest as root", &mut xtask);
-        return Root::Sudo
-            .returning_files(std::slice::from_ref(guests), build)
+        return RootAccess::Sudo
+            .with_ownership_restored(std::slice::from_ref(guests), build)
             .map(|()| directory);
     }
-    let _only_builder = lock(guests)?;
+    let _only_builder = lock_cache(guests)?;
     // Another process may have built the guest while it held the lock.
-    if is_built_for(&directory, &key) {
+    if is_cached(&directory, &key) {
         return Ok(directory);
     }
-    sweep(guests)?;
-    setup::ensure(checkout, Purpose::Guests)?;
+    remove_stale_builds(guests)?;
+    setup::ensure_tools(checkout, ToolGroup::Guests)?;
     let begun = Instant::now();
     step::announce(&format!("build the {} guest (once; it is cached)", kind.name()));
     let build = tempfile::Builder::new()
-        .prefix(UNDER_WAY)
+        .prefix(BUILD_DIR_PREFIX)
         .tempdir_in(guests)
         .with_context(|| format!("cannot make a directory in {}", guests.display()))?;
     let (scratch, output) = (build.path().join("scratch"), build.path().join("output"));
@@ -154,18 +154,18 @@ fn ensure(checkout: &Checkout, kind: Kind) -> Result<PathBuf> {
             bail!("the build of the {} guest made no {name}", kind.name());
         }
     }
-    std::fs::write(output.join(RECIPE), &key).context("cannot write the recipe's key")?;
-    put_in_place(&output, &directory, build.path())?;
+    std::fs::write(output.join(RECIPE_FILE), &key).context("cannot write the recipe's key")?;
+    install_build(&output, &directory, build.path())?;
     step::announce(&format!("built in {:.0} s", begun.elapsed().as_secs_f32()));
     Ok(directory)
 }
 
 /// The key is written last and moved together with the rest, so if it exists, the guest is complete.
-fn is_built_for(directory: &Path, key: &str) -> bool {
-    std::fs::read_to_string(directory.join(RECIPE)).is_ok_and(|built_for| built_for == key)
+fn is_cached(directory: &Path, key: &str) -> bool {
+    std::fs::read_to_string(directory.join(RECIPE_FILE)).is_ok_and(|built_for| built_for == key)
 }
 
-fn lock(guests: &Path) -> Result<File> {
+fn lock_cache(guests: &Path) -> Result<File> {
     let path = guests.join(".lock");
     let file = File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
     if file.try_lock().is_err() {
@@ -176,10 +176,10 @@ fn lock(guests: &Path) -> Result<File> {
 }
 
 /// Removes leftovers of killed builds. Must only be called with the lock held, because a running build looks the same.
-fn sweep(guests: &Path) -> Result<()> {
+fn remove_stale_builds(guests: &Path) -> Result<()> {
     for entry in std::fs::read_dir(guests).with_context(|| format!("cannot read {}", guests.display()))? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(UNDER_WAY) {
+        if entry.file_name().to_string_lossy().starts_with(BUILD_DIR_PREFIX) {
             std::fs::remove_dir_all(entry.path())
                 .with_context(|| format!("cannot remove {}", entry.path().display()))?;
         }
@@ -189,7 +189,7 @@ fn sweep(guests: &Path) -> Result<()> {
 
 /// A rename cannot replace a directory that is not empty, so the old one is moved away first. Between the two renames
 /// there is no guest, and the next command would build one. There is never an incomplete guest.
-fn put_in_place(output: &Path, directory: &Path, build: &Path) -> Result<()> {
+fn install_build(output: &Path, directory: &Path, build: &Path) -> Result<()> {
     if directory.exists() {
         std::fs::rename(directory, build.join("replaced"))
             .with_context(|| format!("cannot replace {}", directory.display()))?;
@@ -203,17 +203,17 @@ mod tests {
 
     fn complete(directory: &Path, key: &str) {
         std::fs::create_dir(directory).unwrap();
-        std::fs::write(directory.join(RECIPE), key).unwrap();
+        std::fs::write(directory.join(RECIPE_FILE), key).unwrap();
     }
 
     #[test]
     fn a_guest_counts_only_for_the_recipe_it_was_built_for() {
         let guests = tempfile::tempdir().unwrap();
         let directory = guests.path().join("micro");
-        assert!(!is_built_for(&directory, "one"));
+        assert!(!is_cached(&directory, "one"));
         complete(&directory, "one");
-        assert!(is_built_for(&directory, "one"));
-        assert!(!is_built_for(&directory, "two"));
+        assert!(is_cached(&directory, "one"));
+        assert!(!is_cached(&directory, "two"));
     }
 
     #[test]
@@ -224,8 +224,8 @@ mod tests {
         std::fs::write(directory.join("stale"), "").unwrap();
         std::fs::create_dir(&build).unwrap();
         complete(&build.join("output"), "two");
-        put_in_place(&build.join("output"), &directory, &build).unwrap();
-        assert!(is_built_for(&directory, "two"));
+        install_build(&build.join("output"), &directory, &build).unwrap();
+        assert!(is_cached(&directory, "two"));
         assert!(!directory.join("stale").exists());
     }
 
@@ -234,13 +234,13 @@ mod tests {
         let guests = tempfile::tempdir().unwrap();
         complete(&guests.path().join("micro"), "one");
         complete(&guests.path().join(".build-killed"), "");
-        sweep(guests.path()).unwrap();
+        remove_stale_builds(guests.path()).unwrap();
         assert!(guests.path().join("micro").exists());
         assert!(!guests.path().join(".build-killed").exists());
     }
 
     #[test]
     fn every_guest_has_a_key_of_its_own() {
-        assert_ne!(Kind::Micro.key(), Kind::Debian.key());
+        assert_ne!(GuestKind::Micro.cache_key(), GuestKind::Debian.cache_key());
     }
 }

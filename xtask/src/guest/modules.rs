@@ -25,7 +25,7 @@ pub struct Module {
 
 impl Modules {
     /// Finds the modules below `folder`.
-    pub fn below(folder: &Path) -> Result<Self> {
+    pub fn scan(folder: &Path) -> Result<Self> {
         let (mut by_name, mut built_in) = (BTreeMap::new(), BTreeSet::new());
         let mut folders = vec![folder.to_owned()];
         while let Some(folder) = folders.pop() {
@@ -35,7 +35,7 @@ impl Modules {
                 if entry.file_type()?.is_dir() {
                     folders.push(entry.path());
                 } else if entry.file_name() == "modules.builtin" {
-                    let list = String::from_utf8(read(&entry.path())?)?;
+                    let list = String::from_utf8(read_module(&entry.path())?)?;
                     built_in.extend(list.lines().map(Path::new).filter_map(module_name));
                 } else if let Some(name) = module_name(&entry.path()) {
                     by_name.insert(name, entry.path());
@@ -46,25 +46,25 @@ impl Modules {
     }
 
     /// The wanted modules and all that they need, each after those it needs, each once and none of `already`.
-    pub fn in_order(&self, wanted: &[&str], already: &BTreeSet<String>) -> Result<Vec<Module>> {
+    pub fn in_load_order(&self, wanted: &[&str], already: &BTreeSet<String>) -> Result<Vec<Module>> {
         let mut seen = already.clone();
         let mut ordered = Vec::new();
         for name in wanted {
-            self.visit(&canonical(name), &mut seen, &mut ordered)?;
+            self.add_with_dependencies(&canonical_name(name), &mut seen, &mut ordered)?;
         }
         Ok(ordered)
     }
 
-    fn visit(&self, name: &str, seen: &mut BTreeSet<String>, ordered: &mut Vec<Module>) -> Result<()> {
+    fn add_with_dependencies(&self, name: &str, seen: &mut BTreeSet<String>, ordered: &mut Vec<Module>) -> Result<()> {
         if self.built_in.contains(name) || !seen.insert(name.to_owned()) {
             return Ok(());
         }
         let Some(path) = self.by_name.get(name) else {
             bail!("the kernel package has no module {name}: take a kernel that has, or leave it out of the recipe");
         };
-        let content = read(path)?;
+        let content = read_module(path)?;
         for needed in dependencies(&content) {
-            self.visit(&needed, seen, ordered)?;
+            self.add_with_dependencies(&needed, seen, ordered)?;
         }
         ordered.push(Module {
             name: name.to_owned(),
@@ -75,17 +75,17 @@ impl Modules {
 }
 
 /// Names use `-` and `_` at will; the kernel means the same.
-fn canonical(name: &str) -> String {
+fn canonical_name(name: &str) -> String {
     name.replace('-', "_")
 }
 
 fn module_name(path: &Path) -> Option<String> {
     let file = path.file_name()?.to_str()?;
     let stem = file.strip_suffix(".ko").or_else(|| file.strip_suffix(".ko.xz"))?;
-    Some(canonical(stem))
+    Some(canonical_name(stem))
 }
 
-fn read(path: &Path) -> Result<Vec<u8>> {
+fn read_module(path: &Path) -> Result<Vec<u8>> {
     if path.extension().is_none_or(|extension| extension != "xz") {
         return std::fs::read(path).with_context(|| format!("cannot read {}", path.display()));
     }
@@ -102,15 +102,21 @@ fn read(path: &Path) -> Result<Vec<u8>> {
 
 /// What a module says that it needs: a zero-terminated `depends=a,b` in its section of text.
 fn dependencies(content: &[u8]) -> Vec<String> {
-    const KEY: &[u8] = b"\0depends=";
-    let Some(at) = content.windows(KEY.len()).position(|window| window == KEY) else {
+    const DEPENDS_KEY: &[u8] = b"\0depends=";
+    let Some(at) = content
+        .windows(DEPENDS_KEY.len())
+        .position(|window| window == DEPENDS_KEY)
+    else {
         return Vec::new();
     };
-    let value = content[at + KEY.len()..].split(|byte| *byte == 0).next().unwrap_or(&[]);
+    let value = content[at + DEPENDS_KEY.len()..]
+        .split(|byte| *byte == 0)
+        .next()
+        .unwrap_or(&[]);
     String::from_utf8_lossy(value)
         .split(',')
         .filter(|name| !name.is_empty())
-        .map(canonical)
+        .map(canonical_name)
         .collect()
 }
 
@@ -123,7 +129,7 @@ mod tests {
             let content = format!("ELF\0license=GPL\0depends={needs}\0name={name}\0");
             std::fs::write(folder.join(format!("{name}.ko")), content).unwrap();
         }
-        Modules::below(folder).unwrap()
+        Modules::scan(folder).unwrap()
     }
 
     fn names(modules: &[Module]) -> Vec<&str> {
@@ -141,10 +147,10 @@ mod tests {
                 ("virtio_ring", ""),
             ],
         );
-        let ordered = all.in_order(&["virtio_pci", "virtio"], &BTreeSet::new()).unwrap();
+        let ordered = all.in_load_order(&["virtio_pci", "virtio"], &BTreeSet::new()).unwrap();
         assert_eq!(names(&ordered), ["virtio_ring", "virtio", "virtio_pci"]);
         let already = BTreeSet::from(["virtio_ring".to_owned()]);
-        let rest = all.in_order(&["virtio"], &already).unwrap();
+        let rest = all.in_load_order(&["virtio"], &already).unwrap();
         assert_eq!(names(&rest), ["virtio"]);
     }
 
@@ -157,7 +163,9 @@ mod tests {
         )
         .unwrap();
         let all = modules(folder.path(), &[("virtio_blk", "")]);
-        let ordered = all.in_order(&["virtio_pci", "virtio_blk"], &BTreeSet::new()).unwrap();
+        let ordered = all
+            .in_load_order(&["virtio_pci", "virtio_blk"], &BTreeSet::new())
+            .unwrap();
         assert_eq!(names(&ordered), ["virtio_blk"]);
     }
 
@@ -165,7 +173,7 @@ mod tests {
     fn a_missing_module_is_an_error_that_names_it() {
         let folder = tempfile::tempdir().unwrap();
         let all = modules(folder.path(), &[("a", "absent")]);
-        let error = all.in_order(&["a"], &BTreeSet::new()).err().unwrap();
+        let error = all.in_load_order(&["a"], &BTreeSet::new()).err().unwrap();
         assert!(error.to_string().contains("no module absent"), "{error}");
     }
 }

@@ -12,7 +12,7 @@ use crate::setup::apt;
 use crate::step;
 
 /// Downloads packages and unpacks them all into one directory below `directory`. Returns that directory.
-pub fn unpacked(directory: &Path, packages: &[String]) -> Result<PathBuf> {
+pub fn download_and_unpack(directory: &Path, packages: &[String]) -> Result<PathBuf> {
     if step::find_program("apt-get").is_none() {
         bail!(
             "guests are made of Debian packages, and there is no apt-get here: build them on Debian 12 or 13 and copy \
@@ -66,30 +66,30 @@ fn update_lists(reason: anyhow::Error) -> Result<()> {
 }
 
 /// The packages that `package` needs, directly or through others, without itself.
-pub fn needed_by(package: &str, depth: Depth) -> Result<Vec<String>> {
-    let found = ask_apt(package, depth)?;
+pub fn dependencies(package: &str, depth: DependencyDepth) -> Result<Vec<String>> {
+    let found = apt_depends(package, depth)?;
     if !found.is_empty() {
         return Ok(found);
     }
     update_lists(anyhow::anyhow!("apt knows no package {package}"))?;
-    let found = ask_apt(package, depth)?;
+    let found = apt_depends(package, depth)?;
     if found.is_empty() {
         bail!("apt knows no package {package}: is there a Debian mirror in /etc/apt?");
     }
     Ok(found)
 }
 
-/// Which dependencies `needed_by` follows.
+/// Which dependencies `dependencies` follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Depth {
+pub enum DependencyDepth {
     Direct,
     All,
 }
 
-fn ask_apt(package: &str, depth: Depth) -> Result<Vec<String>> {
+fn apt_depends(package: &str, depth: DependencyDepth) -> Result<Vec<String>> {
     let mut command = Command::new("apt-cache");
     command.env("LC_ALL", "C").args(["depends", "--important"]);
-    if depth == Depth::All {
+    if depth == DependencyDepth::All {
         command.arg("--recurse");
     }
     let output = command.arg(package).output().context("cannot run apt-cache")?;

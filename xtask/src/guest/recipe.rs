@@ -12,20 +12,20 @@ pub struct Recipe {
 impl Recipe {
     pub fn new(name: &str) -> Self {
         let mut recipe = Self { digest: Sha256::new() };
-        recipe.ingredient("guest", name);
-        recipe.ingredient("architecture", std::env::consts::ARCH);
+        recipe.add_input("guest", name);
+        recipe.add_input("architecture", std::env::consts::ARCH);
         recipe
     }
 
     /// The digest includes lengths, so that two different lists of ingredients never give the same bytes.
-    pub fn ingredient(&mut self, name: &str, content: &str) {
+    pub fn add_input(&mut self, name: &str, content: &str) {
         for part in [name, content] {
             self.digest.update((part.len() as u64).to_be_bytes());
             self.digest.update(part);
         }
     }
 
-    pub fn key(self) -> String {
+    pub fn cache_key(self) -> String {
         self.digest
             .finalize()
             .iter()
@@ -38,19 +38,19 @@ impl Recipe {
 mod tests {
     use super::Recipe;
 
-    fn key(ingredients: &[(&str, &str)]) -> String {
+    fn cache_key(ingredients: &[(&str, &str)]) -> String {
         let mut recipe = Recipe::new("test");
         for (name, content) in ingredients {
-            recipe.ingredient(name, content);
+            recipe.add_input(name, content);
         }
-        recipe.key()
+        recipe.cache_key()
     }
 
     #[test]
     fn the_key_follows_every_ingredient() {
-        assert_eq!(key(&[("a", "1")]), key(&[("a", "1")]));
-        assert_ne!(key(&[("a", "1")]), key(&[("a", "2")]));
-        assert_ne!(key(&[("ab", "c")]), key(&[("a", "bc")]));
-        assert_ne!(key(&[("a", "1"), ("b", "")]), key(&[("a", "1b"), ("", "")]));
+        assert_eq!(cache_key(&[("a", "1")]), cache_key(&[("a", "1")]));
+        assert_ne!(cache_key(&[("a", "1")]), cache_key(&[("a", "2")]));
+        assert_ne!(cache_key(&[("ab", "c")]), cache_key(&[("a", "bc")]));
+        assert_ne!(cache_key(&[("a", "1"), ("b", "")]), cache_key(&[("a", "1b"), ("", "")]));
     }
 }

@@ -19,13 +19,13 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::build::{self, Targets};
-use crate::catalog::{KINDS, Kind};
+use crate::catalog::{KINDS, ProofKind};
 use crate::checkout::{Checkout, Profile};
-use crate::needs::{self, Need};
+use crate::needs::{self, Prerequisite};
 use crate::nextest::Nextest;
-use crate::root::Root;
+use crate::root::RootAccess;
 use crate::step;
-use outcome::Origin;
+use outcome::Provenance;
 
 #[derive(clap::Args)]
 pub struct Options {
@@ -48,7 +48,7 @@ pub struct Options {
 }
 
 fn kind_names() -> PossibleValuesParser {
-    let value = |kind: &'static Kind| {
+    let value = |kind: &'static ProofKind| {
         let quick = if kind.quick.is_some() {
             ", less with --quick"
         } else {
@@ -60,7 +60,7 @@ fn kind_names() -> PossibleValuesParser {
 }
 
 impl Options {
-    fn selects(&self, kind: &Kind) -> bool {
+    fn selects_kind(&self, kind: &ProofKind) -> bool {
         if self.kinds.is_empty() {
             !self.quick || kind.quick.is_some()
         } else {
@@ -74,38 +74,44 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
         record::write_tables(&checkout.root)?;
         return Ok(ExitCode::SUCCESS);
     }
-    let kinds: Vec<&Kind> = KINDS.iter().filter(|kind| options.selects(kind)).collect();
-    let profile = Profile::of(options.release);
-    let mut origin = origin(checkout, profile, options.quick)?;
-    let runner = prepare(checkout, profile, &kinds, options)?;
+    let kinds: Vec<&ProofKind> = KINDS.iter().filter(|kind| options.selects_kind(kind)).collect();
+    let profile = Profile::from_release_flag(options.release);
+    let mut origin = provenance(checkout, profile, options.quick)?;
+    let runner = prepare_runner(checkout, profile, &kinds, options)?;
     let programs = checkout.binary(profile, "");
-    let built = last_build(&programs);
+    let built = last_build_time(&programs);
     let mut outcomes = Vec::new();
-    runner.root.returning_files(&checkout.outputs(), |is_interrupted| {
-        runner.run_all(&kinds, |kind, outcome| {
-            ensure!(!is_interrupted.load(Ordering::Relaxed), "interrupted");
-            step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
-            // Each kind starts the programs that are there at that moment.
-            origin.dirty |= last_build(&programs) != built;
-            if options.record {
-                // At once, so that an interrupted run keeps what it has.
-                record::merge(&checkout.root, &kind.name, origin.stamp(outcome.to_json()))?;
-                let changes = if origin.dirty {
-                    ", marked as measured with changes"
-                } else {
-                    ""
-                };
-                eprintln!("    recorded in {} and {}{changes}", record::RESULTS, record::TABLES);
-            }
-            outcomes.push((kind.name.as_str(), outcome));
-            Ok(())
-        })
-    })?;
+    runner
+        .root
+        .with_ownership_restored(&checkout.output_dirs(), |is_interrupted| {
+            runner.run_all(&kinds, |kind, outcome| {
+                ensure!(!is_interrupted.load(Ordering::Relaxed), "interrupted");
+                step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
+                // Each kind starts the programs that are there at that moment.
+                origin.dirty |= last_build_time(&programs) != built;
+                if options.record {
+                    // At once, so that an interrupted run keeps what it has.
+                    record::save_result(&checkout.root, &kind.name, origin.annotate_result(outcome.to_json()))?;
+                    let changes = if origin.dirty {
+                        ", marked as measured with changes"
+                    } else {
+                        ""
+                    };
+                    eprintln!(
+                        "    recorded in {} and {}{changes}",
+                        record::RESULTS_FILE,
+                        record::TABLES_FILE
+                    );
+                }
+                outcomes.push((kind.name.as_str(), outcome));
+                Ok(())
+            })
+        })?;
     let failed: Vec<_> = outcomes.iter().filter(|(_, outcome)| outcome.failed > 0).collect();
     for (name, outcome) in failed.iter().filter(|_| outcomes.len() > 1) {
         eprintln!("{name}: {}", outcome.verdict());
     }
-    println!("{}", origin.stamp(outcome::summary(&outcomes)));
+    println!("{}", origin.annotate_result(outcome::summary(&outcomes)));
     Ok(if failed.is_empty() {
         ExitCode::SUCCESS
     } else {
@@ -114,33 +120,33 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
 }
 
 /// Installs and builds what the kinds need.
-fn prepare<'a>(
+fn prepare_runner<'a>(
     checkout: &'a Checkout,
     profile: Profile,
-    kinds: &[&Kind],
+    kinds: &[&ProofKind],
     options: &Options,
 ) -> Result<run::Runner<'a>> {
-    let mut needs: Vec<Need> = kinds.iter().flat_map(|kind| kind.needs()).collect();
+    let mut needs: Vec<Prerequisite> = kinds.iter().flat_map(|kind| kind.needs()).collect();
     needs.sort();
     needs.dedup();
     // Simulations need no privileges.
     let root = if needs.is_empty() {
-        Root::Already
+        RootAccess::Already
     } else {
-        Root::require()?
+        RootAccess::require()?
     };
-    let has_tests = needs.contains(&Need::Nextest);
+    let has_tests = needs.contains(&Prerequisite::Nextest);
     let targets = if has_tests {
         Targets::ProgramsAndTests
     } else {
         Targets::AllPrograms
     };
-    needs::while_compiling(
+    needs::install_while_compiling(
         || needs::ensure(checkout, &needs),
         || build::run(checkout, profile, targets),
     )?;
     let mut nextest = has_tests.then(|| Nextest::prepare(checkout, profile)).transpose()?;
-    nextest.iter_mut().try_for_each(Nextest::pack)?;
+    nextest.iter_mut().try_for_each(Nextest::build_package)?;
     Ok(run::Runner {
         checkout,
         profile,
@@ -152,7 +158,7 @@ fn prepare<'a>(
 }
 
 /// When a program of the project in this directory was last linked.
-fn last_build(directory: &Path) -> Option<SystemTime> {
+fn last_build_time(directory: &Path) -> Option<SystemTime> {
     let entries = std::fs::read_dir(directory).ok()?.flatten();
     entries
         .filter(|entry| entry.path().extension().is_none() && entry.path().is_file())
@@ -170,7 +176,7 @@ fn git(root: &Path, arguments: &[&str]) -> Option<String> {
 
 /// Whether the checkout differs from its commit in more than what `--record` writes.
 fn is_dirty(root: &Path) -> bool {
-    let [results, tables] = [record::RESULTS, record::TABLES].map(|file| format!(":!{file}"));
+    let [results, tables] = [record::RESULTS_FILE, record::TABLES_FILE].map(|file| format!(":!{file}"));
     let files = ["status", "--porcelain", "--", ".", &results, &tables, ":!runbooks/*.md"];
     // It also writes the tables of the runbooks. Their commands are tested, so any other line counts.
     let runbooks = ["diff", "HEAD", "--ignore-matching-lines=^[|]", "--", "runbooks"];
@@ -179,8 +185,8 @@ fn is_dirty(root: &Path) -> bool {
         .any(|arguments| git(root, arguments).as_deref() != Some(""))
 }
 
-fn origin(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Origin> {
-    Ok(Origin {
+fn provenance(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Provenance> {
+    Ok(Provenance {
         commit: git(&checkout.root, &["rev-parse", "HEAD"]),
         dirty: is_dirty(&checkout.root),
         build: if profile == Profile::Release { "release" } else { "test" },
@@ -217,7 +223,7 @@ mod tests {
             git(root, &command.split(' ').collect::<Vec<_>>()).unwrap();
         }
         write("runbooks/a.md", "command\n| 2 s |\n");
-        write(record::RESULTS, "{}");
+        write(record::RESULTS_FILE, "{}");
         assert!(!is_dirty(root));
         write("runbooks/a.md", "another command\n| 2 s |\n");
         assert!(is_dirty(root));
@@ -240,8 +246,8 @@ mod tests {
         let built = write("plasmavmc-server", 1);
         write("test-binaries.json", 2);
         write(".cargo-lock", 2);
-        assert_eq!(last_build(directory.path()), built);
+        assert_eq!(last_build_time(directory.path()), built);
         let rebuilt = write("plasmavmc-guard", 3);
-        assert_eq!(last_build(directory.path()), rebuilt);
+        assert_eq!(last_build_time(directory.path()), rebuilt);
     }
 }

@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::catalog::{Kind, Limit};
+use crate::catalog::{ProofKind, Threshold};
 
-pub type Object = Map<String, Value>;
+pub type JsonObject = Map<String, Value>;
 
 /// Which code was measured, and how.
-pub struct Origin {
+pub struct Provenance {
     pub commit: Option<String>,
     pub dirty: bool,
     pub build: &'static str,
@@ -15,8 +15,8 @@ pub struct Origin {
     pub cores: usize,
 }
 
-impl Origin {
-    pub fn stamp(&self, result: Object) -> Value {
+impl Provenance {
+    pub fn annotate_result(&self, result: JsonObject) -> Value {
         let mut result = Value::Object(result);
         result["commit"] = json!(self.commit);
         result["dirty"] = json!(self.dirty);
@@ -29,7 +29,7 @@ impl Origin {
 
 /// The result of one kind. A set of tests counts each test, and any other kind counts once.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct ProofOutcome {
     pub command: String,
     pub duration_s: u64,
     pub passed: u64,
@@ -38,11 +38,11 @@ pub struct Outcome {
     reasons: Vec<String>,
     missed_goals: Vec<String>,
     /// The keys of the kind.
-    report: Object,
+    report: JsonObject,
 }
 
-impl Outcome {
-    pub fn of_tests((passed, failed): (u64, Vec<String>)) -> Self {
+impl ProofOutcome {
+    pub fn from_tests((passed, failed): (u64, Vec<String>)) -> Self {
         let mut outcome = Self {
             passed,
             failed: failed.len() as u64,
@@ -50,50 +50,50 @@ impl Outcome {
             ..Self::default()
         };
         if outcome.passed + outcome.failed == 0 {
-            outcome.fail("it ran no test".to_owned());
+            outcome.add_failure("it ran no test".to_owned());
         }
         outcome
     }
 
     /// The kind could not be started.
-    pub fn of_error(error: &anyhow::Error) -> Self {
+    pub fn from_error(error: &anyhow::Error) -> Self {
         let mut outcome = Self::default();
-        outcome.fail(format!("{error:#}"));
+        outcome.add_failure(format!("{error:#}"));
         outcome
     }
 
     /// `output` ends with the report. Lower limits count work, so they do not apply to the short form of a kind.
-    pub fn of_report(kind: &Kind, output: &str, quick: bool) -> Self {
+    pub fn from_report(kind: &ProofKind, output: &str, quick: bool) -> Self {
         let quick = quick && kind.quick.is_some();
         let mut outcome = Self {
             passed: 1,
             ..Self::default()
         };
         let Some(Value::Object(report)) = output.lines().last().and_then(|line| line.parse().ok()) else {
-            outcome.fail("it printed no result".to_owned());
+            outcome.add_failure("it printed no result".to_owned());
             return outcome;
         };
         for figure in &kind.figures {
-            let Some(value) = number(&report, &figure.key) else {
+            let Some(value) = metric_value(&report, &figure.key) else {
                 if !quick || figure.bar.is_some() {
-                    outcome.fail(format!("its result has no number {}", figure.key));
+                    outcome.add_failure(format!("its result has no number {}", figure.key));
                 }
                 continue;
             };
             let rounded = (value * 1000.0).round() / 1000.0;
             let miss = |limit| format!("{} is {rounded}, and should be {limit}", figure.key);
-            let applies = |bar: &Limit| !quick || matches!(bar, Limit::AtMost(_));
-            if let Some(bar) = figure.bar.filter(|bar| applies(bar) && !bar.holds_for(value)) {
-                outcome.fail(miss(bar));
+            let applies = |bar: &Threshold| !quick || matches!(bar, Threshold::AtMost(_));
+            if let Some(bar) = figure.bar.filter(|bar| applies(bar) && !bar.is_met_by(value)) {
+                outcome.add_failure(miss(bar));
             }
-            let missed = figure.goal.filter(|goal| !goal.holds_for(value));
+            let missed = figure.goal.filter(|goal| !goal.is_met_by(value));
             outcome.missed_goals.extend(missed.map(miss));
         }
         outcome.report = report;
         outcome
     }
 
-    pub fn fail(&mut self, reason: String) {
+    pub fn add_failure(&mut self, reason: String) {
         if self.failed == 0 {
             (self.passed, self.failed) = (self.passed.saturating_sub(1), 1);
         }
@@ -112,7 +112,7 @@ impl Outcome {
         }
     }
 
-    pub fn to_json(&self) -> Object {
+    pub fn to_json(&self) -> JsonObject {
         let mut object = self.report.clone();
         let ours = [
             ("command", json!(self.command)),
@@ -128,7 +128,7 @@ impl Outcome {
 }
 
 /// Finds a number by a key such as `phases.start_s`. A list counts as its length.
-pub fn number(report: &Object, key: &str) -> Option<f64> {
+pub fn metric_value(report: &JsonObject, key: &str) -> Option<f64> {
     let mut parts = key.split('.');
     let first = report.get(parts.next()?);
     match parts.fold(first, |value, part| value?.get(part))? {
@@ -138,15 +138,15 @@ pub fn number(report: &Object, key: &str) -> Option<f64> {
 }
 
 /// The keys of a single kind stand at the top level. Several kinds stand under their names.
-pub fn summary(outcomes: &[(&str, Outcome)]) -> Object {
+pub fn summary(outcomes: &[(&str, ProofOutcome)]) -> JsonObject {
     if let [(_, only)] = outcomes {
         return only.to_json();
     }
     let kinds = outcomes
         .iter()
         .map(|(name, outcome)| ((*name).to_owned(), outcome.to_json().into()));
-    let mut summary: Object = kinds.collect();
-    let sum = |count: fn(&Outcome) -> u64| outcomes.iter().map(|(_, outcome)| count(outcome)).sum::<u64>();
+    let mut summary: JsonObject = kinds.collect();
+    let sum = |count: fn(&ProofOutcome) -> u64| outcomes.iter().map(|(_, outcome)| count(outcome)).sum::<u64>();
     summary.insert("passed".to_owned(), sum(|outcome| outcome.passed).into());
     summary.insert("failed".to_owned(), sum(|outcome| outcome.failed).into());
     summary
@@ -156,7 +156,7 @@ pub fn summary(outcomes: &[(&str, Outcome)]) -> Object {
 mod tests {
     use super::*;
 
-    fn sample() -> Kind {
+    fn sample() -> ProofKind {
         let kind = r#"
             name = "sample"
             about = ""
@@ -171,8 +171,8 @@ mod tests {
         toml::from_str(kind).unwrap()
     }
 
-    fn judge(output: &str, quick: bool) -> Outcome {
-        Outcome::of_report(&sample(), output, quick)
+    fn judge(output: &str, quick: bool) -> ProofOutcome {
+        ProofOutcome::from_report(&sample(), output, quick)
     }
 
     const GOOD: &str = "progress\n{\"faults\":100,\"problems\":[],\"pause\":{\"worst\":300}}\n";
@@ -211,12 +211,15 @@ mod tests {
     fn a_kind_without_a_short_form_keeps_all_its_bars() {
         let mut kind = sample();
         kind.quick = None;
-        assert_eq!(Outcome::of_report(&kind, &GOOD.replace("100", "99"), true).failed, 1);
+        assert_eq!(
+            ProofOutcome::from_report(&kind, &GOOD.replace("100", "99"), true).failed,
+            1
+        );
     }
 
     #[test]
     fn a_set_of_tests_without_a_test_fails() {
-        assert_eq!(Outcome::of_tests((0, Vec::new())).failed, 1);
+        assert_eq!(ProofOutcome::from_tests((0, Vec::new())).failed, 1);
     }
 
     #[test]
@@ -226,7 +229,7 @@ mod tests {
             (&one["faults"], &one["passed"], &one["failed"]),
             (&json!(100), &json!(1), &json!(0))
         );
-        let tests = Outcome::of_tests((5, vec!["broken".to_owned()]));
+        let tests = ProofOutcome::from_tests((5, vec!["broken".to_owned()]));
         let two = summary(&[("a", judge(GOOD, false)), ("b", tests)]);
         assert_eq!(
             (&two["a"]["faults"], &two["passed"], &two["failed"]),

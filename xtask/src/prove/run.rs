@@ -9,27 +9,27 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 
-use super::outcome::Outcome;
-use crate::catalog::Kind;
+use super::outcome::ProofOutcome;
+use crate::catalog::ProofKind;
 use crate::checkout::{Checkout, Profile};
 use crate::nextest::{self, Nextest};
-use crate::root::Root;
+use crate::root::RootAccess;
 use crate::{build, remote, step};
 
 /// A kind is ended after so many times its usual duration.
 const TIMEOUT_FACTOR: u64 = 10;
 /// The exit status of `timeout` when it has ended its command.
-const TIMED_OUT: i32 = 124;
+const EXIT_TIMED_OUT: i32 = 124;
 /// Each torture has a cluster of its own, with guests.
 const MAX_PARALLEL: usize = 4;
 const LOG_TAIL_LINES: usize = 30;
 /// Runs a command, and ends it when the input closes. A parent-death signal would not pass through sudo.
-const ENDS_WITH_INPUT: &str = r#"exec 3<&0; (read -r _ <&3; kill $$) &>/dev/null & exec "$@" </dev/null 3<&-"#;
+const KILL_ON_EOF_SCRIPT: &str = r#"exec 3<&0; (read -r _ <&3; kill $$) &>/dev/null & exec "$@" </dev/null 3<&-"#;
 
 pub struct Runner<'a> {
     pub checkout: &'a Checkout,
     pub profile: Profile,
-    pub root: Root,
+    pub root: RootAccess,
     pub nextest: Option<Nextest<'a>>,
     pub quick: bool,
     pub record: bool,
@@ -37,7 +37,11 @@ pub struct Runner<'a> {
 
 impl Runner<'_> {
     /// Calls `done` for each kind when it ends. A kind that fails does not stop the others.
-    pub fn run_all<'k>(&self, kinds: &[&'k Kind], mut done: impl FnMut(&'k Kind, Outcome) -> Result<()>) -> Result<()> {
+    pub fn run_all<'k>(
+        &self,
+        kinds: &[&'k ProofKind],
+        mut done: impl FnMut(&'k ProofKind, ProofOutcome) -> Result<()>,
+    ) -> Result<()> {
         let parallel = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_PARALLEL));
         let mut queue = kinds.to_vec();
         // The longest first, so that no processor is idle at the end.
@@ -66,35 +70,35 @@ impl Runner<'_> {
                 }
                 let (kind, outcome) = ended.recv()?;
                 running -= 1;
-                done(kind, outcome.unwrap_or_else(|error| Outcome::of_error(&error)))?;
+                done(kind, outcome.unwrap_or_else(|error| ProofOutcome::from_error(&error)))?;
             }
         })
     }
 
     /// Progress goes to stderr, or with `logs` to a file. An error means that the kind could not be started.
-    fn run(&self, kind: &Kind, logs: bool) -> Result<Outcome> {
+    fn run(&self, kind: &ProofKind, logs: bool) -> Result<ProofOutcome> {
         let line = kind.quick.as_ref().filter(|_| self.quick).unwrap_or(&kind.run);
         let tests = self.nextest.as_ref().zip(kind.nextest_profile());
         let command = match tests {
             Some((nextest, profile)) => {
                 // The record of an earlier run must not count for this one.
-                let _ = std::fs::remove_file(nextest.record(profile));
+                let _ = std::fs::remove_file(nextest.junit_path(profile));
                 nextest.command(profile)
             }
             None => {
                 let (name, arguments) = line.split_once(' ').unwrap_or((line, ""));
                 let arguments: Vec<OsString> = arguments.split_whitespace().map(OsString::from).collect();
-                remote::command(self.checkout, self.profile, name, &arguments)?
+                remote::forwarded_command(self.checkout, self.profile, name, &arguments)?
             }
         };
         let directory = self.checkout.target.join("prove");
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
         let [output, log] = ["out", "log"].map(|extension| directory.join(&kind.name).with_extension(extension));
-        let mut command = self.supervised(&command, kind.minutes * TIMEOUT_FACTOR);
-        command.stdin(Stdio::piped()).stdout(create(&output)?);
+        let mut command = self.supervised_command(&command, kind.minutes * TIMEOUT_FACTOR);
+        command.stdin(Stdio::piped()).stdout(create_file(&output)?);
         if logs {
             eprintln!("    its progress goes to {}", log.display());
-            command.stderr(create(&log)?);
+            command.stderr(create_file(&log)?);
         }
         let begun = Instant::now();
         let mut child = command.spawn().with_context(|| format!("cannot start {line}"))?;
@@ -102,17 +106,21 @@ impl Runner<'_> {
         let _input = child.stdin.take();
         let status = child.wait()?;
         let mut outcome = match tests {
-            Some((nextest, profile)) => Outcome::of_tests(nextest::read_record(&read(&nextest.record(profile)))),
-            None => Outcome::of_report(kind, &read(&output), self.quick),
+            Some((nextest, profile)) => {
+                ProofOutcome::from_tests(nextest::parse_junit(&read_or_empty(&nextest.junit_path(profile))))
+            }
+            None => ProofOutcome::from_report(kind, &read_or_empty(&output), self.quick),
         };
         match status.code() {
             Some(0) => {}
-            Some(TIMED_OUT) => outcome.fail(format!("it did not end in {} minutes", kind.minutes * TIMEOUT_FACTOR)),
-            _ => outcome.fail(format!("it ended with {status}")),
+            Some(EXIT_TIMED_OUT) => {
+                outcome.add_failure(format!("it did not end in {} minutes", kind.minutes * TIMEOUT_FACTOR))
+            }
+            _ => outcome.add_failure(format!("it ended with {status}")),
         }
         (outcome.command, outcome.duration_s) = (line.clone(), begun.elapsed().as_secs());
         if logs && outcome.failed > 0 {
-            let log = read(&log);
+            let log = read_or_empty(&log);
             let lines: Vec<&str> = log.lines().collect();
             eprintln!("{}", lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n"));
         }
@@ -120,12 +128,12 @@ impl Runner<'_> {
     }
 
     /// The command with a timeout. It also ends if this program is killed.
-    fn supervised(&self, command: &Command, minutes: u64) -> Command {
+    fn supervised_command(&self, command: &Command, minutes: u64) -> Command {
         let mut supervised = Command::new("bash");
         supervised
             .args([
                 "-c",
-                ENDS_WITH_INPUT,
+                KILL_ON_EOF_SCRIPT,
                 "prove",
                 "timeout",
                 "--foreground",
@@ -135,21 +143,21 @@ impl Runner<'_> {
             .arg(command.get_program())
             .args(command.get_args())
             .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        build::export(self.checkout, self.profile, &mut supervised);
+        build::export_build_paths(self.checkout, self.profile, &mut supervised);
         if self.record {
             // The runbooks have tables of their own.
             supervised.env("PLASMAVMC_RECORD", "1");
         }
-        self.root.wrap(supervised)
+        self.root.wrap_command(supervised)
     }
 }
 
-fn create(path: &Path) -> Result<File> {
+fn create_file(path: &Path) -> Result<File> {
     File::create(path).with_context(|| format!("cannot make {}", path.display()))
 }
 
 /// A file that is missing has no result in it, which fails the kind.
-fn read(path: &Path) -> String {
+fn read_or_empty(path: &Path) -> String {
     String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
 }
 
@@ -163,7 +171,7 @@ mod tests {
     fn a_kind_ends_when_its_input_closes_and_otherwise_keeps_its_status() {
         let start = |script| {
             let mut bash = Command::new("bash");
-            bash.args(["-c", ENDS_WITH_INPUT, "prove", "sh", "-c", script]);
+            bash.args(["-c", KILL_ON_EOF_SCRIPT, "prove", "sh", "-c", script]);
             bash.stdin(Stdio::piped()).spawn().unwrap()
         };
         assert_eq!(

@@ -11,24 +11,24 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::root::Root;
+use crate::root::RootAccess;
 use crate::{deadline, step};
 
-const FREE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-const TRY_INTERVAL: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// apt's English message when another process holds a lock.
-const REFUSAL: &str = "Could not get lock";
+const LOCK_ERROR: &str = "Could not get lock";
 
 /// Whether there is an apt-get, and the permission to install with it.
 pub fn is_usable() -> bool {
-    step::find_program("apt-get").is_some() && Root::find().is_some()
+    step::find_program("apt-get").is_some() && RootAccess::find().is_some()
 }
 
 /// Updates the package lists, once in the life of this program.
 pub fn update() -> Result<()> {
     static IS_UPDATED: AtomicBool = AtomicBool::new(false);
     if !IS_UPDATED.load(Ordering::Relaxed) {
-        run("apt-get update", &mut as_root(&["update"])?)?;
+        run("apt-get update", &mut root_command(&["update"])?)?;
         IS_UPDATED.store(true, Ordering::Relaxed);
     }
     Ok(())
@@ -37,7 +37,10 @@ pub fn update() -> Result<()> {
 /// Installs packages. Options may stand among their names.
 pub fn install(packages: &[&str]) -> Result<()> {
     let arguments = [&["install", "--yes", "--no-install-recommends"], packages].concat();
-    run(&format!("install {}", packages.join(" ")), &mut as_root(&arguments)?)
+    run(
+        &format!("install {}", packages.join(" ")),
+        &mut root_command(&arguments)?,
+    )
 }
 
 /// Where this machine gets Debian's packages from, in a form that debootstrap accepts.
@@ -69,11 +72,11 @@ fn first_mirror(uris: &str) -> Option<String> {
     })
 }
 
-fn as_root(arguments: &[&str]) -> Result<Command> {
+fn root_command(arguments: &[&str]) -> Result<Command> {
     let mut apt_get = Command::new("apt-get");
     apt_get.arg("--quiet").args(arguments);
     apt_get.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C");
-    let mut apt_get = Root::require()?.wrap(apt_get);
+    let mut apt_get = RootAccess::require()?.wrap_command(apt_get);
     // Stdout is reserved for results. With the terminal as its input, sudo would take Ctrl-C away from the compiler.
     apt_get.stdin(Stdio::null()).stdout(std::io::stderr());
     Ok(apt_get)
@@ -82,15 +85,15 @@ fn as_root(arguments: &[&str]) -> Result<Command> {
 /// Runs apt-get to its end, once no other program uses apt, and fails unless it succeeded.
 pub fn run(what: &str, apt_get: &mut Command) -> Result<()> {
     step::announce(what);
-    run_within(apt_get, FREE_TIMEOUT, step::announce).with_context(|| what.to_owned())
+    run_when_unlocked(apt_get, LOCK_TIMEOUT, step::announce).with_context(|| what.to_owned())
 }
 
 /// Calls `tell` once if it has to wait, with the process that it waits for.
-fn run_within(apt_get: &mut Command, within: Duration, mut tell: impl FnMut(&str)) -> Result<()> {
+fn run_when_unlocked(apt_get: &mut Command, within: Duration, mut tell: impl FnMut(&str)) -> Result<()> {
     let begun = Instant::now();
     let minutes = within.as_secs() / 60;
     let mut is_told = false;
-    while let Some(refusal) = refused(apt_get)? {
+    while let Some(refusal) = try_run(apt_get)? {
         if begun.elapsed() >= within {
             bail!(
                 "another program has used apt for {minutes} minutes: {refusal}. See what it does, and try again when it \
@@ -103,13 +106,13 @@ fn run_within(apt_get: &mut Command, within: Duration, mut tell: impl FnMut(&str
             ));
             is_told = true;
         }
-        deadline::pause(TRY_INTERVAL);
+        deadline::pause(RETRY_INTERVAL);
     }
     Ok(())
 }
 
 /// Runs apt-get once. If another process holds a lock, returns apt's message about it.
-fn refused(apt_get: &mut Command) -> Result<Option<String>> {
+fn try_run(apt_get: &mut Command) -> Result<Option<String>> {
     // Not a pipe, because a service that a package starts would keep it open as long as it runs.
     let mut said = tempfile::tempfile().context("cannot make a temporary file")?;
     let status = apt_get
@@ -122,7 +125,7 @@ fn refused(apt_get: &mut Command) -> Result<Option<String>> {
     said.read_to_end(&mut bytes)?;
     let said = String::from_utf8_lossy(&bytes);
     if !status.success()
-        && let Some(at) = said.find(REFUSAL)
+        && let Some(at) = said.find(LOCK_ERROR)
     {
         return Ok(said[at..].lines().next().map(str::to_owned));
     }
@@ -174,7 +177,7 @@ mod tests {
         let held = File::create(&lock).unwrap();
         fcntl_lock(&held, FlockOperation::NonBlockingLockExclusive).unwrap();
 
-        let in_vain = run_within(&mut apt_get(directory.path(), command), Duration::ZERO, |_| ());
+        let in_vain = run_when_unlocked(&mut apt_get(directory.path(), command), Duration::ZERO, |_| ());
         let text = in_vain.unwrap_err().to_string();
         assert!(
             text.contains(&lock.display().to_string()) && text.contains("try again"),
@@ -182,7 +185,7 @@ mod tests {
         );
 
         let (held, told) = (RefCell::new(Some(held)), RefCell::new(Vec::new()));
-        let done = run_within(&mut apt_get(directory.path(), command), FREE_TIMEOUT, |text| {
+        let done = run_when_unlocked(&mut apt_get(directory.path(), command), LOCK_TIMEOUT, |text| {
             told.borrow_mut().push(text.to_owned());
             held.borrow_mut().take();
         });
@@ -222,7 +225,7 @@ mod tests {
     #[test]
     fn other_failures_are_not_waited_out() {
         let mut fails = Command::new("false");
-        let error = run_within(&mut fails, FREE_TIMEOUT, |text| panic!("{text}")).unwrap_err();
+        let error = run_when_unlocked(&mut fails, LOCK_TIMEOUT, |text| panic!("{text}")).unwrap_err();
         assert!(error.to_string().contains("exit status: 1"), "{error}");
     }
 }

@@ -14,7 +14,7 @@ pub struct Program {
 }
 
 /// Programs that create hosts from namespaces and trace system calls there.
-pub const FOR_NAMESPACES: &[Program] = &[
+pub const NAMESPACE_TOOLS: &[Program] = &[
     Program {
         name: "ip",
         package: "iproute2",
@@ -89,7 +89,7 @@ const FAKETIME: &str = if cfg!(target_arch = "aarch64") {
 };
 
 /// Other programs that read and serve repositories of backups.
-pub const FOR_BACKUPS: &[Program] = &[
+pub const BACKUP_TOOLS: &[Program] = &[
     Program {
         name: "restic",
         package: "restic",
@@ -103,7 +103,7 @@ pub const FOR_BACKUPS: &[Program] = &[
 ];
 
 /// The browser of the tests.
-pub const FOR_THE_PAGE: &[Program] = &[
+pub const BROWSER_TOOLS: &[Program] = &[
     Program {
         name: "chromium",
         package: "chromium",
@@ -117,7 +117,7 @@ pub const FOR_THE_PAGE: &[Program] = &[
 ];
 
 /// Programs that build the guests of the tests.
-pub const FOR_GUESTS: &[Program] = &[
+pub const GUEST_BUILD_TOOLS: &[Program] = &[
     Program {
         name: "debootstrap",
         package: "debootstrap",
@@ -195,21 +195,21 @@ pub const LIBVIRT: &[Program] = &[
 ];
 
 /// Installs the packages of those programs that are missing.
-pub fn ensure(programs: &[Program]) -> Result<()> {
-    let missing = missing(programs, |name| step::find_program(name).is_some());
+pub fn ensure_installed(programs: &[Program]) -> Result<()> {
+    let missing = missing_programs(programs, |name| step::find_program(name).is_some());
     if missing.is_empty() {
         return Ok(());
     }
     let mut packages: Vec<&str> = missing.iter().map(|program| program.package).collect();
     packages.dedup();
     if !apt::is_usable() {
-        bail!("{}", advice(&missing, &packages));
+        bail!("{}", install_hint(&missing, &packages));
     }
     apt::update()?;
-    apt::install(&packages).with_context(|| advice(&missing, &packages))
+    apt::install(&packages).with_context(|| install_hint(&missing, &packages))
 }
 
-fn missing(programs: &[Program], is_there: impl Fn(&str) -> bool) -> Vec<Program> {
+fn missing_programs(programs: &[Program], is_there: impl Fn(&str) -> bool) -> Vec<Program> {
     programs
         .iter()
         .copied()
@@ -217,7 +217,7 @@ fn missing(programs: &[Program], is_there: impl Fn(&str) -> bool) -> Vec<Program
         .collect()
 }
 
-fn advice(missing: &[Program], packages: &[&str]) -> String {
+fn install_hint(missing: &[Program], packages: &[&str]) -> String {
     let mut text = String::from("these programs are missing and cannot be installed from here:\n");
     for Program {
         name,
@@ -239,14 +239,14 @@ mod tests {
 
     #[test]
     fn only_what_is_not_there_is_missing() {
-        let found = missing(FOR_NAMESPACES, |name| name != "strace");
+        let found = missing_programs(NAMESPACE_TOOLS, |name| name != "strace");
         assert_eq!(found.iter().map(|program| program.name).collect::<Vec<_>>(), ["strace"]);
-        assert!(missing(FOR_NAMESPACES, |_| true).is_empty());
+        assert!(missing_programs(NAMESPACE_TOOLS, |_| true).is_empty());
     }
 
     #[test]
     fn the_advice_names_program_package_and_command() {
-        let text = advice(&FOR_NAMESPACES[..1], &["iproute2"]);
+        let text = install_hint(&NAMESPACE_TOOLS[..1], &["iproute2"]);
         assert!(text.contains("ip (Debian package iproute2)"), "{text}");
         assert!(
             text.ends_with("apt-get install --no-install-recommends iproute2"),

@@ -17,12 +17,12 @@ use anyhow::Result;
 use crate::checkout::Checkout;
 use crate::step;
 
-pub use tool::{DENY, GRPCURL, NEXTEST, NODE};
+pub use tool::{CARGO_DENY, GRPCURL, NEXTEST, NODE};
 pub use toolchain::ensure_components as ensure_toolchain;
 
 /// What programs are needed for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum ToolGroup {
     /// The checks of format, lints, dependencies and the page.
     Verify,
     /// Building the web page.
@@ -40,43 +40,48 @@ pub enum Purpose {
 
 pub fn run(checkout: &Checkout, bench: bool) -> Result<ExitCode> {
     ensure_toolchain(checkout)?;
-    let peers = [Purpose::Libvirt].into_iter().filter(|_| bench);
-    for purpose in [Purpose::Verify, Purpose::Lab, Purpose::Browser, Purpose::Nextest]
-        .into_iter()
-        .chain(peers)
+    let peers = [ToolGroup::Libvirt].into_iter().filter(|_| bench);
+    for purpose in [
+        ToolGroup::Verify,
+        ToolGroup::Lab,
+        ToolGroup::Browser,
+        ToolGroup::Nextest,
+    ]
+    .into_iter()
+    .chain(peers)
     {
-        ensure(checkout, purpose)?;
+        ensure_tools(checkout, purpose)?;
     }
     step::announce("setup: everything needed is there");
     Ok(ExitCode::SUCCESS)
 }
 
 /// Installs everything that is missing. Does nothing and prints nothing if it is complete.
-pub fn ensure(checkout: &Checkout, purpose: Purpose) -> Result<()> {
+pub fn ensure_tools(checkout: &Checkout, purpose: ToolGroup) -> Result<()> {
     match purpose {
-        Purpose::Verify => {
-            DENY.ensure(checkout)?;
-            ensure(checkout, Purpose::Web)
+        ToolGroup::Verify => {
+            CARGO_DENY.ensure_installed(checkout)?;
+            ensure_tools(checkout, ToolGroup::Web)
         }
-        Purpose::Web => node::ensure(checkout),
-        Purpose::Guests => {
-            qemu::ensure()?;
-            debian::ensure(debian::FOR_GUESTS)
+        ToolGroup::Web => node::ensure_installed(checkout),
+        ToolGroup::Guests => {
+            qemu::ensure_installed()?;
+            debian::ensure_installed(debian::GUEST_BUILD_TOOLS)
         }
-        Purpose::Demo => {
-            ensure(checkout, Purpose::Guests)?;
-            GRPCURL.ensure(checkout)
+        ToolGroup::Demo => {
+            ensure_tools(checkout, ToolGroup::Guests)?;
+            GRPCURL.ensure_installed(checkout)
         }
-        Purpose::Lab => {
-            ensure(checkout, Purpose::Demo)?;
-            debian::ensure(&[debian::FOR_NAMESPACES, debian::FOR_BACKUPS].concat())
+        ToolGroup::Lab => {
+            ensure_tools(checkout, ToolGroup::Demo)?;
+            debian::ensure_installed(&[debian::NAMESPACE_TOOLS, debian::BACKUP_TOOLS].concat())
         }
-        Purpose::Browser => {
-            ensure(checkout, Purpose::Web)?;
-            debian::ensure(debian::FOR_THE_PAGE)
+        ToolGroup::Browser => {
+            ensure_tools(checkout, ToolGroup::Web)?;
+            debian::ensure_installed(debian::BROWSER_TOOLS)
         }
-        Purpose::Nextest => NEXTEST.ensure(checkout),
+        ToolGroup::Nextest => NEXTEST.ensure_installed(checkout),
         // These packages start no service: those that would are only recommended.
-        Purpose::Libvirt => debian::ensure(debian::LIBVIRT),
+        ToolGroup::Libvirt => debian::ensure_installed(debian::LIBVIRT),
     }
 }

@@ -11,8 +11,8 @@ use crate::checkout::Checkout;
 use crate::step;
 
 /// Installs Node.js and the packages, unless they are there.
-pub fn ensure(checkout: &Checkout) -> Result<()> {
-    NODE.ensure(checkout)?;
+pub fn ensure_installed(checkout: &Checkout) -> Result<()> {
+    NODE.ensure_installed(checkout)?;
     let web = checkout.root.join("web");
     let (lock, installed) = (web.join("package-lock.json"), web.join("node_modules/.installed"));
     if fs::read(&installed).ok() == Some(fs::read(&lock)?) {
@@ -20,10 +20,10 @@ pub fn ensure(checkout: &Checkout) -> Result<()> {
     }
     let mut node = NODE.find(checkout)?;
     // Debian has npm in a package of its own.
-    if npm_of(&node).is_none() {
+    if npm_script(&node).is_none() {
         node = NODE.install(checkout)?;
     }
-    let npm = npm_of(&node).with_context(|| format!("{} came without npm", node.display()))?;
+    let npm = npm_script(&node).with_context(|| format!("{} came without npm", node.display()))?;
     // The scripts of packages call `node`, which may be ours.
     let inherited = std::env::var_os("PATH").unwrap_or_default();
     let directory = node.parent().map(PathBuf::from);
@@ -42,7 +42,7 @@ pub fn ensure(checkout: &Checkout) -> Result<()> {
 }
 
 /// The script of the npm that was installed together with this program.
-fn npm_of(node: &Path) -> Option<PathBuf> {
+fn npm_script(node: &Path) -> Option<PathBuf> {
     let prefix = node.parent()?.parent()?;
     let scripts = ["lib/node_modules/npm/bin/npm-cli.js", "share/nodejs/npm/bin/npm-cli.js"];
     scripts

@@ -14,7 +14,7 @@ use super::debian::{self, Program};
 use crate::step;
 
 /// The packages that must agree on a version.
-const OF_ONE_VERSION: [&str; 2] = ["qemu-system-x86", "qemu-utils"];
+const SAME_VERSION_PACKAGES: [&str; 2] = ["qemu-system-x86", "qemu-utils"];
 const FIRMWARE: &str = "/usr/share/OVMF/OVMF_CODE_4M.fd";
 
 const PROGRAMS: &[Program] = &[
@@ -41,9 +41,9 @@ const PROGRAMS: &[Program] = &[
     },
 ];
 
-pub fn ensure() -> Result<()> {
+pub fn ensure_installed() -> Result<()> {
     // To install one package, apt may remove the other one, which the second call then installs again.
-    let Err(plain) = debian::ensure(PROGRAMS).and_then(|()| debian::ensure(PROGRAMS)) else {
+    let Err(plain) = debian::ensure_installed(PROGRAMS).and_then(|()| debian::ensure_installed(PROGRAMS)) else {
         return Ok(());
     };
     let Some(version) = common_version().filter(|_| apt::is_usable()) else {
@@ -52,26 +52,26 @@ pub fn ensure() -> Result<()> {
     step::announce(&format!(
         "the plain way failed; try QEMU {version} for all its packages"
     ));
-    let [system, utils] = OF_ONE_VERSION.map(|package| format!("{package}={version}"));
+    let [system, utils] = SAME_VERSION_PACKAGES.map(|package| format!("{package}={version}"));
     apt::install(&["--allow-downgrades", &system, &utils, "ovmf", "swtpm"])
         .with_context(|| format!("first, without a version: {plain:#}"))
 }
 
 /// The newest version of all packages that the configured sources offer.
 fn common_version() -> Option<String> {
-    let [first, second] = OF_ONE_VERSION.map(versions_on_offer);
-    newest_common(&first, &second)
+    let [first, second] = SAME_VERSION_PACKAGES.map(available_versions);
+    newest_common_version(&first, &second)
 }
 
 /// Returns the versions newest first, as apt sorts them. Only includes what a source offers, not what is installed.
-fn versions_on_offer(package: &str) -> Vec<String> {
+fn available_versions(package: &str) -> Vec<String> {
     let answer = Command::new("apt-cache").args(["madison", package]).output();
     let text = answer.map(|answer| answer.stdout).unwrap_or_default();
-    read_madison(&String::from_utf8_lossy(&text))
+    parse_apt_madison(&String::from_utf8_lossy(&text))
 }
 
 /// Parses lines of the form ` package | version | source`.
-fn read_madison(text: &str) -> Vec<String> {
+fn parse_apt_madison(text: &str) -> Vec<String> {
     text.lines()
         .filter(|line| line.contains("Packages"))
         .filter_map(|line| line.split('|').nth(1))
@@ -79,7 +79,7 @@ fn read_madison(text: &str) -> Vec<String> {
         .collect()
 }
 
-fn newest_common(first: &[String], second: &[String]) -> Option<String> {
+fn newest_common_version(first: &[String], second: &[String]) -> Option<String> {
     first.iter().find(|version| second.contains(version)).cloned()
 }
 
@@ -94,9 +94,12 @@ mod tests {
         let utils = "qemu-utils | 1:10.0.2 | http://m bookworm-backports/main amd64 Packages\n\
                      qemu-utils | 1:7.2+deb12u18 | http://m bookworm/main amd64 Packages\n\
                      qemu | 1:9.9 | http://m bookworm/main Sources\n";
-        let (system, utils) = (read_madison(system), read_madison(utils));
+        let (system, utils) = (parse_apt_madison(system), parse_apt_madison(utils));
         assert_eq!(utils, ["1:10.0.2", "1:7.2+deb12u18"]);
-        assert_eq!(newest_common(&system, &utils).as_deref(), Some("1:7.2+deb12u18"));
-        assert_eq!(newest_common(&system, &[]), None);
+        assert_eq!(
+            newest_common_version(&system, &utils).as_deref(),
+            Some("1:7.2+deb12u18")
+        );
+        assert_eq!(newest_common_version(&system, &[]), None);
     }
 }

@@ -28,7 +28,7 @@ pub struct Tool {
 }
 
 /// Checks bans, licences and sources of our dependencies.
-pub const DENY: Tool = Tool {
+pub const CARGO_DENY: Tool = Tool {
     name: "cargo-deny",
     oldest: [0, 18, 0],
     conda_package: "cargo-deny=0.19.0",
@@ -74,12 +74,12 @@ pub const NODE: Tool = Tool {
 impl Tool {
     /// The path of the program: ours, or the user's own.
     pub fn find(&self, checkout: &Checkout) -> Result<PathBuf> {
-        self.ours(checkout)
+        self.installed_path(checkout)
             .or_else(|| step::find_program(self.name).filter(|path| self.is_usable(path)))
             .with_context(|| format!("{} is missing or too old: run `cargo xtask setup`", self.name))
     }
 
-    pub fn ensure(&self, checkout: &Checkout) -> Result<()> {
+    pub fn ensure_installed(&self, checkout: &Checkout) -> Result<()> {
         self.find(checkout).or_else(|_| self.install(checkout)).map(drop)
     }
 
@@ -88,9 +88,9 @@ impl Tool {
         let directory = self.directory(checkout);
         let conda = CONDA_CLIENTS.into_iter().find_map(step::find_program);
         let sources = [
-            conda.map(Source::Conda),
-            Some(Source::Pip),
-            self.crate_version.map(Source::Cargo),
+            conda.map(InstallSource::Conda),
+            Some(InstallSource::Pip),
+            self.crate_version.map(InstallSource::Cargo),
         ];
         for source in sources.into_iter().flatten() {
             // An installation that failed or was interrupted may have left some files.
@@ -100,7 +100,7 @@ impl Tool {
                 Err(error) => eprintln!("warning: {error:#}"),
             }
         }
-        self.ours(checkout).with_context(|| {
+        self.installed_path(checkout).with_context(|| {
             format!(
                 "cannot install {}: check the connection to the internet, or put the program into your search path",
                 self.name
@@ -108,16 +108,16 @@ impl Tool {
         })
     }
 
-    fn install_from(&self, source: &Source, checkout: &Checkout, directory: &Path) -> Result<()> {
+    fn install_from(&self, source: &InstallSource, checkout: &Checkout, directory: &Path) -> Result<()> {
         let name = self.name;
         let (what, mut command) = match source {
-            Source::Conda(client) => {
+            InstallSource::Conda(client) => {
                 let mut conda = Command::new(client);
                 conda.args(["create", "--yes", "--quiet", self.conda_package]);
                 conda.args(["--override-channels", "--channel=conda-forge", "--prefix"]);
                 (format!("fetch {name} from conda-forge"), conda)
             }
-            Source::Pip => {
+            InstallSource::Pip => {
                 ensure_pip()?;
                 let mut pip = Command::new("python3");
                 pip.env("PIP_ROOT_USER_ACTION", "ignore");
@@ -125,7 +125,7 @@ impl Tool {
                 pip.args(self.pip_arguments).arg("--target");
                 (format!("fetch {name} with pip"), pip)
             }
-            Source::Cargo(version) => (
+            InstallSource::Cargo(version) => (
                 format!("compile {name} {version} (some minutes, once)"),
                 checkout.cargo(&["install", "--locked", name, "--version", version, "--root"]),
             ),
@@ -133,7 +133,7 @@ impl Tool {
         // Stdout is reserved for results.
         step::run(&what, command.arg(directory).stdout(std::io::stderr()))?;
         let program = self
-            .ours(checkout)
+            .installed_path(checkout)
             .with_context(|| format!("{what}: it does not run on this machine"))?;
         // Users find it in `bin`, whatever its source. pip may have put a script there that needs Python's search path.
         let link = directory.join("bin").join(name);
@@ -146,10 +146,10 @@ impl Tool {
     }
 
     fn directory(&self, checkout: &Checkout) -> PathBuf {
-        checkout.tools().join(self.name)
+        checkout.tools_dir().join(self.name)
     }
 
-    fn ours(&self, checkout: &Checkout) -> Option<PathBuf> {
+    fn installed_path(&self, checkout: &Checkout) -> Option<PathBuf> {
         let directory = self.directory(checkout);
         let paths = [directory.join(self.pip_path), directory.join("bin").join(self.name)];
         paths.into_iter().find(|path| self.is_usable(path))
@@ -158,12 +158,12 @@ impl Tool {
     fn is_usable(&self, program: &Path) -> bool {
         let output = Command::new(program).arg("--version").output();
         output.is_ok_and(|output| {
-            output.status.success() && version_in(&String::from_utf8_lossy(&output.stdout)) >= self.oldest
+            output.status.success() && parse_version(&String::from_utf8_lossy(&output.stdout)) >= self.oldest
         })
     }
 }
 
-enum Source {
+enum InstallSource {
     /// With this client.
     Conda(PathBuf),
     Pip,
@@ -171,7 +171,7 @@ enum Source {
 }
 
 /// The first version in a text. What is missing counts as zero.
-fn version_in(text: &str) -> [u32; 3] {
+fn parse_version(text: &str) -> [u32; 3] {
     let from_first_digit = text.trim_start_matches(|letter: char| !letter.is_ascii_digit());
     let mut parts = from_first_digit.split(|letter: char| !letter.is_ascii_digit());
     std::array::from_fn(|_| parts.next().and_then(|part| part.parse().ok()).unwrap_or(0))
@@ -182,7 +182,7 @@ fn ensure_pip() -> Result<()> {
         return Ok(());
     }
     // Named after the program that the package contains, so that it counts as missing.
-    debian::ensure(&[Program {
+    debian::ensure_installed(&[Program {
         name: "pip3",
         package: "python3-pip",
         used_for: "fetching prebuilt tools",
@@ -195,8 +195,11 @@ mod tests {
 
     #[test]
     fn versions_are_read_as_the_tools_print_them() {
-        assert_eq!(version_in("cargo-nextest 0.9.143 (60fa45f63 2026-08-04)"), [0, 9, 143]);
-        assert_eq!(version_in("v18.19.0\n"), [18, 19, 0]);
-        assert_eq!(version_in("grpcurl dev build <no version set>"), [0, 0, 0]);
+        assert_eq!(
+            parse_version("cargo-nextest 0.9.143 (60fa45f63 2026-08-04)"),
+            [0, 9, 143]
+        );
+        assert_eq!(parse_version("v18.19.0\n"), [18, 19, 0]);
+        assert_eq!(parse_version("grpcurl dev build <no version set>"), [0, 0, 0]);
     }
 }

@@ -6,28 +6,28 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use anyhow::Result;
 use syn::visit::Visit;
 
-use super::source::Source;
-use super::{Breach, parse};
+use super::source::SourceFile;
+use super::{Violation, parse_rust};
 
 /// Which module of a crate uses which other modules, each with a file that shows it.
-type Uses = BTreeMap<String, BTreeMap<String, String>>;
+type ModuleGraph = BTreeMap<String, BTreeMap<String, String>>;
 
-pub fn check(sources: &[Source]) -> Result<Vec<Breach>> {
-    let mut crates: BTreeMap<&str, Uses> = BTreeMap::new();
+pub fn check(sources: &[SourceFile]) -> Result<Vec<Violation>> {
+    let mut crates: BTreeMap<&str, ModuleGraph> = BTreeMap::new();
     for source in sources.iter().filter(|source| source.is_rust()) {
         let Some((directory, file)) = source.path.split_once("/src/") else {
             continue;
         };
-        let module = module_of(file);
+        let module = module_path(file);
         let is_of_tests = module.iter().any(|name| name == "tests");
         let Some(top) = module.first().filter(|top| *top != "bin" && !is_of_tests) else {
             continue;
         };
-        let mut found = Found {
+        let mut found = UsedModules {
             module: module.clone(),
             modules: BTreeSet::new(),
         };
-        found.visit_file(&parse(source)?);
+        found.visit_file(&parse_rust(source)?);
         let uses = crates.entry(directory).or_default().entry(top.clone()).or_default();
         for other in found.modules.into_iter().filter(|other| other != top) {
             uses.entry(other).or_insert_with(|| file.to_owned());
@@ -35,12 +35,12 @@ pub fn check(sources: &[Source]) -> Result<Vec<Breach>> {
     }
     Ok(crates
         .iter()
-        .flat_map(|(directory, uses)| circles(directory, uses))
+        .flat_map(|(directory, uses)| find_cycles(directory, uses))
         .collect())
 }
 
 /// Converts `log/store.rs` to `log`, `store`. The result is empty for the root of a crate.
-fn module_of(file: &str) -> Vec<String> {
+fn module_path(file: &str) -> Vec<String> {
     let parts = file.trim_end_matches(".rs").split('/').map(str::to_owned);
     let mut parts: Vec<String> = parts.collect();
     if matches!(parts.last().map(String::as_str), Some("mod" | "lib" | "main")) {
@@ -50,11 +50,13 @@ fn module_of(file: &str) -> Vec<String> {
 }
 
 /// Finds the shortest circle of each module that is in one. Reports each circle once.
-fn circles(directory: &str, uses: &Uses) -> Vec<Breach> {
+fn find_cycles(directory: &str, uses: &ModuleGraph) -> Vec<Violation> {
     let mut told = BTreeSet::new();
     let mut breaches = Vec::new();
     for module in uses.keys() {
-        let Some(circle) = shortest(module, uses) else { continue };
+        let Some(circle) = shortest_cycle(module, uses) else {
+            continue;
+        };
         let members: BTreeSet<&String> = circle.iter().copied().collect();
         if !told.insert(members) {
             continue;
@@ -63,7 +65,7 @@ fn circles(directory: &str, uses: &Uses) -> Vec<Breach> {
             .windows(2)
             .map(|pair| format!("{} ({})", pair[1], uses[pair[0]][pair[1]]));
         let steps: Vec<String> = steps.collect();
-        breaches.push(Breach {
+        breaches.push(Violation {
             rule: "circles",
             place: directory.to_owned(),
             problem: format!(
@@ -76,7 +78,7 @@ fn circles(directory: &str, uses: &Uses) -> Vec<Breach> {
 }
 
 /// The shortest path from a module over others back to it.
-fn shortest<'a>(module: &'a String, uses: &'a Uses) -> Option<Vec<&'a String>> {
+fn shortest_cycle<'a>(module: &'a String, uses: &'a ModuleGraph) -> Option<Vec<&'a String>> {
     let mut ways = VecDeque::from([vec![module]]);
     let mut seen = BTreeSet::new();
     while let Some(way) = ways.pop_front() {
@@ -95,13 +97,13 @@ fn shortest<'a>(module: &'a String, uses: &'a Uses) -> Option<Vec<&'a String>> {
 }
 
 /// The top-level modules that a file names outside of its tests.
-struct Found {
+struct UsedModules {
     module: Vec<String>,
     modules: BTreeSet<String>,
 }
 
-impl Found {
-    fn note(&mut self, path: &[String]) {
+impl UsedModules {
+    fn record_path(&mut self, path: &[String]) {
         let ups = path.iter().take_while(|name| *name == "super").count();
         let top = match path.first().map(String::as_str) {
             Some("crate") => path.get(1),
@@ -113,26 +115,26 @@ impl Found {
         self.modules.extend(top.filter(is_module).cloned());
     }
 
-    fn walk(&mut self, tree: &syn::UseTree, before: &[String]) {
+    fn walk_use_tree(&mut self, tree: &syn::UseTree, before: &[String]) {
         let longer = |name: &syn::Ident| before.iter().cloned().chain([name.to_string()]).collect::<Vec<_>>();
         match tree {
-            syn::UseTree::Path(path) => self.walk(&path.tree, &longer(&path.ident)),
-            syn::UseTree::Group(group) => group.items.iter().for_each(|item| self.walk(item, before)),
-            syn::UseTree::Name(name) => self.note(&longer(&name.ident)),
-            syn::UseTree::Rename(rename) => self.note(&longer(&rename.ident)),
-            syn::UseTree::Glob(_) => self.note(before),
+            syn::UseTree::Path(path) => self.walk_use_tree(&path.tree, &longer(&path.ident)),
+            syn::UseTree::Group(group) => group.items.iter().for_each(|item| self.walk_use_tree(item, before)),
+            syn::UseTree::Name(name) => self.record_path(&longer(&name.ident)),
+            syn::UseTree::Rename(rename) => self.record_path(&longer(&rename.ident)),
+            syn::UseTree::Glob(_) => self.record_path(before),
         }
     }
 }
 
-impl Visit<'_> for Found {
+impl Visit<'_> for UsedModules {
     fn visit_item_use(&mut self, item: &syn::ItemUse) {
-        self.walk(&item.tree, &[]);
+        self.walk_use_tree(&item.tree, &[]);
     }
 
     fn visit_path(&mut self, path: &syn::Path) {
         let names: Vec<String> = path.segments.iter().map(|segment| segment.ident.to_string()).collect();
-        self.note(&names);
+        self.record_path(&names);
         syn::visit::visit_path(self, path);
     }
 
@@ -159,12 +161,12 @@ mod tests {
     use super::*;
 
     fn told(files: &[(&str, &str)]) -> Vec<String> {
-        let source = |(path, text): &(&str, &str)| Source {
+        let source = |(path, text): &(&str, &str)| SourceFile {
             path: format!("house/src/{path}"),
             text: (*text).to_owned(),
         };
-        let sources: Vec<Source> = files.iter().map(source).collect();
-        check(&sources).unwrap().iter().map(Breach::to_string).collect()
+        let sources: Vec<SourceFile> = files.iter().map(source).collect();
+        check(&sources).unwrap().iter().map(Violation::to_string).collect()
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use cargo_metadata::{DependencyKind, Metadata, MetadataCommand};
 
-use super::Breach;
+use super::Violation;
 
 /// The allowed dependencies of one of our crates.
 struct Layer {
@@ -232,7 +232,7 @@ const LAYERS: &[Layer] = &[
 
 /// Dependencies between crates, by name. Two versions of one external crate count as one.
 #[derive(Debug, Default)]
-pub struct Graph {
+pub struct CrateGraph {
     ours: BTreeSet<String>,
     /// Direct dependencies of our crates, tests and build scripts included.
     any_kind: BTreeMap<String, BTreeSet<String>>,
@@ -240,8 +240,8 @@ pub struct Graph {
     shipped: BTreeMap<String, BTreeSet<String>>,
 }
 
-impl Graph {
-    pub fn of_workspace(root: &Path) -> Result<Self> {
+impl CrateGraph {
+    pub fn from_workspace(root: &Path) -> Result<Self> {
         let metadata = MetadataCommand::new()
             .manifest_path(root.join("Cargo.toml"))
             // Dependencies for other platforms are not part of what we ship.
@@ -257,21 +257,21 @@ impl Graph {
             .iter()
             .map(|package| (&package.id, package.name.to_string()))
             .collect();
-        let mut graph = Graph {
+        let mut graph = CrateGraph {
             ours: metadata.workspace_members.iter().map(|id| names[id].clone()).collect(),
-            ..Graph::default()
+            ..CrateGraph::default()
         };
         let resolve = metadata.resolve.as_ref().context("cargo metadata resolved nothing")?;
         for node in &resolve.nodes {
             for dependency in &node.deps {
                 let kinds: Vec<_> = dependency.dep_kinds.iter().map(|kind| kind.kind).collect();
-                graph.add(&names[&node.id], &names[&dependency.pkg], &kinds);
+                graph.add_dependency(&names[&node.id], &names[&dependency.pkg], &kinds);
             }
         }
         Ok(graph)
     }
 
-    fn add(&mut self, from: &str, to: &str, kinds: &[DependencyKind]) {
+    fn add_dependency(&mut self, from: &str, to: &str, kinds: &[DependencyKind]) {
         if self.ours.contains(from) {
             self.any_kind.entry(from.to_owned()).or_default().insert(to.to_owned());
         }
@@ -280,16 +280,16 @@ impl Graph {
         }
     }
 
-    fn shipped_by(&self, name: &str) -> impl Iterator<Item = &str> {
+    fn shipped_dependencies(&self, name: &str) -> impl Iterator<Item = &str> {
         self.shipped.get(name).into_iter().flatten().map(String::as_str)
     }
 
     /// The shortest dependency path from one crate to another, including both.
-    fn way(&self, from: &str, to: &str) -> Option<Vec<String>> {
+    fn dependency_path(&self, from: &str, to: &str) -> Option<Vec<String>> {
         let mut reached_from: BTreeMap<&str, &str> = BTreeMap::new();
         let mut queue = VecDeque::from([from]);
         while let Some(here) = queue.pop_front() {
-            for next in self.shipped_by(here) {
+            for next in self.shipped_dependencies(here) {
                 if next != from && !reached_from.contains_key(next) {
                     reached_from.insert(next, here);
                     queue.push_back(next);
@@ -307,16 +307,16 @@ impl Graph {
     }
 }
 
-pub fn check(graph: &Graph) -> Vec<Breach> {
+pub fn check(graph: &CrateGraph) -> Vec<Violation> {
     let mut breaches = Vec::new();
     for name in &graph.ours {
         match LAYERS.iter().find(|layer| layer.name == name) {
             Some(layer) => breaches.extend(
                 check_layer(graph, layer)
                     .into_iter()
-                    .map(|problem| breach(name, problem)),
+                    .map(|problem| violation(name, problem)),
             ),
-            None => breaches.push(breach(
+            None => breaches.push(violation(
                 name,
                 "has no place among the layers: give it one in xtask/src/tidy/layers.rs".to_owned(),
             )),
@@ -325,34 +325,34 @@ pub fn check(graph: &Graph) -> Vec<Breach> {
     breaches
 }
 
-fn check_layer(graph: &Graph, layer: &Layer) -> Vec<String> {
+fn check_layer(graph: &CrateGraph, layer: &Layer) -> Vec<String> {
     let mut problems = Vec::new();
     let direct = graph.any_kind.get(layer.name).into_iter().flatten();
     for ours in direct.filter(|dependency| graph.ours.contains(*dependency)) {
         if !layer.workspace.contains(&ours.as_str()) {
             problems.push(format!(
                 "must not depend on {ours} (allowed: {})",
-                list(layer.workspace)
+                format_names(layer.workspace)
             ));
         }
     }
     if let Some(allowed) = layer.external {
-        let shipped = graph.shipped_by(layer.name);
+        let shipped = graph.shipped_dependencies(layer.name);
         for outside in shipped.filter(|dependency| !graph.ours.contains(*dependency)) {
             if !allowed.contains(&outside) {
-                problems.push(format!("must not use {outside} (allowed: {})", list(allowed)));
+                problems.push(format!("must not use {outside} (allowed: {})", format_names(allowed)));
             }
         }
     }
     for banned in layer.never {
-        if let Some(way) = graph.way(layer.name, banned) {
+        if let Some(way) = graph.dependency_path(layer.name, banned) {
             problems.push(format!("must not reach {banned}, but does: {}", way.join(" -> ")));
         }
     }
     problems
 }
 
-fn list(names: &[&str]) -> String {
+fn format_names(names: &[&str]) -> String {
     if names.is_empty() {
         "none".to_owned()
     } else {
@@ -360,8 +360,8 @@ fn list(names: &[&str]) -> String {
     }
 }
 
-fn breach(name: &str, problem: String) -> Breach {
-    Breach {
+fn violation(name: &str, problem: String) -> Violation {
+    Violation {
         rule: "layers",
         place: name.to_owned(),
         problem,
@@ -374,14 +374,14 @@ mod tests {
 
     /// Checks a graph of our crates with these additional dependencies.
     fn problems(edges: &[(&str, &str, DependencyKind)]) -> Vec<String> {
-        let mut graph = Graph {
+        let mut graph = CrateGraph {
             ours: LAYERS.iter().map(|layer| layer.name.to_owned()).collect(),
-            ..Graph::default()
+            ..CrateGraph::default()
         };
         for (from, to, kind) in edges {
-            graph.add(from, to, &[*kind]);
+            graph.add_dependency(from, to, &[*kind]);
         }
-        check(&graph).iter().map(Breach::to_string).collect()
+        check(&graph).iter().map(Violation::to_string).collect()
     }
 
     #[test]
@@ -454,7 +454,7 @@ mod tests {
 
     #[test]
     fn a_crate_without_a_layer_is_caught() {
-        let mut graph = Graph::default();
+        let mut graph = CrateGraph::default();
         graph.ours.insert("plasmavmc-surprise".to_owned());
         assert_eq!(check(&graph).len(), 1);
     }

@@ -1,23 +1,23 @@
 //! Rule: files contain no marks for unfinished work. Unfinished work belongs in an issue.
 
-use super::Breach;
-use super::source::Source;
+use super::Violation;
+use super::source::SourceFile;
 
 /// Forbidden text. It is written in halves, because otherwise this file would break its own rule.
-const WORDS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
-const MACROS: [&str; 3] = [concat!("to", "do!"), concat!("unimple", "mented!"), concat!("db", "g!")];
+const BANNED_WORDS: [&str; 3] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("X", "XX")];
+const BANNED_MACROS: [&str; 3] = [concat!("to", "do!"), concat!("unimple", "mented!"), concat!("db", "g!")];
 const IGNORED_TEST: &str = concat!("#[ig", "nore");
 
-pub fn check(source: &Source) -> Vec<Breach> {
+pub fn check(source: &SourceFile) -> Vec<Violation> {
     let mut breaches = Vec::new();
     for (index, line) in source.text.lines().enumerate() {
-        let found = WORDS
+        let found = BANNED_WORDS
             .iter()
-            .chain(&MACROS)
-            .find(|mark| stands_alone(line, mark))
+            .chain(&BANNED_MACROS)
+            .find(|mark| contains_word(line, mark))
             .or_else(|| Some(&IGNORED_TEST).filter(|mark| line.contains(**mark)));
         if let Some(mark) = found {
-            breaches.push(Breach {
+            breaches.push(Violation {
                 rule: "leftovers",
                 place: format!("{}:{}", source.path, index + 1),
                 problem: format!("`{mark}` must not stay: finish it, or open an issue and remove the mark"),
@@ -28,7 +28,7 @@ pub fn check(source: &Source) -> Vec<Breach> {
 }
 
 /// Whether `mark` occurs as a whole word (and not, for example, in a pattern for temporary file names).
-fn stands_alone(line: &str, mark: &str) -> bool {
+fn contains_word(line: &str, mark: &str) -> bool {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     line.match_indices(mark).any(|(at, _)| {
         let before = line[..at].chars().next_back();
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     fn breaches(text: &str) -> usize {
-        check(&Source {
+        check(&SourceFile {
             path: "sample.rs".to_owned(),
             text: text.to_owned(),
         })
@@ -52,18 +52,18 @@ mod tests {
 
     #[test]
     fn every_mark_is_caught() {
-        for mark in WORDS.iter().chain(&MACROS) {
+        for mark in BANNED_WORDS.iter().chain(&BANNED_MACROS) {
             assert_eq!(breaches(&format!("fn f() {{}}\n// {mark}: later\n")), 1, "{mark}");
         }
         assert_eq!(breaches(&format!("    {IGNORED_TEST} = \"slow\"]\n")), 1);
-        assert_eq!(breaches(&format!("    {}()\n", MACROS[0])), 1);
+        assert_eq!(breaches(&format!("    {}()\n", BANNED_MACROS[0])), 1);
     }
 
     #[test]
     fn the_place_is_file_and_line() {
-        let source = Source {
+        let source = SourceFile {
             path: "a/b.md".to_owned(),
-            text: format!("fine\n{} x\n", WORDS[1]),
+            text: format!("fine\n{} x\n", BANNED_WORDS[1]),
         };
         assert_eq!(check(&source)[0].place, "a/b.md:2");
     }

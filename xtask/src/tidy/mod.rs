@@ -18,12 +18,12 @@ use anyhow::{Result, bail};
 
 use crate::checkout::Checkout;
 use crate::step;
-use source::Source;
+use source::SourceFile;
 pub use source::read_all as read_sources;
 
 /// A violation of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Breach {
+pub struct Violation {
     rule: &'static str,
     /// A crate, a path, or a path with a line.
     place: String,
@@ -31,7 +31,7 @@ pub struct Breach {
     problem: String,
 }
 
-impl fmt::Display for Breach {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}: {}", self.place, self.rule, self.problem)
     }
@@ -45,17 +45,17 @@ pub fn run(checkout: &Checkout) -> Result<ExitCode> {
 /// Checks all rules, prints every violation, and fails if there is one.
 pub fn check_and_report(checkout: &Checkout) -> Result<()> {
     step::announce("tidy");
-    let breaches = check(checkout)?;
+    let breaches = find_violations(checkout)?;
     for breach in &breaches {
         eprintln!("{breach}");
     }
     if !breaches.is_empty() {
-        bail!("tidy found {}", plural(breaches.len()));
+        bail!("tidy found {}", format_violation_count(breaches.len()));
     }
     Ok(())
 }
 
-fn plural(count: usize) -> String {
+fn format_violation_count(count: usize) -> String {
     if count == 1 {
         "1 breach".to_owned()
     } else {
@@ -63,9 +63,9 @@ fn plural(count: usize) -> String {
     }
 }
 
-fn check(checkout: &Checkout) -> Result<Vec<Breach>> {
+fn find_violations(checkout: &Checkout) -> Result<Vec<Violation>> {
     let sources = read_sources(&checkout.root)?;
-    let mut breaches = layers::check(&layers::Graph::of_workspace(&checkout.root)?);
+    let mut breaches = layers::check(&layers::CrateGraph::from_workspace(&checkout.root)?);
     breaches.extend(circles::check(&sources)?);
     for source in &sources {
         breaches.extend(leftovers::check(source));
@@ -80,7 +80,7 @@ fn check(checkout: &Checkout) -> Result<Vec<Breach>> {
 }
 
 /// Parses a Rust file. If that fails, it is an error and not a violation, because the compiler reports it better.
-fn parse(source: &Source) -> Result<syn::File> {
+fn parse_rust(source: &SourceFile) -> Result<syn::File> {
     syn::parse_file(&source.text).map_err(|error| {
         let line = error.span().start().line;
         anyhow::anyhow!("{}:{line}: {error}", source.path)

@@ -10,8 +10,8 @@ use proc_macro2::{TokenStream, TokenTree};
 use syn::spanned::Spanned;
 use syn::visit::Visit;
 
-use super::source::Source;
-use super::{Breach, parse};
+use super::source::SourceFile;
+use super::{Violation, parse_rust};
 
 /// Bans these paths and everything below them.
 const BANNED_PATHS: &[(&str, &str)] = &[
@@ -59,25 +59,25 @@ pub fn applies_to(path: &str) -> bool {
     path.ends_with(".rs") && pure.iter().any(|directory| path.starts_with(directory))
 }
 
-pub fn check(source: &Source) -> Result<Vec<Breach>> {
-    let file = parse(source)?;
+pub fn check(source: &SourceFile) -> Result<Vec<Violation>> {
+    let file = parse_rust(source)?;
     let mut imports = Imports::default();
     imports.visit_file(&file);
-    let mut walk = Walk {
+    let mut walk = PathChecker {
         path: &source.path,
         names: imports.names,
         breaches: imports
             .breaches
             .into_iter()
-            .map(|(line, problem)| breach(&source.path, line, problem))
+            .map(|(line, problem)| violation(&source.path, line, problem))
             .collect(),
     };
     walk.visit_file(&file);
     Ok(walk.breaches)
 }
 
-fn breach(path: &str, line: usize, problem: String) -> Breach {
-    Breach {
+fn violation(path: &str, line: usize, problem: String) -> Violation {
+    Violation {
         rule: "purity",
         place: format!("{path}:{line}"),
         problem,
@@ -85,7 +85,7 @@ fn breach(path: &str, line: usize, problem: String) -> Breach {
 }
 
 /// Whether a full path is at or below a banned one, and why it is banned.
-fn banned(path: &str) -> Option<String> {
+fn ban_reason(path: &str) -> Option<String> {
     let below = |ban: &str| {
         path.strip_prefix(ban)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
@@ -104,30 +104,30 @@ struct Imports {
 }
 
 impl Imports {
-    fn walk(&mut self, tree: &syn::UseTree, prefix: &[String]) {
+    fn walk_use_tree(&mut self, tree: &syn::UseTree, prefix: &[String]) {
         let line = tree.span().start().line;
         match tree {
             syn::UseTree::Path(path) => {
                 let mut longer = prefix.to_vec();
                 longer.push(path.ident.to_string());
-                self.walk(&path.tree, &longer);
+                self.walk_use_tree(&path.tree, &longer);
             }
-            syn::UseTree::Group(group) => group.items.iter().for_each(|item| self.walk(item, prefix)),
-            syn::UseTree::Name(name) => self.bring(line, prefix, &name.ident.to_string(), &name.ident.to_string()),
+            syn::UseTree::Group(group) => group.items.iter().for_each(|item| self.walk_use_tree(item, prefix)),
+            syn::UseTree::Name(name) => self.add_import(line, prefix, &name.ident.to_string(), &name.ident.to_string()),
             syn::UseTree::Rename(rename) => {
-                self.bring(line, prefix, &rename.ident.to_string(), &rename.rename.to_string());
+                self.add_import(line, prefix, &rename.ident.to_string(), &rename.rename.to_string());
             }
-            syn::UseTree::Glob(_) => self.bring_everything(line, prefix),
+            syn::UseTree::Glob(_) => self.check_glob_import(line, prefix),
         }
     }
 
-    fn bring(&mut self, line: usize, prefix: &[String], name: &str, as_name: &str) {
+    fn add_import(&mut self, line: usize, prefix: &[String], name: &str, as_name: &str) {
         let mut full = prefix.to_vec();
         if name != "self" {
             full.push(name.to_owned());
         }
         let full = full.join("::");
-        if let Some(reason) = banned(&full) {
+        if let Some(reason) = ban_reason(&full) {
             self.breaches.push((line, reason));
         }
         let short = if as_name == "self" {
@@ -141,12 +141,12 @@ impl Imports {
     }
 
     /// A glob import hides names from this rule, so it must not include anything banned.
-    fn bring_everything(&mut self, line: usize, prefix: &[String]) {
+    fn check_glob_import(&mut self, line: usize, prefix: &[String]) {
         let prefix = prefix.join("::");
         let hides = BANNED_PATHS
             .iter()
             .any(|(ban, _)| ban.starts_with(&format!("{prefix}::")));
-        if hides || banned(&prefix).is_some() {
+        if hides || ban_reason(&prefix).is_some() {
             self.breaches.push((
                 line,
                 format!("`{prefix}::*` may bring in what is banned: name what you need"),
@@ -157,7 +157,7 @@ impl Imports {
 
 impl<'ast> Visit<'ast> for Imports {
     fn visit_item_use(&mut self, item: &'ast syn::ItemUse) {
-        self.walk(&item.tree, &[]);
+        self.walk_use_tree(&item.tree, &[]);
     }
 
     fn visit_item_extern_crate(&mut self, item: &'ast syn::ItemExternCrate) {
@@ -169,13 +169,13 @@ impl<'ast> Visit<'ast> for Imports {
 }
 
 /// Checks every path in the code, after replacing imported names with their full paths.
-struct Walk<'a> {
+struct PathChecker<'a> {
     path: &'a str,
     names: BTreeMap<String, String>,
-    breaches: Vec<Breach>,
+    breaches: Vec<Violation>,
 }
 
-impl Walk<'_> {
+impl PathChecker<'_> {
     fn check_path(&mut self, line: usize, segments: &[String]) {
         let Some((first, rest)) = segments.split_first() else {
             return;
@@ -186,8 +186,8 @@ impl Walk<'_> {
         }
         // A banned name that was imported was already reported at its import.
         let reported = rest.is_empty() && self.names.contains_key(first);
-        if let Some(reason) = banned(&full).filter(|_| !reported) {
-            self.breaches.push(breach(self.path, line, reason));
+        if let Some(reason) = ban_reason(&full).filter(|_| !reported) {
+            self.breaches.push(violation(self.path, line, reason));
         }
     }
 
@@ -220,7 +220,7 @@ impl Walk<'_> {
     }
 }
 
-impl<'ast> Visit<'ast> for Walk<'_> {
+impl<'ast> Visit<'ast> for PathChecker<'_> {
     fn visit_item_use(&mut self, _: &'ast syn::ItemUse) {}
 
     fn visit_path(&mut self, path: &'ast syn::Path) {
@@ -235,7 +235,7 @@ impl<'ast> Visit<'ast> for Walk<'_> {
         let found = BANNED_MACROS.iter().find(|(ban, _)| Some(*ban) == name.as_deref());
         if let Some((ban, reason)) = found {
             self.breaches
-                .push(breach(self.path, line, format!("`{ban}!` {reason}")));
+                .push(violation(self.path, line, format!("`{ban}!` {reason}")));
         }
         self.check_tokens(call.tokens.clone());
         syn::visit::visit_macro(self, call);
@@ -247,11 +247,11 @@ mod tests {
     use super::*;
 
     fn problems(text: &str) -> Vec<String> {
-        let source = Source {
+        let source = SourceFile {
             path: "plasmavmc-core/src/sample.rs".to_owned(),
             text: text.to_owned(),
         };
-        check(&source).unwrap().iter().map(Breach::to_string).collect()
+        check(&source).unwrap().iter().map(Violation::to_string).collect()
     }
 
     #[test]

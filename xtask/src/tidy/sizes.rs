@@ -6,34 +6,34 @@ use anyhow::Result;
 use syn::spanned::Spanned;
 use syn::visit::Visit;
 
-use super::source::Source;
-use super::{Breach, parse};
+use super::source::SourceFile;
+use super::{Violation, parse_rust};
 
-const FILE_LINES: usize = 800;
-const FUNCTION_LINES: usize = 70;
+const MAX_FILE_LINES: usize = 800;
+const MAX_FUNCTION_LINES: usize = 70;
 
 /// Number of lines by name: `path::Type::function`.
-type Lines = BTreeMap<String, usize>;
+type LineCounts = BTreeMap<String, usize>;
 
-pub fn check(source: &Source) -> Result<Vec<Breach>> {
+pub fn check(source: &SourceFile) -> Result<Vec<Violation>> {
     if !source.is_rust() {
         return Ok(Vec::new());
     }
-    let mut functions = Lines::new();
-    let mut walk = Functions {
+    let mut functions = LineCounts::new();
+    let mut walk = FunctionSizes {
         scope: vec![source.path.clone()],
         lines: &mut functions,
     };
-    walk.visit_file(&parse(source)?);
+    walk.visit_file(&parse_rust(source)?);
     let file = (source.path.clone(), source.text.lines().count());
-    let file = (file.1 > FILE_LINES).then(|| breach(file.0, file.1, "lines", FILE_LINES));
-    let long = functions.into_iter().filter(|(_, lines)| *lines > FUNCTION_LINES);
-    let long = long.map(|(name, lines)| breach(name, lines, "lines in a function", FUNCTION_LINES));
+    let file = (file.1 > MAX_FILE_LINES).then(|| violation(file.0, file.1, "lines", MAX_FILE_LINES));
+    let long = functions.into_iter().filter(|(_, lines)| *lines > MAX_FUNCTION_LINES);
+    let long = long.map(|(name, lines)| violation(name, lines, "lines in a function", MAX_FUNCTION_LINES));
     Ok(file.into_iter().chain(long).collect())
 }
 
-fn breach(place: String, lines: usize, what: &str, most: usize) -> Breach {
-    Breach {
+fn violation(place: String, lines: usize, what: &str, most: usize) -> Violation {
+    Violation {
         rule: "sizes",
         place,
         problem: format!("{lines} {what}, {most} at most: split it"),
@@ -41,12 +41,12 @@ fn breach(place: String, lines: usize, what: &str, most: usize) -> Breach {
 }
 
 /// Finds every function with a body and counts its lines, from `fn` to the closing brace.
-struct Functions<'a> {
+struct FunctionSizes<'a> {
     scope: Vec<String>,
-    lines: &'a mut Lines,
+    lines: &'a mut LineCounts,
 }
 
-impl Functions<'_> {
+impl FunctionSizes<'_> {
     fn record(&mut self, signature: &syn::Signature, body: &syn::Block) {
         let lines = body.span().end().line + 1 - signature.fn_token.span().start().line;
         let name = format!("{}::{}", self.scope.join("::"), signature.ident);
@@ -55,24 +55,24 @@ impl Functions<'_> {
         *longest = lines.max(*longest);
     }
 
-    fn within(&mut self, name: String, visit: impl FnOnce(&mut Self)) {
+    fn with_scope(&mut self, name: String, visit: impl FnOnce(&mut Self)) {
         self.scope.push(name);
         visit(self);
         self.scope.pop();
     }
 }
 
-impl<'ast> Visit<'ast> for Functions<'_> {
+impl<'ast> Visit<'ast> for FunctionSizes<'_> {
     fn visit_item_fn(&mut self, function: &'ast syn::ItemFn) {
         self.record(&function.sig, &function.block);
         let name = function.sig.ident.to_string();
-        self.within(name, |walk| syn::visit::visit_item_fn(walk, function));
+        self.with_scope(name, |walk| syn::visit::visit_item_fn(walk, function));
     }
 
     fn visit_impl_item_fn(&mut self, function: &'ast syn::ImplItemFn) {
         self.record(&function.sig, &function.block);
         let name = function.sig.ident.to_string();
-        self.within(name, |walk| syn::visit::visit_impl_item_fn(walk, function));
+        self.with_scope(name, |walk| syn::visit::visit_impl_item_fn(walk, function));
     }
 
     fn visit_trait_item_fn(&mut self, function: &'ast syn::TraitItemFn) {
@@ -80,17 +80,17 @@ impl<'ast> Visit<'ast> for Functions<'_> {
             self.record(&function.sig, body);
         }
         let name = function.sig.ident.to_string();
-        self.within(name, |walk| syn::visit::visit_trait_item_fn(walk, function));
+        self.with_scope(name, |walk| syn::visit::visit_trait_item_fn(walk, function));
     }
 
     fn visit_item_mod(&mut self, module: &'ast syn::ItemMod) {
         let name = module.ident.to_string();
-        self.within(name, |walk| syn::visit::visit_item_mod(walk, module));
+        self.with_scope(name, |walk| syn::visit::visit_item_mod(walk, module));
     }
 
     fn visit_item_trait(&mut self, item: &'ast syn::ItemTrait) {
         let name = item.ident.to_string();
-        self.within(name, |walk| syn::visit::visit_item_trait(walk, item));
+        self.with_scope(name, |walk| syn::visit::visit_item_trait(walk, item));
     }
 
     fn visit_item_impl(&mut self, item: &'ast syn::ItemImpl) {
@@ -98,7 +98,7 @@ impl<'ast> Visit<'ast> for Functions<'_> {
             syn::Type::Path(path) => path.path.segments.last().map(|segment| segment.ident.to_string()),
             _ => None,
         };
-        self.within(name.unwrap_or_else(|| "impl".to_owned()), |walk| {
+        self.with_scope(name.unwrap_or_else(|| "impl".to_owned()), |walk| {
             syn::visit::visit_item_impl(walk, item);
         });
     }
@@ -109,11 +109,11 @@ mod tests {
     use super::*;
 
     fn problems(path: &str, text: String) -> Vec<String> {
-        let source = Source {
+        let source = SourceFile {
             path: path.to_owned(),
             text,
         };
-        check(&source).unwrap().iter().map(Breach::to_string).collect()
+        check(&source).unwrap().iter().map(Violation::to_string).collect()
     }
 
     #[test]

@@ -6,12 +6,12 @@ use anyhow::{Context, Result};
 
 /// A file with its path relative to the root, with `/` between the parts.
 #[derive(Debug, Clone)]
-pub struct Source {
+pub struct SourceFile {
     pub path: String,
     pub text: String,
 }
 
-impl Source {
+impl SourceFile {
     pub fn is_rust(&self) -> bool {
         self.path.ends_with(".rs")
     }
@@ -21,14 +21,14 @@ const EXTENSIONS: [&str; 4] = ["rs", "sh", "proto", "md"];
 
 /// Reads all files in a fixed order. It walks the directories instead of asking git, so that it also checks files that
 /// are not added yet, and source archives.
-pub fn read_all(root: &Path) -> Result<Vec<Source>> {
+pub fn read_all(root: &Path) -> Result<Vec<SourceFile>> {
     let mut sources = Vec::new();
-    collect(root, "", &mut sources)?;
+    collect_files(root, "", &mut sources)?;
     sources.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(sources)
 }
 
-fn collect(root: &Path, directory: &str, sources: &mut Vec<Source>) -> Result<()> {
+fn collect_files(root: &Path, directory: &str, sources: &mut Vec<SourceFile>) -> Result<()> {
     let entries = std::fs::read_dir(root.join(directory)).with_context(|| format!("cannot list {directory:?}"))?;
     for entry in entries {
         let entry = entry?;
@@ -42,10 +42,10 @@ fn collect(root: &Path, directory: &str, sources: &mut Vec<Source>) -> Result<()
         let kind = entry.file_type()?;
         // `target` may also exist in a crate's directory, if somebody built that crate alone.
         if kind.is_dir() && !name.starts_with('.') && !["target", "node_modules"].contains(&name) {
-            collect(root, &path, sources)?;
+            collect_files(root, &path, sources)?;
         } else if kind.is_file() && has_known_extension(name) {
             let text = std::fs::read_to_string(root.join(&path)).with_context(|| format!("cannot read {path}"))?;
-            sources.push(Source { path, text });
+            sources.push(SourceFile { path, text });
         }
     }
     Ok(())

@@ -4,9 +4,9 @@ use futures::StreamExt;
 
 use crate::kv::{KeyValue, KvError, RangeQuery, Revision};
 
-use super::{Subject, Watching, get, list, put};
+use super::{CheckedWatch, StoreUnderTest, get, list, put};
 
-async fn compact(subject: &Subject, revision: Revision) {
+async fn compact(subject: &StoreUnderTest, revision: Revision) {
     let compactable = subject
         .compactable
         .as_ref()
@@ -14,7 +14,7 @@ async fn compact(subject: &Subject, revision: Revision) {
     compactable.compact(revision).await.expect("a compaction");
 }
 
-async fn listed(subject: &Subject, revision: Revision) -> Vec<KeyValue> {
+async fn list_at_revision(subject: &StoreUnderTest, revision: Revision) -> Vec<KeyValue> {
     let query = RangeQuery {
         revision,
         ..RangeQuery::default()
@@ -23,7 +23,7 @@ async fn listed(subject: &Subject, revision: Revision) -> Vec<KeyValue> {
 }
 
 /// Writes ten values of `a`, deletes `b` at the fifth, and returns the first revision.
-async fn make_history(subject: &Subject) -> Revision {
+async fn make_history(subject: &StoreUnderTest) -> Revision {
     let kv = subject.kv.as_ref();
     put(kv, "b", "x").await;
     let first = put(kv, "a", "0").await;
@@ -37,16 +37,24 @@ async fn make_history(subject: &Subject) -> Revision {
     first
 }
 
-pub(super) async fn the_compacted_revision_itself_is_readable(subject: Subject) {
+pub(super) async fn the_compacted_revision_itself_is_readable(subject: StoreUnderTest) {
     let first = make_history(&subject).await;
-    let before: Vec<_> = [listed(&subject, first + 4).await, listed(&subject, first + 7).await].into();
+    let before: Vec<_> = [
+        list_at_revision(&subject, first + 4).await,
+        list_at_revision(&subject, first + 7).await,
+    ]
+    .into();
     compact(&subject, first + 4).await;
-    let after: Vec<_> = [listed(&subject, first + 4).await, listed(&subject, first + 7).await].into();
+    let after: Vec<_> = [
+        list_at_revision(&subject, first + 4).await,
+        list_at_revision(&subject, first + 7).await,
+    ]
+    .into();
     assert_eq!(before, after);
     assert_eq!(after[0].len(), 2, "a key that was deleted later was there then");
 }
 
-pub(super) async fn what_is_before_is_refused(subject: Subject) {
+pub(super) async fn what_is_before_is_refused(subject: StoreUnderTest) {
     let first = make_history(&subject).await;
     let compacted = first + 4;
     compact(&subject, compacted).await;
@@ -60,7 +68,7 @@ pub(super) async fn what_is_before_is_refused(subject: Subject) {
     }
 }
 
-pub(super) async fn a_watch_from_compacted_history_is_refused(subject: Subject) {
+pub(super) async fn a_watch_from_compacted_history_is_refused(subject: StoreUnderTest) {
     let first = make_history(&subject).await;
     let compacted = first + 4;
     compact(&subject, compacted).await;
@@ -69,29 +77,29 @@ pub(super) async fn a_watch_from_compacted_history_is_refused(subject: Subject) 
         assert_eq!(error, Some(KvError::Compacted { requested, compacted }));
     }
     // A watch that starts with the next change needs no history.
-    Watching::from(subject.kv.as_ref(), "a", 0).await;
+    CheckedWatch::start(subject.kv.as_ref(), "a", 0).await;
 }
 
-pub(super) async fn a_watch_resumes_right_after_the_cut(subject: Subject) {
+pub(super) async fn a_watch_resumes_right_after_the_cut(subject: StoreUnderTest) {
     let first = make_history(&subject).await;
     compact(&subject, first + 4).await;
-    let mut watching = Watching::from(subject.kv.as_ref(), "", first + 5).await;
-    let events = watching.until(first + 9).await;
+    let mut watching = CheckedWatch::start(subject.kv.as_ref(), "", first + 5).await;
+    let events = watching.events_until(first + 9).await;
     let revisions: Vec<_> = events.iter().map(|event| event.kv.mod_revision).collect();
     assert_eq!(revisions, (first + 5..=first + 9).collect::<Vec<_>>());
 }
 
-pub(super) async fn a_cut_watch_ends_with_the_reason(subject: Subject) {
+pub(super) async fn a_cut_watch_ends_with_the_reason(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     // The watch starts in the past, so it still needs history when that is dropped. The store may already have
     // delivered it, but it must not skip anything.
     let first = make_history(&subject).await;
-    let mut watching = Watching::from(kv, "", first).await;
+    let mut watching = CheckedWatch::start(kv, "", first).await;
     let last = put(kv, "a", "last").await;
     compact(&subject, last).await;
     let mut expected = first;
     while expected <= last {
-        match watching.batch().await {
+        match watching.next_batch().await {
             Ok(batch) => {
                 for event in batch.events {
                     assert_eq!(event.kv.mod_revision, expected);
@@ -108,10 +116,10 @@ pub(super) async fn a_cut_watch_ends_with_the_reason(subject: Subject) {
     }
 }
 
-pub(super) async fn the_present_is_untouched(subject: Subject) {
+pub(super) async fn the_present_is_untouched(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let first = make_history(&subject).await;
-    let mut watching = Watching::from(kv, "", 0).await;
+    let mut watching = CheckedWatch::start(kv, "", 0).await;
     compact(&subject, first + 9).await;
     let row = get(kv, "a").await.expect("the row");
     assert_eq!(
@@ -119,18 +127,18 @@ pub(super) async fn the_present_is_untouched(subject: Subject) {
         (b"9".as_slice(), first, 9)
     );
     assert_eq!(get(kv, "b").await, None);
-    assert_eq!(listed(&subject, 0).await, [row]);
+    assert_eq!(list_at_revision(&subject, 0).await, [row]);
     let reborn = put(kv, "b", "y").await;
     assert_eq!(get(kv, "b").await.expect("the row").version, 1);
     assert_eq!(
-        watching.until(reborn).await.len(),
+        watching.events_until(reborn).await.len(),
         1,
         "a watch that was up to date goes on"
     );
     compact(&subject, reborn).await;
     compact(&subject, first).await;
     assert_eq!(
-        listed(&subject, reborn).await.len(),
+        list_at_revision(&subject, reborn).await.len(),
         2,
         "compacting less than before changes nothing"
     );

@@ -8,18 +8,18 @@ use tokio::task::JoinSet;
 
 use crate::kv::{Compare, Key, Kv, Op, RangeQuery, Relation, Revision, Txn};
 
-use super::{Subject, Watching, current, get, list, put};
+use super::{CheckedWatch, StoreUnderTest, current_revision, get, list, put};
 
-fn number(value: &[u8]) -> u64 {
+fn parse_counter(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).expect("a number");
     text.parse().expect("a number")
 }
 
 /// Increments a counter by compare-and-set, with as many attempts as necessary.
-async fn increment(kv: &dyn Kv, key: &Key) {
+async fn increment_counter(kv: &dyn Kv, key: &Key) {
     loop {
         let row = get(kv, key.clone()).await;
-        let (seen, value) = row.map_or((0, 0), |row| (row.mod_revision, number(&row.value)));
+        let (seen, value) = row.map_or((0, 0), |row| (row.mod_revision, parse_counter(&row.value)));
         let txn = Txn::put(key.clone(), (value + 1).to_string()).when(Compare::mod_revision(
             key.clone(),
             Relation::Equal,
@@ -31,7 +31,7 @@ async fn increment(kv: &dyn Kv, key: &Key) {
     }
 }
 
-pub(super) async fn counters_lose_no_update(subject: Subject) {
+pub(super) async fn counters_lose_no_update(subject: StoreUnderTest) {
     let (tasks, rounds) = (8, 25);
     let counters = ["x", "y"];
     let mut running = JoinSet::new();
@@ -40,7 +40,7 @@ pub(super) async fn counters_lose_no_update(subject: Subject) {
         running.spawn(async move {
             for _ in 0..rounds {
                 for counter in counters {
-                    increment(kv.as_ref(), &counter.into()).await;
+                    increment_counter(kv.as_ref(), &counter.into()).await;
                 }
             }
         });
@@ -48,11 +48,14 @@ pub(super) async fn counters_lose_no_update(subject: Subject) {
     running.join_all().await;
     for counter in counters {
         let row = get(subject.kv.as_ref(), counter).await.expect("the row");
-        assert_eq!((number(&row.value), row.version), (tasks * rounds, tasks * rounds));
+        assert_eq!(
+            (parse_counter(&row.value), row.version),
+            (tasks * rounds, tasks * rounds)
+        );
     }
 }
 
-pub(super) async fn one_of_many_creates_a_key(subject: Subject) {
+pub(super) async fn one_of_many_creates_a_key(subject: StoreUnderTest) {
     for round in 0..10 {
         let mut running = JoinSet::new();
         for task in 0..8 {
@@ -72,14 +75,14 @@ pub(super) async fn one_of_many_creates_a_key(subject: Subject) {
             .await
             .expect("the row");
         assert_eq!(
-            (number(&row.value), row.mod_revision),
+            (parse_counter(&row.value), row.mod_revision),
             (winners[0].0, winners[0].1.revision)
         );
     }
 }
 
-pub(super) async fn every_write_has_its_own_revision(subject: Subject) {
-    let before = current(subject.kv.as_ref()).await;
+pub(super) async fn every_write_has_its_own_revision(subject: StoreUnderTest) {
+    let before = current_revision(subject.kv.as_ref()).await;
     let (tasks, writes) = (32, 10);
     let mut running = JoinSet::new();
     for task in 0..tasks {
@@ -103,7 +106,7 @@ pub(super) async fn every_write_has_its_own_revision(subject: Subject) {
     assert_eq!(rows.iter().map(|row| row.mod_revision).collect::<BTreeSet<_>>(), all);
 }
 
-pub(super) async fn a_range_never_sees_half_a_transaction(subject: Subject) {
+pub(super) async fn a_range_never_sees_half_a_transaction(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let start = Txn::put("pair/a", "0").then(Op::Put {
         key: "pair/b".into(),
@@ -134,13 +137,17 @@ pub(super) async fn a_range_never_sees_half_a_transaction(subject: Subject) {
         assert!(page.revision >= last, "reads do not go back");
         last = page.revision;
         if finished {
-            break assert_eq!(number(&page.kvs[0].value), 300, "all is seen once all is acknowledged");
+            break assert_eq!(
+                parse_counter(&page.kvs[0].value),
+                300,
+                "all is seen once all is acknowledged"
+            );
         }
     }
     writer.await.expect("the writer ends well");
 }
 
-pub(super) async fn a_get_sees_every_put_before_it(subject: Subject) {
+pub(super) async fn a_get_sees_every_put_before_it(subject: StoreUnderTest) {
     let acknowledged = Arc::new(AtomicU64::new(0));
     let rounds = 300;
     put(subject.kv.as_ref(), "n", "0").await;
@@ -151,10 +158,10 @@ pub(super) async fn a_get_sees_every_put_before_it(subject: Subject) {
             let mut known = 0;
             while known < rounds {
                 known = acknowledged.load(Ordering::SeqCst);
-                let seen = number(&get(kv.as_ref(), "n").await.expect("the row").value);
+                let seen = parse_counter(&get(kv.as_ref(), "n").await.expect("the row").value);
                 assert!(seen >= known, "{known} was acknowledged, {seen} was read");
                 let page = kv.range(RangeQuery::prefix("n")).await.expect("a page");
-                let listed = number(&page.kvs[0].value);
+                let listed = parse_counter(&page.kvs[0].value);
                 assert!(listed >= seen, "{seen} was read, {listed} was listed later");
             }
         });
@@ -162,19 +169,19 @@ pub(super) async fn a_get_sees_every_put_before_it(subject: Subject) {
     for index in 1..=rounds {
         put(subject.kv.as_ref(), "n", index.to_string()).await;
         acknowledged.store(index, Ordering::SeqCst);
-        let seen = number(&get(subject.kv.as_ref(), "n").await.expect("the row").value);
+        let seen = parse_counter(&get(subject.kv.as_ref(), "n").await.expect("the row").value);
         assert_eq!(seen, index, "nobody else writes");
     }
     running.join_all().await;
 }
 
-pub(super) async fn watches_see_five_thousand_concurrent_writes(subject: Subject) {
+pub(super) async fn watches_see_five_thousand_concurrent_writes(subject: StoreUnderTest) {
     let (tasks, writes) = (50, 100);
     let kv = subject.kv.as_ref();
-    let begin = current(kv).await + 1;
+    let begin = current_revision(kv).await + 1;
     let last = begin + tasks * writes - 1;
-    let mut live = Watching::from(kv, "w/", 0).await;
-    let mut partial = Watching::from(kv, "w/07/", begin).await;
+    let mut live = CheckedWatch::start(kv, "w/", 0).await;
+    let mut partial = CheckedWatch::start(kv, "w/07/", begin).await;
     let mut running = JoinSet::new();
     for task in 0..tasks {
         let kv = Arc::clone(&subject.kv);
@@ -189,28 +196,28 @@ pub(super) async fn watches_see_five_thousand_concurrent_writes(subject: Subject
         let mut from = begin;
         let mut revisions = Vec::new();
         while from <= last {
-            let mut watching = Watching::from(kv, "w/", from).await;
-            let some = watching.events(1).await;
+            let mut watching = CheckedWatch::start(kv, "w/", from).await;
+            let some = watching.wait_for_events(1).await;
             revisions.extend(some.iter().map(|event| event.kv.mod_revision));
             from = watching.next;
         }
         revisions
     };
     let whole = async {
-        live.until(last)
+        live.events_until(last)
             .await
             .iter()
             .map(|event| event.kv.mod_revision)
             .collect::<Vec<_>>()
     };
-    let (whole, resumed, part) = tokio::join!(whole, resuming, partial.events(writes as usize));
+    let (whole, resumed, part) = tokio::join!(whole, resuming, partial.wait_for_events(writes as usize));
     assert!(whole.into_iter().eq(begin..=last), "each revision once, in order");
     assert_eq!(
         resumed,
         (begin..=last).collect::<Vec<_>>(),
         "each revision once, in order, over many watches"
     );
-    let values: Vec<u64> = part.iter().map(|event| number(&event.kv.value)).collect();
+    let values: Vec<u64> = part.iter().map(|event| parse_counter(&event.kv.value)).collect();
     assert!(values.into_iter().eq(0..writes), "one writer's changes, in its order");
     running.join_all().await;
 }

@@ -2,18 +2,18 @@
 
 use crate::kv::{Compare, Consistency, Key, Kv, KvError, Op, RangeQuery, Relation, Txn, Value};
 
-use super::{Subject, current, put};
+use super::{StoreUnderTest, current_revision, put};
 
 /// Checks that a transaction with this operation in either branch is refused and changes nothing.
-async fn refused(kv: &dyn Kv, op: Op, expected: KvError) {
-    let before = current(kv).await;
+async fn assert_refused(kv: &dyn Kv, op: Op, expected: KvError) {
+    let before = current_revision(kv).await;
     for txn in [Txn::default().then(op.clone()), Txn::default().otherwise(op)] {
         assert_eq!(kv.txn(txn).await, Err(expected.clone()));
     }
-    assert_eq!(current(kv).await, before);
+    assert_eq!(current_revision(kv).await, before);
 }
 
-pub(super) async fn an_empty_key_is_refused(subject: Subject) {
+pub(super) async fn an_empty_key_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let key = Key::new();
     let value = Value::new();
@@ -21,9 +21,9 @@ pub(super) async fn an_empty_key_is_refused(subject: Subject) {
         kv.get(key.clone(), Consistency::Linearizable).await,
         Err(KvError::EmptyKey)
     );
-    refused(kv, Op::Get { key: key.clone() }, KvError::EmptyKey).await;
-    refused(kv, Op::Delete { key: key.clone() }, KvError::EmptyKey).await;
-    refused(
+    assert_refused(kv, Op::Get { key: key.clone() }, KvError::EmptyKey).await;
+    assert_refused(kv, Op::Delete { key: key.clone() }, KvError::EmptyKey).await;
+    assert_refused(
         kv,
         Op::Put {
             key: key.clone(),
@@ -36,7 +36,7 @@ pub(super) async fn an_empty_key_is_refused(subject: Subject) {
     assert_eq!(kv.txn(txn).await, Err(KvError::EmptyKey));
 }
 
-pub(super) async fn a_long_key_is_refused(subject: Subject) {
+pub(super) async fn a_long_key_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.key_bytes;
     put(kv, vec![b'k'; limit], "x").await;
@@ -47,10 +47,10 @@ pub(super) async fn a_long_key_is_refused(subject: Subject) {
     };
     let value = Value::new();
     assert_eq!(kv.get(key.clone(), Consistency::Linearizable).await, Err(error.clone()));
-    refused(kv, Op::Get { key: key.clone() }, error.clone()).await;
-    refused(kv, Op::Delete { key: key.clone() }, error.clone()).await;
-    refused(kv, Op::DeletePrefix { prefix: key.clone() }, error.clone()).await;
-    refused(
+    assert_refused(kv, Op::Get { key: key.clone() }, error.clone()).await;
+    assert_refused(kv, Op::Delete { key: key.clone() }, error.clone()).await;
+    assert_refused(kv, Op::DeletePrefix { prefix: key.clone() }, error.clone()).await;
+    assert_refused(
         kv,
         Op::Put {
             key: key.clone(),
@@ -65,7 +65,7 @@ pub(super) async fn a_long_key_is_refused(subject: Subject) {
     assert_eq!(kv.watch(key, 0).await.err(), Some(error));
 }
 
-pub(super) async fn a_large_value_is_refused(subject: Subject) {
+pub(super) async fn a_large_value_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.value_bytes;
     put(kv, "a", vec![0; limit]).await;
@@ -76,11 +76,11 @@ pub(super) async fn a_large_value_is_refused(subject: Subject) {
         limit,
     };
     let compare = Compare::value(key.clone(), Relation::Equal, value.clone());
-    refused(kv, Op::Put { key, value }, error.clone()).await;
+    assert_refused(kv, Op::Put { key, value }, error.clone()).await;
     assert_eq!(kv.txn(Txn::default().when(compare)).await, Err(error));
 }
 
-pub(super) async fn too_many_operations_are_refused(subject: Subject) {
+pub(super) async fn too_many_operations_are_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.txn_ops;
     let gets = |count| vec![Op::Get { key: "a".into() }; count];
@@ -97,7 +97,7 @@ pub(super) async fn too_many_operations_are_refused(subject: Subject) {
     assert_eq!(kv.txn(txn).await, Err(KvError::TxnTooManyOps { ops, limit }));
 }
 
-pub(super) async fn a_large_transaction_is_refused(subject: Subject) {
+pub(super) async fn a_large_transaction_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.txn_bytes;
     let puts = limit.div_ceil(subject.limits.value_bytes);
@@ -113,14 +113,14 @@ pub(super) async fn a_large_transaction_is_refused(subject: Subject) {
     };
     txn.success.push(put_of(0, limit - each * (puts - 1)));
     kv.txn(txn.clone()).await.expect("just allowed");
-    let before = current(kv).await;
+    let before = current_revision(kv).await;
     txn.failure.push(Op::Get { key: "a".into() });
     let bytes = limit + 1;
     assert_eq!(kv.txn(txn).await, Err(KvError::TxnTooLarge { bytes, limit }));
-    assert_eq!(current(kv).await, before);
+    assert_eq!(current_revision(kv).await, before);
 }
 
-pub(super) async fn a_large_page_is_refused(subject: Subject) {
+pub(super) async fn a_large_page_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.page_keys;
     let ask = |limit| RangeQuery {
@@ -135,7 +135,7 @@ pub(super) async fn a_large_page_is_refused(subject: Subject) {
     );
 }
 
-pub(super) async fn a_continuation_outside_its_prefix_is_refused(subject: Subject) {
+pub(super) async fn a_continuation_outside_its_prefix_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let ask = |prefix: &'static str, after: &'static str| RangeQuery {
         after: after.into(),

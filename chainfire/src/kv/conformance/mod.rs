@@ -5,7 +5,7 @@
 //! fn(Limits) -> Subject` that creates a new, empty store. [`differential`] compares two stores with random
 //! transactions.
 //!
-//! A case must never wait for a fixed time: it waits for the expected condition, and [`PATIENCE`] only turns a hang
+//! A case must never wait for a fixed time: it waits for the expected condition, and [`CASE_TIMEOUT`] only turns a hang
 //! into a failure.
 
 #![cfg(any(test, feature = "conformance"))]
@@ -31,10 +31,10 @@ use futures::future::BoxFuture;
 
 use super::{Event, Key, KeyValue, Kv, KvError, KvLimits, RangeQuery, Revision, Value, WatchBatch, WatchStream};
 
-pub use differential::differential;
+pub use differential::assert_same_behavior;
 
 /// Longer than any case takes on a slow machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const CASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A store whose history can be compacted.
 #[async_trait]
@@ -45,21 +45,21 @@ pub trait Compactable: Send + Sync + fmt::Debug {
 
 /// A new, empty store with the resources that it needs.
 #[derive(Clone)]
-pub struct Subject {
+pub struct StoreUnderTest {
     pub kv: Arc<dyn Kv>,
     pub limits: KvLimits,
     pub compactable: Option<Arc<dyn Compactable>>,
     /// Resources such as servers and directories, which are dropped with the subject.
-    pub world: Arc<dyn Any + Send + Sync>,
+    pub resources: Arc<dyn Any + Send + Sync>,
 }
 
-impl Subject {
+impl StoreUnderTest {
     pub fn new(kv: Arc<dyn Kv>, limits: KvLimits) -> Self {
         Self {
             kv,
             limits,
             compactable: None,
-            world: Arc::new(()),
+            resources: Arc::new(()),
         }
     }
 
@@ -72,8 +72,8 @@ impl Subject {
 
     /// Adds resources that live as long as the subject.
     #[must_use]
-    pub fn within(mut self, world: impl Any + Send + Sync) -> Self {
-        self.world = Arc::new(world);
+    pub fn with_resources(mut self, world: impl Any + Send + Sync) -> Self {
+        self.resources = Arc::new(world);
         self
     }
 }
@@ -91,7 +91,7 @@ pub fn suite_limits() -> KvLimits {
 /// A named test of one guarantee.
 pub struct Case {
     pub name: &'static str,
-    run: fn(Subject) -> BoxFuture<'static, ()>,
+    run: fn(StoreUnderTest) -> BoxFuture<'static, ()>,
 }
 
 /// The list of all cases, which is passed to another macro.
@@ -222,13 +222,13 @@ pub const COMPACTION_CASES: &[Case] = kv_compaction_conformance_cases! { kv_case
 pub async fn run<F, Fut>(name: &str, start: F)
 where
     F: FnOnce(KvLimits) -> Fut,
-    Fut: Future<Output = Subject>,
+    Fut: Future<Output = StoreUnderTest>,
 {
     let case = CASES.iter().chain(COMPACTION_CASES).find(|case| case.name == name);
     let case = case.unwrap_or_else(|| panic!("there is no case {name}"));
     let subject = start(suite_limits()).await;
-    let finished = tokio::time::timeout(PATIENCE, (case.run)(subject)).await;
-    finished.unwrap_or_else(|_| panic!("{name} did not end within {PATIENCE:?}"));
+    let finished = tokio::time::timeout(CASE_TIMEOUT, (case.run)(subject)).await;
+    finished.unwrap_or_else(|_| panic!("{name} did not end within {CASE_TIMEOUT:?}"));
 }
 
 /// Writes a key that must be accepted.
@@ -242,7 +242,7 @@ async fn get(kv: &dyn Kv, key: impl Into<Key>) -> Option<KeyValue> {
 }
 
 /// The store's revision.
-async fn current(kv: &dyn Kv) -> Revision {
+async fn current_revision(kv: &dyn Kv) -> Revision {
     kv.get("any".into(), Default::default()).await.expect("a get").revision
 }
 
@@ -262,19 +262,19 @@ async fn list(kv: &dyn Kv, query: RangeQuery) -> Vec<KeyValue> {
     all
 }
 
-fn names(kvs: &[KeyValue]) -> Vec<&[u8]> {
+fn keys_of(kvs: &[KeyValue]) -> Vec<&[u8]> {
     kvs.iter().map(|kv| kv.key.as_ref()).collect()
 }
 
 /// A watch that always checks that revisions are complete and in order.
-struct Watching {
+struct CheckedWatch {
     stream: WatchStream,
     /// All changes below this revision have been delivered.
     next: Revision,
 }
 
-impl Watching {
-    async fn from(kv: &dyn Kv, prefix: impl Into<Key>, from: Revision) -> Self {
+impl CheckedWatch {
+    async fn start(kv: &dyn Kv, prefix: impl Into<Key>, from: Revision) -> Self {
         let mut stream = kv.watch(prefix.into(), from).await.expect("a watch");
         let bookmark = stream.next().await.expect("a first item").expect("a bookmark");
         assert_eq!(bookmark.events, [], "the first item is a bookmark");
@@ -287,7 +287,7 @@ impl Watching {
         }
     }
 
-    async fn batch(&mut self) -> Result<WatchBatch, KvError> {
+    async fn next_batch(&mut self) -> Result<WatchBatch, KvError> {
         let batch = self.stream.next().await.expect("the watch goes on")?;
         let revisions = batch.events.iter().map(|event| event.kv.mod_revision);
         assert!(
@@ -306,19 +306,19 @@ impl Watching {
     }
 
     /// Waits for at least `count` events.
-    async fn events(&mut self, count: usize) -> Vec<Event> {
+    async fn wait_for_events(&mut self, count: usize) -> Vec<Event> {
         let mut events = Vec::new();
         while events.len() < count {
-            events.extend(self.batch().await.expect("a batch").events);
+            events.extend(self.next_batch().await.expect("a batch").events);
         }
         events
     }
 
     /// Waits for all events up to and including a revision.
-    async fn until(&mut self, last: Revision) -> Vec<Event> {
+    async fn events_until(&mut self, last: Revision) -> Vec<Event> {
         let mut events = Vec::new();
         while self.next <= last {
-            events.extend(self.batch().await.expect("a batch").events);
+            events.extend(self.next_batch().await.expect("a batch").events);
         }
         events
     }

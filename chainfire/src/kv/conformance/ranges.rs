@@ -2,7 +2,7 @@
 
 use crate::kv::{Consistency, Key, Kv, KvError, Op, RangeQuery, Revision, Txn};
 
-use super::{Subject, current, get, list, names, put};
+use super::{StoreUnderTest, current_revision, get, keys_of, list, put};
 
 /// Writes many keys in a few transactions.
 async fn put_all(kv: &dyn Kv, keys: impl IntoIterator<Item = String>) -> Revision {
@@ -21,15 +21,15 @@ async fn put_all(kv: &dyn Kv, keys: impl IntoIterator<Item = String>) -> Revisio
     }
 }
 
-pub(super) async fn a_range_is_ordered_and_stays_under_its_prefix(subject: Subject) {
+pub(super) async fn a_range_is_ordered_and_stays_under_its_prefix(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     for key in ["b/2", "a/z", "b", "b/10", "b/1", "b0", "c"] {
         put(kv, key, key).await;
     }
     let page = kv.range(RangeQuery::prefix("b/")).await.expect("a page");
-    assert_eq!(names(&page.kvs), [b"b/1".as_slice(), b"b/10", b"b/2"]);
+    assert_eq!(keys_of(&page.kvs), [b"b/1".as_slice(), b"b/10", b"b/2"]);
     assert!(!page.more);
-    assert_eq!(page.revision, current(kv).await);
+    assert_eq!(page.revision, current_revision(kv).await);
     for row in &page.kvs {
         assert_eq!(
             Some(row.clone()),
@@ -38,12 +38,12 @@ pub(super) async fn a_range_is_ordered_and_stays_under_its_prefix(subject: Subje
         );
     }
     let whole = kv.range(RangeQuery::prefix("b")).await.expect("a page");
-    assert_eq!(names(&whole.kvs), [b"b".as_slice(), b"b/1", b"b/10", b"b/2", b"b0"]);
+    assert_eq!(keys_of(&whole.kvs), [b"b".as_slice(), b"b/1", b"b/10", b"b/2", b"b0"]);
     let nothing = kv.range(RangeQuery::prefix("nothing")).await.expect("a page");
     assert_eq!((nothing.kvs, nothing.more), (vec![], false));
 }
 
-pub(super) async fn a_prefix_that_cannot_grow_is_ranged(subject: Subject) {
+pub(super) async fn a_prefix_that_cannot_grow_is_ranged(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys: [&[u8]; 7] = [
         b"\xfe",
@@ -60,21 +60,21 @@ pub(super) async fn a_prefix_that_cannot_grow_is_ranged(subject: Subject) {
     for prefix in keys {
         let found = list(kv, RangeQuery::prefix(prefix)).await;
         let expected: Vec<&[u8]> = keys.into_iter().filter(|key| key.starts_with(prefix)).collect();
-        assert_eq!(names(&found), expected, "under {prefix:?}");
+        assert_eq!(keys_of(&found), expected, "under {prefix:?}");
     }
 }
 
-pub(super) async fn the_empty_prefix_is_the_whole_store(subject: Subject) {
+pub(super) async fn the_empty_prefix_is_the_whole_store(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     assert_eq!(list(kv, RangeQuery::default()).await, []);
     let keys: [&[u8]; 3] = [b"\0", b"m", b"\xff\xff"];
     for key in keys {
         put(kv, key, "x").await;
     }
-    assert_eq!(names(&list(kv, RangeQuery::default()).await), keys);
+    assert_eq!(keys_of(&list(kv, RangeQuery::default()).await), keys);
 }
 
-pub(super) async fn pages_add_up_to_a_thousand_keys(subject: Subject) {
+pub(super) async fn pages_add_up_to_a_thousand_keys(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let expected: Vec<String> = (0..1000).map(|index| format!("many/{index:04}")).collect();
     put_all(kv, expected.iter().rev().cloned()).await;
@@ -87,7 +87,7 @@ pub(super) async fn pages_add_up_to_a_thousand_keys(subject: Subject) {
         if limit != 1 {
             let all = list(kv, query.clone()).await;
             assert!(
-                names(&all).into_iter().eq(expected.iter().map(String::as_bytes)),
+                keys_of(&all).into_iter().eq(expected.iter().map(String::as_bytes)),
                 "pages of {limit} keys: {} keys in all",
                 all.len()
             );
@@ -108,7 +108,7 @@ pub(super) async fn pages_add_up_to_a_thousand_keys(subject: Subject) {
     );
 }
 
-pub(super) async fn pages_show_one_revision_while_writes_go_on(subject: Subject) {
+pub(super) async fn pages_show_one_revision_while_writes_go_on(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys: Vec<Key> = (0..60).map(|index| Key::from(format!("p/{index:02}"))).collect();
     for key in &keys {
@@ -138,7 +138,7 @@ pub(super) async fn pages_show_one_revision_while_writes_go_on(subject: Subject)
     assert!(seen.iter().all(|row| row.value == "old"), "a page showed a later value");
 }
 
-pub(super) async fn a_page_starts_after_a_key_that_is_gone(subject: Subject) {
+pub(super) async fn a_page_starts_after_a_key_that_is_gone(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     for key in ["a", "b", "c"] {
         put(kv, key, key).await;
@@ -151,14 +151,14 @@ pub(super) async fn a_page_starts_after_a_key_that_is_gone(subject: Subject) {
         };
         let page = kv.range(query).await.expect("a page");
         assert_eq!(
-            names(&page.kvs),
+            keys_of(&page.kvs),
             expected.iter().map(|key| key.as_bytes()).collect::<Vec<_>>(),
             "{after}"
         );
     }
 }
 
-pub(super) async fn a_page_ends_early_at_its_bytes(subject: Subject) {
+pub(super) async fn a_page_ends_early_at_its_bytes(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limits = subject.limits;
     let value = vec![b'x'; limits.page_bytes / 3];
@@ -183,7 +183,7 @@ pub(super) async fn a_page_ends_early_at_its_bytes(subject: Subject) {
     assert_eq!(list(kv, RangeQuery::prefix("big/")).await.len(), 7);
 }
 
-pub(super) async fn keys_only_leaves_out_the_values(subject: Subject) {
+pub(super) async fn keys_only_leaves_out_the_values(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let value = vec![b'x'; subject.limits.page_bytes / 2];
     for index in 0..5 {
@@ -202,7 +202,7 @@ pub(super) async fn keys_only_leaves_out_the_values(subject: Subject) {
     }
 }
 
-pub(super) async fn a_past_revision_shows_the_past(subject: Subject) {
+pub(super) async fn a_past_revision_shows_the_past(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let first = put(kv, "a", "1").await;
     let second = put(kv, "b", "1").await;
@@ -242,7 +242,7 @@ pub(super) async fn a_past_revision_shows_the_past(subject: Subject) {
     assert_eq!((page.kvs[0].create_revision, page.kvs[0].version), (first, 2));
 }
 
-pub(super) async fn a_future_revision_is_refused(subject: Subject) {
+pub(super) async fn a_future_revision_is_refused(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let current = put(kv, "a", "1").await;
     let requested = current + 1;

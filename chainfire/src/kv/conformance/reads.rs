@@ -2,9 +2,9 @@
 
 use crate::kv::{Consistency, Key, KeyValue, Value};
 
-use super::{Subject, current, get, put};
+use super::{StoreUnderTest, current_revision, get, put};
 
-pub(super) async fn a_missing_key_is_answered_with_none(subject: Subject) {
+pub(super) async fn a_missing_key_is_answered_with_none(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let revision = put(kv, "there", "x").await;
     let answer = kv
@@ -18,9 +18,9 @@ pub(super) async fn a_missing_key_is_answered_with_none(subject: Subject) {
     );
 }
 
-pub(super) async fn a_put_is_read_back_with_its_numbers(subject: Subject) {
+pub(super) async fn a_put_is_read_back_with_its_numbers(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
-    let before = current(kv).await;
+    let before = current_revision(kv).await;
     let revision = put(kv, "a", "1").await;
     assert_eq!(revision, before + 1);
     let answer = kv.get("a".into(), Consistency::Linearizable).await.expect("a get");
@@ -37,7 +37,7 @@ pub(super) async fn a_put_is_read_back_with_its_numbers(subject: Subject) {
     );
 }
 
-pub(super) async fn every_put_raises_version_and_mod_revision(subject: Subject) {
+pub(super) async fn every_put_raises_version_and_mod_revision(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let created = put(kv, "a", "same").await;
     put(kv, "other", "x").await;
@@ -52,7 +52,7 @@ pub(super) async fn every_put_raises_version_and_mod_revision(subject: Subject) 
     }
 }
 
-pub(super) async fn a_deleted_key_begins_a_new_life(subject: Subject) {
+pub(super) async fn a_deleted_key_begins_a_new_life(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "1").await;
     let second = put(kv, "a", "2").await;
@@ -72,7 +72,7 @@ pub(super) async fn a_deleted_key_begins_a_new_life(subject: Subject) {
     );
 }
 
-pub(super) async fn keys_and_values_are_any_bytes(subject: Subject) {
+pub(super) async fn keys_and_values_are_any_bytes(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys: [&[u8]; 6] = [b"\0", b"\0\0", b"\xff", b"\xff\xff", b"\xc3\x28", b"a b\n/\"'%"];
     for key in keys {
@@ -88,7 +88,7 @@ pub(super) async fn keys_and_values_are_any_bytes(subject: Subject) {
     assert_eq!(get(kv, longest).await.expect("the row").value, "long");
 }
 
-pub(super) async fn a_big_value_comes_back_whole(subject: Subject) {
+pub(super) async fn a_big_value_comes_back_whole(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let size = subject.limits.value_bytes;
     let big: Value = (0..size)
@@ -102,7 +102,7 @@ pub(super) async fn a_big_value_comes_back_whole(subject: Subject) {
     );
 }
 
-pub(super) async fn a_stale_read_catches_up(subject: Subject) {
+pub(super) async fn a_stale_read_catches_up(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let key = Key::from("a");
     let revision = put(kv, key.clone(), "1").await;

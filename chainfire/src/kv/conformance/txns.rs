@@ -2,7 +2,7 @@
 
 use crate::kv::{Compare, CompareTarget, KvError, Op, OpResult, RangeQuery, Relation, Txn};
 
-use super::{Subject, current, get, list, names, put};
+use super::{StoreUnderTest, current_revision, get, keys_of, list, put};
 
 fn put_op(key: &'static str, value: &'static str) -> Op {
     Op::Put {
@@ -26,7 +26,7 @@ fn delete_prefix_op(prefix: &'static str) -> Op {
 const RELATIONS: [Relation; 4] = [Relation::Equal, Relation::NotEqual, Relation::Greater, Relation::Less];
 
 /// Which relations hold for a stored number below, equal to and above the operand.
-fn expected(relation: Relation) -> [bool; 3] {
+fn expected_results(relation: Relation) -> [bool; 3] {
     match relation {
         Relation::Equal => [false, true, false],
         Relation::NotEqual => [true, false, true],
@@ -35,7 +35,7 @@ fn expected(relation: Relation) -> [bool; 3] {
     }
 }
 
-pub(super) async fn compares_decide_the_branch(subject: Subject) {
+pub(super) async fn compares_decide_the_branch(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "m").await;
     put(kv, "filler", "").await;
@@ -50,7 +50,7 @@ pub(super) async fn compares_decide_the_branch(subject: Subject) {
     ];
     for relation in RELATIONS {
         for operands in &targets {
-            for (target, expected) in operands.iter().zip(expected(relation)) {
+            for (target, expected) in operands.iter().zip(expected_results(relation)) {
                 let compare = Compare {
                     key: "a".into(),
                     relation,
@@ -74,14 +74,14 @@ pub(super) async fn compares_decide_the_branch(subject: Subject) {
     }
 }
 
-pub(super) async fn a_missing_key_compares_as_zero(subject: Subject) {
+pub(super) async fn a_missing_key_compares_as_zero(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     for relation in RELATIONS {
         let targets = [
-            (CompareTarget::CreateRevision(0), expected(relation)[1]),
-            (CompareTarget::ModRevision(0), expected(relation)[1]),
-            (CompareTarget::Version(0), expected(relation)[1]),
-            (CompareTarget::Version(1), expected(relation)[0]),
+            (CompareTarget::CreateRevision(0), expected_results(relation)[1]),
+            (CompareTarget::ModRevision(0), expected_results(relation)[1]),
+            (CompareTarget::Version(0), expected_results(relation)[1]),
+            (CompareTarget::Version(1), expected_results(relation)[0]),
             (CompareTarget::Value("".into()), relation == Relation::NotEqual),
         ];
         for (target, expected) in targets {
@@ -93,7 +93,7 @@ pub(super) async fn a_missing_key_compares_as_zero(subject: Subject) {
     }
 }
 
-pub(super) async fn every_compare_must_hold(subject: Subject) {
+pub(super) async fn every_compare_must_hold(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "1").await;
     let holds = || Compare::value("a", Relation::Equal, "1");
@@ -117,7 +117,7 @@ pub(super) async fn every_compare_must_hold(subject: Subject) {
     }
 }
 
-pub(super) async fn later_operations_see_earlier_ones(subject: Subject) {
+pub(super) async fn later_operations_see_earlier_ones(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let before = put(kv, "a", "0").await;
     let txn = Txn::default()
@@ -148,7 +148,7 @@ pub(super) async fn later_operations_see_earlier_ones(subject: Subject) {
     );
 }
 
-pub(super) async fn a_transaction_is_one_revision(subject: Subject) {
+pub(super) async fn a_transaction_is_one_revision(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let before = put(kv, "gone", "x").await;
     let txn = Txn::default()
@@ -166,10 +166,10 @@ pub(super) async fn a_transaction_is_one_revision(subject: Subject) {
     );
     assert_eq!(row.mod_revision, answer.revision);
     assert_eq!(get(kv, "a").await.expect("the row").mod_revision, answer.revision);
-    assert_eq!(current(kv).await, answer.revision);
+    assert_eq!(current_revision(kv).await, answer.revision);
 }
 
-pub(super) async fn what_changes_nothing_makes_no_revision(subject: Subject) {
+pub(super) async fn what_changes_nothing_makes_no_revision(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let revision = put(kv, "a", "1").await;
     for txn in [
@@ -186,11 +186,11 @@ pub(super) async fn what_changes_nothing_makes_no_revision(subject: Subject) {
         let answer = kv.txn(txn.clone()).await.expect("a txn");
         assert_eq!((answer.revision, answer.affected_keys()), (revision, 0), "{txn:?}");
     }
-    assert_eq!(current(kv).await, revision);
+    assert_eq!(current_revision(kv).await, revision);
     assert_eq!(put(kv, "b", "1").await, revision + 1);
 }
 
-pub(super) async fn a_key_put_twice_changed_once(subject: Subject) {
+pub(super) async fn a_key_put_twice_changed_once(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let twice = || Txn::default().then(put_op("a", "1")).then(put_op("a", "2"));
     let created = kv.txn(twice()).await.expect("a txn").revision;
@@ -207,7 +207,7 @@ pub(super) async fn a_key_put_twice_changed_once(subject: Subject) {
     );
 }
 
-pub(super) async fn deleted_and_put_is_a_new_life(subject: Subject) {
+pub(super) async fn deleted_and_put_is_a_new_life(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "1").await;
     put(kv, "a", "2").await;
@@ -220,7 +220,7 @@ pub(super) async fn deleted_and_put_is_a_new_life(subject: Subject) {
     );
 }
 
-pub(super) async fn created_and_deleted_was_never_there(subject: Subject) {
+pub(super) async fn created_and_deleted_was_never_there(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let before = put(kv, "other", "x").await;
     let txn = || Txn::default().then(put_op("a", "1")).then(delete_op("a"));
@@ -230,7 +230,7 @@ pub(super) async fn created_and_deleted_was_never_there(subject: Subject) {
     let answer = kv.txn(txn().then(put_op("b", "1"))).await.expect("a txn");
     assert_eq!(answer.revision, before + 1);
     assert_eq!(
-        names(&list(kv, RangeQuery::default()).await),
+        keys_of(&list(kv, RangeQuery::default()).await),
         [b"b".as_slice(), b"other"]
     );
     // This differs from a key that existed before.
@@ -239,7 +239,7 @@ pub(super) async fn created_and_deleted_was_never_there(subject: Subject) {
     assert_eq!((answer.revision, get(kv, "a").await), (before + 3, None));
 }
 
-pub(super) async fn a_prefix_is_deleted_and_counted(subject: Subject) {
+pub(super) async fn a_prefix_is_deleted_and_counted(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     for key in ["d", "d/", "d/1", "d/2", "d0", "e"] {
         put(kv, key, "x").await;
@@ -252,10 +252,10 @@ pub(super) async fn a_prefix_is_deleted_and_counted(subject: Subject) {
     let answer = kv.txn(txn).await.expect("a txn");
     assert_eq!(answer.results, [OpResult::Affected(3), OpResult::Affected(1)]);
     let left = list(kv, RangeQuery::default()).await;
-    assert_eq!(names(&left), [b"d".as_slice(), b"d0", b"e", b"\xff"]);
+    assert_eq!(keys_of(&left), [b"d".as_slice(), b"d0", b"e", b"\xff"]);
 }
 
-pub(super) async fn the_empty_prefix_deletes_everything(subject: Subject) {
+pub(super) async fn the_empty_prefix_deletes_everything(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys: [&[u8]; 3] = [b"\0", b"m", b"\xff"];
     let mut last = 0;
@@ -267,7 +267,7 @@ pub(super) async fn the_empty_prefix_deletes_everything(subject: Subject) {
     assert_eq!(list(kv, RangeQuery::default()).await, []);
 }
 
-pub(super) async fn a_refused_transaction_changes_nothing(subject: Subject) {
+pub(super) async fn a_refused_transaction_changes_nothing(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let before = put(kv, "a", "1").await;
     // The invalid operation is the last one, in the branch that would not run.
@@ -277,5 +277,5 @@ pub(super) async fn a_refused_transaction_changes_nothing(subject: Subject) {
         .otherwise(put_op("", "2"));
     assert_eq!(kv.txn(txn).await, Err(KvError::EmptyKey));
     assert_eq!(get(kv, "a").await.expect("the row").value, "1");
-    assert_eq!((get(kv, "b").await, current(kv).await), (None, before));
+    assert_eq!((get(kv, "b").await, current_revision(kv).await), (None, before));
 }

@@ -4,9 +4,9 @@ use futures::StreamExt;
 
 use crate::kv::{Event, EventKind, KeyValue, Kv, KvError, Op, Revision, Txn, Value};
 
-use super::{Subject, Watching, current, get, put};
+use super::{CheckedWatch, StoreUnderTest, current_revision, get, put};
 
-fn shown(events: &[Event]) -> Vec<(EventKind, &[u8], &[u8], Revision)> {
+fn event_tuples(events: &[Event]) -> Vec<(EventKind, &[u8], &[u8], Revision)> {
     let parts = |event: &Event| (event.kind, event.kv.mod_revision);
     events
         .iter()
@@ -37,24 +37,24 @@ async fn make_history(kv: &dyn Kv) -> (Revision, Revision) {
     (first, kv.txn(wipe).await.expect("a txn").revision)
 }
 
-pub(super) async fn a_watch_begins_with_a_bookmark(subject: Subject) {
+pub(super) async fn a_watch_begins_with_a_bookmark(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
-    // `Watching` checks that the first item has no events and begins where it should.
+    // `CheckedWatch` checks that the first item has no events and begins where it should.
     let now = put(kv, "a", "1").await;
-    assert_eq!(Watching::from(kv, "a", 0).await.next, now + 1);
-    assert_eq!(Watching::from(kv, "a", now).await.next, now);
-    assert_eq!(Watching::from(kv, "a", now + 1).await.next, now + 1);
+    assert_eq!(CheckedWatch::start(kv, "a", 0).await.next, now + 1);
+    assert_eq!(CheckedWatch::start(kv, "a", now).await.next, now);
+    assert_eq!(CheckedWatch::start(kv, "a", now + 1).await.next, now + 1);
 }
 
-pub(super) async fn a_watch_from_zero_sees_what_follows(subject: Subject) {
+pub(super) async fn a_watch_from_zero_sees_what_follows(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "before").await;
-    let mut watching = Watching::from(kv, "", 0).await;
+    let mut watching = CheckedWatch::start(kv, "", 0).await;
     let first = put(kv, "a", "1").await;
     let second = put(kv, "b", "2").await;
-    let events = watching.until(second).await;
+    let events = watching.events_until(second).await;
     assert_eq!(
-        shown(&events),
+        event_tuples(&events),
         [
             (EventKind::Put, b"a".as_slice(), b"1".as_slice(), first),
             (EventKind::Put, b"b", b"2", second)
@@ -62,18 +62,18 @@ pub(super) async fn a_watch_from_zero_sees_what_follows(subject: Subject) {
     );
 }
 
-pub(super) async fn a_watch_from_the_past_delivers_all_since(subject: Subject) {
+pub(super) async fn a_watch_from_the_past_delivers_all_since(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "a", "0").await;
     let first = put(kv, "a", "1").await;
     put(kv, "a", "2").await;
     kv.delete("a".into()).await.expect("a delete");
-    let mut watching = Watching::from(kv, "a", first).await;
+    let mut watching = CheckedWatch::start(kv, "a", first).await;
     // There is no gap between past and new events.
     let last = put(kv, "a", "3").await;
-    let events = watching.until(last).await;
+    let events = watching.events_until(last).await;
     assert_eq!(
-        shown(&events),
+        event_tuples(&events),
         [
             (EventKind::Put, b"a".as_slice(), b"1".as_slice(), first),
             (EventKind::Put, b"a", b"2", first + 1),
@@ -83,14 +83,14 @@ pub(super) async fn a_watch_from_the_past_delivers_all_since(subject: Subject) {
     );
 }
 
-pub(super) async fn a_watch_resumes_anywhere_without_gap_or_duplicate(subject: Subject) {
+pub(super) async fn a_watch_resumes_anywhere_without_gap_or_duplicate(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let (first, last) = make_history(kv).await;
-    let all = Watching::from(kv, "h/", first).await.until(last).await;
+    let all = CheckedWatch::start(kv, "h/", first).await.events_until(last).await;
     assert_eq!(all.first().expect("an event").kv.mod_revision, first);
     assert_eq!(all.last().expect("an event").kv.mod_revision, last);
     for from in first..=last {
-        let events = Watching::from(kv, "h/", from).await.until(last).await;
+        let events = CheckedWatch::start(kv, "h/", from).await.events_until(last).await;
         let expected: Vec<_> = all
             .iter()
             .filter(|event| event.kv.mod_revision >= from)
@@ -100,9 +100,9 @@ pub(super) async fn a_watch_resumes_anywhere_without_gap_or_duplicate(subject: S
     }
 }
 
-pub(super) async fn an_event_shows_the_row_as_it_was(subject: Subject) {
+pub(super) async fn an_event_shows_the_row_as_it_was(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
-    let mut watching = Watching::from(kv, "a", 0).await;
+    let mut watching = CheckedWatch::start(kv, "a", 0).await;
     let mut expected = Vec::new();
     for value in ["1", "2"] {
         put(kv, "a", value).await;
@@ -123,13 +123,13 @@ pub(super) async fn an_event_shows_the_row_as_it_was(subject: Subject) {
             version: 0,
         },
     });
-    assert_eq!(watching.until(deleted).await, expected);
+    assert_eq!(watching.events_until(deleted).await, expected);
 }
 
-pub(super) async fn a_key_changes_once_per_revision(subject: Subject) {
+pub(super) async fn a_key_changes_once_per_revision(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     put(kv, "old", "0").await;
-    let mut watching = Watching::from(kv, "", 0).await;
+    let mut watching = CheckedWatch::start(kv, "", 0).await;
     let op = |key: &'static str, value: &'static str| Op::Put {
         key: key.into(),
         value: value.into(),
@@ -142,9 +142,9 @@ pub(super) async fn a_key_changes_once_per_revision(subject: Subject) {
         .then(op("old", "1"))
         .then(Op::Delete { key: "old".into() });
     let revision = kv.txn(txn).await.expect("a txn").revision;
-    let events = watching.until(revision).await;
+    let events = watching.events_until(revision).await;
     assert_eq!(
-        shown(&events),
+        event_tuples(&events),
         [
             (EventKind::Delete, b"old".as_slice(), b"".as_slice(), revision),
             (EventKind::Put, b"twice", b"2", revision)
@@ -154,7 +154,7 @@ pub(super) async fn a_key_changes_once_per_revision(subject: Subject) {
     put(kv, "old", "2").await;
     let reborn = Txn::delete("old").then(op("old", "3"));
     let revision = kv.txn(reborn).await.expect("a txn").revision;
-    let events = watching.until(revision).await;
+    let events = watching.events_until(revision).await;
     assert_eq!(events.len(), 2);
     assert_eq!(
         (events[1].kind, events[1].kv.create_revision, events[1].kv.version),
@@ -164,16 +164,16 @@ pub(super) async fn a_key_changes_once_per_revision(subject: Subject) {
     kv.delete("missing".into()).await.expect("a delete");
     let revision = put(kv, "next", "1").await;
     assert_eq!(
-        shown(&watching.until(revision).await),
+        event_tuples(&watching.events_until(revision).await),
         [(EventKind::Put, b"next".as_slice(), b"1".as_slice(), revision)]
     );
 }
 
-pub(super) async fn revisions_are_delivered_whole_and_sorted(subject: Subject) {
+pub(super) async fn revisions_are_delivered_whole_and_sorted(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys = 200;
-    let first = current(kv).await + 1;
-    let mut live = Watching::from(kv, "w/", 0).await;
+    let first = current_revision(kv).await + 1;
+    let mut live = CheckedWatch::start(kv, "w/", 0).await;
     let mut last = 0;
     for round in 0..20 {
         // Written in reverse order, so that the store has to sort them.
@@ -185,10 +185,10 @@ pub(super) async fn revisions_are_delivered_whole_and_sorted(subject: Subject) {
         });
         last = kv.txn(txn).await.expect("a txn").revision;
     }
-    let mut past = Watching::from(kv, "w/", first).await;
+    let mut past = CheckedWatch::start(kv, "w/", first).await;
     for watching in [&mut live, &mut past] {
         while watching.next <= last {
-            let batch = watching.batch().await.expect("a batch");
+            let batch = watching.next_batch().await.expect("a batch");
             assert_eq!(batch.events.len() % keys, 0, "a batch holds whole revisions");
             for revision in batch.events.chunks(keys) {
                 assert!(
@@ -202,7 +202,7 @@ pub(super) async fn revisions_are_delivered_whole_and_sorted(subject: Subject) {
     }
 }
 
-pub(super) async fn only_the_prefix_is_watched(subject: Subject) {
+pub(super) async fn only_the_prefix_is_watched(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let keys: [&[u8]; 10] = [
         b"a",
@@ -217,10 +217,10 @@ pub(super) async fn only_the_prefix_is_watched(subject: Subject) {
         b"\xff\xff",
     ];
     let prefixes: [&[u8]; 6] = [b"", b"p/", b"p", b"\xff", b"\xff\xff", b"\xfe\xff"];
-    let first = current(kv).await + 1;
+    let first = current_revision(kv).await + 1;
     let mut live = Vec::new();
     for prefix in prefixes {
-        live.push((prefix, Watching::from(kv, prefix, 0).await));
+        live.push((prefix, CheckedWatch::start(kv, prefix, 0).await));
     }
     let mut last = 0;
     for key in keys {
@@ -228,8 +228,11 @@ pub(super) async fn only_the_prefix_is_watched(subject: Subject) {
     }
     for (prefix, mut live) in live {
         let expected: Vec<&[u8]> = keys.into_iter().filter(|key| key.starts_with(prefix)).collect();
-        let seen = live.events(expected.len()).await;
-        let past = Watching::from(kv, prefix, first).await.events(expected.len()).await;
+        let seen = live.wait_for_events(expected.len()).await;
+        let past = CheckedWatch::start(kv, prefix, first)
+            .await
+            .wait_for_events(expected.len())
+            .await;
         for events in [seen, past] {
             let keys: Vec<&[u8]> = events.iter().map(|event| event.kv.key.as_ref()).collect();
             assert_eq!(keys, expected, "under {prefix:?} up to {last}");
@@ -237,7 +240,7 @@ pub(super) async fn only_the_prefix_is_watched(subject: Subject) {
     }
 }
 
-pub(super) async fn a_future_revision_is_not_watched(subject: Subject) {
+pub(super) async fn a_future_revision_is_not_watched(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let current = put(kv, "a", "1").await;
     for requested in [current + 2, u64::MAX] {
@@ -246,23 +249,23 @@ pub(super) async fn a_future_revision_is_not_watched(subject: Subject) {
     }
 }
 
-pub(super) async fn an_idle_watch_advances(subject: Subject) {
+pub(super) async fn an_idle_watch_advances(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     // Otherwise the watch would need dropped history when it resumes.
-    let mut watching = Watching::from(kv, "idle/", 0).await;
+    let mut watching = CheckedWatch::start(kv, "idle/", 0).await;
     let begin = watching.next;
     for index in 0..1000 {
         put(kv, "busy", format!("{index}")).await;
     }
-    assert_eq!(watching.until(begin + 500).await, []);
+    assert_eq!(watching.events_until(begin + 500).await, []);
 }
 
-pub(super) async fn a_dropped_watch_frees_its_place(subject: Subject) {
+pub(super) async fn a_dropped_watch_frees_its_place(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
     let limit = subject.limits.watches;
     let mut open = Vec::new();
     for _ in 0..limit {
-        open.push(Watching::from(kv, "a", 0).await);
+        open.push(CheckedWatch::start(kv, "a", 0).await);
     }
     let error = kv.watch("a".into(), 0).await.err();
     let what = "watches";
@@ -275,13 +278,17 @@ pub(super) async fn a_dropped_watch_frees_its_place(subject: Subject) {
     }
     put(kv, "a", "1").await;
     for mut watching in open {
-        assert_eq!(watching.events(1).await.len(), 1, "the others were not disturbed");
+        assert_eq!(
+            watching.wait_for_events(1).await.len(),
+            1,
+            "the others were not disturbed"
+        );
     }
 }
 
-pub(super) async fn a_watch_that_is_not_read_skips_nothing(subject: Subject) {
+pub(super) async fn a_watch_that_is_not_read_skips_nothing(subject: StoreUnderTest) {
     let kv = subject.kv.as_ref();
-    let mut watching = Watching::from(kv, "s", 0).await;
+    let mut watching = CheckedWatch::start(kv, "s", 0).await;
     let begin = watching.next;
     let count = 2000;
     let mut value = vec![b'x'; 4096];
@@ -292,7 +299,7 @@ pub(super) async fn a_watch_that_is_not_read_skips_nothing(subject: Subject) {
     }
     let mut expected = begin;
     while expected < begin + count {
-        match watching.batch().await {
+        match watching.next_batch().await {
             Ok(batch) => {
                 for event in batch.events {
                     assert_eq!(event.kv.mod_revision, expected, "the next revision and no other");

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use futures::StreamExt;
 
 use super::MemoryKv;
-use crate::kv::conformance::{Compactable, Subject, differential};
+use crate::kv::conformance::{Compactable, StoreUnderTest, assert_same_behavior};
 use crate::kv::{Kv, KvError, KvLimits, Revision};
 
 #[async_trait]
@@ -14,9 +14,9 @@ impl Compactable for MemoryKv {
     }
 }
 
-async fn start(limits: KvLimits) -> Subject {
+async fn start(limits: KvLimits) -> StoreUnderTest {
     let kv = Arc::new(MemoryKv::new(limits));
-    Subject::new(Arc::clone(&kv) as _, limits).with_compaction(kv)
+    StoreUnderTest::new(Arc::clone(&kv) as _, limits).with_compaction(kv)
 }
 
 crate::kv_conformance!(start);
@@ -24,7 +24,7 @@ crate::kv_compaction_conformance!(start);
 
 #[test]
 fn two_of_a_kind_do_not_differ() {
-    differential(64, start, start);
+    assert_same_behavior(64, start, start);
 }
 
 #[tokio::test]

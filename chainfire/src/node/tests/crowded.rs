@@ -7,7 +7,8 @@ use futures::future::join_all;
 use tokio::sync::watch;
 
 use super::{
-    AcceptMode, Client, ClientOptions, Cluster, PATIENCE, Server, StartMode, free_address, options, serving, start_node,
+    AcceptMode, CASE_TIMEOUT, Client, ClientOptions, Server, StartMode, ThreeVoterCluster, free_address, options,
+    serving, start_node,
 };
 use crate::kv::{Kv, KvLimits, Op, Txn};
 use crate::node::RaftKv;
@@ -35,7 +36,7 @@ fn median(mut times: Vec<Duration>) -> Duration {
 #[tokio::test]
 async fn small_writes_do_not_queue_behind_large_ones() {
     let limits = KvLimits::default();
-    let cluster = Cluster::start(limits).await;
+    let cluster = ThreeVoterCluster::start(limits).await;
     let mut found = Vec::new();
     // The leader and a follower.
     for (node, _) in &cluster.members[..2] {
@@ -121,7 +122,7 @@ fn members_replicate_while_the_threads_of_clients_do_nothing() {
     replication.block_on(async {
         let mut known = serving(&leader).await.raft().metrics();
         let votes = known.wait_for(|metrics| metrics.membership_config.voter_ids().count() == 2);
-        tokio::time::timeout(PATIENCE, votes)
+        tokio::time::timeout(CASE_TIMEOUT, votes)
             .await
             .expect("two voters")
             .unwrap();

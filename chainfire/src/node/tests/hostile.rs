@@ -6,8 +6,8 @@ use std::time::Duration;
 use prost::Message;
 use tonic::{Code, Request};
 
-use super::{Cluster, Node, options, serving, start_node};
-use crate::kv::conformance::PATIENCE;
+use super::{Node, ThreeVoterCluster, options, serving, start_node};
+use crate::kv::conformance::CASE_TIMEOUT;
 use crate::kv::{Consistency, Kv, KvError, KvLimits, Op, Txn};
 use crate::log::MAX_ENTRY_BYTES;
 use crate::node::StartMode;
@@ -22,7 +22,7 @@ async fn start(directory: &Path, how: StartMode) -> Node {
     let node = start_node(options(directory, "127.0.0.1:1", how, KvLimits::default())).await;
     let member = serving(&node).await;
     // Wait until the cluster is founded, too.
-    while member.state().boundary().settings.cluster_id.is_empty() {
+    while member.state().last_entry_boundary().settings.cluster_id.is_empty() {
         node.kv().put("k".into(), "v".into()).await.unwrap();
     }
     node
@@ -197,7 +197,7 @@ async fn call_set_back(node: &Node, sender: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_that_is_falsely_called_set_back_goes_on_with_what_it_has() {
-    let cluster = Cluster::start(KvLimits::default()).await;
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let [(one, _), (two, _), (three, _)] = &cluster.members[..] else {
         panic!("three members");
     };
@@ -209,7 +209,7 @@ async fn a_majority_that_is_falsely_called_set_back_goes_on_with_what_it_has() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, goes_on).await.expect("it goes on");
+    tokio::time::timeout(CASE_TIMEOUT, goes_on).await.expect("it goes on");
     let kept = three
         .kv()
         .get("before".into(), Consistency::Linearizable)

@@ -7,7 +7,7 @@ use crate::raft::timing::RaftTiming;
 use crate::state::EntryBoundary;
 use crate::transport::AcceptMode;
 
-use super::{Cluster, Metrics, Node, PATIENCE, Server, free_address, options, serving, start_node};
+use super::{CASE_TIMEOUT, Metrics, Node, Server, ThreeVoterCluster, free_address, options, serving, start_node};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -82,13 +82,13 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
     for index in 0..50 {
         node.kv().put(format!("k/{index}").into(), "v".into()).await.unwrap();
     }
-    let before = serving(&node).await.state().boundary();
+    let before = serving(&node).await.state().last_entry_boundary();
     node.shutdown().await;
     let node = try_start(directory.path(), StartMode::Resume).await.unwrap();
     let member = serving(&node).await;
     let read = node.kv().get("k/49".into(), Consistency::Linearizable).await.unwrap();
     assert_eq!(read.kv.unwrap().mod_revision, 50);
-    assert_eq!(member.state().boundary().digest, before.digest);
+    assert_eq!(member.state().last_entry_boundary().digest, before.digest);
     node.shutdown().await;
 }
 
@@ -101,7 +101,7 @@ async fn fill_and_stop(directory: &Path) -> EntryBoundary {
             serving(&node).await.take_snapshot().await.unwrap();
         }
     }
-    let boundary = serving(&node).await.state().boundary();
+    let boundary = serving(&node).await.state().last_entry_boundary();
     node.shutdown().await;
     boundary
 }
@@ -116,8 +116,8 @@ async fn a_lost_state_is_rebuilt_from_snapshot_and_log() {
     let member = serving(&node).await;
     node.kv().get("k/1".into(), Consistency::Linearizable).await.unwrap();
     assert!(member.repair_reason().is_some());
-    assert_eq!(member.state().boundary().digest, before.digest);
-    assert_eq!(member.state().boundary().revision, 30);
+    assert_eq!(member.state().last_entry_boundary().digest, before.digest);
+    assert_eq!(member.state().last_entry_boundary().revision, 30);
     node.shutdown().await;
 }
 
@@ -148,14 +148,14 @@ async fn the_last_voter_stays_and_strangers_are_unknown() {
         cluster_id: "another".to_owned(),
         ..crate::proto::MemberAddRequest::default()
     };
-    let other = membership::add(&member, &request).await.unwrap_err();
+    let other = membership::add_learner(&member, &request).await.unwrap_err();
     assert!(matches!(other, MembershipError::ClusterMismatch { .. }), "{other}");
     node.shutdown().await;
 }
 
 #[tokio::test]
 async fn a_removal_that_would_leave_no_quorum_is_refused() {
-    let cluster = Cluster::start(KvLimits::default()).await;
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let [(first, _), (second, _), (third, _)] = &cluster.members[..] else {
         panic!("three members");
     };
@@ -177,7 +177,7 @@ async fn until_at(node: &Node, id: u64, address: &str) {
         let peer = metrics.membership_config.membership().get_node(&id);
         peer.is_some_and(|peer| peer.address == address)
     });
-    tokio::time::timeout(PATIENCE, is_there)
+    tokio::time::timeout(CASE_TIMEOUT, is_there)
         .await
         .expect("the address in time")
         .expect("running");
@@ -198,7 +198,7 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
     until_at(&alone, 1, elsewhere).await;
     alone.shutdown().await;
 
-    let mut cluster = Cluster::start(KvLimits::default()).await;
+    let mut cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let (node, server) = cluster.members.pop().unwrap();
     let (first, _) = &cluster.members[0];
     let (id, directory, address) = (node.id(), node.options().directory.clone(), free_address());
@@ -224,11 +224,11 @@ async fn a_member_that_starts_with_another_address_is_found_there() {
 
 #[tokio::test]
 async fn a_leader_whose_controller_stands_still_hands_over() {
-    let cluster = Cluster::start(KvLimits::default()).await;
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let stalled = serving(&cluster.members[0].0).await;
     let other = serving(&cluster.members[1].0).await;
     assert!(stalled.is_leader());
-    stalled.contact().controller_tick();
+    stalled.leader_contact().controller_tick();
     let mut metrics = other.raft().metrics();
     let handed_over = metrics.wait_for(|metrics| metrics.current_leader.is_some_and(|id| id != stalled.id()));
     let waited = tokio::time::timeout(std::time::Duration::from_secs(30), handed_over).await;
@@ -237,7 +237,7 @@ async fn a_leader_whose_controller_stands_still_hands_over() {
 
 #[tokio::test]
 async fn a_leader_without_a_quorum_confirms_no_address() {
-    let mut cluster = Cluster::start(KvLimits::default()).await;
+    let mut cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let leader = serving(&cluster.members[0].0).await;
     let request = crate::proto::MemberMoveRequest {
         cluster_id: String::new(),
@@ -245,7 +245,7 @@ async fn a_leader_without_a_quorum_confirms_no_address() {
         address: cluster.members[0].0.options().advertise.clone(),
     };
     let confirmed = async { while membership::change_address(&leader, &request).await.is_err() {} };
-    tokio::time::timeout(PATIENCE, confirmed).await.unwrap();
+    tokio::time::timeout(CASE_TIMEOUT, confirmed).await.unwrap();
     for (node, server) in cluster.members.drain(1..) {
         node.shutdown().await;
         server.stop().await;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use super::{Member, Node, NodeOptions, RaftKv, StartMode};
-use crate::kv::conformance::{Compactable, PATIENCE, Subject, differential};
+use crate::kv::conformance::{CASE_TIMEOUT, Compactable, StoreUnderTest, assert_same_behavior};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{KvError, KvLimits, Revision};
 use crate::metrics::Metrics;
@@ -46,7 +46,7 @@ async fn start_node(options: NodeOptions) -> Node {
 async fn serving(node: &Node) -> Arc<Member> {
     let mut phase = node.phase();
     let serving = phase.wait_for(|phase| matches!(phase, super::NodePhase::Serving(_)));
-    tokio::time::timeout(PATIENCE, serving)
+    tokio::time::timeout(CASE_TIMEOUT, serving)
         .await
         .expect("serving in time")
         .expect("a running supervisor");
@@ -54,17 +54,17 @@ async fn serving(node: &Node) -> Arc<Member> {
 }
 
 /// One member, used through the store that a program embeds.
-async fn alone(limits: KvLimits) -> Subject {
+async fn alone(limits: KvLimits) -> StoreUnderTest {
     let directory = tempfile::tempdir().expect("a directory");
     let node = start_node(options(directory.path(), "127.0.0.1:1", StartMode::Bootstrap, limits)).await;
     serving(&node).await;
-    Subject::new(Arc::new(node.kv()), limits)
+    StoreUnderTest::new(Arc::new(node.kv()), limits)
         .with_compaction(Arc::new(node.kv()))
-        .within((directory, node))
+        .with_resources((directory, node))
 }
 
-async fn in_memory(limits: KvLimits) -> Subject {
-    Subject::new(Arc::new(MemoryKv::new(limits)), limits)
+async fn in_memory(limits: KvLimits) -> StoreUnderTest {
+    StoreUnderTest::new(Arc::new(MemoryKv::new(limits)), limits)
 }
 
 #[async_trait]
@@ -79,16 +79,16 @@ crate::kv_compaction_conformance!(alone);
 
 #[test]
 fn the_replicated_store_and_the_one_in_memory_do_not_differ() {
-    differential(24, in_memory, alone);
+    assert_same_behavior(24, in_memory, alone);
 }
 
 /// Three voters, each with its server.
-struct Cluster {
+struct ThreeVoterCluster {
     members: Vec<(Node, Server)>,
     _directories: Vec<tempfile::TempDir>,
 }
 
-impl Cluster {
+impl ThreeVoterCluster {
     async fn start(limits: KvLimits) -> Self {
         let mut members = Vec::new();
         let mut directories = Vec::new();
@@ -124,7 +124,7 @@ impl Cluster {
                     && metrics.membership_config.membership().get_joint_config().len() == 1
                     && metrics.membership_config.voter_ids().count() == 3
             });
-            tokio::time::timeout(PATIENCE, voting)
+            tokio::time::timeout(CASE_TIMEOUT, voting)
                 .await
                 .expect("three voters")
                 .expect("running");
@@ -144,11 +144,11 @@ fn free_address() -> String {
 }
 
 /// Three members, used through a client that knows one follower.
-async fn through_a_follower(limits: KvLimits) -> Subject {
-    let cluster = Cluster::start(limits).await;
+async fn through_a_follower(limits: KvLimits) -> StoreUnderTest {
+    let cluster = ThreeVoterCluster::start(limits).await;
     let (follower, _) = cluster.members.last().expect("three members");
     let client = Client::new([&follower.options().advertise], ClientOptions::default()).expect("a client");
-    Subject::new(Arc::new(client), limits).within(cluster)
+    StoreUnderTest::new(Arc::new(client), limits).with_resources(cluster)
 }
 
 mod three_members {

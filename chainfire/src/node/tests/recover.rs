@@ -5,8 +5,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::{Cluster, Node, Server, free_address, options, serving, start_node};
-use crate::kv::conformance::PATIENCE;
+use super::{Node, Server, ThreeVoterCluster, free_address, options, serving, start_node};
+use crate::kv::conformance::CASE_TIMEOUT;
 use crate::kv::{Consistency, Kv, KvLimits, Txn};
 use crate::node::{ClusterRecovery, RecoverError, StartMode, resume_recovery};
 use crate::transport::AcceptMode;
@@ -15,7 +15,7 @@ const ADDRESS: &str = "127.0.0.1:1";
 
 async fn put(node: &Node, key: &'static str, value: &'static str) -> u64 {
     let store = node.kv();
-    tokio::time::timeout(PATIENCE, store.txn(Txn::put(key, value)))
+    tokio::time::timeout(CASE_TIMEOUT, store.txn(Txn::put(key, value)))
         .await
         .expect("in time")
         .expect("a write")
@@ -25,7 +25,7 @@ async fn put(node: &Node, key: &'static str, value: &'static str) -> u64 {
 async fn value(node: &Node, key: &'static str) -> Option<Bytes> {
     let store = node.kv();
     let got = store.get(Bytes::from_static(key.as_bytes()), Consistency::Linearizable);
-    let got = tokio::time::timeout(PATIENCE, got)
+    let got = tokio::time::timeout(CASE_TIMEOUT, got)
         .await
         .expect("in time")
         .expect("a read");
@@ -59,7 +59,7 @@ async fn check_goes_on(node: &Node, revision: u64, before: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_is_left_goes_on_as_a_cluster_of_its_own() {
-    let cluster = Cluster::start(KvLimits::default()).await;
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let (leader, _) = &cluster.members[0];
     put(leader, "kept", "1").await;
     let revision = put(leader, "changed", "1").await;

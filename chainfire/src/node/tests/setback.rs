@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Cluster, Node, Server, options, serving, start_node};
-use crate::kv::conformance::PATIENCE;
+use super::{Node, Server, ThreeVoterCluster, options, serving, start_node};
+use crate::kv::conformance::CASE_TIMEOUT;
 use crate::kv::{Consistency, Kv, KvLimits};
 use crate::node::{NodePhase, StartMode, membership};
 use crate::transport::AcceptMode;
@@ -19,15 +19,15 @@ const B: usize = 1;
 const C: usize = 2;
 
 /// Three members that can be stopped and restarted.
-struct Lab {
+struct RestartableCluster {
     members: Vec<Option<(Node, Server)>>,
     directories: Vec<tempfile::TempDir>,
     addresses: Vec<String>,
 }
 
-impl Lab {
+impl RestartableCluster {
     async fn start() -> Self {
-        let Cluster { members, _directories } = Cluster::start(KvLimits::default()).await;
+        let ThreeVoterCluster { members, _directories } = ThreeVoterCluster::start(KvLimits::default()).await;
         Self {
             addresses: members
                 .iter()
@@ -85,7 +85,7 @@ impl Lab {
             NodePhase::Down { problem } => problem.to_string().contains("reseeded"),
             _ => false,
         });
-        let refuses = tokio::time::timeout(PATIENCE, refuses).await;
+        let refuses = tokio::time::timeout(CASE_TIMEOUT, refuses).await;
         refuses.expect("found out in time").expect("a supervisor");
     }
 
@@ -96,17 +96,17 @@ impl Lab {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, put).await.expect("written in time");
+        tokio::time::timeout(CASE_TIMEOUT, put).await.expect("written in time");
     }
 
     /// Writes until member `by` knows that member `of` has a new entry.
     async fn put_until_known(&self, by: usize, of: usize) {
         let (by, of) = (serving(self.node(by)).await, serving(self.node(of)).await.id());
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CASE_TIMEOUT;
         // Write twice: a member that starts does not know yet that the last entry was committed.
         for _ in 0..2 {
             self.put(A, "busy").await;
-            let new = serving(self.node(A)).await.state().boundary().applied;
+            let new = serving(self.node(A)).await.state().last_entry_boundary().applied;
             while by.state().recorded_sync_position(of) < new {
                 assert!(Instant::now() < deadline, "nobody says how far member {of} is");
                 self.put(A, "busy").await;
@@ -116,10 +116,10 @@ impl Lab {
 
     /// Waits until all members have the same state, and returns whether it contains these keys.
     async fn agree_on(&self, keys: &[&'static str]) -> Vec<bool> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CASE_TIMEOUT;
         loop {
             let states = (0..self.members.len()).filter_map(|member| {
-                let boundary = self.node(member).member().ok()?.state().boundary();
+                let boundary = self.node(member).member().ok()?.state().last_entry_boundary();
                 Some((boundary.applied, boundary.digest))
             });
             let states: Vec<_> = states.collect();
@@ -145,7 +145,7 @@ fn copy_into(from: &Path, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_was_set_back_helps_nobody_to_forget() {
-    let mut lab = Lab::start().await;
+    let mut lab = RestartableCluster::start().await;
     lab.switch_off(B).await;
     let copy = lab.copy(B);
     lab.switch_on(B).await;
@@ -175,7 +175,7 @@ async fn a_member_that_was_set_back_helps_nobody_to_forget() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_agree_again_when_nobody_could_notice_that_one_was_set_back() {
-    let mut lab = Lab::start().await;
+    let mut lab = RestartableCluster::start().await;
     lab.switch_off(C).await;
     lab.switch_off(B).await;
     let copy = lab.copy(B);
@@ -196,7 +196,7 @@ async fn members_agree_again_when_nobody_could_notice_that_one_was_set_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_two_that_was_set_back_gets_from_the_other_what_it_lacks() {
-    let mut lab = Lab::start().await;
+    let mut lab = RestartableCluster::start().await;
     let (leader, third) = (serving(lab.node(A)).await, lab.node(C).id());
     // The last step of making the third member a voter may still be under way.
     let removed = async {

@@ -2,12 +2,12 @@
 
 use std::time::Instant;
 
-use super::{Cluster, serving};
+use super::{ThreeVoterCluster, serving};
 use crate::kv::{Kv, KvLimits};
 use crate::node::Node;
 use crate::raft::timing::RaftTiming;
 
-impl Cluster {
+impl ThreeVoterCluster {
     fn leader(&self) -> &Node {
         let leads = |node: &&Node| node.member().is_ok_and(|member| member.is_leader());
         self.members.iter().map(|(node, _)| node).find(leads).expect("a leader")
@@ -18,13 +18,13 @@ impl Cluster {
         let applied = serving(self.leader())
             .await
             .state()
-            .boundary()
+            .last_entry_boundary()
             .applied
             .expect("an entry");
         for (node, _) in &self.members {
             let state = serving(node).await.state().clone();
             state
-                .wait_applied(applied.index, super::PATIENCE)
+                .wait_applied(applied.index, super::CASE_TIMEOUT)
                 .await
                 .expect("applied in time");
         }
@@ -40,7 +40,7 @@ async fn put(node: &Node, value: u64) {
 
 #[tokio::test]
 async fn of_a_lone_write_they_hear_long_before_the_next_heartbeat() {
-    let cluster = Cluster::start(KvLimits::default()).await;
+    let cluster = ThreeVoterCluster::start(KvLimits::default()).await;
     let mut waits = Vec::new();
     for value in 0..21 {
         put(cluster.leader(), value).await;

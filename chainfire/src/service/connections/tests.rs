@@ -16,13 +16,13 @@ const SHORT: Duration = Duration::from_millis(100);
 const LONG: Duration = Duration::from_secs(60);
 
 /// A port with two pages: one responds immediately, the other ends its response only when `release` is set.
-struct Port {
+struct TestServer {
     address: SocketAddr,
     release: watch::Sender<bool>,
     stop: CancellationToken,
 }
 
-impl Port {
+impl TestServer {
     async fn open(limit: usize, allowed: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -55,20 +55,20 @@ impl Port {
         Self { address, release, stop }
     }
 
-    async fn client(&self) -> Client {
-        Client(TcpStream::connect(self.address).await.unwrap())
+    async fn client(&self) -> RawClient {
+        RawClient(TcpStream::connect(self.address).await.unwrap())
     }
 }
 
-impl Drop for Port {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-struct Client(TcpStream);
+struct RawClient(TcpStream);
 
-impl Client {
+impl RawClient {
     async fn ask(&mut self, path: &str) {
         let head = format!("GET {path} HTTP/1.1\r\nhost: here\r\n\r\n");
         self.0.write_all(head.as_bytes()).await.unwrap();
@@ -95,7 +95,7 @@ impl Client {
 
 #[tokio::test]
 async fn who_says_nothing_is_closed_and_a_quiet_stream_is_not() {
-    let port = Port::open(100, SHORT).await;
+    let port = TestServer::open(100, SHORT).await;
     let mut quiet = port.client().await;
     quiet.ask("/quiet").await;
     quiet.hears("first").await;
@@ -114,7 +114,7 @@ async fn who_says_nothing_is_closed_and_a_quiet_stream_is_not() {
 
 #[tokio::test]
 async fn a_new_client_takes_the_place_of_the_one_that_was_idle_for_longest() {
-    let port = Port::open(3, LONG).await;
+    let port = TestServer::open(3, LONG).await;
     let mut quiet = port.client().await;
     quiet.ask("/quiet").await;
     quiet.hears("first").await;
@@ -161,9 +161,9 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
     };
     let serving = port.serve(listener, stop.clone());
     tokio::spawn(serving);
-    let mut mute = Client(TcpStream::connect(address).await.unwrap());
+    let mut mute = RawClient(TcpStream::connect(address).await.unwrap());
     // Connections are accepted in their order.
-    let mut later = Client(TcpStream::connect(address).await.unwrap());
+    let mut later = RawClient(TcpStream::connect(address).await.unwrap());
     later.ask("/").await;
     later.hears("404").await;
     stop.cancel();

@@ -35,7 +35,7 @@ fn rows_are_there_after_a_restart_and_a_scan_begins_and_ends_where_it_should() {
     let directory = tempfile::tempdir().unwrap();
     drop(filled(directory.path(), 0..10));
     let base = BaseTree::open(directory.path()).unwrap();
-    assert_eq!(base.verify().unwrap().keys, 10);
+    assert_eq!(base.verify_digest().unwrap().keys, 10);
     assert_eq!(base.get(&key(3)).unwrap(), Some(row(3)));
     assert_eq!(base.get(&key(10)).unwrap(), None);
     let numbers = |start: &[u8], after: &[u8], end: Option<&[u8]>| {
@@ -56,12 +56,12 @@ fn whatever_is_lost_altered_or_added_is_found_at_the_start() {
         filled(directory.path(), 0..10)
             .write(&[(key(number), harm)], None)
             .unwrap();
-        let refused = BaseTree::open(directory.path()).unwrap().verify().unwrap_err();
+        let refused = BaseTree::open(directory.path()).unwrap().verify_digest().unwrap_err();
         assert!(matches!(refused, BaseError::DigestMismatch { .. }), "{refused}");
     }
     let directory = tempfile::tempdir().unwrap();
     let base = filled(directory.path(), 0..10);
     base.tree.insert(row_key(&key(3)), b"no row").unwrap();
-    let refused = base.verify().unwrap_err();
+    let refused = base.verify_digest().unwrap_err();
     assert!(matches!(refused, BaseError::Undecodable(_)), "{refused}");
 }

@@ -20,7 +20,7 @@ use super::SnapshotError;
 use crate::proto;
 
 const MAGIC: &[u8; 8] = b"CFSNAP\0\x01";
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 const END_MARKER: u32 = u32::MAX;
 /// The maximum size of a part. It prevents a corrupted length from exhausting the memory.
 const MAX_PART_BYTES: u32 = 64 << 20;
@@ -32,7 +32,7 @@ pub fn write_file(
     rows: impl Iterator<Item = Result<(Bytes, Row), SnapshotError>>,
 ) -> Result<(), SnapshotError> {
     let temporary = path.with_extension("tmp");
-    let written = write_temporary(&temporary, meta, rows).and_then(|()| persist_as(&temporary, path));
+    let written = write_temporary(&temporary, meta, rows).and_then(|()| rename_durably(&temporary, path));
     if written.is_err() {
         let _ = std::fs::remove_file(&temporary);
     }
@@ -54,7 +54,7 @@ fn write_temporary(
     };
     let header = proto::SnapshotHeader {
         meta: Some(meta.clone()),
-        format: FORMAT,
+        format: FORMAT_VERSION,
     };
     out.write_all(MAGIC).map_err(context)?;
     out.write_part(&header.encode_to_vec()).map_err(context)?;
@@ -84,7 +84,7 @@ fn write_temporary(
     file.sync_all().map_err(context)
 }
 
-pub(super) fn persist_as(temporary: &Path, path: &Path) -> Result<(), SnapshotError> {
+pub(super) fn rename_durably(temporary: &Path, path: &Path) -> Result<(), SnapshotError> {
     let context = |source| SnapshotError::Io {
         path: path.to_owned(),
         source,
@@ -146,15 +146,17 @@ impl SnapshotReader {
         if magic != *MAGIC {
             return Err(SnapshotError::NotASnapshot { path: path.to_owned() });
         }
-        let header = reader.read_part()?.ok_or_else(|| reader.damaged("missing header"))?;
-        let header = proto::SnapshotHeader::decode(header).map_err(|error| reader.damaged(error))?;
-        if header.format > FORMAT {
+        let header = reader
+            .read_part()?
+            .ok_or_else(|| reader.damaged_error("missing header"))?;
+        let header = proto::SnapshotHeader::decode(header).map_err(|error| reader.damaged_error(error))?;
+        if header.format > FORMAT_VERSION {
             return Err(SnapshotError::UnsupportedFormat {
                 path: path.to_owned(),
                 format: header.format,
             });
         }
-        reader.meta = header.meta.ok_or_else(|| reader.damaged("empty header"))?;
+        reader.meta = header.meta.ok_or_else(|| reader.damaged_error("empty header"))?;
         Ok(reader)
     }
 
@@ -172,34 +174,38 @@ impl SnapshotReader {
             return Ok(None);
         }
         let Some(key) = self.read_part()? else {
-            self.finish()?;
+            self.verify_trailer()?;
             return Ok(None);
         };
-        let row = self.read_part()?.ok_or_else(|| self.damaged("a key has no row"))?;
-        let row = Row::decode(row).map_err(|error| self.damaged(error))?;
+        let row = self
+            .read_part()?
+            .ok_or_else(|| self.damaged_error("a key has no row"))?;
+        let row = Row::decode(row).map_err(|error| self.damaged_error(error))?;
         self.digest.add(&key, &row);
         self.rows += 1;
         Ok(Some((key, row)))
     }
 
-    fn finish(&mut self) -> Result<(), SnapshotError> {
+    fn verify_trailer(&mut self) -> Result<(), SnapshotError> {
         let mut count = [0; 8];
         self.read_exact(&mut count)?;
         let expected = self.hasher.clone().finalize();
         let mut sum = [0; 32];
-        self.inner.read_exact(&mut sum).map_err(|error| self.damaged(error))?;
+        self.inner
+            .read_exact(&mut sum)
+            .map_err(|error| self.damaged_error(error))?;
         if sum[..] != expected[..] {
-            return Err(self.damaged("checksum mismatch"));
+            return Err(self.damaged_error("checksum mismatch"));
         }
         if u64::from_be_bytes(count) != self.rows || self.meta.keys != self.rows {
-            return Err(self.damaged("row count mismatch"));
+            return Err(self.damaged_error("row count mismatch"));
         }
         if StateDigest::from_bytes(&self.meta.digest) != Some(self.digest) {
-            return Err(self.damaged("row digest mismatch"));
+            return Err(self.damaged_error("row digest mismatch"));
         }
         let mut rest = [0; 1];
-        if self.inner.read(&mut rest).map_err(|error| self.damaged(error))? != 0 {
-            return Err(self.damaged("unexpected trailing data"));
+        if self.inner.read(&mut rest).map_err(|error| self.damaged_error(error))? != 0 {
+            return Err(self.damaged_error("unexpected trailing data"));
         }
         self.finished = true;
         Ok(())
@@ -214,7 +220,7 @@ impl SnapshotReader {
             return Ok(None);
         }
         if length > MAX_PART_BYTES {
-            return Err(self.damaged("a part is too long"));
+            return Err(self.damaged_error("a part is too long"));
         }
         let mut part = vec![0; length as usize];
         self.read_exact(&mut part)?;
@@ -222,12 +228,14 @@ impl SnapshotReader {
     }
 
     fn read_exact(&mut self, buffer: &mut [u8]) -> Result<(), SnapshotError> {
-        self.inner.read_exact(buffer).map_err(|error| self.damaged(error))?;
+        self.inner
+            .read_exact(buffer)
+            .map_err(|error| self.damaged_error(error))?;
         self.hasher.update(&*buffer);
         Ok(())
     }
 
-    fn damaged(&self, reason: impl ToString) -> SnapshotError {
+    fn damaged_error(&self, reason: impl ToString) -> SnapshotError {
         SnapshotError::Damaged {
             path: self.path.clone(),
             reason: reason.to_string(),

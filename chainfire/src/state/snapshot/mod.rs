@@ -20,10 +20,10 @@ pub use crate::types::SnapshotFile;
 
 pub use format::{SnapshotReader, write_file};
 
-use format::persist_as;
+use format::rename_durably;
 
-const SUFFIX: &str = "snap";
-const BACKUP_SUFFIX: &str = "backup";
+const FILE_EXTENSION: &str = "snap";
+const BACKUP_EXTENSION: &str = "backup";
 
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
@@ -120,7 +120,7 @@ impl SnapshotStore {
             if entry
                 .path()
                 .extension()
-                .is_some_and(|extension| extension == "tmp" || extension == BACKUP_SUFFIX)
+                .is_some_and(|extension| extension == "tmp" || extension == BACKUP_EXTENSION)
             {
                 std::fs::remove_file(entry.path()).map_err(context)?;
             }
@@ -157,8 +157,8 @@ impl SnapshotStore {
         let path = self
             .directory
             .join(uuid::Uuid::new_v4().to_string())
-            .with_extension(BACKUP_SUFFIX);
-        let pinned = state.pin(0)?;
+            .with_extension(BACKUP_EXTENSION);
+        let pinned = state.pin_revision(0)?;
         let meta = pinned.boundary().to_meta();
         write_file(&path, &meta, pinned.rows().map(|row| row.map_err(SnapshotError::from)))?;
         let file = SnapshotFile::open_with_meta(&path, meta);
@@ -168,11 +168,11 @@ impl SnapshotStore {
 
     /// The path for a snapshot of this state.
     pub fn snapshot_path(directory: &Path, meta: &proto::StateMeta) -> PathBuf {
-        directory.join(snapshot_name(meta)).with_extension(SUFFIX)
+        directory.join(snapshot_name(meta)).with_extension(FILE_EXTENSION)
     }
 
     /// Creates a temporary file for a snapshot that is being received. It is used only once it is
-    /// [`adopt`](Self::adopt)ed.
+    /// [`adopt_received`](Self::adopt_received)ed.
     pub fn begin_receiving(&self) -> Result<(PathBuf, File), SnapshotError> {
         let path = self.directory.join(format!("received-{}.tmp", uuid::Uuid::new_v4()));
         let file = OpenOptions::new()
@@ -187,15 +187,15 @@ impl SnapshotStore {
     }
 
     /// Verifies a received file and gives it its final name.
-    pub fn adopt(&self, received: &Path) -> Result<SnapshotFile, SnapshotError> {
+    pub fn adopt_received(&self, received: &Path) -> Result<SnapshotFile, SnapshotError> {
         let checked = SnapshotFile::open_checked(received)?;
         let path = Self::snapshot_path(&self.directory, &checked.meta);
-        persist_as(received, &path)?;
+        rename_durably(received, &path)?;
         SnapshotFile::open_with_meta(&path, checked.meta)
     }
 
     /// Deletes all other snapshots.
-    pub fn keep_only(&self, newest: &SnapshotFile) {
+    pub fn delete_all_except(&self, newest: &SnapshotFile) {
         for path in self.files() {
             if path != newest.path {
                 // If this fails, the next call deletes the rest.
@@ -210,7 +210,7 @@ impl SnapshotStore {
             .flatten()
             .flatten()
             .map(|entry| entry.path())
-            .filter(|path| path.extension().is_some_and(|extension| extension == SUFFIX))
+            .filter(|path| path.extension().is_some_and(|extension| extension == FILE_EXTENSION))
             .collect();
         files.sort();
         files

@@ -7,7 +7,7 @@ use super::*;
 type Rows = BTreeMap<Key, Row>;
 
 /// A window and its expected content at each revision.
-struct Site {
+struct WindowFixture {
     window: HistoryWindow,
     history: Vec<Rows>,
     begun: Option<FlushStep>,
@@ -15,7 +15,7 @@ struct Site {
     _directory: tempfile::TempDir,
 }
 
-impl Site {
+impl WindowFixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let base = Arc::new(BaseTree::open(directory.path()).unwrap());
@@ -53,8 +53,8 @@ impl Site {
         if changed.is_empty() {
             return;
         }
-        self.window.push(revision, changed);
-        self.window.close_entry(EntryBoundary {
+        self.window.push_revision(revision, changed);
+        self.window.finish_log_entry(EntryBoundary {
             revision,
             ..EntryBoundary::default()
         });
@@ -113,15 +113,15 @@ fn key(number: u8) -> Key {
 }
 
 #[derive(Debug, Clone)]
-enum Act {
+enum WindowOp {
     Change(BTreeMap<u8, bool>),
     Flush(usize),
 }
 
-fn act() -> impl Strategy<Value = Act> {
+fn act() -> impl Strategy<Value = WindowOp> {
     prop_oneof![
-        prop::collection::btree_map(0..20_u8, prop::bool::weighted(0.6), 1..5).prop_map(Act::Change),
-        (1..6_usize).prop_map(Act::Flush),
+        prop::collection::btree_map(0..20_u8, prop::bool::weighted(0.6), 1..5).prop_map(WindowOp::Change),
+        (1..6_usize).prop_map(WindowOp::Flush),
     ]
 }
 
@@ -131,11 +131,11 @@ proptest! {
     fn every_revision_from_the_floor_on_is_whole_at_every_point_of_a_flush(
         acts in prop::collection::vec(act(), 1..80)
     ) {
-        let mut site = Site::new();
+        let mut site = WindowFixture::new();
         for act in acts {
             match act {
-                Act::Change(changes) => site.change(&changes),
-                Act::Flush(max_rows) => site.flush_on(max_rows),
+                WindowOp::Change(changes) => site.change(&changes),
+                WindowOp::Flush(max_rows) => site.flush_on(max_rows),
             }
             site.check();
         }

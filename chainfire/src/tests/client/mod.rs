@@ -54,11 +54,11 @@ impl Default for ClientOptions {
 /// A client of one cluster. Clones share its connections, one to each member.
 #[derive(Debug, Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
+    inner: Arc<ClientInner>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct ClientInner {
     endpoints: Endpoints,
     options: ClientOptions,
 }
@@ -71,7 +71,7 @@ impl Client {
     ) -> Result<Self, AddressError> {
         let endpoints = Endpoints::new(addresses, &options.connect)?;
         Ok(Self {
-            inner: Arc::new(Inner { endpoints, options }),
+            inner: Arc::new(ClientInner { endpoints, options }),
         })
     }
 }

@@ -10,7 +10,7 @@ use chainfire::log::LogStore;
 use chainfire::types::{Entry, Vote};
 use openraft::storage::RaftLogStorage;
 
-use super::site::{Dice, LEADER, Site, all_entries, append, entry, log_id};
+use super::site::{LEADER, LogFixture, SeededRng, all_entries, append, entry, log_id};
 
 const ROUNDS: u64 = 15;
 const SITE_VARIABLE: &str = "CHAINFIRE_TEST_SITE";
@@ -18,20 +18,20 @@ const SEED_VARIABLE: &str = "CHAINFIRE_TEST_SEED";
 
 /// What the writer says it does. Acknowledgements are said after, everything that takes back before.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Said {
+enum WriterEvent {
     Voted { term: u64 },
     Appended { term: u64, index: u64 },
     WillTruncate { from: u64 },
     WillPurge { upto: u64 },
 }
 
-impl Said {
+impl WriterEvent {
     fn line(self) -> String {
         match self {
-            Said::Voted { term } => format!("said voted {term} 0"),
-            Said::Appended { term, index } => format!("said appended {term} {index}"),
-            Said::WillTruncate { from } => format!("said truncate {from} 0"),
-            Said::WillPurge { upto } => format!("said purge {upto} 0"),
+            WriterEvent::Voted { term } => format!("said voted {term} 0"),
+            WriterEvent::Appended { term, index } => format!("said appended {term} {index}"),
+            WriterEvent::WillTruncate { from } => format!("said truncate {from} 0"),
+            WriterEvent::WillPurge { upto } => format!("said purge {upto} 0"),
         }
     }
 
@@ -41,10 +41,10 @@ impl Said {
         let [_, what, a, b] = words[..] else { return None };
         let (a, b) = (a.parse().ok()?, b.parse().ok()?);
         match what {
-            "voted" => Some(Said::Voted { term: a }),
-            "appended" => Some(Said::Appended { term: a, index: b }),
-            "truncate" => Some(Said::WillTruncate { from: a }),
-            "purge" => Some(Said::WillPurge { upto: a }),
+            "voted" => Some(WriterEvent::Voted { term: a }),
+            "appended" => Some(WriterEvent::Appended { term: a, index: b }),
+            "truncate" => Some(WriterEvent::WillTruncate { from: a }),
+            "purge" => Some(WriterEvent::WillPurge { upto: a }),
             _ => None,
         }
     }
@@ -52,20 +52,20 @@ impl Said {
 
 /// What must be in the log, by what the writer said.
 #[derive(Debug, Default)]
-struct Promised {
+struct ExpectedLog {
     term_voted: u64,
     /// Terms by index.
     entries: BTreeMap<u64, u64>,
     may_be_purged_upto: Option<u64>,
 }
 
-impl Promised {
-    fn hear(&mut self, said: Said) {
+impl ExpectedLog {
+    fn hear(&mut self, said: WriterEvent) {
         match said {
-            Said::Voted { term } => self.term_voted = term,
-            Said::Appended { term, index } => drop(self.entries.insert(index, term)),
-            Said::WillTruncate { from } => drop(self.entries.split_off(&from)),
-            Said::WillPurge { upto } => self.may_be_purged_upto = Some(upto),
+            WriterEvent::Voted { term } => self.term_voted = term,
+            WriterEvent::Appended { term, index } => drop(self.entries.insert(index, term)),
+            WriterEvent::WillTruncate { from } => drop(self.entries.split_off(&from)),
+            WriterEvent::WillPurge { upto } => self.may_be_purged_upto = Some(upto),
         }
     }
 
@@ -111,9 +111,9 @@ impl Promised {
 /// Kills the writer `rounds` times and answers with all that was lost.
 async fn losses(rounds: u64, environment: &[(&str, &str)]) -> Vec<String> {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
-    let mut promised = Promised::default();
-    let mut dice = Dice::new(std::process::id().into());
+    let site = LogFixture::new(root.path());
+    let mut promised = ExpectedLog::default();
+    let mut dice = SeededRng::new(std::process::id().into());
     let mut broken = Vec::new();
     let mut heard = 0;
     for round in 0..rounds {
@@ -138,7 +138,7 @@ async fn losses(rounds: u64, environment: &[(&str, &str)]) -> Vec<String> {
     broken
 }
 
-fn run_and_kill(site: &Site, seed: u64, life: Duration, environment: &[(&str, &str)]) -> Vec<Said> {
+fn run_and_kill(site: &LogFixture, seed: u64, life: Duration, environment: &[(&str, &str)]) -> Vec<WriterEvent> {
     const DEADLINE: Duration = Duration::from_secs(20);
     let mut child = spawn_writer(site, seed, environment);
     let output = BufReader::new(child.stdout.take().unwrap());
@@ -147,7 +147,7 @@ fn run_and_kill(site: &Site, seed: u64, life: Duration, environment: &[(&str, &s
         output
             .lines()
             .map_while(Result::ok)
-            .filter_map(|line| Said::parse(&line))
+            .filter_map(|line| WriterEvent::parse(&line))
             .for_each(|said| {
                 let _ = tell.send(said);
             });
@@ -169,7 +169,7 @@ fn run_and_kill(site: &Site, seed: u64, life: Duration, environment: &[(&str, &s
     heard
 }
 
-fn spawn_writer(site: &Site, seed: u64, environment: &[(&str, &str)]) -> Child {
+fn spawn_writer(site: &LogFixture, seed: u64, environment: &[(&str, &str)]) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["log::crash::writer", "--exact", "--nocapture"])
         .env(SITE_VARIABLE, &site.root)
@@ -181,7 +181,7 @@ fn spawn_writer(site: &Site, seed: u64, environment: &[(&str, &str)]) -> Child {
         .unwrap()
 }
 
-fn say(said: Said) {
+fn say(said: WriterEvent) {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{}", said.line()).unwrap();
     out.flush().unwrap();
@@ -193,8 +193,8 @@ async fn writer() {
     let Some(root) = std::env::var_os(SITE_VARIABLE) else {
         return;
     };
-    let mut dice = Dice::new(std::env::var(SEED_VARIABLE).unwrap().parse().unwrap());
-    let mut store = Site::new(root.as_ref()).open_with_small_chunks().unwrap();
+    let mut dice = SeededRng::new(std::env::var(SEED_VARIABLE).unwrap().parse().unwrap());
+    let mut store = LogFixture::new(root.as_ref()).open_with_small_chunks().unwrap();
     let mut term = store.read_vote().await.unwrap().map_or(0, |vote| vote.leader_id.term);
     term = vote(&mut store, term + 1).await;
     let mut next = store
@@ -207,7 +207,7 @@ async fn writer() {
         match dice.below(60) {
             0 if next > 10 => {
                 next -= 1 + dice.below(5);
-                say(Said::WillTruncate { from: next });
+                say(WriterEvent::WillTruncate { from: next });
                 store.truncate(log_id(term, next)).await.unwrap();
                 term = vote(&mut store, term + 1).await;
             }
@@ -218,7 +218,7 @@ async fn writer() {
                 let entries: Vec<Entry> = (next..next + count).map(|index| entry(term, index)).collect();
                 append(&mut store, entries).await.unwrap();
                 for index in next..next + count {
-                    say(Said::Appended { term, index });
+                    say(WriterEvent::Appended { term, index });
                 }
                 next += count;
             }
@@ -228,13 +228,13 @@ async fn writer() {
 
 async fn vote(store: &mut LogStore, term: u64) -> u64 {
     store.save_vote(&Vote::new_committed(term, LEADER)).await.unwrap();
-    say(Said::Voted { term });
+    say(WriterEvent::Voted { term });
     term
 }
 
 async fn purge(store: &mut LogStore, upto: u64) {
     let Some(id) = id_at(store, upto).await else { return };
-    say(Said::WillPurge { upto });
+    say(WriterEvent::WillPurge { upto });
     store.purge(id).await.unwrap();
 }
 

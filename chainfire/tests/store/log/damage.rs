@@ -8,21 +8,21 @@ use chainfire::types::{Entry, Vote};
 use openraft::LogState;
 use openraft::storage::RaftLogStorage;
 
-use super::site::{Dice, Site, all_entries, append, entry, log_id};
+use super::site::{LogFixture, SeededRng, all_entries, append, entry, log_id};
 
 const FLIPS: usize = 500;
 const CUTS: usize = 400;
 
 /// What a log was when it was closed.
 #[derive(Debug, PartialEq)]
-struct Content {
+struct LogContent {
     state: LogState<chainfire::types::TypeConfig>,
     vote: Option<Vote>,
     entries: Vec<Entry>,
 }
 
-async fn content(store: &mut chainfire::log::LogStore) -> Content {
-    Content {
+async fn content(store: &mut chainfire::log::LogStore) -> LogContent {
+    LogContent {
         state: store.get_log_state().await.unwrap(),
         vote: store.read_vote().await.unwrap(),
         entries: all_entries(store).await,
@@ -40,7 +40,7 @@ enum LastRecord {
 }
 
 /// Writes a log and answers with what may be found in it.
-async fn build(site: &Site, last: LastRecord) -> Vec<Content> {
+async fn build(site: &LogFixture, last: LastRecord) -> Vec<LogContent> {
     let mut store = site.open_with_small_chunks().unwrap();
     store.save_vote(&Vote::new_committed(1, 7)).await.unwrap();
     for index in 0..60 {
@@ -99,40 +99,40 @@ pub fn copy_site(from: &Path, to: &Path) {
 }
 
 #[derive(Debug, Default)]
-struct Tally {
+struct OutcomeCounts {
     unharmed: usize,
     damaged: usize,
     rolled_back: usize,
 }
 
 /// Damages a copy and opens it.
-struct Bench {
-    original: Site,
-    copy: Site,
-    right: Vec<Content>,
-    tally: Tally,
+struct CorruptionFixture {
+    original: LogFixture,
+    copy: LogFixture,
+    right: Vec<LogContent>,
+    tally: OutcomeCounts,
     _root: tempfile::TempDir,
 }
 
-impl Bench {
+impl CorruptionFixture {
     async fn new(last: LastRecord) -> Self {
         // In memory where there is such a directory: nothing here is about syncs, and there are thousands.
         let root = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
             .unwrap();
-        let original = Site::new(&root.path().join("original"));
+        let original = LogFixture::new(&root.path().join("original"));
         let right = build(&original, last).await;
         Self {
-            copy: Site::new(&root.path().join("copy")),
+            copy: LogFixture::new(&root.path().join("copy")),
             original,
             right,
-            tally: Tally::default(),
+            tally: OutcomeCounts::default(),
             _root: root,
         }
     }
 
     /// A file that has bytes: half of the time any, half of the time where most bytes are.
-    fn any_file(&self, dice: &mut Dice) -> (PathBuf, u64) {
+    fn any_file(&self, dice: &mut SeededRng) -> (PathBuf, u64) {
         let files: Vec<(PathBuf, u64)> = files_of(&self.original.root)
             .into_iter()
             .map(|path| (path.clone(), fs::metadata(path).unwrap().len()))
@@ -177,8 +177,8 @@ impl Bench {
 
 #[tokio::test]
 async fn flipped_bits_never_give_a_wrong_answer() {
-    let mut bench = Bench::new(LastRecord::Entry).await;
-    let mut dice = Dice::new(20);
+    let mut bench = CorruptionFixture::new(LastRecord::Entry).await;
+    let mut dice = SeededRng::new(20);
     for case in 0..FLIPS {
         let (file, length) = bench.any_file(&mut dice);
         let (at, bit) = (dice.below(length) as usize, dice.below(8));
@@ -193,8 +193,8 @@ async fn flipped_bits_never_give_a_wrong_answer() {
 
 #[tokio::test]
 async fn cut_files_never_give_a_wrong_answer() {
-    let mut bench = Bench::new(LastRecord::Vote).await;
-    let mut dice = Dice::new(21);
+    let mut bench = CorruptionFixture::new(LastRecord::Vote).await;
+    let mut dice = SeededRng::new(21);
     for case in 0..CUTS {
         let (file, length) = bench.any_file(&mut dice);
         let kept = dice.below(length) as usize;
@@ -217,7 +217,7 @@ async fn no_bit_of_the_last_records_can_be_flipped_or_cut_unnoticed() {
         LastRecord::Truncation,
         LastRecord::Committed,
     ] {
-        let mut bench = Bench::new(last).await;
+        let mut bench = CorruptionFixture::new(last).await;
         let chunks = files_of(&bench.original.directory().join("chunks"));
         let newest = chunks
             .iter()

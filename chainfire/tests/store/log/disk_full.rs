@@ -9,7 +9,7 @@ use chainfire::log::{LogFailureKind, LogOptions, LogStore};
 use openraft::storage::RaftLogStorage;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::site::{Site, all_entries, append, sized_entry};
+use super::site::{LogFixture, all_entries, append, sized_entry};
 
 const SITE_VARIABLE: &str = "CHAINFIRE_TEST_FULL_SITE";
 const CHUNK_VARIABLE: &str = "CHAINFIRE_TEST_CHUNK_BYTES";
@@ -31,7 +31,7 @@ async fn writer() {
     let Some(root) = std::env::var_os(SITE_VARIABLE) else {
         return;
     };
-    let site = Site::new(root.as_ref());
+    let site = LogFixture::new(root.as_ref());
     let options = LogOptions {
         chunk_bytes: std::env::var(CHUNK_VARIABLE).unwrap().parse().unwrap(),
         ..site.options()

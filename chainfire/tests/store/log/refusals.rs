@@ -9,7 +9,7 @@ use chainfire::types::Vote;
 use openraft::storage::RaftLogStorage;
 
 use super::damage::{copy_site, files_of};
-use super::site::{Site, all_entries, append, entry, log_id, sized_entry};
+use super::site::{LogFixture, all_entries, append, entry, log_id, sized_entry};
 
 fn contents(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files_of(root)
@@ -21,7 +21,7 @@ fn contents(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[tokio::test]
 async fn a_directory_in_use_is_refused() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let store = site.open().unwrap();
     let error = site.open().unwrap_err();
     assert!(matches!(error, OpenError::Locked { .. }), "{error}");
@@ -33,7 +33,7 @@ async fn a_directory_in_use_is_refused() {
 #[tokio::test]
 async fn a_newer_format_is_refused_and_nothing_is_changed() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     append(&mut site.open().unwrap(), vec![entry(1, 0)]).await.unwrap();
     fs::write(site.directory().join("FORMAT"), "chainfire-log 2\n").unwrap();
     let before = contents(root.path());
@@ -55,7 +55,7 @@ async fn a_newer_format_is_refused_and_nothing_is_changed() {
 #[tokio::test]
 async fn a_format_that_cannot_be_read_or_is_missing_is_refused() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     append(&mut site.open().unwrap(), vec![entry(1, 0)]).await.unwrap();
     let format = site.directory().join("FORMAT");
     for content in [
@@ -80,7 +80,7 @@ async fn a_format_that_cannot_be_read_or_is_missing_is_refused() {
 }
 
 /// The evidence with which a log is refused as older than it was.
-fn rollback(site: &Site) -> RollbackEvidence {
+fn rollback(site: &LogFixture) -> RollbackEvidence {
     match site.open().unwrap_err() {
         OpenError::RolledBack { evidence, .. } => evidence,
         other => panic!("refused for another reason: {other}"),
@@ -90,8 +90,8 @@ fn rollback(site: &Site) -> RollbackEvidence {
 #[tokio::test]
 async fn a_log_restored_from_an_old_copy_is_refused() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(&root.path().join("member"));
-    let copy = Site::new(&root.path().join("copy"));
+    let site = LogFixture::new(&root.path().join("member"));
+    let copy = LogFixture::new(&root.path().join("copy"));
     let mut store = site.open().unwrap();
     append(&mut store, vec![entry(1, 0), entry(1, 1)]).await.unwrap();
     drop(store);
@@ -127,7 +127,7 @@ async fn a_log_restored_from_an_old_copy_is_refused() {
 #[tokio::test]
 async fn an_emptied_directory_is_not_taken_for_a_new_one() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open().unwrap();
     append(&mut store, vec![entry(1, 0)]).await.unwrap();
     drop(store);
@@ -144,7 +144,7 @@ async fn an_emptied_directory_is_not_taken_for_a_new_one() {
 #[tokio::test]
 async fn a_lost_watermark_is_refused_unless_the_log_is_new() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     drop(site.open().unwrap());
     fs::remove_file(site.watermark()).unwrap();
     let mut store = site.open().unwrap();
@@ -162,8 +162,8 @@ async fn a_lost_watermark_is_refused_unless_the_log_is_new() {
 #[tokio::test]
 async fn a_crash_between_lowering_and_truncating_is_no_rollback() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(&root.path().join("member"));
-    let before = Site::new(&root.path().join("before"));
+    let site = LogFixture::new(&root.path().join("member"));
+    let before = LogFixture::new(&root.path().join("before"));
     let mut store = site.open().unwrap();
     append(&mut store, (0..10).map(|index| entry(1, index)).collect())
         .await
@@ -180,7 +180,7 @@ async fn a_crash_between_lowering_and_truncating_is_no_rollback() {
 async fn after_a_truncation_no_slot_of_the_watermark_promises_what_is_gone() {
     const SLOT_STRIDE: usize = 4096;
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open().unwrap();
     append(&mut store, (0..10).map(|index| entry(1, index)).collect())
         .await
@@ -199,7 +199,7 @@ async fn after_a_truncation_no_slot_of_the_watermark_promises_what_is_gone() {
 #[tokio::test]
 async fn an_entry_above_the_limit_is_refused_before_it_is_written() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open().unwrap();
     append(&mut store, vec![sized_entry(1, 0, MAX_ENTRY_BYTES)])
         .await
@@ -222,7 +222,7 @@ async fn an_entry_above_the_limit_is_refused_before_it_is_written() {
 #[tokio::test]
 async fn orders_that_contradict_the_log_stop_it() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open().unwrap();
     append(&mut store, vec![entry(1, 0)]).await.unwrap();
     assert!(append(&mut store, vec![entry(1, 5)]).await.is_err());

@@ -13,11 +13,11 @@ pub const LEADER: u64 = 7;
 
 /// Where a log and its watermark lie.
 #[derive(Debug, Clone)]
-pub struct Site {
+pub struct LogFixture {
     pub root: PathBuf,
 }
 
-impl Site {
+impl LogFixture {
     pub fn new(root: &Path) -> Self {
         Self {
             root: root.to_path_buf(),
@@ -50,9 +50,9 @@ impl Site {
 }
 
 /// Reproducible numbers without a crate.
-pub struct Dice(u64);
+pub struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     pub fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
     }
@@ -75,7 +75,7 @@ pub fn log_id(term: u64, index: u64) -> LogId {
 
 /// The one entry that may ever stand at this place.
 pub fn entry(term: u64, index: u64) -> Entry {
-    let mut dice = Dice::new(term << 32 | index);
+    let mut dice = SeededRng::new(term << 32 | index);
     let length = match dice.below(100) {
         0 => dice.below(300_000),
         1..10 => 0,
@@ -85,7 +85,7 @@ pub fn entry(term: u64, index: u64) -> Entry {
 }
 
 pub fn sized_entry(term: u64, index: u64, bytes: usize) -> Entry {
-    let mut dice = Dice::new(term << 32 | index);
+    let mut dice = SeededRng::new(term << 32 | index);
     let content: Vec<u8> = (0..bytes.div_ceil(8))
         .flat_map(|_| dice.next().to_be_bytes())
         .take(bytes)

@@ -9,12 +9,12 @@ use futures::future::{join, join_all};
 use openraft::storage::RaftLogStorage;
 use openraft::{EntryPayload, LogState, RaftLogReader};
 
-use super::site::{Site, all_entries, append, entry, log_id, sized_entry};
+use super::site::{LogFixture, all_entries, append, entry, log_id, sized_entry};
 
 #[tokio::test]
 async fn what_was_written_is_there_after_a_reopen() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let membership = Membership::new(
         vec![[1, 2].into(), [2, 3].into()],
         (1..5)
@@ -63,7 +63,7 @@ async fn what_was_written_is_there_after_a_reopen() {
 #[tokio::test]
 async fn truncated_entries_stay_away() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open_with_small_chunks().unwrap();
     let first: Vec<Entry> = (0..100).map(|index| entry(1, index)).collect();
     append(&mut store, first.clone()).await.unwrap();
@@ -89,7 +89,7 @@ async fn truncated_entries_stay_away() {
 #[tokio::test]
 async fn purging_frees_the_disk_and_is_remembered() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open_with_small_chunks().unwrap();
     let entries: Vec<Entry> = (0..200).map(|index| sized_entry(1, index, 500)).collect();
     append(&mut store, entries.clone()).await.unwrap();
@@ -125,7 +125,7 @@ async fn purging_frees_the_disk_and_is_remembered() {
 #[tokio::test]
 async fn replication_reads_stay_small_but_never_empty() {
     let root = tempfile::tempdir().unwrap();
-    let mut store = Site::new(root.path()).open().unwrap();
+    let mut store = LogFixture::new(root.path()).open().unwrap();
     let entries: Vec<Entry> = (0..8).map(|index| sized_entry(1, index, 300_000)).collect();
     append(&mut store, entries.clone()).await.unwrap();
     append(&mut store, vec![sized_entry(1, 8, 2_000_000)]).await.unwrap();
@@ -138,7 +138,7 @@ async fn replication_reads_stay_small_but_never_empty() {
 #[tokio::test]
 async fn appends_that_wait_share_one_sync() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let syncs = Arc::new(AtomicUsize::new(0));
     let (release, released) = mpsc::sync_channel::<()>(1);
     let released = Mutex::new(released);
@@ -165,7 +165,7 @@ async fn appends_that_wait_share_one_sync() {
 #[tokio::test]
 async fn a_closed_log_answers_with_errors_and_can_be_opened_beside_its_handles() {
     let root = tempfile::tempdir().unwrap();
-    let site = Site::new(root.path());
+    let site = LogFixture::new(root.path());
     let mut store = site.open().unwrap();
     append(&mut store, vec![entry(1, 0)]).await.unwrap();
     let mut reader = store.get_log_reader().await;

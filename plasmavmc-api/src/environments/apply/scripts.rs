@@ -34,9 +34,9 @@ pub(super) fn guest_error(reason: &'static str, message: String) -> Status {
 }
 
 /// An error, with what a script wrote last.
-type Failure = (Status, String);
+type ScriptFailure = (Status, String);
 
-pub(super) fn without_output(status: Status) -> Failure {
+pub(super) fn failure_without_output(status: Status) -> ScriptFailure {
     (status, String::new())
 }
 
@@ -47,20 +47,22 @@ fn log_path(script: &PlannedScript) -> String {
 
 impl ApplyRun {
     /// Runs a script until it succeeds. If it does not, the error comes with the last output.
-    pub(super) async fn run_script(&self, index: usize, script: &PlannedScript) -> Result<String, Failure> {
-        self.wait_for_agent(index, script).await.map_err(without_output)?;
+    pub(super) async fn run_script(&self, index: usize, script: &PlannedScript) -> Result<String, ScriptFailure> {
+        self.wait_for_agent(index, script)
+            .await
+            .map_err(failure_without_output)?;
         let mut failed = (self.script_error(script, "did not run"), String::new());
         for attempt in 1..=script.declared.tries {
             if attempt > 1 {
                 sleep(RETRY_INTERVAL).await;
             }
             let text = format!("running, attempt {attempt} of {}", script.declared.tries);
-            self.progress.report(index, State::Running, text);
+            self.progress.set_change_state(index, State::Running, text);
             match self.attempt_script(script, attempt).await {
                 Ok(text) => {
                     self.with_retry(|| self.record_success(script))
                         .await
-                        .map_err(without_output)?;
+                        .map_err(failure_without_output)?;
                     return Ok(text.to_owned());
                 }
                 // It must not run twice at the same time.
@@ -73,7 +75,7 @@ impl ApplyRun {
                         log_path(script)
                     );
                     let (code, reason) = (status.code(), "PROGRAM_STILL_RUNS");
-                    return Err(without_output(ApiError::Guest { code, reason, message }.into()));
+                    return Err(failure_without_output(ApiError::Guest { code, reason, message }.into()));
                 }
                 Err(error) => failed = error,
             }
@@ -83,7 +85,7 @@ impl ApplyRun {
 
     /// Runs a script once. One that has never succeeded in this VM is not needed if its check succeeds. A changed one
     /// is, because the check may only prove what the old one did.
-    async fn attempt_script(&self, script: &PlannedScript, attempt: u32) -> Result<&'static str, Failure> {
+    async fn attempt_script(&self, script: &PlannedScript, attempt: u32) -> Result<&'static str, ScriptFailure> {
         let check = &script.declared.check;
         let has_check = !check.is_empty();
         let checks_first = has_check && script.run_reason == ScriptRunReason::FirstRun;
@@ -116,17 +118,17 @@ impl ApplyRun {
         script: &PlannedScript,
         text: &str,
         log: Option<String>,
-    ) -> Result<ScriptResult, Failure> {
+    ) -> Result<ScriptResult, ScriptFailure> {
         let _permit = self.script_permits.acquire().await;
         let vm = script.vm.to_string();
         let ran = self
             .effects
             .run_script(vm, text.to_owned(), log, script.declared.timeout_s);
-        ran.await.map_err(without_output)
+        ran.await.map_err(failure_without_output)
     }
 
     fn script_error(&self, script: &PlannedScript, what: &str) -> Status {
-        let vm = self.backend.read(|view| view.vm_name(script.vm));
+        let vm = self.backend.read_view(|view| view.vm_name(script.vm));
         guest_error(
             "SCRIPT_FAILED",
             format!("script {} of VM {vm} {what}", script.declared.name),
@@ -138,7 +140,7 @@ impl ApplyRun {
         let vm = script.vm;
         let mut deadline = None;
         loop {
-            let (name, is_off, since_ms) = self.backend.read(|view| running_since(view, script));
+            let (name, is_off, since_ms) = self.backend.read_view(|view| vm_run_state(view, script));
             if is_off {
                 let remedy = format!("start VM {name} and apply again");
                 return Err(guest_error("VM_NOT_RUNNING", format!("VM {name} is stopped: {remedy}")));
@@ -164,7 +166,7 @@ impl ApplyRun {
                 let message = format!("the guest agent of VM {name} did not respond within {minutes} minutes: {why}");
                 return Err(guest_error("AGENT_UNRESPONSIVE", message));
             }
-            self.progress.report(
+            self.progress.set_change_state(
                 index,
                 State::Running,
                 format!("waiting for the guest agent of VM {name}"),
@@ -195,7 +197,7 @@ impl ApplyRun {
 }
 
 /// The name of a VM, whether it is off, and since when it runs.
-fn running_since(view: &ClusterView, script: &PlannedScript) -> (String, bool, Option<u64>) {
+fn vm_run_state(view: &ClusterView, script: &PlannedScript) -> (String, bool, Option<u64>) {
     let vm = view.vms.get(&script.vm);
     let record = vm.and_then(|vm| vm.record.as_ref());
     let is_off = record.is_none_or(|record| record.value.power() == DesiredPower::Off);

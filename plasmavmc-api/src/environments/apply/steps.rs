@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chainfire::kv::KvError;
 use plasmavmc_core::environments::plan::{PowerChange, VmDeletion};
-use plasmavmc_core::environments::start_failure;
+use plasmavmc_core::environments::vm_start_failure;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
 use plasmavmc_core::vms::{boot, visible};
@@ -23,7 +23,7 @@ use crate::environments::plan::{ApiAction, CreateVmAction, UpdateVmAction};
 use crate::environments::progress::to_operation_error;
 use crate::error::ApiError;
 use crate::requests::IdempotencyKey;
-use crate::vms::action::{VmActionRequest, act};
+use crate::vms::action::{VmActionRequest, run_action};
 use crate::vms::{create, update};
 use crate::{images, networks};
 
@@ -67,7 +67,7 @@ impl ApplyRun {
         let backend = &self.backend;
         match work {
             ApiAction::PullImage(request) => {
-                let pull = self.effects.pull(request.clone()).await?;
+                let pull = self.effects.pull_image(request.clone()).await?;
                 // Another server may have stored it.
                 backend.catch_up().await?;
                 self.wait_for_operation(index, pull.id.parse().map_err(ApiError::from)?)
@@ -134,10 +134,10 @@ impl ApplyRun {
             request_id: self.request_id(index, "create"),
             ..request.clone()
         };
-        let mut begun = create::begin(&self.backend, named(&new.request), self.role, new.id).await;
+        let mut begun = create::begin_creation(&self.backend, named(&new.request), self.role, new.id).await;
         if matches!(begun, Err(ApiError::Invalid(_))) && new.request != new.declared {
             // An address that was free may be taken by now, so another one has to be chosen.
-            begun = create::begin(&self.backend, named(&new.declared), self.role, new.id).await;
+            begun = create::begin_creation(&self.backend, named(&new.declared), self.role, new.id).await;
         }
         begun.map(|(_, operation)| operation)
     }
@@ -153,17 +153,17 @@ impl ApplyRun {
                 .map(|()| String::new()),
             PowerChange::Start => {
                 self.update_spec(index, changed, changed.generation).await?;
-                self.run_lifecycle(index, start).await
+                self.run_vm_action(index, start).await
             }
             PowerChange::Restart => {
                 self.update_spec(index, changed, changed.generation).await?;
                 self.wait_for_dependencies(index, changed.id).await?;
-                self.power_off(index, changed.id, 0, |force| OperationKind::Restart { force })
+                self.stop_or_restart(index, changed.id, 0, |force| OperationKind::Restart { force })
                     .await
             }
             PowerChange::StopUpdateStart => {
                 self.wait_for_dependencies(index, changed.id).await?;
-                self.power_off(index, changed.id, changed.generation, |force| OperationKind::Stop {
+                self.stop_or_restart(index, changed.id, changed.generation, |force| OperationKind::Stop {
                     force,
                 })
                 .await?;
@@ -172,7 +172,7 @@ impl ApplyRun {
                 drop(timeout(CALL_TIMEOUT, self.backend.wait_for(stopped)).await);
                 let written = self.update_spec(index, changed, 0).await;
                 // Also if the change was refused: it ran before.
-                let started = self.run_lifecycle(index, start).await;
+                let started = self.run_vm_action(index, start).await;
                 written.and(started)
             }
         }
@@ -181,13 +181,16 @@ impl ApplyRun {
     /// Waits until a running VM's dependencies are met, so that it is not stopped only to wait for them.
     async fn wait_for_dependencies(&self, index: usize, vm: VmId) -> Result<(), Status> {
         let deadline = Instant::now() + DEPENDENCY_TIMEOUT;
-        while let Some(waits) = self.backend.read(|view| boot::unmet_dependencies(view, vm, wall_ms())) {
+        while let Some(waits) = self
+            .backend
+            .read_view(|view| boot::unmet_dependencies(view, vm, wall_ms()))
+        {
             if Instant::now() >= deadline {
                 let message = format!("the VM was not restarted because its next start is {waits}");
                 return Err(guest_error("DEPENDENCY_NOT_READY", message));
             }
             self.progress
-                .report(index, State::Running, format!("still running; its restart is {waits}"));
+                .set_change_state(index, State::Running, format!("still running; its restart is {waits}"));
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())
@@ -210,7 +213,7 @@ impl ApplyRun {
 
     /// Stops or restarts a VM gracefully. If the guest is unreachable or does not power off, uses force where that is
     /// allowed.
-    async fn power_off(
+    async fn stop_or_restart(
         &self,
         index: usize,
         vm: VmId,
@@ -219,9 +222,9 @@ impl ApplyRun {
     ) -> Result<String, Status> {
         let mut order = VmActionRequest::for_vm(vm, kind(false));
         order.generation = generation;
-        match self.run_lifecycle(index, order).await {
+        match self.run_vm_action(index, order).await {
             Err(status) if self.force && is_shutdown_failure(&status) => {
-                self.run_lifecycle(index, VmActionRequest::for_vm(vm, kind(true))).await
+                self.run_vm_action(index, VmActionRequest::for_vm(vm, kind(true))).await
             }
             ended => ended,
         }
@@ -230,7 +233,7 @@ impl ApplyRun {
     /// Deletes a VM, also if it runs. If its disks are kept, its guest powers off first.
     async fn delete_vm(&self, index: usize, deletion: &VmDeletion) -> Result<String, Status> {
         if deletion.shuts_down_first {
-            self.power_off(index, deletion.id, 0, |force| OperationKind::Stop { force })
+            self.stop_or_restart(index, deletion.id, 0, |force| OperationKind::Stop { force })
                 .await?;
         }
         let mut order = VmActionRequest::for_vm(deletion.id, OperationKind::Delete);
@@ -241,15 +244,15 @@ impl ApplyRun {
         } else {
             deletion.generation
         };
-        self.run_lifecycle(index, order).await
+        self.run_vm_action(index, order).await
     }
 
-    async fn run_lifecycle(&self, index: usize, order: VmActionRequest) -> Result<String, Status> {
+    async fn run_vm_action(&self, index: usize, order: VmActionRequest) -> Result<String, Status> {
         let word = order.kind.as_str();
         let call = if order.kind.is_forced() { "force" } else { word };
         let key = IdempotencyKey::new(word, &self.request_id(index, call), &())?;
         let begun = self
-            .with_retry(|| act(&self.backend, order.clone(), key.clone(), self.caller()))
+            .with_retry(|| run_action(&self.backend, order.clone(), key.clone(), self.caller()))
             .await?;
         let id = begun.id.parse::<OperationId>().map_err(ApiError::from)?;
         self.wait_for_operation(index, id).await
@@ -273,7 +276,7 @@ impl ApplyRun {
                 OperationState::Done => return Ok(stored.value.step),
                 OperationState::Failed(_) | OperationState::Cancelled => {
                     let mut ended = stored.value;
-                    let why = self.backend.read(|view| start_failure(view, ended.vm()?));
+                    let why = self.backend.read_view(|view| vm_start_failure(view, ended.vm()?));
                     if let (OperationState::Failed(error), Some(why)) = (&mut ended.state, why)
                         && !error.message.contains(&why)
                     {
@@ -289,7 +292,7 @@ impl ApplyRun {
                         .saturating_mul(100)
                         .checked_div(progress.total_bytes);
                     let text = percent.map_or(step.clone(), |percent| format!("{step}: {percent}%"));
-                    self.progress.report(index, State::Running, text);
+                    self.progress.set_change_state(index, State::Running, text);
                 }
             }
         }
@@ -306,7 +309,7 @@ impl ApplyRun {
                 .map(|vm| visible::vm(view, heartbeat_ages, vm).reason)
         });
         if let Some(reason) = reason {
-            self.progress.report(index, State::Running, reason);
+            self.progress.set_change_state(index, State::Running, reason);
         }
     }
 }

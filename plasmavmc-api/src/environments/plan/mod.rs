@@ -78,7 +78,7 @@ pub struct UpdateVmAction {
 
 impl ApiAction {
     /// Deletions begin when everything else has succeeded: first VMs, then what they used.
-    pub fn stage(&self) -> u8 {
+    pub fn apply_stage(&self) -> u8 {
         match self {
             Self::DeleteVm(_) => 1,
             Self::DeleteNetwork(_) | Self::DeleteImage(_) => 2,
@@ -98,22 +98,22 @@ impl RenderedPlan {
     }
 }
 
-fn missing(field: &str) -> ApiError {
-    ApiError::field(field, "is required")
+fn missing_field_error(field: &str) -> ApiError {
+    ApiError::invalid_field(field, "is required")
 }
 
 fn check_size_limits(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
     let mut checks = Validator::new("environment");
     let objects = declared.images.len() + declared.networks.len() + declared.vms.len();
-    checks.require_at_most("vms", objects, MAX_OBJECTS);
+    checks.require_max_entries("vms", objects, MAX_OBJECTS);
     let scripts = declared.vms.iter().map(|vm| vm.scripts.len()).sum();
-    checks.require_at_most("scripts", scripts, MAX_SCRIPTS);
+    checks.require_max_entries("scripts", scripts, MAX_SCRIPTS);
     for (at, declared) in declared.vms.iter().enumerate() {
         if let Some(Err(invalid)) = declared.vm.as_ref().map(request_spec) {
-            checks.take::<()>(&format!("vms[{at}]"), Err(invalid));
+            checks.ok_or_record::<()>(&format!("vms[{at}]"), Err(invalid));
         }
     }
-    Ok(checks.finish(())?)
+    Ok(checks.into_result(())?)
 }
 
 pub async fn plan(
@@ -122,7 +122,10 @@ pub async fn plan(
     effects: &dyn ApplyEffects,
     request: &PlanEnvironmentRequest,
 ) -> Result<RenderedPlan, ApiError> {
-    let declared = request.environment.as_ref().ok_or_else(|| missing("environment"))?;
+    let declared = request
+        .environment
+        .as_ref()
+        .ok_or_else(|| missing_field_error("environment"))?;
     let _permit = backend.plan_permit()?;
     check_size_limits(declared)?;
     let name = parse_name(declared)?;
@@ -138,7 +141,7 @@ pub async fn plan(
     let voters = *backend.voters.borrow();
     // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
     let guard = std::sync::Arc::clone(&backend.plan_lock).lock_owned().await;
-    let view = backend.read(ClusterView::clone);
+    let view = backend.read_view(ClusterView::clone);
     let scope = backend.scope.clone();
     let request = request.clone();
     let planned = tokio::task::spawn_blocking(move || {
@@ -159,6 +162,6 @@ pub async fn plan(
 
 fn parse_name(declared: &DeclaredEnvironment) -> Result<ShortName, ApiError> {
     let mut checks = Validator::new("environment");
-    let name = checks.take("name", ShortName::new(declared.name.as_str()));
-    checks.finish(name)?.ok_or_else(|| missing("name"))
+    let name = checks.ok_or_record("name", ShortName::new(declared.name.as_str()));
+    checks.into_result(name)?.ok_or_else(|| missing_field_error("name"))
 }

@@ -21,10 +21,10 @@ use crate::networks;
 use crate::vms::create::{add_scope_label, parse_new_vm, request_spec};
 use crate::vms::update::parse_update;
 
-const DEFAULT_TRIES: u32 = 3;
-const MAX_TRIES: u32 = 100;
-const DEFAULT_TIMEOUT_S: u32 = 600;
-const MAX_TIMEOUT_S: u32 = 24 * 3600;
+const DEFAULT_SCRIPT_TRIES: u32 = 3;
+const MAX_SCRIPT_TRIES: u32 = 100;
+const DEFAULT_SCRIPT_TIMEOUT_S: u32 = 600;
+const MAX_SCRIPT_TIMEOUT_S: u32 = 24 * 3600;
 
 /// The declared objects, as requests of the API.
 pub struct ApiRequests {
@@ -59,11 +59,11 @@ impl RequestConverter for ApiRequests {
         VmId::from_uuid(Uuid::new_v4())
     }
 
-    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError> {
+    fn convert_network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError> {
         networks::parse(draft, self.networks[index].clone())
     }
 
-    fn new_vm(
+    fn convert_new_vm(
         &self,
         draft: &ClusterView,
         index: usize,
@@ -72,7 +72,7 @@ impl RequestConverter for ApiRequests {
         parse_new_vm(draft, &self.create_request(index, replaces))
     }
 
-    fn updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
+    fn convert_updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError> {
         let request = api::UpdateVmRequest {
             spec: Some(self.update_spec(index, old)?),
             ..Default::default()
@@ -119,7 +119,7 @@ pub fn parse(
         vm.wait = false;
         vm.request_id.clear();
         add_scope_label(scope, vm);
-        let Some(name) = checks.take(&format!("vms[{index}].name"), VmName::new(vm.name.as_str())) else {
+        let Some(name) = checks.ok_or_record(&format!("vms[{index}].name"), VmName::new(vm.name.as_str())) else {
             continue;
         };
         let references = normalize_references(&visible, vm, &names);
@@ -154,7 +154,7 @@ fn parse_images(
     let mut images = Vec::new();
     for ((index, request), expected) in requests.iter().cloned().enumerate().zip(expected) {
         let object = format!("images[{index}]");
-        let Some(name) = checks.take(&format!("{object}.name"), ImageName::new(request.name)) else {
+        let Some(name) = checks.ok_or_record(&format!("{object}.name"), ImageName::new(request.name)) else {
             continue;
         };
         let mut image = DeclaredImage {
@@ -168,8 +168,10 @@ fn parse_images(
         match expected {
             Ok(expected) => image.placeholder = Some(expected.placeholder(image.name.clone(), image.url.clone())),
             Err(_) if image.pull_reason(view).is_none() => {}
-            Err(ApiError::Invalid(invalid)) => AdmissionError::Invalid(invalid).collect(checks, &object)?,
-            Err(ApiError::Field { field, problem }) => checks.reject(format!("{object}.{field}"), problem),
+            Err(ApiError::Invalid(invalid)) => AdmissionError::Invalid(invalid).collect_field_error(checks, &object)?,
+            Err(ApiError::Field { invalid_field, problem }) => {
+                checks.reject(format!("{object}.{invalid_field}"), problem)
+            }
             Err(error) => return Err(error),
         }
         images.push(image);
@@ -178,7 +180,7 @@ fn parse_images(
 }
 
 /// All fields in which a VM refers to others.
-pub fn references<'a>(
+pub fn vm_references<'a>(
     depends_on: &'a mut [api::Dependency],
     affinity: &'a mut Option<api::Affinity>,
 ) -> impl Iterator<Item = (String, &'a mut String, VmRelation)> {
@@ -209,7 +211,7 @@ fn normalize_references(
     request: &mut CreateVmRequest,
     declared: &[String],
 ) -> Vec<DeclaredReference> {
-    let references = references(&mut request.depends_on, &mut request.affinity).map(|(field, text, relation)| {
+    let references = vm_references(&mut request.depends_on, &mut request.affinity).map(|(field, text, relation)| {
         let id = text.parse::<VmRef>().ok().and_then(|vm| view.find_vm(&vm));
         if let Some(name) = id.map(|id| view.vm_name(id)).filter(|name| declared.contains(name)) {
             *text = name;
@@ -236,18 +238,18 @@ fn parse_scripts(
     checks.require_unique(scripts.iter().map(|script| &script.name), |at| field(at, "name"));
     let or_default = |number, default| if number == 0 { default } else { number };
     let scripts = scripts.into_iter().enumerate().filter_map(|(at, script)| {
-        let name = checks.take(&field(at, "name"), ShortName::new(script.name))?;
+        let name = checks.ok_or_record(&field(at, "name"), ShortName::new(script.name))?;
         checks.require(!script.run.is_empty(), field(at, "run"), || "is required".to_owned());
-        checks.require_range(field(at, "tries"), script.tries, 0..=MAX_TRIES);
-        checks.require_range(field(at, "timeout_s"), script.timeout_s, 0..=MAX_TIMEOUT_S);
+        checks.require_range(field(at, "tries"), script.tries, 0..=MAX_SCRIPT_TRIES);
+        checks.require_range(field(at, "timeout_s"), script.timeout_s, 0..=MAX_SCRIPT_TIMEOUT_S);
         let hash = Sha256::new().chain_update(&script.run).chain_update([0]);
         Some(DeclaredScript {
             name,
             sha256: format!("{:x}", hash.chain_update(&script.check).finalize()),
             run: script.run,
             check: script.check,
-            tries: or_default(script.tries, DEFAULT_TRIES),
-            timeout_s: or_default(script.timeout_s, DEFAULT_TIMEOUT_S),
+            tries: or_default(script.tries, DEFAULT_SCRIPT_TRIES),
+            timeout_s: or_default(script.timeout_s, DEFAULT_SCRIPT_TIMEOUT_S),
         })
     });
     scripts.collect()

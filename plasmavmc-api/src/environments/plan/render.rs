@@ -12,7 +12,7 @@ use plasmavmc_types::{Disk, ShortName, VmId, VmRecord, VmSpec};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::parse::{ApiRequests, password_hash, references};
+use super::parse::{ApiRequests, password_hash, vm_references};
 use super::{ApiAction, CreateVmAction, RenderedChange, RenderedPlan, UpdateVmAction};
 use crate::error::ApiError;
 use crate::networks::update_request;
@@ -104,14 +104,14 @@ impl PlanRenderer<'_> {
                 id,
                 spec,
                 replaces,
-            } => self.create_vm(index, id, &spec, replaces.as_deref()),
+            } => self.render_create_vm(index, id, &spec, replaces.as_deref()),
             ApplyAction::UpdateVm {
                 index,
                 update,
                 power,
                 pending_fields,
             } => {
-                let (mut change, work) = self.update_vm(index, &update, power)?;
+                let (mut change, work) = self.render_update_vm(index, &update, power)?;
                 change.at_next_start = pending_fields;
                 (change, work)
             }
@@ -153,7 +153,7 @@ impl PlanRenderer<'_> {
         }
     }
 
-    fn create_vm(
+    fn render_create_vm(
         &mut self,
         index: usize,
         id: VmId,
@@ -180,7 +180,7 @@ impl PlanRenderer<'_> {
         )
     }
 
-    fn update_vm(
+    fn render_update_vm(
         &mut self,
         index: usize,
         update: &PlannedUpdate,
@@ -191,7 +191,7 @@ impl PlanRenderer<'_> {
         let mut change = self.vm_change(index, Action::Update, Some(update), &update.spec);
         change.restarts = matches!(power, PowerChange::Restart | PowerChange::StopUpdateStart);
         change.reason = if is_changed && change.vm_before == change.vm_after {
-            self.hidden_change(record.spec(), &update.spec)
+            self.hidden_change_note(record.spec(), &update.spec)
         } else {
             detached_volumes_note(record.spec(), &update.spec)
         };
@@ -207,8 +207,8 @@ impl PlanRenderer<'_> {
     /// A spec with the names of other VMs instead of their ids.
     fn with_vm_names(&self, spec: &VmSpec) -> api::VmSpec {
         let mut rendered = api::VmSpec::from(spec);
-        for (_, text, _) in references(&mut rendered.depends_on, &mut rendered.affinity) {
-            if let Some(id) = text.parse().ok().filter(|id| self.scope.can_see(&self.draft, *id)) {
+        for (_, text, _) in vm_references(&mut rendered.depends_on, &mut rendered.affinity) {
+            if let Some(id) = text.parse().ok().filter(|id| self.scope.can_see_vm(&self.draft, *id)) {
                 *text = self.draft.vm_name(id);
             }
         }
@@ -216,7 +216,7 @@ impl PlanRenderer<'_> {
     }
 
     /// Why a VM changes whose specification looks the same.
-    fn hidden_change(&self, old: &VmSpec, new: &VmSpec) -> String {
+    fn hidden_change_note(&self, old: &VmSpec, new: &VmSpec) -> String {
         let known = old.referenced_vms();
         let remade = new.referenced_vms().into_iter().filter(|vm| !known.contains(vm));
         let remade = remade.map(|vm| format!("refers to VM {}, which will be recreated", self.draft.vm_name(vm)));

@@ -6,21 +6,21 @@ use plasmavmc_types::{Condition, ObservedState, ShortName, VmName, VmStatusField
 
 use super::*;
 
-fn only_vm(cluster: &Played) -> VmId {
+fn only_vm(cluster: &SimulatedCluster) -> VmId {
     cluster.cache.read(|view| *view.vms.keys().next().unwrap())
 }
 
 /// Changes what the host of a VM has reported.
-async fn reported(cluster: &Played, vm: VmId, edit: impl FnOnce(&mut VmStatusFields)) {
+async fn reported(cluster: &SimulatedCluster, vm: VmId, edit: impl FnOnce(&mut VmStatusFields)) {
     let status = cluster.cache.read(|view| view.vms[&vm].status.clone()).unwrap();
     let write = Transaction::new().expect(Key::Status(vm), status.revision);
     let next = status.value.edit(edit).unwrap();
-    cluster.write(write.put(Entry::Status(vm, next))).await;
+    cluster.commit_txn(write.put(Entry::Status(vm, next))).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_start_that_has_failed_is_repeated() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let request = shop([small("web")]);
     done(backend, &request).await;
@@ -37,10 +37,10 @@ async fn a_start_that_has_failed_is_repeated() {
     let host = async {
         let is_start = |view: &ClusterView| {
             let mut operations = view.operations.values();
-            let is_there = operations.any(|operation| operation.value.action() == Some(OperationKind::Start));
+            let is_there = operations.any(|operation| operation.value.lifecycle_kind() == Some(OperationKind::Start));
             is_there.then_some(())
         };
-        cluster.until("started again", is_start).await;
+        cluster.wait_for_view("started again", is_start).await;
         reported(&cluster, id, |fields| fields.state = ObservedState::Stopped).await;
     };
     tokio::join!(done(backend, &request), host);
@@ -49,7 +49,7 @@ async fn a_start_that_has_failed_is_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     let web = |network: &str, address: &str| api::CreateVmRequest {
@@ -89,7 +89,7 @@ async fn a_running_vm_is_stopped_for_another_address_only_if_allowed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let mut all = shop([off("db"), off("old")]);
     all.environment.as_mut().unwrap().networks = vec![private("blue", "")];
@@ -137,7 +137,7 @@ async fn a_vm_that_a_declared_one_refers_to_is_not_pruned() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let mut request = shop([small("web")]);
     done(backend, &request).await;
@@ -162,7 +162,7 @@ async fn a_vm_that_waits_for_its_next_start_is_mentioned() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = SimulatedCluster::with_hosts(1).await;
     let kept = KeptDisks {
         raw_volumes: std::collections::BTreeSet::new(),
         vm_name: VmName::new("web").unwrap(),
@@ -171,7 +171,7 @@ async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
         host: None,
     };
     let kept = Entry::KeptDisks(NOBODY.parse().unwrap(), kept);
-    cluster.write(Transaction::new().create(kept)).await;
+    cluster.commit_txn(Transaction::new().create(kept)).await;
     let reason = async |name: &str| {
         let vm = api::CreateVmRequest {
             disks: vec![made_from("", 8)],
@@ -188,7 +188,7 @@ async fn a_new_vm_tells_how_to_get_the_disks_of_a_deleted_one_of_its_name() {
 
 #[tokio::test(start_paused = true)]
 async fn a_guest_that_cannot_power_off_is_stopped_by_force_only_if_allowed() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let with_disk = api::CreateVmRequest {
         disks: vec![made_from("", 8)],
@@ -206,7 +206,7 @@ async fn a_guest_that_cannot_power_off_is_stopped_by_force_only_if_allowed() {
 
 #[tokio::test(start_paused = true)]
 async fn vms_restart_one_after_the_other_and_those_that_others_need_first() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let declared = |memory_mb| {
         let vm = |name: &str, depends_on| api::CreateVmRequest {
@@ -243,7 +243,7 @@ async fn vms_restart_one_after_the_other_and_those_that_others_need_first() {
 
 #[tokio::test(start_paused = true)]
 async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     let declared = |vms: &[(&str, &[u32])]| {
@@ -280,7 +280,7 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
 
 #[tokio::test(start_paused = true)]
 async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     done(backend, &shop([small("db"), small("web")])).await;
     // Played hosts have no guest agents, so their VMs never become ready.
@@ -297,13 +297,17 @@ async fn a_vm_is_not_stopped_for_a_restart_that_would_have_to_wait() {
     let why = "not restarted because its next start is waiting for the guest agent of VM db";
     assert!(failure.message().contains(why), "{failure}");
     let is_restart = |kind| matches!(kind, OperationKind::Restart { .. });
-    let has_restarted = |view: &ClusterView| view.operations.values().any(|known| known.value.has_action(is_restart));
+    let has_restarted = |view: &ClusterView| {
+        view.operations
+            .values()
+            .any(|known| known.value.lifecycle_kind_matches(is_restart))
+    };
     assert!(!cluster.cache.read(has_restarted));
 }
 
 #[tokio::test(start_paused = true)]
 async fn files_with_a_new_name_repeat_no_script_and_say_whose_vm_they_change() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;
     let mut request = shop([small("db")]);
     let declared = request.environment.as_mut().unwrap();

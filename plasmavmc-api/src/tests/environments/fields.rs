@@ -138,7 +138,7 @@ pub(super) fn differences(change: &api::PlannedChange) -> Vec<&'static str> {
 
 #[tokio::test(start_paused = true)]
 async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_change() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
     create_network(backend, private("blue", "")).await.unwrap();
     for name in ["db", "cache"] {
@@ -184,7 +184,7 @@ fn with_network(network: api::Network) -> PlanEnvironmentRequest {
 
 #[tokio::test(start_paused = true)]
 async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
     for (number, field) in fields_of("Network").iter().enumerate() {
         let mut plain = private(&format!("with-{field}"), "");
@@ -221,7 +221,7 @@ async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
 
 #[tokio::test(start_paused = true)]
 async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
-    let (cluster, _controller) = Played::led(1).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let declared = api::PullImageRequest {
         name: "router".to_owned(),
         url: "https://nas.lan/latest.qcow2".to_owned(),
@@ -241,7 +241,7 @@ async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
         iso: false,
     };
     let write = Transaction::new().expect_absent(Key::Image(image.name.clone()));
-    cluster.write(write.put(image)).await;
+    cluster.commit_txn(write.put(image)).await;
     let reasons = async |image: api::PullImageRequest| {
         let mut request = shop([]);
         request.environment.as_mut().unwrap().images = vec![image];

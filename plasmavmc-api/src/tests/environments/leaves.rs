@@ -126,7 +126,7 @@ async fn change(name: &str, path: &[FieldDescriptor], [request, spec]: &[Message
     *at(&mut wanted, path) = value.clone();
     let wanted = shop([wanted.transcode_to().unwrap()]);
 
-    let (cluster, _controller) = Played::led(2).await;
+    let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
     for network in ["blue", "green"] {
         create_network(backend, private(network, "")).await.unwrap();

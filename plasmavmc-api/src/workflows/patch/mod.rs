@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use plasmavmc_core::operations::patch::{GuestInspection, PatchStatus};
-use plasmavmc_core::operations::workflow::is_transient;
-use plasmavmc_core::operations::{interrupted, patch};
+use plasmavmc_core::operations::workflow::is_transient_error;
+use plasmavmc_core::operations::{host_lost_error, patch};
 use plasmavmc_core::snapshots;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
 use plasmavmc_store::clock::{format_time, wall_ms};
@@ -32,9 +32,9 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 /// Returns a note for the user, or why the guest was skipped.
 pub async fn run(item: &ItemContext<'_>, patch: GuestPatch) -> Result<String, ApiError> {
     let mut guest = GuestPatcher { item, patch };
-    match guest.update().await.map_err(OperationError::from) {
+    match guest.update_packages().await.map_err(OperationError::from) {
         Err(error)
-            if guest.patch.is_dry_run && !is_transient(&error)
+            if guest.patch.is_dry_run && !is_transient_error(&error)
                 || guest.patch.progress.phase == PatchPhase::Refresh && error.reason == "AGENT_FORBIDS" =>
         {
             Ok(error.message)
@@ -49,7 +49,7 @@ struct GuestPatcher<'a> {
 }
 
 impl GuestPatcher<'_> {
-    async fn update(&mut self) -> Result<String, ApiError> {
+    async fn update_packages(&mut self) -> Result<String, ApiError> {
         let busy_timeout = if self.patch.is_dry_run {
             DRY_RUN_TIMEOUT
         } else {
@@ -64,18 +64,18 @@ impl GuestPatcher<'_> {
                     }) {
                         return Ok(reason);
                     }
-                    if !self.inspect(busy_timeout).await?.0.has_package_manager {
+                    if !self.inspect_when_idle(busy_timeout).await?.0.has_package_manager {
                         return Ok("not supported: requires systemd and apt or dnf".to_owned());
                     }
                     self.run_stage("refresh", "refreshing the package lists").await?;
                 }
                 PatchPhase::Install => {
-                    remark = self.snapshot().await?;
+                    remark = self.ensure_snapshot().await?;
                     let step = format!("installing updates for {} packages", self.patch.progress.updates);
                     self.run_stage("upgrade", &step).await?;
                 }
                 PatchPhase::Reboot => {
-                    remark = self.snapshot().await?;
+                    remark = self.ensure_snapshot().await?;
                     self.reboot().await?;
                 }
                 PatchPhase::Done => return Ok(remark),
@@ -85,11 +85,12 @@ impl GuestPatcher<'_> {
             } else {
                 BOOT_TIMEOUT
             };
-            let (inspection, boot_id) = self.inspect(timeout).await?;
+            let (inspection, boot_id) = self.inspect_when_idle(timeout).await?;
             if self.patch.is_dry_run && inspection.updates > 0 {
                 remark = patch::check_free_space(&inspection).unwrap_or_default();
             }
-            self.patch.progress = patch::advance(&self.patch, &inspection, &boot_id).map_err(patch_failed)?;
+            self.patch.progress =
+                patch::progress_after_phase(&self.patch, &inspection, &boot_id).map_err(patch_failed)?;
             self.item.checkpoint(WorkAction::Patch(self.patch.clone())).await?;
         }
     }
@@ -101,14 +102,14 @@ impl GuestPatcher<'_> {
 
     /// Returns the boot id of a guest that is healthy.
     async fn check_health(&self) -> PollResult<String> {
-        Ok(guests::health(self.item, self.patch.vm)
+        Ok(guests::query_health(self.item, self.patch.vm)
             .await?
             .and_then(|health| health_problem(&health).map_or(Ok(health.boot_id), Err)))
     }
 
     /// Waits until the guest is healthy and no package manager runs in it.
-    async fn inspect(&self, timeout: Duration) -> Result<(GuestInspection, String), ApiError> {
-        let boot_id = self.item.poll(timeout, || self.check_health()).await?;
+    async fn inspect_when_idle(&self, timeout: Duration) -> Result<(GuestInspection, String), ApiError> {
+        let boot_id = self.item.poll_until(timeout, || self.check_health()).await?;
         let inspect = || async {
             Ok(self
                 .run_script(INSPECT_SCRIPT, "", "")
@@ -116,10 +117,10 @@ impl GuestPatcher<'_> {
                 .map(|output| patch::parse_inspection(&output))
                 .and_then(|inspection| inspection.blocked.clone().map_or(Ok(inspection), Err)))
         };
-        let mut inspection = self.item.poll(timeout, inspect).await?;
+        let mut inspection = self.item.poll_until(timeout, inspect).await?;
         if inspection.update_in_progress && !self.patch.is_dry_run {
             self.wait_for_stage("update", "waiting for an earlier update").await?;
-            inspection = self.item.poll(timeout, inspect).await?;
+            inspection = self.item.poll_until(timeout, inspect).await?;
         }
         if inspection.update_in_progress {
             return Err(patch_failed("another update is running in the guest"));
@@ -129,9 +130,9 @@ impl GuestPatcher<'_> {
 
     /// Runs a part of `work.sh`, or follows the one that is running.
     async fn run_stage(&self, part: &str, step: &str) -> Result<(), ApiError> {
-        self.item.report(step);
+        self.item.report_progress(step);
         self.item
-            .poll(BUSY_TIMEOUT, || self.run_script(START_SCRIPT, part, WORKER_SCRIPT))
+            .poll_until(BUSY_TIMEOUT, || self.run_script(START_SCRIPT, part, WORKER_SCRIPT))
             .await?;
         self.wait_for_stage(part, step).await
     }
@@ -141,7 +142,7 @@ impl GuestPatcher<'_> {
             // An update may replace the guest agent, so it may be silent for a while.
             let output = self
                 .item
-                .poll(BOOT_TIMEOUT, || self.run_script(STATUS_SCRIPT, "", ""))
+                .poll_until(BOOT_TIMEOUT, || self.run_script(STATUS_SCRIPT, "", ""))
                 .await?;
             match patch::parse_status(&output) {
                 PatchStatus::Done => Ok(Ok(())),
@@ -151,13 +152,13 @@ impl GuestPatcher<'_> {
                 ))),
             }
         };
-        self.item.poll(INSTALL_TIMEOUT, check).await
+        self.item.poll_until(INSTALL_TIMEOUT, check).await
     }
 
     /// Only a new boot id proves that the guest has rebooted.
     async fn reboot(&self) -> Result<(), ApiError> {
         let order = VmActionRequest::for_vm(self.patch.vm, OperationKind::Reboot);
-        self.item.run_action(self.item.record.id, order).await?;
+        self.item.run_vm_action(self.item.record.id, order).await?;
         let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
         let check = || async {
             Ok(self
@@ -167,17 +168,17 @@ impl GuestPatcher<'_> {
                 .filter(is_new)
                 .ok_or_else(|| "waiting for the guest agent after the reboot".to_owned()))
         };
-        self.item.poll(BOOT_TIMEOUT, check).await.map(drop)
+        self.item.poll_until(BOOT_TIMEOUT, check).await.map(drop)
     }
 
     /// Takes the snapshot, once, and returns a remark that names it.
-    async fn snapshot(&mut self) -> Result<String, ApiError> {
+    async fn ensure_snapshot(&mut self) -> Result<String, ApiError> {
         let (item, vm) = (self.item, self.patch.vm);
         let Some(id) = self.patch.snapshot else {
             return Ok(String::new());
         };
         let taken = || {
-            item.backend.read(|view| {
+            item.backend.read_view(|view| {
                 snapshots::restore_points(view, vm)
                     .snapshots
                     .into_iter()
@@ -190,10 +191,10 @@ impl GuestPatcher<'_> {
                 snapshot: ShortName::new(format!("patch-{time}"))?,
                 description: "before package updates".to_owned(),
             };
-            let begun = item.begin_child(id, |view, _| {
+            let begun = item.begin_child_operation(id, |view, _| {
                 let task = disk_task(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
-                let write = item.backend.admit(view, id, task, item.backend.host)?;
-                Ok(item.backend.scope.charge_snapshot(view, vm, write)?)
+                let write = item.backend.admit_operation(view, id, task, item.backend.host)?;
+                Ok(item.backend.scope.charge_snapshot_quota(view, vm, write)?)
             });
             match begun.await {
                 Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
@@ -210,7 +211,7 @@ impl GuestPatcher<'_> {
                 return Err(error.into());
             }
         }
-        Ok(format!("snapshot {}", taken().ok_or_else(interrupted)?.name))
+        Ok(format!("snapshot {}", taken().ok_or_else(host_lost_error)?.name))
     }
 }
 

@@ -6,7 +6,7 @@ use plasmavmc_types::DiskSerial;
 use super::super::ConvertError;
 use super::super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::text::{Properties, ProxmoxConfig, Setting, percent_decode};
-use crate::fields::{Mapping, Node, fields};
+use crate::fields::{Mapping, Node, field_mapping};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote_if_needed;
 
@@ -17,10 +17,10 @@ const BUSES: [(&str, &str); 4] = [
     ("sata", "sata"),
     ("ide", "sata"),
 ];
-const CACHES: [&str; 5] = ["none", "writeback", "writethrough", "directsync", "unsafe"];
-const AIOS: [&str; 3] = ["threads", "native", "io_uring"];
+const CACHE_MODES: [&str; 5] = ["none", "writeback", "writethrough", "directsync", "unsafe"];
+const AIO_MODES: [&str; 3] = ["threads", "native", "io_uring"];
 /// Properties on which nothing depends here. The import of an image finds out the rest.
-const UNNEEDED: &[&str] = &[
+const IGNORED_PROPERTIES: &[&str] = &[
     "backup",
     "detect_zeroes",
     "format",
@@ -38,7 +38,7 @@ const UNNEEDED: &[&str] = &[
     "wwn",
 ];
 
-pub fn add(
+pub fn convert_drives(
     environment: &ConvertedEnvironment,
     vm: &mut ConvertedVm,
     config: &mut ProxmoxConfig,
@@ -47,34 +47,34 @@ pub fn add(
     for (kind, bus) in BUSES {
         for setting in config.take_numbered(kind) {
             let mut drive = setting.properties("file");
-            let file = drive.take("file").unwrap_or_default();
+            let file = drive.take_value("file").unwrap_or_default();
             if file.contains("-cloudinit") {
                 // The cluster makes its own disk for cloud-init.
-            } else if drive.take("media").is_some_and(|media| media == "cdrom") {
+            } else if drive.take_value("media").is_some_and(|media| media == "cdrom") {
                 add_cdrom(vm, &setting.key, &file);
             } else {
                 add_disk(environment, vm, &setting, &file, drive, bus)?;
             }
         }
     }
-    if let Some(setting) = config.take("cdrom") {
+    if let Some(setting) = config.take_setting("cdrom") {
         add_cdrom(vm, &setting.key, &setting.value);
     }
-    let has_scsi = vm.names("disks").iter().any(|disk| disk.starts_with("scsi"));
+    let has_scsi = vm.names_in_group("disks").iter().any(|disk| disk.starts_with("scsi"));
     if has_scsi && !controller.starts_with("virtio") {
         let why = "replaced by a virtio SCSI controller; install the driver in the guest before \
              importing";
-        vm.add_difference(&format!("scsihw: {controller}"), why);
+        vm.report_unsupported(&format!("scsihw: {controller}"), why);
     }
     Ok(())
 }
 
 fn add_cdrom(vm: &mut ConvertedVm, name: &str, file: &str) {
-    vm.add("cdroms", name, Mapping::new());
+    vm.add_to_group("cdroms", name, Mapping::new());
     if file.split(',').next() != Some("none") {
         let why = "the drive is empty; import the ISO with `plasmavmc image import FILE.iso` and insert \
              it with `iso: FILE`";
-        vm.add_difference(&format!("{name}: {file}"), why);
+        vm.report_unsupported(&format!("{name}: {file}"), why);
     }
 }
 
@@ -92,9 +92,9 @@ fn add_disk(
         disk.insert(field.into(), value);
     };
     if file.starts_with('/') {
-        set("location", fields([("path", file.into())]).into());
+        set("location", field_mapping([("path", file.into())]).into());
         set("format", "raw".into());
-        vm.add_difference(
+        vm.report_unsupported(
             &format!("{name}: {file}"),
             "the VM can run only on a host that has this device and allows VMs to use it",
         );
@@ -104,7 +104,7 @@ fn add_disk(
             .insert(name.to_owned(), import_commands(file, &image));
         set("image", image.into());
     }
-    if let Some(size) = drive.take("size") {
+    if let Some(size) = drive.take_value("size") {
         let size_mb = size_mb(&size)
             .ok_or_else(|| setting.error(format!("has an invalid size {size:?}; expected a size such as 32G")))?;
         set("size_mb", format_size_mb(size_mb).into());
@@ -112,7 +112,9 @@ fn add_disk(
     if bus != "virtio_blk" {
         set("bus", bus.into());
     }
-    let cache = drive.take("cache").filter(|cache| CACHES.contains(&cache.as_str()));
+    let cache = drive
+        .take_value("cache")
+        .filter(|cache| CACHE_MODES.contains(&cache.as_str()));
     let is_direct = cache
         .as_deref()
         .is_none_or(|cache| matches!(cache, "none" | "directsync"));
@@ -121,38 +123,38 @@ fn add_disk(
     }
     // Proxmox ignores `native` for disks that the host caches. Here it would be refused.
     let aio = drive
-        .take("aio")
-        .filter(|aio| AIOS.contains(&aio.as_str()) && (is_direct || aio != "native"));
+        .take_value("aio")
+        .filter(|aio| AIO_MODES.contains(&aio.as_str()) && (is_direct || aio != "native"));
     if let Some(aio) = aio {
         set("aio", aio.into());
     }
-    if drive.take("discard").is_some_and(|discard| discard == "ignore") {
+    if drive.take_value("discard").is_some_and(|discard| discard == "ignore") {
         set("discard", "ignore".into());
     }
     for (theirs, ours) in [("iops", "iops"), ("mbps", "bandwidth_mb")] {
-        if let Some(limit) = drive.take(theirs) {
+        if let Some(limit) = drive.take_value(theirs) {
             let number = parse_rounded_up(&limit)
                 .ok_or_else(|| setting.error(format!("has {theirs}={limit}; expected a number")))?;
             set(ours, number.into());
         }
     }
-    if let Some(serial) = drive.take("serial").map(|serial| percent_decode(&serial)) {
+    if let Some(serial) = drive.take_value("serial").map(|serial| percent_decode(&serial)) {
         match DiskSerial::new(serial.as_str()) {
             Ok(_) => set("serial", serial.into()),
-            Err(invalid) => vm.add_difference(&format!("{name}: serial={serial}"), &invalid.to_string()),
+            Err(invalid) => vm.report_unsupported(&format!("{name}: serial={serial}"), &invalid.to_string()),
         }
     }
-    vm.add("disks", name, disk);
-    report_remaining(vm, name, drive);
+    vm.add_to_group("disks", name, disk);
+    report_unconverted(vm, name, drive);
     Ok(())
 }
 
-fn report_remaining(vm: &mut ConvertedVm, name: &str, drive: Properties) {
-    for (key, value) in drive.remaining() {
-        if UNNEEDED.contains(&key.as_str()) {
+fn report_unconverted(vm: &mut ConvertedVm, name: &str, drive: Properties) {
+    for (key, value) in drive.unconverted_pairs() {
+        if IGNORED_PROPERTIES.contains(&key.as_str()) {
             vm.omitted.push(format!("{name}.{key}"));
         } else {
-            vm.add_difference(&format!("{name}: {key}={value}"), "not supported");
+            vm.report_unsupported(&format!("{name}: {key}={value}"), "not supported");
         }
     }
 }

@@ -19,7 +19,7 @@ use text::ProxmoxConfig;
 pub use text::parse_setting;
 
 /// Settings on which nothing depends here.
-const UNNEEDED: &[&str] = &[
+const IGNORED_SETTINGS: &[&str] = &[
     "allow-ksm",
     "autostart",
     "digest",
@@ -55,9 +55,9 @@ const UNSUPPORTED_REASONS: &[(&str, &str)] = &[
 ];
 
 /// Adds the VM of one file.
-pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
+pub fn convert_vm(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
     let mut config = ProxmoxConfig::read(text)?;
-    if let Some(setting) = config.take("rootfs") {
+    if let Some(setting) = config.take_setting("rootfs") {
         return Err(setting.error("indicates that this is a container; only VMs are supported"));
     }
     let vmid = file.strip_suffix(".conf").and_then(|id| id.parse::<VmNumber>().ok());
@@ -69,13 +69,13 @@ pub fn add(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Re
     board::convert_cpu(&mut vm, &mut config)?;
     board::convert_memory(&mut vm, &mut config)?;
     board::convert_firmware(&mut vm, &mut config);
-    drives::add(environment, &mut vm, &mut config)?;
-    nics::add(environment, &mut vm, &mut config)?;
+    drives::convert_drives(environment, &mut vm, &mut config)?;
+    nics::convert_nics(environment, &mut vm, &mut config)?;
     board::convert_boot_order(&mut vm, &mut config);
     board::convert_display(&mut vm, &mut config);
     convert_policies(&mut vm, &mut config)?;
     guest::convert_guest(&mut vm, &mut config);
-    report_remaining(&mut vm, config);
+    report_unconverted(&mut vm, config);
     environment.vms.push(vm);
     Ok(())
 }
@@ -87,11 +87,11 @@ pub fn prepare_import(
     text: &str,
 ) -> Result<ProxmoxImport, ConvertError> {
     let mut config = ProxmoxConfig::read(text)?;
-    let mut property = |key: &str, first: &str| config.take(key).map(|setting| setting.properties(first));
+    let mut property = |key: &str, first: &str| config.take_setting(key).map(|setting| setting.properties(first));
     let (mut volumes, mut unsupported_devices) = (Vec::new(), Vec::new());
     vm.disks.retain_mut(|disk| {
         let file = property(&disk.name, "file")
-            .and_then(|mut drive| drive.take("file"))
+            .and_then(|mut drive| drive.take_value("file"))
             .unwrap_or_default();
         let is_volume = !std::mem::take(&mut disk.image).is_empty();
         match is_volume {
@@ -101,17 +101,24 @@ pub fn prepare_import(
         is_volume
     });
     // The older variables of 128 KiB belong to another build of the firmware.
-    let uefi_vars = property("efidisk0", "file")
-        .and_then(|mut vars| vars.take("efitype").filter(|it| it == "4m").and(vars.take("file")));
+    let uefi_vars = property("efidisk0", "file").and_then(|mut vars| {
+        vars.take_value("efitype")
+            .filter(|it| it == "4m")
+            .and(vars.take_value("file"))
+    });
     let uuid = property("smbios1", "uuid")
-        .and_then(|mut smbios| smbios.take("uuid"))
+        .and_then(|mut smbios| smbios.take_value("uuid"))
         .unwrap_or_default();
-    let starts_at_boot = config.take("onboot").is_some_and(|setting| setting.is_on());
+    let starts_at_boot = config.take_setting("onboot").is_some_and(|setting| setting.is_on());
     notes.retain(|note| uefi_vars.is_none() || !note.starts_with("`efidisk0`"));
     vm.boot_order.retain(|name| !unsupported_devices.contains(name));
-    let is_device =
-        |setting: &text::Setting| matches!(setting.kind(), "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate");
-    let devices = config.remaining().into_iter().filter(is_device);
+    let is_device = |setting: &text::Setting| {
+        matches!(
+            setting.key_prefix(),
+            "hostpci" | "usb" | "parallel" | "virtiofs" | "tpmstate"
+        )
+    };
+    let devices = config.unconverted_settings().into_iter().filter(is_device);
     unsupported_devices.extend(devices.map(|setting| setting.key));
     Ok(ProxmoxImport {
         vm,
@@ -125,62 +132,62 @@ pub fn prepare_import(
 }
 
 fn convert_policies(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(), ConvertError> {
-    let agent = config.take("agent").and_then(|agent| agent.property("enabled"));
+    let agent = config.take_setting("agent").and_then(|agent| agent.property("enabled"));
     if !agent.is_some_and(|enabled| text::is_on(&enabled)) {
-        vm.set("agent", "optional");
+        vm.set_field("agent", "optional");
     }
-    if let Some(setting) = config.take("onboot").filter(|setting| !setting.is_on()) {
-        setting.report(vm, "a running VM is always restarted after its host reboots");
+    if let Some(setting) = config.take_setting("onboot").filter(|setting| !setting.is_on()) {
+        setting.report_unsupported(vm, "a running VM is always restarted after its host reboots");
     }
-    if let Some(setting) = config.take("startup") {
+    if let Some(setting) = config.take_setting("startup") {
         let mut startup = setting.properties("order");
-        if let Some(order) = startup.take("order") {
+        if let Some(order) = startup.take_value("order") {
             let order = order.parse::<u64>();
             vm.set_start_order(order.map_err(|_| setting.error("has an invalid order; expected a number"))?);
         }
         let why = "delays are not converted; add this VM to `depends_on` of the VMs that need it";
-        startup.report_remaining(vm, "startup", why);
+        startup.report_unconverted(vm, "startup", why);
     }
-    if let Some(setting) = config.take("tags") {
+    if let Some(setting) = config.take_setting("tags") {
         for tag in setting.value.split([';', ',', ' ']).filter(|tag| !tag.is_empty()) {
-            match names::label(tag) {
+            match names::sanitize_label_key(tag) {
                 Some(label) => {
                     if label != tag {
-                        vm.add_difference(&format!("tags: {tag}"), &format!("converted to the label {label}"));
+                        vm.report_unsupported(&format!("tags: {tag}"), &format!("converted to the label {label}"));
                     }
-                    vm.add("labels", &label, "true");
+                    vm.add_to_group("labels", &label, "true");
                 }
-                None => vm.add_difference(&format!("tags: {tag}"), "not a valid label name"),
+                None => vm.report_unsupported(&format!("tags: {tag}"), "not a valid label name"),
             }
         }
     }
-    if config.take("protection").is_some_and(|setting| setting.is_on()) {
-        vm.set("deletion_protection", true);
+    if config.take_setting("protection").is_some_and(|setting| setting.is_on()) {
+        vm.set_field("deletion_protection", true);
     }
-    if config.take("freeze").is_some_and(|setting| setting.is_on()) {
-        vm.set("start_paused", true);
+    if config.take_setting("freeze").is_some_and(|setting| setting.is_on()) {
+        vm.set_field("start_paused", true);
     }
     Ok(())
 }
 
 /// Reports the settings that were not consumed.
-fn report_remaining(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
+fn report_unconverted(vm: &mut ConvertedVm, mut config: ProxmoxConfig) {
     let sections = std::mem::take(&mut config.sections);
     for section in sections.iter().filter(|section| !section.starts_with("special:")) {
         let why = match section.as_str() {
             "PENDING" => "pending changes skipped",
             _ => "snapshot skipped",
         };
-        vm.add_difference(&format!("[{section}]"), why);
+        vm.report_unsupported(&format!("[{section}]"), why);
     }
-    for setting in config.remaining() {
-        let kind = setting.kind();
-        if UNNEEDED.contains(&kind) {
+    for setting in config.unconverted_settings() {
+        let kind = setting.key_prefix();
+        if IGNORED_SETTINGS.contains(&kind) {
             vm.omitted.push(setting.key);
             continue;
         }
         let reason = UNSUPPORTED_REASONS.iter().find(|(known, _)| *known == kind);
         let why = reason.map_or("not supported", |(_, why)| *why);
-        setting.report(vm, why);
+        setting.report_unsupported(vm, why);
     }
 }

@@ -26,18 +26,18 @@ const MODELS: &[&str] = &[
 ];
 const MAX_QUEUES: u64 = 16;
 
-pub fn add(
+pub fn convert_nics(
     environment: &mut ConvertedEnvironment,
     vm: &mut ConvertedVm,
     config: &mut ProxmoxConfig,
 ) -> Result<(), ConvertError> {
     for setting in config.take_numbered("net") {
         let card = convert_nic(environment, vm, &setting)?;
-        vm.add("nics", &setting.key, card);
+        vm.add_to_group("nics", &setting.key, card);
     }
-    if vm.names("nics").is_empty() {
+    if vm.names_in_group("nics").is_empty() {
         // Without this, `apply` gives a card to every VM that is made from an image.
-        vm.set("nics", Mapping::new());
+        vm.set_field("nics", Mapping::new());
     }
     Ok(())
 }
@@ -66,12 +66,12 @@ fn convert_nic(
             parse_rounded_up(&text).ok_or_else(|| setting.error(format!("has {key}={text}; expected a number")))
         }
     };
-    let bridge = given.take("bridge");
-    let vlan = number("tag", given.take("tag"))?;
-    let bandwidth_mb = number("rate", given.take("rate"))?;
-    let queues = number("queues", given.take("queues"))?.min(MAX_QUEUES);
+    let bridge = given.take_value("bridge");
+    let vlan = number("tag", given.take_value("tag"))?;
+    let bandwidth_mb = number("rate", given.take_value("rate"))?;
+    let queues = number("queues", given.take_value("queues"))?.min(MAX_QUEUES);
     match &bridge {
-        Some(bridge) => set("named", environment.network(bridge, vlan).into()),
+        Some(bridge) => set("named", environment.network_for_bridge(bridge, vlan).into()),
         None => set("user", true.into()),
     }
     if model != "virtio" {
@@ -84,21 +84,21 @@ fn convert_nic(
         set("queues", queues.into());
     }
     if !["virtio", "e1000", "e1000-82540em"].contains(&model.as_str()) {
-        vm.add_difference(&format!("{name}: {model}"), "replaced by an e1000 network card");
+        vm.report_unsupported(&format!("{name}: {model}"), "replaced by an e1000 network card");
     }
-    if given.take("firewall").is_some_and(|firewall| is_on(&firewall)) {
+    if given.take_value("firewall").is_some_and(|firewall| is_on(&firewall)) {
         let why = "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`";
-        vm.add_difference(&format!("{name}: firewall=1"), why);
+        vm.report_unsupported(&format!("{name}: firewall=1"), why);
     }
-    given.report_remaining(vm, name, "not supported");
+    given.report_unconverted(vm, name, "not supported");
     Ok(card)
 }
 
 /// `virtio=BC:24:11:00:00:01`, or `model=virtio,macaddr=BC:24:11:00:00:01`.
 fn model_and_mac(card: &mut Properties) -> (String, Option<String>) {
-    if let Some((model, mac)) = MODELS.iter().find_map(|model| Some((model, card.take(model)?))) {
+    if let Some((model, mac)) = MODELS.iter().find_map(|model| Some((model, card.take_value(model)?))) {
         return ((*model).to_owned(), Some(mac));
     }
-    let model = card.take("model").unwrap_or_else(|| "virtio".to_owned());
-    (model, card.take("macaddr"))
+    let model = card.take_value("model").unwrap_or_else(|| "virtio".to_owned());
+    (model, card.take_value("macaddr"))
 }

@@ -51,13 +51,13 @@ impl ProxmoxConfig {
                 config.description.push_str(&percent_decode(description));
                 config.description.push('\n');
             } else {
-                config.add(line, text)?;
+                config.parse_line(line, text)?;
             }
         }
         Ok(config)
     }
 
-    fn add(&mut self, line: usize, text: &str) -> Result<(), ConvertError> {
+    fn parse_line(&mut self, line: usize, text: &str) -> Result<(), ConvertError> {
         let wrong = |problem: String| ConvertError { line, problem };
         let (key, value) =
             parse_setting(text).ok_or_else(|| wrong(format!("{text:?} is not of the form `key: value`")))?;
@@ -72,18 +72,18 @@ impl ProxmoxConfig {
         Ok(())
     }
 
-    pub fn take(&mut self, key: &str) -> Option<Setting> {
+    pub fn take_setting(&mut self, key: &str) -> Option<Setting> {
         let index = self.settings.iter().position(|setting| setting.key == key)?;
         Some(self.settings.remove(index))
     }
 
     pub fn take_value(&mut self, key: &str) -> Option<String> {
-        self.take(key).map(|setting| setting.value)
+        self.take_setting(key).map(|setting| setting.value)
     }
 
     /// Takes `net0`, `net1` and so on, in the order of their numbers.
     pub fn take_numbered(&mut self, kind: &str) -> Vec<Setting> {
-        let is_match = |setting: &Setting| setting.kind() == kind && setting.key != kind;
+        let is_match = |setting: &Setting| setting.key_prefix() == kind && setting.key != kind;
         let (mut taken, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.settings).into_iter().partition(is_match);
         self.settings = rest;
         taken.sort_by_key(|setting| (setting.key.len(), setting.key.clone()));
@@ -91,22 +91,23 @@ impl ProxmoxConfig {
     }
 
     pub fn take_number(&mut self, key: &str, default: u64) -> Result<u64, ConvertError> {
-        self.take(key).map_or(Ok(default), |setting| setting.number())
+        self.take_setting(key)
+            .map_or(Ok(default), |setting| setting.parse_number())
     }
 
     /// The settings that were not consumed.
-    pub fn remaining(self) -> Vec<Setting> {
+    pub fn unconverted_settings(self) -> Vec<Setting> {
         self.settings
     }
 }
 
 impl Setting {
     /// The key without its number: `net` of `net0`.
-    pub fn kind(&self) -> &str {
+    pub fn key_prefix(&self) -> &str {
         self.key.trim_end_matches(|letter: char| letter.is_ascii_digit())
     }
 
-    pub fn number(&self) -> Result<u64, ConvertError> {
+    pub fn parse_number(&self) -> Result<u64, ConvertError> {
         let number = self.value.parse::<u64>();
         number.map_err(|_| self.error(format!("is {:?}; expected a whole number", self.value)))
     }
@@ -131,12 +132,12 @@ impl Setting {
 
     /// One part of the list, whose key may be omitted.
     pub fn property(&self, key: &str) -> Option<String> {
-        self.properties(key).take(key)
+        self.properties(key).take_value(key)
     }
 
     /// Records that the VM does not get this setting.
-    pub fn report(&self, vm: &mut ConvertedVm, why: &str) {
-        vm.add_difference(&format!("{}: {}", self.key, self.value), why);
+    pub fn report_unsupported(&self, vm: &mut ConvertedVm, why: &str) {
+        vm.report_unsupported(&format!("{}: {}", self.key, self.value), why);
     }
 
     pub fn error(&self, problem: impl Display) -> ConvertError {
@@ -148,19 +149,19 @@ impl Setting {
 }
 
 impl Properties {
-    pub fn take(&mut self, key: &str) -> Option<String> {
+    pub fn take_value(&mut self, key: &str) -> Option<String> {
         let index = self.0.iter().position(|(known, _)| known == key)?;
         Some(self.0.remove(index).1)
     }
 
-    pub fn report_remaining(self, vm: &mut ConvertedVm, setting: &str, why: &str) {
+    pub fn report_unconverted(self, vm: &mut ConvertedVm, setting: &str, why: &str) {
         for (key, value) in self.0 {
-            vm.add_difference(&format!("{setting}: {key}={value}"), why);
+            vm.report_unsupported(&format!("{setting}: {key}={value}"), why);
         }
     }
 
     /// The key-value pairs that were not consumed.
-    pub fn remaining(self) -> Vec<(String, String)> {
+    pub fn unconverted_pairs(self) -> Vec<(String, String)> {
         self.0
     }
 }
@@ -210,7 +211,7 @@ mod tests {
         assert_eq!(config.sections, ["PENDING", "before"]);
         let cards: Vec<String> = config.take_numbered("net").into_iter().map(|card| card.key).collect();
         assert_eq!(cards, ["net2", "net10"]);
-        assert!(config.remaining().is_empty());
+        assert!(config.unconverted_settings().is_empty());
     }
 
     #[test]
@@ -221,7 +222,7 @@ mod tests {
             value: "local:iso/a=b.iso,size=32G".to_owned(),
         };
         let mut properties = setting.properties("file");
-        assert_eq!(properties.take("file").as_deref(), Some("local:iso/a=b.iso"));
-        assert_eq!(properties.remaining(), [("size".to_owned(), "32G".to_owned())]);
+        assert_eq!(properties.take_value("file").as_deref(), Some("local:iso/a=b.iso"));
+        assert_eq!(properties.unconverted_pairs(), [("size".to_owned(), "32G".to_owned())]);
     }
 }

@@ -17,7 +17,7 @@ use crate::environments::source_map::SourceMap;
 use crate::environments::tree::SourceLocation;
 use crate::environments::{check_required_flags, command_line, with_source_locations};
 use crate::failure::{ExitKind, Failure};
-use crate::fake::{Fake, one};
+use crate::fake::{FakeServer, single_response};
 
 const FILE: &str = "environment: shop\nvms: {web: {vcpus: 1, memory_mb: 1G}}\n";
 
@@ -47,9 +47,9 @@ fn ended(change: u32, state: State) -> ApplyEnvironmentResponse {
 }
 
 /// A server with this plan, whose changes end like this.
-async fn server(plan: EnvironmentPlan, ends: Vec<ApplyEnvironmentResponse>) -> Fake {
-    Fake::answering(move |call, _| match call {
-        "PlanEnvironment" => one(&plan),
+async fn server(plan: EnvironmentPlan, ends: Vec<ApplyEnvironmentResponse>) -> FakeServer {
+    FakeServer::with_responses(move |call, _| match call {
+        "PlanEnvironment" => single_response(&plan),
         "ApplyEnvironment" => {
             let first = ApplyEnvironmentResponse {
                 operation: "6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11".to_owned(),
@@ -64,7 +64,7 @@ async fn server(plan: EnvironmentPlan, ends: Vec<ApplyEnvironmentResponse>) -> F
 }
 
 /// Runs a command on a file with this text.
-async fn run(fake: &Fake, command: &str, text: &str) -> ExitKind {
+async fn run(fake: &FakeServer, command: &str, text: &str) -> ExitKind {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a.yaml");
     std::fs::write(&file, text).unwrap();
@@ -137,7 +137,7 @@ async fn an_apply_that_does_not_succeed_says_so_in_its_exit_status() {
     ];
     for (end, exit) in table {
         let calls = AtomicUsize::new(0);
-        let fake = Fake::streaming(move |requests| {
+        let fake = FakeServer::with_stream_handler(move |requests| {
             let answers = match calls.fetch_add(1, Ordering::Relaxed) {
                 0 => vec![Ok(plan(&[("db", Action::Create, "")]).encode_to_vec())],
                 _ => vec![Ok(ended(0, State::Failed).encode_to_vec()), Err(end.clone())],
@@ -157,7 +157,7 @@ fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
     let mut spots = SourceMap::default();
     for (index, (name, line)) in [("web", 7), ("db", 3)].into_iter().enumerate() {
         let file = "a.yaml".into();
-        spots.record(
+        spots.record_location(
             &format!("vms[{index}]"),
             &SourceLocation { file, line },
             &format!("vms.{name}"),
@@ -170,7 +170,7 @@ fn each_mistake_that_the_server_finds_is_a_line_with_its_place() {
         message.push_str(&format!("{field} is 0, allowed is 1 to 255; "));
     }
     let status = Status::with_error_details(Code::InvalidArgument, message, details);
-    let text = with_source_locations(Failure::refused("compare", &status), &spots).to_text();
+    let text = with_source_locations(Failure::from_status("compare", &status), &spots).to_text();
     let expected = "plasmavmc: cannot compare: found 2 errors
   a.yaml:3: vms.db.vcpus is missing, allowed is 1 to 255
   a.yaml:7: vms.web.vcpus is missing, allowed is 1 to 255";

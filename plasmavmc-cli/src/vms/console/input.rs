@@ -34,7 +34,7 @@ pub fn spawn_reader(is_terminal: bool) -> mpsc::Receiver<InputEvent> {
                 Ok(0) | Err(_) => break,
                 Ok(count) => count,
             };
-            for key in split(&buffer[..count], is_terminal) {
+            for key in split_at_detach_key(&buffer[..count], is_terminal) {
                 if sender.blocking_send(key).is_err() {
                     return;
                 }
@@ -47,7 +47,7 @@ pub fn spawn_reader(is_terminal: bool) -> mpsc::Receiver<InputEvent> {
 }
 
 /// On a terminal, keys before Ctrl-] are still sent. Piped input is passed on unchanged.
-fn split(bytes: &[u8], is_terminal: bool) -> Vec<InputEvent> {
+fn split_at_detach_key(bytes: &[u8], is_terminal: bool) -> Vec<InputEvent> {
     let leave = bytes.iter().position(|byte| is_terminal && *byte == DETACH_KEY);
     let mut keys = Vec::new();
     let sent = &bytes[..leave.unwrap_or(bytes.len())];
@@ -67,9 +67,12 @@ mod tests {
     #[test]
     fn ctrl_bracket_leaves_a_terminal_only() {
         let bytes = |text: &str| InputEvent::Bytes(text.as_bytes().to_vec());
-        assert_eq!(split(b"ls\r", true), [bytes("ls\r")]);
-        assert_eq!(split(b"ls\x1dmore", true), [bytes("ls"), InputEvent::Detach]);
-        assert_eq!(split(b"\x1d", true), [InputEvent::Detach]);
-        assert_eq!(split(b"ls\x1dmore", false), [bytes("ls\u{1d}more")]);
+        assert_eq!(split_at_detach_key(b"ls\r", true), [bytes("ls\r")]);
+        assert_eq!(
+            split_at_detach_key(b"ls\x1dmore", true),
+            [bytes("ls"), InputEvent::Detach]
+        );
+        assert_eq!(split_at_detach_key(b"\x1d", true), [InputEvent::Detach]);
+        assert_eq!(split_at_detach_key(b"ls\x1dmore", false), [bytes("ls\u{1d}more")]);
     }
 }

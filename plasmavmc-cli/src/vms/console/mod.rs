@@ -24,7 +24,7 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let keys = input::spawn_reader(is_terminal);
     let linger = (!is_terminal).then_some(args.linger);
     let raw = if is_terminal {
-        context.note(&format!(
+        context.print_note(&format!(
             "connected to the console of {}; press Ctrl-] to detach",
             args.vm
         ));
@@ -39,13 +39,13 @@ pub async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     };
     drop(raw);
     if is_terminal {
-        context.note("");
+        context.print_note("");
         match &exit {
-            Ok(ConsoleExit::Detached) => context.note(&format!(
+            Ok(ConsoleExit::Detached) => context.print_note(&format!(
                 "detached from the console of {}; the VM is not affected",
                 args.vm
             )),
-            Ok(ConsoleExit::Closed) => context.note(&format!("the console of {} was closed", args.vm)),
+            Ok(ConsoleExit::Closed) => context.print_note(&format!("the console of {} was closed", args.vm)),
             Err(_) => {}
         }
     }

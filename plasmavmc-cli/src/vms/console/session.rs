@@ -119,8 +119,8 @@ impl ConsoleSession {
                     Err(_) => break,
                 },
                 output = self.from_guest.message() => match output {
-                    Ok(Some(output)) => show(out, &output)?,
-                    end => return self.classify_end(end.err()),
+                    Ok(Some(output)) => write_guest_output(out, &output)?,
+                    end => return self.classify_stream_end(end.err()),
                 },
                 () = idle_timer(silence) => return Ok(Some(ConsoleExit::Detached)),
             }
@@ -132,20 +132,20 @@ impl ConsoleSession {
     async fn drain_output(&mut self, out: &mut impl Write) -> Result<Option<ConsoleExit>, Failure> {
         loop {
             match tokio::time::timeout(DRAIN_TIMEOUT, self.from_guest.message()).await {
-                Ok(Ok(Some(output))) => show(out, &output)?,
-                Ok(end) => return self.classify_end(end.err()),
+                Ok(Ok(Some(output))) => write_guest_output(out, &output)?,
+                Ok(end) => return self.classify_stream_end(end.err()),
                 Err(_) => return Ok(None),
             }
         }
     }
 
-    fn classify_end(&self, status: Option<Status>) -> Result<Option<ConsoleExit>, Failure> {
+    fn classify_stream_end(&self, status: Option<Status>) -> Result<Option<ConsoleExit>, Failure> {
         match status {
             None => Ok(Some(ConsoleExit::Closed)),
             Some(status) if is_retryable(&status) => Ok(None),
             Some(status) => {
                 let action = format!("continue the console session of {}", self.vm);
-                Err(Failure::refused(action, &status))
+                Err(Failure::from_status(action, &status))
             }
         }
     }
@@ -174,22 +174,22 @@ async fn idle_timer(silence: Option<Duration>) {
     }
 }
 
-fn show(out: &mut impl Write, output: &ConsoleOutput) -> Result<(), Failure> {
+fn write_guest_output(out: &mut impl Write, output: &ConsoleOutput) -> Result<(), Failure> {
     if output.lost_bytes > 0 {
         write_notice(
             out,
             &format!("{} bytes were lost: this terminal is too slow", output.lost_bytes),
         )?;
     }
-    write(out, &output.data)
+    write_and_flush(out, &output.data)
 }
 
 /// Prints a line of this program between the guest's output, possibly in a raw terminal.
 fn write_notice(out: &mut impl Write, text: &str) -> Result<(), Failure> {
-    write(out, format!("\r\n[plasmavmc: {text}]\r\n").as_bytes())
+    write_and_flush(out, format!("\r\n[plasmavmc: {text}]\r\n").as_bytes())
 }
 
-fn write(out: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
+fn write_and_flush(out: &mut impl Write, bytes: &[u8]) -> Result<(), Failure> {
     let written = out.write_all(bytes).and_then(|()| out.flush());
     written.map_err(|error| Failure::io("write to standard output", error))
 }

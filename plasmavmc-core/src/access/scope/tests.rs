@@ -37,8 +37,8 @@ fn owned(owner: &str) -> impl Fn(&mut VmSpecFields) {
 
 /// VM 1 is Bob's, VM 2 is Alice's, and VM 3 has no label. Each has 1024 MiB of memory.
 fn cluster(most: QuotaAmounts) -> (Scope, ClusterView) {
-    let cluster = Cluster::of_hosts(1).with_vm_of(1, owned("bob"));
-    let mut view = cluster.with_vm_of(2, owned("alice")).with_vm(3).view;
+    let cluster = Cluster::with_hosts(1).with_custom_vm(1, owned("bob"));
+    let mut view = cluster.with_custom_vm(2, owned("alice")).with_vm(3).view;
     let scope = Scope::for_user(&bob(), &user(most));
     view.users.insert(bob(), Stored::new(user(most), 7));
     (scope, view)
@@ -52,9 +52,9 @@ fn spec(view: &ClusterView, vm: u32) -> VmSpec {
 fn a_limited_user_sees_only_vms_with_the_label() {
     let (scope, view) = cluster(QuotaAmounts::default());
     for (vm, is_bobs, is_known) in [(1, true, true), (2, false, false), (3, false, false), (4, false, true)] {
-        assert_eq!(scope.can_see(&view, vm_id(vm)), is_bobs, "{vm}");
+        assert_eq!(scope.can_see_vm(&view, vm_id(vm)), is_bobs, "{vm}");
         assert_eq!(scope.is_visible_or_removed(&view, vm_id(vm)), is_known, "{vm}");
-        assert!(Scope::All.can_see(&view, vm_id(vm)), "{vm}");
+        assert!(Scope::All.can_see_vm(&view, vm_id(vm)), "{vm}");
     }
 }
 
@@ -104,7 +104,7 @@ fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option
         fields.memory_mb = memory_mb;
         fields.disks = vec![disk(disk_mb)];
     });
-    let charged = scope.charge_vm(&view, vm_id(vm), &wanted.unwrap(), Transaction::new());
+    let charged = scope.charge_vm_quota(&view, vm_id(vm), &wanted.unwrap(), Transaction::new());
     match (charged, expected) {
         (Ok(_), None) => {}
         (Err(refused), Some(words)) => assert!(refused.message.contains(words), "{}", refused.message),
@@ -137,12 +137,16 @@ fn of_two_changes_that_take_more_only_one_succeeds() {
     };
     let (scope, mut view) = cluster(most);
     let wanted = spec(&view, 1);
-    let new = |vm| scope.charge_vm(&view, vm_id(vm), &wanted, Transaction::new()).unwrap();
+    let new = |vm| {
+        scope
+            .charge_vm_quota(&view, vm_id(vm), &wanted, Transaction::new())
+            .unwrap()
+    };
     let (one, other) = (new(4), new(5));
     assert!(one.apply_to(&mut view, 8));
     assert!(!other.apply_to(&mut view, 9));
     view.users.clear();
-    let refused = scope.charge_vm(&view, vm_id(4), &wanted, Transaction::new());
+    let refused = scope.charge_vm_quota(&view, vm_id(4), &wanted, Transaction::new());
     assert_eq!(refused.unwrap_err().reason, "USER_CHANGED");
 }
 
@@ -164,7 +168,9 @@ fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
     let (scope, view) = cluster(QuotaAmounts::default());
     let is_allowed = |edit: &dyn Fn(&mut VmSpecFields)| {
         let wanted = spec(&view, 1).edit(edit).unwrap();
-        scope.charge_vm(&view, vm_id(1), &wanted, Transaction::new()).is_ok()
+        scope
+            .charge_vm_quota(&view, vm_id(1), &wanted, Transaction::new())
+            .is_ok()
     };
     for (network, expected) in [("private", true), ("lan", false)] {
         let (name, mac) = (ShortName::new("net0").unwrap(), "52:54:00:00:00:01".parse().unwrap());
@@ -191,26 +197,32 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
         owned("bob")(fields);
         fields.disks = vec![disk(1000)];
     };
-    let placed = Cluster::of_hosts(1).with_vm_of(1, with_disk).placed(1, 1);
+    let placed = Cluster::with_hosts(1).with_custom_vm(1, with_disk).with_placement(1, 1);
     for (running_mb, fits) in [(1024, true), (2048, false)] {
         let mut view = placed
             .clone()
-            .says_of(1, |status| status.memory_mb = Some(running_mb))
+            .with_vm_status(1, |status| status.memory_mb = Some(running_mb))
             .view;
         view.users.insert(bob(), Stored::new(user(most), 7));
         let second = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
         assert_eq!(
-            scope.charge_vm(&view, vm_id(4), &second, Transaction::new()).is_ok(),
+            scope
+                .charge_vm_quota(&view, vm_id(4), &second, Transaction::new())
+                .is_ok(),
             fits
         );
-        assert!(scope.charge_snapshot(&view, vm_id(1), Transaction::new()).is_err());
+        assert!(
+            scope
+                .charge_snapshot_quota(&view, vm_id(1), Transaction::new())
+                .is_err()
+        );
     }
 }
 
 #[test]
 fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
     let with_quota = |disk_mb| {
-        let mut cluster = crate::snapshots::tests::with_disk(Cluster::of_hosts(1), 1, 1).change(1, |record| {
+        let mut cluster = crate::snapshots::tests::with_disk(Cluster::with_hosts(1), 1, 1).change_vm(1, |record| {
             record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
         });
         let user = user(QuotaAmounts {
@@ -224,7 +236,9 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
         let (scope, Cluster { view, .. }) = with_quota(disk_mb);
         let without = spec(&view, 1).edit(|fields| fields.disks.clear()).unwrap();
         assert_eq!(
-            scope.charge_vm(&view, vm_id(1), &without, Transaction::new()).is_ok(),
+            scope
+                .charge_vm_quota(&view, vm_id(1), &without, Transaction::new())
+                .is_ok(),
             is_allowed
         );
     }
@@ -237,7 +251,7 @@ fn a_disk_quota_cannot_be_avoided_by_removing_disks_or_by_reverting() {
         });
         assert_eq!(
             scope
-                .charge_snapshot(&cluster.view, vm_id(1), Transaction::new())
+                .charge_snapshot_quota(&cluster.view, vm_id(1), Transaction::new())
                 .is_ok(),
             is_allowed
         );
@@ -259,7 +273,9 @@ fn a_limited_user_cannot_charge_a_vm_to_another_one() {
         let label = (LabelKey::new(key).unwrap(), LabelValue::new("bob").unwrap());
         let wanted = spec(&view, 1).edit(|fields| fields.labels.extend([label])).unwrap();
         assert_eq!(
-            scope.charge_vm(&view, vm_id(4), &wanted, Transaction::new()).is_ok(),
+            scope
+                .charge_vm_quota(&view, vm_id(4), &wanted, Transaction::new())
+                .is_ok(),
             is_allowed
         );
     }

@@ -31,7 +31,7 @@ fn original() -> VmSpec {
 
 fn restored(purpose: RestoreMode) -> VmSpec {
     let (old, saved) = (original(), ["root".to_owned()].into());
-    let view = Cluster::of_hosts(1).view;
+    let view = Cluster::with_hosts(1).view;
     adapt_spec(&view, (&old, &saved), (vm_id(9), &old.name), purpose)
         .unwrap()
         .spec
@@ -54,14 +54,14 @@ fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
 
 #[test]
 fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
-    let mut view = Cluster::of_hosts(2).view;
+    let mut view = Cluster::with_hosts(2).view;
     let spec = restored(RestoreMode::Copy);
-    let record = VmRecord::create(vm_id(9), choose_number(&view, None).unwrap(), spec.clone()).unwrap();
+    let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), spec.clone()).unwrap();
     let record = record.with_desired_power(plasmavmc_types::DesiredPower::Off).unwrap();
     check_no_conflicts(&view, vm_id(9), &spec).unwrap();
-    let write = create(&view, record, (host_id(2), operation_id(1)), None).unwrap();
+    let write = create_restored_vm(&view, record, (host_id(2), operation_id(1)), None).unwrap();
     assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900));
-    let home = crate::snapshots::VmDisks::resolve(&view, vm_id(9)).unwrap();
+    let home = crate::snapshots::VmDisks::for_vm(&view, vm_id(9)).unwrap();
     assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
     assert!(is_off(&view.vms[&vm_id(9)]) && crate::snapshots::start_blocker(&view, vm_id(9)).is_some());
     assert!(check_no_conflicts(&view, vm_id(8), &spec).is_err());
@@ -70,14 +70,14 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
 #[test]
 fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
     let is_deleted = |purpose, hours: u64| {
-        let mut view = Cluster::of_hosts(1).view;
-        let record = VmRecord::create(vm_id(9), choose_number(&view, None).unwrap(), restored(purpose))
+        let mut view = Cluster::with_hosts(1).view;
+        let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), restored(purpose))
             .unwrap()
             .into_temporary();
         let now_ms = record.created_at_ms() + hours * 3_600_000;
-        let write = create(&view, record, (host_id(1), operation_id(1)), None).unwrap();
+        let write = create_restored_vm(&view, record, (host_id(1), operation_id(1)), None).unwrap();
         assert!(write.apply_to(&mut view, 900));
-        let is_deleted = crate::backups::expired_vms(&view, host_id(1), now_ms) == [vm_id(9)];
+        let is_deleted = crate::backups::expired_temporary_vms(&view, host_id(1), now_ms) == [vm_id(9)];
         let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_DELAY_MS).is_empty();
         assert_eq!(is_reported, is_deleted, "if it is still there later");
         is_deleted
@@ -88,26 +88,26 @@ fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
 
 #[test]
 fn a_successor_has_the_settings_of_its_predecessor_and_the_disks_of_the_backup() {
-    let cluster = Cluster::of_hosts(1).with_vm_of(1, |fields| {
+    let cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| {
         fields.memory_mb = 4096;
         fields.disks = vec![disk("newer")];
     });
     let settings = |cluster: &Cluster| {
-        Predecessor::of(&cluster.view, vm_id(1))
+        ReplacedVm::from_view(&cluster.view, vm_id(1))
             .successor_spec(&original())
             .unwrap()
     };
     let spec = settings(&cluster);
     let disks: Vec<&str> = spec.disks.iter().map(|disk| disk.name.as_str()).collect();
     assert_eq!((spec.memory_mb, disks), (4096, vec!["root", "device", "newer"]));
-    assert_eq!(settings(&cluster.deleted(1)), original());
+    assert_eq!(settings(&cluster.with_deleted_vm(1)), original());
 }
 
 #[test]
 fn what_has_referred_to_a_vm_refers_to_its_successor() {
-    let cluster = Cluster::of_hosts(1).with_vm(1);
+    let cluster = Cluster::with_hosts(1).with_vm(1);
     let mut view = cluster
-        .with_vm_of(2, |fields| fields.affinity.apart_from = vec![vm_id(1)])
+        .with_custom_vm(2, |fields| fields.affinity.apart_from = vec![vm_id(1)])
         .view;
     let mut plan = crate::backups::tests::plan();
     plan.vm_ids.insert("web".parse().unwrap(), vm_id(1));
@@ -116,10 +116,10 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
         let spec = VmSpec::new(VmSpecFields::new(format!("heir{new}").parse().unwrap(), 1, 64)).unwrap();
         let record = VmRecord::from_fields(plasmavmc_types::VmRecordFields {
             created_at_ms: new.into(),
-            ..plasmavmc_types::VmRecordFields::new(vm_id(new), choose_number(&view, None).unwrap(), spec)
+            ..plasmavmc_types::VmRecordFields::new(vm_id(new), choose_vm_number(&view, None).unwrap(), spec)
         });
-        let old = Predecessor::of(&view, vm_id(old));
-        let write = create(&view, record.unwrap(), (host_id(1), operation_id(new)), Some(&old)).unwrap();
+        let old = ReplacedVm::from_view(&view, vm_id(old));
+        let write = create_restored_vm(&view, record.unwrap(), (host_id(1), operation_id(new)), Some(&old)).unwrap();
         assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900 + u64::from(new)));
     }
     let other = view.vms[&vm_id(2)].record.as_ref().unwrap().value.spec();
@@ -132,7 +132,7 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
             .eq([&vm_id(9)])
     );
     assert_eq!(
-        [1, 8, 9, 2].map(|vm| current_id(&view, vm_id(vm))),
+        [1, 8, 9, 2].map(|vm| current_vm_id(&view, vm_id(vm))),
         [9, 9, 9, 2].map(vm_id)
     );
 }

@@ -96,13 +96,13 @@ pub struct DeclaredScript {
 /// Converts declared objects on demand. They can name objects that exist only in the draft of the plan.
 pub trait RequestConverter {
     fn new_vm_id(&self) -> VmId;
-    fn network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError>;
+    fn convert_network(&self, draft: &ClusterView, index: usize) -> Result<Network, ValidationError>;
     /// A VM that `replaces` another keeps what the cluster has chosen for that one.
-    fn new_vm(
+    fn convert_new_vm(
         &self,
         draft: &ClusterView,
         index: usize,
         replaces: Option<&PlannedUpdate>,
     ) -> Result<NewVm, ValidationError>;
-    fn updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError>;
+    fn convert_updated_vm(&self, draft: &ClusterView, index: usize, old: &VmSpec) -> Result<VmSpec, AdmissionError>;
 }

@@ -133,7 +133,7 @@ pub struct Prerequisite {
 
 impl Prerequisite {
     /// Waits until the change at this position has succeeded.
-    pub fn done(change: usize) -> Self {
+    pub fn after_success(change: usize) -> Self {
         let until = ChangeStage::Done;
         Self { change, until }
     }
@@ -171,12 +171,12 @@ pub fn plan(
     networks.sort_by_key(|index| !declared.networks[*index].has_subnet);
     for index in networks {
         if let Err(error) = planner.plan_network(index) {
-            error.collect(&mut planner.checks, &format!("networks[{index}]"))?;
+            error.collect_field_error(&mut planner.checks, &format!("networks[{index}]"))?;
         }
     }
     planner.plan_vms(&declared.vms)?;
     planner.plan_prune(declared)?;
-    Ok(planner.checks.finish(ApplyPlan {
+    Ok(planner.checks.into_result(ApplyPlan {
         changes: planner.changes,
         unchanged: planner.unchanged,
         creates: planner.creates,
@@ -210,7 +210,7 @@ struct EnvironmentPlanner<'a> {
 
 impl EnvironmentPlanner<'_> {
     /// Adds the change of an object, and returns its position.
-    fn push(&mut self, kind: &'static str, name: impl ToString, change: impl Into<ApplyChange>) -> usize {
+    fn add_change(&mut self, kind: &'static str, name: impl ToString, change: impl Into<ApplyChange>) -> usize {
         let position = self.changes.len();
         self.changes.push(change.into());
         self.change_indexes.insert((kind, name.to_string()), position);
@@ -245,20 +245,20 @@ impl EnvironmentPlanner<'_> {
             index: image.index,
             exists,
         };
-        self.push("image", &image.name, ApplyChange { reason, ..step.into() });
+        self.add_change("image", &image.name, ApplyChange { reason, ..step.into() });
         if !exists {
             self.creates.insert(EnvironmentObject::Image(image.name.clone()));
         }
     }
 
     fn plan_network(&mut self, index: usize) -> Result<(), AdmissionError> {
-        let network = self.requests.network(&self.draft, index)?;
+        let network = self.requests.convert_network(&self.draft, index)?;
         let name = network.name.clone();
         let Some(existing) = self.draft.networks.get(&name).cloned() else {
             self.require_admin(format!("create network {name}"))?;
             check_conflicts(&self.draft, &network)?;
             self.draft.put(network.clone().into(), 0);
-            self.push("network", &name, ApplyAction::CreateNetwork(network));
+            self.add_change("network", &name, ApplyAction::CreateNetwork(network));
             self.creates.insert(EnvironmentObject::Network(name));
             return Ok(());
         };
@@ -279,13 +279,13 @@ impl EnvironmentPlanner<'_> {
         }
         check_hosts_exist(&self.draft, &network, Some(&existing.value))?;
         self.require_admin(format!("change network {name}"))?;
-        self.push("network", name, ApplyAction::UpdateNetwork(existing, network));
+        self.add_change("network", name, ApplyAction::UpdateNetwork(existing, network));
         Ok(())
     }
 
     /// Each script runs once in a VM, and again if it changes.
     fn plan_scripts(&mut self, id: VmId, vm: &DeclaredVm) {
-        let own = self.change_index("vm", &vm.name).map(Prerequisite::done);
+        let own = self.change_index("vm", &vm.name).map(Prerequisite::after_success);
         let mut prerequisites: Vec<Prerequisite> = own.into_iter().chain(self.script_prerequisites(vm)).collect();
         for script in &vm.scripts {
             let Some(run_reason) = self.run_reason(id, &script.name, &script.sha256) else {
@@ -305,7 +305,9 @@ impl EnvironmentPlanner<'_> {
                 reason,
                 ..step.into()
             };
-            prerequisites = vec![Prerequisite::done(self.push("scripts", &vm.name, change))];
+            prerequisites = vec![Prerequisite::after_success(
+                self.add_change("scripts", &vm.name, change),
+            )];
         }
     }
 
@@ -317,7 +319,7 @@ impl EnvironmentPlanner<'_> {
             .filter(|it| it.relation == VmRelation::StartsAfterReady);
         needed
             .filter_map(|it| self.change_index("scripts", &it.vm))
-            .map(Prerequisite::done)
+            .map(Prerequisite::after_success)
     }
 
     /// Why a script has to run. One that is new to this environment may have succeeded in another, for example before

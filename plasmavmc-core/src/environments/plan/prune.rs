@@ -36,21 +36,21 @@ impl<'a> EnvironmentPlanner<'a> {
         }
         for object in undeclared {
             match object {
-                EnvironmentObject::Vm { id, .. } => self.delete_vm(*id)?,
+                EnvironmentObject::Vm { id, .. } => self.plan_vm_deletion(*id)?,
                 // Somebody else may have created them, in an environment of the same name.
                 _ if self.admission.scope.is_limited() => {}
-                EnvironmentObject::Network(name) => self.delete_network(name)?,
+                EnvironmentObject::Network(name) => self.plan_network_deletion(name)?,
                 EnvironmentObject::Image(name) if self.draft.images.contains_key(name) => {
                     self.require_admin(format!("delete image {name}"))?;
-                    self.push("image", name, ApplyAction::DeleteImage(name.clone()));
+                    self.add_change("image", name, ApplyAction::DeleteImage(name.clone()));
                 }
                 EnvironmentObject::Image(_) => {}
             }
         }
         let deleted = self.deleted_vms();
         if !deleted.is_empty() {
-            self.check_references(declared, &deleted);
-            self.warn_references(&vms, &deleted);
+            self.check_dangling_references(declared, &deleted);
+            self.warn_dangling_references(&vms, &deleted);
         }
         Ok(())
     }
@@ -87,7 +87,7 @@ impl<'a> EnvironmentPlanner<'a> {
         is_own.then_some((vm, record))
     }
 
-    fn delete_vm(&mut self, id: VmId) -> Result<(), AdmissionError> {
+    fn plan_vm_deletion(&mut self, id: VmId) -> Result<(), AdmissionError> {
         let Some((vm, record)) = self.deletable_vm(id) else {
             return Ok(());
         };
@@ -125,7 +125,7 @@ impl<'a> EnvironmentPlanner<'a> {
         deleted.collect()
     }
 
-    fn check_references(&mut self, declared: &Declaration, deleted: &BTreeSet<VmId>) {
+    fn check_dangling_references(&mut self, declared: &Declaration, deleted: &BTreeSet<VmId>) {
         for vm in &declared.vms {
             for reference in &vm.references {
                 let named = reference
@@ -149,7 +149,7 @@ impl<'a> EnvironmentPlanner<'a> {
     }
 
     /// Says which VMs outside of the environment refer to deleted ones.
-    fn warn_references(&mut self, declared: &BTreeSet<&str>, deleted: &BTreeSet<VmId>) {
+    fn warn_dangling_references(&mut self, declared: &BTreeSet<&str>, deleted: &BTreeSet<VmId>) {
         let scope = self.admission.scope;
         let others = self.draft.vm_records().filter(|record| {
             let is_other = !deleted.contains(&record.id()) && !declared.contains(record.spec().name.as_str());
@@ -162,7 +162,7 @@ impl<'a> EnvironmentPlanner<'a> {
                 .iter()
                 .enumerate()
                 .map(|(at, needed)| (format!("depends_on[{at}].vm"), needed.vm));
-            let others = spec.affinity.vms().into_iter().flat_map(|(list, vms)| {
+            let others = spec.affinity.vms_by_rule().into_iter().flat_map(|(list, vms)| {
                 vms.iter()
                     .enumerate()
                     .map(move |(at, vm)| (format!("{list}[{at}]"), *vm))
@@ -186,12 +186,12 @@ impl<'a> EnvironmentPlanner<'a> {
     }
 
     /// A network that other VMs use stays.
-    fn delete_network(&mut self, name: &ShortName) -> Result<(), AdmissionError> {
+    fn plan_network_deletion(&mut self, name: &ShortName) -> Result<(), AdmissionError> {
         if !self.is_network_unused(name, &self.deleted_vms()) {
             return Ok(());
         }
         self.require_admin(format!("delete network {name}"))?;
-        self.push("network", name, ApplyAction::DeleteNetwork(name.clone()));
+        self.add_change("network", name, ApplyAction::DeleteNetwork(name.clone()));
         Ok(())
     }
 }

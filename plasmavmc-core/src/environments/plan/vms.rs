@@ -11,7 +11,7 @@ use super::{
 };
 use crate::access::scope::Scope;
 use crate::admission::{AdmissionError, check_existing_disks, check_generation};
-use crate::environments::{start_failure, topological_order};
+use crate::environments::{topological_order, vm_start_failure};
 use crate::networks::addresses::readdressed_nics;
 use crate::networks::exposed;
 use crate::transaction::Transaction;
@@ -43,46 +43,46 @@ struct PowerPlan {
 
 impl EnvironmentPlanner<'_> {
     pub(super) fn plan_vms(&mut self, declared: &[DeclaredVm]) -> Result<(), AdmissionError> {
-        let mut vms = self.resolve_vms(declared)?;
+        let mut vms = self.resolve_vm_ids(declared)?;
         for vm in &mut vms {
-            self.find_update(vm)?;
+            self.compute_vm_update(vm)?;
         }
         let is_rebuilt = |vm: &DraftVm<'_>| vm.update.as_ref().is_some_and(|update| update.rebuild_reason.is_some());
         let rebuilt: Vec<usize> = (0..vms.len()).filter(|at| is_rebuilt(&vms[*at])).collect();
         for at in &rebuilt {
             let vm = &mut vms[*at];
-            (vm.id, vm.is_new) = (self.replace(&vm.name, vm.id)?, true);
+            (vm.id, vm.is_new) = (self.replace_draft_vm(&vm.name, vm.id)?, true);
         }
         if !rebuilt.is_empty() {
             // Others may refer to the new ones.
             for vm in vms.iter_mut().filter(|vm| !vm.is_new && vm.update.is_some()) {
-                self.find_update(vm)?;
+                self.compute_vm_update(vm)?;
             }
         }
         for at in self.creation_order(&vms)? {
             let vm = &mut vms[at];
             if let Err(error) = self.plan_vm(vm) {
-                error.collect(&mut self.checks, &vm.field)?;
+                error.collect_field_error(&mut self.checks, &vm.field)?;
             }
             self.plan_scripts(vm.id, vm.declared);
         }
         Ok(())
     }
 
-    fn resolve_vms<'a>(&mut self, declared: &'a [DeclaredVm]) -> Result<Vec<DraftVm<'a>>, AdmissionError> {
+    fn resolve_vm_ids<'a>(&mut self, declared: &'a [DeclaredVm]) -> Result<Vec<DraftVm<'a>>, AdmissionError> {
         let mut vms = Vec::with_capacity(declared.len());
         for declared in declared {
             let field = format!("vms[{}]", declared.index);
             let name = declared.name.clone();
             let existing = self.draft.names.get(&name).map(|existing| existing.value);
             if existing.is_none() && self.view.names.contains_key(&name) {
-                return Err(Rejection::name_hidden(name.to_string()).into());
+                return Err(Rejection::name_taken_by_hidden_vm(name.to_string()).into());
             }
             vms.push(DraftVm {
                 field,
                 id: match existing {
                     Some(existing) => existing,
-                    None => self.add_placeholder(&name)?,
+                    None => self.add_placeholder_vm(&name)?,
                 },
                 name,
                 declared,
@@ -99,14 +99,14 @@ impl EnvironmentPlanner<'_> {
                     .entry(address.clone())
                     .or_insert(Stored::new(vm.id, 0));
             }
-            self.free_ports(vm);
+            self.release_undeclared_ports(vm);
             self.check_pruned_vm_ports(vm, &vms);
         }
         Ok(vms)
     }
 
     /// Adds a new VM to the draft, of which only the name is known. Returns its id.
-    fn add_placeholder(&mut self, name: &VmName) -> Result<VmId, AdmissionError> {
+    fn add_placeholder_vm(&mut self, name: &VmName) -> Result<VmId, AdmissionError> {
         let id = self.requests.new_vm_id();
         let spec = VmSpec::new(VmSpecFields::new(name.clone(), 1, 64))?;
         let record = VmRecord::create(id, VmNumber::new(VmNumber::MIN)?, spec)?;
@@ -116,11 +116,11 @@ impl EnvironmentPlanner<'_> {
     }
 
     /// Deletes a VM from the draft, and adds the one that is created instead. No other VM gets its addresses.
-    fn replace(&mut self, name: &VmName, old: VmId) -> Result<VmId, AdmissionError> {
+    fn replace_draft_vm(&mut self, name: &VmName, old: VmId) -> Result<VmId, AdmissionError> {
         if let Some(tombstone) = self.draft.vm_record(old).map(|record| record.delete()) {
             self.draft.put(tombstone?.into(), 0);
         }
-        let new = self.add_placeholder(name)?;
+        let new = self.add_placeholder_vm(name)?;
         let addresses = self.draft.addresses.values_mut();
         let addresses = addresses.filter(|owner| owner.value == old);
         addresses.for_each(|owner| owner.value = new);
@@ -130,7 +130,7 @@ impl EnvironmentPlanner<'_> {
     }
 
     /// Lets other VMs have the exposed ports that a VM no longer declares.
-    fn free_ports(&mut self, vm: &DraftVm<'_>) {
+    fn release_undeclared_ports(&mut self, vm: &DraftVm<'_>) {
         self.draft.exposed_ports.retain(|port, owner| {
             let port = u32::from(port.get());
             let stays = owner.value != vm.id || vm.declared.exposed_ports.contains(&port);
@@ -149,7 +149,7 @@ impl EnvironmentPlanner<'_> {
             else {
                 continue;
             };
-            if declared.iter().all(|vm| vm.id != owner) && self.has_created(owner) {
+            if declared.iter().all(|vm| vm.id != owner) && self.environment_owns_vm(owner) {
                 let name = self.draft.vm_name(owner);
                 let problem = format!(
                     "is {port}, which is in use by VM {name} until that VM is deleted in the last \
@@ -163,7 +163,7 @@ impl EnvironmentPlanner<'_> {
         }
     }
 
-    fn has_created(&self, vm: VmId) -> bool {
+    fn environment_owns_vm(&self, vm: VmId) -> bool {
         let mut objects = self.previous.into_iter().flat_map(|existing| &existing.objects);
         objects.any(|object| matches!(object, EnvironmentObject::Vm { id, .. } if *id == vm))
     }
@@ -176,13 +176,13 @@ impl EnvironmentPlanner<'_> {
     fn admit_update(&self, index: usize, before: &Stored<VmRecord>) -> Result<PlannedUpdate, AdmissionError> {
         let (draft, record) = (&self.draft, &before.value);
         check_generation(record, 0)?;
-        let spec = self.requests.updated_vm(draft, index, record.spec())?;
-        let spec = self.admission.complete_update(draft, record, &spec)?;
+        let spec = self.requests.convert_updated_vm(draft, index, record.spec())?;
+        let spec = self.admission.complete_updated_spec(draft, record, &spec)?;
         self.admission.authorize(&spec, Some(record.spec()))?;
         drop(
             self.admission
                 .scope
-                .charge_vm(draft, record.id(), &spec, Transaction::new())?,
+                .charge_vm_quota(draft, record.id(), &spec, Transaction::new())?,
         );
         Ok(PlannedUpdate {
             rebuild_reason: check_existing_disks(draft, record.id(), &spec).err(),
@@ -191,14 +191,14 @@ impl EnvironmentPlanner<'_> {
         })
     }
 
-    fn find_update(&mut self, vm: &mut DraftVm<'_>) -> Result<(), AdmissionError> {
+    fn compute_vm_update(&mut self, vm: &mut DraftVm<'_>) -> Result<(), AdmissionError> {
         let record = self.draft.vms.get(&vm.id).and_then(|vm| vm.record.as_ref());
         let Some(record) = record.filter(|_| !vm.is_new) else {
             return Ok(());
         };
         match self.admit_update(vm.declared.index, record) {
             Ok(update) => vm.update = Some(update),
-            Err(error) => error.collect(&mut self.checks, &vm.field)?,
+            Err(error) => error.collect_field_error(&mut self.checks, &vm.field)?,
         }
         Ok(())
     }
@@ -246,9 +246,13 @@ impl EnvironmentPlanner<'_> {
             .networks
             .iter()
             .map(|name| self.change_index("network", name));
-        let mut after: Vec<Prerequisite> = images.chain(networks).flatten().map(Prerequisite::done).collect();
+        let mut after: Vec<Prerequisite> = images
+            .chain(networks)
+            .flatten()
+            .map(Prerequisite::after_success)
+            .collect();
         // A start has a timeout, so it must not begin long before its dependencies have started.
-        let starts = vm.is_new || start_failure(&self.draft, vm.id).is_some();
+        let starts = vm.is_new || vm_start_failure(&self.draft, vm.id).is_some();
         for reference in &vm.declared.references {
             let until = if starts && reference.relation != VmRelation::Affinity {
                 ChangeStage::Done
@@ -272,18 +276,18 @@ impl EnvironmentPlanner<'_> {
         }
         let port_owners = self.previous_port_owners(vm.declared);
         let port_owners = port_owners.filter_map(|name| self.change_indexes.get(&("vm", name.clone())));
-        after.extend(port_owners.map(|change| Prerequisite::done(*change)));
+        after.extend(port_owners.map(|change| Prerequisite::after_success(*change)));
         match vm.update.take() {
-            Some(update) if update.rebuild_reason.is_some() => self.create_vm(vm, Some(update), after),
-            Some(update) => self.update_vm(vm, update, after),
-            None if vm.is_new => self.create_vm(vm, None, after),
+            Some(update) if update.rebuild_reason.is_some() => self.plan_vm_creation(vm, Some(update), after),
+            Some(update) => self.plan_vm_update(vm, update, after),
+            None if vm.is_new => self.plan_vm_creation(vm, None, after),
             // Its errors are already recorded.
             None => Ok(()),
         }
     }
 
     /// Plans a new VM, which may replace one that needs new disks.
-    fn create_vm(
+    fn plan_vm_creation(
         &mut self,
         vm: &DraftVm<'_>,
         replaces: Option<PlannedUpdate>,
@@ -304,8 +308,8 @@ impl EnvironmentPlanner<'_> {
         }
 
         // Admission is stricter for a new VM than for an existing one, so check before the old one is deleted.
-        let new = self.requests.new_vm(&self.draft, index, replaces.as_ref())?;
-        let (spec, number, _) = self.admission.create(&self.draft, &self.draft, id, new)?;
+        let new = self.requests.convert_new_vm(&self.draft, index, replaces.as_ref())?;
+        let (spec, number, _) = self.admission.admit_create(&self.draft, &self.draft, id, new)?;
         self.add_to_draft(id, spec.clone(), number)?;
         let required_option = if replaces.is_some() && !vm.declared.may_rebuild {
             "rebuild"
@@ -324,7 +328,7 @@ impl EnvironmentPlanner<'_> {
             reason,
             required_option,
         };
-        self.push("vm", &vm.name, change);
+        self.add_change("vm", &vm.name, change);
         let name = vm.name.clone();
         self.creates.insert(EnvironmentObject::Vm { id, name });
         Ok(())
@@ -379,7 +383,7 @@ impl EnvironmentPlanner<'_> {
             required_option: "",
             pending_fields,
         };
-        if let Some(why) = start_failure(&self.draft, vm.id) {
+        if let Some(why) = vm_start_failure(&self.draft, vm.id) {
             return power_plan(
                 PowerChange::Start,
                 format!("its last start failed: {why}"),
@@ -404,7 +408,7 @@ impl EnvironmentPlanner<'_> {
         power_plan(PowerChange::Unchanged, String::new(), pending_fields)
     }
 
-    fn update_vm(
+    fn plan_vm_update(
         &mut self,
         vm: &DraftVm<'_>,
         update: PlannedUpdate,
@@ -418,8 +422,8 @@ impl EnvironmentPlanner<'_> {
             return Ok(());
         }
         self.reserve_ports(vm.id, &update.spec, old)?;
-        if is_changed && !self.has_created(vm.id) {
-            self.check_takeover(old, &update.spec)?;
+        if is_changed && !self.environment_owns_vm(vm.id) {
+            self.check_user_vm_takeover(old, &update.spec)?;
             self.notes.push(format!(
                 "VM {0} was not created by this environment. Settings that the files omit will be \
                  lost: export the VM to see its full configuration",
@@ -429,7 +433,7 @@ impl EnvironmentPlanner<'_> {
         let restarts = matches!(power_plan.power, PowerChange::Restart | PowerChange::StopUpdateStart);
         if restarts {
             // One at a time, so that a mistake stops one VM and not all.
-            prerequisites.extend(self.last_restart.map(Prerequisite::done));
+            prerequisites.extend(self.last_restart.map(Prerequisite::after_success));
         }
         self.draft
             .put(record.with_spec(update.spec.clone())?.into(), update.before.revision);
@@ -445,7 +449,7 @@ impl EnvironmentPlanner<'_> {
             reason: power_plan.reason,
             required_option: power_plan.required_option,
         };
-        let at = self.push("vm", &vm.name, change);
+        let at = self.add_change("vm", &vm.name, change);
         if restarts {
             self.last_restart = Some(at);
         }
@@ -454,7 +458,7 @@ impl EnvironmentPlanner<'_> {
     }
 
     /// A limited user may have created a VM of a declared name. With its disks, it would get the secrets of the files.
-    fn check_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), AdmissionError> {
+    fn check_user_vm_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), AdmissionError> {
         for (name, existing) in &self.view.users {
             let scope = Scope::for_user(name, &existing.value);
             if let Scope::Limited { key, value, .. } = &scope

@@ -37,7 +37,7 @@ fn cluster(edit: impl FnOnce(&mut VmSpecFields)) -> Cluster {
         .with_host(1, with_bridges(&["br0", "br1"]))
         .with_host(2, with_bridges(&["br0"]))
         .with_host(3, |_| ())
-        .with_vm_of(1, edit)
+        .with_custom_vm(1, edit)
 }
 
 #[track_caller]
@@ -77,10 +77,10 @@ fn what_nobody_else_can_start_is_not() {
     check(&spread, 1, 3, "no other host has both its disks and its networks");
     let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![plasmavmc_types::HostName::new("h1").unwrap()];
     check(&cluster(bound), 1, 3, "no other host");
-    let alone = Cluster::of_hosts(1).with_vm(1);
+    let alone = Cluster::with_hosts(1).with_vm(1);
     check(&alone, 1, 3, "no other host");
     check(&alone.with_witness(2).with_witness(3), 1, 3, "no other host");
-    let two = Cluster::of_hosts(2).with_witness(3).with_vm(1);
+    let two = Cluster::with_hosts(2).with_witness(3).with_vm(1);
     check(&two, 1, 3, "leased");
     check(&two, 1, 2, "a witness");
 }

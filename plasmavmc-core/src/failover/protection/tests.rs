@@ -1,13 +1,13 @@
 use plasmavmc_types::{HostName, ObservedState, VmSpecFields};
 
 use super::*;
-use crate::samples::{Cluster, host_id, process, vm_id};
+use crate::samples::{Cluster, host_id, qemu_process, vm_id};
 
 fn running(cluster: Cluster, vm: u32, leased: bool) -> Cluster {
-    cluster.says_of(vm, |fields| {
+    cluster.with_vm_status(vm, |fields| {
         fields.leased = leased;
         fields.state = ObservedState::Running;
-        fields.process = Some(process());
+        fields.process = Some(qemu_process());
     })
 }
 
@@ -29,24 +29,32 @@ fn what_is_not_leased_is_told_with_the_reason() {
             assert!(told.reason.contains(words), "{told:?}");
         }
     };
-    let placed = Cluster::of_hosts(2).with_vm(1).placed(1, 1);
+    let placed = Cluster::with_hosts(2).with_vm(1).with_placement(1, 1);
     check(&placed, 3, None);
     check(&running(placed.clone(), 1, true), 3, None);
     let alone = running(placed.clone(), 1, false);
     check(&alone, 2, Some("HA requires 3 voters, but the cluster has 2"));
     check(&alone, 3, Some("is about to activate HA"));
-    check(&alone.clone().says(1, ObservedState::Stopped), 2, None);
-    let one_host = running(Cluster::of_hosts(1).with_vm(1).placed(1, 1), 1, false);
+    check(&alone.clone().with_vm_state(1, ObservedState::Stopped), 2, None);
+    let one_host = running(Cluster::with_hosts(1).with_vm(1).with_placement(1, 1), 1, false);
     check(&one_host, 3, None);
     let bound = |fields: &mut VmSpecFields| fields.affinity.hosts = vec![HostName::new("h1").unwrap()];
-    let bound = running(Cluster::of_hosts(2).with_vm_of(1, bound).placed(1, 1), 1, false);
+    let bound = running(
+        Cluster::with_hosts(2).with_custom_vm(1, bound).with_placement(1, 1),
+        1,
+        false,
+    );
     check(&bound, 3, Some("no other host is eligible to run the VM"));
 }
 
 #[test]
 fn what_is_meant_to_stay_is_no_news() {
     let off = |fields: &mut VmSpecFields| fields.ha = HaPolicy::Off;
-    let cluster = running(Cluster::of_hosts(2).with_vm_of(1, off).placed(1, 1), 1, false);
+    let cluster = running(
+        Cluster::with_hosts(2).with_custom_vm(1, off).with_placement(1, 1),
+        1,
+        false,
+    );
     assert_eq!(unprotected_vms(&cluster.view, 3), []);
     let why = unprotected_reason(&cluster.view, vm_id(1), 3);
     assert_eq!(why.as_deref(), Some("HA is disabled (ha = off)"));
@@ -64,13 +72,13 @@ fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
         assert_eq!(found, expected);
     };
     // Hosts have 8192 MiB.
-    let two = Cluster::of_hosts(2)
-        .with_vm_of(1, of_memory(5000))
-        .placed(1, 1)
-        .with_vm_of(2, of_memory(3000))
-        .placed(2, 1)
-        .with_vm_of(3, of_memory(3000))
-        .placed(3, 2);
+    let two = Cluster::with_hosts(2)
+        .with_custom_vm(1, of_memory(5000))
+        .with_placement(1, 1)
+        .with_custom_vm(2, of_memory(3000))
+        .with_placement(2, 1)
+        .with_custom_vm(3, of_memory(3000))
+        .with_placement(3, 2);
     let leased = (1..=3).fold(two, |cluster, vm| running(cluster, vm, true));
     // The first in boot order takes the room.
     check(&leased, &[(1, &[2]), (2, &[3])]);
@@ -78,15 +86,15 @@ fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
     // A VM that is not leased stays where it is, and uses its room.
     let stays = running(leased, 1, false);
     check(&stays, &[(2, &[3])]);
-    check(&stays.with_vm_of(3, of_memory(100)), &[]);
+    check(&stays.with_custom_vm(3, of_memory(100)), &[]);
 }
 
 #[test]
 fn of_a_lease_is_left_what_was_not_silent() {
     let left = |cluster: &Cluster| lease_left_ms(&cluster.view, &cluster.heard, host_id(1));
-    assert_eq!(left(&Cluster::of_hosts(2).silent(1, 600)), 3400);
-    assert_eq!(left(&Cluster::of_hosts(2).silent(1, 4001)), 0);
-    let mut unheard = Cluster::of_hosts(2);
+    assert_eq!(left(&Cluster::with_hosts(2).with_silent_host(1, 600)), 3400);
+    assert_eq!(left(&Cluster::with_hosts(2).with_silent_host(1, 4001)), 0);
+    let mut unheard = Cluster::with_hosts(2);
     unheard.heard.age_ms.clear();
     assert_eq!(left(&unheard), 0);
 }
@@ -111,20 +119,20 @@ fn a_host_may_fail_if_a_majority_remains_and_every_vm_would_start_elsewhere() {
         unplaceable: vec![vm_id(2)],
     }];
     assert_eq!(
-        tolerance(&voters(2, 2), &unprotected, &losses),
+        fault_tolerance(&voters(2, 2), &unprotected, &losses),
         FaultTolerance::TooFewVoters
     );
     assert_eq!(
-        tolerance(&voters(3, 4), &[], &[]),
+        fault_tolerance(&voters(3, 4), &[], &[]),
         FaultTolerance::VotersOffline(vec!["h3".to_owned()])
     );
-    assert_eq!(tolerance(&voters(4, 5), &[], &[]), FaultTolerance::Tolerant);
+    assert_eq!(fault_tolerance(&voters(4, 5), &[], &[]), FaultTolerance::Tolerant);
     assert_eq!(
-        tolerance(&voters(3, 3), &unprotected, &losses),
+        fault_tolerance(&voters(3, 3), &unprotected, &losses),
         FaultTolerance::UnprotectedVms(vec![vm_id(1)])
     );
     assert_eq!(
-        tolerance(&voters(3, 3), &[], &losses),
+        fault_tolerance(&voters(3, 3), &[], &losses),
         FaultTolerance::NoCapacity(losses[0].clone())
     );
 }

@@ -13,8 +13,8 @@ use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::visible;
 
 /// Failed units are stored, and a guest may print anything.
-const MAX_UNITS: usize = 32;
-const MAX_UNIT_CHARS: usize = 48;
+const MAX_FAILED_UNITS: usize = 32;
+const MAX_UNIT_NAME_CHARS: usize = 48;
 /// What an update may need on each file system, in MiB.
 const MIN_FREE_MB: u64 = 500;
 /// A kernel with its initrd.
@@ -62,8 +62,8 @@ pub fn parse_inspection(output: &str) -> GuestInspection {
                     .free_space
                     .extend(space.and_then(|(mb, path)| Some((mb.parse().ok()?, path.to_owned()))));
             }
-            "failed" if inspection.failed_units.len() < MAX_UNITS => {
-                let unit = value.chars().filter(char::is_ascii_graphic).take(MAX_UNIT_CHARS);
+            "failed" if inspection.failed_units.len() < MAX_FAILED_UNITS => {
+                let unit = value.chars().filter(char::is_ascii_graphic).take(MAX_UNIT_NAME_CHARS);
                 inspection.failed_units.insert(unit.collect());
             }
             _ => {}
@@ -130,7 +130,11 @@ fn should_reboot(when: RebootPolicy, inspection: &GuestInspection, has_updated: 
 }
 
 /// Returns the progress after a phase, from the inspection that followed it, or why the rollout has to halt.
-pub fn advance(patch: &GuestPatch, inspection: &GuestInspection, boot_id: &str) -> Result<PatchProgress, String> {
+pub fn progress_after_phase(
+    patch: &GuestPatch,
+    inspection: &GuestInspection,
+    boot_id: &str,
+) -> Result<PatchProgress, String> {
     let mut next = patch.progress.clone();
     if next.phase == PatchPhase::Refresh {
         next.updates = inspection.updates;
@@ -147,7 +151,7 @@ pub fn advance(patch: &GuestPatch, inspection: &GuestInspection, boot_id: &str) 
             failed.join(", ")
         ));
     }
-    next.boot_id = boot_id.chars().take(MAX_UNIT_CHARS).collect();
+    next.boot_id = boot_id.chars().take(MAX_UNIT_NAME_CHARS).collect();
     next.is_rebooted = next.phase == PatchPhase::Reboot;
     next.needs_reboot = !next.is_rebooted
         && (inspection.reboot == RebootRequirement::Needed

@@ -110,7 +110,7 @@ fn the_phases_follow_from_the_inspections() {
         };
         let mut phases = Vec::new();
         for output in outputs {
-            patch.progress = advance(&patch, &parse_inspection(output), "boot")?;
+            patch.progress = progress_after_phase(&patch, &parse_inspection(output), "boot")?;
             phases.push(patch.progress.phase);
         }
         Ok::<_, String>(format!("{phases:?}"))

@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::failover::listening;
 use super::*;
-use crate::vms::conditions::{NO_DISKS, WAITING};
+use crate::vms::conditions::{NO_DISKS, WAITING_FOR_RESOURCE};
 
 #[test]
 fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_that_is_away() {
@@ -15,16 +15,21 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
         pool: PoolName::new("default").unwrap(),
         volume: ShortName::new("root").unwrap(),
     };
-    let with_disks = placed().says_of(1, |fields| {
+    let with_disks = placed().with_vm_status(1, |fields| {
         fields.state = ObservedState::Stopped;
         fields.volumes = [volume].into();
     });
-    let deleted = with_disks.deleted(1).with_operation(1, 1, OperationKind::Delete);
+    let deleted = with_disks
+        .with_deleted_vm(1)
+        .with_operation(1, 1, OperationKind::Delete);
     check(&deleted, &[]);
-    let away = check(&deleted.clone().silent(1, 60_000), &[ControlKind::FinishOperation]);
+    let away = check(
+        &deleted.clone().with_silent_host(1, 60_000),
+        &[ControlActionKind::FinishOperation],
+    );
     assert_eq!(operation_in(&away[0]).state, OperationState::Done);
-    let kept = deleted.clone().change(1, |record| record.clone().keeping_disks());
-    let actions = check(&kept, &[ControlKind::Purge]);
+    let kept = deleted.clone().change_vm(1, |record| record.clone().with_disks_kept());
+    let actions = check(&kept, &[ControlActionKind::Purge]);
     let step = &after(&kept, &actions).view.operations[&operation_id(1)].value.step;
     let flags = "--disk pool=default,volume=root,kept-from=00000001-0000-4000-8000-000000000001,size=SIZE";
     assert!(step.contains(flags), "{step}");
@@ -38,7 +43,7 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
     let removed = |fields: &mut VmStatusFields| {
         (fields.state, fields.volumes) = (ObservedState::Stopped, Default::default());
     };
-    check(&deleted.says_of(1, removed), &[ControlKind::Purge]);
+    check(&deleted.with_vm_status(1, removed), &[ControlActionKind::Purge]);
 }
 
 #[test]
@@ -47,11 +52,11 @@ fn a_deletion_says_which_files_stay() {
         path: "/srv/web.qcow2".into(),
     };
     let disk = Disk::new(ShortName::new("root").unwrap(), path, 8);
-    let deleted = Cluster::of_hosts(1)
-        .with_vm_of(1, |fields| fields.disks = vec![disk])
-        .deleted(1)
+    let deleted = Cluster::with_hosts(1)
+        .with_custom_vm(1, |fields| fields.disks = vec![disk])
+        .with_deleted_vm(1)
         .with_operation(1, 1, OperationKind::Delete);
-    let actions = check(&deleted, &[ControlKind::Purge]);
+    let actions = check(&deleted, &[ControlActionKind::Purge]);
     let step = &after(&deleted, &actions).view.operations[&operation_id(1)].value.step;
     assert_eq!(step, "its files were not deleted: /srv/web.qcow2");
 }
@@ -72,14 +77,14 @@ fn whoever_keeps_disks_is_told_all_that_a_new_vm_has_to_say_to_get_them() {
     data.bus = DiskBus::Sata;
     (data.iops, data.bandwidth_mb) = (NonZeroU32::new(500), NonZeroU64::new(50));
     let made = [&clone, &data].map(|disk| disk.own_volume().unwrap());
-    let cluster = Cluster::of_hosts(2).with_vm_of(1, |fields| fields.disks = vec![clone, data]);
-    let stopped = cluster.placed(1, 1).says_of(1, |fields| {
+    let cluster = Cluster::with_hosts(2).with_custom_vm(1, |fields| fields.disks = vec![clone, data]);
+    let stopped = cluster.with_placement(1, 1).with_vm_status(1, |fields| {
         fields.state = ObservedState::Stopped;
         fields.volumes = made.into();
     });
-    let deleted = stopped.deleted(1).with_operation(1, 1, OperationKind::Delete);
-    let kept = deleted.change(1, |record| record.clone().keeping_disks());
-    let actions = check(&kept, &[ControlKind::Purge]);
+    let deleted = stopped.with_deleted_vm(1).with_operation(1, 1, OperationKind::Delete);
+    let kept = deleted.change_vm(1, |record| record.clone().with_disks_kept());
+    let actions = check(&kept, &[ControlActionKind::Purge]);
     let id = vm_id(1);
     let expected = format!(
         "its disks are kept and are not reused automatically; to attach them to a new VM: --disk \
@@ -95,15 +100,18 @@ fn whoever_keeps_disks_is_told_all_that_a_new_vm_has_to_say_to_get_them() {
 #[test]
 fn a_leased_vm_whose_host_does_not_find_its_disks_is_tried_on_another_one() {
     let waits = |leased| {
-        Cluster::of_hosts(2).with_vm(1).placed(1, 1).says_of(1, |fields| {
-            fields.leased = leased;
-            fields.conditions = vec![Condition {
-                name: ShortName::new(NO_DISKS).unwrap(),
-                text: "pool nas is not mounted".to_owned(),
-            }];
-        })
+        Cluster::with_hosts(2)
+            .with_vm(1)
+            .with_placement(1, 1)
+            .with_vm_status(1, |fields| {
+                fields.leased = leased;
+                fields.conditions = vec![Condition {
+                    name: ShortName::new(NO_DISKS).unwrap(),
+                    text: "pool nas is not mounted".to_owned(),
+                }];
+            })
     };
-    let actions = check(&listening(waits(true)), &[ControlKind::Retry]);
+    let actions = check(&listening(waits(true)), &[ControlActionKind::Retry]);
     assert_eq!(placement_in(&actions[0]).0, host_id(2));
     check(&listening(waits(false)), &[]);
 }
@@ -116,17 +124,17 @@ fn a_leased_vm_whose_host_has_no_bridge_for_it_is_tried_on_one_that_has() {
         MacAddress::new([2; 6]).unwrap(),
         NicNetwork::Bridge(bridge.clone()),
     );
-    let waits = Cluster::of_hosts(2)
+    let waits = Cluster::with_hosts(2)
         .with_host(2, |fields| fields.facts.bridges = vec![bridge])
-        .with_vm_of(1, |fields| fields.nics = vec![nic])
-        .placed(1, 1)
-        .says_of(1, |fields| {
+        .with_custom_vm(1, |fields| fields.nics = vec![nic])
+        .with_placement(1, 1)
+        .with_vm_status(1, |fields| {
             fields.leased = true;
             fields.conditions = vec![Condition {
-                name: ShortName::new(WAITING).unwrap(),
+                name: ShortName::new(WAITING_FOR_RESOURCE).unwrap(),
                 text: "there is no bridge br0 on this host".to_owned(),
             }];
         });
-    let actions = check(&listening(waits), &[ControlKind::Retry]);
+    let actions = check(&listening(waits), &[ControlActionKind::Retry]);
     assert_eq!(placement_in(&actions[0]).0, host_id(2));
 }

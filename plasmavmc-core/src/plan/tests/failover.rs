@@ -1,16 +1,16 @@
 use plasmavmc_types::{HaPolicy, SessionState};
 
 use super::*;
-use crate::view::{ObserverContact, Stored};
+use crate::view::{ObserverConnectivity, Stored};
 
 /// A leader in good contact.
 pub fn listening(mut cluster: Cluster) -> Cluster {
     cluster.heard.leading_for_ms = Some(60_000);
-    cluster.heard.contact = ObserverContact {
+    cluster.heard.contact = ObserverConnectivity {
         quorum_age_ms: Some(100),
         gapless_for_ms: 60_000,
         listening_for_ms: 600_000,
-        ..ObserverContact::default()
+        ..ObserverConnectivity::default()
     };
     cluster
 }
@@ -25,35 +25,38 @@ pub fn fenced(mut cluster: Cluster, host: u32) -> Cluster {
 }
 
 pub fn leased(cluster: Cluster, vm: u32) -> Cluster {
-    cluster.says_of(vm, |fields| {
+    cluster.with_vm_status(vm, |fields| {
         fields.leased = true;
         fields.state = ObservedState::Running;
-        fields.process = Some(crate::samples::process());
+        fields.process = Some(crate::samples::qemu_process());
     })
 }
 
 /// VM 1 runs leased on host 1 of three, which was fenced.
 fn dead() -> Cluster {
-    listening(fenced(leased(Cluster::of_hosts(3).with_vm(1).placed(1, 1), 1), 1))
+    listening(fenced(
+        leased(Cluster::with_hosts(3).with_vm(1).with_placement(1, 1), 1),
+        1,
+    ))
 }
 
 #[test]
 fn a_silent_host_is_fenced_and_what_it_ran_leased_starts_elsewhere() {
-    let alive = leased(Cluster::of_hosts(3).with_vm(1).placed(1, 1), 1);
-    check(&listening(alive.clone().silent(1, 5000)), &[]);
-    let silent = listening(alive.silent(1, 6000));
+    let alive = leased(Cluster::with_hosts(3).with_vm(1).with_placement(1, 1), 1);
+    check(&listening(alive.clone().with_silent_host(1, 5000)), &[]);
+    let silent = listening(alive.with_silent_host(1, 6000));
     let actions = plan_of(&silent);
     assert_eq!(
         actions.len(),
         1,
         "a fence is read before anybody acts on it: {actions:#?}"
     );
-    assert_eq!(actions[0].kind, ControlKind::Fence);
+    assert_eq!(actions[0].kind, ControlActionKind::Fence);
     assert!(actions[0].change.expects.contains_key(&Key::Heartbeat(host_id(1))));
     let after = after(&silent, &actions);
     let session = after.view.hosts[&host_id(1)].session.as_ref().unwrap().value;
     assert_eq!(session.state, SessionState::Fenced);
-    let next = check(&after, &[ControlKind::Failover]);
+    let next = check(&after, &[ControlActionKind::Failover]);
     assert_eq!(placement_in(&next[0]), (host_id(2), 2));
     let expects = &next[0].change.expects;
     for part in [
@@ -68,16 +71,16 @@ fn a_silent_host_is_fenced_and_what_it_ran_leased_starts_elsewhere() {
 
 #[test]
 fn what_was_not_claimed_as_leased_waits_for_its_host() {
-    let running = Cluster::of_hosts(3)
+    let running = Cluster::with_hosts(3)
         .with_vm(1)
-        .placed(1, 1)
-        .says(1, ObservedState::Running);
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Running);
     check(&listening(fenced(running, 1)), &[]);
-    let switched_off = dead().change(1, |record| {
+    let switched_off = dead().change_vm(1, |record| {
         let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off);
         record.with_spec(spec.unwrap()).unwrap()
     });
-    check(&switched_off, &[ControlKind::RecordWaiting]);
+    check(&switched_off, &[ControlActionKind::RecordWaiting]);
 }
 
 #[test]
@@ -93,7 +96,7 @@ fn a_host_that_came_back_keeps_its_vms() {
     *session = Some(Stored::new(reopened, back.view.revision + 1));
     back.view.revision += 1;
     assert!(
-        !actions[0].change.holds_in(&back.view),
+        !actions[0].change.preconditions_hold(&back.view),
         "decided on a fence that is over"
     );
     check(&back, &[]);
@@ -102,39 +105,44 @@ fn a_host_that_came_back_keeps_its_vms() {
 #[test]
 fn without_room_it_waits_visibly_and_starts_when_room_comes() {
     let large = |fields: &mut VmSpecFields| fields.memory_mb = 7000;
-    let full = Cluster::of_hosts(2)
-        .with_vm_of(1, large)
-        .placed(1, 1)
-        .with_vm_of(2, large)
-        .placed(2, 2)
-        .says(2, ObservedState::Running);
+    let full = Cluster::with_hosts(2)
+        .with_custom_vm(1, large)
+        .with_placement(1, 1)
+        .with_custom_vm(2, large)
+        .with_placement(2, 2)
+        .with_vm_state(2, ObservedState::Running);
     let full = listening(fenced(leased(full, 1), 1));
-    let noted = check(&full, &[ControlKind::RecordWaiting]);
+    let noted = check(&full, &[ControlActionKind::RecordWaiting]);
     let text = &noted[0].change.decision.as_ref().unwrap().text;
     assert!(text.contains("was fenced") && text.contains("7000 MiB"), "{text}");
-    check(&full.with_host(3, |_| ()), &[ControlKind::Failover]);
+    check(&full.with_host(3, |_| ()), &[ControlActionKind::Failover]);
 }
 
 #[test]
 fn what_is_wanted_off_is_taken_from_its_host_and_started_nowhere() {
-    let stopped = dead().off(1).with_operation(1, 1, OperationKind::Stop { force: true });
-    let actions = check(&stopped, &[ControlKind::Failover]);
+    let stopped = dead()
+        .with_power_off(1)
+        .with_operation(1, 1, OperationKind::Stop { force: true });
+    let actions = check(&stopped, &[ControlActionKind::Failover]);
     assert_eq!(placement_in(&actions[0]), (host_id(1), 2));
     assert_eq!(operation_in(&actions[0]).state, OperationState::Done);
-    let deleted = dead().deleted(1).with_operation(1, 1, OperationKind::Delete);
-    let actions = check(&deleted, &[ControlKind::FinishOperation]);
+    let deleted = dead().with_deleted_vm(1).with_operation(1, 1, OperationKind::Delete);
+    let actions = check(&deleted, &[ControlActionKind::FinishOperation]);
     assert_eq!(operation_in(&actions[0]).state, OperationState::Done);
 }
 
 #[test]
 fn the_first_are_those_of_high_priority_and_no_host_gets_too_many_at_once() {
-    let mut cluster = Cluster::of_hosts(2);
+    let mut cluster = Cluster::with_hosts(2);
     for number in 1..=40 {
         let priority = |fields: &mut VmSpecFields| {
             fields.priority = u8::try_from(number).unwrap();
             fields.memory_mb = 64;
         };
-        cluster = leased(cluster.with_vm_of(number, priority).placed(number, 1), number);
+        cluster = leased(
+            cluster.with_custom_vm(number, priority).with_placement(number, 1),
+            number,
+        );
     }
     let cluster = listening(fenced(cluster, 1));
     let actions = plan_of(&cluster);
@@ -146,7 +154,7 @@ fn the_first_are_those_of_high_priority_and_no_host_gets_too_many_at_once() {
 }
 
 fn gives_up(cluster: Cluster) -> Cluster {
-    cluster.says_of(1, |fields| {
+    cluster.with_vm_status(1, |fields| {
         fields.state = ObservedState::Failed {
             reason: "no such kernel".to_owned(),
         };
@@ -157,29 +165,29 @@ fn gives_up(cluster: Cluster) -> Cluster {
 #[track_caller]
 fn tried_on(cluster: &Cluster, host: u32) -> Cluster {
     let actions = plan_of(cluster);
-    let kinds: Vec<ControlKind> = actions.iter().map(|action| action.kind).collect();
-    assert_eq!(kinds, [ControlKind::Retry], "{actions:#?}");
+    let kinds: Vec<ControlActionKind> = actions.iter().map(|action| action.kind).collect();
+    assert_eq!(kinds, [ControlActionKind::Retry], "{actions:#?}");
     assert_eq!(placement_in(&actions[0]).0, host_id(host));
     gives_up(after(cluster, &actions))
 }
 
 #[test]
 fn what_a_host_gave_up_is_tried_on_every_other_one_once() {
-    let placed = Cluster::of_hosts(5).with_vm(1);
-    let placed = after(&placed, &check(&placed, &[ControlKind::Place]));
+    let placed = Cluster::with_hosts(5).with_vm(1);
+    let placed = after(&placed, &check(&placed, &[ControlActionKind::Place]));
     let mut cluster = gives_up(placed);
     for host in 2..=5 {
         cluster = tried_on(&cluster, host);
     }
     check(&cluster, &[]);
     // The VM was changed: all hosts are worth another try.
-    tried_on(&gives_up(cluster.on(1)), 1);
+    tried_on(&gives_up(cluster.with_power_on(1)), 1);
 }
 
 #[test]
 fn what_nobody_else_can_start_goes_back_to_its_host_when_that_is_well_again() {
-    let moved = after(&dead(), &check(&dead(), &[ControlKind::Failover]));
+    let moved = after(&dead(), &check(&dead(), &[ControlActionKind::Failover]));
     let everywhere_else = tried_on(&gives_up(moved), 3);
     check(&everywhere_else, &[]);
-    tried_on(&everywhere_else.booted(1), 1);
+    tried_on(&everywhere_else.with_rebooted_host(1), 1);
 }

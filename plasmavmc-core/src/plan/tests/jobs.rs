@@ -8,15 +8,15 @@ use crate::stored::DroppedImage;
 
 #[test]
 fn a_job_fails_when_the_session_of_its_host_is_over() {
-    let pulling = Cluster::of_hosts(2).with_job(1, 1, |_| ());
+    let pulling = Cluster::with_hosts(2).with_pull_job(1, 1, |_| ());
     check(&pulling, &[]);
-    check(&pulling.clone().silent(1, 3_600_000), &[]);
+    check(&pulling.clone().with_silent_host(1, 3_600_000), &[]);
     for lost in [
         fenced(pulling.clone(), 1),
-        pulling.clone().booted(1),
+        pulling.clone().with_rebooted_host(1),
         pulling.clone().without_host(1),
     ] {
-        let actions = check(&lost, &[ControlKind::FinishOperation]);
+        let actions = check(&lost, &[ControlActionKind::FinishOperation]);
         let [Entry::Job(_, job)] = actions[0].change.puts.as_slice() else {
             panic!("{actions:#?}");
         };
@@ -26,14 +26,19 @@ fn a_job_fails_when_the_session_of_its_host_is_over() {
         assert_eq!(error.reason, "HOST_LOST");
     }
     let done = |job: &mut Operation| job.state = OperationState::Done;
-    check(&Cluster::of_hosts(1).with_job(1, 1, done).booted(1), &[]);
+    check(
+        &Cluster::with_hosts(1).with_pull_job(1, 1, done).with_rebooted_host(1),
+        &[],
+    );
 }
 
 #[test]
 fn old_jobs_are_let_go_of() {
     const DAY_MS: u64 = 24 * 3600 * 1000;
     let done = |job: &mut Operation| (job.state, job.updated_at_ms) = (OperationState::Done, 0);
-    let cluster = Cluster::of_hosts(1).with_job(1, 1, done).with_job(2, 1, |_| ());
+    let cluster = Cluster::with_hosts(1)
+        .with_pull_job(1, 1, done)
+        .with_pull_job(2, 1, |_| ());
     for (now_ms, expected) in [(DAY_MS, vec![]), (DAY_MS + 1, vec![Key::Job(operation_id(1))])] {
         let actions = plan(&cluster.view, &cluster.heard, now_ms).into_iter();
         let deleted: Vec<Key> = actions.flat_map(|action| action.change.deletes).collect();
@@ -49,7 +54,7 @@ fn a_dropped_image_is_forgotten_when_there_are_many_later_ones() {
         ImageDigest::new(bytes)
     };
     let dropped = |count: u16| {
-        let mut cluster = Cluster::of_hosts(1);
+        let mut cluster = Cluster::with_hosts(1);
         for number in 0..count {
             let dropped = DroppedImage {
                 at_ms: number.into(),
@@ -60,7 +65,7 @@ fn a_dropped_image_is_forgotten_when_there_are_many_later_ones() {
         cluster
     };
     check(&dropped(1050), &[]);
-    let actions = check(&dropped(1051), &[ControlKind::CollectGarbage]);
+    let actions = check(&dropped(1051), &[ControlActionKind::CollectGarbage]);
     assert_eq!(actions[0].change.deletes.len(), 51);
     assert_eq!(actions[0].change.deletes[0], Key::DroppedImage(digest(0)));
 }

@@ -24,16 +24,16 @@ fn plan_of(cluster: &Cluster) -> Vec<ControlAction> {
     for action in &actions {
         assert!(!action.change.expects.is_empty(), "{action:#?}");
         assert_eq!(action.change.unguarded_keys(), [], "{action:#?}");
-        assert!(action.change.holds_in(&cluster.view), "{action:#?}");
+        assert!(action.change.preconditions_hold(&cluster.view), "{action:#?}");
     }
     actions
 }
 
 /// The kinds of the actions, in order.
 #[track_caller]
-fn check(cluster: &Cluster, expected: &[ControlKind]) -> Vec<ControlAction> {
+fn check(cluster: &Cluster, expected: &[ControlActionKind]) -> Vec<ControlAction> {
     let actions = plan_of(cluster);
-    let kinds: Vec<ControlKind> = actions.iter().map(|action| action.kind).collect();
+    let kinds: Vec<ControlActionKind> = actions.iter().map(|action| action.kind).collect();
     assert_eq!(kinds, expected, "{actions:#?}");
     let again = plan_of(&after(cluster, &actions));
     assert_eq!(again, [], "the second plan is not empty");
@@ -67,7 +67,7 @@ fn operation_in(action: &ControlAction) -> &Operation {
 
 #[track_caller]
 fn ends(cluster: &Cluster, expected: &str) {
-    let actions = check(cluster, &[ControlKind::FinishOperation]);
+    let actions = check(cluster, &[ControlActionKind::FinishOperation]);
     let found = match &operation_in(&actions[0]).state {
         OperationState::Done => "done".to_owned(),
         OperationState::Cancelled => "cancelled".to_owned(),
@@ -78,19 +78,19 @@ fn ends(cluster: &Cluster, expected: &str) {
 }
 
 fn placed() -> Cluster {
-    Cluster::of_hosts(2).with_vm(1).placed(1, 1)
+    Cluster::with_hosts(2).with_vm(1).with_placement(1, 1)
 }
 
 fn stopped() -> Cluster {
-    placed().says(1, ObservedState::Stopped)
+    placed().with_vm_state(1, ObservedState::Stopped)
 }
 
 #[test]
 fn what_is_wanted_on_is_placed_and_its_operation_says_where() {
-    let cluster = Cluster::of_hosts(2)
+    let cluster = Cluster::with_hosts(2)
         .with_vm(1)
         .with_operation(1, 1, OperationKind::Create);
-    let actions = check(&cluster, &[ControlKind::Place]);
+    let actions = check(&cluster, &[ControlActionKind::Place]);
     assert_eq!(placement_in(&actions[0]), (host_id(1), 1));
     assert_eq!(operation_in(&actions[0]).step, "placed on h1");
     let decision = actions[0].change.decision.as_ref().unwrap();
@@ -104,8 +104,8 @@ fn what_is_wanted_on_is_placed_and_its_operation_says_where() {
     assert!(actions[0].change.expects.contains_key(&session));
     check(
         &cluster
-            .off(1)
-            .with_operation_of(1, 1, OperationKind::Create, |it| it.state = OperationState::Done),
+            .with_power_off(1)
+            .with_custom_operation(1, 1, OperationKind::Create, |it| it.state = OperationState::Done),
         &[],
     );
 }
@@ -116,27 +116,33 @@ fn what_depends_on_another_waits_for_it() {
         let until = DependencyCondition::Running;
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     };
-    let cluster = Cluster::of_hosts(1)
-        .with_vm_of(1, needs)
+    let cluster = Cluster::with_hosts(1)
+        .with_custom_vm(1, needs)
         .with_vm(2)
-        .placed(2, 1)
+        .with_placement(2, 1)
         .with_operation(1, 1, OperationKind::Start);
-    let actions = check(&cluster, &[ControlKind::RecordWaiting]);
+    let actions = check(&cluster, &[ControlActionKind::RecordWaiting]);
     assert_eq!(
         operation_in(&actions[0]).step,
         "waiting for VM vm2, which is not placed"
     );
-    check(&cluster.says(2, ObservedState::Running), &[ControlKind::Place]);
+    check(
+        &cluster.with_vm_state(2, ObservedState::Running),
+        &[ControlActionKind::Place],
+    );
 }
 
 #[test]
 fn a_note_is_renewed_only_now_and_then() {
-    let cluster = Cluster::of_hosts(1)
-        .with_vm_of(1, |fields| fields.memory_mb = 9000)
+    let cluster = Cluster::with_hosts(1)
+        .with_custom_vm(1, |fields| fields.memory_mb = 9000)
         .with_operation(1, 1, OperationKind::Create);
-    let noted = after(&cluster, &check(&cluster, &[ControlKind::RecordWaiting]));
+    let noted = after(&cluster, &check(&cluster, &[ControlActionKind::RecordWaiting]));
     // Another VM is added, and the numbers in the reason change.
-    let other = noted.with_vm(2).placed(2, 1).says(2, ObservedState::Running);
+    let other = noted
+        .with_vm(2)
+        .with_placement(2, 1)
+        .with_vm_state(2, ObservedState::Running);
     check(&other, &[]);
     let later = plan(&other.view, &other.heard, NOW_MS + 1000);
     assert_eq!(later.len(), 1, "{later:#?}");
@@ -147,53 +153,62 @@ fn a_note_is_renewed_only_now_and_then() {
 
 #[test]
 fn what_is_stopped_leaves_a_host_that_is_emptied() {
-    for cluster in [stopped().off(1), stopped(), placed()] {
-        let actions = check(&cluster.clone().mode(1, HostMode::Draining), &[ControlKind::Relocate]);
+    for cluster in [stopped().with_power_off(1), stopped(), placed()] {
+        let actions = check(
+            &cluster.clone().with_host_mode(1, HostMode::Draining),
+            &[ControlActionKind::Relocate],
+        );
         assert_eq!(placement_in(&actions[0]), (host_id(2), 2));
-        check(&cluster.mode(1, HostMode::Maintenance), &[ControlKind::Relocate]);
+        check(
+            &cluster.with_host_mode(1, HostMode::Maintenance),
+            &[ControlActionKind::Relocate],
+        );
     }
 }
 
 #[test]
 fn what_may_run_is_never_moved() {
-    let process = Some(crate::samples::process());
+    let process = Some(crate::samples::qemu_process());
     for state in [
         ObservedState::Running,
         ObservedState::Stopping,
         ObservedState::Starting,
         ObservedState::Frozen,
     ] {
-        let cluster = placed().says_of(1, |fields| (fields.state, fields.process) = (state, process));
-        check(&cluster.clone().mode(1, HostMode::Draining), &[]);
-        check(&cluster.clone().silent(1, 3_600_000), &[]);
-        check(&cluster.clone().departing(1, DeparturePolicy::Move, NOW_MS), &[]);
-        check(&cluster.off(1).mode(1, HostMode::Maintenance), &[]);
+        let cluster = placed().with_vm_status(1, |fields| (fields.state, fields.process) = (state, process));
+        check(&cluster.clone().with_host_mode(1, HostMode::Draining), &[]);
+        check(&cluster.clone().with_silent_host(1, 3_600_000), &[]);
+        check(
+            &cluster.clone().with_departing_host(1, DeparturePolicy::Move, NOW_MS),
+            &[],
+        );
+        check(&cluster.with_power_off(1).with_host_mode(1, HostMode::Maintenance), &[]);
     }
 }
 
 #[test]
 fn what_was_on_a_host_that_was_taken_out_goes_on_elsewhere() {
-    let running = placed().says_of(1, |fields| {
-        (fields.state, fields.process) = (ObservedState::Running, Some(crate::samples::process()));
+    let running = placed().with_vm_status(1, |fields| {
+        (fields.state, fields.process) = (ObservedState::Running, Some(crate::samples::qemu_process()));
     });
-    check(&running.clone().silent(1, 3_600_000), &[]);
+    check(&running.clone().with_silent_host(1, 3_600_000), &[]);
     let lost = running.without_host(1);
-    let actions = check(&lost, &[ControlKind::Relocate]);
+    let actions = check(&lost, &[ControlActionKind::Relocate]);
     assert_eq!(placement_in(&actions[0]), (host_id(2), 2));
     // If the host is back when this is committed, the transaction fails.
     let mut back = lost.clone();
     back.view
         .hosts
         .insert(host_id(1), placed().view.hosts[&host_id(1)].clone());
-    assert!(!actions[0].change.holds_in(&back.view));
+    assert!(!actions[0].change.preconditions_hold(&back.view));
     assert_eq!(
         crate::vms::visible::vm(&lost.view, &lost.heard, vm_id(1)).state,
         plasmavmc_types::VmState::Pending
     );
 
-    check(&lost.clone().deleted(1), &[ControlKind::Purge]);
+    check(&lost.clone().with_deleted_vm(1), &[ControlActionKind::Purge]);
     // A VM that is wanted off moves as well, so that it can be started; its disks may prevent that.
-    check(&lost.off(1), &[ControlKind::Relocate]);
+    check(&lost.with_power_off(1), &[ControlActionKind::Relocate]);
 }
 
 #[test]
@@ -205,22 +220,22 @@ fn a_vm_whose_disks_were_on_a_host_that_was_taken_out_waits() {
         let name = plasmavmc_types::ShortName::new("root").unwrap();
         fields.disks = vec![plasmavmc_types::Disk::new(name, location, 1024)];
     };
-    let cluster = Cluster::of_hosts(2).with_vm_of(1, disk).placed(1, 1);
-    let cluster = cluster.says(1, ObservedState::Running).without_host(1);
-    let actions = check(&cluster, &[ControlKind::RecordWaiting]);
+    let cluster = Cluster::with_hosts(2).with_custom_vm(1, disk).with_placement(1, 1);
+    let cluster = cluster.with_vm_state(1, ObservedState::Running).without_host(1);
+    let actions = check(&cluster, &[ControlActionKind::RecordWaiting]);
     let text = &actions[0].change.decision.as_ref().unwrap().text;
     assert!(
         text.contains("was removed from") && text.contains("cannot access the VM's storage on"),
         "{text}"
     );
-    check(&cluster.deleted(1), &[ControlKind::Purge]);
+    check(&cluster.with_deleted_vm(1), &[ControlActionKind::Purge]);
 }
 
 #[test]
 fn what_is_to_start_leaves_a_host_that_is_silent() {
-    check(&stopped().silent(1, 6000), &[ControlKind::Relocate]);
-    check(&placed().silent(1, 6000), &[ControlKind::Relocate]);
-    check(&stopped().off(1).silent(1, 6000), &[]);
+    check(&stopped().with_silent_host(1, 6000), &[ControlActionKind::Relocate]);
+    check(&placed().with_silent_host(1, 6000), &[ControlActionKind::Relocate]);
+    check(&stopped().with_power_off(1).with_silent_host(1, 6000), &[]);
     check(&stopped(), &[]);
 }
 
@@ -228,18 +243,18 @@ fn what_is_to_start_leaves_a_host_that_is_silent() {
 fn what_failed_stays_until_somebody_starts_it() {
     let reason = "no disk".to_owned();
     let failed = placed()
-        .says(1, ObservedState::Failed { reason })
-        .mode(1, HostMode::Draining);
+        .with_vm_state(1, ObservedState::Failed { reason })
+        .with_host_mode(1, HostMode::Draining);
     check(&failed.clone().without_host(2), &[]);
-    check(&failed.on(1), &[ControlKind::Relocate]);
+    check(&failed.with_power_on(1), &[ControlActionKind::Relocate]);
 }
 
 #[test]
 fn a_restart_under_way_is_left_to_its_host() {
     let kind = OperationKind::Restart { force: false };
     let cluster = stopped()
-        .mode(1, HostMode::Draining)
-        .with_operation_of(1, 1, kind, |operation| {
+        .with_host_mode(1, HostMode::Draining)
+        .with_custom_operation(1, 1, kind, |operation| {
             operation.state = OperationState::Running;
             operation.runner = Some((host_id(1), plasmavmc_types::Epoch::FIRST));
         });
@@ -248,13 +263,13 @@ fn a_restart_under_way_is_left_to_its_host() {
 
 #[test]
 fn a_tombstone_goes_with_everything_once_nothing_can_run() {
-    let unplaced = Cluster::of_hosts(1).with_vm(1);
+    let unplaced = Cluster::with_hosts(1).with_vm(1);
     for cluster in [unplaced, stopped(), placed()] {
         let cluster = cluster
-            .deleted(1)
+            .with_deleted_vm(1)
             .with_operation(1, 1, OperationKind::Delete)
             .with_operation(2, 1, STOP);
-        let actions = check(&cluster, &[ControlKind::Purge]);
+        let actions = check(&cluster, &[ControlActionKind::Purge]);
         let empty = after(&cluster, &actions).view;
         assert!(
             empty.vms.is_empty() && empty.names.is_empty() && empty.numbers.is_empty(),
@@ -263,53 +278,66 @@ fn a_tombstone_goes_with_everything_once_nothing_can_run() {
         assert_eq!(empty.operations[&operation_id(1)].value.state, OperationState::Done);
         assert!(empty.operations[&operation_id(2)].value.is_finished());
     }
-    check(&placed().says(1, ObservedState::Running).deleted(1), &[]);
+    check(
+        &placed().with_vm_state(1, ObservedState::Running).with_deleted_vm(1),
+        &[],
+    );
 }
 
 #[test]
 fn operations_that_nobody_else_ends_are_ended() {
     let late = |operation: &mut Operation| operation.deadline_ms = NOW_MS;
     let cancelled = |operation: &mut Operation| operation.cancel_requested = true;
-    let running = || placed().says(1, ObservedState::Running);
+    let running = || placed().with_vm_state(1, ObservedState::Running);
     ends(&running().with_operation(1, 1, OperationKind::Start), "done");
-    ends(&running().with_operation_of(1, 1, STOP, cancelled), "cancelled");
+    ends(&running().with_custom_operation(1, 1, STOP, cancelled), "cancelled");
     ends(
-        &stopped().off(1).with_operation(1, 1, OperationKind::Start),
+        &stopped().with_power_off(1).with_operation(1, 1, OperationKind::Start),
         "cancelled",
     );
-    ends(&stopped().off(1).with_operation(1, 1, OperationKind::Create), "done");
+    ends(
+        &stopped().with_power_off(1).with_operation(1, 1, OperationKind::Create),
+        "done",
+    );
     let reason = "no disk".to_owned();
-    let failed = placed().without_host(2).says(1, ObservedState::Failed { reason });
+    let failed = placed()
+        .without_host(2)
+        .with_vm_state(1, ObservedState::Failed { reason });
     ends(
         &failed.clone().with_operation(1, 1, OperationKind::Start),
         "VM_FAILED: no disk",
     );
-    check(&failed.on(1).with_operation(1, 1, OperationKind::Start), &[]);
-    ends(&running().deleted(1).with_operation(1, 1, STOP), "VM_DELETED");
+    check(&failed.with_power_on(1).with_operation(1, 1, OperationKind::Start), &[]);
+    ends(&running().with_deleted_vm(1).with_operation(1, 1, STOP), "VM_DELETED");
     ends(
-        &Cluster::of_hosts(1).with_operation(1, 1, OperationKind::Delete),
+        &Cluster::with_hosts(1).with_operation(1, 1, OperationKind::Delete),
         "done",
     );
     ends(
-        &placed().with_operation_of(1, 1, OperationKind::Start, late),
+        &placed().with_custom_operation(1, 1, OperationKind::Start, late),
         "NOT_STARTED",
     );
     ends(
-        &running().silent(1, 9000).with_operation_of(1, 1, STOP, late),
+        &running()
+            .with_silent_host(1, 9000)
+            .with_custom_operation(1, 1, STOP, late),
         "HOST_DID_NOT_ANSWER",
     );
-    check(&running().with_operation_of(1, 1, STOP, late), &[]);
+    check(&running().with_custom_operation(1, 1, STOP, late), &[]);
     let later = |operation: &mut Operation| operation.deadline_ms = NOW_MS - 5000;
-    ends(&running().with_operation_of(1, 1, STOP, later), "HOST_DID_NOT_ANSWER");
-    let silent = running().silent(1, 9000);
+    ends(
+        &running().with_custom_operation(1, 1, STOP, later),
+        "HOST_DID_NOT_ANSWER",
+    );
+    let silent = running().with_silent_host(1, 9000);
     check(&silent.with_operation(1, 1, OperationKind::Start), &[]);
 }
 
 #[test]
 fn a_creation_that_found_no_host_in_time_says_why() {
-    let cluster = Cluster::of_hosts(1)
-        .with_vm_of(1, |fields| fields.memory_mb = 9000)
-        .with_operation_of(1, 1, OperationKind::Create, |operation| {
+    let cluster = Cluster::with_hosts(1)
+        .with_custom_vm(1, |fields| fields.memory_mb = 9000)
+        .with_custom_operation(1, 1, OperationKind::Create, |operation| {
             operation.deadline_ms = NOW_MS;
             operation.step = "no suitable host: h1: needs 9000 MiB".to_owned();
         });
@@ -330,22 +358,22 @@ fn old_operations_are_let_go_of() {
         }
     };
     let day_ms = 24 * 3600 * 1000;
-    let cluster = Cluster::of_hosts(1)
-        .with_operation_of(1, 1, STOP, ended(NOW_MS - day_ms - 1))
-        .with_operation_of(2, 1, STOP, ended(NOW_MS - day_ms));
-    let actions = check(&cluster, &[ControlKind::CollectGarbage]);
+    let cluster = Cluster::with_hosts(1)
+        .with_custom_operation(1, 1, STOP, ended(NOW_MS - day_ms - 1))
+        .with_custom_operation(2, 1, STOP, ended(NOW_MS - day_ms));
+    let actions = check(&cluster, &[ControlActionKind::CollectGarbage]);
     assert_eq!(actions[0].change.deletes, [Key::Operation(operation_id(1))]);
     let many = (1..=1051).fold(Cluster::default(), |cluster, number| {
-        cluster.with_operation_of(number, 1, STOP, ended(NOW_MS - 2000 + u64::from(number)))
+        cluster.with_custom_operation(number, 1, STOP, ended(NOW_MS - 2000 + u64::from(number)))
     });
-    let actions = check(&many, &[ControlKind::CollectGarbage]);
+    let actions = check(&many, &[ControlActionKind::CollectGarbage]);
     assert_eq!(actions[0].change.deletes.len(), 51);
     assert_eq!(actions[0].change.deletes[0], Key::Operation(operation_id(1)));
 }
 
 #[test]
 fn incarnations_only_go_up() {
-    let mut cluster = stopped().mode(1, HostMode::Draining);
+    let mut cluster = stopped().with_host_mode(1, HostMode::Draining);
     let at = cluster.view.vms.get_mut(&vm_id(1)).unwrap();
     at.placement.as_mut().unwrap().value.incarnation = Incarnation::from_raw(u64::MAX);
     let status = at.status.as_ref().unwrap();
@@ -370,10 +398,10 @@ fn however_many_operations_wait_a_transaction_takes_what_it_can() {
     };
     let ops =
         |action: &ControlAction| action.change.expects.len() + action.change.puts.len() + action.change.deletes.len();
-    let deleted = many(Cluster::of_hosts(1).with_vm(1)).deleted(1);
+    let deleted = many(Cluster::with_hosts(1).with_vm(1)).with_deleted_vm(1);
     for cluster in [
-        many(Cluster::of_hosts(1).with_vm(1)),
-        many(Cluster::of_hosts(0).with_vm(1)),
+        many(Cluster::with_hosts(1).with_vm(1)),
+        many(Cluster::with_hosts(0).with_vm(1)),
         deleted,
     ] {
         let mut cluster = cluster;

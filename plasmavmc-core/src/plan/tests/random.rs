@@ -9,7 +9,7 @@ use super::*;
 
 /// A VM in some situation.
 #[derive(Debug, Clone)]
-struct Situation {
+struct VmScenario {
     memory_mb: u64,
     power_off: bool,
     placed_on: Option<u32>,
@@ -20,7 +20,7 @@ struct Situation {
     is_deleted: bool,
 }
 
-fn situation() -> impl Strategy<Value = Situation> {
+fn situation() -> impl Strategy<Value = VmScenario> {
     let operation = prop::option::of((0u8..6, any::<bool>(), any::<bool>()));
     let place = (
         prop::option::of(1u32..=3),
@@ -28,7 +28,7 @@ fn situation() -> impl Strategy<Value = Situation> {
         prop::bool::weighted(0.2),
     );
     let wish = (64u64..6000, prop::bool::weighted(0.3), prop::bool::weighted(0.2));
-    (wish, place, any::<bool>(), operation).prop_map(|(wish, place, needs_first, operation)| Situation {
+    (wish, place, any::<bool>(), operation).prop_map(|(wish, place, needs_first, operation)| VmScenario {
         memory_mb: wish.0,
         power_off: wish.1,
         is_deleted: wish.2,
@@ -40,21 +40,21 @@ fn situation() -> impl Strategy<Value = Situation> {
     })
 }
 
-fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
-    let mut cluster = Cluster::of_hosts(3);
+fn cluster_of(situations: &[VmScenario], modes: &[u8]) -> Cluster {
+    let mut cluster = Cluster::with_hosts(3);
     for (host, mode) in (1..).zip(modes) {
         cluster = match mode {
-            0 => cluster.mode(host, HostMode::Draining),
-            1 => cluster.silent(host, 60_000),
-            2 => cluster.departing(host, DeparturePolicy::Move, NOW_MS + 60_000),
+            0 => cluster.with_host_mode(host, HostMode::Draining),
+            1 => cluster.with_silent_host(host, 60_000),
+            2 => cluster.with_departing_host(host, DeparturePolicy::Move, NOW_MS + 60_000),
             3 => cluster
-                .departing(host, DeparturePolicy::Stay, NOW_MS - 60_000)
-                .silent(host, 60_000),
+                .with_departing_host(host, DeparturePolicy::Stay, NOW_MS - 60_000)
+                .with_silent_host(host, 60_000),
             _ => cluster,
         };
     }
     for (number, it) in (1..).zip(situations) {
-        cluster = cluster.with_vm_of(number, |fields| {
+        cluster = cluster.with_custom_vm(number, |fields| {
             fields.memory_mb = it.memory_mb;
             if it.needs_first && number > 1 {
                 let until = DependencyCondition::Running;
@@ -62,10 +62,10 @@ fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
             }
         });
         if it.power_off {
-            cluster = cluster.off(number);
+            cluster = cluster.with_power_off(number);
         }
         if let Some(host) = it.placed_on {
-            cluster = cluster.placed(number, host);
+            cluster = cluster.with_placement(number, host);
             let reason = "broken".to_owned();
             let states = [
                 ObservedState::Starting,
@@ -75,14 +75,14 @@ fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
                 ObservedState::Failed { reason },
             ];
             if let Some(state) = it.state {
-                cluster = cluster.says(number, states[usize::from(state)].clone());
+                cluster = cluster.with_vm_state(number, states[usize::from(state)].clone());
             }
             if it.is_moved {
-                cluster = cluster.placed(number, host % 3 + 1);
+                cluster = cluster.with_placement(number, host % 3 + 1);
             }
         }
         if it.is_deleted {
-            cluster = cluster.deleted(number);
+            cluster = cluster.with_deleted_vm(number);
         }
         if let Some((kind, is_late, is_cancelled)) = it.operation {
             let kinds = [
@@ -93,7 +93,7 @@ fn cluster_of(situations: &[Situation], modes: &[u8]) -> Cluster {
                 OperationKind::Reboot,
                 OperationKind::Delete,
             ];
-            cluster = cluster.with_operation_of(number, number, kinds[usize::from(kind)], |operation| {
+            cluster = cluster.with_custom_operation(number, number, kinds[usize::from(kind)], |operation| {
                 operation.cancel_requested = is_cancelled;
                 if is_late {
                     operation.deadline_ms = NOW_MS - 60_000;
@@ -115,8 +115,8 @@ proptest! {
         // Only VMs that were moved may note again why they wait. A VM that failed and moved may have left room for
         // others.
         let notes = plan_of(&once);
-        let is_note = |action: &ControlAction| action.kind == ControlKind::RecordWaiting;
-        let leaves_room = actions.iter().any(|action| action.kind == ControlKind::Retry);
+        let is_note = |action: &ControlAction| action.kind == ControlActionKind::RecordWaiting;
+        let leaves_room = actions.iter().any(|action| action.kind == ControlActionKind::Retry);
         prop_assert!(leaves_room || notes.iter().all(is_note), "{:#?} after {:#?}", notes, actions);
         let step = |cluster, _| after(&cluster, &plan_of(&cluster));
         let settled = (0..situations.len()).fold(after(&once, &notes), step);
@@ -133,7 +133,7 @@ proptest! {
         let after = after(&cluster, &actions);
         for action in &actions {
             let Some(vm) = action.vm.and_then(|vm| cluster.view.vms.get(&vm)) else { continue };
-            if matches!(action.kind, ControlKind::Relocate | ControlKind::Purge) {
+            if matches!(action.kind, ControlActionKind::Relocate | ControlActionKind::Purge) {
                 let claimed = vm.current_status().is_some();
                 prop_assert!(!claimed || crate::vms::visible::is_confirmed_stopped(vm), "{:#?}", vm);
             }

@@ -19,14 +19,14 @@ fn alone() -> Cluster {
         pool: pool.clone(),
         volume: name.clone(),
     };
-    let hosts = (1..=3).fold(Cluster::of_hosts(0), |cluster, host| {
+    let hosts = (1..=3).fold(Cluster::with_hosts(0), |cluster, host| {
         cluster.with_host(host, |fields| fields.facts.pools = vec![pool.clone()])
     });
-    let cluster = hosts.with_vm_of(1, |fields| {
+    let cluster = hosts.with_custom_vm(1, |fields| {
         fields.replicas = 2;
         fields.disks = vec![Disk::new(name, location, 8)];
     });
-    let mut cluster = leased(cluster.placed(1, 1), 1);
+    let mut cluster = leased(cluster.with_placement(1, 1), 1);
     let boot = cluster.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
     let (_, write) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
     let revision = cluster.view.revision + 1;
@@ -73,7 +73,7 @@ fn hosts_after_plan(cluster: &Cluster) -> Vec<HostId> {
 fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room() {
     const SHARED: u64 = 99;
     let gets = |free_mb: [u64; 3], voters, change: fn(&mut VmSpecFields)| {
-        let mut cluster = Cluster::of_hosts(0);
+        let mut cluster = Cluster::with_hosts(0);
         for (host, free_mb) in (1..).zip(free_mb) {
             cluster = cluster.with_host(host, |fields| {
                 let (pool, directory) = (PoolName::new("default").unwrap(), "/pool".into());
@@ -93,7 +93,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
         }
         let record = alone().view.vms[&vm_id(1)].record.clone().unwrap().value;
         let spec = record.spec().edit(|fields| fields.replicas = 1).unwrap();
-        crate::failover::ha::with_replica(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
+        crate::failover::ha::auto_replicated_spec(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
     };
     assert!(gets([8, 8, 0], 3, |_| {}));
     assert!(!gets([8, 7, 7], 3, |_| {}));
@@ -121,7 +121,7 @@ fn a_vm_moves_only_to_a_host_that_has_all_of_its_data() {
 
 #[test]
 fn a_vm_that_was_not_leased_may_still_run_on_its_fenced_host() {
-    let unleased = with_replica(ReplicaState::InSync).says(1, ObservedState::Running);
+    let unleased = with_replica(ReplicaState::InSync).with_vm_state(1, ObservedState::Running);
     assert!(!unleased.view.vms[&vm_id(1)].is_leased());
     assert_eq!(moved_to(&fenced(unleased, 1)), None);
 }
@@ -132,14 +132,16 @@ fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
         let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off).unwrap();
         record.with_spec(spec).unwrap()
     };
-    let cluster = with_replica(ReplicaState::InSync).change(1, stays);
-    assert_eq!(moved_to(&cluster.clone().booted(1)), Some(host_id(3)));
-    assert_eq!(moved_to(&cluster.booted(1).booted(3)), None);
+    let cluster = with_replica(ReplicaState::InSync).change_vm(1, stays);
+    assert_eq!(moved_to(&cluster.clone().with_rebooted_host(1)), Some(host_id(3)));
+    assert_eq!(moved_to(&cluster.with_rebooted_host(1).with_rebooted_host(3)), None);
 }
 
 #[test]
 fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
-    let cluster = with_replica(ReplicaState::InSync).mode(3, HostMode::Draining).booted(1);
+    let cluster = with_replica(ReplicaState::InSync)
+        .with_host_mode(3, HostMode::Draining)
+        .with_rebooted_host(1);
     let decisions = after(&cluster, &plan_of(&cluster)).view.decisions;
     let says = |text: &str| text.contains("might have lost disk writes") && text.contains("h3: ");
     assert!(
@@ -150,19 +152,25 @@ fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
 
 #[test]
 fn a_replica_that_has_rebooted_waits_some_minutes_for_a_better_copy() {
-    let cluster = fenced(with_replica(ReplicaState::InSync).booted(3), 1);
-    assert_eq!(moved_to(&cluster.clone().silent(1, COLD_START_AFTER_MS - 1)), None);
-    assert_eq!(moved_to(&cluster.silent(1, COLD_START_AFTER_MS)), Some(host_id(3)));
+    let cluster = fenced(with_replica(ReplicaState::InSync).with_rebooted_host(3), 1);
+    assert_eq!(
+        moved_to(&cluster.clone().with_silent_host(1, COLD_START_AFTER_MS - 1)),
+        None
+    );
+    assert_eq!(
+        moved_to(&cluster.with_silent_host(1, COLD_START_AFTER_MS)),
+        Some(host_id(3))
+    );
 }
 
 #[test]
 fn a_replica_is_added_and_replaced_if_its_host_is_drained_removed_or_away_for_long() {
     let hosts = |numbers: &[u32]| numbers.iter().map(|number| host_id(*number)).collect::<Vec<_>>();
     assert_eq!(hosts_after_plan(&alone()), hosts(&[1, 2]));
-    let away = |ms| fenced(with_replica(ReplicaState::OutOfSync), 3).silent(3, ms);
+    let away = |ms| fenced(with_replica(ReplicaState::OutOfSync), 3).with_silent_host(3, ms);
     assert_eq!(hosts_after_plan(&away(60_000)), hosts(&[1, 3]));
     assert_eq!(hosts_after_plan(&away(600_000)), hosts(&[1, 2, 3]));
-    let drained = with_replica(ReplicaState::InSync).mode(3, HostMode::Draining);
+    let drained = with_replica(ReplicaState::InSync).with_host_mode(3, HostMode::Draining);
     assert_eq!(hosts_after_plan(&drained), hosts(&[1, 2, 3]));
     assert_eq!(hosts_after_plan(&away(0).without_host(3)), hosts(&[1]));
 }
@@ -175,7 +183,7 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
         (ReplicaState::OutOfSync, true),
     ] {
         let cluster = with_replica(state);
-        let found = crate::alerts::problems(&cluster.view, &cluster.heard, &[].into(), &[].into(), 0);
+        let found = crate::alerts::current_problems(&cluster.view, &cluster.heard, &[].into(), &[].into(), 0);
         assert_eq!(
             found.contains_key(&format!("replica {}", vm_id(1))),
             is_problem,

@@ -7,11 +7,14 @@ use super::*;
 
 /// This many hosts with this many VMs each, of which the first few were fenced.
 fn cluster(hosts: u32, vms_each: u32, failed: u32) -> Cluster {
-    let mut cluster = Cluster::of_hosts(hosts);
+    let mut cluster = Cluster::with_hosts(hosts);
     let small = |fields: &mut VmSpecFields| fields.memory_mb = 128;
     for number in 0..hosts * vms_each {
         let vm = number + 1;
-        cluster = leased(cluster.with_vm_of(vm, small).placed(vm, number % hosts + 1), vm);
+        cluster = leased(
+            cluster.with_custom_vm(vm, small).with_placement(vm, number % hosts + 1),
+            vm,
+        );
     }
     let cluster = (1..=failed).fold(cluster, fenced);
     listening(cluster)
@@ -54,7 +57,9 @@ const KEPT: usize = 1000;
 #[test]
 fn however_many_vms_wait_for_room_a_plan_comes_to_rest() {
     let big = |fields: &mut VmSpecFields| fields.memory_mb = 9000;
-    let mut cluster = (1..=1500).fold(Cluster::of_hosts(1), |cluster, number| cluster.with_vm_of(number, big));
+    let mut cluster = (1..=1500).fold(Cluster::with_hosts(1), |cluster, number| {
+        cluster.with_custom_vm(number, big)
+    });
     for steps in 0.. {
         let later = NOW_MS + steps * 1000;
         let actions = plan(&cluster.view, &cluster.heard, later);

@@ -22,9 +22,9 @@ fn disk(text: &str) -> Disk {
 }
 
 /// The VM runs as its specification requires.
-fn running() -> Bench {
-    Bench::running().local(|local| {
-        let spec = Bench::running().cluster.view.vms[&vm_id(1)]
+fn running() -> ReconcileFixture {
+    ReconcileFixture::running().local(|local| {
+        let spec = ReconcileFixture::running().cluster.view.vms[&vm_id(1)]
             .record
             .as_ref()
             .unwrap()
@@ -35,13 +35,13 @@ fn running() -> Bench {
     })
 }
 
-fn wants(bench: Bench, edit: impl FnOnce(&mut VmSpecFields)) -> Bench {
+fn wants(bench: ReconcileFixture, edit: impl FnOnce(&mut VmSpecFields)) -> ReconcileFixture {
     let changed = |record: &VmRecord| record.with_spec(record.spec().edit(edit).unwrap()).unwrap();
-    bench.cluster(|cluster| cluster.change(1, changed))
+    bench.cluster(|cluster| cluster.change_vm(1, changed))
 }
 
 /// QEMU has everything in the specification.
-fn has_it(bench: Bench) -> Bench {
+fn has_it(bench: ReconcileFixture) -> ReconcileFixture {
     let wanted = bench.view().vms[&vm_id(1)]
         .record
         .as_ref()
@@ -52,18 +52,18 @@ fn has_it(bench: Bench) -> Bench {
     bench.local(|local| local.machine.as_mut().unwrap().spec = Some(Arc::new(wanted)))
 }
 
-fn condition(bench: &Bench) -> Option<String> {
+fn condition(bench: &ReconcileFixture) -> Option<String> {
     condition_named(bench, RESTART_REQUIRED)
 }
 
-fn condition_named(bench: &Bench, name: &str) -> Option<String> {
+fn condition_named(bench: &ReconcileFixture, name: &str) -> Option<String> {
     let status = &bench.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
     let mut conditions = status.conditions.iter();
     let found = conditions.find(|condition| condition.name.as_str() == name)?;
     Some(found.text.clone())
 }
 
-fn generation(bench: &Bench) -> u64 {
+fn generation(bench: &ReconcileFixture) -> u64 {
     bench.view().vms[&vm_id(1)].status.as_ref().unwrap().value.generation
 }
 
@@ -72,7 +72,7 @@ fn a_disk_is_made_written_down_and_then_added() {
     running().check("nothing");
     let wanted = wants(running(), |fields| fields.disks.push(disk("data")));
     wanted.check("make disks");
-    let made = wanted.local(|local| local.volumes = Some((attempt(1), [volume("data")].into())));
+    let made = wanted.local(|local| local.volumes = Some((attempt_id(1), [volume("data")].into())));
     let told = made.written("report running");
     told.check("AddDisk(ShortName(\"data\"))");
     assert_eq!(generation(&told), 1);
@@ -130,7 +130,7 @@ fn a_disk_that_the_guest_keeps_is_told_apart_from_what_waits_for_the_next_start(
     });
     let told = kept.written("report running");
     assert_eq!(condition(&told).unwrap(), "restart to apply: memory_mb");
-    let left = condition_named(&told, NOT_REMOVED);
+    let left = condition_named(&told, DEVICE_NOT_REMOVED);
     assert_eq!(left.as_deref(), Some("the guest did not release disk data"));
     assert_eq!(generation(&told), 3);
 }

@@ -17,48 +17,48 @@ fn disk(name: &str) -> Disk {
     Disk::new(volume.clone(), DiskLocation::Volume { pool, volume }, 8)
 }
 
-fn volumes(bench: &Bench) -> &BTreeSet<Volume> {
+fn volumes(bench: &ReconcileFixture) -> &BTreeSet<Volume> {
     &bench.view().vms[&vm_id(1)].status.as_ref().unwrap().value.volumes
 }
 
 fn with_a_disk() -> Cluster {
     let disks = |fields: &mut plasmavmc_types::VmSpecFields| fields.disks = vec![disk("root")];
-    Cluster::of_hosts(2).with_vm_of(1, disks).placed(1, 1)
+    Cluster::with_hosts(2).with_custom_vm(1, disks).with_placement(1, 1)
 }
 
 #[test]
 fn volumes_are_made_once_and_written_down_before_anything_is_started_with_them() {
-    let claimed = Bench::of(with_a_disk()).written("claim starting");
+    let claimed = ReconcileFixture::of(with_a_disk()).written("claim starting");
     claimed.check("make disks");
-    let made = claimed.local(|local| local.volumes = Some((attempt(NEW), [volume("root")].into())));
+    let made = claimed.local(|local| local.volumes = Some((attempt_id(NEW), [volume("root")].into())));
     let told = made.written("report starting");
     told.check("launch");
     assert_eq!(volumes(&told), &[volume("root")].into());
 
     // Whatever happened since, also on another host: the VM is launched, and its volumes are never created again.
-    let again = |cluster: Cluster| Bench::of(cluster).written("claim starting");
-    let stopped = told.cluster.clone().says_of(1, |fields| {
+    let again = |cluster: Cluster| ReconcileFixture::of(cluster).written("claim starting");
+    let stopped = told.cluster.clone().with_vm_status(1, |fields| {
         fields.state = ObservedState::Stopped;
         fields.volumes = [volume("root")].into();
     });
     again(stopped.clone()).check("launch");
-    again(stopped.clone().placed(1, 2).placed(1, 1)).check("launch");
+    again(stopped.clone().with_placement(1, 2).with_placement(1, 1)).check("launch");
     let one_more = |record: &plasmavmc_types::VmRecord| {
         let spec = record.spec().edit(|fields| fields.disks.push(disk("data")));
         record.with_spec(spec.unwrap()).unwrap()
     };
-    again(stopped.change(1, one_more)).check("make disks");
+    again(stopped.change_vm(1, one_more)).check("make disks");
 }
 
 #[test]
 fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
-    let runs = with_a_disk().says_of(1, |fields| {
+    let runs = with_a_disk().with_vm_status(1, |fields| {
         fields.state = ObservedState::Running;
-        fields.process = Some(process());
+        fields.process = Some(qemu_process());
         fields.volumes = [volume("root")].into();
     });
-    let runs = Bench::of(runs).seen(MachinePhase::Running);
-    let deleted = runs.clone().cluster(|cluster| cluster.deleted(1));
+    let runs = ReconcileFixture::of(runs).seen(MachinePhase::Running);
+    let deleted = runs.clone().cluster(|cluster| cluster.with_deleted_vm(1));
     deleted.check("kill deleted");
     let gone = deleted
         .seen(MachinePhase::Exited(QemuExit::Killed))
@@ -68,7 +68,7 @@ fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
     over.check("remove disks");
     // Their pool is unavailable, which is reported once to the waiting operation.
     let failure = LaunchFailure {
-        attempt: attempt(1),
+        attempt: attempt_id(1),
         kind: LaunchFailureKind::NoDisks,
         text: "pool nas is not there".to_owned(),
     };
@@ -81,26 +81,32 @@ fn the_volumes_of_a_deleted_vm_are_removed_once_nothing_of_it_runs() {
     let step = &waits.view().operations[&operation_id(1)].value.step;
     assert!(step.ends_with("not deleted yet: pool nas is not there"), "{step}");
     waits.check("remove disks");
-    let removed = over.local(|local| local.volumes = Some((attempt(1), BTreeSet::new())));
+    let removed = over.local(|local| local.volumes = Some((attempt_id(1), BTreeSet::new())));
     let told = removed.written("report stopped");
     told.check("nothing");
     assert_eq!(volumes(&told), &BTreeSet::new());
 
     // Also if the host learns about the VM only now, but not if the volumes are to be kept.
-    let elsewhere = Bench::of(runs.cluster.placed(1, 2).placed(1, 1).deleted(1)).written("claim stopped");
+    let elsewhere = ReconcileFixture::of(
+        runs.cluster
+            .with_placement(1, 2)
+            .with_placement(1, 1)
+            .with_deleted_vm(1),
+    )
+    .written("claim stopped");
     elsewhere.check("remove disks");
-    let kept = elsewhere.cluster(|cluster| cluster.change(1, |record| record.clone().keeping_disks()));
+    let kept = elsewhere.cluster(|cluster| cluster.change_vm(1, |record| record.clone().with_disks_kept()));
     kept.check("nothing");
 }
 
 #[test]
 fn a_vm_whose_volumes_are_not_found_waits_and_tries_again() {
     let failure = LaunchFailure {
-        attempt: attempt(NEW),
+        attempt: attempt_id(NEW),
         kind: LaunchFailureKind::NoDisks,
         text: "pool nas is not mounted".to_owned(),
     };
-    let waits = Bench::of(with_a_disk())
+    let waits = ReconcileFixture::of(with_a_disk())
         .written("claim starting")
         .local(|local| local.launch_failure = Some(failure))
         .written("report starting");

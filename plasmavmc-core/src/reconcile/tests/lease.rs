@@ -7,7 +7,7 @@ const PLENTY: OwnLease = OwnLease {
     voters: 3,
 };
 
-impl Bench {
+impl ReconcileFixture {
     fn lease(mut self, left_ms: u64) -> Self {
         self.lease = OwnLease { left_ms, ..PLENTY };
         self
@@ -15,11 +15,14 @@ impl Bench {
 
     /// A leased VM of attempt 1 in this state, as it is stored and as it is seen.
     fn leased(stored: ObservedState, seen: MachinePhase) -> Self {
-        let cluster = Cluster::of_hosts(3).with_vm(1).placed(1, 1).says_of(1, |fields| {
-            fields.leased = true;
-            fields.process = Some(process());
-            fields.state = stored;
-        });
+        let cluster = Cluster::with_hosts(3)
+            .with_vm(1)
+            .with_placement(1, 1)
+            .with_vm_status(1, |fields| {
+                fields.leased = true;
+                fields.process = Some(qemu_process());
+                fields.state = stored;
+            });
         Self::of(cluster).seen(seen).lease(PLENTY.left_ms).local(|local| {
             if let Some(machine) = &mut local.machine {
                 machine.leased = true;
@@ -30,30 +33,30 @@ impl Bench {
 
 #[test]
 fn a_claim_says_whether_the_vm_is_leased() {
-    let claimed = |bench: Bench| {
+    let claimed = |bench: ReconcileFixture| {
         let bench = bench.written("claim starting");
         bench.view().vms[&vm_id(1)].status.as_ref().unwrap().value.leased
     };
-    assert!(claimed(Bench::placed().lease(3000)));
-    let mut two = Bench::placed().lease(3000);
+    assert!(claimed(ReconcileFixture::placed().lease(3000)));
+    let mut two = ReconcileFixture::placed().lease(3000);
     two.lease.voters = 2;
     assert!(!claimed(two));
 }
 
 #[test]
 fn nothing_leased_is_started_without_a_lease() {
-    let claimed = Bench::placed().lease(0).written("claim starting");
+    let claimed = ReconcileFixture::placed().lease(0).written("claim starting");
     claimed.check("retry in 250 ms");
     claimed.clone().lease(1000).check("retry in 250 ms");
     claimed.lease(1001).check("launch");
-    let prepared = Bench::leased(ObservedState::Starting, MachinePhase::Prepared);
+    let prepared = ReconcileFixture::leased(ObservedState::Starting, MachinePhase::Prepared);
     prepared.clone().lease(1000).check("retry in 250 ms");
     prepared.lease(1001).check("cont");
 }
 
 #[test]
 fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
-    let running = || Bench::leased(ObservedState::Running, MachinePhase::Running);
+    let running = || ReconcileFixture::leased(ObservedState::Running, MachinePhase::Running);
     running().lease(301).check("nothing");
     running().lease(300).check("freeze");
     running()
@@ -83,19 +86,21 @@ fn what_is_leased_is_frozen_in_time_whatever_else_there_is() {
 
 #[test]
 fn a_frozen_vm_is_thawed_only_where_it_is_still_this_hosts() {
-    let frozen = || Bench::leased(ObservedState::Running, MachinePhase::Frozen);
+    let frozen = || ReconcileFixture::leased(ObservedState::Running, MachinePhase::Frozen);
     frozen().check("thaw");
     frozen().lease(1000).check("report frozen");
     frozen()
         .local(|local| local.lease_activity = Some(LeaseActivity::Thawing))
         .check("report frozen");
     frozen()
-        .cluster(|cluster| cluster.placed(1, 2))
+        .cluster(|cluster| cluster.with_placement(1, 2))
         .check("kill superseded");
     frozen()
-        .cluster(|cluster| cluster.placed(1, 1))
+        .cluster(|cluster| cluster.with_placement(1, 1))
         .check("kill superseded");
-    frozen().cluster(|cluster| cluster.deleted(1)).check("kill deleted");
+    frozen()
+        .cluster(|cluster| cluster.with_deleted_vm(1))
+        .check("kill deleted");
     let mut lost = frozen();
     lost.is_session_lost = true;
     lost.check("nothing");
@@ -109,7 +114,7 @@ fn a_frozen_vm_is_thawed_only_where_it_is_still_this_hosts() {
 #[test]
 fn an_order_at_a_frozen_vm_waits_and_a_forced_one_does_not() {
     let ordered = |kind| {
-        Bench::leased(ObservedState::Frozen, MachinePhase::Frozen)
+        ReconcileFixture::leased(ObservedState::Frozen, MachinePhase::Frozen)
             .lease(0)
             .cluster(|cluster| cluster.with_operation(1, 1, kind))
     };
@@ -120,12 +125,12 @@ fn an_order_at_a_frozen_vm_waits_and_a_forced_one_does_not() {
         .check("kill ordered");
 }
 
-fn is_stored_as_leased(bench: &Bench) -> bool {
+fn is_stored_as_leased(bench: &ReconcileFixture) -> bool {
     bench.view().vms[&vm_id(1)].status.as_ref().unwrap().value.leased
 }
 
 /// The guard has done what it was asked to do.
-fn held(bench: Bench, leased: bool) -> Bench {
+fn held(bench: ReconcileFixture, leased: bool) -> ReconcileFixture {
     bench.local(|local| {
         local.lease_unconfirmed = false;
         local.machine.as_mut().unwrap().leased = leased;
@@ -133,9 +138,9 @@ fn held(bench: Bench, leased: bool) -> Bench {
 }
 
 /// The VM runs on the first of three hosts, and was started when there was no other one.
-fn young() -> Bench {
-    let cluster = Cluster::of_hosts(3).with_vm(1).placed(1, 1);
-    Bench::of(cluster.says(1, ObservedState::Running))
+fn young() -> ReconcileFixture {
+    let cluster = Cluster::with_hosts(3).with_vm(1).with_placement(1, 1);
+    ReconcileFixture::of(cluster.with_vm_state(1, ObservedState::Running))
         .seen(MachinePhase::Running)
         .lease(3000)
 }
@@ -158,8 +163,8 @@ fn what_runs_is_held_by_the_guard_before_it_is_stored_as_leased() {
 
 #[test]
 fn what_can_no_longer_be_moved_is_stored_so_before_the_guard_lets_go_of_it() {
-    let running = || Bench::leased(ObservedState::Running, MachinePhase::Running);
-    let two_voters = |mut bench: Bench| {
+    let running = || ReconcileFixture::leased(ObservedState::Running, MachinePhase::Running);
+    let two_voters = |mut bench: ReconcileFixture| {
         bench.lease.voters = 2;
         bench
     };
@@ -175,7 +180,7 @@ fn what_can_no_longer_be_moved_is_stored_so_before_the_guard_lets_go_of_it() {
     let away = running().cluster(|cluster| {
         let nas = vec![plasmavmc_types::PoolName::new("nas").unwrap()];
         let cluster = cluster.with_host(2, |fields| fields.facts.shared_pools = nas);
-        cluster.change(1, |record| {
+        cluster.change_vm(1, |record| {
             let spec = record.spec().edit(|fields| {
                 let pool = plasmavmc_types::PoolName::new("nas").unwrap();
                 let name = plasmavmc_types::ShortName::new("root").unwrap();

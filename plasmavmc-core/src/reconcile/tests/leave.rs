@@ -6,20 +6,20 @@ use super::*;
 
 const UNTIL_MS: u64 = NOW_MS + 60_000;
 
-impl Bench {
+impl ReconcileFixture {
     fn departing(self) -> Self {
-        self.cluster(|cluster| cluster.departing(1, DeparturePolicy::Move, UNTIL_MS))
+        self.cluster(|cluster| cluster.with_departing_host(1, DeparturePolicy::Move, UNTIL_MS))
     }
 }
 
 #[test]
 fn what_runs_is_asked_to_power_off_and_stays_wanted_on() {
-    let running = Bench::running().departing();
+    let running = ReconcileFixture::running().departing();
     assert_eq!(
         running.step(),
         Some(HostAction::StopForShutdown {
             vm: vm_id(1),
-            attempt: attempt(1),
+            attempt: attempt_id(1),
             until_ms: UNTIL_MS
         })
     );
@@ -41,12 +41,14 @@ fn what_runs_is_asked_to_power_off_and_stays_wanted_on() {
         gone.check("clear");
         gone.local(|local| local.machine = None).check("nothing");
     }
-    running.cluster(|cluster| cluster.booted(1)).check("nothing");
+    running
+        .cluster(|cluster| cluster.with_rebooted_host(1))
+        .check("nothing");
 }
 
 #[test]
 fn what_cannot_power_off_has_its_plug_pulled() {
-    let departing = |observed| Bench::running().seen(observed).departing();
+    let departing = |observed| ReconcileFixture::running().seen(observed).departing();
     // (observed state, next step)
     let table = [
         (MachinePhase::Running, "leave"),
@@ -75,35 +77,35 @@ fn what_cannot_power_off_has_its_plug_pulled() {
 
 #[test]
 fn nothing_is_started_where_a_host_is_shut_down() {
-    Bench::placed().departing().check("nothing");
-    let claimed = Bench::placed().written("claim starting");
+    ReconcileFixture::placed().departing().check("nothing");
+    let claimed = ReconcileFixture::placed().written("claim starting");
     claimed.check("launch");
     claimed.departing().written("report stopped").check("nothing");
-    let stopped = Bench::of(
-        Cluster::of_hosts(2)
+    let stopped = ReconcileFixture::of(
+        Cluster::with_hosts(2)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Stopped),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Stopped),
     );
     stopped.check("claim starting");
     stopped.clone().departing().check("nothing");
     stopped
         .departing()
-        .cluster(|cluster| cluster.booted(1))
+        .cluster(|cluster| cluster.with_rebooted_host(1))
         .check("claim starting");
 }
 
 #[test]
 fn an_order_that_was_taken_is_carried_out_first() {
     let kind = OperationKind::Stop { force: false };
-    let taken = Bench::running()
+    let taken = ReconcileFixture::running()
         .cluster(|cluster| cluster.with_operation(1, 1, kind))
         .written("take")
         .departing();
     taken.check("ask and stop");
     // A restart ends when the guest has powered off.
     let kind = OperationKind::Restart { force: false };
-    let restarted = Bench::running()
+    let restarted = ReconcileFixture::running()
         .cluster(|cluster| cluster.with_operation(1, 1, kind))
         .written("take running")
         .departing();
@@ -121,7 +123,7 @@ fn an_order_that_was_taken_is_carried_out_first() {
 #[test]
 fn a_host_that_was_not_shut_down_after_all_looks_at_its_vms_again_and_starts_them() {
     let departure = crate::reconcile::UnstoredDeparture { until_ms: UNTIL_MS };
-    let here = |now_ms| Bench::placed().at(now_ms).here().with_departure(departure);
+    let here = |now_ms| ReconcileFixture::placed().at(now_ms).here().with_departure(departure);
     assert_eq!(here(NOW_MS).departure_due_ms, Some(UNTIL_MS));
     let lapses_at_ms = here(UNTIL_MS).departure_due_ms.unwrap();
     assert!(reconcile(&here(lapses_at_ms - 1)).is_empty());

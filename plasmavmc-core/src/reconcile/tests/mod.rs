@@ -11,19 +11,19 @@ mod starting;
 use plasmavmc_types::{AgentHealth, DesiredPower, HostId, ObservedState, OperationState, QemuExit, ReportedGuestInfo};
 
 use super::*;
-use crate::samples::{Cluster, NOW_MS, attempt, host_id, process, vm_id};
+use crate::samples::{Cluster, NOW_MS, attempt_id, host_id, qemu_process, vm_id};
 use crate::stored::{Entry, Key};
 use crate::view::ClusterView;
 use crate::vms::conditions;
 use crate::vms::conditions::{
-    CRASHED, DISK_FULL, NO_DISKS, NO_SPACE, NOT_ADOPTED, NOT_REMOVED, RESTART_REQUIRED, WAITING,
+    CRASHED, DEVICE_NOT_REMOVED, DISK_FULL, NO_DISKS, NO_SPACE, NOT_ADOPTED, RESTART_REQUIRED, WAITING_FOR_RESOURCE,
 };
 
 /// The attempt that a claim gets.
 const NEW: u32 = 99;
 
 #[derive(Debug, Clone)]
-struct Bench {
+struct ReconcileFixture {
     cluster: Cluster,
     local: LocalVmState,
     now_ms: u64,
@@ -31,19 +31,19 @@ struct Bench {
     lease: OwnLease,
 }
 
-impl Bench {
+impl ReconcileFixture {
     /// VM 1, placed on host 1 of two, wanted on, not claimed.
     fn placed() -> Self {
-        Self::of(Cluster::of_hosts(2).with_vm(1).placed(1, 1))
+        Self::of(Cluster::with_hosts(2).with_vm(1).with_placement(1, 1))
     }
 
     /// The VM runs, and everything is written.
     fn running() -> Self {
         Self::of(
-            Cluster::of_hosts(2)
+            Cluster::with_hosts(2)
                 .with_vm(1)
-                .placed(1, 1)
-                .says(1, ObservedState::Running),
+                .with_placement(1, 1)
+                .with_vm_state(1, ObservedState::Running),
         )
         .seen(MachinePhase::Running)
     }
@@ -51,7 +51,7 @@ impl Bench {
     fn of(cluster: Cluster) -> Self {
         Self {
             cluster,
-            local: LocalVmState::empty(attempt(NEW)),
+            local: LocalVmState::empty(attempt_id(NEW)),
             now_ms: NOW_MS,
             is_session_lost: false,
             lease: OwnLease::default(),
@@ -87,7 +87,9 @@ impl Bench {
         let session = (!self.is_session_lost).then_some(session);
         let local = [(vm_id(1), self.local.clone())].into();
         let own = (session, self.lease);
-        HostSnapshot::collect(&self.cluster.view, host_id(1), own, self.now_ms, local, || attempt(NEW))
+        HostSnapshot::from_view(&self.cluster.view, host_id(1), own, self.now_ms, local, || {
+            attempt_id(NEW)
+        })
     }
 
     fn step(&self) -> Option<HostAction> {
@@ -156,10 +158,10 @@ impl Bench {
 fn machine(number: u32, observed: MachinePhase) -> ObservedMachine {
     let lives = !matches!(observed, MachinePhase::Exited(_));
     ObservedMachine {
-        attempt: attempt(number),
+        attempt: attempt_id(number),
         observed,
         leased: false,
-        process: lives.then(process),
+        process: lives.then(qemu_process),
         qemu: None,
         agent: AgentHealth::NotAsked,
         guest: ReportedGuestInfo::default(),
@@ -175,7 +177,7 @@ fn check_guards(view: &ClusterView, action: &HostAction) {
     let HostAction::Write(write) = action else { return };
     let change = &write.change;
     assert_eq!(change.unguarded_keys(), [], "{action:#?}");
-    assert!(change.holds_in(view), "{action:#?}");
+    assert!(change.preconditions_hold(view), "{action:#?}");
     let needed = [
         Key::Session(host_id(1)),
         Key::Placement(vm_id(1)),
@@ -249,15 +251,16 @@ fn word(action: Option<&HostAction>) -> String {
 
 #[test]
 fn a_machine_that_lost_its_vm_is_killed_with_the_proof() {
-    let elsewhere = Bench::running().cluster(|cluster| cluster.placed(1, 2));
+    let elsewhere = ReconcileFixture::running().cluster(|cluster| cluster.with_placement(1, 2));
     elsewhere.check("kill superseded");
-    let back = elsewhere.clone().cluster(|cluster| cluster.placed(1, 1));
+    let back = elsewhere.clone().cluster(|cluster| cluster.with_placement(1, 1));
     back.check("kill superseded");
     back.seen(MachinePhase::Exited(QemuExit::Killed)).check("clear");
-    let claimed_anew = Bench::running().cluster(|cluster| cluster.says_of(1, |fields| fields.attempt = attempt(5)));
+    let claimed_anew = ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_vm_status(1, |fields| fields.attempt = attempt_id(5)));
     claimed_anew.check("kill superseded");
-    Bench::running()
-        .cluster(|cluster| cluster.deleted(1))
+    ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_deleted_vm(1))
         .check("kill deleted");
     let killing = |local: &mut LocalVmState| local.activity = Some(MachineActivity::Kill);
     elsewhere.clone().local(killing).check("nothing");
@@ -270,7 +273,7 @@ fn a_machine_that_lost_its_vm_is_killed_with_the_proof() {
 fn what_is_missing_proves_nothing() {
     let id = vm_id(1);
     let forget = |part: Key| {
-        Bench::running().cluster(|mut cluster| {
+        ReconcileFixture::running().cluster(|mut cluster| {
             let vm = cluster.view.vms.get_mut(&id).unwrap();
             match part {
                 Key::VmRecord(_) => vm.record = None,
@@ -290,9 +293,9 @@ fn what_is_missing_proves_nothing() {
 #[test]
 fn an_old_view_is_not_decided_on() {
     let stale = |local: &mut LocalVmState| local.seen_revision = 1000;
-    Bench::placed().local(stale).check("nothing");
-    Bench::running()
-        .cluster(|cluster| cluster.placed(1, 2))
+    ReconcileFixture::placed().local(stale).check("nothing");
+    ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_placement(1, 2))
         .local(stale)
         .check("nothing");
 }
@@ -300,15 +303,15 @@ fn an_old_view_is_not_decided_on() {
 #[test]
 fn without_a_session_nothing_is_written_or_started() {
     for bench in [
-        Bench::placed(),
-        Bench::running(),
-        Bench::running().seen(MachinePhase::Exited(QemuExit::Signal(9))),
+        ReconcileFixture::placed(),
+        ReconcileFixture::running(),
+        ReconcileFixture::running().seen(MachinePhase::Exited(QemuExit::Signal(9))),
     ] {
         let mut bench = bench;
         bench.is_session_lost = true;
         bench.check("nothing");
     }
-    let mut fenced = Bench::running();
+    let mut fenced = ReconcileFixture::running();
     let session = &mut fenced
         .cluster
         .view
@@ -322,36 +325,38 @@ fn without_a_session_nothing_is_written_or_started() {
         .seen(MachinePhase::Paused(plasmavmc_types::PauseCause::Requested))
         .check("nothing");
     fenced.is_session_lost = true;
-    fenced.cluster(|cluster| cluster.placed(1, 2)).check("kill superseded");
+    fenced
+        .cluster(|cluster| cluster.with_placement(1, 2))
+        .check("kill superseded");
 }
 
 #[test]
 fn one_thing_at_a_time() {
     let writing = |local: &mut LocalVmState| local.is_writing = true;
-    Bench::placed().local(writing).check("nothing");
+    ReconcileFixture::placed().local(writing).check("nothing");
     let launching = |local: &mut LocalVmState| local.activity = Some(MachineActivity::Launch);
-    Bench::placed().local(launching).check("nothing");
+    ReconcileFixture::placed().local(launching).check("nothing");
     let claimed = |local: &mut LocalVmState| {
-        local.claimed_attempt = Some(attempt(1));
+        local.claimed_attempt = Some(attempt_id(1));
         local.activity = Some(MachineActivity::Launch);
     };
-    let bench = Bench::of(
-        Cluster::of_hosts(1)
+    let bench = ReconcileFixture::of(
+        Cluster::with_hosts(1)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Starting),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Starting),
     );
     bench.clone().local(claimed).check("nothing");
     bench
-        .local(|local| local.claimed_attempt = Some(attempt(1)))
+        .local(|local| local.claimed_attempt = Some(attempt_id(1)))
         .check("launch");
 }
 
 #[test]
 fn what_nobody_could_take_over_is_shown_and_left_alone() {
     let left = |local: &mut LocalVmState| local.adoption_failure = Some("its directory is locked".to_owned());
-    Bench::placed().local(left).check("nothing");
-    let written = Bench::of(Bench::running().cluster)
+    ReconcileFixture::placed().local(left).check("nothing");
+    let written = ReconcileFixture::of(ReconcileFixture::running().cluster)
         .local(left)
         .written("report running");
     assert!(written.has_condition(NOT_ADOPTED));

@@ -8,7 +8,7 @@ const STOP: OperationKind = OperationKind::Stop { force: false };
 const PULL: OperationKind = OperationKind::Stop { force: true };
 const RESTART: OperationKind = OperationKind::Restart { force: false };
 
-impl Bench {
+impl ReconcileFixture {
     /// Operation 1 on VM 1.
     fn ordered(self, kind: OperationKind) -> Self {
         self.cluster(|cluster| cluster.with_operation(1, 1, kind))
@@ -16,7 +16,7 @@ impl Bench {
 
     /// Operation 1 as an earlier run of the server left it.
     fn left(self, kind: OperationKind) -> Self {
-        self.cluster(|cluster| cluster.with_operation_of(1, 1, kind, taken))
+        self.cluster(|cluster| cluster.with_custom_operation(1, 1, kind, taken))
     }
 
     fn doing(self) -> Self {
@@ -72,7 +72,7 @@ fn taken(operation: &mut Operation) {
 }
 
 fn agentless(cluster: Cluster) -> Cluster {
-    cluster.change(1, |record| {
+    cluster.change_vm(1, |record| {
         let spec = record.spec().edit(|fields| fields.agent = AgentPolicy::None).unwrap();
         record.with_spec(spec).unwrap()
     })
@@ -80,7 +80,7 @@ fn agentless(cluster: Cluster) -> Cluster {
 
 #[test]
 fn a_graceful_stop_goes_through_its_gate() {
-    let taken = Bench::running().ordered(STOP).written("take");
+    let taken = ReconcileFixture::running().ordered(STOP).written("take");
     assert_eq!(taken.power(), DesiredPower::On);
     taken.check("ask and stop");
     let passed = taken.clone().passed();
@@ -101,7 +101,7 @@ fn a_graceful_stop_goes_through_its_gate() {
 
 #[test]
 fn a_graceful_stop_that_hangs_changes_nothing() {
-    let hung = Bench::running()
+    let hung = ReconcileFixture::running()
         .ordered(STOP)
         .written("take")
         .passed()
@@ -121,13 +121,13 @@ fn a_graceful_stop_that_hangs_changes_nothing() {
 
 #[test]
 fn a_stop_goes_on_under_the_next_server() {
-    let before = Bench::running().left(STOP);
+    let before = ReconcileFixture::running().left(STOP);
     before.check("ask and stop");
-    let after = before.clone().cluster(|cluster| cluster.off(1));
+    let after = before.clone().cluster(|cluster| cluster.with_power_off(1));
     after.check("stop");
     after.at(NOW_MS + 60_000).written("fail");
     let gone = before
-        .cluster(|cluster| cluster.off(1))
+        .cluster(|cluster| cluster.with_power_off(1))
         .gone(QemuExit::Unseen)
         .written("report stopped");
     assert_eq!(gone.operation(1), "done");
@@ -135,20 +135,22 @@ fn a_stop_goes_on_under_the_next_server() {
 
 #[test]
 fn a_stop_given_up_while_no_server_was_here_leaves_it_on() {
-    let settled = Bench::running().cluster(|cluster| cluster.off(1)).written("settle");
+    let settled = ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_power_off(1))
+        .written("settle");
     assert_eq!(settled.power(), DesiredPower::On);
     settled.check("nothing");
 }
 
 #[test]
 fn pulling_the_plug_overtakes_what_is_under_way() {
-    let pulled = Bench::running().ordered(PULL).written("take");
+    let pulled = ReconcileFixture::running().ordered(PULL).written("take");
     assert_eq!(pulled.power(), DesiredPower::Off);
     pulled.check("kill ordered");
     let over = pulled.gone(QemuExit::Killed).written("report stopped");
     assert_eq!(over.operation(1), "done");
 
-    let rebooting = Bench::running().left(OperationKind::Reboot).doing();
+    let rebooting = ReconcileFixture::running().left(OperationKind::Reboot).doing();
     let pulled = rebooting
         .cluster(|cluster| cluster.with_operation(2, 1, PULL))
         .written("take");
@@ -162,7 +164,7 @@ fn pulling_the_plug_overtakes_what_is_under_way() {
 
 #[test]
 fn stopping_what_has_no_process_is_done_at_once() {
-    let crashed = Bench::running()
+    let crashed = ReconcileFixture::running()
         .gone(QemuExit::Signal(9))
         .written("report starting")
         .cleared();
@@ -172,16 +174,16 @@ fn stopping_what_has_no_process_is_done_at_once() {
         ("done", DesiredPower::Off)
     );
     stopped.written("report stopped").check("nothing");
-    Bench::placed()
+    ReconcileFixture::placed()
         .ordered(STOP)
         .written("finish")
         .written("claim stopped")
         .check("nothing");
-    let launching = Bench::of(
-        Cluster::of_hosts(1)
+    let launching = ReconcileFixture::of(
+        Cluster::with_hosts(1)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Starting),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Starting),
     )
     .ordered(STOP)
     .local(|local| local.activity = Some(MachineActivity::Launch));
@@ -191,7 +193,7 @@ fn stopping_what_has_no_process_is_done_at_once() {
 
 #[test]
 fn a_restart_stops_and_starts_and_waits_for_the_agent() {
-    let taken = Bench::running().ordered(RESTART).written("take running");
+    let taken = ReconcileFixture::running().ordered(RESTART).written("take running");
     taken.check("ask and stop");
     let going = taken.passed();
     assert_eq!(going.power(), DesiredPower::On);
@@ -229,8 +231,8 @@ fn a_restart_stops_and_starts_and_waits_for_the_agent() {
 
 #[test]
 fn a_restart_goes_on_under_the_next_server_wherever_it_was() {
-    let taken = Bench::running().ordered(RESTART).written("take running");
-    let next = |bench: &Bench| Bench::of(bench.cluster.clone());
+    let taken = ReconcileFixture::running().ordered(RESTART).written("take running");
+    let next = |bench: &ReconcileFixture| ReconcileFixture::of(bench.cluster.clone());
     next(&taken).seen(MachinePhase::Running).check("ask and stop");
     let going = taken.passed();
     next(&going).seen(MachinePhase::Running).check("stop");
@@ -245,13 +247,13 @@ fn a_restart_goes_on_under_the_next_server_wherever_it_was() {
 
 #[test]
 fn a_restart_is_finished_even_where_nothing_else_is_started() {
-    let stopped = Bench::of(
-        Cluster::of_hosts(2)
+    let stopped = ReconcileFixture::of(
+        Cluster::with_hosts(2)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Stopped),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Stopped),
     );
-    let draining = stopped.cluster(|cluster| cluster.mode(1, plasmavmc_types::HostMode::Draining));
+    let draining = stopped.cluster(|cluster| cluster.with_host_mode(1, plasmavmc_types::HostMode::Draining));
     draining.check("nothing");
     draining.left(RESTART).check("claim starting");
 }
@@ -259,7 +261,7 @@ fn a_restart_is_finished_even_where_nothing_else_is_started() {
 #[test]
 fn a_forced_restart_pulls_the_plug_once() {
     let kind = OperationKind::Restart { force: true };
-    let taken = Bench::running()
+    let taken = ReconcileFixture::running()
         .cluster(agentless)
         .ordered(kind)
         .written("take running");
@@ -276,7 +278,10 @@ fn a_forced_restart_pulls_the_plug_once() {
 
 #[test]
 fn a_guest_that_goes_down_after_its_restart_was_given_up_is_started_again() {
-    let going = Bench::running().ordered(RESTART).written("take running").passed();
+    let going = ReconcileFixture::running()
+        .ordered(RESTART)
+        .written("take running")
+        .passed();
     let failed = going.ended(Err("GUEST_DID_NOT_POWER_OFF")).written("fail running");
     let late = failed
         .local(|local| local.outcome = None)
@@ -288,8 +293,11 @@ fn a_guest_that_goes_down_after_its_restart_was_given_up_is_started_again() {
 
 #[test]
 fn a_guest_that_powered_off_while_no_server_was_here_gets_no_order_and_is_started_again() {
-    let going = Bench::running().ordered(RESTART).written("take running").passed();
-    let next = Bench::of(going.cluster).seen(MachinePhase::PoweredOff);
+    let going = ReconcileFixture::running()
+        .ordered(RESTART)
+        .written("take running")
+        .passed();
+    let next = ReconcileFixture::of(going.cluster).seen(MachinePhase::PoweredOff);
     let ending = next.written("report stopping");
     ending.check("nothing");
     let stopped = ending.gone(QemuExit::GuestPoweredOff).written("report stopped");
@@ -302,10 +310,10 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
     const MINUTE_MS: u64 = 60_000;
     let check = |agent, after_ms, expected| {
         let says = |fields: &mut VmStatusFields| {
-            (fields.state, fields.process, fields.agent) = (ObservedState::Running, Some(process()), agent);
+            (fields.state, fields.process, fields.agent) = (ObservedState::Running, Some(qemu_process()), agent);
         };
-        let running = Bench::running()
-            .cluster(|cluster| cluster.says_of(1, says))
+        let running = ReconcileFixture::running()
+            .cluster(|cluster| cluster.with_vm_status(1, says))
             .local(|local| local.machine.as_mut().unwrap().agent = agent);
         let going = running.ordered(RESTART).written("take running").passed();
         let given_up = going.ended(Err("GUEST_DID_NOT_POWER_OFF")).written("fail running");
@@ -331,7 +339,9 @@ fn a_guest_that_stayed_up_after_its_restart_was_given_up_may_be_powered_off_late
 
 #[test]
 fn a_reboot_that_asked_nothing_leaves_no_mark() {
-    let taken = Bench::running().ordered(OperationKind::Reboot).written("take running");
+    let taken = ReconcileFixture::running()
+        .ordered(OperationKind::Reboot)
+        .written("take running");
     let refused = taken.ended(Err("AGENT_UNRESPONSIVE")).written("fail");
     let forgotten = refused.local(|local| local.outcome = None).written("report running");
     let off = forgotten.gone(QemuExit::GuestPoweredOff).written("report stopped");
@@ -340,17 +350,19 @@ fn a_reboot_that_asked_nothing_leaves_no_mark() {
 
 #[test]
 fn a_reboot_is_not_repeated_by_the_next_server() {
-    let taken = Bench::running().ordered(OperationKind::Reboot).written("take running");
+    let taken = ReconcileFixture::running()
+        .ordered(OperationKind::Reboot)
+        .written("take running");
     taken.check("reboot");
     let done = taken.clone().ended(Ok(())).written("finish running");
     assert_eq!(done.operation(1), "done");
-    let next = Bench::of(taken.cluster.clone()).seen(MachinePhase::Running);
+    let next = ReconcileFixture::of(taken.cluster.clone()).seen(MachinePhase::Running);
     // It may go down only now, and is started again then.
     next.check("nothing");
     let failed = next.at(NOW_MS + 30_000).written("fail");
     assert_eq!(failed.operation(1), "SERVER_RESTARTED");
     // Its guest powered off, and no server was there to start it again.
-    let off = Bench::of(taken.cluster)
+    let off = ReconcileFixture::of(taken.cluster)
         .gone(QemuExit::GuestPoweredOff)
         .written("report stopped");
     assert_eq!(off.power(), DesiredPower::On);
@@ -359,7 +371,9 @@ fn a_reboot_is_not_repeated_by_the_next_server() {
 
 #[test]
 fn pauses_resumes_and_resets() {
-    let pausing = Bench::running().ordered(OperationKind::Pause).written("take");
+    let pausing = ReconcileFixture::running()
+        .ordered(OperationKind::Pause)
+        .written("take");
     pausing.check("pause");
     let paused = pausing
         .ended(Ok(()))
@@ -367,23 +381,26 @@ fn pauses_resumes_and_resets() {
         .written("report paused");
     assert_eq!(paused.written("finish").operation(1), "done");
     // Orders that can be repeated are repeated.
-    Bench::running().left(OperationKind::Pause).check("pause");
-    Bench::running().left(OperationKind::Resume).check("finish");
-    let lost = Bench::running().left(OperationKind::Reset).written("fail");
+    ReconcileFixture::running().left(OperationKind::Pause).check("pause");
+    ReconcileFixture::running().left(OperationKind::Resume).check("finish");
+    let lost = ReconcileFixture::running().left(OperationKind::Reset).written("fail");
     assert_eq!(lost.operation(1), "SERVER_RESTARTED");
     let own = |local: &mut LocalVmState| local.claimed_command = Some(operation_id(1));
-    Bench::running().left(OperationKind::Reset).local(own).check("reset");
+    ReconcileFixture::running()
+        .left(OperationKind::Reset)
+        .local(own)
+        .check("reset");
 }
 
 #[test]
 fn what_makes_no_sense_here_is_refused_here_too() {
     let stopped = || {
-        Bench::of(
-            Cluster::of_hosts(1)
+        ReconcileFixture::of(
+            Cluster::with_hosts(1)
                 .with_vm(1)
-                .off(1)
-                .placed(1, 1)
-                .says(1, ObservedState::Stopped),
+                .with_power_off(1)
+                .with_placement(1, 1)
+                .with_vm_state(1, ObservedState::Stopped),
         )
     };
     assert_eq!(
@@ -392,11 +409,11 @@ fn what_makes_no_sense_here_is_refused_here_too() {
     );
     assert_eq!(stopped().ordered(STOP).written("finish").operation(1), "done");
     let cause = PauseCause::Requested;
-    let paused = Bench::of(
-        Cluster::of_hosts(1)
+    let paused = ReconcileFixture::of(
+        Cluster::with_hosts(1)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Paused { cause }),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Paused { cause }),
     )
     .seen(MachinePhase::Paused(cause));
     assert_eq!(paused.clone().ordered(STOP).written("fail").operation(1), "VM_PAUSED");
@@ -405,12 +422,12 @@ fn what_makes_no_sense_here_is_refused_here_too() {
         "done"
     );
     let late = |operation: &mut Operation| operation.deadline_ms = NOW_MS;
-    let late = Bench::running().cluster(|cluster| cluster.with_operation_of(1, 1, STOP, late));
+    let late = ReconcileFixture::running().cluster(|cluster| cluster.with_custom_operation(1, 1, STOP, late));
     assert_eq!(late.written("fail").operation(1), "QUEUE_TIMEOUT");
     let elsewhere = |operation: &mut Operation| {
         taken(operation);
         operation.runner = Some((host_id(2), Epoch::FIRST));
     };
-    let moved = Bench::running().cluster(|cluster| cluster.with_operation_of(1, 1, STOP, elsewhere));
+    let moved = ReconcileFixture::running().cluster(|cluster| cluster.with_custom_operation(1, 1, STOP, elsewhere));
     assert_eq!(moved.written("fail").operation(1), "HOST_CHANGED");
 }

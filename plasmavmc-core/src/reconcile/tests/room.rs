@@ -22,7 +22,7 @@ fn enough(local: &mut LocalVmState) {
 }
 
 /// One of its writes failed because the disk is full.
-fn halted(bench: Bench) -> Bench {
+fn halted(bench: ReconcileFixture) -> ReconcileFixture {
     let full = Condition {
         name: ShortName::new(DISK_FULL).unwrap(),
         text: "no room is left".to_owned(),
@@ -33,8 +33,8 @@ fn halted(bench: Bench) -> Bench {
 
 #[test]
 fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
-    Bench::running().local(enough).check("nothing");
-    let marked = Bench::running().local(short).written("report running");
+    ReconcileFixture::running().local(enough).check("nothing");
+    let marked = ReconcileFixture::running().local(short).written("report running");
     assert!(marked.has_condition(NO_SPACE));
     marked.check("pause");
     // There was space again before it was paused.
@@ -57,7 +57,7 @@ fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
     let event = events::from_change(view, Changed::Status(&vm_id(1), None, status)).unwrap();
     assert!(event.text.contains("9 MiB free"), "{event:?}");
     // Also for a server that was started after the pause.
-    let next = Bench::of(paused.cluster).seen(ASKED).local(enough);
+    let next = ReconcileFixture::of(paused.cluster).seen(ASKED).local(enough);
     next.check("resume");
     let runs = next.seen(MachinePhase::Running).written("report running");
     assert!(!runs.has_condition(NO_SPACE));
@@ -66,13 +66,18 @@ fn it_is_marked_and_paused_before_the_disk_is_full_and_goes_on_by_itself() {
 
 #[test]
 fn one_that_was_halted_by_a_full_disk_goes_on_too_and_after_other_errors_none_does() {
-    let waits = halted(Bench::running()).local(short).written("report paused");
+    let waits = halted(ReconcileFixture::running())
+        .local(short)
+        .written("report paused");
     waits.check("nothing");
     waits.local(enough).check("resume");
-    let failed = Bench::running().seen(HALTED).local(enough).written("report paused");
+    let failed = ReconcileFixture::running()
+        .seen(HALTED)
+        .local(enough)
+        .written("report paused");
     failed.check("nothing");
-    let outside = Bench::running().cluster(|cluster| {
-        cluster.change(1, |record| {
+    let outside = ReconcileFixture::running().cluster(|cluster| {
+        cluster.change_vm(1, |record| {
             let location = DiskLocation::File {
                 path: "/srv/disk".into(),
             };
@@ -88,7 +93,7 @@ fn one_that_was_halted_by_a_full_disk_goes_on_too_and_after_other_errors_none_do
 
 #[test]
 fn what_a_client_pauses_stays_paused_and_what_it_resumes_needs_room() {
-    let waits = Bench::running().local(short).written("report running");
+    let waits = ReconcileFixture::running().local(short).written("report running");
     let waits = waits.seen(ASKED).written("report paused");
     let asked = waits.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
     let asked = asked.written("finish paused").local(enough);
@@ -102,10 +107,11 @@ fn what_a_client_pauses_stays_paused_and_what_it_resumes_needs_room() {
 
 #[test]
 fn a_freeze_does_not_undo_the_pause_of_a_client() {
-    let halted = halted(Bench::running()).written("report paused");
+    let halted = halted(ReconcileFixture::running()).written("report paused");
     let asked = halted.cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Pause));
     let asked = asked.written("finish paused").local(enough);
-    let observe = |bench: Bench, observed| bench.local(|local| local.machine.as_mut().unwrap().observed = observed);
+    let observe =
+        |bench: ReconcileFixture, observed| bench.local(|local| local.machine.as_mut().unwrap().observed = observed);
     let frozen = observe(asked, MachinePhase::Frozen).written("report frozen");
     let thawed = observe(frozen, HALTED).written("report paused");
     assert!(!thawed.has_condition(NO_SPACE));
@@ -114,8 +120,8 @@ fn a_freeze_does_not_undo_the_pause_of_a_client() {
 
 #[test]
 fn it_goes_on_while_a_restart_waits_for_its_agent() {
-    let restarted = Bench::running().cluster(|cluster| {
-        cluster.with_operation_of(1, 1, OperationKind::Restart { force: true }, |operation| {
+    let restarted = ReconcileFixture::running().cluster(|cluster| {
+        cluster.with_custom_operation(1, 1, OperationKind::Restart { force: true }, |operation| {
             operation.state = OperationState::Running;
             operation.runner = Some((host_id(1), Epoch::FIRST));
         })
@@ -125,9 +131,9 @@ fn it_goes_on_while_a_restart_waits_for_its_agent() {
 
 #[test]
 fn it_is_not_started_without_room() {
-    let claimed = Bench::placed().local(short).written("claim starting");
+    let claimed = ReconcileFixture::placed().local(short).written("claim starting");
     let waits = claimed.written("report starting");
-    assert!(waits.has_condition(WAITING));
+    assert!(waits.has_condition(WAITING_FOR_RESOURCE));
     waits.clone().at(NOW_MS + 60_000).check("retry in 61000 ms");
     waits
         .at(NOW_MS + 60_000)
@@ -138,9 +144,10 @@ fn it_is_not_started_without_room() {
 
 #[test]
 fn it_goes_on_to_power_off_when_its_host_does() {
-    let waits = Bench::running().local(short).written("report running");
+    let waits = ReconcileFixture::running().local(short).written("report running");
     let waits = waits.seen(ASKED).written("report paused");
-    let departs = |cluster: Cluster| cluster.departing(1, plasmavmc_types::DeparturePolicy::Stay, NOW_MS + 60_000);
+    let departs =
+        |cluster: Cluster| cluster.with_departing_host(1, plasmavmc_types::DeparturePolicy::Stay, NOW_MS + 60_000);
     let leaves = waits.cluster(departs);
     leaves.check("resume");
     leaves.clone().at(NOW_MS + 60_000).check("kill host departs");
@@ -152,7 +159,7 @@ fn it_goes_on_to_power_off_when_its_host_does() {
 
 #[test]
 fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
-    let stalled = Bench::running()
+    let stalled = ReconcileFixture::running()
         .seen(HALTED)
         .written("report paused")
         .cluster(|mut cluster| {
@@ -170,7 +177,7 @@ fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
         });
     for state in [OperationState::Pending, OperationState::Running] {
         let pausing = stalled.clone().cluster(|cluster| {
-            cluster.with_operation_of(1, 1, OperationKind::Pause, |operation| {
+            cluster.with_custom_operation(1, 1, OperationKind::Pause, |operation| {
                 operation.state = state;
                 operation.runner = Some((host_id(1), Epoch::FIRST));
             })

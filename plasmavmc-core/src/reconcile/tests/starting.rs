@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn from_placed_to_running() {
-    let claimed = Bench::placed()
+    let claimed = ReconcileFixture::placed()
         .cluster(|cluster| cluster.with_operation(1, 1, OperationKind::Create))
         .written("claim starting");
     claimed.check("launch");
@@ -25,43 +25,43 @@ fn from_placed_to_running() {
 
 #[test]
 fn a_claim_of_a_server_that_died_is_made_anew() {
-    let stale = Bench::of(
-        Cluster::of_hosts(1)
+    let stale = ReconcileFixture::of(
+        Cluster::with_hosts(1)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Starting),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Starting),
     );
     stale.written("claim starting").check("launch");
 }
 
 #[test]
 fn what_is_not_wanted_on_is_never_started() {
-    let off = Bench::placed()
-        .cluster(|cluster| cluster.off(1))
+    let off = ReconcileFixture::placed()
+        .cluster(|cluster| cluster.with_power_off(1))
         .written("claim stopped");
     off.check("nothing");
-    let deleted = Bench::placed()
-        .cluster(|cluster| cluster.deleted(1))
+    let deleted = ReconcileFixture::placed()
+        .cluster(|cluster| cluster.with_deleted_vm(1))
         .written("claim stopped");
     deleted.check("nothing");
-    let claimed = |cluster: Cluster| cluster.says(1, ObservedState::Starting).off(1);
-    Bench::placed()
+    let claimed = |cluster: Cluster| cluster.with_vm_state(1, ObservedState::Starting).with_power_off(1);
+    ReconcileFixture::placed()
         .cluster(claimed)
-        .local(|local| local.claimed_attempt = Some(attempt(1)))
+        .local(|local| local.claimed_attempt = Some(attempt_id(1)))
         .written("report stopped")
         .check("nothing");
-    let prepared = Bench::placed().cluster(claimed).seen(MachinePhase::Prepared);
+    let prepared = ReconcileFixture::placed().cluster(claimed).seen(MachinePhase::Prepared);
     prepared.check("kill not wanted");
 }
 
 #[test]
 fn what_was_inherited_is_told_of_truly() {
     // The server crashed after the launch, and never sent QEMU the command to continue.
-    let claimed = Bench::of(
-        Cluster::of_hosts(1)
+    let claimed = ReconcileFixture::of(
+        Cluster::with_hosts(1)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Starting),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Starting),
     );
     claimed.clone().seen(MachinePhase::Prepared).check("cont");
     claimed
@@ -69,11 +69,11 @@ fn what_was_inherited_is_told_of_truly() {
         .written("report running")
         .check("nothing");
     let cause = PauseCause::IoError;
-    Bench::running()
+    ReconcileFixture::running()
         .seen(MachinePhase::Paused(cause))
         .written("report paused")
         .check("nothing");
-    Bench::running()
+    ReconcileFixture::running()
         .seen(MachinePhase::Unreachable)
         .written("report running")
         .check("nothing");
@@ -81,7 +81,7 @@ fn what_was_inherited_is_told_of_truly() {
 
 #[test]
 fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
-    let mut bench = Bench::running();
+    let mut bench = ReconcileFixture::running();
     for pause_ms in [1000, 2000, 4000] {
         bench = bench
             .local(|local| {
@@ -103,7 +103,7 @@ fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
                 attempt,
                 ..machine(1, MachinePhase::Running)
             });
-            local.new_attempt = crate::samples::attempt(100 + u32::try_from(pause_ms).unwrap());
+            local.new_attempt = crate::samples::attempt_id(100 + u32::try_from(pause_ms).unwrap());
         });
         bench = bench.written("report running");
     }
@@ -124,11 +124,13 @@ fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
     let over = failed.local(|local| local.machine = None);
     over.check("nothing");
     // A start creates a new generation, and resets the crashes.
-    let again = over.cluster(|cluster| cluster.on(1)).written("claim starting");
+    let again = over
+        .cluster(|cluster| cluster.with_power_on(1))
+        .written("claim starting");
     let status = &again.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
     assert!(status.crashes_at_ms.is_empty());
     // A VM that is wanted off no longer counts as failed either.
-    Bench::of(again.cluster.off(1).says_of(1, |fields| {
+    ReconcileFixture::of(again.cluster.with_power_off(1).with_vm_status(1, |fields| {
         fields.state = ObservedState::Failed { reason: "x".to_owned() };
     }))
     .written("report stopped");
@@ -137,7 +139,7 @@ fn a_crash_is_counted_and_followed_by_pauses_and_then_by_the_end() {
 #[test]
 fn never_restart_means_failed_at_once() {
     let never = |cluster: Cluster| {
-        cluster.change(1, |record| {
+        cluster.change_vm(1, |record| {
             let spec = record
                 .spec()
                 .edit(|fields| fields.restart = RestartPolicy::Never)
@@ -145,7 +147,7 @@ fn never_restart_means_failed_at_once() {
             record.with_spec(spec).unwrap()
         })
     };
-    Bench::running()
+    ReconcileFixture::running()
         .cluster(never)
         .seen(MachinePhase::Exited(QemuExit::Code(1)))
         .written("report failed")
@@ -154,7 +156,7 @@ fn never_restart_means_failed_at_once() {
 
 #[test]
 fn a_guest_that_powers_itself_off_is_wanted_off() {
-    let off = Bench::running()
+    let off = ReconcileFixture::running()
         .seen(MachinePhase::Exited(QemuExit::GuestPoweredOff))
         .written("report stopped");
     assert_eq!(off.power(), DesiredPower::Off);
@@ -168,7 +170,7 @@ fn port(number: u16) -> ReadyCondition {
 
 /// VM 1 is ready once this port of it is open.
 fn asks_for(cluster: Cluster, number: u16) -> Cluster {
-    cluster.change(1, |record| {
+    cluster.change_vm(1, |record| {
         let spec = record.spec().edit(|fields| fields.ready_when = Some(port(number)));
         record.with_spec(spec.unwrap()).unwrap()
     })
@@ -176,12 +178,12 @@ fn asks_for(cluster: Cluster, number: u16) -> Cluster {
 
 #[test]
 fn since_when_a_vm_is_ready_is_told_once_for_what_is_asked_now() {
-    let since = |bench: &Bench| {
+    let since = |bench: &ReconcileFixture| {
         let status = bench.view().vms[&vm_id(1)].status.as_ref();
         status.unwrap().value.ready_since_ms
     };
     let answered = |local: &mut LocalVmState| local.machine.as_mut().unwrap().ready = Some((port(80), NOW_MS));
-    let running = Bench::running().cluster(|cluster| asks_for(cluster, 80));
+    let running = ReconcileFixture::running().cluster(|cluster| asks_for(cluster, 80));
     running.check("nothing");
     let ready = running.local(answered).written("report running");
     assert_eq!(since(&ready), Some(NOW_MS));
@@ -194,7 +196,7 @@ fn since_when_a_vm_is_ready_is_told_once_for_what_is_asked_now() {
 
 #[test]
 fn a_process_that_vanished_with_its_host_counts_as_a_crash() {
-    let gone = Bench::of(Bench::running().cluster).written("report starting");
+    let gone = ReconcileFixture::of(ReconcileFixture::running().cluster).written("report starting");
     assert!(gone.has_condition(CRASHED));
     gone.at(NOW_MS + 1000).check("claim starting");
 }
@@ -202,15 +204,15 @@ fn a_process_that_vanished_with_its_host_counts_as_a_crash() {
 #[test]
 fn a_launch_that_came_to_nothing_is_told_by_its_kind() {
     let failure = |kind: LaunchFailureKind| {
-        Bench::of(
-            Cluster::of_hosts(1)
+        ReconcileFixture::of(
+            Cluster::with_hosts(1)
                 .with_vm(1)
-                .placed(1, 1)
-                .says(1, ObservedState::Starting),
+                .with_placement(1, 1)
+                .with_vm_state(1, ObservedState::Starting),
         )
         .local(|local| {
             local.launch_failure = Some(LaunchFailure {
-                attempt: attempt(1),
+                attempt: attempt_id(1),
                 kind,
                 text: "no such disk".to_owned(),
             });
@@ -231,18 +233,21 @@ fn a_launch_that_came_to_nothing_is_told_by_its_kind() {
 
 #[test]
 fn a_vm_whose_storage_hangs_waits_without_a_word_and_can_be_stopped() {
-    let waits = Cluster::of_hosts(1).with_vm(1).placed(1, 1).says_of(1, |fields| {
-        conditions::set(
-            &mut fields.conditions,
-            WAITING,
-            "its pool nas has not responded since noon",
-        );
-    });
-    let silent = Bench::of(waits).local(|local| local.is_storage_unresponsive = true);
+    let waits = Cluster::with_hosts(1)
+        .with_vm(1)
+        .with_placement(1, 1)
+        .with_vm_status(1, |fields| {
+            conditions::set(
+                &mut fields.conditions,
+                WAITING_FOR_RESOURCE,
+                "its pool nas has not responded since noon",
+            );
+        });
+    let silent = ReconcileFixture::of(waits).local(|local| local.is_storage_unresponsive = true);
     silent.check("retry in 1000 ms");
     silent
         .clone()
-        .cluster(|cluster| cluster.off(1))
+        .cluster(|cluster| cluster.with_power_off(1))
         .written("report stopped");
     silent
         .local(|local| local.is_storage_unresponsive = false)
@@ -255,39 +260,39 @@ fn what_depends_on_another_waits_here_too() {
         let until = DependencyCondition::Running;
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     };
-    let cluster = Cluster::of_hosts(1)
-        .with_vm_of(1, needs)
+    let cluster = Cluster::with_hosts(1)
+        .with_custom_vm(1, needs)
         .with_vm(2)
-        .placed(1, 1)
-        .placed(2, 1);
+        .with_placement(1, 1)
+        .with_placement(2, 1);
     let here = |cluster: Cluster| {
-        let steps = reconcile(&Bench::of(cluster).here());
+        let steps = reconcile(&ReconcileFixture::of(cluster).here());
         let first = steps.into_iter().find(|step| step.vm() == vm_id(1));
         word(first.as_ref())
     };
     assert_eq!(here(cluster.clone()), "retry in 1000 ms");
     assert_eq!(
-        here(cluster.clone().says(1, ObservedState::Stopped)),
+        here(cluster.clone().with_vm_state(1, ObservedState::Stopped)),
         "retry in 1000 ms"
     );
-    assert_eq!(here(cluster.says(2, ObservedState::Running)), "claim starting");
+    assert_eq!(here(cluster.with_vm_state(2, ObservedState::Running)), "claim starting");
 }
 
 #[test]
 fn a_host_that_is_emptied_starts_nothing_that_is_stopped() {
-    let stopped = Bench::of(
-        Cluster::of_hosts(2)
+    let stopped = ReconcileFixture::of(
+        Cluster::with_hosts(2)
             .with_vm(1)
-            .placed(1, 1)
-            .says(1, ObservedState::Stopped),
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Stopped),
     );
     stopped.check("claim starting");
     stopped
-        .cluster(|cluster| cluster.mode(1, HostMode::Draining))
+        .cluster(|cluster| cluster.with_host_mode(1, HostMode::Draining))
         .check("nothing");
     // A VM that crashes while it runs there is restarted there.
-    Bench::running()
-        .cluster(|cluster| cluster.mode(1, HostMode::Draining))
+    ReconcileFixture::running()
+        .cluster(|cluster| cluster.with_host_mode(1, HostMode::Draining))
         .seen(MachinePhase::Exited(QemuExit::Signal(9)))
         .written("report starting")
         .local(|local| local.machine = None)
@@ -297,7 +302,7 @@ fn a_host_that_is_emptied_starts_nothing_that_is_stopped() {
 
 #[test]
 fn deletion_ends_with_the_word_that_nothing_runs() {
-    let deleted = Bench::running().cluster(|cluster| cluster.deleted(1));
+    let deleted = ReconcileFixture::running().cluster(|cluster| cluster.with_deleted_vm(1));
     deleted.check("kill deleted");
     deleted
         .seen(MachinePhase::Exited(QemuExit::Killed))
@@ -307,9 +312,14 @@ fn deletion_ends_with_the_word_that_nothing_runs() {
 
 #[test]
 fn however_many_wait_for_a_start_a_transaction_takes_what_it_can() {
-    let ask = |bench: Bench, number| bench.cluster(|cluster| cluster.with_operation(number, 1, OperationKind::Start));
-    let says = |cluster: Cluster| cluster.says(1, ObservedState::Starting);
-    let bench = (1..=300).fold(Bench::placed().cluster(says).seen(MachinePhase::Running), ask);
+    let ask = |bench: ReconcileFixture, number| {
+        bench.cluster(|cluster| cluster.with_operation(number, 1, OperationKind::Start))
+    };
+    let says = |cluster: Cluster| cluster.with_vm_state(1, ObservedState::Starting);
+    let bench = (1..=300).fold(
+        ReconcileFixture::placed().cluster(says).seen(MachinePhase::Running),
+        ask,
+    );
     let Some(HostAction::Write(write)) = bench.step() else {
         panic!("nothing is written");
     };
@@ -320,18 +330,20 @@ fn however_many_wait_for_a_start_a_transaction_takes_what_it_can() {
 #[test]
 fn in_maintenance_nothing_is_started_that_the_host_took_along_when_it_lost_its_power() {
     let cut = || {
-        let bench = Bench::running().local(|local| local.machine = None);
+        let bench = ReconcileFixture::running().local(|local| local.machine = None);
         bench.written("report starting")
     };
     cut().check("retry in 1000 ms");
-    let in_maintenance =
-        |bench: Bench| bench.cluster(|cluster| cluster.mode(1, plasmavmc_types::HostMode::Maintenance));
+    let in_maintenance = |bench: ReconcileFixture| {
+        bench.cluster(|cluster| cluster.with_host_mode(1, plasmavmc_types::HostMode::Maintenance))
+    };
     let stopped = in_maintenance(cut()).written("report stopped");
     assert_eq!(stopped.power(), DesiredPower::On);
     stopped.check("nothing");
     // A client restarts a VM that runs there on purpose.
     let restart = plasmavmc_types::OperationKind::Restart { force: true };
-    let restarted = in_maintenance(Bench::running().cluster(|cluster| cluster.with_operation(1, 1, restart)));
+    let restarted =
+        in_maintenance(ReconcileFixture::running().cluster(|cluster| cluster.with_operation(1, 1, restart)));
     let killed = restarted
         .written("take running")
         .seen(MachinePhase::Exited(QemuExit::Killed));

@@ -74,7 +74,7 @@ pub struct AttachedReplica {
 pub struct Resync {
     pub to: HostId,
     pub export: ReplicaEpoch,
-    pub step: ResyncPhase,
+    pub phase: ResyncPhase,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,20 +131,20 @@ pub enum PrimaryAction {
 }
 
 /// The primary's next action; `None`: it is waiting, or has nothing to do.
-pub fn step(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
+pub fn next_action(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
     let replica_set = input.set;
     if replica_set.primary() != input.host || replica_set.is_deleted() {
         return None;
     }
     let Some(qemu) = input.qemu else {
-        return start::step_without_qemu(input);
+        return start::action_without_qemu(input);
     };
     if qemu.is_frozen {
         return None;
     }
     // A commit whose outcome is unknown may still arrive. After another one it cannot.
     if !input.is_commit_resolved {
-        return input.commit(replica_set.next_record()?);
+        return input.commit_action(replica_set.next_record()?);
     }
     if qemu.has_failed_disk
         && let Some(successor) = replica_set.in_sync_except(input.host).next()
@@ -152,23 +152,29 @@ pub fn step(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
         return fail_over_to(input, successor);
     }
     if !replica_set.replicas.value.live {
-        return start::step_prelaunch(input, qemu);
+        return start::next_prelaunch_action(input, qemu);
     }
-    step_running(input, qemu)
+    next_running_action(input, qemu)
 }
 
-fn step_running(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
-    if let Some(action) = set::evict_stale(input, qemu).or_else(|| set::admit_or_detach(input, qemu)) {
+fn next_running_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+    if let Some(action) = set::evict_stale_replica(input, qemu).or_else(|| set::admit_or_detach(input, qemu)) {
         return Some(action);
     }
     let replica_set = input.set;
     if let Some(moving) = replica_set.replicas.value.moving {
-        let is_in_sync = replica_set.in_set_except(input.host).any(|(host, _)| host == moving.to);
-        if is_in_sync && qemu.guest != GuestRunState::Off && replica_set.is_on() && replica_set.is_migrating(moving) {
+        let is_in_sync = replica_set
+            .set_members_except(input.host)
+            .any(|(host, _)| host == moving.to);
+        if is_in_sync
+            && qemu.guest != GuestRunState::Off
+            && replica_set.is_desired_on()
+            && replica_set.is_migrating(moving)
+        {
             return None;
         }
         // The guest may be resumed only after this commit has made that of the migration impossible.
-        return input.commit(ReplicaRecord {
+        return input.commit_action(ReplicaRecord {
             moving: None,
             ..replica_set.next_record()?
         });
@@ -188,7 +194,7 @@ fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAc
     *local = mark_out_of_sync(local, true, input.now_ms);
     next.live = false;
     next.moving = None;
-    let write = replica_set.expect_sessions(replica_set.commit(next), [input.host, successor]);
+    let write = replica_set.expect_sessions(replica_set.write_record(next), [input.host, successor]);
     Some(PrimaryAction::Commit(Box::new(
         replica_set.set_primary(successor, write)?,
     )))
@@ -196,12 +202,12 @@ fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAc
 
 impl PrimaryInput<'_> {
     /// Writes the record while this host's session is open.
-    fn write(&self, next: ReplicaRecord) -> Box<Transaction> {
-        Box::new(self.set.expect_sessions(self.set.commit(next), [self.host]))
+    fn record_transaction(&self, next: ReplicaRecord) -> Box<Transaction> {
+        Box::new(self.set.expect_sessions(self.set.write_record(next), [self.host]))
     }
 
-    fn commit(&self, next: ReplicaRecord) -> Option<PrimaryAction> {
-        Some(PrimaryAction::Commit(self.write(next)))
+    fn commit_action(&self, next: ReplicaRecord) -> Option<PrimaryAction> {
+        Some(PrimaryAction::Commit(self.record_transaction(next)))
     }
 
     /// The replicas that need a resync and can have one now.

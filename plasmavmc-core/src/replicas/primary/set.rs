@@ -9,7 +9,7 @@ use super::super::mark_out_of_sync;
 use super::{GuestRunState, PrimaryAction, PrimaryInput, PrimaryQemu, Resync, ResyncPhase};
 
 /// Marks a replica as out of sync if it may miss writes from now on.
-pub(super) fn evict_stale(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+pub(super) fn evict_stale_replica(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let set = input.set;
     let is_kept = |host: &HostId, entry: &Replica| {
         let is_written = qemu
@@ -19,13 +19,13 @@ pub(super) fn evict_stale(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
         is_written && set.boot_id(*host) == entry.boot
     };
     let (host, entry) = set
-        .in_set_except(input.host)
+        .set_members_except(input.host)
         .find(|(host, entry)| !is_kept(host, entry))?;
     let mut next = set.next_record()?;
     next.replicas.insert(host, mark_out_of_sync(entry, false, input.now_ms));
     // This pauses and resumes the guest, which must not race with the commit of a migration.
     next.moving = None;
-    input.commit(next)
+    input.commit_action(next)
 }
 
 /// The resync of this replica, if it is the current one.
@@ -46,13 +46,13 @@ pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> O
             |entry: &&Replica| !entry.is_surplus && replica.is_healthy && input.set.boot_id(*host) == entry.boot;
         let current = entry
             .filter(is_same)
-            .and_then(|entry| Some((entry, current_resync(qemu, *host, entry)?.step)));
+            .and_then(|entry| Some((entry, current_resync(qemu, *host, entry)?.phase)));
         match current {
             _ if !replica.has_all_disks => return Some(PrimaryAction::Detach(*host)),
             // Resume the guest first, to keep the pause short.
             Some((_, ResyncPhase::Mirroring | ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
             Some((_, ResyncPhase::Mirroring)) => return Some(PrimaryAction::Flush(*host)),
-            Some((entry, ResyncPhase::Flushed)) => return admit(input, *host, entry),
+            Some((entry, ResyncPhase::Flushed)) => return mark_in_sync(input, *host, entry),
             _ => return Some(PrimaryAction::Detach(*host)),
         }
     }
@@ -60,7 +60,7 @@ pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> O
 }
 
 /// Records a replica as in sync.
-fn admit(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Option<PrimaryAction> {
+fn mark_in_sync(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Option<PrimaryAction> {
     let mut next = input.set.next_record()?;
     let entered = Replica {
         state: ReplicaState::InSync,
@@ -69,7 +69,7 @@ fn admit(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Option<Prim
         ..*entry
     };
     next.replicas.insert(host, entered);
-    input.commit(next)
+    input.commit_action(next)
 }
 
 /// Resyncs one replica at a time, preferring the one in progress.
@@ -80,7 +80,7 @@ pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
     let same_boot = entry.boot == input.set.boot_id(host);
     match current_resync(qemu, host, entry)
         .filter(|_| same_boot)
-        .map(|resync| resync.step)
+        .map(|resync| resync.phase)
     {
         Some(ResyncPhase::Converged) => Some(PrimaryAction::FinishResync(host)),
         Some(_) => None,
@@ -93,9 +93,9 @@ fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option
     let set = input.set;
     let mut next = set.next_record()?;
     // The cluster was recovered since, perhaps from a backup: this replica may be newer than the record says.
-    if entry.export < ReplicaEpoch::floor(set.recovery_generation()) {
+    if entry.export < ReplicaEpoch::generation_floor(set.recovery_generation()) {
         next.replicas.get_mut(&to)?.state = ReplicaState::Diverged;
-        return input.commit(next);
+        return input.commit_action(next);
     }
     let boot = set.boot_id(to);
     // Data that was copied but not flushed is lost, and its extent is unknown.
@@ -109,7 +109,7 @@ fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option
         ..*entry
     };
     next.replicas.insert(to, copying);
-    let commit = input.write(next);
+    let commit = input.record_transaction(next);
     Some(PrimaryAction::StartResync {
         commit,
         to,

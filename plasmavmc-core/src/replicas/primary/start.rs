@@ -9,7 +9,7 @@ use super::{PrimaryAction, PrimaryInput, PrimaryQemu};
 
 /// Whether the guest may read the local replica. `None`: it may not. `Some(true)`: only as a cold start, because no
 /// better replica is available.
-fn may_read(input: &PrimaryInput<'_>) -> Option<bool> {
+fn may_read_local_replica(input: &PrimaryInput<'_>) -> Option<bool> {
     let set = input.set;
     let local = set
         .replica(input.host)
@@ -20,36 +20,36 @@ fn may_read(input: &PrimaryInput<'_>) -> Option<bool> {
     set.may_cold_start(input.unavailable_ms).then_some(true)
 }
 
-pub(super) fn step_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
+pub(super) fn action_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
     let set = input.set;
     let replicas = &set.replicas.value;
     let was_flushed = input.flushed_at == Some(replicas.epoch);
-    if replicas.live && (was_flushed || !set.is_on()) {
+    if replicas.live && (was_flushed || !set.is_desired_on()) {
         let mut next = set.next_record()?;
         (next.live, next.clean, next.moving) = (false, was_flushed, None);
-        return input.commit(next);
+        return input.commit_action(next);
     }
     // A stopped VM still needs QEMU to resync its replicas.
-    let is_at_rest = !set.is_on() && replicas.clean && input.resync_candidates().next().is_none();
+    let is_at_rest = !set.is_desired_on() && replicas.clean && input.resync_candidates().next().is_none();
     if is_at_rest || !input.has_disks {
         return None;
     }
-    may_read(input)?;
+    may_read_local_replica(input)?;
     let mut next = set.next_record()?;
     (next.live, next.moving) = (false, None);
-    Some(PrimaryAction::Start(input.write(next)))
+    Some(PrimaryAction::Start(input.record_transaction(next)))
 }
 
 /// After a clean shutdown all replicas in the set are identical and are attached without a resync. One commit then
 /// records the new in-sync set.
-pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
+pub(super) fn next_prelaunch_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let set = input.set;
-    let Some(is_cold) = may_read(input) else {
+    let Some(is_cold) = may_read_local_replica(input) else {
         return Some(PrimaryAction::Kill);
     };
     let was_clean = set.replicas.value.clean;
     let is_open = |host: &HostId| was_clean && set.has_open_session(*host);
-    let mut others = set.in_set_except(input.host).map(|(host, _)| host).filter(is_open);
+    let mut others = set.set_members_except(input.host).map(|(host, _)| host).filter(is_open);
     let is_undecided = |host: &HostId| {
         qemu.replicas
             .get(host)
@@ -74,10 +74,10 @@ pub(super) fn step_prelaunch(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Op
             *replica = mark_out_of_sync(replica, !was_clean, input.now_ms);
         }
     }
-    let mut write = input.write(next);
+    let mut write = input.record_transaction(next);
     if is_cold {
         // A host that comes back at this moment may have newer data.
-        let others = set.in_set_except(input.host).map(|(host, _)| host);
+        let others = set.set_members_except(input.host).map(|(host, _)| host);
         *write = set.expect_sessions(*write, others);
     }
     Some(PrimaryAction::Commit(write))

@@ -14,15 +14,15 @@ fn check(cluster: Cluster, expected: Option<&str>) {
 }
 
 fn needing(until: DependencyCondition) -> Cluster {
-    Cluster::of_hosts(1).with_vm_of(1, move |fields| {
+    Cluster::with_hosts(1).with_custom_vm(1, move |fields| {
         fields.depends_on = vec![Dependency { vm: vm_id(2), until }];
     })
 }
 
 fn running(cluster: Cluster, agent: AgentHealth) -> Cluster {
-    cluster.placed(2, 1).says_of(2, |fields| {
+    cluster.with_placement(2, 1).with_vm_status(2, |fields| {
         fields.state = ObservedState::Running;
-        fields.process = Some(crate::samples::process());
+        fields.process = Some(crate::samples::qemu_process());
         fields.agent = agent;
         fields.since_ms = NOW_MS - 5000;
     })
@@ -30,7 +30,7 @@ fn running(cluster: Cluster, agent: AgentHealth) -> Cluster {
 
 #[test]
 fn a_vm_without_dependencies_waits_for_nothing() {
-    check(Cluster::of_hosts(1).with_vm(1), None);
+    check(Cluster::with_hosts(1).with_vm(1), None);
 }
 
 #[test]
@@ -38,7 +38,10 @@ fn running_is_enough_where_that_is_asked_for() {
     let cluster = needing(DependencyCondition::Running).with_vm(2);
     check(cluster.clone(), Some("VM vm2, which is not placed"));
     check(
-        cluster.clone().placed(2, 1).says(2, ObservedState::Stopped),
+        cluster
+            .clone()
+            .with_placement(2, 1)
+            .with_vm_state(2, ObservedState::Stopped),
         Some("vm2, which is stopped"),
     );
     check(running(cluster, AgentHealth::NotAsked), None);
@@ -53,26 +56,26 @@ fn ready_means_that_the_agent_answered() {
     );
     check(running(cluster, AgentHealth::Responding), None);
     let silent = |fields: &mut VmSpecFields| fields.agent = AgentPolicy::None;
-    let cluster = needing(DependencyCondition::Ready).with_vm_of(2, silent);
+    let cluster = needing(DependencyCondition::Ready).with_custom_vm(2, silent);
     check(running(cluster, AgentHealth::NotAsked), None);
 }
 
 #[test]
 fn a_vm_that_says_when_it_is_ready_is_so_only_then() {
     let check = |when: ReadyCondition, says: &str| {
-        let cluster = needing(DependencyCondition::Ready).with_vm_of(2, |fields| fields.ready_when = Some(when));
+        let cluster = needing(DependencyCondition::Ready).with_custom_vm(2, |fields| fields.ready_when = Some(when));
         check(cluster.clone(), Some("VM vm2, which is not placed"));
         let answers = running(cluster, AgentHealth::Responding);
         check(answers.clone(), Some(says));
         let ready = |since_ms: u64| {
-            answers.clone().says_of(2, |fields| {
+            answers.clone().with_vm_status(2, |fields| {
                 fields.state = ObservedState::Running;
-                fields.process = Some(crate::samples::process());
+                fields.process = Some(crate::samples::qemu_process());
                 fields.ready_since_ms = Some(since_ms);
             })
         };
         check(ready(NOW_MS), None);
-        let delayed = ready(NOW_MS - 1000).change(1, |record| {
+        let delayed = ready(NOW_MS - 1000).change_vm(1, |record| {
             let spec = record.spec().edit(|fields| fields.start_delay_s = 3).unwrap();
             record.with_spec(spec).unwrap()
         });
@@ -90,7 +93,7 @@ fn a_vm_that_says_when_it_is_ready_is_so_only_then() {
 #[test]
 fn a_delay_counts_from_when_the_dependency_was_there() {
     let delayed = |seconds: u32| {
-        let cluster = needing(DependencyCondition::Running).with_vm(2).change(1, |record| {
+        let cluster = needing(DependencyCondition::Running).with_vm(2).change_vm(1, |record| {
             let spec = record.spec().edit(|fields| fields.start_delay_s = seconds).unwrap();
             record.with_spec(spec).unwrap()
         });
@@ -107,14 +110,19 @@ fn what_does_not_exist_is_said_so() {
 
 #[test]
 fn what_ran_does_not_wait_for_what_was_stopped_since() {
-    let ran = |cluster: Cluster| cluster.placed(1, 1).says(1, ObservedState::Running).placed(1, 1);
-    let stopped = || needing(DependencyCondition::Running).with_vm(2).off(2);
+    let ran = |cluster: Cluster| {
+        cluster
+            .with_placement(1, 1)
+            .with_vm_state(1, ObservedState::Running)
+            .with_placement(1, 1)
+    };
+    let stopped = || needing(DependencyCondition::Running).with_vm(2).with_power_off(2);
     check(stopped(), Some("VM vm2"));
     check(ran(stopped()), None);
     // VM 2 failed or waits itself, which may pass.
     check(ran(needing(DependencyCondition::Running).with_vm(2)), Some("VM vm2"));
     // VM 2 powered off because its host was switched off.
-    let shut_down = |cluster: Cluster| cluster.placed(1, 1).says(1, ObservedState::Stopped);
+    let shut_down = |cluster: Cluster| cluster.with_placement(1, 1).with_vm_state(1, ObservedState::Stopped);
     check(shut_down(stopped()), None);
-    check(shut_down(stopped()).off(1).on(1), Some("VM vm2"));
+    check(shut_down(stopped()).with_power_off(1).with_power_on(1), Some("VM vm2"));
 }

@@ -48,9 +48,12 @@ fn the_table_is_as_it_is_drawn() {
         (OperationKind::Delete, "goes goes goes goes goes goes goes waits"),
     ];
     for (kind, row) in rows {
-        let found: Vec<&str> = columns.iter().map(|state| word(verdict(kind, *state))).collect();
+        let found: Vec<&str> = columns
+            .iter()
+            .map(|state| word(admission_verdict(kind, *state)))
+            .collect();
         assert_eq!(found.join(" "), row, "{kind:?}");
-        assert_eq!(word(verdict(kind, State::Frozen)), "waits", "{kind:?}");
+        assert_eq!(word(admission_verdict(kind, State::Frozen)), "waits", "{kind:?}");
     }
     let found: Vec<&str> = columns.iter().map(|state| word(delete_verdict(*state))).collect();
     assert_eq!(
@@ -76,7 +79,7 @@ fn ask(cluster: &Cluster, kind: OperationKind, force_delete: bool) -> Result<Adm
     let vm = view.vms.get(&vm_id(1)).cloned().unwrap_or_default();
     match kind {
         OperationKind::Delete => admit_delete(force_delete, &vm, &open, &shown),
-        kind => admit(kind, &vm, &open, &shown),
+        kind => admit_operation(kind, &vm, &open, &shown),
     }
 }
 
@@ -92,18 +95,18 @@ fn refused(cluster: &Cluster, kind: OperationKind, code: Code, reason: &str) -> 
 }
 
 fn running() -> Cluster {
-    Cluster::of_hosts(1)
+    Cluster::with_hosts(1)
         .with_vm(1)
-        .placed(1, 1)
-        .says(1, ObservedState::Running)
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Running)
 }
 
 fn stopped() -> Cluster {
-    Cluster::of_hosts(1)
+    Cluster::with_hosts(1)
         .with_vm(1)
-        .off(1)
-        .placed(1, 1)
-        .says(1, ObservedState::Stopped)
+        .with_power_off(1)
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Stopped)
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn a_graceful_stop_leaves_the_power_to_the_host() {
 
 #[test]
 fn stopping_what_runs_nowhere_is_done_at_once() {
-    let waiting = Cluster::of_hosts(0).with_vm(1);
+    let waiting = Cluster::with_hosts(0).with_vm(1);
     let admission = admitted(&waiting, STOP);
     assert_eq!(admission.state, OperationState::Done);
     assert_eq!(admission.record.unwrap().power(), DesiredPower::Off);
@@ -138,10 +141,10 @@ fn starting_wants_it_on_in_a_new_generation() {
     let record = admission.record.unwrap();
     assert_eq!((record.power(), record.generation().get()), (DesiredPower::On, 3));
     let reason = "no disk".to_owned();
-    let failed = Cluster::of_hosts(1)
+    let failed = Cluster::with_hosts(1)
         .with_vm(1)
-        .placed(1, 1)
-        .says(1, ObservedState::Failed { reason });
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Failed { reason });
     assert_eq!(
         admitted(&failed, OperationKind::Start)
             .record
@@ -165,14 +168,14 @@ fn deleting_what_runs_needs_force() {
     let forced = ask(&running(), OperationKind::Delete, true).unwrap();
     assert!(forced.record.unwrap().is_deleted());
     assert!(admitted(&stopped(), OperationKind::Delete).record.unwrap().is_deleted());
-    let deleted = stopped().deleted(1).with_operation(7, 1, OperationKind::Delete);
+    let deleted = stopped().with_deleted_vm(1).with_operation(7, 1, OperationKind::Delete);
     let rejection = refused(&deleted, OperationKind::Start, Code::FailedPrecondition, "VM_DELETED");
     assert_eq!(rejection.operation, Some(operation_id(7)));
 }
 
 #[test]
 fn a_protected_vm_is_not_deleted_by_force_either() {
-    let protected = Cluster::of_hosts(1).with_vm_of(1, |fields| fields.deletion_protection = true);
+    let protected = Cluster::with_hosts(1).with_custom_vm(1, |fields| fields.deletion_protection = true);
     for force in [false, true] {
         let rejection = ask(&protected, OperationKind::Delete, force).unwrap_err();
         assert_eq!(rejection.reason, "DELETION_PROTECTED");
@@ -198,7 +201,7 @@ fn two_orders_do_not_run_into_each_other() {
 
 #[test]
 fn orders_for_a_host_that_is_silent_wait_and_say_so() {
-    let silent = running().silent(1, 12_000);
+    let silent = running().with_silent_host(1, 12_000);
     for kind in [STOP, PULL, RESTART, OperationKind::Reset] {
         let admission = admitted(&silent, kind);
         assert_eq!((admission.record, admission.state), (None, OperationState::Pending));
@@ -215,7 +218,7 @@ fn orders_for_a_host_that_is_silent_wait_and_say_so() {
 #[test]
 fn there_is_nothing_to_do_with_a_vm_that_is_not_there() {
     refused(
-        &Cluster::of_hosts(1),
+        &Cluster::with_hosts(1),
         OperationKind::Start,
         Code::NotFound,
         "VM_NOT_FOUND",
@@ -237,7 +240,7 @@ fn a_refusal_says_what_to_do() {
 #[test]
 fn nobody_means_to_ask_a_hundred_times() {
     let ask = |cluster: Cluster, number| cluster.with_operation(number, 1, OperationKind::Start);
-    let pending = Cluster::of_hosts(1).with_vm(1);
+    let pending = Cluster::with_hosts(1).with_vm(1);
     let full = (1..=100).fold(pending, ask);
     refused(
         &full,
@@ -250,7 +253,10 @@ fn nobody_means_to_ask_a_hundred_times() {
         full.view.open_operations(vm_id(1)),
         visible::vm(&full.view, &full.heard, vm_id(1)),
     );
-    assert!(admit(OperationKind::Start, vm, &open[1..], &shown).is_ok());
-    assert!(admit(PULL, vm, &open, &shown).is_ok(), "there is always a way out");
+    assert!(admit_operation(OperationKind::Start, vm, &open[1..], &shown).is_ok());
+    assert!(
+        admit_operation(PULL, vm, &open, &shown).is_ok(),
+        "there is always a way out"
+    );
     assert!(admit_delete(false, vm, &open, &shown).is_ok());
 }

@@ -1,7 +1,7 @@
 use plasmavmc_types::PauseCause;
 
 use super::*;
-use crate::samples::{Cluster, operation_id, process, vm_id};
+use crate::samples::{Cluster, operation_id, qemu_process, vm_id};
 
 fn check(cluster: &Cluster, state: VmState, words: &str) {
     let shown = vm(&cluster.view, &cluster.heard, vm_id(1));
@@ -10,22 +10,22 @@ fn check(cluster: &Cluster, state: VmState, words: &str) {
 }
 
 fn placed() -> Cluster {
-    Cluster::of_hosts(1).with_vm(1).placed(1, 1)
+    Cluster::with_hosts(1).with_vm(1).with_placement(1, 1)
 }
 
 #[test]
 fn what_its_host_says_is_shown_while_the_host_is_heard() {
     check(&placed(), VmState::Pending, "placed on h1, waiting for the host");
-    check(&placed().says(1, ObservedState::Running), VmState::Running, "");
+    check(&placed().with_vm_state(1, ObservedState::Running), VmState::Running, "");
     let cause = PauseCause::IoError;
     check(
-        &placed().says(1, ObservedState::Paused { cause }),
+        &placed().with_vm_state(1, ObservedState::Paused { cause }),
         VmState::Paused,
         "disk I/O error",
     );
     let reason = "no disk".to_owned();
     check(
-        &placed().says(1, ObservedState::Failed { reason }),
+        &placed().with_vm_state(1, ObservedState::Failed { reason }),
         VmState::Failed,
         "no disk",
     );
@@ -33,31 +33,35 @@ fn what_its_host_says_is_shown_while_the_host_is_heard() {
 
 #[test]
 fn a_silent_host_makes_its_vms_unknown() {
-    let cluster = placed().says(1, ObservedState::Running);
-    check(&cluster.clone().silent(1, 5999), VmState::Running, "");
+    let cluster = placed().with_vm_state(1, ObservedState::Running);
+    check(&cluster.clone().with_silent_host(1, 5999), VmState::Running, "");
     check(
-        &cluster.silent(1, 12_000),
+        &cluster.with_silent_host(1, 12_000),
         VmState::Unknown,
         "host h1 last seen 12 s ago; last known state: running",
     );
-    let leased = placed().says_of(1, |fields| {
+    let leased = placed().with_vm_status(1, |fields| {
         fields.leased = true;
         fields.state = ObservedState::Running;
-        fields.process = Some(process());
+        fields.process = Some(qemu_process());
     });
-    check(&leased.silent(1, 12_000), VmState::Unknown, "probably frozen");
+    check(&leased.with_silent_host(1, 12_000), VmState::Unknown, "probably frozen");
 }
 
 #[test]
 fn what_is_stopped_stays_stopped_whatever_becomes_of_its_host() {
     check(
-        &placed().says(1, ObservedState::Stopped).silent(1, 12_000),
+        &placed()
+            .with_vm_state(1, ObservedState::Stopped)
+            .with_silent_host(1, 12_000),
         VmState::Stopped,
         "",
     );
     let reason = "no disk".to_owned();
     check(
-        &placed().says(1, ObservedState::Failed { reason }).silent(1, 12_000),
+        &placed()
+            .with_vm_state(1, ObservedState::Failed { reason })
+            .with_silent_host(1, 12_000),
         VmState::Failed,
         "no disk",
     );
@@ -65,35 +69,35 @@ fn what_is_stopped_stays_stopped_whatever_becomes_of_its_host() {
 
 #[test]
 fn the_word_of_an_earlier_host_counts_no_more() {
-    let moved = Cluster::of_hosts(2)
+    let moved = Cluster::with_hosts(2)
         .with_vm(1)
-        .placed(1, 1)
-        .says(1, ObservedState::Stopped)
-        .placed(1, 2);
+        .with_placement(1, 1)
+        .with_vm_state(1, ObservedState::Stopped)
+        .with_placement(1, 2);
     check(&moved, VmState::Pending, "placed on h2");
 }
 
 #[test]
 fn a_vm_that_waits_for_a_host_says_why() {
     let kind = OperationKind::Create;
-    let cluster = Cluster::of_hosts(1)
+    let cluster = Cluster::with_hosts(1)
         .with_vm(1)
-        .with_operation_of(1, 1, kind, |operation| {
+        .with_custom_operation(1, 1, kind, |operation| {
             operation.step = "no host fits: h1: full".to_owned()
         });
     check(&cluster, VmState::Pending, "h1: full");
     let mut forgotten = cluster.clone();
     forgotten.view.operations.remove(&operation_id(1));
     check(&forgotten, VmState::Pending, "not placed yet");
-    check(&cluster.off(1), VmState::Stopped, "not started yet");
+    check(&cluster.with_power_off(1), VmState::Stopped, "not started yet");
 }
 
 #[test]
 fn hosts_are_alive_silent_new_or_fenced() {
     let state = |cluster: &Cluster| host(&cluster.view, &cluster.heard, crate::samples::host_id(1)).state;
-    let cluster = Cluster::of_hosts(1);
+    let cluster = Cluster::with_hosts(1);
     assert_eq!(state(&cluster), HostState::Alive);
-    assert_eq!(state(&cluster.clone().silent(1, 6000)), HostState::Silent);
+    assert_eq!(state(&cluster.clone().with_silent_host(1, 6000)), HostState::Silent);
     let mut fenced = cluster.clone();
     let known = fenced.view.hosts.get_mut(&crate::samples::host_id(1)).unwrap();
     let session = known.session.clone().unwrap();

@@ -77,7 +77,7 @@ fn a_claim_is_made_once_and_is_its_makers_again_and_again() {
     assert_eq!((before.ino(), before.mtime_nsec()), (after.ino(), after.mtime_nsec()));
     let refused = pool.claim(&two(), 3).unwrap_err();
     assert!(
-        matches!(refused, ClaimError::HeldByOther { .. }) && refused.is_final(),
+        matches!(refused, ClaimError::HeldByOther { .. }) && refused.is_permanent(),
         "{refused}"
     );
 }
@@ -105,7 +105,7 @@ fn a_start_below_the_highest_claim_is_refused_and_leaves_nothing() {
         panic!("{refused}")
     };
     assert_eq!((own.get(), higher.get()), (3, 4));
-    assert!(!refused.is_final());
+    assert!(!refused.is_permanent());
     assert_eq!(pool.names(), ["4".to_owned()].into());
     // The next one is above.
     pool.claim(&one(), 5).unwrap();

@@ -2,7 +2,7 @@ use std::net::Ipv4Addr;
 use std::num::{NonZeroU16, NonZeroU64};
 
 use plasmavmc_store::Entry;
-use plasmavmc_store::samples::{host_id, host_record, label, network, record, vm_id};
+use plasmavmc_store::samples::{host_id, host_record, network, short_name, vm_id, vm_record};
 use plasmavmc_types::{
     AllowedPorts, BridgeName, ExposedPort, MacAddress, Network, NetworkKind, Placement, VlanId, VmRecord,
 };
@@ -14,16 +14,16 @@ fn card(network: &str, address: Option<Ipv4Addr>) -> Nic {
         address,
         bandwidth_mb: NonZeroU64::new(10),
         ..Nic::new(
-            label("net0"),
+            short_name("net0"),
             MacAddress::new([2; 6]).unwrap(),
-            NicNetwork::Named(label(network)),
+            NicNetwork::Named(short_name(network)),
         )
     }
 }
 
 fn place(view: &mut ClusterView, vm: u128, host: u128, card: Nic) {
     let port = |number| NonZeroU16::new(number).unwrap();
-    let spec = record(vm).spec().edit(|fields| {
+    let spec = vm_record(vm).spec().edit(|fields| {
         fields.nics = vec![card];
         fields.allowed_ports = Some(AllowedPorts::new("22").unwrap());
         fields.exposed_ports = vec![ExposedPort {
@@ -31,7 +31,7 @@ fn place(view: &mut ClusterView, vm: u128, host: u128, card: Nic) {
             guest_port: port(80),
         }];
     });
-    let record = VmRecord::create(vm_id(vm), record(vm).number(), spec.unwrap()).unwrap();
+    let record = VmRecord::create(vm_id(vm), vm_record(vm).number(), spec.unwrap()).unwrap();
     view.put(record.into(), 1);
     let placement = Placement::first(host_id(host));
     view.put(Entry::Placement(vm_id(vm), placement), 1);
@@ -43,7 +43,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
     let address = |last| Ipv4Addr::new(10, 90, 3, last);
     let mut view = ClusterView::default();
     let private = Network {
-        name: label("blue"),
+        name: short_name("blue"),
         kind: NetworkKind::Private(blue.clone()),
     };
     view.put(private.into(), 1);
@@ -54,9 +54,9 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
 
     let host = |last| IpAddr::from(Ipv4Addr::new(10, 0, 0, last));
     let hosts = BTreeMap::from([(host_id(1), host(1)), (host_id(2), host(2))]);
-    let name = |vm| record(vm).spec().name.clone();
+    let name = |vm| vm_record(vm).spec().name.clone();
     let guest = |vm, address: Option<(u16, Ipv4Addr)>| GuestNic {
-        tap: tap_name(vm_id(vm), &label("net0")),
+        tap: tap_name(vm_id(vm), &short_name("net0")),
         mac: MacAddress::new([2; 6]).unwrap(),
         name: name(vm),
         is_private: address.is_some(),
@@ -68,7 +68,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
     let expected = DesiredNetworks {
         local_address: Some(host(1)),
         private_networks: vec![PrivateNet {
-            name: label("blue"),
+            name: short_name("blue"),
             network: blue,
             peers: [host(2)].into(),
             names: [(address(10), name(1)), (address(11), name(2))].into(),
@@ -90,14 +90,14 @@ fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() 
     let address = Ipv4Addr::new(10, 90, 3, 10);
     let mut view = ClusterView::default();
     let private = Network {
-        name: label("blue"),
+        name: short_name("blue"),
         kind: NetworkKind::Private(blue),
     };
     view.put(private.into(), 1);
     view.put(network().into(), 1);
     // Its card is to be in another network from its next start on.
     place(&mut view, 1, 1, card("lan", None));
-    let runs = record(1)
+    let runs = vm_record(1)
         .spec()
         .edit(|fields| fields.nics = vec![card("blue", Some(address))]);
     let running = RunningSpecs::from([(vm_id(1), Arc::new(runs.unwrap()))]);
@@ -114,7 +114,7 @@ fn a_running_vm_keeps_its_network_and_is_guarded_there_until_its_card_is_gone() 
     assert_eq!(guarded(&view, &RunningSpecs::new()), (0, vec![(false, None)]));
 
     let taken = NetworkAddress {
-        network: label("blue"),
+        network: short_name("blue"),
         address,
     };
     view.put(Entry::Address(taken, vm_id(2)), 1);
@@ -142,7 +142,7 @@ fn a_host_makes_the_vlans_of_its_own_vms_at_its_own_bridge() {
     let wanted_here = desired_state(&view, me, &RunningSpecs::new(), &BTreeMap::new());
     assert_eq!(wanted_here.vlans, [VlanNet { name, vlan, bridge }]);
     assert_eq!(wanted_here.guests.len(), 2);
-    assert_eq!(view.bridges_on(me)[&label("lan")], vlan.bridge());
+    assert_eq!(view.bridges_on(me)[&short_name("lan")], vlan.bridge_name());
     assert_eq!(
         desired_state(&view, host_id(99), &RunningSpecs::new(), &BTreeMap::new()),
         DesiredNetworks::default()
@@ -152,7 +152,7 @@ fn a_host_makes_the_vlans_of_its_own_vms_at_its_own_bridge() {
 #[test]
 fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules() {
     let [one, other] = [("n9f213a468bd9837", 2), ("n7d8cb06ed8365d", 4)].map(|(name, byte)| Nic {
-        name: label(name),
+        name: short_name(name),
         mac: MacAddress::new([byte; 6]).unwrap(),
         ..card("lan", None)
     });
@@ -160,7 +160,7 @@ fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules(
     let mut view = ClusterView::default();
     view.put(network().into(), 1);
     place(&mut view, 1, 1, one);
-    let runs = record(1)
+    let runs = vm_record(1)
         .spec()
         .edit(|fields| fields.nics = vec![other.clone()])
         .unwrap();

@@ -99,7 +99,7 @@ impl SharedPoolProbes {
     }
 
     /// The pools that passed.
-    pub fn passed(&self) -> impl Iterator<Item = &PoolName> {
+    pub fn verified_pools(&self) -> impl Iterator<Item = &PoolName> {
         let passed = self
             .probes
             .iter()
@@ -137,7 +137,10 @@ pub fn live_peers(view: &ClusterView, pool: &PoolName, me: HostId) -> LivePeers 
             has_pool: facts.pools.contains(pool),
             offers_shared: facts.shared_pools.contains(pool),
         };
-        heartbeat.value.belongs_to(&session.value).then_some((*id, other))
+        heartbeat
+            .value
+            .is_in_open_session(&session.value)
+            .then_some((*id, other))
     });
     alive.collect()
 }
@@ -160,7 +163,7 @@ impl SharedPoolProbe {
             Ok(Ok((presence, observation))) => {
                 self.task = ProbeTask::Idle(presence);
                 match observation {
-                    Ok(observation) => self.verdict = self.history.evaluate(&observation, &alive, now_ms),
+                    Ok(observation) => self.verdict = self.history.evaluate_probe(&observation, &alive, now_ms),
                     Err(error) => self.last_error = Some(error.to_string()),
                 }
             }

@@ -69,27 +69,27 @@ fn nfs_problem(mount: &Mount) -> Option<String> {
 fn find_mount(mountinfo: &[u8], directory: &Path) -> Option<Mount> {
     let lines = mountinfo.split(|byte| *byte == b'\n');
     let mounts = lines
-        .filter_map(parse)
+        .filter_map(parse_mountinfo_line)
         .filter(|mount| directory.starts_with(&mount.point));
     mounts.max_by_key(|mount| mount.point.components().count())
 }
 
 /// `36 35 98:0 /mnt1 /mnt2 rw,noatime master:1 - ext3 /dev/root rw,errors=continue`
-fn parse(line: &[u8]) -> Option<Mount> {
+fn parse_mountinfo_line(line: &[u8]) -> Option<Mount> {
     let fields: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = fields.iter().position(|field| *field == b"-")?;
     let texts = [fields.get(5)?, fields.get(dash + 3)?];
     let options = texts.into_iter().flat_map(|text| text.split(|byte| *byte == b','));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Some(Mount {
-        point: unescape(fields.get(4)?),
+        point: unescape_path(fields.get(4)?),
         fs_type: text(fields.get(dash + 1)?),
         options: options.map(text).collect(),
     })
 }
 
 /// Spaces and similar characters are escaped as `\040`.
-fn unescape(field: &[u8]) -> PathBuf {
+fn unescape_path(field: &[u8]) -> PathBuf {
     let mut plain = Vec::new();
     let mut rest = field;
     while let Some((&first, after)) = rest.split_first() {

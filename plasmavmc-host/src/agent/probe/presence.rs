@@ -24,7 +24,7 @@ use super::mount;
 use super::verdict::{PeerFile, PoolProbeResult, ProbeStamp};
 
 /// No volume has such a name, because it begins with a dot.
-const DIRECTORY: &str = ".plasmavmc";
+const PROBE_DIRECTORY: &str = ".plasmavmc";
 const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file. Later versions may add fields.
@@ -88,14 +88,15 @@ impl ProbeFile {
             self.locked_file = None;
             return Ok(PoolProbeResult::UnsuitableMount(why));
         }
-        let directory = self.pool.join(DIRECTORY);
+        let directory = self.pool.join(PROBE_DIRECTORY);
         let own = directory.join(self.host.to_string());
         let still = self.locked_file.take().filter(|file| is_same_file(file, &own));
         let (file, is_proven) = match still {
             Some(file) => (file, is_proven),
             None => {
-                let file = open(&directory, &own)?;
-                let proven = read(&file)?.is_some_and(|content| content.host == self.host && content.is_proven);
+                let file = open_probe_file(&directory, &own)?;
+                let proven =
+                    read_probe_file(&file)?.is_some_and(|content| content.host == self.host && content.is_proven);
                 (file, proven)
             }
         };
@@ -140,7 +141,7 @@ fn is_same_file(file: &File, path: &Path) -> bool {
     (open.dev(), open.ino()) == (named.dev(), named.ino())
 }
 
-fn open(directory: &Path, own: &Path) -> io::Result<File> {
+fn open_probe_file(directory: &Path, own: &Path) -> io::Result<File> {
     match fs::create_dir(directory) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
@@ -157,7 +158,7 @@ fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BT
             // The content has to be read before the lock is tested: see the rule in `verdict` about files that do not
             // change.
             Ok(file) => {
-                let content = read(&file)?.filter(|content| content.host == *host);
+                let content = read_probe_file(&file)?.filter(|content| content.host == *host);
                 let peer_file = PeerFile {
                     stamp: content.map(|content| ProbeStamp {
                         instance: content.instance,
@@ -183,7 +184,7 @@ fn invalidate_nfs_cache(directory: &Path, writer: Uuid) -> io::Result<()> {
 }
 
 /// `None` if the file is only partly written, or has other content.
-fn read(file: &File) -> io::Result<Option<ProbeFileContent>> {
+fn read_probe_file(file: &File) -> io::Result<Option<ProbeFileContent>> {
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     Ok(serde_json::from_slice(&bytes).ok())

@@ -43,7 +43,7 @@ fn company(others: &[u128]) -> LivePeers {
 }
 
 fn names(probes: &SharedPoolProbes) -> Vec<String> {
-    probes.passed().map(ToString::to_string).collect()
+    probes.verified_pools().map(ToString::to_string).collect()
 }
 
 #[tokio::test]

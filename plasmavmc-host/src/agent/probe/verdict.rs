@@ -23,7 +23,7 @@ use uuid::Uuid;
 
 /// A contradiction has to last this long: other hosts see our files only after their caches expire (NFS: a minute), and
 /// a server that stops holds its locks for a moment.
-pub const GRACE_PERIOD_MS: u64 = 75_000;
+pub const CONTRADICTION_GRACE_MS: u64 = 75_000;
 /// How often a host has to write between checks that found its lock free, until locks count as broken. Twice, because
 /// the content that is read first may be outdated.
 const UNLOCKED_WRITE_THRESHOLD: u8 = 2;
@@ -103,7 +103,7 @@ pub struct SharingVerifier {
 
 impl SharingVerifier {
     /// Evaluates a check, together with all earlier ones.
-    pub fn evaluate(
+    pub fn evaluate_probe(
         &mut self,
         result: &PoolProbeResult,
         alive: &BTreeMap<HostId, PoolPeer>,
@@ -123,7 +123,7 @@ impl SharingVerifier {
         };
         self.track_unlocked_peers(peer_files, alive);
         self.track_missing_peers(peer_files, alive, now_ms);
-        if let Some(why) = self.contradiction(alive, now_ms) {
+        if let Some(why) = self.sharing_problem(alive, now_ms) {
             self.is_proven = false;
             return SharingStatus::NotShared(why);
         }
@@ -149,7 +149,7 @@ impl SharingVerifier {
 
     fn on_own_file_locked(&mut self, now_ms: u64) -> SharingStatus {
         let since_ms = *self.locked_since_ms.get_or_insert(now_ms);
-        match now_ms.saturating_sub(since_ms) >= GRACE_PERIOD_MS {
+        match now_ms.saturating_sub(since_ms) >= CONTRADICTION_GRACE_MS {
             true => SharingStatus::NotShared(
                 "another process has locked this host's file in the pool: each host must have a \
                  unique ID and run only one server"
@@ -199,7 +199,7 @@ impl SharingVerifier {
         }
     }
 
-    fn contradiction(&self, alive: &BTreeMap<HostId, PoolPeer>, now_ms: u64) -> Option<String> {
+    fn sharing_problem(&self, alive: &BTreeMap<HostId, PoolPeer>, now_ms: u64) -> Option<String> {
         let names = |hosts: BTreeSet<&HostId>| {
             let names = hosts.into_iter().filter_map(|host| alive.get(host));
             names.map(|other| other.name.as_str()).collect::<Vec<_>>().join(", ")
@@ -217,7 +217,7 @@ impl SharingVerifier {
             ));
         }
         let missing = self.missing_peers.iter();
-        let missing = missing.filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) >= GRACE_PERIOD_MS);
+        let missing = missing.filter(|(_, since_ms)| now_ms.saturating_sub(**since_ms) >= CONTRADICTION_GRACE_MS);
         let missing: BTreeSet<&HostId> = missing.map(|(host, _)| host).collect();
         (!missing.is_empty()).then(|| {
             format!(

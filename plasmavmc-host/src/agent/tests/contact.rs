@@ -9,13 +9,13 @@ use plasmavmc_types::{BootId, Epoch, HostId, InstanceNonce, Placement, Session, 
 use rustix::process::test_kill_process;
 use uuid::Uuid;
 
-use super::place::{Place, SOON, at_a_place, pid_of, small};
+use super::place::{SOON, TestHost, at_a_place, pid_of, small};
 
 fn epoch_of(view: &ClusterView, host: HostId) -> Option<Session> {
     Some(view.hosts.get(&host)?.session.as_ref()?.value)
 }
 
-async fn until_open(place: &Place, epoch: u64) -> Session {
+async fn until_open(place: &TestHost, epoch: u64) -> Session {
     let look = |view: &ClusterView| {
         epoch_of(view, place.host).filter(|session| session.is_open() && session.epoch == Epoch::from_raw(epoch))
     };
@@ -23,10 +23,10 @@ async fn until_open(place: &Place, epoch: u64) -> Session {
 }
 
 /// Waits for two more heartbeats of the session.
-async fn heartbeats(place: &Place, session: Session) {
+async fn heartbeats(place: &TestHost, session: Session) {
     let sequence = |view: &ClusterView| {
         let heartbeat = &view.hosts.get(&place.host)?.heartbeat.as_ref()?.value;
-        heartbeat.belongs_to(&session).then_some(heartbeat.sequence.0)
+        heartbeat.is_in_open_session(&session).then_some(heartbeat.sequence.0)
     };
     let first = place.until("heartbeats", SOON, sequence).await;
     place

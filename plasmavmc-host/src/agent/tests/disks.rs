@@ -13,7 +13,7 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::place::{Place, SOON, at_a_place, small_with};
+use super::place::{SOON, TestHost, at_a_place, small_with};
 use crate::agent::prepare::StartError;
 
 const DATA: u8 = 7;
@@ -33,7 +33,7 @@ pub(super) fn disk(name: &str) -> Disk {
 }
 
 /// Creates a VM that has run once, and has data on its disk.
-async fn with_data(place: &Place, name: &str) -> (VmId, PathBuf) {
+async fn with_data(place: &TestHost, name: &str) -> (VmId, PathBuf) {
     let spec = small_with(name, |fields| fields.disks = vec![disk("root")]);
     let (vm, _) = place.create(spec).await;
     place.until_running(vm).await;
@@ -43,18 +43,18 @@ async fn with_data(place: &Place, name: &str) -> (VmId, PathBuf) {
     (vm, file)
 }
 
-pub(super) async fn stop(place: &Place, vm: VmId) {
+pub(super) async fn stop(place: &TestHost, vm: VmId) {
     let stop = place.ask(vm, OperationKind::Stop { force: true }, SOON).await;
     place.until_ended(stop, SOON).await;
 }
 
-async fn start(place: &Place, vm: VmId) {
+async fn start(place: &TestHost, vm: VmId) {
     place
         .want(vm, |record| record.with_desired_power(DesiredPower::On).unwrap())
         .await;
 }
 
-async fn until_waiting(place: &Place, vm: VmId, words: &str) {
+async fn until_waiting(place: &TestHost, vm: VmId, words: &str) {
     let look = |view: &ClusterView| {
         let status = &view.vms.get(&vm)?.status.as_ref()?.value;
         let told = status.conditions.iter().any(|condition| condition.text.contains(words));
@@ -64,7 +64,7 @@ async fn until_waiting(place: &Place, vm: VmId, words: &str) {
     assert!(place.qemus().is_empty());
 }
 
-pub(super) async fn until_without_volumes(place: &Place, vm: VmId) {
+pub(super) async fn until_without_volumes(place: &TestHost, vm: VmId) {
     let removed = |view: &ClusterView| {
         let status = &view.vms.get(&vm)?.status.as_ref()?.value;
         status.volumes.is_empty().then_some(())
@@ -109,7 +109,7 @@ fn the_disks_of_a_deleted_vm_go_with_it_unless_they_are_to_stay() {
         for (name, keeps) in [("db", false), ("kept", true)] {
             let (vm, file) = with_data(&place, name).await;
             let tombstone = |record: &VmRecord| match record.delete().unwrap() {
-                tombstone if keeps => tombstone.keeping_disks(),
+                tombstone if keeps => tombstone.with_disks_kept(),
                 tombstone => tombstone,
             };
             place.want(vm, tombstone).await;
@@ -137,7 +137,7 @@ fn nothing_is_removed_from_a_pool_that_hangs_until_it_answers() {
         let vm = VmId::from_uuid(Uuid::new_v4());
         let file = place.pool().join(format!("root.{vm}"));
         fs::write(&file, "").unwrap();
-        let hangs = provisioner.storage.hang(&place.pool());
+        let hangs = provisioner.storage.simulate_hang(&place.pool());
         let volumes = BTreeSet::from([disk("root").own_volume().unwrap()]);
         let refused = provisioner.remove_disks(vm, volumes.clone()).await.unwrap_err();
         assert!(matches!(refused, StartError::StorageUnresponsive(_)), "{refused}");
@@ -187,7 +187,7 @@ fn a_link_is_not_followed_out_of_a_pool_and_a_base_is_not_written() {
     });
 }
 
-async fn until_failed(place: &Place, vm: VmId, words: &str) {
+async fn until_failed(place: &TestHost, vm: VmId, words: &str) {
     let failed = |state: &ObservedState| matches!(state, ObservedState::Failed { reason } if reason.contains(words));
     place.until_state(vm, failed, SOON).await;
 }
@@ -204,7 +204,9 @@ fn a_disk_that_was_kept_goes_to_the_first_vm_that_asks_for_it() {
             vm
         };
         until_failed(&place, heir("early").await, "VM old: that VM still exists").await;
-        place.want(old, |record| record.delete().unwrap().keeping_disks()).await;
+        place
+            .want(old, |record| record.delete().unwrap().with_disks_kept())
+            .await;
         // Does what the controller would do, which does not run here.
         place.write(Transaction::new().purge_vm(old, &place.vm(old))).await;
 
@@ -237,16 +239,16 @@ fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
         assert_eq!((&found[0].volume, found[0].vm), (&volume, vm));
         assert_eq!(found[0].size_bytes, Some(8 << 20));
 
-        let refused = volumes.has_unused(&volume, vm).await.unwrap_err();
+        let refused = volumes.has_unopened_volume(&volume, vm).await.unwrap_err();
         assert!(refused.to_string().contains("in use by another process"), "{refused}");
         stop(&place, vm).await;
-        assert!(volumes.has_unused(&volume, vm).await.unwrap());
+        assert!(volumes.has_unopened_volume(&volume, vm).await.unwrap());
         let tpm = place.pool().join(format!("tpm.{vm}.state"));
         let other = place.pool().join(format!("data.{vm}"));
         fs::create_dir(&tpm).unwrap();
         fs::write(&other, "").unwrap();
         volumes.remove(&volume, vm, true).await.unwrap();
-        assert!(!volumes.has_unused(&volume, vm).await.unwrap());
+        assert!(!volumes.has_unopened_volume(&volume, vm).await.unwrap());
         // The rest of a VM that is gone goes with its last disk.
         assert!(tpm.exists());
         let last = disk("data").own_volume().unwrap();

@@ -16,7 +16,7 @@ use plasmavmc_identity::{Authority, pinned_client_config};
 use plasmavmc_kvm::accel::AccelSetting;
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
-use plasmavmc_kvm::qemu::Qemu;
+use plasmavmc_kvm::qemu::TestQemu;
 use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, commit};
@@ -39,7 +39,7 @@ use crate::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool};
 pub const SOON: Duration = Duration::from_secs(20);
 const END: Duration = Duration::from_secs(20);
 
-pub struct Place {
+pub struct TestHost {
     pub directory: PathBuf,
     pub host: HostId,
     pub kv: Arc<dyn Kv>,
@@ -85,20 +85,20 @@ pub fn micro_guest() -> PathBuf {
 }
 
 /// Runs a test on a test host of its own.
-pub fn at_a_place<F: Future<Output = ()>>(test: impl FnOnce(Arc<Place>) -> F) {
+pub fn at_a_place<F: Future<Output = ()>>(test: impl FnOnce(Arc<TestHost>) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .unwrap();
     runtime.block_on(async {
-        let place = Arc::new(Place::new().await);
+        let place = Arc::new(TestHost::new().await);
         test(Arc::clone(&place)).await;
         place.stop.cancel();
     });
 }
 
-impl Place {
+impl TestHost {
     async fn new() -> Self {
         let directory = tempfile::Builder::new()
             .prefix("plasmavmc-agent-")
@@ -158,7 +158,7 @@ impl Place {
         let kvm = Arc::new(Hypervisor {
             vms: self.vms(),
             guard_client: GuardClient::new(self.directory.join("guard"), guard_binary()),
-            qemu: Qemu::find(None).await.unwrap(),
+            qemu: TestQemu::find(None).await.unwrap(),
             run_as: None,
             cgroup: None,
         });
@@ -395,7 +395,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for TestHost {
     #[expect(clippy::disallowed_methods, reason = "a drop cannot await; bounded by its deadline")]
     fn drop(&mut self) {
         let deadline = Instant::now() + END;

@@ -7,13 +7,13 @@ use plasmavmc_disks::pools::Pools;
 use plasmavmc_guard::client::Client;
 use plasmavmc_store::{Entry, Transaction};
 use plasmavmc_types::{
-    BootId, Capacity, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence,
-    HostId, HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName, Session,
-    SessionState, ShortName, Usage, VmId,
+    BootId, DesiredPower, Disk, DiskLocation, Epoch, HaPolicy, Heartbeat, HeartbeatFields, HeartbeatSequence,
+    HostCapacity, HostId, HostInfo, HostName, HostRecord, InstanceNonce, ObservedState, OperationKind, PoolName,
+    Session, SessionState, ShortName, Usage, VmId,
 };
 use uuid::Uuid;
 
-use super::place::{Place, SOON, at_a_place, small_with};
+use super::place::{SOON, TestHost, at_a_place, small_with};
 use crate::agent::LocalPool;
 use crate::agent::probe::SharedPoolProbes;
 
@@ -23,7 +23,7 @@ fn pool() -> PoolName {
 
 /// Another live host that offers the pool, with its file in it. The lock of the file is released when the result is
 /// dropped.
-async fn neighbour(place: &Place) -> SharedPoolProbes {
+async fn neighbour(place: &TestHost) -> SharedPoolProbes {
     let host = HostId::from_uuid(Uuid::new_v4());
     let (instance, boot_id) = (
         InstanceNonce::from_uuid(Uuid::new_v4()),
@@ -44,7 +44,7 @@ async fn neighbour(place: &Place) -> SharedPoolProbes {
         sequence: HeartbeatSequence(1),
         lease_ms: 4000,
         failover_ms: 6000,
-        capacity: Capacity { vcpus: 1, memory_mb: 1 },
+        capacity: HostCapacity { vcpus: 1, memory_mb: 1 },
         usage: Usage::default(),
         facts: HostInfo {
             pools: vec![pool()],
@@ -112,9 +112,9 @@ fn a_leased_vm_is_claimed_beside_its_disks_and_waits_below_a_higher_claim() {
 }
 
 /// Whether the guard treats a VM as leased.
-async fn is_held(place: &Place, vm: VmId) -> bool {
+async fn is_held(place: &TestHost, vm: VmId) -> bool {
     let guard = place.pool().join("../../guard").canonicalize().unwrap();
-    let held = Client::connect(&guard).unwrap().list().await.unwrap();
+    let held = Client::connect(&guard).unwrap().list_children().await.unwrap();
     held.iter().any(|held| held.key.vm == vm && held.lease.is_some())
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use plasmavmc_types::{DesiredPower, Disk, VmSpec};
 
 use super::disks::{disk, stop, until_without_volumes};
-use super::place::{Place, SOON, at_a_place, small_with};
+use super::place::{SOON, TestHost, at_a_place, small_with};
 use super::uefi_vars::first_start;
 
 fn with_tpm(disks: Vec<Disk>) -> VmSpec {
@@ -15,7 +15,7 @@ fn with_tpm(disks: Vec<Disk>) -> VmSpec {
     })
 }
 
-async fn until_without_tpm(place: &Place) {
+async fn until_without_tpm(place: &TestHost) {
     let gone = async {
         while !place.tpms().is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -9,7 +9,7 @@ use plasmavmc_types::{AttemptId, Disk, Firmware, Generation, VmId, VmSpec, Volum
 use uuid::Uuid;
 
 use super::disks::{disk, stop, until_without_volumes};
-use super::place::{Place, at_a_place, small_with};
+use super::place::{TestHost, at_a_place, small_with};
 use crate::agent::prepare::{Provisioner, StartAttempt};
 
 fn uefi(disks: Vec<Disk>) -> VmSpec {
@@ -32,7 +32,7 @@ pub(super) fn first_start(disks: Vec<Disk>) -> StartAttempt {
 }
 
 /// A host with a firmware whose variables are only a word.
-async fn host(place: &Place) -> Provisioner {
+async fn host(place: &TestHost) -> Provisioner {
     let template = place.directory.join("template");
     fs::write(&template, "empty").unwrap();
     let mut host = place.provisioner().await;
@@ -98,7 +98,7 @@ fn a_vm_boots_with_the_variables_beside_its_disk_and_they_are_deleted_with_it() 
         let file = place.pool().join(format!("uefi-vars.{vm}"));
         let pool = disk("root").own_volume().unwrap().pool;
         let (vars, _) = Volume::from_file_name(&pool, &format!("uefi-vars.{vm}")).unwrap();
-        let refused = agent.volumes().has_unused(&vars, vm).await.unwrap_err();
+        let refused = agent.volumes().has_unopened_volume(&vars, vm).await.unwrap_err();
         assert!(refused.to_string().contains("in use by another process"), "{refused}");
         stop(&place, vm).await;
         assert!(file.exists());

@@ -14,11 +14,11 @@ use plasmavmc_types::{AgentPolicy, AttemptId, VmId};
 use tokio::time::Instant;
 
 use super::disks::start_params;
-use super::entry::{NextAttempt, RunningAction, TrackedMachine, resource_usage};
+use super::entry::{NextAttemptId, RunningAction, TrackedMachine, resource_usage};
 use super::guest::ObservedGuest;
-use super::observe::{identify_process, observe};
+use super::observe::{identify_process, observe_machine};
 use super::ready::ReadinessState;
-use super::work::{ActionResult, FailedStart, HostEvent, Watcher, spawn_watcher};
+use super::work::{ActionResult, FailedStart, HostEvent, WatcherHandle, spawn_watcher};
 use super::{VmManager, health, migrate, work};
 use crate::agent::prepare::StartAttempt;
 
@@ -26,12 +26,12 @@ use crate::agent::prepare::StartAttempt;
 const ADOPTION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl VmManager {
-    pub(super) fn execute(&mut self, action: HostAction, snapshot: &HostSnapshot) {
+    pub(super) fn execute_action(&mut self, action: HostAction, snapshot: &HostSnapshot) {
         match action {
-            HostAction::Write(write) => self.write(*write),
+            HostAction::Write(write) => self.spawn_store_write(*write),
             HostAction::Launch { .. } => {
                 if let Some((start, _)) = start_params(&action, snapshot) {
-                    self.launch(start);
+                    self.launch_vm(start);
                 }
             }
             HostAction::CreateDisks { .. } => {
@@ -76,13 +76,13 @@ impl VmManager {
             }
             HostAction::Kill { vm, attempt, why } => {
                 tracing::info!(%vm, %attempt, ?why, "killing the VM");
-                self.spawn_action(vm, attempt, MachineActivity::Kill, work::kill);
+                self.spawn_action(vm, attempt, MachineActivity::Kill, work::kill_machine);
             }
             HostAction::Command(ordered) => self.spawn_power_action(*ordered, snapshot),
             HostAction::StopForShutdown { vm, attempt, until_ms } => {
                 self.stop_for_host_shutdown(vm, attempt, until_ms, snapshot)
             }
-            HostAction::CleanUp { vm, attempt } => self.clear(vm, attempt),
+            HostAction::CleanUp { vm, attempt } => self.forget_exited_machine(vm, attempt),
             HostAction::Retry { vm, at_ms } => {
                 let left = Duration::from_millis(at_ms.saturating_sub(wall_ms()));
                 self.entries.entry(vm).or_default();
@@ -121,15 +121,15 @@ impl VmManager {
     ) {
         let action_id = self.next_action_id();
         self.entries.entry(vm).or_default().in_progress = Some(RunningAction { activity, action_id });
-        self.spawn(work.map(move |result| HostEvent::ActionFinished { vm, action_id, result }));
+        self.spawn_task(work.map(move |result| HostEvent::ActionFinished { vm, action_id, result }));
     }
 
     /// Starts a task that ends with the host agent, and sends its result to the loop.
-    pub(super) fn spawn(&self, work: impl Future<Output = HostEvent> + Send + 'static) {
-        self.spawn_boxed(task::boxed(work));
+    pub(super) fn spawn_task(&self, work: impl Future<Output = HostEvent> + Send + 'static) {
+        self.spawn_boxed_task(task::boxed(work));
     }
 
-    fn spawn_boxed(&self, work: BoxFuture<'static, HostEvent>) {
+    fn spawn_boxed_task(&self, work: BoxFuture<'static, HostEvent>) {
         let (news, cancel) = (self.events.clone(), self.cancel.clone());
         self.tasks.spawn(task::boxed(async move {
             let event = tokio::select! {
@@ -145,7 +145,7 @@ impl VmManager {
         self.entries.get(&vm)?.machine_of(attempt).cloned()
     }
 
-    fn write(&mut self, write: HostWrite) {
+    fn spawn_store_write(&mut self, write: HostWrite) {
         let HostWrite { vm, kind, change } = write;
         let action_id = self.next_action_id();
         let entry = self.entries.entry(vm).or_default();
@@ -154,7 +154,7 @@ impl VmManager {
         let step = match kind {
             WriteKind::Claim(attempt) => {
                 entry.claimed = Some(attempt);
-                entry.new_attempt = NextAttempt::default();
+                entry.new_attempt = NextAttemptId::default();
                 failpoint::CLAIM
             }
             WriteKind::ClaimCommand(operation) => {
@@ -169,16 +169,16 @@ impl VmManager {
             WriteKind::CommitMigration => failpoint::HAND_OVER,
         };
         let (kv, permits) = (Arc::clone(&self.deps.kv), Arc::clone(&self.write_permits));
-        self.spawn(async move {
+        self.spawn_task(async move {
             // The semaphore is never closed.
             let _permit = permits.acquire().await.ok();
-            let committed = step.around(commit(&*kv, change)).await;
+            let committed = step.wrap(commit(&*kv, change)).await;
             let result = committed.map(|committed| committed.revision);
             HostEvent::WriteFinished { vm, action_id, result }
         });
     }
 
-    fn launch(&mut self, start: StartAttempt) {
+    fn launch_vm(&mut self, start: StartAttempt) {
         let vm = start.id;
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());
         let entry = self.entries.entry(vm).or_default();
@@ -189,15 +189,15 @@ impl VmManager {
         entry.starts_paused = start.spec.start_paused;
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         let keepers = self.deps.keepers.clone();
-        let launched = work::start(provisioner, keepers, permits, start);
+        let launched = work::start_qemu(provisioner, keepers, permits, start);
         self.spawn_activity(vm, MachineActivity::Launch, launched.map(ActionResult::Launched));
     }
 
     /// Forgets a machine that has ended, after everything about it was written.
-    fn clear(&mut self, vm: VmId, attempt: AttemptId) {
+    fn forget_exited_machine(&mut self, vm: VmId, attempt: AttemptId) {
         let entry = self.entries.entry(vm).or_default();
         if entry.tracked.take_if(|it| it.state.attempt == attempt).is_some() {
-            self.deps.consoles.remove(vm);
+            self.deps.consoles.remove_machine(vm);
         }
         self.dirty.insert(vm);
     }
@@ -332,9 +332,9 @@ impl VmManager {
         let attempt = machine.key().attempt;
         let pid = machine.state().borrow().pid;
         let process = identify_process(pid);
-        let watching = self.watch_state(vm, &machine);
-        self.deps.consoles.add(vm, machine.clone());
-        let state = observe(&machine, process, &guest, starts_paused);
+        let watching = self.watch_machine_state(vm, &machine);
+        self.deps.consoles.add_machine(vm, machine.clone());
+        let state = observe_machine(&machine, process, &guest, starts_paused);
         let entry = self.entries.entry(vm).or_default();
         entry.tracked = Some(TrackedMachine {
             machine: Some(machine),
@@ -350,7 +350,7 @@ impl VmManager {
         tracing::debug!(%vm, %attempt, pid, "tracking the QEMU process");
     }
 
-    fn watch_state(&self, vm: VmId, machine: &Machine) -> Watcher {
+    fn watch_machine_state(&self, vm: VmId, machine: &Machine) -> WatcherHandle {
         let (mut state, attempt, news) = (machine.state(), machine.key().attempt, self.events.clone());
         spawn_watcher(&self.tasks, &self.cancel, async move {
             while state.changed().await.is_ok() {
@@ -385,7 +385,7 @@ impl VmManager {
         }
     }
 
-    fn watch_agent(&self, vm: VmId, machine: &Machine, known: ObservedGuest) -> Watcher {
+    fn watch_agent(&self, vm: VmId, machine: &Machine, known: ObservedGuest) -> WatcherHandle {
         let (attempt, news) = (machine.key().attempt, self.events.clone());
         let has_cloud_init_ended = |guest: &ObservedGuest| guest.facts.cloud_init_errors.is_some();
         let (set_up, is_set_up) = tokio::sync::watch::channel(has_cloud_init_ended(&known));
@@ -399,7 +399,7 @@ impl VmManager {
         spawn_watcher(&self.tasks, &self.cancel, async move {
             tokio::select! {
                 () = following => {}
-                () = installer.ensure_each_boot(vm, &machine, is_set_up) => {}
+                () = installer.install_on_each_boot(vm, &machine, is_set_up) => {}
             }
         })
     }

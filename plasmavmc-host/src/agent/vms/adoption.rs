@@ -29,7 +29,7 @@ impl VmManager {
         let kvm = self.deps.provisioner.kvm.clone();
         let mut logged = false;
         let report = loop {
-            match failpoint::INHERIT.around(adopt::adopt_all(&kvm)).await {
+            match failpoint::INHERIT.wrap(adopt::adopt_all(&kvm)).await {
                 Ok(report) => break report,
                 Err(error) if !logged => {
                     logged = true;
@@ -45,12 +45,12 @@ impl VmManager {
             left_alone = report.skipped.len(),
             "adopted existing VMs"
         );
-        self.catch_up().await;
+        self.wait_for_fresh_view().await;
         self.register_adopted(report);
     }
 
     /// Waits until the view shows everything that was committed before now.
-    async fn catch_up(&self) {
+    async fn wait_for_fresh_view(&self) {
         let VmManagerDeps { host, kv, cache, .. } = &self.deps;
         let key = kv_key(&Key::Session(*host));
         loop {
@@ -72,7 +72,7 @@ impl VmManager {
             let starts_paused = self.should_stay_paused(key.vm, key.attempt);
             self.track_machine(key.vm, machine, guest, starts_paused);
             self.restore_readiness(key.vm, key.attempt);
-            self.load_size(key.vm);
+            self.load_resource_usage(key.vm);
         }
         for ended in report.exited {
             let (vm, attempt) = (ended.key.vm, ended.key.attempt);
@@ -125,7 +125,7 @@ impl VmManager {
         })
     }
 
-    fn load_size(&mut self, vm: VmId) {
+    fn load_resource_usage(&mut self, vm: VmId) {
         let size = self.deps.cache.read(|view| {
             let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
             record.map(|record| resource_usage(record.value.spec()))

@@ -28,7 +28,7 @@ impl VmManager {
                     }
                 }
                 Key::Operation(_) => {
-                    if let Some(Changed::Operation(_, before, after)) = change.typed() {
+                    if let Some(Changed::Operation(_, before, after)) = change.as_typed() {
                         let operations = before.into_iter().chain(after);
                         self.dirty.extend(operations.filter_map(|operation| operation.vm()));
                     }
@@ -85,7 +85,7 @@ impl VmManager {
 
 /// Whether a host reports other shared pools or other files than before.
 fn storage_access_changed(change: &CacheChange) -> bool {
-    match change.typed() {
+    match change.as_typed() {
         Some(Changed::Heartbeat(_, Some(before), Some(after))) => {
             let (before, after) = (&before.facts, &after.facts);
             before.shared_pools != after.shared_pools || before.files != after.files
@@ -97,7 +97,7 @@ fn storage_access_changed(change: &CacheChange) -> bool {
 /// Returns the tombstone that this change removed. It is removed only when nothing of its VM can run any more. A record
 /// that is merely missing proves nothing.
 fn removed_tombstone(change: &CacheChange) -> Option<&VmRecord> {
-    match change.typed() {
+    match change.as_typed() {
         Some(Changed::VmRecord(_, Some(record), None)) if record.is_deleted() => Some(record),
         _ => None,
     }

@@ -37,7 +37,7 @@ impl VmManager {
         let change = change.clone();
         self.spawn_activity(vm, MachineActivity::ChangeDevice, async move {
             let changed = change_device(&provisioner, &permits, &machine, &start, &change);
-            let unchanged = failpoint::DEVICE.around(changed).await.err();
+            let unchanged = failpoint::DEVICE.wrap(changed).await.err();
             let unchanged =
                 unchanged.map(|error| failed_change(change.clone(), is_transient(&error), &error_chain(&error)));
             ActionResult::DevicesChanged(start.generation, vec![change], unchanged.into_iter().collect())
@@ -131,12 +131,12 @@ async fn change_device(
     let plug = match change {
         DeviceChange::AddDisk(name) => {
             // Its storage may not answer. The other disks of the VM are open already.
-            let alone = start.with_disks(|disk| disk.name == *name)?;
+            let alone = start.with_only_disks(|disk| disk.name == *name)?;
             let plug = prepare_hotplug(provisioner, machine, start, change.clone());
             with_launch_permit(provisioner, permits, &alone, plug).await?.1
         }
         DeviceChange::ChangeDisc(name) => {
-            let alone = start.with_drive(name)?;
+            let alone = start.with_only_cdrom(name)?;
             let plug = prepare_hotplug(provisioner, machine, &alone, change.clone());
             with_launch_permit(provisioner, permits, &alone, plug).await?.1
         }
@@ -191,7 +191,7 @@ async fn prepare_hotplug(
             let disk = find_disk(spec, &name).ok_or_else(gone)?;
             if let Some(incarnation) = start.leased {
                 // The VM may have had no disks in this pool before, so the guard has to learn of the claim there.
-                let lease = provisioner.claim(start.id, incarnation, spec).await?;
+                let lease = provisioner.claim_vm(start.id, incarnation, spec).await?;
                 let set = provisioner
                     .kvm
                     .guard_client
@@ -199,7 +199,7 @@ async fn prepare_hotplug(
                 set.await.map_err(MachineError::from)?;
             }
             let images = provisioner
-                .hotplug_images(&start.with_disks(|disk| disk.name == name)?)
+                .hotplug_images(&start.with_only_disks(|disk| disk.name == name)?)
                 .await?;
             HotplugCommand::AddDisk { disk, images }
         }

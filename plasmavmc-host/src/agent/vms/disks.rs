@@ -19,7 +19,7 @@ impl VmManager {
         let runs = self.machine_of(vm, attempt).is_some();
         if runs {
             // The running QEMU already has the others.
-            match start.with_disks(|disk| start.is_new_volume(disk)) {
+            match start.with_only_disks(|disk| start.is_new_volume(disk)) {
                 Ok(only_new) => start = only_new,
                 Err(error) => tracing::warn!(%vm, %error, "cannot determine which disks are new"),
             }
@@ -28,7 +28,7 @@ impl VmManager {
         let entry = self.entries.entry(vm).or_default();
         entry.launch_failed = None;
         entry.locations = locations;
-        let volumes = status.volumes_with(start.spec.own_volumes());
+        let volumes = status.merged_volumes(start.spec.own_volumes());
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
         self.spawn_activity(vm, MachineActivity::CreateDisks, async move {
             let made = work::create_disks(provisioner, permits, start.clone()).await;

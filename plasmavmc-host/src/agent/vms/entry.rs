@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_core::disk_space::VmSpaceStatus;
 use plasmavmc_core::reconcile::{
     CommandOutcome, FailedDeviceChange, LaunchFailure, LeaseActivity as Lease, LocalVmState, MachineActivity,
-    ObservedMachine as Seen, TransferState,
+    MemoryTransferState, ObservedMachine as Seen,
 };
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor};
 use plasmavmc_disks::replicas::QemuPresence;
@@ -15,9 +15,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::guest::ObservedGuest;
-use super::observe::observe;
+use super::observe::observe_machine;
 use super::ready::ReadinessState;
-use super::work::Watcher;
+use super::work::WatcherHandle;
 
 /// A machine on this host, or what is known of one that ended while no server was running.
 #[derive(Debug)]
@@ -30,9 +30,9 @@ pub struct TrackedMachine {
     /// Its guest has to stay paused until it is resumed for the first time.
     pub starts_paused: bool,
     /// The task that watches its state.
-    pub _state_watcher: Option<Watcher>,
+    pub _state_watcher: Option<WatcherHandle>,
     /// The task that checks its guest agent.
-    pub agent_probe: Option<Watcher>,
+    pub agent_probe: Option<WatcherHandle>,
 }
 
 impl TrackedMachine {
@@ -41,7 +41,7 @@ impl TrackedMachine {
         if let Some(machine) = &self.machine {
             self.state = Seen {
                 ready: self.ready.passed.clone(),
-                ..observe(machine, self.process, &self.guest, self.starts_paused)
+                ..observe_machine(machine, self.process, &self.guest, self.starts_paused)
             };
         }
     }
@@ -84,8 +84,8 @@ pub struct VmEntry {
     pub accepted_operation: Option<OperationId>,
     pub outcome: Option<CommandOutcome>,
     pub incoming_attempt: Option<AttemptId>,
-    pub sending: Option<(OperationId, TransferState)>,
-    pub new_attempt: NextAttempt,
+    pub sending: Option<(OperationId, MemoryTransferState)>,
+    pub new_attempt: NextAttemptId,
     pub seen_revision: u64,
     /// The store has no record of the VM.
     pub is_orphan: bool,
@@ -103,9 +103,9 @@ pub struct VmEntry {
 
 /// The ID for the next attempt. Each default value is a new one.
 #[derive(Debug)]
-pub struct NextAttempt(pub AttemptId);
+pub struct NextAttemptId(pub AttemptId);
 
-impl Default for NextAttempt {
+impl Default for NextAttemptId {
     fn default() -> Self {
         Self(AttemptId::from_uuid(Uuid::new_v4()))
     }
@@ -145,7 +145,7 @@ impl VmEntry {
             && self.pending_write.is_none()
     }
 
-    pub fn presence(&self) -> QemuPresence {
+    pub fn qemu_presence(&self) -> QemuPresence {
         match self.tracked.as_ref().and_then(|holding| holding.machine.clone()) {
             Some(machine) => QemuPresence::Present(machine),
             None if self.adoption_failed.is_some() => QemuPresence::Unknown,

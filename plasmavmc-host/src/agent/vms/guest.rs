@@ -24,7 +24,7 @@ pub struct ObservedGuest {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
-struct Interface {
+struct QgaInterface {
     hardware_address: Option<String>,
     #[serde(default)]
     ip_addresses: Vec<InterfaceAddress>,
@@ -48,7 +48,7 @@ struct CloudInitStages {
 }
 
 /// Queries an agent that has just responded. Values that it does not report stay unchanged.
-pub async fn query(
+pub async fn query_guest_info(
     agent: &QgaClient,
     spec: &VmSpec,
     previous: &ReportedGuestInfo,
@@ -71,7 +71,7 @@ pub async fn query(
 }
 
 /// Whether the guest has reported everything that is expected after boot.
-pub fn is_complete(facts: &ReportedGuestInfo, spec: &VmSpec) -> bool {
+pub fn is_guest_info_complete(facts: &ReportedGuestInfo, spec: &VmSpec) -> bool {
     let has_address = !facts.addresses.is_empty() || reachable_macs(spec).next().is_none();
     has_address && (facts.cloud_init_errors.is_some() || spec.cloud_init.is_none())
 }
@@ -84,8 +84,8 @@ fn reachable_macs(spec: &VmSpec) -> impl Iterator<Item = MacAddress> {
 
 /// The addresses of the VM's own cards. Containers in the guest have others, which nobody outside can use.
 fn parse_addresses(response: Value, spec: &VmSpec) -> Option<BTreeSet<IpAddr>> {
-    let interfaces: Vec<Interface> = serde_json::from_value(response).ok()?;
-    let is_own = |interface: &Interface| {
+    let interfaces: Vec<QgaInterface> = serde_json::from_value(response).ok()?;
+    let is_own = |interface: &QgaInterface| {
         let text = interface.hardware_address.as_deref().unwrap_or_default();
         let mac = text.parse::<MacAddress>();
         mac.is_ok_and(|mac| reachable_macs(spec).any(|card| card == mac))
@@ -117,18 +117,23 @@ fn truncate_error(error: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_store::samples::{label, record};
+    use plasmavmc_store::samples::{short_name, vm_record};
     use plasmavmc_types::{CloudInit, Nic, UserName};
     use serde_json::json;
 
     use super::*;
 
     fn spec() -> VmSpec {
-        let card =
-            |name: &str, last, network| Nic::new(label(name), MacAddress::new([2, 0, 0, 0, 0, last]).unwrap(), network);
-        let spec = record(1).spec().edit(|fields| {
+        let card = |name: &str, last, network| {
+            Nic::new(
+                short_name(name),
+                MacAddress::new([2, 0, 0, 0, 0, last]).unwrap(),
+                network,
+            )
+        };
+        let spec = vm_record(1).spec().edit(|fields| {
             fields.nics = vec![
-                card("net0", 1, NicNetwork::Named(label("lan"))),
+                card("net0", 1, NicNetwork::Named(short_name("lan"))),
                 card("net1", 2, NicNetwork::User),
             ];
             fields.cloud_init = Some(CloudInit::new(UserName::new("me").unwrap()));
@@ -181,10 +186,10 @@ mod tests {
     #[test]
     fn a_guest_has_said_everything_once_it_has_an_address_and_cloud_init_has_ended() {
         let mut facts = ReportedGuestInfo::default();
-        assert!(!is_complete(&facts, &spec()));
+        assert!(!is_guest_info_complete(&facts, &spec()));
         facts.addresses.insert([192, 168, 1, 20].into());
-        assert!(!is_complete(&facts, &spec()));
+        assert!(!is_guest_info_complete(&facts, &spec()));
         facts.cloud_init_errors = Some(Vec::new());
-        assert!(is_complete(&facts, &spec()));
+        assert!(is_guest_info_complete(&facts, &spec()));
     }
 }

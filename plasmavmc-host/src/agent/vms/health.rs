@@ -20,27 +20,27 @@ use super::guest::ObservedGuest;
 /// A healthy agent answers within milliseconds; one that is just starting is asked again soon.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval while a guest boots.
-const BOOT_INTERVAL: Duration = Duration::from_millis(200);
+const BOOT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval once the agent has answered.
-const HEALTHY_INTERVAL: Duration = Duration::from_secs(10);
+const HEALTHY_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest interval if it does not answer.
-const MAX_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a guest may take to boot before a silent agent is reported.
 const BOOT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Shortest interval while the agent answers, but the guest has not finished its boot.
 const MIN_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause before the next check. `is_complete`: nothing more is expected from the agent.
-fn next_interval(answered: bool, is_complete: bool, since_boot: Duration) -> Duration {
+/// The pause before the next check. `is_guest_info_complete`: nothing more is expected from the agent.
+fn next_probe_interval(answered: bool, is_complete: bool, since_boot: Duration) -> Duration {
     if answered && is_complete {
-        HEALTHY_INTERVAL
+        HEALTHY_PROBE_INTERVAL
     } else if answered {
-        (since_boot / 10).clamp(MIN_QUERY_INTERVAL, HEALTHY_INTERVAL)
+        (since_boot / 10).clamp(MIN_QUERY_INTERVAL, HEALTHY_PROBE_INTERVAL)
     } else if since_boot < BOOT_GRACE_PERIOD {
-        BOOT_INTERVAL
+        BOOT_PROBE_INTERVAL
     } else {
-        (since_boot / 10).clamp(BOOT_INTERVAL, MAX_INTERVAL)
+        (since_boot / 10).clamp(BOOT_PROBE_INTERVAL, MAX_PROBE_INTERVAL)
     }
 }
 
@@ -55,7 +55,7 @@ fn next_health(current: AgentHealth, answered: bool, since_boot: Duration) -> Ag
 }
 
 /// The state after a guest reset. The guest reports everything again during its next boot.
-fn after_reset(current: &ObservedGuest) -> ObservedGuest {
+fn state_after_reset(current: &ObservedGuest) -> ObservedGuest {
     ObservedGuest {
         agent: match current.agent {
             AgentHealth::Responding => AgentHealth::NotResponding,
@@ -78,7 +78,7 @@ pub async fn probe_loop<F: Future<Output = ()>>(
         let now = state.borrow_and_update().resets;
         if now != resets {
             (resets, booted) = (now, Instant::now());
-            let rest = after_reset(&current);
+            let rest = state_after_reset(&current);
             if rest != current {
                 current = rest;
                 on_change(current.clone()).await;
@@ -87,7 +87,7 @@ pub async fn probe_loop<F: Future<Output = ()>>(
         let answered = machine.agent().ping(RESPONSE_TIMEOUT).await.is_ok();
         let spec = Arc::clone(&state.borrow().spec);
         let facts = match answered {
-            true => guest::query(machine.agent(), &spec, &current.facts, RESPONSE_TIMEOUT).await,
+            true => guest::query_guest_info(machine.agent(), &spec, &current.facts, RESPONSE_TIMEOUT).await,
             false => current.facts.clone(),
         };
         // An answer from before a reset says nothing about the guest that runs now.
@@ -102,8 +102,8 @@ pub async fn probe_loop<F: Future<Output = ()>>(
             current = next;
             on_change(current.clone()).await;
         }
-        let is_complete = guest::is_complete(&current.facts, &spec);
-        let pause = tokio::time::sleep(next_interval(answered, is_complete, booted.elapsed()));
+        let is_complete = guest::is_guest_info_complete(&current.facts, &spec);
+        let pause = tokio::time::sleep(next_probe_interval(answered, is_complete, booted.elapsed()));
         tokio::select! {
             () = pause => {}
             _ = wait_for_reset_or_stop(&mut state, resets) => {}
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn the_longer_it_is_silent_the_less_it_is_asked() {
         let check = |answered, is_complete, since_s, expected_ms| {
-            let pause = next_interval(answered, is_complete, Duration::from_secs(since_s));
+            let pause = next_probe_interval(answered, is_complete, Duration::from_secs(since_s));
             assert_eq!(
                 pause,
                 Duration::from_millis(expected_ms),

@@ -22,7 +22,7 @@ use super::work::HostEvent;
 use crate::agent::prepare::Provisioner;
 
 /// Timeout for the read of the placement.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const PLACEMENT_READ_TIMEOUT: Duration = Duration::from_secs(2);
 const SET_LEASE_BACKOFF: Duration = Duration::from_secs(5);
 /// Timeout for creating the claims beside its disks, and for the guard.
 const SET_LEASE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ impl VmManager {
             return;
         };
         let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
-        self.spawn(async move {
+        self.spawn_task(async move {
             let result = machine.mark_frozen().await.map_err(|error| error_chain(&error));
             HostEvent::LeaseActionFinished { vm, action_id, result }
         });
@@ -73,8 +73,8 @@ impl VmManager {
     pub(super) fn freeze(&mut self, vm: VmId, machine: Machine) {
         tracing::warn!(%vm, "host lease expiring; freezing the VM");
         let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);
-        self.spawn(async move {
-            let frozen = failpoint::FREEZE.around(machine.freeze()).await;
+        self.spawn_task(async move {
+            let frozen = failpoint::FREEZE.wrap(machine.freeze()).await;
             let result = frozen.map_err(|error| error_chain(&error));
             HostEvent::LeaseActionFinished { vm, action_id, result }
         });
@@ -84,7 +84,7 @@ impl VmManager {
         let action_id = self.begin_lease_action(vm, LeaseActivity::Thawing);
         let (kv, host) = (Arc::clone(&self.deps.kv), self.deps.host);
         let provisioner = Arc::clone(&self.deps.provisioner);
-        self.spawn(async move {
+        self.spawn_task(async move {
             let result = verify_and_thaw(&*kv, &provisioner, (vm, host, incarnation), machine, epoch).await;
             HostEvent::LeaseActionFinished { vm, action_id, result }
         });
@@ -108,7 +108,7 @@ impl VmManager {
         };
         let action_id = self.begin_lease_action(vm, LeaseActivity::Updating);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
-        self.spawn(async move {
+        self.spawn_task(async move {
             let set = async {
                 let lease = match leased {
                     Some(incarnation) => {
@@ -118,7 +118,7 @@ impl VmManager {
                         answers.map_err(|silence| silence.to_string())?;
                         // The semaphore is never closed.
                         let _permit = permits.acquire().await.ok();
-                        let claimed = provisioner.claim(vm, incarnation, &spec).await;
+                        let claimed = provisioner.claim_vm(vm, incarnation, &spec).await;
                         Some(claimed.map_err(|error| error_chain(&error))?)
                     }
                     None => None,
@@ -182,7 +182,7 @@ async fn verify_and_thaw(
     epoch: Epoch,
 ) -> Result<(), String> {
     let read = timeout(
-        READ_TIMEOUT,
+        PLACEMENT_READ_TIMEOUT,
         kv.get(kv_key(&Key::Placement(vm)), Consistency::Linearizable),
     )
     .await;
@@ -199,7 +199,7 @@ async fn verify_and_thaw(
         ));
     }
     let thawed = failpoint::THAW
-        .around(provisioner.kvm.guard_client.thaw(machine.key(), epoch))
+        .wrap(provisioner.kvm.guard_client.thaw(machine.key(), epoch))
         .await;
     thawed.map_err(|error| error_chain(&error))?;
     let thawed = timeout(THAW_TIMEOUT, machine.thaw()).await;

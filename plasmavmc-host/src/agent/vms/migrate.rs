@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, TransferState};
+use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, MemoryTransferState};
 use plasmavmc_disks::replicas::Keepers;
 use plasmavmc_kvm::machine::{Machine, MachineError, MigrationStats, launch};
 use plasmavmc_store::chain::error_chain;
@@ -60,9 +60,9 @@ impl VmManager {
         let keepers = self.deps.keepers.clone();
         self.spawn_activity(vm, MachineActivity::Launch, async move {
             let launched = launch_receiver(&provisioner, &keepers, &permits, &link, start.clone());
-            let result = match failpoint::RECEIVE.around(launched).await {
+            let result = match failpoint::RECEIVE.wrap(launched).await {
                 Ok(machine) => Ok(machine),
-                Err(error) => Err(work::diagnose_failure(&provisioner, &start, error).await),
+                Err(error) => Err(work::diagnose_start_failure(&provisioner, &start, error).await),
             };
             ActionResult::Launched(result)
         });
@@ -77,12 +77,12 @@ impl VmManager {
         self.spawn_activity(vm, MachineActivity::SendMigration, async move {
             let (progress, seen) = watch::channel(MigrationStats::default());
             let sent = tokio::select! {
-                sent = failpoint::SEND.around(link.send(&machine, progress)) => sent,
+                sent = failpoint::SEND.wrap(link.send_memory(&machine, progress)) => sent,
                 never = report_progress(vm, operation, seen, events) => match never {},
             };
             let sending = sent.map_or_else(
-                |error| TransferState::Failed(error_chain(&error)),
-                |()| TransferState::Sent,
+                |error| MemoryTransferState::Failed(error_chain(&error)),
+                |()| MemoryTransferState::Sent,
             );
             ActionResult::MigrationSent(operation, sending)
         });
@@ -97,10 +97,10 @@ impl VmManager {
         let keepers = self.deps.keepers.clone();
         self.spawn_action(vm, attempt, MachineActivity::Cont, async move |machine| {
             let arrived = async {
-                keepers.before_arrival(vm).await?;
+                keepers.wait_for_exports_closed(vm).await?;
                 Ok::<_, StartError>(machine.resume_destination().await?)
             };
-            failpoint::ARRIVE.around(arrived).await
+            failpoint::ARRIVE.wrap(arrived).await
         });
     }
 }
@@ -128,7 +128,7 @@ async fn launch_receiver(
         if let Some(why) = source.incompatibility(&machine.describe().await?) {
             return Err(MigrationError::Incompatible(why).into());
         }
-        Ok(keepers.before_receiving(start.id, &start.spec).await?)
+        Ok(keepers.prepare_incoming_vm(start.id, &start.spec).await?)
     };
     if let Err(error) = checked.await {
         machine.kill().await?;
@@ -154,7 +154,7 @@ async fn report_progress(
         if now.passes > 1 {
             text = format!("{text}; expected downtime {} ms", now.expected_pause_ms);
         }
-        let sending = (operation, TransferState::InProgress(text));
+        let sending = (operation, MemoryTransferState::InProgress(text));
         // If the queue is full, the next report replaces this one.
         let _ = events.try_send(HostEvent::MigrationProgress { vm, sending });
     }

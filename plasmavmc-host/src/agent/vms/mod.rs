@@ -46,10 +46,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::console::ConsoleHub;
-use super::disk_space::watch_pools as follow_room;
+use super::disk_space::watch_pools;
 use super::installer::GuestAgentInstaller;
 use super::prepare::Provisioner;
-use entry::{NextAttempt, VmEntries, total_usage};
+use entry::{NextAttemptId, VmEntries, total_usage};
 use plasmavmc_disks::replicas::{Keepers, QemuPresence};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, ChangeStreamError, task};
@@ -58,7 +58,7 @@ pub use work::HostEvent;
 /// Length of the queue of messages to the loop.
 const EVENT_QUEUE_CAPACITY: usize = 1024;
 /// Interval at which all VMs are checked, even without a change.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const FULL_RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval of checks for a VM that waits for another one, whose time may run out without a change.
 const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of concurrent transactions.
@@ -118,7 +118,7 @@ impl VmManager {
         let launches = deps.provisioner.config.start_concurrency();
         let (cancel, tasks) = (deps.stop.child_token(), TaskTracker::new());
         let (pools, pool_space) = watch::channel(PoolSpaceMap::new());
-        tasks.spawn(task::boxed(follow_room(
+        tasks.spawn(task::boxed(watch_pools(
             Arc::clone(&deps.provisioner),
             pools,
             cancel.clone(),
@@ -163,10 +163,10 @@ impl VmManager {
     }
 
     async fn event_loop(&mut self, receiver: &mut mpsc::Receiver<HostEvent>) {
-        let mut changes = self.deps.cache.changes();
+        let mut changes = self.deps.cache.subscribe();
         let mut rights = self.deps.rights.clone();
         let mut pool_space = self.pool_space.clone();
-        let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
+        let mut sweep = tokio::time::interval(FULL_RECONCILE_INTERVAL);
         let stop = self.deps.stop.clone();
         loop {
             let timer = self.timers.first().map(|(at, _)| *at);
@@ -185,7 +185,7 @@ impl VmManager {
                     Ok(batch) => self.on_store_changes(&batch),
                     Err(ChangeStreamError::Stopped) => return,
                     Err(ChangeStreamError::Lagged { .. }) => {
-                        changes = self.deps.cache.changes();
+                        changes = self.deps.cache.subscribe();
                         self.mark_all_dirty();
                     }
                 },
@@ -214,15 +214,15 @@ impl VmManager {
         let mut ids = Vec::new();
         for vm in std::mem::take(&mut self.dirty) {
             let known = self.entries.get(&vm);
-            let presence = || known.map_or(QemuPresence::Absent, entry::VmEntry::presence);
-            self.deps.keepers.notify(vm, presence);
+            let presence = || known.map_or(QemuPresence::Absent, entry::VmEntry::qemu_presence);
+            self.deps.keepers.notify_vm_changed(vm, presence);
             let backoff_until = known.and_then(|entry| entry.backoff_until);
             match backoff_until.filter(|until| *until > now) {
                 Some(until) => self.requeue_at(vm, until),
                 None => ids.push(vm),
             }
         }
-        let snapshot = self.deps.cache.read(|view| self.snapshot(view, &ids));
+        let snapshot = self.deps.cache.read(|view| self.host_snapshot(view, &ids));
         for vm in &ids {
             self.waiting.remove(vm);
             self.cancel_timer(*vm);
@@ -233,11 +233,11 @@ impl VmManager {
         // Before a VM starts again, so that it waits for the rules of its new cards.
         let machines = self.entries.iter();
         let running = machines.filter_map(|(vm, entry)| Some((*vm, entry.tracked.as_ref()?.state.spec.clone()?)));
-        self.deps.provisioner.networks.set_running(running.collect());
+        self.deps.provisioner.networks.set_running_vms(running.collect());
         for action in reconcile(&snapshot) {
-            self.execute(action, &snapshot);
+            self.execute_action(action, &snapshot);
         }
-        self.forget_idle(&snapshot);
+        self.prune_idle_entries(&snapshot);
         self.publish_usage();
     }
 
@@ -265,7 +265,7 @@ impl VmManager {
     }
 
     /// Collects the stored and local state of these VMs.
-    fn snapshot(&self, view: &ClusterView, ids: &[VmId]) -> HostSnapshot {
+    fn host_snapshot(&self, view: &ClusterView, ids: &[VmId]) -> HostSnapshot {
         let host = self.deps.host;
         let is_ours = |vm: &VmId| view.vms.get(vm).is_some_and(|vm| vm.involves_host(host));
         let ours = ids.iter().copied();
@@ -273,7 +273,7 @@ impl VmManager {
         let own = (self.rights.session, self.own_lease());
         let snapshot = HostSnapshot::for_vms(view, host, own, wall_ms(), ours, |vm| match self.entries.get(&vm) {
             Some(entry) => entry.local_state(&self.deps.provisioner.storage, self.space_status(view, vm)),
-            None => LocalVmState::empty(NextAttempt::default().0),
+            None => LocalVmState::empty(NextAttemptId::default().0),
         });
         match self.departure {
             Some(departure) => snapshot.with_departure(departure),
@@ -336,7 +336,7 @@ impl VmManager {
     }
 
     /// Drops the entries of VMs that are no longer on this host, so that the number of entries stays bounded.
-    fn forget_idle(&mut self, snapshot: &HostSnapshot) {
+    fn prune_idle_entries(&mut self, snapshot: &HostSnapshot) {
         for (vm, host_vm) in &snapshot.vms {
             if !host_vm.stored.involves_host(self.deps.host)
                 && self.entries.get(vm).is_some_and(entry::VmEntry::is_idle)

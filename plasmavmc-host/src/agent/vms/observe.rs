@@ -15,7 +15,12 @@ const SIGNAL_LOG_MESSAGE: &str = "terminating on signal";
 const MAX_TEXT_BYTES: usize = 400;
 
 /// A machine as it is now.
-pub fn observe(machine: &Machine, process: Option<QemuProcess>, guest: &ObservedGuest, starts_paused: bool) -> Seen {
+pub fn observe_machine(
+    machine: &Machine,
+    process: Option<QemuProcess>,
+    guest: &ObservedGuest,
+    starts_paused: bool,
+) -> Seen {
     let state = machine.state().borrow().clone();
     let observed = match state.phase {
         // A frozen QEMU does not answer, so its phase is the one from before.
@@ -40,7 +45,7 @@ pub fn observe(machine: &Machine, process: Option<QemuProcess>, guest: &Observed
         guest: guest.facts,
         ready: None,
         conditions: state.disk_error.iter().filter_map(disk_condition).collect(),
-        log_tail: tail(&state.log_tail),
+        log_tail: text_tail(&state.log_tail),
         spec: (!is_gone).then_some(state.spec),
     }
 }
@@ -57,7 +62,7 @@ pub fn observe_exited(attempt: plasmavmc_types::AttemptId, exit: ExitReason, log
         guest: ReportedGuestInfo::default(),
         ready: None,
         conditions: Vec::new(),
-        log_tail: tail(log_tail),
+        log_tail: text_tail(log_tail),
         spec: None,
     }
 }
@@ -104,7 +109,7 @@ fn disk_condition(trouble: &DiskIoError) -> Option<Condition> {
 }
 
 /// The end of a text, which contains the reason.
-pub fn tail(text: &str) -> String {
+pub fn text_tail(text: &str) -> String {
     let start = text.ceil_char_boundary(text.len().saturating_sub(MAX_TEXT_BYTES));
     text[start..].to_owned()
 }
@@ -164,7 +169,7 @@ mod tests {
 
     #[test]
     fn of_many_words_the_last_are_kept() {
-        assert_eq!(tail("short"), "short");
-        assert!(tail(&format!("{}the end", "ä".repeat(500))).ends_with("the end"));
+        assert_eq!(text_tail("short"), "short");
+        assert!(text_tail(&format!("{}the end", "ä".repeat(500))).ends_with("the end"));
     }
 }

@@ -30,7 +30,7 @@ use super::work::ActionResult;
 /// Timeout for a healthy guest agent.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum timeout of an action, because its deadline may have been set by another host's clock.
-const MIN_TIMEOUT: Duration = Duration::from_secs(2);
+const MIN_ACTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two requests to a guest that may be shutting down.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -41,15 +41,15 @@ impl VmManager {
             return;
         };
         let policy = agent_policy(vm, snapshot);
-        let context = ActionContext {
+        let context = PowerActionContext {
             kv: Arc::clone(&self.deps.kv),
-            machine: machine.with_policy(policy),
+            machine: machine.with_agent_policy(policy),
             policy,
             last_health: self.deps.consoles.last_health(vm),
         };
         self.entries.entry(vm).or_default().accepted_operation = None;
         self.spawn_activity(vm, MachineActivity::Command(request.operation), async move {
-            ActionResult::Power(execute(context, request).await)
+            ActionResult::Power(execute_power_action(context, request).await)
         });
     }
 
@@ -63,7 +63,7 @@ impl VmManager {
         let policy = agent_policy(vm, snapshot);
         let until = Instant::now() + Duration::from_millis(until_ms.saturating_sub(wall_ms()));
         self.spawn_action(vm, attempt, MachineActivity::StopForShutdown, |machine| async move {
-            stop_for_host_shutdown(&machine.with_policy(policy), policy, until).await
+            stop_for_host_shutdown(&machine.with_agent_policy(policy), policy, until).await
         });
     }
 }
@@ -75,7 +75,7 @@ fn agent_policy(vm: VmId, snapshot: &HostSnapshot) -> AgentPolicy {
 }
 
 /// What a power action needs.
-pub struct ActionContext {
+pub struct PowerActionContext {
     pub kv: Arc<dyn Kv>,
     pub machine: Machine,
     /// The currently configured policy, which may differ from the one at the VM's start.
@@ -85,8 +85,8 @@ pub struct ActionContext {
 }
 
 /// Executes a power action. `None` if the stored and the local state show the result.
-pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<CommandOutcome> {
-    let left = Duration::from_millis(request.deadline_ms.saturating_sub(wall_ms())).max(MIN_TIMEOUT);
+pub async fn execute_power_action(context: PowerActionContext, request: CommandRequest) -> Option<CommandOutcome> {
+    let left = Duration::from_millis(request.deadline_ms.saturating_sub(wall_ms())).max(MIN_ACTION_TIMEOUT);
     let until = Instant::now() + left;
     let machine = &context.machine;
     let result = match request.command {
@@ -99,7 +99,7 @@ pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<
                     {
                         return None;
                     }
-                    failpoint::STOP.around(stop(machine, agent_check, until)).await
+                    failpoint::STOP.wrap(stop_guest(machine, agent_check, until)).await
                 }
             }
         }
@@ -107,12 +107,12 @@ pub async fn execute(context: ActionContext, request: CommandRequest) -> Option<
             Err(error) => Err(error),
             Ok(()) => {
                 let left = until.saturating_duration_since(Instant::now());
-                failpoint::REBOOT.around(machine.reboot(left)).await
+                failpoint::REBOOT.wrap(machine.reboot(left)).await
             }
         },
-        LifecycleCommand::Reset => failpoint::RESET.around(machine.reset()).await,
-        LifecycleCommand::Pause => failpoint::PAUSE.around(machine.pause()).await,
-        LifecycleCommand::Resume => failpoint::RESUME.around(resume(machine)).await,
+        LifecycleCommand::Reset => failpoint::RESET.wrap(machine.reset()).await,
+        LifecycleCommand::Pause => failpoint::PAUSE.wrap(machine.pause()).await,
+        LifecycleCommand::Resume => failpoint::RESUME.wrap(resume_guest(machine)).await,
     };
     if result.is_err() && machine.state().borrow().phase.is_gone() {
         return None;
@@ -132,7 +132,9 @@ pub async fn stop_for_host_shutdown(
 ) -> Result<(), MachineError> {
     let left = async {
         ping_agent(machine, policy, MachineAction::Stop).await?;
-        failpoint::LEAVE.around(stop(machine, AgentCheck::Pending, until)).await
+        failpoint::LEAVE
+            .wrap(stop_guest(machine, AgentCheck::Pending, until))
+            .await
     };
     match left.await {
         Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
@@ -149,7 +151,7 @@ async fn ping_agent(machine: &Machine, policy: AgentPolicy, action: MachineActio
 }
 
 async fn check_can_shut_down(
-    context: &ActionContext,
+    context: &PowerActionContext,
     action: MachineAction,
     gate: AgentCheck,
 ) -> Result<(), MachineError> {
@@ -168,7 +170,7 @@ async fn check_can_shut_down(
 }
 
 /// The machine itself refuses to reboot a guest that does not run, and says why.
-async fn check_can_reboot(context: &ActionContext) -> Result<(), MachineError> {
+async fn check_can_reboot(context: &PowerActionContext) -> Result<(), MachineError> {
     let phase = context.machine.state().borrow().phase;
     match phase {
         QemuPhase::Running => check_can_shut_down(context, MachineAction::Reboot, AgentCheck::Pending).await,
@@ -177,7 +179,7 @@ async fn check_can_reboot(context: &ActionContext) -> Result<(), MachineError> {
 }
 
 /// Resumes a guest. If it was held back at its start, it executes for the first time.
-async fn resume(machine: &Machine) -> Result<(), MachineError> {
+async fn resume_guest(machine: &Machine) -> Result<(), MachineError> {
     let phase = machine.state().borrow().phase;
     match phase {
         QemuPhase::Prepared => machine.cont().await,
@@ -186,8 +188,8 @@ async fn resume(machine: &Machine) -> Result<(), MachineError> {
 }
 
 /// Returns whether the change was certainly committed.
-async fn commit_stop(context: &ActionContext, change: &Transaction) -> bool {
-    match failpoint::POWER.around(commit(&*context.kv, change.clone())).await {
+async fn commit_stop(context: &PowerActionContext, change: &Transaction) -> bool {
+    match failpoint::POWER.wrap(commit(&*context.kv, change.clone())).await {
         Ok(_) => true,
         Err(WriteError::Conflict) => false,
         Err(error) => {
@@ -199,7 +201,7 @@ async fn commit_stop(context: &ActionContext, change: &Transaction) -> bool {
 
 /// If an earlier server process already passed the agent check, the guest may be shutting down, and any response is
 /// possible. So this retries until the guest exits or the deadline passes.
-async fn stop(machine: &Machine, gate: AgentCheck, until: Instant) -> Result<(), MachineError> {
+async fn stop_guest(machine: &Machine, gate: AgentCheck, until: Instant) -> Result<(), MachineError> {
     let left = || until.saturating_duration_since(Instant::now());
     let timeout = left();
     loop {
@@ -221,7 +223,7 @@ async fn stop(machine: &Machine, gate: AgentCheck, until: Instant) -> Result<(),
 }
 
 /// Names the part of the guest that is broken, as far as it is known without asking.
-fn unresponsive_agent_message(action: MachineAction, context: &ActionContext) -> String {
+fn unresponsive_agent_message(action: MachineAction, context: &PowerActionContext) -> String {
     let vm = context.machine.state().borrow().spec.name.to_string();
     let broken = |part| context.last_health.as_ref().and_then(|health| health.problem(part));
     let before = broken(GuestComponent::Service).or_else(|| broken(GuestComponent::Package));
@@ -235,7 +237,7 @@ fn unresponsive_agent_message(action: MachineAction, context: &ActionContext) ->
     )
 }
 
-fn to_operation_error(error: &MachineError, context: &ActionContext) -> OperationError {
+fn to_operation_error(error: &MachineError, context: &PowerActionContext) -> OperationError {
     let (code, reason) = match error {
         MachineError::AgentUnresponsive { .. } => (Code::FailedPrecondition, "AGENT_UNRESPONSIVE"),
         MachineError::CannotShutDown { .. } => (Code::FailedPrecondition, "GUEST_CANNOT_SHUT_DOWN"),

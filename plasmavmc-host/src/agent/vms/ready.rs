@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use plasmavmc_core::view::VmView;
-use plasmavmc_core::vms::ready::route;
+use plasmavmc_core::vms::ready::route_to_guest;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::{ExecExit, GuestExec};
 use plasmavmc_store::Cache;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::VmManager;
 use super::health::{wait_for_reset_or_stop, wait_until_running};
-use super::work::{HostEvent, Watcher, spawn_watcher};
+use super::work::{HostEvent, WatcherHandle, spawn_watcher};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub struct ReadinessState {
     /// The condition that is met, and since when.
     pub passed: Option<(ReadyCondition, u64)>,
     /// The condition being probed, and the task that probes it.
-    probe: Option<(ReadyCondition, Watcher)>,
+    probe: Option<(ReadyCondition, WatcherHandle)>,
 }
 
 impl VmManager {
@@ -161,12 +161,12 @@ impl ReadinessProbe {
     async fn is_ready(&self) -> bool {
         match &self.when {
             ReadyCondition::Port(port) => {
-                let Ok(way) = self.cache.read(|view| route(view, self.vm, *port)) else {
+                let Ok(way) = self.cache.read(|view| route_to_guest(view, self.vm, *port)) else {
                     return false;
                 };
                 for address in way.addresses {
                     let guest = SocketAddr::new(address, port.get());
-                    if connect(guest, way.bridge.as_ref()).await.is_ok() {
+                    if probe_tcp_port(guest, way.bridge.as_ref()).await.is_ok() {
                         return true;
                     }
                 }
@@ -192,7 +192,7 @@ impl ReadinessProbe {
 }
 
 /// Opens a connection, and closes it again.
-async fn connect(guest: SocketAddr, bridge: Option<&BridgeName>) -> io::Result<()> {
+async fn probe_tcp_port(guest: SocketAddr, bridge: Option<&BridgeName>) -> io::Result<()> {
     let socket = match guest {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,
         SocketAddr::V6(_) => TcpSocket::new_v6()?,

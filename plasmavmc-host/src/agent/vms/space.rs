@@ -56,7 +56,7 @@ impl VmManager {
     pub(super) fn pause_on_low_space(&mut self, vm: VmId, attempt: AttemptId) {
         self.spawn_action(vm, attempt, MachineActivity::DiskSpace, |machine| async move {
             tracing::warn!(%vm, "pool nearly full; pausing the VM");
-            failpoint::PAUSE.around(machine.pause()).await
+            failpoint::PAUSE.wrap(machine.pause()).await
         });
     }
 
@@ -67,7 +67,7 @@ impl VmManager {
         tracing::info!(%vm, "pool has free space again; resuming the VM");
         self.entries.entry(vm).or_default().resume_not_before = Some(Instant::now() + MIN_RESUME_INTERVAL);
         self.spawn_action(vm, attempt, MachineActivity::DiskSpace, |machine| async move {
-            failpoint::RESUME.around(machine.resume()).await
+            failpoint::RESUME.wrap(machine.resume()).await
         });
     }
 }

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_core::reconcile::{CommandOutcome, FailedDeviceChange, LaunchFailure, LaunchFailureKind, TransferState};
+use plasmavmc_core::reconcile::{
+    CommandOutcome, FailedDeviceChange, LaunchFailure, LaunchFailureKind, MemoryTransferState,
+};
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
 use plasmavmc_disks::replicas::Keepers;
@@ -26,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::guest::ObservedGuest;
-use super::observe::tail;
+use super::observe::text_tail;
 use crate::agent::claims::ClaimError;
 use crate::agent::networks::NetworkError;
 use crate::agent::prepare::{Provisioner, StartAttempt, StartError};
@@ -37,7 +39,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Part of QEMU's error message when another process has locked the disk.
 const LOCK_ERROR_TEXT: &str = "Failed to get";
 
-pub type Watcher = AbortOnDropHandle<Option<()>>;
+pub type WatcherHandle = AbortOnDropHandle<Option<()>>;
 
 /// Messages to the loop.
 #[derive(Debug)]
@@ -63,7 +65,7 @@ pub enum HostEvent {
     /// Progress of an outgoing migration.
     MigrationProgress {
         vm: VmId,
-        sending: (OperationId, TransferState),
+        sending: (OperationId, MemoryTransferState),
     },
     /// The guard has frozen the VM.
     Frozen { vm: VmId, attempt: AttemptId },
@@ -100,7 +102,7 @@ pub enum ActionResult {
     Machine(Result<(), String>),
     /// A power action has finished. Without an outcome, the view shows the result.
     Power(Option<CommandOutcome>),
-    MigrationSent(OperationId, TransferState),
+    MigrationSent(OperationId, MemoryTransferState),
     /// A VM that could not be taken over was checked again.
     AdoptionRetried(AdoptionReport),
 }
@@ -114,23 +116,24 @@ pub struct FailedStart {
 }
 
 /// Starts the QEMU of a VM. Its guest does not execute yet.
-pub async fn start(
+pub async fn start_qemu(
     provisioner: Arc<Provisioner>,
     keepers: Keepers,
     permits: Arc<Semaphore>,
     start: StartAttempt,
 ) -> Result<Machine, FailedStart> {
     let started = async {
-        let is_replicated = keepers.before_start(start.id, &start.spec).await?;
+        let is_replicated = keepers.prepare_vm_start(start.id, &start.spec).await?;
         let _lock = provisioner.vm_locks.lock(start.id).await;
-        let (_permit, mut plan) = with_launch_permit(&provisioner, &permits, &start, provisioner.plan(&start)).await?;
+        let (_permit, mut plan) =
+            with_launch_permit(&provisioner, &permits, &start, provisioner.plan_start(&start)).await?;
         plan.resources.copies |= is_replicated;
-        let launched = failpoint::LAUNCH.around(launch(&provisioner.kvm, plan)).await;
+        let launched = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await;
         launched.map_err(StartError::from)
     };
     match started.await {
         Ok(machine) => Ok(machine),
-        Err(error) => Err(diagnose_failure(&provisioner, &start, error).await),
+        Err(error) => Err(diagnose_start_failure(&provisioner, &start, error).await),
     }
 }
 
@@ -142,7 +145,7 @@ pub async fn create_disks(
 ) -> Result<(), FailedStart> {
     match with_launch_permit(&provisioner, &permits, &start, provisioner.create_disks(&start)).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(diagnose_failure(&provisioner, &start, error).await),
+        Err(error) => Err(diagnose_start_failure(&provisioner, &start, error).await),
     }
 }
 
@@ -172,7 +175,7 @@ pub(super) async fn with_launch_permit<'a, T>(
     }
 }
 
-pub(super) async fn diagnose_failure(
+pub(super) async fn diagnose_start_failure(
     provisioner: &Provisioner,
     start: &StartAttempt,
     error: StartError,
@@ -235,7 +238,7 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
         }
         _ => false,
     };
-    match (should_wait, error.is_final()) {
+    match (should_wait, error.is_permanent()) {
         (true, _) => LaunchFailureKind::ResourceBusy,
         (false, true) => LaunchFailureKind::Refused,
         (false, false) => LaunchFailureKind::Transient,
@@ -245,7 +248,7 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
 fn failure_message(error: &StartError) -> String {
     match error {
         StartError::Machine(MachineError::ExitedAtStart { output }) => {
-            format!("QEMU exited before the guest started: {}", tail(output))
+            format!("QEMU exited before the guest started: {}", text_tail(output))
         }
         error => error_chain(error),
     }
@@ -253,12 +256,12 @@ fn failure_message(error: &StartError) -> String {
 
 /// Lets the guest execute for the first time.
 pub async fn start_guest(machine: Machine) -> Result<(), MachineError> {
-    failpoint::CONT.around(machine.cont()).await
+    failpoint::CONT.wrap(machine.cont()).await
 }
 
 /// Kills the machine. If it is already gone, that is a success.
-pub async fn kill(machine: Machine) -> Result<(), MachineError> {
-    match failpoint::KILL.around(machine.kill()).await {
+pub async fn kill_machine(machine: Machine) -> Result<(), MachineError> {
+    match failpoint::KILL.wrap(machine.kill()).await {
         Err(_) if machine.state().borrow().phase.is_gone() => Ok(()),
         killed => killed,
     }
@@ -269,6 +272,6 @@ pub fn spawn_watcher(
     tasks: &TaskTracker,
     cancel: &CancellationToken,
     work: impl Future<Output = ()> + Send + 'static,
-) -> Watcher {
+) -> WatcherHandle {
     AbortOnDropHandle::new(tasks.spawn(cancel.clone().run_until_cancelled_owned(task::boxed(work))))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use plasmavmc_api::connect::{CHUNK_BYTES, QUEUE_DEPTH, WRITE_TIMEOUT};
-use plasmavmc_api::console::no_connection;
+use plasmavmc_api::console::no_connection_error;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::guests::ResponseStream;
 use plasmavmc_api::permits::ClientPermit;
@@ -51,7 +51,7 @@ pub async fn exec(
         let outcome = tokio::select! {
             outcome = machine.agent().exec(&program, time_limit) => outcome.map_err(|error| agent_error(&machine, &error)),
             () = stop.cancelled() => Err(ApiError::Stopping),
-            () = wait_for_exit(&machine) => Err(no_connection(&name, "QEMU exited")),
+            () = wait_for_vm_exit(&machine) => Err(no_connection_error(&name, "QEMU exited")),
         };
         let outcome = outcome.and_then(|outcome| {
             let fits = permit.try_grow_for_response(outcome.stdout.bytes.len() + outcome.stderr.bytes.len());
@@ -64,7 +64,7 @@ pub async fn exec(
             })
         });
         let sent = async {
-            for message in messages(outcome) {
+            for message in outcome_to_responses(outcome) {
                 if sender.send(message).await.is_err() {
                     return;
                 }
@@ -77,7 +77,7 @@ pub async fn exec(
 }
 
 /// Waits until the VM has ended. Its agent would only seem to be silent.
-async fn wait_for_exit(machine: &Machine) {
+async fn wait_for_vm_exit(machine: &Machine) {
     let mut state = machine.state();
     // An error means the same.
     let _ = state.wait_for(|state| state.phase.is_gone()).await;
@@ -85,12 +85,15 @@ async fn wait_for_exit(machine: &Machine) {
 
 fn validated_timeout(request: &ExecInGuestRequest) -> Result<Duration, ApiError> {
     if request.program.is_empty() {
-        return Err(ApiError::field("program", "is required: specify the program to run"));
+        return Err(ApiError::invalid_field(
+            "program",
+            "is required: specify the program to run",
+        ));
     }
     match request.timeout_s {
         0 => Ok(Duration::from_secs(DEFAULT_TIMEOUT_S.into())),
         seconds @ 1..=MAX_TIMEOUT_S => Ok(Duration::from_secs(seconds.into())),
-        seconds => Err(ApiError::field(
+        seconds => Err(ApiError::invalid_field(
             "timeout_s",
             format!("is {seconds}, but must be at most {MAX_TIMEOUT_S}"),
         )),
@@ -98,7 +101,7 @@ fn validated_timeout(request: &ExecInGuestRequest) -> Result<Duration, ApiError>
 }
 
 /// The output in pieces, and how the program ended.
-fn messages(outcome: Result<ExecOutcome, ApiError>) -> Vec<Result<ExecInGuestResponse, Status>> {
+fn outcome_to_responses(outcome: Result<ExecOutcome, ApiError>) -> Vec<Result<ExecInGuestResponse, Status>> {
     let ExecOutcome { end, stdout, stderr } = match outcome {
         Ok(outcome) => outcome,
         Err(error) => return vec![Err(error.into())],
@@ -139,7 +142,7 @@ mod tests {
             bytes: vec![7; length],
             truncated: length > CHUNK_BYTES,
         };
-        let sent = messages(Ok(ExecOutcome {
+        let sent = outcome_to_responses(Ok(ExecOutcome {
             end: ExecExit::Exited(3),
             stdout: captured(CHUNK_BYTES + 1),
             stderr: captured(1),

@@ -34,7 +34,7 @@ type FileChunks = BoxStream<'static, Result<WriteGuestFileRequest, Status>>;
 fn check_path(path: &str) -> Result<(), ApiError> {
     match path.starts_with('/') && !path.ends_with('/') && !path.chars().any(char::is_control) {
         true => Ok(()),
-        false => Err(ApiError::field(
+        false => Err(ApiError::invalid_field(
             "path",
             format!("is {path:?}: expected an absolute file path, such as /etc/hosts"),
         )),
@@ -87,7 +87,7 @@ pub async fn read(
         let _permit = permit;
         let sent = tokio::select! {
             () = stop.cancelled() => Err(ApiError::Stopping),
-            sent = send(&machine, &path, found, &sender) => sent,
+            sent = send_file(&machine, &path, found, &sender) => sent,
         };
         if let Err(error) = sent {
             error_slot.send(Err(error.into()));
@@ -97,7 +97,7 @@ pub async fn read(
 }
 
 /// Sends a file, as fast as the client takes it.
-async fn send(
+async fn send_file(
     machine: &Machine,
     path: &str,
     found: GuestFileInfo,
@@ -144,7 +144,7 @@ pub async fn write(
     check_path(&first.path)?;
     check_size(&first.path, first.file_bytes.unwrap_or_default())?;
     if first.mode > 0o7777 {
-        return Err(ApiError::field(
+        return Err(ApiError::invalid_field(
             "mode",
             format!("is {:o}, but must be at most 7777", first.mode),
         ));
@@ -155,7 +155,7 @@ pub async fn write(
     // In a task of its own, which cleans up in the guest even if the client has gone.
     let writing = task::spawn(async move {
         let _permit = permit;
-        receive(&machine, first, input, &stop).await
+        receive_file(&machine, first, input, &stop).await
     });
     let written = writing.await;
     let bytes =
@@ -163,15 +163,15 @@ pub async fn write(
     Ok(WriteGuestFileResponse { bytes })
 }
 
-async fn receive(
+async fn receive_file(
     machine: &Machine,
     mut first: WriteGuestFileRequest,
     input: FileChunks,
     stop: &CancellationToken,
 ) -> Result<u64, ApiError> {
-    let begun = GuestFileWriter::begin(machine.agent(), &first.path).await;
+    let begun = GuestFileWriter::create(machine.agent(), &first.path).await;
     let mut file = begun.map_err(|error| to_api_error(machine, &error))?;
-    match copy(machine, &mut file, &mut first, input, stop).await {
+    match write_chunks(machine, &mut file, &mut first, input, stop).await {
         Ok(bytes) => {
             let kept = file.commit(first.mode).await;
             kept.map_err(|error| to_api_error(machine, &error))?;
@@ -184,7 +184,7 @@ async fn receive(
     }
 }
 
-async fn copy(
+async fn write_chunks(
     machine: &Machine,
     file: &mut GuestFileWriter<'_>,
     first: &mut WriteGuestFileRequest,

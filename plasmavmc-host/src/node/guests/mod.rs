@@ -11,7 +11,7 @@ pub use exec::exec;
 pub use files::{read, write};
 
 use super::LocalNode;
-use plasmavmc_api::console::no_connection;
+use plasmavmc_api::console::no_connection_error;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_kvm::guests;
 use plasmavmc_kvm::guests::{
@@ -38,7 +38,7 @@ fn find_machine(local: &LocalNode, reference: &str) -> Result<(VmId, Machine), A
         Ok::<_, ApiError>((vm, name))
     })?;
     let machine = local.consoles.machine(vm);
-    let machine = machine.map_err(|error| no_connection(&name, &error.to_string()))?;
+    let machine = machine.map_err(|error| no_connection_error(&name, &error.to_string()))?;
     Ok((vm, machine))
 }
 
@@ -78,11 +78,11 @@ fn agent_error(machine: &Machine, error: &QgaError) -> ApiError {
     ApiError::Guest { code, reason, message }
 }
 
-pub async fn check(local: &LocalNode, request: CheckGuestRequest) -> Result<GuestHealth, ApiError> {
+pub async fn check_health(local: &LocalNode, request: CheckGuestRequest) -> Result<GuestHealth, ApiError> {
     let (vm, machine) = find_machine(local, &request.id)?;
     // The check itself is a command of the agent.
     let channel = channel_status(&machine);
-    let health = guests::check(&machine).await;
+    let health = guests::check_health(&machine).await;
     Ok(record_health(local, vm, &machine, channel, health))
 }
 
@@ -94,7 +94,7 @@ pub async fn repair(local: &LocalNode, request: RepairGuestRequest) -> Result<Re
     if health.agent_responded() {
         // Continues if the client disconnects, so that an installed agent that does not report is rolled back.
         let (installer, machine) = (local.installer.clone(), machine.clone());
-        match task::spawn(async move { installer.ensure(vm, &machine).await }).await {
+        match task::spawn(async move { installer.ensure_installed(vm, &machine).await }).await {
             Ok(Ok(InstallOutcome::Skipped(why))) => why.clone_into(&mut not_installed),
             Ok(Ok(installed)) => repaired.extend(installed.message().map(str::to_owned)),
             Ok(Err(error)) => not_installed = error_chain(&error),
@@ -109,7 +109,7 @@ pub async fn repair(local: &LocalNode, request: RepairGuestRequest) -> Result<Re
 }
 
 fn channel_status(machine: &Machine) -> GuestChannel {
-    let (connection, activity) = (machine.agent().connection(), machine.agent().activity());
+    let (connection, activity) = (machine.agent().channel_state(), machine.agent().activity());
     GuestChannel {
         connected: connection.connected,
         peer_pid: connection.peer_pid.unwrap_or_default(),

@@ -9,7 +9,7 @@ const LIMIT: usize = 1000;
 fn hear(conversation: &mut ResponseParser, bytes: &[u8], piece: usize) -> Vec<AgentReply> {
     bytes
         .chunks(piece)
-        .flat_map(|piece| conversation.receive(piece))
+        .flat_map(|piece| conversation.parse_bytes(piece))
         .collect()
 }
 
@@ -20,7 +20,7 @@ fn echo(id: u64) -> Vec<u8> {
 #[test]
 fn answers_of_the_past_are_not_heard_after_a_sync() {
     let mut conversation = ResponseParser::new();
-    let frame = conversation.sync(7);
+    let frame = conversation.start_sync(7);
     assert_eq!(frame[0], DELIMITER);
     assert_eq!(hear(&mut conversation, b"{\"return\": {}}\n{\"error\": {}}\n", 3), []);
     assert_eq!(hear(&mut conversation, &echo(6), 2), [], "an earlier sync");
@@ -39,7 +39,7 @@ fn answers_of_the_past_are_not_heard_after_a_sync() {
 #[test]
 fn a_half_line_before_the_mark_does_not_spoil_the_echo() {
     let mut conversation = ResponseParser::new();
-    conversation.sync(7);
+    conversation.start_sync(7);
     let bytes = [b"{\"return\": {\"half".as_slice(), &echo(7)].concat();
     assert_eq!(hear(&mut conversation, &bytes, 6), [AgentReply::Synced]);
 }
@@ -47,12 +47,12 @@ fn a_half_line_before_the_mark_does_not_spoil_the_echo() {
 #[test]
 fn silence_with_an_echo_is_success_and_a_refusal_is_heard() {
     let mut conversation = ResponseParser::new();
-    conversation.confirm(9);
+    conversation.expect_error_or_sync(9);
     assert_eq!(
         hear(&mut conversation, b"{\"return\": 9}\n", 3),
         [AgentReply::Confirmed]
     );
-    conversation.confirm(10);
+    conversation.expect_error_or_sync(10);
     let heard = hear(
         &mut conversation,
         b"{\"error\": {\"desc\": \"no\"}}\n{\"return\": 10}\n",
@@ -70,7 +70,7 @@ fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
     conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
     let endless = vec![b'['; 5 * LIMIT];
     assert_eq!(hear(&mut conversation, &endless, 100), [AgentReply::TooLong]);
-    conversation.sync(1);
+    conversation.start_sync(1);
     assert_eq!(hear(&mut conversation, &endless, 100), []);
     assert_eq!(hear(&mut conversation, &echo(1), 100), [AgentReply::Synced]);
 }
@@ -79,10 +79,10 @@ fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
 fn an_answer_with_a_hole_is_not_heard() {
     let mut conversation = ResponseParser::new();
     conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
-    assert_eq!(conversation.receive(b"{\"return\":"), []);
+    assert_eq!(conversation.parse_bytes(b"{\"return\":"), []);
     conversation.discard_line();
-    assert_eq!(conversation.receive(b" 1}\n"), []);
-    assert_eq!(conversation.receive(b"1}\n"), []);
+    assert_eq!(conversation.parse_bytes(b" 1}\n"), []);
+    assert_eq!(conversation.parse_bytes(b"1}\n"), []);
 }
 
 proptest! {
@@ -93,7 +93,7 @@ proptest! {
         piece in 1_usize..40,
     ) {
         let mut conversation = ResponseParser::new();
-        conversation.sync(99);
+        conversation.start_sync(99);
         let past: Vec<u8> = stale.iter().flat_map(|&id| echo(id)).collect();
         prop_assert_eq!(hear(&mut conversation, &noise, piece), []);
         prop_assert_eq!(hear(&mut conversation, &past, piece), []);

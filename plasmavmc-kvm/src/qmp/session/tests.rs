@@ -30,17 +30,17 @@ fn flush(session: &mut QmpSession<usize>) -> Vec<Value> {
 
 fn write_all(session: &mut QmpSession<usize>) -> Vec<u8> {
     let mut written = Vec::new();
-    while let Some((bytes, _)) = session.transmit() {
+    while let Some((bytes, _)) = session.bytes_to_send() {
         written.extend_from_slice(bytes);
         let count = bytes.len();
-        session.transmitted(count);
+        session.mark_sent(count);
     }
     written
 }
 
 fn receive(session: &mut QmpSession<usize>, text: &str) -> Vec<SessionOutput<usize>> {
     let mut outputs = Vec::new();
-    session.receive(text.as_bytes(), &mut outputs).unwrap();
+    session.receive_bytes(text.as_bytes(), &mut outputs).unwrap();
     outputs
 }
 
@@ -63,15 +63,15 @@ fn no_more_than_the_window_is_ever_unanswered() {
     let later = Instant::now() + LONG;
     let mut session = QmpSession::new();
     for token in 0..20 {
-        session.submit(request(token, later));
+        session.enqueue_command(request(token, later));
     }
     let mut seen = flush(&mut session);
-    assert_eq!(seen.len(), WINDOW);
+    assert_eq!(seen.len(), MAX_IN_FLIGHT);
     for token in 0..20 {
         let outputs = receive(&mut session, &reply(&seen[token]));
         assert_eq!(outputs, [answered(token)]);
         seen.extend(flush(&mut session));
-        assert!(seen.len() <= token + 1 + WINDOW);
+        assert!(seen.len() <= token + 1 + MAX_IN_FLIGHT);
     }
 }
 
@@ -79,14 +79,14 @@ fn no_more_than_the_window_is_ever_unanswered() {
 fn a_late_reply_is_nobodys_and_frees_its_place() {
     let start = Instant::now();
     let mut session = QmpSession::new();
-    for token in 0..WINDOW {
-        session.submit(request(token, start));
+    for token in 0..MAX_IN_FLIGHT {
+        session.enqueue_command(request(token, start));
     }
     let seen = flush(&mut session);
-    session.submit(request(50, start + LONG));
+    session.enqueue_command(request(50, start + LONG));
     let mut outputs = Vec::new();
-    session.expire(start, &mut outputs);
-    assert_eq!(outputs.len(), WINDOW);
+    session.expire_commands(start, &mut outputs);
+    assert_eq!(outputs.len(), MAX_IN_FLIGHT);
     assert!(outputs.iter().all(|output| matches!(
         output,
         SessionOutput::Done {
@@ -110,16 +110,16 @@ fn a_late_reply_is_nobodys_and_frees_its_place() {
 fn what_was_not_sent_is_told_from_what_was() {
     let start = Instant::now();
     let mut session = QmpSession::new();
-    session.submit(request(1, start));
-    session.submit(request(2, start));
+    session.enqueue_command(request(1, start));
+    session.enqueue_command(request(2, start));
     // QEMU has received one byte of the first command: the rest has to follow, or the stream is corrupt.
-    assert!(session.transmit().is_some());
-    session.transmitted(1);
+    assert!(session.bytes_to_send().is_some());
+    session.mark_sent(1);
     let mut outputs = Vec::new();
-    session.expire(start, &mut outputs);
+    session.expire_commands(start, &mut outputs);
     let done = |token, outcome| SessionOutput::Done { token, outcome };
     assert_eq!(outputs, [done(2, QmpOutcome::NotSent), done(1, QmpOutcome::TimedOut)]);
-    let rest = session.transmit().map(|(bytes, _)| bytes.to_vec()).unwrap();
+    let rest = session.bytes_to_send().map(|(bytes, _)| bytes.to_vec()).unwrap();
     assert_eq!(
         rest,
         br#""arguments":{"token":1},"execute":"command-1","id":1}"#
@@ -134,10 +134,10 @@ fn what_was_not_sent_is_told_from_what_was() {
 fn a_command_of_which_nothing_was_written_is_taken_back() {
     let start = Instant::now();
     let mut session = QmpSession::new();
-    session.submit(request(1, start));
-    assert!(session.transmit().is_some());
+    session.enqueue_command(request(1, start));
+    assert!(session.bytes_to_send().is_some());
     let mut outputs = Vec::new();
-    session.expire(start, &mut outputs);
+    session.expire_commands(start, &mut outputs);
     assert_eq!(
         outputs,
         [SessionOutput::Done {
@@ -145,20 +145,20 @@ fn a_command_of_which_nothing_was_written_is_taken_back() {
             outcome: QmpOutcome::NotSent
         }]
     );
-    assert!(session.transmit().is_none());
+    assert!(session.bytes_to_send().is_none());
     assert_eq!(session.next_deadline(), None);
 }
 
 #[test]
 fn a_reply_before_the_command_was_sent_is_not_believed() {
     let mut session = QmpSession::new();
-    session.submit(request(1, Instant::now() + LONG));
+    session.enqueue_command(request(1, Instant::now() + LONG));
     assert!(matches!(
         receive(&mut session, "{\"return\":0,\"id\":1}\n")[..],
         [SessionOutput::Stray(_)]
     ));
-    assert!(session.transmit().is_some());
-    session.transmitted(3);
+    assert!(session.bytes_to_send().is_some());
+    session.mark_sent(3);
     assert!(matches!(
         receive(&mut session, "{\"return\":0,\"id\":1}\n")[..],
         [SessionOutput::Stray(_)]
@@ -173,18 +173,21 @@ fn descriptors_go_one_at_a_time_and_with_the_first_byte() {
     let descriptor = || Some(OwnedFd::from(std::fs::File::open("/dev/null").unwrap()));
     let mut session = QmpSession::new();
     for token in 0..2 {
-        session.submit(SessionRequest {
+        session.enqueue_command(SessionRequest {
             fd: descriptor(),
             ..request(token, later)
         });
     }
-    assert!(session.transmit().unwrap().1.is_some());
-    session.transmitted(1);
-    assert!(session.transmit().unwrap().1.is_none(), "passed twice");
+    assert!(session.bytes_to_send().unwrap().1.is_some());
+    session.mark_sent(1);
+    assert!(session.bytes_to_send().unwrap().1.is_none(), "passed twice");
     write_all(&mut session);
-    assert!(session.transmit().is_none(), "the second overtook the first's answer");
+    assert!(
+        session.bytes_to_send().is_none(),
+        "the second overtook the first's answer"
+    );
     assert_eq!(receive(&mut session, "{\"return\":0,\"id\":1}\n").len(), 1);
-    assert!(session.transmit().unwrap().1.is_some());
+    assert!(session.bytes_to_send().unwrap().1.is_some());
 }
 
 #[test]
@@ -192,10 +195,10 @@ fn an_urgent_command_is_sent_although_qemu_answers_nothing() {
     let later = Instant::now() + LONG;
     let mut session = QmpSession::new();
     for token in 0..10 {
-        session.submit(request(token, later));
+        session.enqueue_command(request(token, later));
     }
     flush(&mut session);
-    session.submit(SessionRequest {
+    session.enqueue_command(SessionRequest {
         is_oob: true,
         ..request(10, later)
     });
@@ -209,11 +212,11 @@ fn at_the_end_everybody_learns_whether_his_command_was_sent() {
     let later = Instant::now() + LONG;
     let mut session = QmpSession::new();
     for token in 0..3 {
-        session.submit(request(token, later));
+        session.enqueue_command(request(token, later));
     }
-    let first = session.transmit().unwrap().0.len();
-    session.transmitted(first);
-    assert!(session.transmit().is_some());
+    let first = session.bytes_to_send().unwrap().0.len();
+    session.mark_sent(first);
+    assert!(session.bytes_to_send().is_some());
     let mut ends: Vec<(usize, bool)> = session.into_pending().collect();
     ends.sort_unstable();
     assert_eq!(ends, [(0, true), (1, false), (2, false)]);
@@ -221,7 +224,7 @@ fn at_the_end_everybody_learns_whether_his_command_was_sent() {
 
 /// What happens to a session, in any order.
 #[derive(Debug, Clone)]
-enum Step {
+enum SessionStep {
     Submit {
         short: bool,
     },
@@ -237,22 +240,22 @@ enum Step {
     Expire,
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<SessionStep>> {
     let step = prop_oneof![
-        4 => any::<bool>().prop_map(|short| Step::Submit { short }),
-        4 => (1_usize..200).prop_map(Step::Write),
-        4 => (any::<usize>(), any::<bool>()).prop_map(|(which, refuse)| Step::Reply { which, refuse }),
-        1 => any::<usize>().prop_map(Step::Duplicate),
-        1 => prop::collection::vec(any::<u8>(), 0..40).prop_map(Step::Garbage),
-        1 => Just(Step::Event),
-        1 => Just(Step::Expire),
+        4 => any::<bool>().prop_map(|short| SessionStep::Submit { short }),
+        4 => (1_usize..200).prop_map(SessionStep::Write),
+        4 => (any::<usize>(), any::<bool>()).prop_map(|(which, refuse)| SessionStep::Reply { which, refuse }),
+        1 => any::<usize>().prop_map(SessionStep::Duplicate),
+        1 => prop::collection::vec(any::<u8>(), 0..40).prop_map(SessionStep::Garbage),
+        1 => Just(SessionStep::Event),
+        1 => Just(SessionStep::Expire),
     ];
     prop::collection::vec(step, 0..150)
 }
 
 /// Runs the steps, splits the received data into pieces, and checks every output.
 #[derive(Default)]
-struct World {
+struct SessionHarness {
     written: Vec<u8>,
     unanswered: Vec<Value>,
     answered: Vec<Value>,
@@ -260,11 +263,11 @@ struct World {
     events: usize,
 }
 
-impl World {
+impl SessionHarness {
     fn take_in(&mut self, session: &mut QmpSession<usize>, bytes: &[u8], piece: usize) {
         let mut outputs = Vec::new();
         for piece in bytes.chunks(piece) {
-            session.receive(piece, &mut outputs).unwrap();
+            session.receive_bytes(piece, &mut outputs).unwrap();
         }
         self.judge(outputs);
     }
@@ -290,10 +293,12 @@ impl World {
     }
 
     fn write(&mut self, session: &mut QmpSession<usize>, count: usize) {
-        let Some((bytes, _)) = session.transmit() else { return };
+        let Some((bytes, _)) = session.bytes_to_send() else {
+            return;
+        };
         let count = count.min(bytes.len());
         self.written.extend_from_slice(&bytes[..count]);
-        session.transmitted(count);
+        session.mark_sent(count);
         while let Some(end) = self.written.iter().position(|&byte| byte == b'\n') {
             let line: Vec<u8> = self.written.drain(..=end).collect();
             self.unanswered.push(serde_json::from_slice(&line).unwrap());
@@ -317,40 +322,40 @@ proptest! {
     fn every_command_gets_one_outcome_and_its_own(steps in steps(), piece in 1_usize..50) {
         let start = Instant::now();
         let mut session = QmpSession::new();
-        let mut world = World::default();
+        let mut world = SessionHarness::default();
         let mut submitted = 0;
         let mut events_sent = 0;
         for step in steps {
             match step {
-                Step::Submit { short } if session.has_space() => {
+                SessionStep::Submit { short } if session.has_space() => {
                     let deadline = if short { start } else { start + LONG };
-                    session.submit(request(submitted, deadline));
+                    session.enqueue_command(request(submitted, deadline));
                     submitted += 1;
                 }
-                Step::Submit { .. } => {}
-                Step::Write(count) => world.write(&mut session, count),
-                Step::Reply { which, refuse } if !world.unanswered.is_empty() => {
+                SessionStep::Submit { .. } => {}
+                SessionStep::Write(count) => world.write(&mut session, count),
+                SessionStep::Reply { which, refuse } if !world.unanswered.is_empty() => {
                     let command = world.unanswered.remove(which % world.unanswered.len());
                     world.take_in(&mut session, answer_to(&command, refuse).as_bytes(), piece);
                     world.answered.push(command);
                 }
-                Step::Duplicate(which) if !world.answered.is_empty() => {
+                SessionStep::Duplicate(which) if !world.answered.is_empty() => {
                     let command = &world.answered[which % world.answered.len()];
                     let again = answer_to(command, true);
                     world.take_in(&mut session, again.as_bytes(), piece);
                 }
-                Step::Reply { .. } | Step::Duplicate(_) => {}
-                Step::Garbage(mut bytes) => {
+                SessionStep::Reply { .. } | SessionStep::Duplicate(_) => {}
+                SessionStep::Garbage(mut bytes) => {
                     bytes.push(b'\n');
                     world.take_in(&mut session, &bytes, piece);
                 }
-                Step::Event => {
+                SessionStep::Event => {
                     world.take_in(&mut session, b"{\"event\":\"INVENTED\",\"data\":{}}\n", piece);
                     events_sent += 1;
                 }
-                Step::Expire => {
+                SessionStep::Expire => {
                     let mut outputs = Vec::new();
-                    session.expire(start, &mut outputs);
+                    session.expire_commands(start, &mut outputs);
                     world.judge(outputs);
                 }
             }
@@ -358,7 +363,7 @@ proptest! {
         prop_assert_eq!(world.events, events_sent);
         // Whatever happened before: once QEMU answers everything, every command gets its outcome.
         loop {
-            while session.transmit().is_some() {
+            while session.bytes_to_send().is_some() {
                 world.write(&mut session, usize::MAX);
             }
             let Some(command) = world.unanswered.pop() else { break };

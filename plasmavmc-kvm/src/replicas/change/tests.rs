@@ -13,12 +13,12 @@ use super::*;
 
 const SIZE_BYTES: u64 = 1 << 20;
 
-struct Qemu {
+struct ReplicationTestQemu {
     child: Child,
     directory: TempDir,
 }
 
-impl Drop for Qemu {
+impl Drop for ReplicationTestQemu {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -30,7 +30,7 @@ fn memory(node: &str) -> Value {
 }
 
 /// A QEMU whose disk is in its memory.
-async fn start(disk: &Disk) -> (Qemu, Replication) {
+async fn start(disk: &Disk) -> (ReplicationTestQemu, Replication) {
     let directory = tempfile::tempdir().unwrap();
     let chardev = format!("socket,id=copies,path={},server=on,wait=off", file::REPLICATION_SOCKET);
     let child = Command::new("qemu-system-x86_64")
@@ -42,7 +42,7 @@ async fn start(disk: &Disk) -> (Qemu, Replication) {
         .stdin(Stdio::null())
         .spawn()
         .expect("install qemu-system-x86");
-    let qemu = Qemu { child, directory };
+    let qemu = ReplicationTestQemu { child, directory };
     let mut fields = VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64);
     fields.disks = vec![disk.clone()];
     let spec = VmSpec::new(fields).unwrap();
@@ -63,22 +63,25 @@ async fn a_change_that_was_interrupted_anywhere_is_finished_or_undone() {
     let (_qemu, copies) = start(&disk).await;
     let [b, c] = ["b", "c"].map(|copy| ReplicaName::new(copy, 1, 1));
     for name in [&b, &c] {
-        copies.execute("blockdev-add", memory(&name.node(&disk))).await.unwrap();
+        copies
+            .execute_qmp("blockdev-add", memory(&name.node_name(&disk)))
+            .await
+            .unwrap();
     }
     let (none, both) = (vec![], vec![b.clone(), c.clone()]);
     let (b, c) = (vec![b], vec![c]);
     let table = [(&none, &b), (&b, &both), (&both, &c), (&c, &b), (&both, &none)];
     let change = async |wanted: &[ReplicaName]| {
-        let plans = copies.plan(wanted).await.unwrap();
+        let plans = copies.plan_quorum_change(wanted).await.unwrap();
         copies.execute_plans(plans).await.unwrap();
-        copies.check_members(wanted).await.unwrap();
+        copies.check_quorum_members(wanted).await.unwrap();
     };
     for (before, after) in table {
         change(before).await;
-        let steps = copies.plan(after).await.unwrap()[0].len();
+        let steps = copies.plan_quorum_change(after).await.unwrap()[0].len();
         for step in 1..steps {
             change(before).await;
-            let mut begun = copies.plan(after).await.unwrap().remove(0);
+            let mut begun = copies.plan_quorum_change(after).await.unwrap().remove(0);
             begun.truncate(step);
             copies.qmp.execute_all(begun, COMMAND_TIMEOUT).await.unwrap();
             change(if step % 2 == 0 { before } else { after }).await;
@@ -130,7 +133,7 @@ async fn cut_during_a_write(disconnects: bool, rounds: u64) {
     failing_replica(socket.clone(), disconnects).await;
     for round in 0..rounds {
         let name = ReplicaName::new("b", round, 1);
-        let node = name.node(&copies.disks[0]);
+        let node = name.node_name(&copies.disks[0]);
         let children = json!([memory("own"), node]);
         let set = json!({ "driver": "quorum", "node-name": "set", "vote-threshold": 2, "children": children });
         let added = vec![("blockdev-add", nbd(&node, &socket)), ("blockdev-add", set)];
@@ -141,12 +144,12 @@ async fn cut_during_a_write(disconnects: bool, rounds: u64) {
         let io = io.map(|line| ("human-monitor-command", json!({ "command-line": line })));
         let cut = async {
             while disconnects && events.next().await.unwrap().name != "QUORUM_REPORT_BAD" {}
-            copies.disconnect(std::slice::from_ref(&name)).await
+            copies.disconnect_replicas(std::slice::from_ref(&name)).await
         };
         let (written, cut) = tokio::join!(biased; copies.execute_plans(vec![io.into()]), cut);
         assert!(written.is_ok() && cut.is_ok(), "round {round}: {written:?}, {cut:?}");
         copies
-            .execute_plans(vec![vec![remove("set"), remove(&node)]])
+            .execute_plans(vec![vec![blockdev_del_command("set"), blockdev_del_command(&node)]])
             .await
             .unwrap();
     }
@@ -158,7 +161,7 @@ async fn a_silent_replica_is_cut_off_while_qemu_waits_for_it() {
 }
 
 /// A QEMU for a VM with so many disks.
-async fn start_with_disks(count: usize) -> (Qemu, Replication) {
+async fn start_with_disks(count: usize) -> (ReplicationTestQemu, Replication) {
     let disks: Vec<Disk> = (0..count)
         .map(|number| {
             let location = DiskLocation::File { path: "/disk".into() };
@@ -183,12 +186,12 @@ async fn cut_off_in_time(disks: usize, attached: usize) {
     let replicas = [ReplicaName::new("b", 1, 1)];
     let nodes = copies.replica_nodes(&replicas);
     for node in &nodes[..attached] {
-        copies.execute("blockdev-add", nbd(node, &socket)).await.unwrap();
+        copies.execute_qmp("blockdev-add", nbd(node, &socket)).await.unwrap();
     }
     let write = json!({ "command-line": format!("qemu-io {} \"write 0 4k\"", nodes[attached - 1]) });
     let begun = Instant::now();
     let (written, cut) =
-        tokio::join!(biased; copies.execute("human-monitor-command", write), copies.disconnect(&replicas));
+        tokio::join!(biased; copies.execute_qmp("human-monitor-command", write), copies.disconnect_replicas(&replicas));
     assert!(written.is_ok() && cut.is_ok(), "{written:?}, {cut:?}");
     let took = begun.elapsed();
     assert!(
@@ -216,15 +219,19 @@ async fn cut_silent_and_reset_connections(rounds: u64) {
     for round in 0..rounds {
         let replicas = [ReplicaName::new("b", round, 1)];
         let nodes = copies.replica_nodes(&replicas);
-        copies.execute("blockdev-add", nbd(&nodes[0], &silent)).await.unwrap();
+        copies
+            .execute_qmp("blockdev-add", nbd(&nodes[0], &silent))
+            .await
+            .unwrap();
         for node in &nodes[1..] {
-            copies.execute("blockdev-add", nbd(node, &reset)).await.unwrap();
+            copies.execute_qmp("blockdev-add", nbd(node, &reset)).await.unwrap();
             let write = json!({ "command-line": format!("qemu-io {node} \"write 0 4k\"") });
-            copies.execute("human-monitor-command", write).await.unwrap();
+            copies.execute_qmp("human-monitor-command", write).await.unwrap();
         }
-        let (paused, cut) = tokio::join!(biased; copies.execute("stop", json!({})), copies.disconnect(&replicas));
+        let (paused, cut) =
+            tokio::join!(biased; copies.execute_qmp("stop", json!({})), copies.disconnect_replicas(&replicas));
         assert!(paused.is_ok() && cut.is_ok(), "round {round}: {paused:?}, {cut:?}");
-        let removals = nodes.iter().map(|node| remove(node)).collect();
+        let removals = nodes.iter().map(|node| blockdev_del_command(node)).collect();
         copies.execute_plans(vec![removals]).await.unwrap();
     }
 }

@@ -15,19 +15,19 @@ use uuid::Uuid;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct CaseFile {
     spec: VmSpec,
     #[serde(default = "oldest")]
     qemu: QemuVersion,
     #[serde(default = "tcg")]
     accelerator: Accelerator,
     #[serde(default)]
-    placed: FilePlaced,
+    placed: CaseResources,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields)]
-struct FilePlaced {
+struct CaseResources {
     #[serde(default)]
     images: Vec<ResolvedImage>,
     #[serde(default)]
@@ -46,7 +46,7 @@ fn tcg() -> Accelerator {
 }
 
 /// A case with its images below some directory.
-pub struct Case {
+pub struct ArgvCase {
     pub name: String,
     pub spec: VmSpec,
     pub host: QemuCapabilities,
@@ -78,7 +78,7 @@ pub fn host(qemu: QemuVersion, accelerator: Accelerator) -> QemuCapabilities {
 }
 
 /// All cases; the images of the files, `/images`, are in the given directory.
-pub fn all(images: &str) -> Vec<Case> {
+pub fn all(images: &str) -> Vec<ArgvCase> {
     let mut paths: Vec<PathBuf> = directory()
         .read_dir()
         .unwrap()
@@ -94,10 +94,10 @@ fn directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kvm/argv/cases")
 }
 
-fn read(path: &Path, images: &str) -> Case {
+fn read(path: &Path, images: &str) -> ArgvCase {
     let text = std::fs::read_to_string(path).unwrap();
     let text = text.replace("\"/images/", &format!("\"{images}/"));
-    let file: File = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+    let file: CaseFile = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = VmResources {
         incoming: None,
         images: file.placed.images,
@@ -107,7 +107,7 @@ fn read(path: &Path, images: &str) -> Case {
         tpm: None,
         copies: file.placed.copies,
     };
-    Case {
+    ArgvCase {
         name: path.file_stem().unwrap().to_str().unwrap().to_owned(),
         spec: file.spec,
         host: host(file.qemu, file.accelerator),
@@ -115,7 +115,7 @@ fn read(path: &Path, images: &str) -> Case {
     }
 }
 
-impl Case {
+impl ArgvCase {
     pub fn command_line(&self) -> CommandLine {
         command_line(&self.spec, id(), &self.host, &self.placed).unwrap_or_else(|refused| panic!("{refused}"))
     }

@@ -9,15 +9,15 @@ use plasmavmc_kvm::argv::{
     Accelerator, HotplugKind, ImageMedium, ResolvedImage, VmResources, command_line, drive_node, file_node, netdev_id,
     plug_disk, plug_nic,
 };
-use plasmavmc_kvm::qemu::{Qemu, QemuVersion};
+use plasmavmc_kvm::qemu::{QemuVersion, TestQemu};
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_types::{
     Disk, DiskFormat, DiskLocation, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec, VmSpecFields,
 };
 use serde_json::json;
 
-use super::cases::{Case, all, host, id};
-use super::running::Running;
+use super::cases::{ArgvCase, all, host, id};
+use super::running::RunningQemu;
 
 /// A directory so deep that no socket in it can be reached by its full path.
 fn deep_vms(root: &Path) -> std::path::PathBuf {
@@ -46,8 +46,8 @@ fn make_image(path: &Path, format: DiskFormat) {
 }
 
 /// Makes every file that the case names.
-fn prepare(case: &Case, images: &Path) {
-    let path_of = |location: &DiskLocation| case.placed.resolve("", location).unwrap().0.to_owned();
+fn prepare(case: &ArgvCase, images: &Path) {
+    let path_of = |location: &DiskLocation| case.placed.resolve_image("", location).unwrap().0.to_owned();
     for disk in &case.spec.disks {
         for image in &disk.backing {
             make_image(&path_of(&image.location), image.format);
@@ -59,7 +59,7 @@ fn prepare(case: &Case, images: &Path) {
     }
     std::fs::write(images.join("kernel"), kernel_header()).unwrap();
     std::fs::write(images.join("initrd"), "initrd").unwrap();
-    if let Some(firmware) = case.host.uefi.for_boot(case.name == "secure-boot") {
+    if let Some(firmware) = case.host.uefi.for_boot_mode(case.name == "secure-boot") {
         std::fs::copy(&firmware.vars_template, images.join("uefi-vars.fd")).expect("install ovmf");
     }
 }
@@ -79,7 +79,7 @@ fn kernel_header() -> Vec<u8> {
 }
 
 /// Taps for the NICs on bridges, inheritable, and their numbers in place of those of the file.
-fn open_taps(case: &mut Case) -> Vec<OwnedFd> {
+fn open_taps(case: &mut ArgvCase) -> Vec<OwnedFd> {
     let mut taps = Vec::new();
     for (name, numbers) in &mut case.placed.taps {
         let is_multi = numbers.len() > 1;
@@ -94,7 +94,7 @@ fn open_taps(case: &mut Case) -> Vec<OwnedFd> {
 
 #[tokio::test]
 async fn qemu_takes_every_case_and_opens_what_was_meant() {
-    let version = Qemu::find(None).await.unwrap().version();
+    let version = TestQemu::find(None).await.unwrap().version();
     let mut taken = 0;
     for name in all("/images").into_iter().map(|case| case.name) {
         let root = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
             let directory = RuntimeDirectory::create(&vms, id()).unwrap();
             directory.write_seed(&[0; 2048], None).unwrap();
         }
-        let mut running = Running::start(&case.command_line(), &vms).await;
+        let mut running = RunningQemu::start(&case.command_line(), &vms).await;
         drop(taps);
         check_disks(&case, &mut running).await;
         assert_eq!(running.ask("query-status", json!({})).await["status"], "prelaunch");
@@ -124,7 +124,7 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
     assert!(taken >= 8, "only {taken} cases were tried");
 }
 
-async fn check_disks(case: &Case, running: &mut Running) {
+async fn check_disks(case: &ArgvCase, running: &mut RunningQemu) {
     let blocks = running.ask("query-block", json!({})).await;
     for disk in &case.spec.disks {
         let node = drive_node(disk, &case.placed);
@@ -137,7 +137,7 @@ async fn check_disks(case: &Case, running: &mut Running) {
             if disk.format == DiskFormat::Raw { "raw" } else { "qcow2" }
         );
         assert_eq!(block["inserted"]["backing_file_depth"], disk.backing.len(), "{node}");
-        let (path, _) = case.placed.resolve("", &disk.location).unwrap();
+        let (path, _) = case.placed.resolve_image("", &disk.location).unwrap();
         let opened = running.path_of(&file_node(&disk.name)).await;
         assert_eq!(opened.as_deref(), path.to_str(), "{}", case.name);
     }
@@ -170,7 +170,7 @@ async fn strange_file_names_are_opened_under_their_own_name() {
     let spec = VmSpec::new(fields).unwrap();
     let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
     let line = command_line(&spec, id(), &host, &VmResources::default()).unwrap();
-    let mut running = Running::start(&line, &root.path().join("vms")).await;
+    let mut running = RunningQemu::start(&line, &root.path().join("vms")).await;
     for (index, name) in names.into_iter().enumerate() {
         let opened = running.path_of(&file_node(&label(&format!("disk{index}")))).await;
         assert_eq!(opened.as_deref(), root.path().join(name).to_str());
@@ -187,7 +187,7 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
         let spec = VmSpec::new(fields).unwrap();
         let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
         let line = command_line(&spec, id(), &host, &VmResources::default()).unwrap();
-        let mut running = Running::start(&line, &root.path().join("vms")).await;
+        let mut running = RunningQemu::start(&line, &root.path().join("vms")).await;
         let mut slots = line.slots.clone();
         for index in 0..2 {
             let path = root.path().join(format!("{index}.qcow2"));

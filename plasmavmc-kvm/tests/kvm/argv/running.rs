@@ -15,13 +15,13 @@ use super::cases::id;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-pub struct Running {
+pub struct RunningQemu {
     child: Child,
     qmp: BufReader<UnixStream>,
     log: PathBuf,
 }
 
-impl Running {
+impl RunningQemu {
     /// Starts QEMU in this VM's directory, and waits until it has greeted.
     pub async fn start(line: &CommandLine, vms: &Path) -> Self {
         let directory = RuntimeDirectory::create(vms, id()).unwrap();
@@ -95,7 +95,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningQemu {
     fn drop(&mut self) {
         end(&mut self.child);
     }

@@ -7,9 +7,9 @@ use plasmavmc_kvm::argv::{ImageMedium, VmResources};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{BackingImage, Disk, DiskCache, DiskFormat, DiskLocation, PoolName, ShortName};
 
-use super::{Images, disk, qemu_img};
+use super::{ImageFixture, disk, qemu_img};
 
-impl Images {
+impl ImageFixture {
     async fn refusal(&self, disk: &Disk) -> PreflightError {
         let checked = self.program.check_disk("disks[0]", disk, &VmResources::default()).await;
         checked.expect_err("taken, but should be refused")
@@ -36,9 +36,9 @@ fn patch(path: &Path, offset: u64, bytes: &[u8]) {
 }
 
 /// A paused QEMU that has an image open.
-struct Holder(Child);
+struct ImageLockHolder(Child);
 
-impl Holder {
+impl ImageLockHolder {
     fn start(path: &Path, read_only: bool) -> Self {
         let node = serde_json::json!({
             "driver": "file", "filename": path, "node-name": "held", "locking": "on", "read-only": read_only,
@@ -73,7 +73,7 @@ impl Holder {
     }
 }
 
-impl Drop for Holder {
+impl Drop for ImageLockHolder {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -82,7 +82,7 @@ impl Drop for Holder {
 
 #[tokio::test]
 async fn good_images_are_taken_with_their_medium() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     for format in [DiskFormat::Qcow2, DiskFormat::Raw] {
         let path = images.create(&format!("{format:?}"), format).await;
         let found = images
@@ -99,7 +99,7 @@ async fn good_images_are_taken_with_their_medium() {
 
 #[tokio::test]
 async fn what_is_not_there_or_no_image_is_refused() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let refused = images.refusal(&disk(&images.path("none"), DiskFormat::Raw)).await;
     assert_eq!(refused.field, "disks[0].location");
     assert!(matches!(refused.reason, PreflightReason::Missing { .. }), "{refused}");
@@ -127,7 +127,7 @@ async fn what_is_not_there_or_no_image_is_refused() {
 
 #[tokio::test]
 async fn a_wrong_format_or_size_is_told_from_what_a_guest_wrote() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let qcow2 = images.create("a.qcow2", DiskFormat::Qcow2).await;
     let refused = images.refusal(&disk(&qcow2, DiskFormat::Raw)).await;
     assert_eq!(refused.field, "disks[0].format");
@@ -159,7 +159,7 @@ async fn a_wrong_format_or_size_is_told_from_what_a_guest_wrote() {
 
 #[tokio::test]
 async fn a_damaged_image_is_refused() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let damage = async |offset, bytes: &[u8]| {
         let path = images.create("bad.qcow2", DiskFormat::Qcow2).await;
         patch(&path, offset, bytes);
@@ -183,7 +183,7 @@ async fn a_damaged_image_is_refused() {
 
 #[tokio::test]
 async fn an_image_stands_only_on_what_the_specification_names() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let base = images.create("base.raw", DiskFormat::Raw).await;
     let path = images.path("clone.qcow2");
     let text = path.to_str().unwrap();
@@ -255,7 +255,7 @@ async fn an_image_stands_only_on_what_the_specification_names() {
 
 #[tokio::test]
 async fn an_image_that_keeps_its_data_elsewhere_is_refused() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let path = images.path("ext.qcow2");
     let options = format!("data_file={}", images.path("data.raw").display());
     qemu_img(&[
@@ -277,7 +277,7 @@ async fn an_image_that_keeps_its_data_elsewhere_is_refused() {
 
 #[tokio::test]
 async fn an_image_in_use_is_refused_as_its_qemu_would_refuse_it() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let path = images.create("a.raw", DiskFormat::Raw).await;
     let writable = disk(&path, DiskFormat::Raw);
     let read_only = Disk {
@@ -286,14 +286,14 @@ async fn an_image_in_use_is_refused_as_its_qemu_would_refuse_it() {
     };
     images.take(&writable).await;
     {
-        let _writer = Holder::start(&path, false);
+        let _writer = ImageLockHolder::start(&path, false);
         for asked in [&writable, &read_only] {
             let refused = images.refusal(asked).await;
             assert!(matches!(refused.reason, PreflightReason::InUse { .. }), "{refused}");
         }
     }
     {
-        let _reader = Holder::start(&path, true);
+        let _reader = ImageLockHolder::start(&path, true);
         images.take(&read_only).await;
         let refused = images.refusal(&writable).await;
         assert!(matches!(refused.reason, PreflightReason::InUse { .. }), "{refused}");
@@ -304,7 +304,7 @@ async fn an_image_in_use_is_refused_as_its_qemu_would_refuse_it() {
 
 #[tokio::test]
 async fn a_directory_or_file_that_is_read_only_or_without_direct_io_is_named() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let tmpfs = super::make::Tmpfs::mount(&images.path("small"), "size=16m");
     let path = images.path("small/a.raw");
     images.program.create("x", &path, DiskFormat::Raw, 8).await.unwrap();
@@ -330,13 +330,13 @@ async fn a_directory_or_file_that_is_read_only_or_without_direct_io_is_named() {
 
 #[tokio::test]
 async fn a_disk_that_somebody_writes_becomes_no_base_and_stays_writable() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     for format in [DiskFormat::Raw, DiskFormat::Qcow2] {
         let (base, clone) = (
             images.create(&format!("{format:?}"), format).await,
             images.path("clone"),
         );
-        let held = Holder::start(&base, false);
+        let held = ImageLockHolder::start(&base, false);
         let refused = images.program.clone_linked("x", &clone, (&base, format), None).await;
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("which another process writes"), "{refused}");

@@ -6,7 +6,7 @@ use plasmavmc_kvm::images::{ImageError, backing_name};
 use plasmavmc_kvm::refused::PreflightReason;
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation};
 
-use super::{Images, disk};
+use super::{ImageFixture, disk};
 
 /// A small file system of its own, unmounted when dropped.
 pub struct Tmpfs(PathBuf);
@@ -49,7 +49,7 @@ fn reason_of(error: ImageError) -> PreflightReason {
 
 #[tokio::test]
 async fn an_image_is_there_as_a_whole_or_not_at_all() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let path = images.create("a,b=c.qcow2", DiskFormat::Qcow2).await;
     let info = images
         .program
@@ -70,7 +70,7 @@ async fn an_image_is_there_as_a_whole_or_not_at_all() {
 
 #[tokio::test]
 async fn of_many_who_make_the_same_image_one_wins() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let path = images.path("one");
     let mut winners = 0;
     let mut tasks = tokio::task::JoinSet::new();
@@ -89,7 +89,7 @@ async fn of_many_who_make_the_same_image_one_wins() {
 
 #[tokio::test]
 async fn a_try_that_is_cancelled_or_crashed_leaves_nothing_for_long() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let path = images.path("late");
     let creation = images.program.create("x", &path, DiskFormat::Qcow2, 8);
     // Ends before qemu-img can.
@@ -113,7 +113,7 @@ async fn a_try_that_is_cancelled_or_crashed_leaves_nothing_for_long() {
 
 #[tokio::test]
 async fn a_clone_stands_on_its_base_and_is_never_smaller() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     for (base_name, format) in [("raw, base", DiskFormat::Raw), ("qcow2", DiskFormat::Qcow2)] {
         let base = images.create(base_name, format).await;
         let path = images.path(&format!("clone of {base_name}"));
@@ -152,7 +152,7 @@ async fn a_clone_stands_on_its_base_and_is_never_smaller() {
 
 #[tokio::test]
 async fn an_image_grows_and_never_shrinks() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     for format in [DiskFormat::Raw, DiskFormat::Qcow2] {
         let path = images.create(&format!("{format:?}"), format).await;
         let grown = images.program.resize("x", &path, format, 16).await.unwrap();
@@ -166,7 +166,7 @@ async fn an_image_grows_and_never_shrinks() {
 
 #[tokio::test]
 async fn a_full_file_system_is_named_and_left_as_it_was() {
-    let images = Images::new().await;
+    let images = ImageFixture::new().await;
     let _tmpfs = Tmpfs::mount(&images.path("full"), "size=1m");
     let full = images
         .program

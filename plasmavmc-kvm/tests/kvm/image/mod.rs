@@ -10,12 +10,12 @@ use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_types::{Disk, DiskFormat, DiskLocation, ShortName};
 
 /// A directory for images, and the program that makes them.
-struct Images {
+struct ImageFixture {
     directory: tempfile::TempDir,
     program: QemuImg,
 }
 
-impl Images {
+impl ImageFixture {
     async fn new() -> Self {
         Self {
             // Not in /tmp, which may be a tmpfs without direct I/O.

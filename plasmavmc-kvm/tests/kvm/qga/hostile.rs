@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use plasmavmc_kvm::qga::{ExecExit, GuestExec, QgaError};
 use serde_json::{Value, json};
 
-use super::scene::{SHORT, SOON, Scene};
+use super::scene::{QgaFixture, SHORT, SOON};
 
 #[tokio::test]
 async fn without_a_connection_a_command_fails_at_once() {
-    let scene = Scene::new();
+    let scene = QgaFixture::new();
     let start = Instant::now();
     let error = scene
         .agent
@@ -22,7 +22,7 @@ async fn without_a_connection_a_command_fails_at_once() {
 
 #[tokio::test]
 async fn asked_after_its_health_an_agent_is_given_the_moment_that_qemu_takes_to_connect() {
-    let scene = Scene::new();
+    let scene = QgaFixture::new();
     let asked = scene.agent.ping(SOON);
     let connects = async {
         // As QEMU does after a restart of the server: not at once.
@@ -35,13 +35,13 @@ async fn asked_after_its_health_an_agent_is_given_the_moment_that_qemu_takes_to_
     };
     let (health, ()) = tokio::join!(asked, connects);
     health.unwrap();
-    let never = Scene::new().agent.ping(SOON).await.unwrap_err();
+    let never = QgaFixture::new().agent.ping(SOON).await.unwrap_err();
     assert!(matches!(never, QgaError::NotConnected { .. }), "{never}");
 }
 
 #[tokio::test]
 async fn a_program_that_was_started_is_never_said_not_to_have_been() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let agent_that_dies = async {
         let command = guest.serve_sync_until_command().await;
         assert_eq!(command["execute"], "guest-exec");
@@ -68,7 +68,7 @@ async fn a_program_that_was_started_is_never_said_not_to_have_been() {
 
 #[tokio::test]
 async fn an_open_port_without_an_agent_is_not_taken_for_one_and_gets_no_command() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let error = scene
         .agent
         .execute_raw("guest-shutdown", json!({}), SOON)
@@ -91,7 +91,7 @@ async fn an_open_port_without_an_agent_is_not_taken_for_one_and_gets_no_command(
 
 #[tokio::test]
 async fn a_late_answer_is_not_given_to_the_next_command() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let slow = async { guest.serve_sync_until_command().await };
     let (answer, _) = tokio::join!(scene.ping(), slow);
     let error = answer.unwrap_err();
@@ -112,7 +112,7 @@ async fn a_late_answer_is_not_given_to_the_next_command() {
 
 #[tokio::test]
 async fn garbage_marks_and_huge_answers_cost_one_command_at_most() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     for garbage in [
         &b"\xFF\xFF\xFF"[..],
         b"}{\n",
@@ -143,7 +143,7 @@ async fn garbage_marks_and_huge_answers_cost_one_command_at_most() {
 
 #[tokio::test]
 async fn a_short_answer_with_very_many_values_is_not_parsed() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let nested = format!("{}0{}", "{\"\":".repeat(100), "}".repeat(100));
     let bomb = async {
         guest.serve_sync_until_command().await;
@@ -162,7 +162,7 @@ async fn a_short_answer_with_very_many_values_is_not_parsed() {
 
 #[tokio::test]
 async fn refusals_of_every_class_are_refusals() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     for (class, unsupported) in [("GenericError", false), ("Invented", false), ("CommandNotFound", true)] {
         let refuse = async {
             guest.serve_sync_until_command().await;
@@ -185,7 +185,7 @@ async fn refusals_of_every_class_are_refusals() {
 
 #[tokio::test]
 async fn a_connection_that_breaks_ends_the_command_and_the_next_one_works() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let breaks = async {
         guest.serve_sync_until_command().await;
         guest.send("{\"return\": \"ha").await;
@@ -201,7 +201,7 @@ async fn a_connection_that_breaks_ends_the_command_and_the_next_one_works() {
 
 #[tokio::test]
 async fn a_command_behind_a_long_one_is_told_in_time_that_it_was_not_done() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let long = async {
         guest.serve_sync_until_command().await;
         let error = scene.ping().await.unwrap_err();
@@ -217,7 +217,7 @@ async fn a_command_behind_a_long_one_is_told_in_time_that_it_was_not_done() {
 
 #[tokio::test]
 async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let accept = async {
         guest.serve_sync_until_command().await;
         let sync = guest.line().await;
@@ -246,7 +246,7 @@ async fn a_shutdown_is_accepted_refused_or_met_with_silence() {
 
 #[tokio::test]
 async fn output_of_a_program_is_cut_at_the_limit_and_says_so() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let run = async {
         guest.serve_sync_until_command().await;
         guest.send("{\"return\": {\"pid\": 5}}\n").await;
@@ -276,7 +276,7 @@ async fn output_of_a_program_is_cut_at_the_limit_and_says_so() {
 
 #[tokio::test]
 async fn a_file_that_cannot_be_read_on_is_closed_all_the_same() {
-    let (scene, mut guest) = Scene::start().await;
+    let (scene, mut guest) = QgaFixture::start().await;
     let fail = async {
         guest.serve_sync_until_command().await;
         guest.send("{\"return\": 77}\n").await;

@@ -7,7 +7,7 @@ use plasmavmc_kvm::channel::{Channel, ChannelOptions, Console};
 use plasmavmc_kvm::qga::{AgentOptions, ExecExit, GuestExec, QgaClient, QgaError};
 use rustix::process::Signal;
 
-use crate::qemu::Qemu;
+use crate::qemu::TestQemu;
 
 /// Booting under TCG on a busy machine.
 const BOOT: Duration = Duration::from_secs(90);
@@ -28,13 +28,13 @@ fn micro() -> PathBuf {
     directory
 }
 
-struct Guest {
-    qemu: Qemu,
+struct BootedGuest {
+    qemu: TestQemu,
     agent: QgaClient,
     console: Console,
 }
 
-impl Guest {
+impl BootedGuest {
     async fn boot() -> Self {
         let directory = tempfile::Builder::new().prefix("kvm-test-").tempdir().unwrap();
         let listen = |name: &str| Channel::listen(&directory.path().join(name), ChannelOptions::default()).unwrap();
@@ -59,7 +59,7 @@ impl Guest {
             "socket,id=qga,path=qga.sock,reconnect=1",
         ]);
         args.extend(["-device", "virtserialport,chardev=qga,name=org.qemu.guest_agent.0"]);
-        let qemu = Qemu::start_in(directory, &args);
+        let qemu = TestQemu::start_in(directory, &args);
         Self { qemu, agent, console }
     }
 
@@ -89,10 +89,10 @@ impl Guest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_real_agent_does_all_that_is_asked_of_it() {
-    let guest = Guest::boot().await;
+    let guest = BootedGuest::boot().await;
     guest.ready().await;
     let agent = &guest.agent;
-    let info = agent.info(SOON).await.unwrap();
+    let info = agent.agent_info(SOON).await.unwrap();
     assert!(
         info.supported_commands
             .iter()
@@ -163,7 +163,7 @@ async fn assert_files_round_trip(agent: &QgaClient) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_is_found_again_after_its_guest_stood_still_and_is_told_to_power_off() {
-    let guest = Guest::boot().await;
+    let guest = BootedGuest::boot().await;
     let mut connection = guest.qemu.connect().await;
     guest.ready().await;
     guest.qemu.stop().await;

@@ -13,17 +13,17 @@ pub const SOON: Duration = Duration::from_secs(20);
 pub const SHORT: Duration = Duration::from_millis(150);
 
 /// A guest's end of the channel.
-pub struct Guest {
+pub struct FakeGuestAgent {
     pub stream: UnixStream,
     pub read: Vec<u8>,
 }
 
-pub struct Scene {
+pub struct QgaFixture {
     pub directory: TempDir,
     pub agent: QgaClient,
 }
 
-impl Scene {
+impl QgaFixture {
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let channel = Channel::listen(&directory.path().join("qga.sock"), ChannelOptions::default()).unwrap();
@@ -32,17 +32,17 @@ impl Scene {
         Self { directory, agent }
     }
 
-    pub async fn guest(&self) -> Guest {
+    pub async fn guest(&self) -> FakeGuestAgent {
         let stream = UnixStream::connect(self.directory.path().join("qga.sock"))
             .await
             .unwrap();
-        Guest {
+        FakeGuestAgent {
             stream,
             read: Vec::new(),
         }
     }
 
-    pub async fn start() -> (Self, Guest) {
+    pub async fn start() -> (Self, FakeGuestAgent) {
         let scene = Self::new();
         let guest = scene.guest().await;
         // Connected means: the client has seen it. A first command may come before.
@@ -58,7 +58,7 @@ impl Scene {
     }
 
     /// After anything at all, an agent that works is believed again.
-    pub async fn assert_next_good_command_works(&self, guest: &mut Guest) {
+    pub async fn assert_next_good_command_works(&self, guest: &mut FakeGuestAgent) {
         let good = async {
             let command = guest.serve_sync_until_command().await;
             assert_eq!(command["execute"], "good");
@@ -69,7 +69,7 @@ impl Scene {
     }
 }
 
-impl Guest {
+impl FakeGuestAgent {
     pub async fn send(&mut self, text: &str) {
         self.send_bytes(text.as_bytes()).await;
     }

@@ -21,19 +21,19 @@ use plasmavmc_kvm::qmp::{QmpConnection, QmpError};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
-use super::faithful::{Monitor, Peer, SOON};
+use super::faithful::{FakeMonitor, FakeQmpPeer, SOON};
 
 const BRIEFLY: Duration = Duration::from_millis(150);
 
-struct Dialogue {
+struct QmpScriptRunner {
     connection: QmpConnection,
-    peer: Peer,
+    peer: FakeQmpPeer,
     asked: BTreeMap<String, JoinHandle<Result<Value, QmpError>>>,
     ids: Vec<Value>,
     ended: bool,
 }
 
-impl Dialogue {
+impl QmpScriptRunner {
     async fn ask(&mut self, name: &str, within: Duration) {
         let (qmp, command) = (self.connection.qmp.clone(), name.to_owned());
         let asking = tokio::spawn(async move { qmp.execute_raw(&command, Value::Null, within).await });
@@ -91,9 +91,9 @@ impl Dialogue {
 }
 
 async fn play(path: &Path) {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let (connection, peer) = monitor.connected().await;
-    let mut dialogue = Dialogue {
+    let mut dialogue = QmpScriptRunner {
         connection,
         peer,
         asked: BTreeMap::new(),

@@ -17,18 +17,18 @@ pub const GREETING: &str = concat!(
 );
 pub const SOON: Duration = Duration::from_secs(20);
 
-pub struct Peer {
+pub struct FakeQmpPeer {
     reader: BufReader<OwnedReadHalf>,
     /// Gone after an end of stream.
     writer: Option<OwnedWriteHalf>,
 }
 
-pub struct Monitor {
+pub struct FakeMonitor {
     directory: TempDir,
     listener: UnixListener,
 }
 
-impl Monitor {
+impl FakeMonitor {
     pub fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(directory.path().join("qmp.sock")).unwrap();
@@ -39,13 +39,13 @@ impl Monitor {
         self.directory.path().join("qmp.sock")
     }
 
-    pub async fn accept(&self) -> Peer {
+    pub async fn accept(&self) -> FakeQmpPeer {
         let (stream, _) = self.listener.accept().await.unwrap();
-        Peer::new(stream)
+        FakeQmpPeer::new(stream)
     }
 
     /// A connection on which the capabilities are agreed on.
-    pub async fn connected(&self) -> (QmpConnection, Peer) {
+    pub async fn connected(&self) -> (QmpConnection, FakeQmpPeer) {
         let path = self.path();
         let greet = async {
             let mut peer = self.accept().await;
@@ -59,7 +59,7 @@ impl Monitor {
     }
 }
 
-impl Peer {
+impl FakeQmpPeer {
     fn new(stream: UnixStream) -> Self {
         let (reader, writer) = stream.into_split();
         Self {

@@ -7,13 +7,13 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use serde_json::{Value, json};
 
-use super::faithful::{GREETING, Monitor, SOON};
+use super::faithful::{FakeMonitor, GREETING, SOON};
 
 const SHORT: Duration = Duration::from_millis(100);
 
 #[tokio::test]
 async fn a_reply_of_16_mb_arrives_whole() {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let (connection, mut peer) = monitor.connected().await;
     let text = "x".repeat(16 * 1024 * 1024);
     let reply = async {
@@ -26,7 +26,7 @@ async fn a_reply_of_16_mb_arrives_whole() {
 
 #[tokio::test]
 async fn a_line_without_end_ends_the_connection_and_not_the_memory() {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let (connection, mut peer) = monitor.connected().await;
     let flood = async {
         let piece = vec![b'x'; 1024 * 1024];
@@ -44,7 +44,7 @@ async fn a_line_without_end_ends_the_connection_and_not_the_memory() {
 
 #[tokio::test]
 async fn a_flood_of_events_is_told_as_lost_and_commands_work() {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let (mut connection, mut peer) = monitor.connected().await;
     let flood = async {
         let events = "{\"event\": \"TICK\"}\n".repeat(5000);
@@ -67,7 +67,7 @@ async fn a_flood_of_events_is_told_as_lost_and_commands_work() {
 
 #[tokio::test]
 async fn a_command_nobody_waits_for_is_taken_back_before_it_is_sent() {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let (connection, mut peer) = monitor.connected().await;
     // The window fills up with commands that are not answered.
     for number in 0..7 {
@@ -101,7 +101,7 @@ async fn what_does_not_greet_as_qmp_is_no_monitor() {
         "\n",
         "\u{0}\u{1}\n",
     ] {
-        let monitor = Monitor::new();
+        let monitor = FakeMonitor::new();
         let path = monitor.path();
         let greet = async {
             let mut peer = monitor.accept().await;
@@ -116,7 +116,7 @@ async fn what_does_not_greet_as_qmp_is_no_monitor() {
 
 #[tokio::test]
 async fn a_monitor_that_ends_or_falls_silent_while_it_is_greeted_is_told_apart() {
-    let monitor = Monitor::new();
+    let monitor = FakeMonitor::new();
     let path = monitor.path();
     let ends = async { monitor.accept().await.end() };
     let (connection, ()) = tokio::join!(connect(&path, SOON), ends);
@@ -159,7 +159,7 @@ fn whatever_noise_surrounds_it_a_command_gets_its_own_answer() {
     };
     let judged = TestRunner::new(config).run(&case, |(noises, piece)| {
         let answer = runtime.block_on(async {
-            let monitor = Monitor::new();
+            let monitor = FakeMonitor::new();
             let (connection, mut peer) = monitor.connected().await;
             let bytes: Vec<u8> = noises.iter().flat_map(|noise| [noise, &b"\n"[..]].concat()).collect();
             let reply = async {

@@ -7,13 +7,13 @@ use plasmavmc_kvm::qmp::{CloseReason, ConnectError, EventsError, QmpError, conne
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::qemu::{Qemu, SOON};
+use crate::qemu::{SOON, TestQemu};
 
 const SHORT: Duration = Duration::from_millis(300);
 
 /// Small and quick.
-fn paused() -> Qemu {
-    Qemu::start_in(tempfile::tempdir().unwrap(), &["-S", "-m", "16"])
+fn paused() -> TestQemu {
+    TestQemu::start_in(tempfile::tempdir().unwrap(), &["-S", "-m", "16"])
 }
 
 fn null_device() -> OwnedFd {
@@ -143,7 +143,7 @@ async fn a_monitor_is_reached_through_a_path_of_any_length() {
     let directory = long.path().join("l".repeat(200));
     std::fs::create_dir(&directory).unwrap();
     let directory = tempfile::Builder::new().tempdir_in(directory).unwrap();
-    let qemu = Qemu::start_in(directory, &["-S", "-m", "16"]);
+    let qemu = TestQemu::start_in(directory, &["-S", "-m", "16"]);
     assert!(qemu.monitor().as_os_str().len() > 200);
     let qmp = qemu.connect().await.qmp;
     qmp.execute_raw("query-status", json!({}), SOON).await.unwrap();

@@ -6,7 +6,7 @@ use plasmavmc_store::samples::audit_record;
 use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, JoinTokenRecord, RequestRecord, Transaction};
 use plasmavmc_types::{Decision, RequestId, TokenId};
 
-use super::played::Played;
+use super::played::ControllerFixture;
 use crate::control::housekeeping::{MAX_AUDITED_CALLS, MAX_AUDITED_REFUSALS, MAX_DECISIONS, MAX_REQUESTS};
 
 const HOUR_MS: u64 = 3600 * 1000;
@@ -29,20 +29,20 @@ fn id(number: u64) -> RequestId {
     RequestId::new(format!("r{number}")).unwrap()
 }
 
-fn is_known(cluster: &Played, number: u64) -> bool {
+fn is_known(cluster: &ControllerFixture, number: u64) -> bool {
     cluster.cache.read(|view| view.requests.contains_key(&id(number)))
 }
 
-async fn put_all(cluster: &Played, count: u64, put: impl Fn(Transaction, u64) -> Transaction) {
+async fn put_all(cluster: &ControllerFixture, count: u64, put: impl Fn(Transaction, u64) -> Transaction) {
     for first in (0..count).step_by(200) {
         let last = (first + AT_ONCE).min(count);
-        cluster.write((first..last).fold(Transaction::new(), &put)).await;
+        cluster.commit_txn((first..last).fold(Transaction::new(), &put)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_newest_decisions_are_kept() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     put_all(&cluster, 1500, |write, number| {
         let id = DecisionId { at_ms: number, salt: 0 };
         write.create(Entry::Decision(id, decision(number)))
@@ -50,7 +50,7 @@ async fn the_newest_decisions_are_kept() {
     .await;
     let controller = cluster.controller(true);
     let is_kept = |view: &ClusterView| (view.decisions.len() <= MAX_DECISIONS).then_some(());
-    cluster.until("forgotten", is_kept).await;
+    cluster.wait_for_view("forgotten", is_kept).await;
     cluster.cache.read(|view| {
         assert_eq!(view.decisions.len(), MAX_DECISIONS);
         assert_eq!(view.decisions.first_key_value().unwrap().0.at_ms, 500);
@@ -60,7 +60,7 @@ async fn the_newest_decisions_are_kept() {
 
 #[tokio::test(start_paused = true)]
 async fn refused_calls_do_not_displace_the_others() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     let calls = u64::try_from(MAX_AUDITED_CALLS).unwrap();
     let refusals = u64::try_from(MAX_AUDITED_REFUSALS).unwrap();
     // The changes are the oldest, and one of them is too many.
@@ -79,7 +79,7 @@ async fn refused_calls_do_not_displace_the_others() {
     .await;
     let controller = cluster.controller(true);
     let is_kept = |view: &ClusterView| (view.audit.len() <= MAX_AUDITED_CALLS + MAX_AUDITED_REFUSALS).then_some(());
-    cluster.until("forgotten", is_kept).await;
+    cluster.wait_for_view("forgotten", is_kept).await;
     cluster.cache.read(|view| {
         let refused = view.audit.values().filter(|record| record.value.is_refused());
         assert_eq!(refused.count(), MAX_AUDITED_REFUSALS);
@@ -91,7 +91,7 @@ async fn refused_calls_do_not_displace_the_others() {
 
 #[tokio::test(start_paused = true)]
 async fn requests_and_tokens_are_kept_for_a_day() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     let now_ms = wall_ms();
     let at_ms = |number: u64| match number {
         0..5 => now_ms - HOUR_MS,
@@ -120,7 +120,7 @@ async fn requests_and_tokens_are_kept_for_a_day() {
     let controller = cluster.controller(true);
     let kept = |view: &ClusterView| (view.requests.len(), view.tokens.len());
     cluster
-        .until("forgotten", |view| (kept(view) == (5, 5)).then_some(()))
+        .wait_for_view("forgotten", |view| (kept(view) == (5, 5)).then_some(()))
         .await;
     for number in 0..5 {
         assert!(is_known(&cluster, number), "{number}");
@@ -130,7 +130,7 @@ async fn requests_and_tokens_are_kept_for_a_day() {
 
 #[tokio::test(start_paused = true)]
 async fn no_more_requests_are_kept_than_there_is_room_for() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     let now_ms = wall_ms();
     let count = u64::try_from(MAX_REQUESTS).unwrap() + 450;
     put_all(&cluster, count, |write, number| {
@@ -145,7 +145,7 @@ async fn no_more_requests_are_kept_than_there_is_room_for() {
     .await;
     let controller = cluster.controller(true);
     let has_room = |view: &ClusterView| (view.requests.len() <= MAX_REQUESTS).then_some(());
-    cluster.until("forgotten", has_room).await;
+    cluster.wait_for_view("forgotten", has_room).await;
     assert!(!is_known(&cluster, 449) && is_known(&cluster, 450));
     controller.ends().await;
 }

@@ -13,13 +13,13 @@ use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Incarnation, VmId};
 use tokio::time::Instant;
 
-use super::played::Played;
-use crate::control::{StepReport, execute_plan};
+use super::played::ControllerFixture;
+use crate::control::{PlanExecutionReport, execute_plan};
 
 /// Enough time for many rounds of a controller.
 const WHILE: Duration = Duration::from_secs(5);
 
-async fn create(cluster: &Played, name: &str) -> VmId {
+async fn create(cluster: &ControllerFixture, name: &str) -> VmId {
     let request = api::CreateVmRequest {
         name: name.to_owned(),
         vcpus: 1,
@@ -38,13 +38,13 @@ fn is_placed(view: &ClusterView, vm: VmId) -> Option<()> {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_done_by_who_does_not_lead() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     let controller = cluster.controller(false);
     let vm = create(&cluster, "one").await;
     tokio::time::sleep(WHILE).await;
     assert_eq!(cluster.cache.read(|view| is_placed(view, vm)), None);
     controller.leads.send(true).unwrap();
-    cluster.until("placed", |view| is_placed(view, vm)).await;
+    cluster.wait_for_view("placed", |view| is_placed(view, vm)).await;
 
     controller.leads.send(false).unwrap();
     let vm = create(&cluster, "two").await;
@@ -52,18 +52,18 @@ async fn nothing_is_done_by_who_does_not_lead() {
     assert_eq!(cluster.cache.read(|view| is_placed(view, vm)), None);
     controller.ends().await;
     let next = cluster.controller(true);
-    cluster.until("placed", |view| is_placed(view, vm)).await;
+    cluster.wait_for_view("placed", |view| is_placed(view, vm)).await;
     next.ends().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_at_once_place_everything_once() {
-    let cluster = Played::of_hosts(3).await;
+    let cluster = ControllerFixture::of_hosts(3).await;
     let controllers = [cluster.controller(true), cluster.controller(true)];
     let names: Vec<String> = (0..40).map(|number| format!("vm{number}")).collect();
     let vms = futures::future::join_all(names.iter().map(|name| create(&cluster, name))).await;
     for vm in &vms {
-        cluster.until("placed", |view| is_placed(view, *vm)).await;
+        cluster.wait_for_view("placed", |view| is_placed(view, *vm)).await;
     }
     tokio::time::sleep(WHILE).await;
     cluster.cache.read(|view| {
@@ -84,21 +84,21 @@ async fn two_at_once_place_everything_once() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_is_away_is_waited_for() {
-    let (cluster, controller) = Played::led(1).await;
+    let (cluster, controller) = ControllerFixture::led(1).await;
     let reason = "three servers were switched off".to_owned();
     controller.link.set_down(Some(KvError::NoLeader { reason }));
     let vm = create(&cluster, "one").await;
     tokio::time::sleep(WHILE).await;
     assert_eq!(cluster.cache.read(|view| is_placed(view, vm)), None);
     controller.link.set_down(None);
-    controller.link.inject(TxnFault::RequestLost);
-    cluster.until("placed", |view| is_placed(view, vm)).await;
+    controller.link.inject_fault(TxnFault::RequestLost);
+    cluster.wait_for_view("placed", |view| is_placed(view, vm)).await;
     controller.ends().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_step_tells_what_became_of_it() {
-    let cluster = Played::of_hosts(1).await;
+    let cluster = ControllerFixture::of_hosts(1).await;
     for name in ["a", "b", "c"] {
         create(&cluster, name).await;
     }
@@ -112,17 +112,17 @@ async fn a_step_tells_what_became_of_it() {
 
     // All actions were decided on a state that has changed since.
     let again = execute_plan(&*cluster.store, planned.clone()).await;
-    let raced = StepReport {
+    let raced = PlanExecutionReport {
         raced: 3,
-        ..StepReport::default()
+        ..PlanExecutionReport::default()
     };
     assert_eq!(again, raced);
     let reason = "away".to_owned();
     cluster.link.set_down(Some(KvError::NoLeader { reason }));
     let away = execute_plan(&*cluster.link, planned).await;
-    let failed = StepReport {
+    let failed = PlanExecutionReport {
         failed: 3,
-        ..StepReport::default()
+        ..PlanExecutionReport::default()
     };
     assert_eq!(away, failed);
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use plasmavmc_api::caller::Caller;
 use plasmavmc_api::requests::IdempotencyKey;
 use plasmavmc_api::simulated::TxnFault;
-use plasmavmc_api::vms::action::{VmActionRequest, act};
+use plasmavmc_api::vms::action::{VmActionRequest, run_action};
 use plasmavmc_api::vms::{create, update};
 use plasmavmc_api::{ApiError, Backend};
 use plasmavmc_core::view::{ClusterView, VmView};
@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tonic::Code;
 
-use super::played::{Led, Played};
+use super::played::{ControllerFixture, TestController};
 
 const SEEDS: u64 = 12;
 const CLIENTS: u64 = 4;
@@ -35,7 +35,7 @@ async fn whatever_clients_do_every_vm_ends_where_it_should_be() {
 }
 
 async fn live(seed: u64) {
-    let cluster = Played::of_hosts(3).await;
+    let cluster = ControllerFixture::of_hosts(3).await;
     let clients = (0..CLIENTS).map(|number| client(cluster.backend.clone(), seed * CLIENTS + number));
     let mut rng = StdRng::seed_from_u64(seed);
     let mut controllers = vec![cluster.controller(true)];
@@ -47,7 +47,9 @@ async fn live(seed: u64) {
         set_mode(&cluster, *host, HostMode::Active).await;
     }
     controllers.push(cluster.controller(true));
-    cluster.until("at rest", |view| is_at_rest(view).then_some(())).await;
+    cluster
+        .wait_for_view("at rest", |view| is_at_rest(view).then_some(()))
+        .await;
     check_truth(&cluster, seed);
     for controller in controllers {
         controller.ends().await;
@@ -55,7 +57,7 @@ async fn live(seed: u64) {
 }
 
 /// Never returns: keeps disturbing the controllers and the hosts.
-async fn trouble(cluster: &Played, controllers: &mut Vec<Led>, rng: &mut StdRng) {
+async fn trouble(cluster: &ControllerFixture, controllers: &mut Vec<TestController>, rng: &mut StdRng) {
     loop {
         tokio::time::sleep(Duration::from_millis(rng.random_range(5..200))).await;
         let controller = &controllers[rng.random_range(0..controllers.len())];
@@ -79,17 +81,17 @@ async fn trouble(cluster: &Played, controllers: &mut Vec<Led>, rng: &mut StdRng)
                 ];
                 set_mode(cluster, host, modes[rng.random_range(0..modes.len())]).await;
             }
-            4 => controller.link.inject(TxnFault::ResponseLost),
-            5 => controller.link.inject(TxnFault::RequestLost),
+            4 => controller.link.inject_fault(TxnFault::ResponseLost),
+            5 => controller.link.inject_fault(TxnFault::RequestLost),
             _ => drop(controller.leads.send(true)),
         }
     }
 }
 
-async fn set_mode(cluster: &Played, host: HostId, mode: HostMode) {
+async fn set_mode(cluster: &ControllerFixture, host: HostId, mode: HostMode) {
     let record = cluster.cache.read(|view| view.hosts[&host].record.clone()).unwrap();
     let write = Transaction::new().expect(Key::HostRecord(host), record.revision);
-    cluster.write(write.put(record.value.with_mode(mode))).await;
+    cluster.commit_txn(write.put(record.value.with_mode(mode))).await;
 }
 
 /// Sends all kinds of requests, one after the other.
@@ -180,7 +182,7 @@ async fn order(backend: &Backend, vm: String, rng: &mut StdRng, request_id: &str
     let asked = IdempotencyKey::new("Order", request_id, &())?;
     let mut order = VmActionRequest::new(vm, kind, rng.random_bool(0.5), 0);
     order.force_delete = rng.random_bool(0.5);
-    act(backend, order, asked, caller(rng)).await.map(drop)
+    run_action(backend, order, asked, caller(rng)).await.map(drop)
 }
 
 fn is_at_rest(view: &ClusterView) -> bool {
@@ -201,7 +203,7 @@ fn is_as_wanted(vm: &VmView) -> bool {
 }
 
 /// Checks that the stored state is consistent, and matches what really runs.
-fn check_truth(cluster: &Played, seed: u64) {
+fn check_truth(cluster: &ControllerFixture, seed: u64) {
     cluster.cache.read(|view| {
         let runs = |vm: &VmView| {
             vm.record

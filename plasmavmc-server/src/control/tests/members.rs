@@ -10,7 +10,7 @@ use crate::control::PeerProbe;
 
 /// What a member answers.
 #[derive(Debug, Clone, Copy)]
-pub enum Says {
+pub enum MemberReply {
     Since(u64),
     /// It never answers.
     Nothing,
@@ -18,13 +18,13 @@ pub enum Says {
 
 /// Members with preset answers; all others do not know.
 #[derive(Debug, Default)]
-pub struct Members {
-    pub says: Mutex<BTreeMap<String, Says>>,
+pub struct FakeMembers {
+    pub says: Mutex<BTreeMap<String, MemberReply>>,
     asked: Mutex<BTreeMap<String, usize>>,
 }
 
-impl Members {
-    pub fn say(&self, address: &str, says: Says) {
+impl FakeMembers {
+    pub fn say(&self, address: &str, says: MemberReply) {
         self.says.lock().insert(address.to_owned(), says);
     }
 
@@ -35,13 +35,13 @@ impl Members {
 }
 
 #[async_trait]
-impl PeerProbe for Members {
+impl PeerProbe for FakeMembers {
     async fn listening_since(&self, address: &Address) -> Option<u64> {
         *self.asked.lock().entry(address.to_string()).or_default() += 1;
         let says = self.says.lock().get(address.as_str()).copied();
         match says? {
-            Says::Since(revision) => Some(revision),
-            Says::Nothing => std::future::pending().await,
+            MemberReply::Since(revision) => Some(revision),
+            MemberReply::Nothing => std::future::pending().await,
         }
     }
 }

@@ -7,25 +7,25 @@ use plasmavmc_api::simulated::{self, FaultyLink};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::members::Members;
+use super::members::FakeMembers;
 use crate::control::{Controller, ControllerPeers, PeerProbe};
 
-pub struct Played {
-    pub inner: simulated::Played,
+pub struct ControllerFixture {
+    pub inner: simulated::SimulatedCluster,
     /// The other members, as a leader asks them.
-    pub members: Arc<Members>,
+    pub members: Arc<FakeMembers>,
 }
 
-impl std::ops::Deref for Played {
-    type Target = simulated::Played;
+impl std::ops::Deref for ControllerFixture {
+    type Target = simulated::SimulatedCluster;
 
-    fn deref(&self) -> &simulated::Played {
+    fn deref(&self) -> &simulated::SimulatedCluster {
         &self.inner
     }
 }
 
 /// A controller whose leadership the test sets.
-pub struct Led {
+pub struct TestController {
     /// Its connection to the store.
     pub link: Arc<FaultyLink>,
     pub leads: watch::Sender<bool>,
@@ -33,29 +33,29 @@ pub struct Led {
     controller: Controller,
 }
 
-impl Led {
+impl TestController {
     pub async fn ends(self) {
         self.stop.cancel();
         self.controller.join().await;
     }
 }
 
-impl Played {
+impl ControllerFixture {
     pub async fn of_hosts(count: usize) -> Self {
         Self {
-            inner: simulated::Played::of_hosts(count).await,
+            inner: simulated::SimulatedCluster::with_hosts(count).await,
             members: Arc::default(),
         }
     }
 
     /// Like [`Self::of_hosts`], with a controller that leads.
-    pub async fn led(count: usize) -> (Self, Led) {
+    pub async fn led(count: usize) -> (Self, TestController) {
         let cluster = Self::of_hosts(count).await;
         let led = cluster.controller(true);
         (cluster, led)
     }
 
-    pub fn controller(&self, leads: bool) -> Led {
+    pub fn controller(&self, leads: bool) -> TestController {
         let (leads, leadership) = watch::channel(leads);
         let stop = self.stop.child_token();
         let link = Arc::new(FaultyLink::new(Arc::clone(&self.store)));
@@ -64,7 +64,7 @@ impl Played {
             local_host: self.backend.host,
             members: Arc::clone(&self.members) as Arc<dyn PeerProbe>,
         };
-        Led {
+        TestController {
             link,
             controller: Controller::start(kv, self.cache.clone(), leadership, others, stop.clone()),
             leads,

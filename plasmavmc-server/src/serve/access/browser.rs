@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::USER_LOOKUP_TIMEOUT;
 
-pub const SCHEME: &str = "Browser ";
+pub const AUTH_SCHEME: &str = "Browser ";
 /// A login can expire without any write to the store.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -43,7 +43,11 @@ pub struct BrowserCredential {
 
 impl BrowserCredential {
     pub fn parse(authorization: &HeaderValue) -> Option<Self> {
-        let (id, secret) = authorization.to_str().ok()?.strip_prefix(SCHEME)?.split_once('.')?;
+        let (id, secret) = authorization
+            .to_str()
+            .ok()?
+            .strip_prefix(AUTH_SCHEME)?
+            .split_once('.')?;
         Some(Self {
             id: TokenId::new(id).ok()?,
             secret: Secret::from(secret.to_owned()),
@@ -51,12 +55,15 @@ impl BrowserCredential {
     }
 
     /// The login, if it is valid.
-    pub fn find(&self, member: &Member) -> Option<(Identity, BrowserLogin)> {
+    pub fn find_login(&self, member: &Member) -> Option<(Identity, BrowserLogin)> {
         let authority = member.ca_fingerprint();
-        member.backend.cache.read(|view| self.find_in(view, &authority))
+        member
+            .backend
+            .cache
+            .read(|view| self.find_login_in_view(view, &authority))
     }
 
-    fn find_in(&self, view: &ClusterView, authority: &str) -> Option<(Identity, BrowserLogin)> {
+    fn find_login_in_view(&self, view: &ClusterView, authority: &str) -> Option<(Identity, BrowserLogin)> {
         let login = &view.logins.get(&self.id)?.value;
         if login.kind != LoginKind::Browser || !self.secret.matches_hash(&login.secret_sha256) {
             return None;
@@ -74,7 +81,9 @@ impl BrowserCredential {
 
     pub async fn authenticate(&self, member: &Member) -> Result<Identity, ApiError> {
         let authority = member.ca_fingerprint();
-        let found = member.backend.wait_for(|view| self.find_in(view, &authority));
+        let found = member
+            .backend
+            .wait_for(|view| self.find_login_in_view(view, &authority));
         match timeout(USER_LOOKUP_TIMEOUT, found).await {
             Ok(found) => Ok(found?.0),
             // The page would forget its login, although this server has only just started.
@@ -89,7 +98,7 @@ impl BrowserCredential {
             let authority = member.ca_fingerprint();
             let gone = member
                 .backend
-                .wait_for(|view| self.find_in(view, &authority).is_none().then_some(()));
+                .wait_for(|view| self.find_login_in_view(view, &authority).is_none().then_some(()));
             if let Ok(gone) = timeout(EXPIRY_CHECK_INTERVAL, gone).await {
                 return gone.err().unwrap_or(BrowserLoginError::Ended.into());
             }

@@ -25,7 +25,7 @@ const ADMIN_GROUP: &str = "plasmavmc";
 const GUEST_PROXY_PROGRAMS: [&str; 4] = ["qemu", "passt", "pasta", "slirp"];
 
 /// An IPv6 socket can have an IPv4 connection, whichever kind the other end is.
-const TCP_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
+const PROC_TCP_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
 
 /// An open socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ fn is_trusted_tcp_peer(client: SocketAddr, server: SocketAddr) -> bool {
     let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
     let processes = processes.flatten().filter(is_process).map(|process| process.path());
     let holders: Vec<PathBuf> = processes.filter(|process| may_hold_socket(process, socket)).collect();
-    let accepted = TCP_TABLES.map(|path| inbound_remote_sockets(&fs::read_to_string(path).unwrap_or_default()));
+    let accepted = PROC_TCP_TABLES.map(|path| inbound_remote_sockets(&fs::read_to_string(path).unwrap_or_default()));
     let forwards = |process: &Path| {
         let own = socket_inodes(process).unwrap_or_default();
         accepted.iter().any(|accepted| !accepted.is_disjoint(&own))
@@ -79,7 +79,7 @@ fn is_trusted_user(user: u32) -> bool {
     let text = |path| fs::read_to_string(path).unwrap_or_default();
     user == 0
         || user == rustix::process::geteuid().as_raw()
-        || is_in_group(user, &text("/etc/passwd"), &text("/etc/group"))
+        || is_in_admin_group(user, &text("/etc/passwd"), &text("/etc/group"))
 }
 
 fn has_our_capabilities(process: &Path) -> bool {
@@ -121,10 +121,10 @@ fn inbound_remote_sockets(table: &str) -> BTreeSet<u64> {
 
 /// The client's end of the connection.
 fn find_client_socket(client: SocketAddr, server: SocketAddr) -> Option<ProcSocket> {
-    TCP_TABLES.into_iter().find_map(|path| {
+    PROC_TCP_TABLES.into_iter().find_map(|path| {
         let table = fs::read_to_string(path).ok()?;
         let is_ipv6 = path.ends_with('6');
-        find_in_table(
+        find_in_tcp_table(
             &table,
             &proc_net_address(client, is_ipv6)?,
             &proc_net_address(server, is_ipv6)?,
@@ -132,7 +132,7 @@ fn find_client_socket(client: SocketAddr, server: SocketAddr) -> Option<ProcSock
     })
 }
 
-fn find_in_table(table: &str, local: &str, remote: &str) -> Option<ProcSocket> {
+fn find_in_tcp_table(table: &str, local: &str, remote: &str) -> Option<ProcSocket> {
     table.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_, from, to, _, _, _, _, user, _, inode, ..] = fields[..] else {
@@ -163,7 +163,7 @@ fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
 
 /// Whether somebody has added this user to the group. A main group does not count: the package makes a system user of
 /// the same name, which QEMUs run as, and a guest that breaks out of its QEMU must not control the cluster.
-fn is_in_group(user: u32, users: &str, groups: &str) -> bool {
+fn is_in_admin_group(user: u32, users: &str, groups: &str) -> bool {
     let is_member = |name: &str| {
         groups.lines().any(|line| {
             let fields: Vec<&str> = line.split(':').collect();
@@ -249,11 +249,11 @@ mod tests {
                 "  0: 0100007F:C383 0100007F:C37D 01 00000000:00000000 00:00000000 00000000  0  0 {inode} 1 0 20 4\n"
             )
         };
-        let find = |table: &str| find_in_table(table, "0100007F:C383", "0100007F:C37D");
+        let find = |table: &str| find_in_tcp_table(table, "0100007F:C383", "0100007F:C37D");
         assert_eq!(find(&line(7)), Some(ProcSocket { uid: 0, inode: 7 }));
         assert_eq!(find(&line(0)), None);
         // The other end of the same connection.
-        assert_eq!(find_in_table(&line(7), "0100007F:C37D", "0100007F:C383"), None);
+        assert_eq!(find_in_tcp_table(&line(7), "0100007F:C37D", "0100007F:C383"), None);
     }
 
     #[test]
@@ -262,8 +262,8 @@ mod tests {
                      plasmavmc:x:990:990::/nonexistent:/usr/sbin/nologin\neve:x:1002:1002::/:/bin/sh\n";
         let groups = "root:x:0:\nadm:x:4:eve\nplasmavmc:x:990:ann,anna\n";
         for (user, expected) in [(1000, true), (990, false), (1002, false), (1003, false), (0, false)] {
-            assert_eq!(is_in_group(user, users, groups), expected, "{user}");
+            assert_eq!(is_in_admin_group(user, users, groups), expected, "{user}");
         }
-        assert!(!is_in_group(1000, users, "root:x:0:ann\n"));
+        assert!(!is_in_admin_group(1000, users, "root:x:0:ann\n"));
     }
 }

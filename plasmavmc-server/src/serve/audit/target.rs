@@ -28,9 +28,9 @@ const GRPC_HEADER_BYTES: usize = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetField {
     Absent,
-    First,
-    Second,
-    Third,
+    NameInField1,
+    NameInField2,
+    NameInField3,
     /// In the first field of the message that is the first field.
     Nested,
     /// One message deeper.
@@ -38,44 +38,48 @@ pub enum TargetField {
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct First {
+struct NameInField1 {
     #[prost(string, tag = "1")]
     text: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Second {
+struct NameInField2 {
     #[prost(string, tag = "2")]
     text: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Third {
+struct NameInField3 {
     #[prost(string, tag = "3")]
     text: String,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Within {
+struct NestedName {
     #[prost(message, optional, tag = "1")]
-    object: Option<First>,
+    object: Option<NameInField1>,
 }
 
 #[derive(Clone, PartialEq, Message)]
-struct Deep {
+struct DoublyNestedName {
     #[prost(message, optional, tag = "1")]
-    object: Option<Within>,
+    object: Option<NestedName>,
 }
 
 impl TargetField {
-    fn read(self, message: &[u8]) -> Option<String> {
+    fn decode_name(self, message: &[u8]) -> Option<String> {
         match self {
             Self::Absent => None,
-            Self::First => First::decode(message).ok().map(|request| request.text),
-            Self::Second => Second::decode(message).ok().map(|request| request.text),
-            Self::Third => Third::decode(message).ok().map(|request| request.text),
-            Self::Nested => Within::decode(message).ok()?.object.map(|object| object.text),
-            Self::DoublyNested => Deep::decode(message).ok()?.object?.object.map(|object| object.text),
+            Self::NameInField1 => NameInField1::decode(message).ok().map(|request| request.text),
+            Self::NameInField2 => NameInField2::decode(message).ok().map(|request| request.text),
+            Self::NameInField3 => NameInField3::decode(message).ok().map(|request| request.text),
+            Self::Nested => NestedName::decode(message).ok()?.object.map(|object| object.text),
+            Self::DoublyNested => DoublyNestedName::decode(message)
+                .ok()?
+                .object?
+                .object
+                .map(|object| object.text),
         }
     }
 }
@@ -99,9 +103,9 @@ pub fn target_fields(descriptors: &FileDescriptorSet) -> HashMap<String, TargetF
             nested.and_then(name_field_number),
             deep.and_then(name_field_number),
         ) {
-            (Some(1), ..) => TargetField::First,
-            (Some(2), ..) => TargetField::Second,
-            (Some(3), ..) => TargetField::Third,
+            (Some(1), ..) => TargetField::NameInField1,
+            (Some(2), ..) => TargetField::NameInField2,
+            (Some(3), ..) => TargetField::NameInField3,
             (None, Some(1), _) => TargetField::Nested,
             (None, None, Some(1)) => TargetField::DoublyNested,
             _ => TargetField::Absent,
@@ -159,7 +163,7 @@ struct TargetCaptureBody {
 }
 
 impl TargetCaptureBody {
-    fn read(&mut self, data: &[u8]) {
+    fn inspect_chunk(&mut self, data: &[u8]) {
         let Some(target) = &self.target else {
             return;
         };
@@ -169,7 +173,7 @@ impl TargetCaptureBody {
         };
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
         let message = message.get(..length);
-        if let Some(name) = message.and_then(|message| target.field.read(message)) {
+        if let Some(name) = message.and_then(|message| target.field.decode_name(message)) {
             // It is not set yet: only the first message is read.
             let _ = target.name.set(one_line(&name, MAX_NAME_LEN));
         }
@@ -190,7 +194,7 @@ impl http_body::Body for TargetCaptureBody {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref()
         {
-            self.read(data);
+            self.inspect_chunk(data);
         }
         polled
     }
@@ -237,7 +241,7 @@ mod tests {
 
     #[test]
     fn every_change_names_its_object_or_is_about_the_whole_cluster() {
-        let methods = ports::methods().unwrap();
+        let methods = ports::method_table().unwrap();
         let noted = methods.all().filter(|(path, method)| is_audited(method.access, path));
         let mut whole: Vec<&str> = noted
             .filter(|(_, method)| method.target_field == TargetField::Absent)
@@ -251,7 +255,7 @@ mod tests {
 
     /// The object that is read from a request of this method, which arrives in parts of this many bytes.
     fn read(path: &str, message: &[u8], part_bytes: usize) -> Option<String> {
-        let target = AuditTarget::new(ports::methods().unwrap().find(path).unwrap().target_field);
+        let target = AuditTarget::new(ports::method_table().unwrap().find(path).unwrap().target_field);
         let mut passing = TargetCaptureBody {
             body: Body::empty(),
             buffer: Vec::new(),
@@ -259,7 +263,7 @@ mod tests {
         };
         let length = u32::try_from(message.len()).unwrap().to_be_bytes();
         let sent = [&[0][..], &length[..], message].concat();
-        sent.chunks(part_bytes).for_each(|part| passing.read(part));
+        sent.chunks(part_bytes).for_each(|part| passing.inspect_chunk(part));
         assert!(passing.target.is_none() && passing.buffer.is_empty(), "{path}");
         target.get().map(ToOwned::to_owned)
     }

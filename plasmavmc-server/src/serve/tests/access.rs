@@ -26,7 +26,7 @@ use crate::serve::audit::AuditLog;
 use crate::serve::metrics::ServerMetrics;
 use crate::serve::middleware::{MiddlewareState, handle_call};
 
-impl Port {
+impl ClientPortFixture {
     fn member(&self) -> Arc<Member> {
         current_member(&self.enrolment.membership()).unwrap()
     }
@@ -84,8 +84,8 @@ async fn ask(address: SocketAddr, path: &str, login: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says() {
-    let port = Port::of_a_new_cluster().await;
-    let methods = Arc::new(ports::methods().unwrap());
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let methods = Arc::new(ports::method_table().unwrap());
     let calls = MiddlewareState {
         metrics: ServerMetrics::default(),
         methods: Arc::clone(&methods),
@@ -170,7 +170,7 @@ fn methods_with_vm() -> Vec<(String, u8)> {
 
 fn owned(number: u128, owner: Option<&str>) -> VmRecord {
     let key = LabelKey::new("owner").unwrap();
-    let record = samples::record(number);
+    let record = samples::vm_record(number);
     let spec = record.spec().edit(|fields| {
         let label = owner.map(|owner| (key, LabelValue::new(owner).unwrap()));
         fields.labels = label.into_iter().collect();
@@ -180,8 +180,8 @@ fn owned(number: u128, owner: Option<&str>) -> VmRecord {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
-    let port = Port::of_a_new_cluster().await;
-    let (backend, methods) = (port.member().backend.clone(), ports::methods().unwrap());
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let (backend, methods) = (port.member().backend.clone(), ports::method_table().unwrap());
     let add = async |write: Transaction| backend.change(|_| Ok(Some(write.clone()))).await.unwrap();
     let secret = Secret::generate();
     let limits = UserScope {
@@ -259,7 +259,7 @@ async fn end_of<T>(mut stream: Streaming<T>) -> Status {
 }
 
 /// The address of a client port as a server has it.
-async fn with_all_services(port: &Port) -> String {
+async fn with_all_services(port: &ClientPortFixture) -> String {
     let client_port = ClientPort {
         cluster: ClusterService::new(Arc::clone(&port.enrolment)),
         membership: port.enrolment.membership(),
@@ -272,7 +272,7 @@ async fn with_all_services(port: &Port) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_once() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let address = with_all_services(&port).await;
     let channel = |tls| {
         let options = ConnectOptions {
@@ -292,7 +292,7 @@ async fn hosts_root_and_users_are_recognized_and_a_deleted_user_is_refused_at_on
         ("host h1".to_owned(), api::Role::Admin)
     );
     let removed = HostId::from_uuid(uuid::Uuid::from_u128(9));
-    let removed = port.member().keys.active().host_tls(removed, &[]).unwrap();
+    let removed = port.member().keys.active_ca().host_tls(removed, &[]).unwrap();
     let refused = who(&channel(Some(removed.client_config)), None).await.unwrap_err();
     assert!(refused.message().contains("was removed"), "{refused}");
 

@@ -46,7 +46,7 @@ fn new_vm(name: &str) -> CreateVmRequest {
 #[tokio::test(flavor = "multi_thread")]
 async fn admins_see_who_changed_what_and_who_was_refused() {
     let made = |who: &str, call: &str| format!("call.made: {who} (127.0.0.1) called {call}");
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", port.address)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let mut users = UserServiceClient::new(channel.clone());
@@ -113,7 +113,7 @@ async fn admins_see_who_changed_what_and_who_was_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_with_a_disk_quota_exports_no_disks() {
-    let port = Port::of_a_new_cluster().await;
+    let port = ClientPortFixture::of_a_new_cluster().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", port.address)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let request = CreateUserRequest {

@@ -72,13 +72,13 @@ pub(super) struct UntrustedFile {
 /// A piece of an untrusted file.
 struct HeaderBytes(Vec<u8>);
 
-pub(super) fn refused(problem: impl Into<String>) -> ImportError {
+pub(super) fn refusal_error(problem: impl Into<String>) -> ImportError {
     let problem = problem.into();
     ImportError::Refused { problem }
 }
 
-fn not_self_contained(problem: &str) -> ImportError {
-    refused(format!("{problem}. {SELF_CONTAINED_HINT}"))
+fn external_file_error(problem: &str) -> ImportError {
+    refusal_error(format!("{problem}. {SELF_CONTAINED_HINT}"))
 }
 
 impl UntrustedFile {
@@ -95,7 +95,7 @@ impl UntrustedFile {
             .metadata()
             .map_err(|source| ImportError::io("read", path, source))?;
         if !metadata.is_file() {
-            return Err(refused("is not a regular file"));
+            return Err(refusal_error("is not a regular file"));
         }
         Ok(Self {
             file,
@@ -115,7 +115,7 @@ impl UntrustedFile {
     }
 
     /// Refuses the file unless it is a complete image of this format.
-    pub fn check(&self, format: SourceFormat) -> Result<(), ImportError> {
+    pub fn check_format(&self, format: SourceFormat) -> Result<(), ImportError> {
         let head = self.read(0, SECTOR_BYTES as usize)?;
         let kind = FILE_SIGNATURES
             .iter()
@@ -123,13 +123,13 @@ impl UntrustedFile {
         match (kind.map(|(_, _, name)| *name), format) {
             (None, SourceFormat::Raw) => self.check_raw(),
             (None, SourceFormat::Iso) => self.check_iso(),
-            (Some("qcow2"), SourceFormat::Qcow2) => qcow2::check(self).map(drop),
-            (Some("vmdk"), SourceFormat::Vmdk) => vmdk::check(self),
-            (Some("vhdx"), SourceFormat::Vhdx) => vhdx::check(self),
-            (Some("vdi"), SourceFormat::Vdi) => vdi::check(self),
+            (Some("qcow2"), SourceFormat::Qcow2) => qcow2::check_header(self).map(drop),
+            (Some("vmdk"), SourceFormat::Vmdk) => vmdk::check_header(self),
+            (Some("vhdx"), SourceFormat::Vhdx) => vhdx::check_header(self),
+            (Some("vdi"), SourceFormat::Vdi) => vdi::check_header(self),
             (found, _) => {
                 let found = found.unwrap_or("in another format");
-                Err(refused(format!("was specified as {format}, but is {found}")))
+                Err(refusal_error(format!("was specified as {format}, but is {found}")))
             }
         }
     }
@@ -137,15 +137,15 @@ impl UntrustedFile {
     fn check_raw(&self) -> Result<(), ImportError> {
         if !self.bytes.is_multiple_of(SECTOR_BYTES) {
             let problem = format!("is truncated: {} bytes is not a whole number of sectors", self.bytes);
-            return Err(refused(problem));
+            return Err(refusal_error(problem));
         }
-        check_size(self.bytes)
+        check_virtual_size(self.bytes)
     }
 
     fn check_iso(&self) -> Result<(), ImportError> {
         let descriptor = self.read(ISO_MAGIC_OFFSET, ISO_MAGICS[0].len())?;
         if !ISO_MAGICS.contains(&descriptor.0.as_slice()) {
-            return Err(refused(
+            return Err(refusal_error(
                 "was specified as iso, but has no CD (ISO 9660) or DVD (UDF) file system",
             ));
         }
@@ -155,43 +155,43 @@ impl UntrustedFile {
     /// The size of the disk in a qcow2 image that `qemu-img` has just written. If it was tricked into naming another
     /// file in there, the image is refused.
     pub fn check_converted(&self) -> Result<u64, ImportError> {
-        qcow2::check(self)
+        qcow2::check_header(self)
     }
 }
 
 impl HeaderBytes {
-    fn array<const N: usize>(&self, at: usize) -> Result<[u8; N], ImportError> {
+    fn bytes_at<const N: usize>(&self, at: usize) -> Result<[u8; N], ImportError> {
         let found = self.0.get(at..).and_then(|rest| rest.first_chunk::<N>());
         found
             .copied()
-            .ok_or_else(|| refused("is truncated: the header is incomplete"))
+            .ok_or_else(|| refusal_error("is truncated: the header is incomplete"))
     }
 
     fn be32(&self, at: usize) -> Result<u32, ImportError> {
-        self.array(at).map(u32::from_be_bytes)
+        self.bytes_at(at).map(u32::from_be_bytes)
     }
 
     fn be64(&self, at: usize) -> Result<u64, ImportError> {
-        self.array(at).map(u64::from_be_bytes)
+        self.bytes_at(at).map(u64::from_be_bytes)
     }
 
     fn le32(&self, at: usize) -> Result<u32, ImportError> {
-        self.array(at).map(u32::from_le_bytes)
+        self.bytes_at(at).map(u32::from_le_bytes)
     }
 
     fn le64(&self, at: usize) -> Result<u64, ImportError> {
-        self.array(at).map(u64::from_le_bytes)
+        self.bytes_at(at).map(u64::from_le_bytes)
     }
 }
 
 /// Checks the size that a disk says it has.
-fn check_size(bytes: u64) -> Result<(), ImportError> {
+fn check_virtual_size(bytes: u64) -> Result<(), ImportError> {
     match bytes {
-        0 => Err(refused("has a virtual size of zero")),
+        0 => Err(refusal_error("has a virtual size of zero")),
         1..=MAX_DISK_BYTES => Ok(()),
         _ => {
             let (declared, max) = (bytes >> 40, MAX_DISK_BYTES >> 40);
-            Err(refused(format!(
+            Err(refusal_error(format!(
                 "has a virtual size of {declared} TiB, but the maximum is {max} TiB"
             )))
         }
@@ -199,12 +199,12 @@ fn check_size(bytes: u64) -> Result<(), ImportError> {
 }
 
 /// Checks that a table lies in the file, which also limits the memory that it takes.
-fn check_table(file: &UntrustedFile, name: &str, start: u64, bytes: u64) -> Result<(), ImportError> {
+fn check_table_bounds(file: &UntrustedFile, name: &str, start: u64, bytes: u64) -> Result<(), ImportError> {
     let is_inside = start.checked_add(bytes).is_some_and(|end| end <= file.bytes);
     if is_inside {
         Ok(())
     } else {
-        Err(refused(format!(
+        Err(refusal_error(format!(
             "is damaged or truncated: its {name} is outside the file"
         )))
     }

@@ -8,13 +8,16 @@ use plasmavmc_kvm::images::{QemuImg, backing_name};
 use plasmavmc_storage::import::{SourceFormat, TargetPool, flatten};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, ShortName};
 
-use super::{Place, qemu_img};
+use super::{ImportFixture, qemu_img};
 
 #[tokio::test]
 async fn the_image_of_a_clone_has_all_that_its_guest_saw_and_needs_no_other_image() {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let base = place.import(&place.disk(), SourceFormat::Raw).await.unwrap();
-    let (base, disk) = (place.pool().join(base.digest.volume().as_str()), place.path("web-root"));
+    let (base, disk) = (
+        place.pool().join(base.digest.volume_name().as_str()),
+        place.path("web-root"),
+    );
     let (base_text, disk_text) = (base.to_str().unwrap(), disk.to_str().unwrap());
     qemu_img(&[
         "create", "-q", "-f", "qcow2", "-F", "qcow2", "-b", base_text, disk_text, "48M",
@@ -31,14 +34,17 @@ async fn the_image_of_a_clone_has_all_that_its_guest_saw_and_needs_no_other_imag
         ..Disk::new(ShortName::new("root").unwrap(), location(&disk), 64)
     };
     let program = QemuImg::find(None).await.unwrap();
-    let content = program.content("root", &wanted, &VmResources::default()).await.unwrap();
+    let content = program
+        .disk_content("root", &wanted, &VmResources::default())
+        .await
+        .unwrap();
     let pool = TargetPool {
         directory: &place.pool(),
         keep_free_bytes: 0,
     };
     let converted = flatten(Path::new("qemu-img"), &content, pool, |_| ControlFlow::Continue(())).await;
     let made = converted.unwrap().publish().await.unwrap();
-    let image = place.pool().join(made.digest.volume().as_str());
+    let image = place.pool().join(made.digest.volume_name().as_str());
     assert_eq!((made.size_mb, backing_name(&image).unwrap()), (48, None));
     let image_text = image.to_str().unwrap();
     qemu_img(&["compare", "-f", "qcow2", "-F", "qcow2", disk_text, image_text]);

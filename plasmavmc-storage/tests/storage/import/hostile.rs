@@ -4,11 +4,11 @@ use std::path::Path;
 
 use plasmavmc_storage::import::{ImportError, SourceFormat};
 
-use super::{Place, qemu_img};
+use super::{ImportFixture, qemu_img};
 
 /// Imports files of this format. Every refusal has to contain the words.
 async fn check(format: SourceFormat, files: impl IntoIterator<Item = (&'static str, Vec<u8>)>) {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let path = place.path("file");
     for (words, bytes) in files {
         std::fs::write(&path, bytes).unwrap();
@@ -21,7 +21,7 @@ async fn check(format: SourceFormat, files: impl IntoIterator<Item = (&'static s
 
 /// A good image of 8 MB, to be spoilt.
 fn created(arguments: &[&str]) -> Vec<u8> {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let path = place.path("image");
     qemu_img(&[&["create", "-q"][..], arguments, &[path.to_str().unwrap(), "8M"]].concat());
     std::fs::read(path).unwrap()
@@ -68,7 +68,7 @@ async fn a_qcow2_image_that_needs_or_claims_more_than_its_file_is_refused() {
 
 #[tokio::test]
 async fn an_image_that_unpacks_without_end_is_stopped() {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let disk = place.path("disk");
     std::fs::write(&disk, [0x55u8; 1 << 16]).unwrap();
     std::fs::File::options()
@@ -189,7 +189,7 @@ async fn what_is_no_image_or_another_one_than_was_said_is_refused() {
         [("was specified as qcow2, but is in another format", vec![7; 512])],
     )
     .await;
-    let place = Place::new();
+    let place = ImportFixture::new();
     for path in [place.pool().as_path(), Path::new("/dev/zero")] {
         let refused = place.import(path, SourceFormat::Raw).await.unwrap_err();
         assert!(refused.to_string().contains("is not a regular file"), "{refused}");

@@ -12,12 +12,12 @@ use plasmavmc_storage::import::{ImportError, ImportedImage, SourceFormat, Target
 use plasmavmc_types::Progress;
 
 /// A pool, and a directory for files from outside.
-struct Place {
+struct ImportFixture {
     directory: tempfile::TempDir,
     keep_free_bytes: u64,
 }
 
-impl Place {
+impl ImportFixture {
     fn new() -> Self {
         // Not in /tmp, which may be a tmpfs.
         let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -93,10 +93,10 @@ fn qemu_img(arguments: &[&str]) {
 
 #[tokio::test]
 async fn the_same_disk_becomes_the_same_image_from_every_format() {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let disk = place.disk();
     let first = place.import(&disk, SourceFormat::Raw).await.unwrap();
-    let image = place.pool().join(first.digest.volume().as_str());
+    let image = place.pool().join(first.digest.volume_name().as_str());
     qemu_img(&[
         "compare",
         "-f",
@@ -121,12 +121,12 @@ async fn the_same_disk_becomes_the_same_image_from_every_format() {
         let again = place.import(&place.convert(&disk, arguments), format).await;
         assert_eq!(again.unwrap(), first, "{arguments:?}");
     }
-    assert_eq!(place.images(), [first.digest.volume().as_str()]);
+    assert_eq!(place.images(), [first.digest.volume_name().as_str()]);
 }
 
 #[tokio::test]
 async fn an_iso_image_stays_what_it_is() {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let path = place.path("disc.iso");
     for word in ["CD001", "BEA01"] {
         let mut bytes = vec![0; 3 << 20];
@@ -134,7 +134,7 @@ async fn an_iso_image_stays_what_it_is() {
         bytes[2 << 20..].fill(7);
         std::fs::write(&path, &bytes).unwrap();
         let imported = place.import(&path, SourceFormat::Iso).await.unwrap();
-        let image = std::fs::read(place.pool().join(imported.digest.volume().as_str())).unwrap();
+        let image = std::fs::read(place.pool().join(imported.digest.volume_name().as_str())).unwrap();
         assert!(image == bytes, "{word}: {} bytes", image.len());
         assert_eq!((imported.size_mb, imported.file_bytes), (3, 3 << 20));
     }
@@ -142,7 +142,7 @@ async fn an_iso_image_stays_what_it_is() {
 
 #[tokio::test]
 async fn a_full_pool_takes_no_image_and_loses_no_space() {
-    let mut place = Place::new();
+    let mut place = ImportFixture::new();
     place.keep_free_bytes = u64::MAX;
     let refused = place.import(&place.disk(), SourceFormat::Raw).await.unwrap_err();
     assert!(matches!(refused, ImportError::NoSpace { .. }), "{refused}");
@@ -151,7 +151,7 @@ async fn a_full_pool_takes_no_image_and_loses_no_space() {
 
 #[tokio::test]
 async fn a_stopped_import_leaves_nothing() {
-    let place = Place::new();
+    let place = ImportFixture::new();
     let disk = place.disk();
     let stopped = place
         .import_while(&disk, SourceFormat::Raw, |_| ControlFlow::Break(()))

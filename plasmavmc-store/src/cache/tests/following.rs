@@ -15,24 +15,24 @@ async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
         ..KvLimits::default()
     };
     let store = MemoryKv::new(limits);
-    for entry in one_of_each() {
+    for entry in entry_of_each_kind() {
         put(&store, &entry).await;
     }
-    let site = Site::new(store);
+    let site = CacheFixture::new(store);
     site.caught_up().await;
     let (vm, host) = (vm_id(1), host_id(2));
     site.cache.read(|view| {
         assert_eq!(view.revision, u64::try_from(Key::KINDS).unwrap());
-        assert_eq!(view.settings(), config());
+        assert_eq!(view.settings(), cluster_config());
         let stored = &view.vms[&vm];
         assert_eq!(
             stored.record.as_ref().map(|s| (&s.value, s.revision)),
-            Some((&full_record(), 5))
+            Some((&full_vm_record(), 5))
         );
         assert_eq!(stored.placement.as_ref().map(|s| s.revision), Some(6));
         assert_eq!(
             stored.status.as_ref().map(|s| (&s.value, s.revision)),
-            Some((&status(), 7))
+            Some((&vm_status(), 7))
         );
         let stored = &view.hosts[&host];
         assert_eq!(stored.record.as_ref().map(|s| &s.value), Some(&host_record()));
@@ -42,23 +42,23 @@ async fn what_was_there_is_listed_page_by_page_and_every_kind_has_its_place() {
         assert_eq!(view.find_vm(&"101".parse::<VmRef>().unwrap()), Some(vm));
         assert_eq!((view.operations.len(), view.decisions.len()), (2, 1));
         let carried_out = view.requests.values().next().map(|stored| stored.value.clone());
-        assert_eq!(carried_out, Some(request()));
+        assert_eq!(carried_out, Some(request_record()));
         let kept = view.tokens.values().next().map(|stored| stored.value);
-        assert_eq!(kept, Some(token()));
+        assert_eq!(kept, Some(join_token()));
     });
-    assert_eq!(site.cache.config().map(|c| c.value), Some(config()));
+    assert_eq!(site.cache.cluster_config().map(|c| c.value), Some(cluster_config()));
     assert_eq!(site.cache.stats().keys, Key::KINDS);
     assert_eq!(site.cache.unreadable_count(), 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn what_is_deleted_leaves_no_trace() {
-    let site = Site::started().await;
-    for entry in one_of_each() {
+    let site = CacheFixture::started().await;
+    for entry in entry_of_each_kind() {
         site.put(entry).await;
     }
     site.caught_up().await;
-    for entry in one_of_each() {
+    for entry in entry_of_each_kind() {
         site.delete(&entry.key()).await;
     }
     site.caught_up().await;
@@ -67,35 +67,38 @@ async fn what_is_deleted_leaves_no_trace() {
         ..Default::default()
     });
     site.cache.read(|view| assert_eq!(*view, empty));
-    assert_eq!(site.cache.config(), None::<plasmavmc_core::view::Stored<ClusterConfig>>);
+    assert_eq!(
+        site.cache.cluster_config(),
+        None::<plasmavmc_core::view::Stored<ClusterConfig>>
+    );
     assert_eq!((site.cache.stats().keys, site.cache.stats().requests), (0, 0));
     assert!(site.cache.heartbeat_ages(Instant::now()).age_ms.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_transaction_comes_whole_and_after_the_look() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     let (vms, mut changes) = site.cache.read_and_subscribe(|view| view.vms.len());
     assert_eq!(vms, 0);
-    let create = Transaction::new().create_vm(record(1));
+    let create = Transaction::new().create_vm(vm_record(1));
     let created = commit(&*site.store(), create).await.unwrap().revision;
     let batch = changes.next().await.unwrap();
     let keys: Vec<_> = batch.iter().map(short).collect();
     let expected = [
-        (created, Key::Name(record(1).spec().name.clone()), false, true),
-        (created, Key::Number(record(1).number()), false, true),
+        (created, Key::Name(vm_record(1).spec().name.clone()), false, true),
+        (created, Key::Number(vm_record(1).number()), false, true),
         (created, Key::VmRecord(vm_id(1)), false, true),
     ];
     assert_eq!(keys, expected);
     // When a reader receives a change, the view already shows it.
     assert!(site.cache.read(|view| view.vms[&vm_id(1)].record.is_some()));
-    assert!(matches!(batch[2].typed(), Some(Changed::VmRecord(_, None, Some(_)))));
+    assert!(matches!(batch[2].as_typed(), Some(Changed::VmRecord(_, None, Some(_)))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_revision_is_reached_even_when_only_others_write() {
-    let site = Site::started().await;
-    let mut changes = site.cache.changes();
+    let site = CacheFixture::started().await;
+    let mut changes = site.cache.subscribe();
     let revision = site.store().put("tool/x".into(), "1".into()).await.unwrap();
     site.cache.wait_for_revision(revision, SOON).await.unwrap();
     let revision = site.store().put("/no/key/of/ours".into(), "1".into()).await.unwrap();
@@ -117,18 +120,18 @@ async fn a_revision_is_reached_even_when_only_others_write() {
 
 #[tokio::test(start_paused = true)]
 async fn when_it_stops_everybody_who_waits_hears_of_it() {
-    let site = Site::started().await;
-    let mut changes = site.cache.changes();
+    let site = CacheFixture::started().await;
+    let mut changes = site.cache.subscribe();
     site.stop.cancel();
     assert_eq!(site.cache.wait_for_revision(99, SOON).await, Err(CacheError::Stopped));
     assert_eq!(changes.next().await, Err(ChangeStreamError::Stopped));
-    assert_eq!(site.cache.changes().next().await, Err(ChangeStreamError::Stopped));
+    assert_eq!(site.cache.subscribe().next().await, Err(ChangeStreamError::Stopped));
     assert!(site.cache.revision().changed().await.is_err());
 }
 
 #[tokio::test(start_paused = true)]
 async fn hosts_are_heard_when_their_heartbeats_arrive_here() {
-    let (site, host) = (Site::started().await, host_id(1));
+    let (site, host) = (CacheFixture::started().await, host_id(1));
     assert_eq!(site.cache.heartbeat_ages(Instant::now()).age_ms.get(&host), None);
     site.put(Entry::Heartbeat(host, heartbeat(1))).await;
     site.caught_up().await;
@@ -144,7 +147,7 @@ async fn hosts_are_heard_when_their_heartbeats_arrive_here() {
 
 #[tokio::test(start_paused = true)]
 async fn before_the_first_listing_nothing_is_claimed() {
-    let site = Site::new(MemoryKv::default());
+    let site = CacheFixture::new(MemoryKv::default());
     site.link.cut();
     let within = Duration::from_millis(500);
     let waited_ms = 500;
@@ -162,18 +165,18 @@ async fn before_the_first_listing_nothing_is_claimed() {
 #[tokio::test(start_paused = true)]
 async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
     let (store, host) = (MemoryKv::default(), host_id(1));
-    let heartbeat_at = async |site: &Site, sequence| {
+    let heartbeat_at = async |site: &CacheFixture, sequence| {
         let revision = site.put(Entry::Heartbeat(host, heartbeat(sequence))).await;
         site.caught_up().await;
         revision
     };
-    let is_heard = |site: &Site, now| {
+    let is_heard = |site: &CacheFixture, now| {
         let heard = site.cache.heartbeat_ages(now);
         heard.age_ms[&host] < heard.contact.listening_for_ms
     };
     let passes = || tokio::time::sleep(Duration::from_secs(1));
     put(&store, &Entry::Heartbeat(host, heartbeat(1))).await;
-    let site = Site::new(store);
+    let site = CacheFixture::new(store);
     *site.link.has_no_leader.lock() = true;
     site.caught_up().await;
     passes().await;
@@ -192,7 +195,7 @@ async fn heartbeats_that_are_replayed_at_the_start_are_not_heard() {
     assert!(is_heard(&site, Instant::now()));
     assert!(live > replayed);
     // It stays so after another listing.
-    site.behind_its_back(async |site: &Site| {
+    site.behind_its_back(async |site: &CacheFixture| {
         site.put(Entry::Heartbeat(host, heartbeat(4))).await;
     })
     .await;

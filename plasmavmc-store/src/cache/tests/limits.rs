@@ -15,14 +15,14 @@ fn placement() -> Entry {
 
 #[tokio::test(start_paused = true)]
 async fn what_cannot_be_read_is_left_out_and_counted_until_it_can() {
-    let site = Site::started().await;
-    let mut changes = site.cache.changes();
+    let site = CacheFixture::started().await;
+    let mut changes = site.cache.subscribe();
     let key = Key::Placement(vm_id(1));
     site.put(placement()).await;
     let revision = site.store().put(kv_key(&key), "\u{ff}nonsense".into()).await.unwrap();
     site.caught_up().await;
     assert_eq!(site.cache.unreadable_count(), 1);
-    let unreadable = site.cache.unreadable().remove(0);
+    let unreadable = site.cache.unreadable_entries().remove(0);
     assert_eq!((&unreadable.key, unreadable.revision), (&key, revision));
     assert!(unreadable.problem.contains("expected value"), "{}", unreadable.problem);
     assert!(site.cache.read(|view| view.vms.is_empty()));
@@ -39,12 +39,12 @@ async fn what_cannot_be_read_is_left_out_and_counted_until_it_can() {
         .map(|c| (c.before.is_some(), c.after.is_some(), c.is_unreadable))
         .collect();
     assert_eq!(sides, [(false, true, false), (true, false, true), (false, true, false)]);
-    assert!(come[1].typed().is_none(), "nothing was deleted");
+    assert!(come[1].as_typed().is_none(), "nothing was deleted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_heartbeat_that_cannot_be_read_is_a_sign_of_life() {
-    let (site, host) = (Site::started().await, host_id(1));
+    let (site, host) = (CacheFixture::started().await, host_id(1));
     site.store()
         .put(kv_key(&Key::Heartbeat(host)), "x".into())
         .await
@@ -65,9 +65,9 @@ async fn a_heartbeat_that_cannot_be_read_is_a_sign_of_life() {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     let kv = ForwardCompatKv::new(site.store(), site.cache.clone());
-    let entry = Entry::from(record(1));
+    let entry = Entry::from(vm_record(1));
     let added = |bytes: Vec<u8>| {
         let mut value: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
         value["spec"]["turbo"] = "2.0".into();
@@ -79,7 +79,7 @@ async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
         .await
         .unwrap();
     site.caught_up().await;
-    let next = record(1)
+    let next = vm_record(1)
         .with_desired_power(plasmavmc_types::DesiredPower::Off)
         .unwrap();
     let write = Transaction::new().expect(entry.key(), stored).put(next.clone());
@@ -98,15 +98,15 @@ async fn what_a_newer_version_has_added_stays_when_this_one_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_written_into_a_format_that_is_not_known() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     let kv = ForwardCompatKv::new(site.store(), site.cache.clone());
-    commit(&kv, Transaction::new().create_vm(record(1))).await.unwrap();
+    commit(&kv, Transaction::new().create_vm(vm_record(1))).await.unwrap();
     site.store()
         .put(kv_key(&Key::CONFIG), "{\"format\":3}".into())
         .await
         .unwrap();
     site.caught_up().await;
-    let refused = commit(&kv, Transaction::new().create_vm(record(2)))
+    let refused = commit(&kv, Transaction::new().create_vm(vm_record(2)))
         .await
         .unwrap_err()
         .to_string();
@@ -118,8 +118,8 @@ async fn nothing_is_written_into_a_format_that_is_not_known() {
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_is_too_slow_is_told_so() {
-    let site = Site::started().await;
-    let mut changes = site.cache.changes();
+    let site = CacheFixture::started().await;
+    let mut changes = site.cache.subscribe();
     for _ in 0..=cache::CHANGE_BUFFER_SIZE {
         site.put(placement()).await;
         // Each write is a batch of its own.

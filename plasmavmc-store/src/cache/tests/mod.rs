@@ -26,7 +26,7 @@ const SOON: Duration = Duration::from_secs(30);
 
 /// A store whose link can be cut, and which can be replaced by another one.
 #[derive(Debug)]
-struct Link {
+struct SwitchableKv {
     store: Mutex<Arc<MemoryKv>>,
     /// Increased when the link is cut: watches end.
     cuts: watch::Sender<u64>,
@@ -35,7 +35,7 @@ struct Link {
     has_no_leader: Mutex<bool>,
 }
 
-impl Link {
+impl SwitchableKv {
     fn reach(&self) -> Result<Arc<MemoryKv>, KvError> {
         if *self.is_cut.lock() {
             let reason = "the link is cut".to_owned();
@@ -59,7 +59,7 @@ impl Link {
 }
 
 #[async_trait]
-impl Kv for Link {
+impl Kv for SwitchableKv {
     async fn get(&self, key: kv::Key, consistency: Consistency) -> Result<GetResult, KvError> {
         if *self.has_no_leader.lock() && consistency == Consistency::Linearizable {
             let reason = "nobody leads".to_owned();
@@ -86,16 +86,16 @@ impl Kv for Link {
 }
 
 /// A store and its cache.
-struct Site {
-    link: Arc<Link>,
+struct CacheFixture {
+    link: Arc<SwitchableKv>,
     cache: Cache,
     stop: CancellationToken,
     _stops: DropGuard,
 }
 
-impl Site {
+impl CacheFixture {
     fn new(store: MemoryKv) -> Self {
-        let link = Arc::new(Link {
+        let link = Arc::new(SwitchableKv {
             store: Mutex::new(Arc::new(store)),
             cuts: watch::Sender::new(0),
             is_cut: Mutex::new(false),

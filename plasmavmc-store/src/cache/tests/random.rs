@@ -16,9 +16,9 @@ use crate::{DecisionId, SingletonId};
 const CHANGES: usize = 10_000;
 
 /// Generates random values; the same seed generates the same ones.
-struct Dice(TestRunner);
+struct ValueGenerator(TestRunner);
 
-impl Dice {
+impl ValueGenerator {
     fn new(seed: u8) -> Self {
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
         let config = Config {
@@ -41,11 +41,11 @@ impl Dice {
         let n = u128::try_from(self.below(5)).unwrap() + 1;
         let (vm, host) = (vm_id(n), HostId::from_uuid(uuid(n)));
         match self.below(18) {
-            0 => Entry::Config(SingletonId, config()),
+            0 => Entry::Config(SingletonId, cluster_config()),
             1 => Entry::HostRecord(host, self.draw(any_host())),
             2 => Entry::Session(host, self.draw(any_session())),
             3 => Entry::Heartbeat(host, self.draw(any_heartbeat())),
-            4 => Entry::VmRecord(vm, record(n)),
+            4 => Entry::VmRecord(vm, vm_record(n)),
             5 => {
                 let incarnation = plasmavmc_types::Incarnation::from_raw(self.draw(1u64..9));
                 Entry::Placement(vm, Placement { host, incarnation })
@@ -70,9 +70,9 @@ impl Dice {
             }
             12 => {
                 let id = plasmavmc_types::TokenId::new(format!("t{n}")).unwrap();
-                Entry::Token(id, token())
+                Entry::Token(id, join_token())
             }
-            13 => Entry::Network(label(&format!("net{n}")), self.draw(any_network())),
+            13 => Entry::Network(short_name(&format!("net{n}")), self.draw(any_network())),
             14 => Entry::Address(format!("net/10.90.1.{n}").parse().unwrap(), vm),
             15 => {
                 let name = ImageName::new(format!("image-{n}")).unwrap();
@@ -83,7 +83,7 @@ impl Dice {
                 let id = OperationId::from_uuid(uuid(1000 + n));
                 Entry::Job(id, self.draw(any_job()))
             }
-            _ => one_of_each().swap_remove(self.below(Key::KINDS)),
+            _ => entry_of_each_kind().swap_remove(self.below(Key::KINDS)),
         }
     }
 
@@ -113,12 +113,12 @@ impl Dice {
 
 /// The sum of all reported changes, which must equal the view.
 #[derive(Default)]
-struct Told {
+struct ReportedChanges {
     values: BTreeMap<Key, Entry>,
     revision: Revision,
 }
 
-impl Told {
+impl ReportedChanges {
     fn hear(&mut self, batch: &[CacheChange]) {
         for change in batch {
             assert!(
@@ -151,8 +151,8 @@ fn state(cache: &Cache) -> CacheState {
 }
 
 async fn play(seed: u8) {
-    let (mut dice, site) = (Dice::new(seed), Site::started().await);
-    let (mut changes, mut told) = (site.cache.changes(), Told::default());
+    let (mut dice, site) = (ValueGenerator::new(seed), CacheFixture::started().await);
+    let (mut changes, mut told) = (site.cache.subscribe(), ReportedChanges::default());
     let (mut done, mut unfollowed) = (0, 0);
     while done < CHANGES {
         let ops = dice.below(4) + 1;

@@ -17,22 +17,22 @@ fn placed(n: u128) -> Entry {
     placed_as(n, 1)
 }
 
-fn heard_ago_ms(site: &Site, host: HostId) -> u64 {
+fn heard_ago_ms(site: &CacheFixture, host: HostId) -> u64 {
     site.cache.heartbeat_ages(Instant::now()).age_ms[&host]
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_listing_tells_what_differs_and_nothing_else() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     let [stays, changes_twice, goes, goes_and_comes, is_new, never_seen] = [1, 2, 3, 4, 5, 6].map(placed);
     for entry in [&stays, &changes_twice, &goes, &goes_and_comes] {
         site.put(entry.clone()).await;
     }
     site.caught_up().await;
-    let mut changes = site.cache.changes();
+    let mut changes = site.cache.subscribe();
     let other = placed_as(4, 7);
     let mut revisions = Vec::new();
-    site.behind_its_back(async |site: &Site| {
+    site.behind_its_back(async |site: &CacheFixture| {
         site.put(placed_as(2, 7)).await;
         revisions.push(site.put(changes_twice.clone()).await);
         site.delete(&goes.key()).await;
@@ -63,13 +63,13 @@ async fn a_listing_tells_what_differs_and_nothing_else() {
 
 #[tokio::test(start_paused = true)]
 async fn a_listing_is_no_sign_of_life() {
-    let (site, quiet, lively) = (Site::started().await, host_id(1), host_id(2));
+    let (site, quiet, lively) = (CacheFixture::started().await, host_id(1), host_id(2));
     for host in [quiet, lively] {
         site.put(Entry::Heartbeat(host, heartbeat(1))).await;
     }
     site.caught_up().await;
     tokio::time::advance(Duration::from_secs(5)).await;
-    site.behind_its_back(async |site: &Site| {
+    site.behind_its_back(async |site: &CacheFixture| {
         site.put(Entry::Heartbeat(lively, heartbeat(2))).await;
     })
     .await;
@@ -79,10 +79,10 @@ async fn a_listing_is_no_sign_of_life() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_is_overtaken_again_and_again_is_no_gap() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     for sequence in 1..=6 {
         tokio::time::advance(Duration::from_secs(1)).await;
-        site.behind_its_back(async |site: &Site| {
+        site.behind_its_back(async |site: &CacheFixture| {
             site.put(Entry::Heartbeat(host_id(1), heartbeat(sequence))).await;
         })
         .await;
@@ -93,7 +93,7 @@ async fn a_watch_that_is_overtaken_again_and_again_is_no_gap() {
 
 #[tokio::test(start_paused = true)]
 async fn a_new_mirror_has_just_heard_of_every_host_there_is() {
-    let first = Site::started().await;
+    let first = CacheFixture::started().await;
     first.put(Entry::Heartbeat(host_id(1), heartbeat(1))).await;
     first.caught_up().await;
     tokio::time::advance(Duration::from_secs(5)).await;
@@ -107,7 +107,7 @@ async fn a_new_mirror_has_just_heard_of_every_host_there_is() {
 
 #[tokio::test(start_paused = true)]
 async fn while_the_store_is_away_the_view_stays_and_says_how_old_it_is() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     site.put(placed(1)).await;
     site.caught_up().await;
     assert_eq!(site.cache.stats().behind_ms, 0);
@@ -127,13 +127,13 @@ async fn while_the_store_is_away_the_view_stays_and_says_how_old_it_is() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_that_went_back_in_time_is_followed_there() {
-    let site = Site::started().await;
+    let site = CacheFixture::started().await;
     let host = host_id(1);
     site.put(placed(1)).await;
     site.put(Entry::Heartbeat(host, heartbeat(1))).await;
     site.put(Entry::Session(host, session(1))).await;
     site.caught_up().await;
-    let mut changes = site.cache.changes();
+    let mut changes = site.cache.subscribe();
     // The same keys at the same revisions: one with another value, one with the same, one missing.
     let restored = MemoryKv::default();
     put(&restored, &placed_as(1, 2)).await;

@@ -13,44 +13,50 @@ use super::read::SpecReader;
 use crate::api;
 
 impl SpecReader<'_> {
-    pub(super) fn disk(&mut self, field: &str, disk: api::Disk) -> Option<Disk> {
-        let name = self.short_name(&format!("{field}.name"), disk.name)?;
-        let location = self.location(&format!("{field}.location"), disk.location);
-        let backing = self.read_list(&format!("{field}.backing"), disk.backing, Self::backing);
+    pub(super) fn read_disk(&mut self, field: &str, disk: api::Disk) -> Option<Disk> {
+        let name = self.read_short_name(&format!("{field}.name"), disk.name)?;
+        let location = self.read_location(&format!("{field}.location"), disk.location);
+        let backing = self.read_list(&format!("{field}.backing"), disk.backing, Self::read_backing);
         let serial = (!disk.serial.is_empty()).then_some(disk.serial);
         let kept_from = (!disk.kept_from.is_empty()).then_some(disk.kept_from);
         let image = (!disk.image.is_empty()).then_some(disk.image);
         Some(Disk {
-            format: self.format(field, disk.format),
-            bus: self.bus(field, disk.bus),
+            format: self.read_disk_format(field, disk.format),
+            bus: self.read_disk_bus(field, disk.bus),
             read_only: disk.read_only,
             backing,
-            cache: self.cache(field, disk.cache),
-            aio: self.aio(field, disk.aio),
-            discard: self.discard(field, disk.discard),
-            serial: serial.and_then(|text| self.checks.take(&format!("{field}.serial"), DiskSerial::new(text))),
-            kept_from: kept_from.and_then(|id| self.checks.take(&format!("{field}.kept_from"), id.parse())),
-            image: image.and_then(|name| self.checks.take(&format!("{field}.image"), ImageName::new(name))),
+            cache: self.read_cache_mode(field, disk.cache),
+            aio: self.read_aio(field, disk.aio),
+            discard: self.read_discard(field, disk.discard),
+            serial: serial.and_then(|text| {
+                self.checks
+                    .ok_or_record(&format!("{field}.serial"), DiskSerial::new(text))
+            }),
+            kept_from: kept_from.and_then(|id| self.checks.ok_or_record(&format!("{field}.kept_from"), id.parse())),
+            image: image.and_then(|name| {
+                self.checks
+                    .ok_or_record(&format!("{field}.image"), ImageName::new(name))
+            }),
             iops: NonZeroU32::new(disk.iops),
             bandwidth_mb: NonZeroU64::new(disk.bandwidth_mb),
             ..Disk::new(name, location, disk.size_mb)
         })
     }
 
-    pub(super) fn cdrom(&mut self, field: &str, cdrom: api::Cdrom) -> Option<Cdrom> {
+    pub(super) fn read_cdrom(&mut self, field: &str, cdrom: api::Cdrom) -> Option<Cdrom> {
         let image = cdrom.image.filter(|image| image.location.is_some());
         let iso = (!cdrom.iso.is_empty()).then_some(cdrom.iso);
         Some(Cdrom {
-            name: self.short_name(&format!("{field}.name"), cdrom.name)?,
-            image: image.map(|image| self.location(&format!("{field}.image"), Some(image))),
-            iso: iso.and_then(|name| self.checks.take(&format!("{field}.iso"), ImageName::new(name))),
+            name: self.read_short_name(&format!("{field}.name"), cdrom.name)?,
+            image: image.map(|image| self.read_location(&format!("{field}.image"), Some(image))),
+            iso: iso.and_then(|name| self.checks.ok_or_record(&format!("{field}.iso"), ImageName::new(name))),
         })
     }
 
-    pub(super) fn nic(&mut self, field: &str, nic: api::Nic) -> Option<Nic> {
-        let name = self.short_name(&format!("{field}.name"), nic.name)?;
-        let mac = self.mac(&format!("{field}.mac"), &nic.mac)?;
-        let network = self.network(field, nic.network)?;
+    pub(super) fn read_nic(&mut self, field: &str, nic: api::Nic) -> Option<Nic> {
+        let name = self.read_short_name(&format!("{field}.name"), nic.name)?;
+        let mac = self.read_mac(&format!("{field}.mac"), &nic.mac)?;
+        let network = self.read_network(field, nic.network)?;
         let model = match read_enum(&mut self.checks, &format!("{field}.model"), nic.model) {
             None | Some(api::NicModel::Virtio) => NicModel::Virtio,
             Some(api::NicModel::E1000) => NicModel::E1000,
@@ -59,34 +65,34 @@ impl SpecReader<'_> {
             model,
             // A value that does not fit is also too large for a NIC, and a later check reports that.
             queues: u16::try_from(nic.queues.max(1)).unwrap_or(u16::MAX),
-            address: self.address(&format!("{field}.address"), &nic.address),
+            address: self.read_address(&format!("{field}.address"), &nic.address),
             bandwidth_mb: NonZeroU64::new(nic.bandwidth_mb),
             ..Nic::new(name, mac, network)
         })
     }
 
-    fn address(&mut self, field: &str, text: &str) -> Option<Ipv4Addr> {
+    fn read_address(&mut self, field: &str, text: &str) -> Option<Ipv4Addr> {
         let malformed = |_| ValidationError::new("address", format!("{text:?} is not an IPv4 address"));
         let given = (!text.is_empty()).then(|| text.parse().map_err(malformed))?;
-        self.checks.take(field, given)
+        self.checks.ok_or_record(field, given)
     }
 
-    fn backing(&mut self, field: &str, image: api::BackingImage) -> Option<BackingImage> {
+    fn read_backing(&mut self, field: &str, image: api::BackingImage) -> Option<BackingImage> {
         Some(BackingImage {
-            location: self.location(&format!("{field}.location"), image.location),
-            format: self.format(field, image.format),
+            location: self.read_location(&format!("{field}.location"), image.location),
+            format: self.read_disk_format(field, image.format),
         })
     }
 
-    fn location(&mut self, field: &str, location: Option<api::DiskLocation>) -> DiskLocation {
+    fn read_location(&mut self, field: &str, location: Option<api::DiskLocation>) -> DiskLocation {
         use api::disk_location::Location;
         match location.and_then(|location| location.location) {
             Some(Location::Path(path)) => DiskLocation::File { path: path.into() },
             Some(Location::Volume(volume)) => {
                 let pool = self
                     .checks
-                    .take(&format!("{field}.volume.pool"), PoolName::new(volume.pool));
-                let label = self.short_name(&format!("{field}.volume.volume"), volume.volume);
+                    .ok_or_record(&format!("{field}.volume.pool"), PoolName::new(volume.pool));
+                let label = self.read_short_name(&format!("{field}.volume.volume"), volume.volume);
                 match (pool, label) {
                     (Some(pool), Some(volume)) => DiskLocation::Volume { pool, volume },
                     _ => self.placeholder_location(),
@@ -105,14 +111,14 @@ impl SpecReader<'_> {
         DiskLocation::File { path }
     }
 
-    fn format(&mut self, field: &str, number: i32) -> DiskFormat {
+    fn read_disk_format(&mut self, field: &str, number: i32) -> DiskFormat {
         match read_enum(&mut self.checks, &format!("{field}.format"), number) {
             None | Some(api::DiskFormat::Qcow2) => DiskFormat::Qcow2,
             Some(api::DiskFormat::Raw) => DiskFormat::Raw,
         }
     }
 
-    fn bus(&mut self, field: &str, number: i32) -> DiskBus {
+    fn read_disk_bus(&mut self, field: &str, number: i32) -> DiskBus {
         match read_enum(&mut self.checks, &format!("{field}.bus"), number) {
             None | Some(api::DiskBus::VirtioBlk) => DiskBus::VirtioBlk,
             Some(api::DiskBus::VirtioScsi) => DiskBus::VirtioScsi,
@@ -120,7 +126,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn cache(&mut self, field: &str, number: i32) -> DiskCache {
+    fn read_cache_mode(&mut self, field: &str, number: i32) -> DiskCache {
         match read_enum(&mut self.checks, &format!("{field}.cache"), number) {
             None | Some(api::DiskCache::None) => DiskCache::None,
             Some(api::DiskCache::Writeback) => DiskCache::Writeback,
@@ -130,7 +136,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn aio(&mut self, field: &str, number: i32) -> DiskAio {
+    fn read_aio(&mut self, field: &str, number: i32) -> DiskAio {
         match read_enum(&mut self.checks, &format!("{field}.aio"), number) {
             None | Some(api::DiskAio::Unspecified) => DiskAio::default(),
             Some(api::DiskAio::Threads) => DiskAio::Threads,
@@ -139,7 +145,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn discard(&mut self, field: &str, number: i32) -> DiskDiscard {
+    fn read_discard(&mut self, field: &str, number: i32) -> DiskDiscard {
         match read_enum(&mut self.checks, &format!("{field}.discard"), number) {
             None | Some(api::DiskDiscard::Unspecified) => DiskDiscard::default(),
             Some(api::DiskDiscard::Unmap) => DiskDiscard::Unmap,
@@ -147,7 +153,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn mac(&mut self, field: &str, text: &str) -> Option<MacAddress> {
+    fn read_mac(&mut self, field: &str, text: &str) -> Option<MacAddress> {
         if text.is_empty() {
             let made = self.make_mac();
             if made.is_some() {
@@ -155,7 +161,7 @@ impl SpecReader<'_> {
             }
             self.checks.reject(field, "is missing");
         } else {
-            let read = self.checks.take(field, text.parse());
+            let read = self.checks.ok_or_record(field, text.parse());
             if read.is_some() {
                 return read;
             }
@@ -165,12 +171,16 @@ impl SpecReader<'_> {
         MacAddress::new([0x02, 0xff, 0xff, 0xff, high, low]).ok()
     }
 
-    fn network(&mut self, field: &str, network: Option<api::nic::Network>) -> Option<NicNetwork> {
+    fn read_network(&mut self, field: &str, network: Option<api::nic::Network>) -> Option<NicNetwork> {
         use api::nic::Network;
         match network {
-            Some(Network::Named(name)) => self.short_name(&format!("{field}.named"), name).map(NicNetwork::Named),
+            Some(Network::Named(name)) => self
+                .read_short_name(&format!("{field}.named"), name)
+                .map(NicNetwork::Named),
             Some(Network::Bridge(name)) => {
-                let bridge = self.checks.take(&format!("{field}.bridge"), BridgeName::new(name));
+                let bridge = self
+                    .checks
+                    .ok_or_record(&format!("{field}.bridge"), BridgeName::new(name));
                 let bridge = bridge.or_else(|| BridgeName::new("unreadable").ok())?;
                 Some(NicNetwork::Bridge(bridge))
             }

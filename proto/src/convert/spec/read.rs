@@ -29,21 +29,21 @@ pub(super) fn read(
         new_mac,
         placeholder_count: 0,
     };
-    let checked = reader.fields(spec).map(VmSpec::new);
+    let checked = reader.read_fields(spec).map(VmSpec::new);
     let SpecReader { mut checks, .. } = reader;
     match checked {
-        Some(Ok(spec)) => checks.finish(spec),
+        Some(Ok(spec)) => checks.into_result(spec),
         Some(Err(invalid)) => {
             for problem in invalid.problems() {
                 let field = api_field_name(&problem.field);
-                if !is_reported(&checks, &field) {
+                if !has_field_problem(&checks, &field) {
                     checks.reject(field, problem.problem.clone());
                 }
             }
-            checks.finish(()).and(Err(invalid))
+            checks.into_result(()).and(Err(invalid))
         }
         None => checks
-            .finish(())
+            .into_result(())
             .and_then(|()| Err(ValidationError::new("VM spec", "cannot be read"))),
     }
 }
@@ -54,7 +54,7 @@ fn api_field_name(field: &str) -> String {
 }
 
 /// Whether a problem was already reported for the field, for its parent, or for a part of it.
-fn is_reported(checks: &Validator, field: &str) -> bool {
+fn has_field_problem(checks: &Validator, field: &str) -> bool {
     let is_part = |part: &str, whole: &str| {
         part.strip_prefix(whole)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
@@ -72,42 +72,42 @@ pub(super) struct SpecReader<'a> {
 }
 
 impl SpecReader<'_> {
-    fn fields(&mut self, spec: api::VmSpec) -> Option<VmSpecFields> {
-        let name = self.checks.take("name", VmName::new(spec.name));
+    fn read_fields(&mut self, spec: api::VmSpec) -> Option<VmSpecFields> {
+        let name = self.checks.ok_or_record("name", VmName::new(spec.name));
         let name = name.or_else(|| VmName::new("unreadable").ok())?;
         Some(VmSpecFields {
             vcpus: spec.vcpus,
             memory_mb: spec.memory_mb,
-            cpu: self.cpu(spec.cpu.unwrap_or_default()),
-            machine: self.machine(&spec.machine),
-            firmware: self.firmware(spec.firmware),
-            direct_boot: spec.direct_boot.map(direct_boot),
-            disks: self.read_list("disks", spec.disks, Self::disk),
-            cdroms: self.read_list("cdroms", spec.cdroms, Self::cdrom),
-            nics: self.read_list("nics", spec.nics, Self::nic),
-            boot_order: self.read_list("boot_order", spec.boot_order, Self::short_name),
-            display: self.display(spec.display),
+            cpu: self.read_cpu(spec.cpu.unwrap_or_default()),
+            machine: self.read_machine_type(&spec.machine),
+            firmware: self.read_firmware(spec.firmware),
+            direct_boot: spec.direct_boot.map(read_direct_boot),
+            disks: self.read_list("disks", spec.disks, Self::read_disk),
+            cdroms: self.read_list("cdroms", spec.cdroms, Self::read_cdrom),
+            nics: self.read_list("nics", spec.nics, Self::read_nic),
+            boot_order: self.read_list("boot_order", spec.boot_order, Self::read_short_name),
+            display: self.read_display(spec.display),
             rng: spec.rng.unwrap_or(true),
             balloon: spec.balloon.unwrap_or(true),
             pvpanic: spec.pvpanic.unwrap_or(true),
-            watchdog: self.watchdog(spec.watchdog),
-            agent: self.agent(spec.agent),
-            ha: self.ha(spec.ha),
-            priority: self.priority(spec.priority),
-            restart: self.restart(spec.restart),
-            depends_on: self.read_list("depends_on", spec.depends_on, Self::dependency),
+            watchdog: self.read_watchdog(spec.watchdog),
+            agent: self.read_agent_policy(spec.agent),
+            ha: self.read_ha_policy(spec.ha),
+            priority: self.read_priority(spec.priority),
+            restart: self.read_restart_policy(spec.restart),
+            depends_on: self.read_list("depends_on", spec.depends_on, Self::read_dependency),
             start_delay_s: spec.start_delay_s,
             start_paused: spec.start_paused,
-            affinity: self.affinity(spec.affinity.unwrap_or_default()),
-            labels: self.labels(spec.labels),
-            cloud_init: spec.cloud_init.and_then(|cloud_init| self.cloud_init(cloud_init)),
+            affinity: self.read_affinity(spec.affinity.unwrap_or_default()),
+            labels: self.read_labels(spec.labels),
+            cloud_init: spec.cloud_init.and_then(|cloud_init| self.read_cloud_init(cloud_init)),
             deletion_protection: spec.deletion_protection,
             notes: spec.notes,
             tpm: spec.tpm,
             replicas: spec.replicas.max(1),
-            exposed_ports: self.read_list("exposed_ports", spec.exposed_ports, Self::exposed_port),
-            allowed_ports: self.allowed_ports(&spec.allowed_ports),
-            ready_when: self.ready_when(spec.ready_when.unwrap_or_default()),
+            exposed_ports: self.read_list("exposed_ports", spec.exposed_ports, Self::read_exposed_port),
+            allowed_ports: self.read_allowed_ports(&spec.allowed_ports),
+            ready_when: self.read_ready_when(spec.ready_when.unwrap_or_default()),
             ..VmSpecFields::new(name, 0, 0)
         })
     }
@@ -137,37 +137,37 @@ impl SpecReader<'_> {
         (self.new_mac)()
     }
 
-    pub fn short_name(&mut self, field: &str, text: String) -> Option<ShortName> {
-        let label = self.checks.take(field, ShortName::new(text));
+    pub fn read_short_name(&mut self, field: &str, text: String) -> Option<ShortName> {
+        let label = self.checks.ok_or_record(field, ShortName::new(text));
         label.or_else(|| ShortName::new(format!("unreadable-{}", self.next_placeholder())).ok())
     }
 
-    fn vm(&mut self, field: &str, text: &str) -> VmId {
+    fn resolve_vm(&mut self, field: &str, text: &str) -> VmId {
         (self.find)(text).unwrap_or_else(|problem| {
             self.checks.reject(field, problem);
             VmId::from_uuid(Uuid::from_u128(u128::MAX - u128::from(self.next_placeholder())))
         })
     }
 
-    fn labels(&mut self, labels: BTreeMap<String, String>) -> BTreeMap<LabelKey, LabelValue> {
+    fn read_labels(&mut self, labels: BTreeMap<String, String>) -> BTreeMap<LabelKey, LabelValue> {
         let read = |(key, value): (String, String)| {
             let field = format!("labels.{key}");
-            let key = self.checks.take(&field, LabelKey::new(key))?;
-            Some((key, self.checks.take(&field, LabelValue::new(value))?))
+            let key = self.checks.ok_or_record(&field, LabelKey::new(key))?;
+            Some((key, self.checks.ok_or_record(&field, LabelValue::new(value))?))
         };
         labels.into_iter().filter_map(read).collect()
     }
 
-    fn exposed_port(&mut self, field: &str, exposed: api::ExposedPort) -> Option<ExposedPort> {
-        let port = self.port(format!("{field}.port"), exposed.port);
-        let guest_port = self.port(format!("{field}.guest_port"), exposed.guest_port);
+    fn read_exposed_port(&mut self, field: &str, exposed: api::ExposedPort) -> Option<ExposedPort> {
+        let port = self.read_port(format!("{field}.port"), exposed.port);
+        let guest_port = self.read_port(format!("{field}.guest_port"), exposed.guest_port);
         Some(ExposedPort {
             port: port?,
             guest_port: guest_port?,
         })
     }
 
-    fn port(&mut self, field: String, number: u32) -> Option<NonZeroU16> {
+    fn read_port(&mut self, field: String, number: u32) -> Option<NonZeroU16> {
         let port = u16::try_from(number).ok().and_then(NonZeroU16::new);
         self.checks.require(port.is_some(), field, || {
             format!("is {number}, but ports are numbers from 1 to 65535")
@@ -175,12 +175,12 @@ impl SpecReader<'_> {
         port
     }
 
-    fn ready_when(&mut self, when: api::ReadyWhen) -> Option<ReadyCondition> {
+    fn read_ready_when(&mut self, when: api::ReadyWhen) -> Option<ReadyCondition> {
         match (when.port, when.script) {
             (0, script) if script.is_empty() => None,
             (0, script) => Some(ReadyCondition::Script(script)),
             (port, script) if script.is_empty() => {
-                let port = self.port("ready_when.port".to_owned(), port);
+                let port = self.read_port("ready_when.port".to_owned(), port);
                 port.map(ReadyCondition::Port)
             }
             _ => {
@@ -190,22 +190,25 @@ impl SpecReader<'_> {
         }
     }
 
-    fn allowed_ports(&mut self, text: &str) -> Option<AllowedPorts> {
+    fn read_allowed_ports(&mut self, text: &str) -> Option<AllowedPorts> {
         match text {
             "" => None,
-            text => self.checks.take("allowed_ports", AllowedPorts::new(text)),
+            text => self.checks.ok_or_record("allowed_ports", AllowedPorts::new(text)),
         }
     }
 
-    fn cloud_init(&mut self, cloud_init: api::CloudInit) -> Option<CloudInit> {
+    fn read_cloud_init(&mut self, cloud_init: api::CloudInit) -> Option<CloudInit> {
         let hash = (!cloud_init.password_hash.is_empty()).then_some(cloud_init.password_hash);
         let hash = hash.and_then(|hash| {
             let field = "cloud_init.password_hash";
-            self.checks.take(field, PasswordHash::new(hash))
+            self.checks.ok_or_record(field, PasswordHash::new(hash))
         });
-        let key = |reader: &mut Self, field: &str, key: String| reader.checks.take(field, SshKey::new(key.trim()));
+        let key =
+            |reader: &mut Self, field: &str, key: String| reader.checks.ok_or_record(field, SshKey::new(key.trim()));
         let ssh_keys = self.read_list("cloud_init.ssh_keys", cloud_init.ssh_keys, key);
-        let user = self.checks.take("cloud_init.user", UserName::new(cloud_init.user))?;
+        let user = self
+            .checks
+            .ok_or_record("cloud_init.user", UserName::new(cloud_init.user))?;
         Some(CloudInit {
             ssh_keys,
             password_hash: hash,
@@ -214,23 +217,23 @@ impl SpecReader<'_> {
         })
     }
 
-    fn cpu(&mut self, cpu: api::Cpu) -> Cpu {
+    fn read_cpu(&mut self, cpu: api::Cpu) -> Cpu {
         let model = (!cpu.model.is_empty()).then_some(cpu.model);
         Cpu {
             sockets: cpu.sockets.max(1),
-            model: model.and_then(|model| self.checks.take("cpu.model", CpuModel::new(model))),
+            model: model.and_then(|model| self.checks.ok_or_record("cpu.model", CpuModel::new(model))),
         }
     }
 
-    fn machine(&mut self, machine: &str) -> MachineType {
+    fn read_machine_type(&mut self, machine: &str) -> MachineType {
         if machine.is_empty() {
             return MachineType::default();
         }
-        let machine = self.checks.take("machine", MachineType::new(machine));
+        let machine = self.checks.ok_or_record("machine", MachineType::new(machine));
         machine.unwrap_or_default()
     }
 
-    fn firmware(&mut self, number: i32) -> Firmware {
+    fn read_firmware(&mut self, number: i32) -> Firmware {
         match read_enum(&mut self.checks, "firmware", number) {
             None | Some(api::Firmware::Bios) => Firmware::Bios,
             Some(api::Firmware::Uefi) => Firmware::Uefi { secure_boot: false },
@@ -238,21 +241,21 @@ impl SpecReader<'_> {
         }
     }
 
-    fn display(&mut self, number: i32) -> Display {
+    fn read_display(&mut self, number: i32) -> Display {
         match read_enum(&mut self.checks, "display", number) {
             None | Some(api::Display::Vnc) => Display::Vnc,
             Some(api::Display::None) => Display::None,
         }
     }
 
-    fn watchdog(&mut self, number: i32) -> GuestWatchdog {
+    fn read_watchdog(&mut self, number: i32) -> GuestWatchdog {
         match read_enum(&mut self.checks, "watchdog", number) {
             None | Some(api::GuestWatchdog::None) => GuestWatchdog::None,
             Some(api::GuestWatchdog::I6300esb) => GuestWatchdog::I6300esb,
         }
     }
 
-    fn agent(&mut self, number: i32) -> AgentPolicy {
+    fn read_agent_policy(&mut self, number: i32) -> AgentPolicy {
         match read_enum(&mut self.checks, "agent", number) {
             None | Some(api::AgentPolicy::Required) => AgentPolicy::Required,
             Some(api::AgentPolicy::Optional) => AgentPolicy::Optional,
@@ -260,7 +263,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn ha(&mut self, number: i32) -> HaPolicy {
+    fn read_ha_policy(&mut self, number: i32) -> HaPolicy {
         match read_enum(&mut self.checks, "ha", number) {
             None | Some(api::HaPolicy::Auto) => HaPolicy::Auto,
             Some(api::HaPolicy::On) => HaPolicy::On,
@@ -268,7 +271,7 @@ impl SpecReader<'_> {
         }
     }
 
-    fn priority(&mut self, priority: Option<u32>) -> u8 {
+    fn read_priority(&mut self, priority: Option<u32>) -> u8 {
         let Some(priority) = priority else {
             return VmSpecFields::DEFAULT_PRIORITY;
         };
@@ -276,7 +279,7 @@ impl SpecReader<'_> {
         u8::try_from(priority).unwrap_or(u8::MAX)
     }
 
-    fn restart(&mut self, restart: Option<api::RestartPolicy>) -> RestartPolicy {
+    fn read_restart_policy(&mut self, restart: Option<api::RestartPolicy>) -> RestartPolicy {
         let Some(api::RestartPolicy { never, tries, window_s }) = restart else {
             return RestartPolicy::default();
         };
@@ -293,8 +296,8 @@ impl SpecReader<'_> {
         }
     }
 
-    fn dependency(&mut self, field: &str, dependency: api::Dependency) -> Option<Dependency> {
-        let vm = self.vm(&format!("{field}.vm"), &dependency.vm);
+    fn read_dependency(&mut self, field: &str, dependency: api::Dependency) -> Option<Dependency> {
+        let vm = self.resolve_vm(&format!("{field}.vm"), &dependency.vm);
         let until = match read_enum(&mut self.checks, &format!("{field}.until"), dependency.until) {
             None | Some(api::DependencyReached::Ready) => DependencyCondition::Ready,
             Some(api::DependencyReached::Running) => DependencyCondition::Running,
@@ -302,10 +305,10 @@ impl SpecReader<'_> {
         Some(Dependency { vm, until })
     }
 
-    fn affinity(&mut self, affinity: api::Affinity) -> Affinity {
-        let vm = |reader: &mut Self, field: &str, text: String| Some(reader.vm(field, &text));
+    fn read_affinity(&mut self, affinity: api::Affinity) -> Affinity {
+        let vm = |reader: &mut Self, field: &str, text: String| Some(reader.resolve_vm(field, &text));
         let host = |reader: &mut Self, field: &str, text: String| {
-            let host = reader.checks.take(field, HostName::new(text));
+            let host = reader.checks.ok_or_record(field, HostName::new(text));
             host.or_else(|| HostName::new(format!("unreadable-{}", reader.next_placeholder())).ok())
         };
         Affinity {
@@ -319,7 +322,7 @@ impl SpecReader<'_> {
     }
 }
 
-fn direct_boot(boot: api::DirectBoot) -> DirectBoot {
+fn read_direct_boot(boot: api::DirectBoot) -> DirectBoot {
     DirectBoot {
         kernel: boot.kernel.into(),
         initrd: (!boot.initrd.is_empty()).then(|| boot.initrd.into()),

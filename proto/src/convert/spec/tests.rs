@@ -482,7 +482,7 @@ fn what_was_stored_names_vms_by_id_and_has_all_addresses() {
     spoilt.depends_on[0].vm = "db".to_owned();
     let refused = VmSpec::try_from(spoilt).unwrap_err();
     assert!(
-        refused.mentions("nics[0].mac") && refused.mentions("depends_on[0].vm"),
+        refused.mentions_field("nics[0].mac") && refused.mentions_field("depends_on[0].vm"),
         "{refused}"
     );
 }

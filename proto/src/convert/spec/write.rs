@@ -22,11 +22,11 @@ impl From<&VmSpec> for api::VmSpec {
                 model: spec.cpu.model.as_ref().map(ToString::to_string).unwrap_or_default(),
             }),
             machine: spec.machine.to_string(),
-            firmware: firmware(spec.firmware).into(),
-            direct_boot: spec.direct_boot.as_ref().map(direct_boot),
-            disks: spec.disks.iter().map(disk).collect(),
-            cdroms: spec.cdroms.iter().map(cdrom).collect(),
-            nics: spec.nics.iter().map(nic).collect(),
+            firmware: firmware_to_api(spec.firmware).into(),
+            direct_boot: spec.direct_boot.as_ref().map(direct_boot_to_api),
+            disks: spec.disks.iter().map(disk_to_api).collect(),
+            cdroms: spec.cdroms.iter().map(cdrom_to_api).collect(),
+            nics: spec.nics.iter().map(nic_to_api).collect(),
             boot_order: spec.boot_order.iter().map(ToString::to_string).collect(),
             display: match spec.display {
                 Display::Vnc => api::Display::Vnc,
@@ -41,32 +41,32 @@ impl From<&VmSpec> for api::VmSpec {
                 GuestWatchdog::I6300esb => api::GuestWatchdog::I6300esb,
             }
             .into(),
-            agent: agent(spec.agent).into(),
-            ha: ha(spec.ha).into(),
+            agent: agent_policy_to_api(spec.agent).into(),
+            ha: ha_policy_to_api(spec.ha).into(),
             priority: Some(spec.priority.into()),
-            restart: Some(restart(spec.restart)),
-            depends_on: spec.depends_on.iter().map(dependency).collect(),
+            restart: Some(restart_policy_to_api(spec.restart)),
+            depends_on: spec.depends_on.iter().map(dependency_to_api).collect(),
             start_delay_s: spec.start_delay_s,
             start_paused: spec.start_paused,
-            affinity: Some(affinity(&spec.affinity)),
+            affinity: Some(affinity_to_api(&spec.affinity)),
             labels: spec
                 .labels
                 .iter()
                 .map(|(key, value)| (key.to_string(), value.to_string()))
                 .collect(),
-            cloud_init: spec.cloud_init.as_ref().map(cloud_init),
+            cloud_init: spec.cloud_init.as_ref().map(cloud_init_to_api),
             deletion_protection: spec.deletion_protection,
             notes: spec.notes.clone(),
             tpm: spec.tpm,
             replicas: spec.replicas,
-            exposed_ports: spec.exposed_ports.iter().map(exposed_port).collect(),
+            exposed_ports: spec.exposed_ports.iter().map(exposed_port_to_api).collect(),
             allowed_ports: spec.allowed_ports.as_ref().map(ToString::to_string).unwrap_or_default(),
-            ready_when: spec.ready_when.as_ref().map(ready_when),
+            ready_when: spec.ready_when.as_ref().map(ready_when_to_api),
         }
     }
 }
 
-fn exposed_port(exposed: &ExposedPort) -> api::ExposedPort {
+fn exposed_port_to_api(exposed: &ExposedPort) -> api::ExposedPort {
     api::ExposedPort {
         port: exposed.port.get().into(),
         guest_port: exposed.guest_port.get().into(),
@@ -74,7 +74,7 @@ fn exposed_port(exposed: &ExposedPort) -> api::ExposedPort {
 }
 
 /// The hash of the password stays in the cluster.
-fn cloud_init(cloud_init: &CloudInit) -> api::CloudInit {
+fn cloud_init_to_api(cloud_init: &CloudInit) -> api::CloudInit {
     api::CloudInit {
         user: cloud_init.user.to_string(),
         ssh_keys: cloud_init.ssh_keys.iter().map(ToString::to_string).collect(),
@@ -83,7 +83,7 @@ fn cloud_init(cloud_init: &CloudInit) -> api::CloudInit {
     }
 }
 
-fn firmware(firmware: Firmware) -> api::Firmware {
+fn firmware_to_api(firmware: Firmware) -> api::Firmware {
     match firmware {
         Firmware::Bios => api::Firmware::Bios,
         Firmware::Uefi { secure_boot: false } => api::Firmware::Uefi,
@@ -91,7 +91,7 @@ fn firmware(firmware: Firmware) -> api::Firmware {
     }
 }
 
-fn agent(agent: AgentPolicy) -> api::AgentPolicy {
+fn agent_policy_to_api(agent: AgentPolicy) -> api::AgentPolicy {
     match agent {
         AgentPolicy::Required => api::AgentPolicy::Required,
         AgentPolicy::Optional => api::AgentPolicy::Optional,
@@ -99,7 +99,7 @@ fn agent(agent: AgentPolicy) -> api::AgentPolicy {
     }
 }
 
-fn ha(ha: HaPolicy) -> api::HaPolicy {
+fn ha_policy_to_api(ha: HaPolicy) -> api::HaPolicy {
     match ha {
         HaPolicy::Auto => api::HaPolicy::Auto,
         HaPolicy::On => api::HaPolicy::On,
@@ -107,7 +107,7 @@ fn ha(ha: HaPolicy) -> api::HaPolicy {
     }
 }
 
-fn restart(restart: RestartPolicy) -> api::RestartPolicy {
+fn restart_policy_to_api(restart: RestartPolicy) -> api::RestartPolicy {
     let (never, tries, window_s) = match restart {
         RestartPolicy::Never => (true, 0, 0),
         RestartPolicy::OnCrash { tries, window_s } => (false, tries, window_s),
@@ -116,7 +116,7 @@ fn restart(restart: RestartPolicy) -> api::RestartPolicy {
 }
 
 /// Paths are already checked to be UTF-8 when a specification is created.
-fn direct_boot(boot: &DirectBoot) -> api::DirectBoot {
+fn direct_boot_to_api(boot: &DirectBoot) -> api::DirectBoot {
     api::DirectBoot {
         kernel: boot.kernel.display().to_string(),
         initrd: boot
@@ -128,7 +128,7 @@ fn direct_boot(boot: &DirectBoot) -> api::DirectBoot {
     }
 }
 
-fn location(location: &DiskLocation) -> api::DiskLocation {
+fn location_to_api(location: &DiskLocation) -> api::DiskLocation {
     use api::disk_location::Location;
     let location = match location {
         DiskLocation::File { path } => Location::Path(path.display().to_string()),
@@ -142,7 +142,7 @@ fn location(location: &DiskLocation) -> api::DiskLocation {
     }
 }
 
-fn format(format: DiskFormat) -> i32 {
+fn disk_format_to_api(format: DiskFormat) -> i32 {
     match format {
         DiskFormat::Qcow2 => api::DiskFormat::Qcow2,
         DiskFormat::Raw => api::DiskFormat::Raw,
@@ -150,15 +150,15 @@ fn format(format: DiskFormat) -> i32 {
     .into()
 }
 
-fn disk(disk: &Disk) -> api::Disk {
+fn disk_to_api(disk: &Disk) -> api::Disk {
     let backing = |image: &BackingImage| api::BackingImage {
-        location: Some(location(&image.location)),
-        format: format(image.format),
+        location: Some(location_to_api(&image.location)),
+        format: disk_format_to_api(image.format),
     };
     api::Disk {
         name: disk.name.to_string(),
-        location: Some(location(&disk.location)),
-        format: format(disk.format),
+        location: Some(location_to_api(&disk.location)),
+        format: disk_format_to_api(disk.format),
         size_mb: disk.size_mb,
         bus: match disk.bus {
             DiskBus::VirtioBlk => api::DiskBus::VirtioBlk,
@@ -195,15 +195,15 @@ fn disk(disk: &Disk) -> api::Disk {
     }
 }
 
-fn cdrom(cdrom: &Cdrom) -> api::Cdrom {
+fn cdrom_to_api(cdrom: &Cdrom) -> api::Cdrom {
     api::Cdrom {
         name: cdrom.name.to_string(),
-        image: cdrom.image.as_ref().map(location),
+        image: cdrom.image.as_ref().map(location_to_api),
         iso: cdrom.iso.as_ref().map(ToString::to_string).unwrap_or_default(),
     }
 }
 
-fn nic(nic: &Nic) -> api::Nic {
+fn nic_to_api(nic: &Nic) -> api::Nic {
     use api::nic::Network;
     api::Nic {
         name: nic.name.to_string(),
@@ -224,7 +224,7 @@ fn nic(nic: &Nic) -> api::Nic {
     }
 }
 
-fn dependency(dependency: &Dependency) -> api::Dependency {
+fn dependency_to_api(dependency: &Dependency) -> api::Dependency {
     api::Dependency {
         vm: dependency.vm.to_string(),
         until: match dependency.until {
@@ -235,7 +235,7 @@ fn dependency(dependency: &Dependency) -> api::Dependency {
     }
 }
 
-fn ready_when(when: &ReadyCondition) -> api::ReadyWhen {
+fn ready_when_to_api(when: &ReadyCondition) -> api::ReadyWhen {
     let (port, script) = match when {
         ReadyCondition::Port(port) => (port.get().into(), String::new()),
         ReadyCondition::Script(script) => (0, script.clone()),
@@ -243,7 +243,7 @@ fn ready_when(when: &ReadyCondition) -> api::ReadyWhen {
     api::ReadyWhen { port, script }
 }
 
-fn affinity(affinity: &Affinity) -> api::Affinity {
+fn affinity_to_api(affinity: &Affinity) -> api::Affinity {
     let ids = |vms: &[plasmavmc_types::VmId]| vms.iter().map(ToString::to_string).collect();
     let names = |hosts: &[plasmavmc_types::HostName]| hosts.iter().map(ToString::to_string).collect();
     api::Affinity {

@@ -11,7 +11,7 @@ use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_types::{AgentPolicy, AttemptId, Disk, DiskLocation, VmId};
 
 use crate::breaks::Break;
-use crate::store::{MIGRATION_COMMIT, ReadPurpose, ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
+use crate::store::{MIGRATION_COMMIT_LABEL, ReadPurpose, ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 use crate::world::host::{SimRunState, VmWork};
 use crate::world::replicas::StartApproval;
 use crate::world::{SimEvent, World};
@@ -44,7 +44,7 @@ impl World {
                     shared: has_shared_disk(snapshot, vm),
                     receives: false,
                 };
-                self.launch(site, run, vm, work);
+                self.begin_launch_vm(site, run, vm, work);
                 self.request_start_approval(site, vm, snapshot);
             }
             HostAction::CreateDisks { vm, attempt, .. } => self.create_disks(site, run, (vm, attempt), snapshot),
@@ -52,9 +52,9 @@ impl World {
             HostAction::Cont { vm, attempt } => {
                 let duration_ms = self.rng.in_range(self.setup.delays.action);
                 let work = (MachineActivity::Cont, VmWork::Cont { attempt });
-                self.begin_work(site, run, vm, work, duration_ms);
+                self.begin_vm_work(site, run, vm, work, duration_ms);
             }
-            HostAction::Kill { vm, attempt, why } => self.kill(site, run, (vm, attempt), &why),
+            HostAction::Kill { vm, attempt, why } => self.begin_kill_vm(site, run, (vm, attempt), &why),
             HostAction::ReceiveMigration { vm, leased, .. } => self.begin_receive(site, run, (vm, leased), snapshot),
             HostAction::SendMigration { vm, .. } => self.begin_send(site, run, vm, snapshot),
             HostAction::ResumeOnDestination { vm, attempt } => self.begin_switchover(site, run, (vm, attempt), true),
@@ -66,13 +66,13 @@ impl World {
                 self.check_resume(vm, attempt);
                 self.begin_pause_or_resume(site, run, (vm, attempt), true);
             }
-            HostAction::Freeze { vm, .. } => self.freeze(site, run, vm),
+            HostAction::Freeze { vm, .. } => self.begin_freeze_vm(site, run, vm),
             HostAction::Thaw {
                 vm,
                 attempt,
                 incarnation,
                 epoch,
-            } => self.thaw(site, run, vm, (incarnation, epoch, attempt)),
+            } => self.begin_thaw_vm(site, run, vm, (incarnation, epoch, attempt)),
             HostAction::SetLease { vm, attempt, leased } => {
                 self.set_lease(site, run, (vm, attempt), leased.is_some());
             }
@@ -90,12 +90,12 @@ impl World {
         }
     }
 
-    fn kill(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), why: &KillReason) {
+    fn begin_kill_vm(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), why: &KillReason) {
         if matches!(why, KillReason::Superseded { .. } | KillReason::Deleted) {
             self.check_kill(site, vm, "superseded or deleted");
         }
         let duration_ms = self.rng.in_range(self.setup.delays.action);
-        self.begin_work(
+        self.begin_vm_work(
             site,
             run,
             vm,
@@ -106,7 +106,7 @@ impl World {
 
     fn begin_pause_or_resume(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), resume: bool) {
         let duration_ms = self.rng.in_range(self.setup.delays.action);
-        self.begin_work(
+        self.begin_vm_work(
             site,
             run,
             vm,
@@ -123,7 +123,7 @@ impl World {
             let name = self.vm_name(vm);
             self.report_violation("the owner's word", format!("{name} goes out of mind while it lives"));
         }
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.machine_attempt = None;
         }
         let qemus = &mut self.sites[site].qemus;
@@ -134,13 +134,13 @@ impl World {
         self.schedule_reconcile(site, 1);
     }
 
-    pub(super) fn launch(&mut self, site: usize, run: u64, vm: VmId, work: VmWork) {
-        if let Some(entry) = self.entry(site, vm) {
+    pub(super) fn begin_launch_vm(&mut self, site: usize, run: u64, vm: VmId, work: VmWork) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.claimed = None;
             entry.launch_failed = None;
         }
         let duration_ms = self.rng.in_range(self.setup.delays.launch);
-        self.begin_work(site, run, vm, (MachineActivity::Launch, work), duration_ms);
+        self.begin_vm_work(site, run, vm, (MachineActivity::Launch, work), duration_ms);
     }
 
     fn request_start_approval(&mut self, site: usize, vm: VmId, snapshot: &HostSnapshot) {
@@ -148,7 +148,7 @@ impl World {
             .vms
             .get(&vm)
             .is_some_and(|vm| record::needs_keeper(&vm.stored, snapshot.host));
-        if let Some(entry) = self.entry(site, vm).filter(|_| has_keeper) {
+        if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| has_keeper) {
             entry.approval = StartApproval::Requested;
             self.schedule_reconcile(site, 1);
         }
@@ -168,7 +168,7 @@ impl World {
             .unwrap_or_default();
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         let work = VmWork::Disks { attempt, volumes };
-        self.begin_work(site, run, vm, (MachineActivity::CreateDisks, work), duration_ms);
+        self.begin_vm_work(site, run, vm, (MachineActivity::CreateDisks, work), duration_ms);
     }
 
     fn remove_disks(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId)) {
@@ -179,14 +179,14 @@ impl World {
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         let volumes = BTreeSet::new();
         let work = VmWork::Disks { attempt, volumes };
-        self.begin_work(site, run, vm, (MachineActivity::RemoveDisks, work), duration_ms);
+        self.begin_vm_work(site, run, vm, (MachineActivity::RemoveDisks, work), duration_ms);
     }
 
-    pub fn entry(&mut self, site: usize, vm: VmId) -> Option<&mut crate::world::host::SimVmEntry> {
+    pub fn vm_entry_mut(&mut self, site: usize, vm: VmId) -> Option<&mut crate::world::host::SimVmEntry> {
         self.sites[site].server.as_mut()?.entries.get_mut(&vm)
     }
 
-    pub(super) fn begin_work(
+    pub(super) fn begin_vm_work(
         &mut self,
         site: usize,
         run: u64,
@@ -195,7 +195,7 @@ impl World {
         duration_ms: u64,
     ) {
         let number = self.store.next_id();
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.activity = Some((doing, number));
             entry.work = Some(work);
             entry.approval = StartApproval::Granted;
@@ -205,9 +205,11 @@ impl World {
 
     fn propose_write(&mut self, site: usize, run: u64, write: HostWrite) {
         let HostWrite { vm, kind, mut change } = write;
-        self.check_change(&change);
-        let (number, fresh) = (self.store.next_id(), self.fresh_attempt());
-        let Some(entry) = self.entry(site, vm) else { return };
+        self.check_transaction(&change);
+        let (number, fresh) = (self.store.next_id(), self.next_attempt_id());
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         entry.writing = Some(number);
         entry.compared_status_revision = change.expects.get(&Key::Status(vm)).copied().unwrap_or_default();
         let what = match kind {
@@ -225,9 +227,9 @@ impl World {
             WriteKind::RestoreDesiredPower => "settle",
             WriteKind::Report => "report",
             WriteKind::Migration => "migration",
-            WriteKind::CommitMigration => MIGRATION_COMMIT,
+            WriteKind::CommitMigration => MIGRATION_COMMIT_LABEL,
         };
-        if what == MIGRATION_COMMIT && self.has_break(Break::CommitWithoutRecord) {
+        if what == MIGRATION_COMMIT_LABEL && self.has_break(Break::CommitWithoutRecord) {
             change
                 .expects
                 .retain(|key, _| !matches!(key, Key::Migration(_) | Key::Operation(_)));
@@ -266,8 +268,8 @@ impl World {
             .any(|put| matches!(put, Entry::Status(_, status) if !status.leased));
         let txn = SimTxn::new(change, TxnAuthor::Agent(site), what);
         // The break: the guard releases the VM without waiting until this is stored, so the write may get lost.
-        if !(self.has_break(Break::LeaseWithdrawn) && ends_lease && self.rng.percent(70)) {
-            self.propose(site, txn, ReplyTo::Write { run, vm, number });
+        if !(self.has_break(Break::LeaseWithdrawn) && ends_lease && self.rng.percent_chance(70)) {
+            self.propose_txn(site, txn, ReplyTo::Write { run, vm, number });
         }
         self.schedule_in(WRITE_TIMEOUT_MS, SimEvent::WriteTimeout { site, run, vm, number });
     }
@@ -276,7 +278,10 @@ impl World {
         if self.sites[site].server_for_run(run).is_none() {
             return;
         }
-        let Some(entry) = self.entry(site, vm).filter(|entry| entry.writing == Some(number)) else {
+        let Some(entry) = self
+            .vm_entry_mut(site, vm)
+            .filter(|entry| entry.writing == Some(number))
+        else {
             return;
         };
         entry.writing = None;
@@ -285,12 +290,12 @@ impl World {
                 entry.seen_revision = entry.seen_revision.max(revision);
                 entry.failures = 0;
             }
-            TxnOutcome::Raced => self.back_off(site, vm),
+            TxnOutcome::Raced => self.back_off_vm(site, vm),
             TxnOutcome::Unknown => {
                 // The write may still arrive. It must not meet a running launch that is based on an older state.
                 entry.claimed = None;
                 entry.unsettled_status = entry.unsettled_status.max(entry.compared_status_revision);
-                self.back_off(site, vm);
+                self.back_off_vm(site, vm);
                 let sent = self.sites[site]
                     .live_qemu(vm)
                     .filter(|qemu| qemu.run == SimRunState::PostMigrate)
@@ -304,9 +309,11 @@ impl World {
     }
 
     /// The attempt failed: it is retried after a growing pause.
-    pub fn back_off(&mut self, site: usize, vm: VmId) {
+    pub fn back_off_vm(&mut self, site: usize, vm: VmId) {
         let now_ms = self.now_ms;
-        let Some(entry) = self.entry(site, vm) else { return };
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         let pause = (50u64 << entry.failures.min(10)).min(5000);
         entry.failures = entry.failures.saturating_add(1);
         entry.backoff_until_ms = now_ms + pause;
@@ -318,7 +325,7 @@ impl World {
             LifecycleCommand::Stop { agent_check, .. } => *agent_check == AgentCheck::Pending,
             order => *order == LifecycleCommand::Reboot,
         };
-        let is_refused = asks_agent && self.lacks_agent(site, vm, snapshot);
+        let is_refused = asks_agent && self.lacks_guest_agent(site, vm, snapshot);
         let number = self.store.next_id();
         let left = ordered
             .deadline_ms
@@ -332,7 +339,7 @@ impl World {
         let is_stop = matches!(ordered.command, LifecycleCommand::Stop { .. }) && !is_refused;
         let attempt = ordered.attempt;
         let duration_ms = self.rng.in_range(self.setup.delays.action);
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.accepted_operation = None;
             entry.activity = Some((doing, number));
             let ordered = Box::new(ordered);
@@ -344,9 +351,9 @@ impl World {
         self.schedule_in(left, SimEvent::WorkDone { site, run, vm, number });
         match passed {
             Some(change) => {
-                self.check_change(&change);
+                self.check_transaction(&change);
                 let txn = SimTxn::new(*change, TxnAuthor::Agent(site), "gate");
-                self.propose(site, txn, ReplyTo::StopGate { run, vm, number });
+                self.propose_txn(site, txn, ReplyTo::StopGate { run, vm, number });
             }
             None => self.request_power_off(site, vm, attempt, duration_ms),
         }
@@ -362,8 +369,8 @@ impl World {
     ) {
         let left = until_ms.saturating_sub(self.wall_ms(site)).min(MAX_OPERATION_MS);
         let duration_ms = 500 + self.rng.in_range(self.setup.delays.action);
-        if self.lacks_agent(site, vm, snapshot) {
-            return self.begin_work(
+        if self.lacks_guest_agent(site, vm, snapshot) {
+            return self.begin_vm_work(
                 site,
                 run,
                 vm,
@@ -371,7 +378,7 @@ impl World {
                 duration_ms,
             );
         }
-        self.begin_work(
+        self.begin_vm_work(
             site,
             run,
             vm,
@@ -382,7 +389,7 @@ impl World {
     }
 
     /// Whether the guest needs an agent that does not answer now, so that it must not be asked for anything.
-    fn lacks_agent(&self, site: usize, vm: VmId, snapshot: &HostSnapshot) -> bool {
+    fn lacks_guest_agent(&self, site: usize, vm: VmId, snapshot: &HostSnapshot) -> bool {
         let record = snapshot.vms.get(&vm).and_then(|vm| vm.stored.record.as_ref());
         let is_needed = record.is_some_and(|record| record.value.spec().agent == AgentPolicy::Required);
         let qemu = self.sites[site].live_qemu(vm);
@@ -391,19 +398,19 @@ impl World {
 
     /// Some guests ignore the request.
     fn request_power_off(&mut self, site: usize, vm: VmId, attempt: AttemptId, duration_ms: u64) {
-        if !self.should_fail() {
+        if !self.draw_action_failure() {
             self.schedule_in(duration_ms, SimEvent::PowersOff { site, vm, attempt });
         }
     }
 
     /// The check before a stop has ended: it passed, or another change came first.
-    pub fn on_stop_gate_result(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
+    pub fn on_stop_check_result(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), outcome: TxnOutcome) {
         if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         let duration_ms = 500 + self.rng.in_range(self.setup.delays.action);
         let Some(entry) = self
-            .entry(site, vm)
+            .vm_entry_mut(site, vm)
             .filter(|entry| entry.activity.is_some_and(|(_, it)| it == number))
         else {
             return;
@@ -413,7 +420,7 @@ impl World {
             _ => {
                 entry.activity = None;
                 entry.work = None;
-                return self.back_off(site, vm);
+                return self.back_off_vm(site, vm);
             }
         };
         self.request_power_off(site, vm, attempt, duration_ms);
@@ -421,7 +428,9 @@ impl World {
 
     /// Records the result of an operation.
     pub fn finish_operation(&mut self, site: usize, vm: VmId, result: Result<(), plasmavmc_types::OperationError>) {
-        let Some(entry) = self.entry(site, vm) else { return };
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         if let Some((MachineActivity::Command(operation), _)) = entry.activity {
             entry.outcome = Some(Ended { operation, result });
             entry.activity = None;
@@ -433,16 +442,16 @@ impl World {
         self.schedule_reconcile(site, 1);
     }
 
-    fn freeze(&mut self, site: usize, run: u64, vm: VmId) {
+    fn begin_freeze_vm(&mut self, site: usize, run: u64, vm: VmId) {
         let number = self.store.next_id();
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.lease_action = Some((LeaseActivity::Freezing, number));
         }
         let duration_ms = self.rng.in_range(self.setup.delays.action);
         self.schedule_in(duration_ms, SimEvent::Frozen { site, vm, run, number });
     }
 
-    fn thaw(
+    fn begin_thaw_vm(
         &mut self,
         site: usize,
         run: u64,
@@ -454,7 +463,9 @@ impl World {
         ),
     ) {
         let number = self.store.next_id();
-        let Some(entry) = self.entry(site, vm) else { return };
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         entry.lease_action = Some((LeaseActivity::Thawing, number));
         entry.thawing = Some(what);
         self.schedule_in(THAW_TIMEOUT_MS, SimEvent::ThawTimeout { site, run, vm, number });
@@ -466,7 +477,7 @@ impl World {
         if self.has_break(Break::ThawReadBeforeReopen) && before > 0 {
             return self.on_thaw_read(site, run, (vm, number), before);
         }
-        self.read(site, run, ReadPurpose::Thaw { vm, number });
+        self.send_linearizable_read(site, run, ReadPurpose::Thaw { vm, number });
     }
 }
 

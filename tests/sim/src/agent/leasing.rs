@@ -11,11 +11,11 @@ const SET_LEASE_TIMEOUT_MS: u64 = 2000;
 impl World {
     pub fn set_lease(&mut self, site: usize, run: u64, (vm, attempt): (VmId, AttemptId), leased: bool) {
         let number = self.store.next_id();
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.lease_action = Some((LeaseActivity::Updating, number));
         }
         let mut duration_ms = self.rng.in_range(self.setup.delays.action);
-        if !self.healed && self.rng.percent(self.setup.delays.late_percent) {
+        if !self.healed && self.rng.percent_chance(self.setup.delays.late_percent) {
             duration_ms += self.rng.in_range(self.setup.delays.late);
         }
         let request = LeaseRequest {
@@ -72,7 +72,7 @@ impl World {
         if self.sites[site].server_for_run(request.run).is_none() {
             return;
         }
-        let Some(entry) = self.entry(site, request.vm) else {
+        let Some(entry) = self.vm_entry_mut(site, request.vm) else {
             return;
         };
         if entry.lease_action != Some((LeaseActivity::Updating, request.number)) {
@@ -83,7 +83,7 @@ impl World {
         if done {
             entry.believed_leased = request.leased;
         } else {
-            self.back_off(site, request.vm);
+            self.back_off_vm(site, request.vm);
         }
         self.schedule_reconcile(site, 1);
     }

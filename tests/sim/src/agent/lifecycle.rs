@@ -11,14 +11,14 @@ use crate::world::host::{SessionDriver, SimRunState, SimServer, SimVmEntry};
 use crate::world::replicas::StartApproval;
 use crate::world::{SimEvent, World};
 
-const TICK_MS: u64 = 200;
+const SERVER_TICK_MS: u64 = 200;
 const CATCH_UP_INTERVAL_MS: u64 = 600;
 const APPLIED_POLL_INTERVAL_MS: u64 = 10;
 const GUARD_RESTART_DELAY_MS: u64 = 100;
 const ADOPTION_RETRY_INTERVAL_MS: u64 = 1000;
 
 impl World {
-    pub fn fresh_attempt(&mut self) -> plasmavmc_types::AttemptId {
+    pub fn next_attempt_id(&mut self) -> plasmavmc_types::AttemptId {
         self.attempts += 1;
         ids::attempt(self.attempts)
     }
@@ -29,7 +29,7 @@ impl World {
         }
         let (run, local) = (self.next_run_id(), self.local_ms(site));
         // The first listing, from the server's own disk.
-        let hosts = &self.store.at(self.sites[site].applied).view.hosts;
+        let hosts = &self.store.commit_at(self.sites[site].applied).view.hosts;
         let with_heartbeats = hosts.iter().filter(|(_, host)| host.heartbeat.is_some());
         let listed: BTreeMap<_, _> = with_heartbeats.map(|(host, _)| (*host, local)).collect();
         let here = &mut self.sites[site];
@@ -103,27 +103,27 @@ impl World {
             if let Some(work) = entry
                 .work
                 .filter(|_| begins && entry.approval == StartApproval::Granted)
-                && self.rng.percent(50)
+                && self.rng.percent_chance(50)
             {
-                drop(self.do_work(site, vm, &work));
+                drop(self.execute_vm_work(site, vm, &work));
             }
         }
     }
 
-    pub fn tick(&mut self, site: usize, run: u64) {
+    pub fn server_tick(&mut self, site: usize, run: u64) {
         let now_ms = self.now_ms;
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
         let ready = server.ready;
-        self.schedule_in(TICK_MS, SimEvent::Tick { site, run });
-        if !ready && now_ms / CATCH_UP_INTERVAL_MS != now_ms.saturating_sub(TICK_MS) / CATCH_UP_INTERVAL_MS {
-            self.read(site, run, ReadPurpose::CatchUp);
+        self.schedule_in(SERVER_TICK_MS, SimEvent::Tick { site, run });
+        if !ready && now_ms / CATCH_UP_INTERVAL_MS != now_ms.saturating_sub(SERVER_TICK_MS) / CATCH_UP_INTERVAL_MS {
+            self.send_linearizable_read(site, run, ReadPurpose::CatchUp);
         }
         if self.sites[site].guard.is_none() {
             self.schedule_in(GUARD_RESTART_DELAY_MS, SimEvent::StartGuard { site });
         }
-        if now_ms / ADOPTION_RETRY_INTERVAL_MS != now_ms.saturating_sub(TICK_MS) / ADOPTION_RETRY_INTERVAL_MS {
+        if now_ms / ADOPTION_RETRY_INTERVAL_MS != now_ms.saturating_sub(SERVER_TICK_MS) / ADOPTION_RETRY_INTERVAL_MS {
             self.retry_adoption(site);
         }
         self.schedule_reconcile(site, 1);
@@ -142,9 +142,9 @@ impl World {
     }
 
     /// The view contains everything that was acknowledged before the start, so running VMs are adopted.
-    pub fn on_caught_up(&mut self, site: usize, run: u64, index: usize) {
+    pub fn on_view_caught_up(&mut self, site: usize, run: u64, index: usize) {
         let attempts = self.attempts;
-        let fails = self.should_fail();
+        let fails = self.draw_action_failure();
         let here = &mut self.sites[site];
         let Some(server) = here.server.as_mut().filter(|server| server.run == run && !server.ready) else {
             return;
@@ -167,7 +167,7 @@ impl World {
     }
 
     /// A machine starts, with a new boot id and a new instance.
-    pub fn power_on(&mut self, site: usize, server_in_ms: u64) {
+    pub fn power_on_host(&mut self, site: usize, server_in_ms: u64) {
         if self.sites[site].powered {
             return;
         }
@@ -183,7 +183,7 @@ impl World {
         here.powered = true;
         here.paused = false;
         here.instance = ids::instance(number);
-        if !self.setup.breaks.has(Break::NoBoot) {
+        if !self.setup.breaks.contains(Break::NoBoot) {
             here.boot = ids::boot(number);
         }
         here.clock.offset_ms = offset_ms;
@@ -194,7 +194,7 @@ impl World {
     }
 
     /// Cuts the power of a machine.
-    pub fn power_off(&mut self, site: usize) {
+    pub fn power_off_host(&mut self, site: usize) {
         if !self.sites[site].powered {
             return;
         }
@@ -205,7 +205,7 @@ impl World {
         let here = &mut self.sites[site];
         here.guard = None;
         let qemus = std::mem::take(&mut here.qemus);
-        for (vm, _) in qemus.iter().filter(|(_, qemu)| qemu.has_lock()) {
+        for (vm, _) in qemus.iter().filter(|(_, qemu)| qemu.holds_disk_lock()) {
             let held = self.rng.in_range(self.setup.delays.lock_expiry);
             self.pool.locked_until.insert(*vm, self.now_ms + held);
         }

@@ -1,7 +1,7 @@
 //! The two QEMUs of a live migration, as they were measured: the source may finish although its server reports a
 //! failure, and the destination may have all memory although the source resumes.
 
-use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, TransferState};
+use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, MemoryTransferState};
 use plasmavmc_types::{AttemptId, Incarnation, Migration, QemuExit, VmId};
 
 use super::actions::has_shared_disk;
@@ -29,10 +29,10 @@ impl World {
             shared: has_shared_disk(snapshot, vm),
             receives: true,
         };
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.receives = Some(migration.to.attempt);
         }
-        self.launch(site, run, vm, work);
+        self.begin_launch_vm(site, run, vm, work);
     }
 
     pub(super) fn begin_send(&mut self, site: usize, run: u64, vm: VmId, snapshot: &HostSnapshot) {
@@ -40,7 +40,7 @@ impl World {
             return;
         };
         let duration_ms = self.rng.in_range(TRANSFER_DURATION_MS);
-        self.begin_work(
+        self.begin_vm_work(
             site,
             run,
             vm,
@@ -56,11 +56,11 @@ impl World {
         (vm, attempt): (VmId, AttemptId),
         is_destination: bool,
     ) {
-        if let Some(entry) = self.entry(site, vm).filter(|_| is_destination) {
+        if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| is_destination) {
             entry.lease_unsure = entry.believed_leased;
         }
         let duration_ms = self.rng.in_range(self.setup.delays.action);
-        self.begin_work(
+        self.begin_vm_work(
             site,
             run,
             vm,
@@ -72,11 +72,11 @@ impl World {
     /// Finishes the transfer, and notifies the source's server if it still runs.
     pub(super) fn finish_send(&mut self, site: usize, vm: VmId, migration: &Migration) {
         let is_sent = self.transfer_memory(site, vm, migration) || self.has_break(Break::MoveEmpty);
-        let sending = match is_sent && !self.should_fail() {
-            true => TransferState::Sent,
-            false => TransferState::Failed("QEMU could not send its memory".to_owned()),
+        let sending = match is_sent && !self.draw_action_failure() {
+            true => MemoryTransferState::Sent,
+            false => MemoryTransferState::Failed("QEMU could not send its memory".to_owned()),
         };
-        if let Some(entry) = self.entry(site, vm) {
+        if let Some(entry) = self.vm_entry_mut(site, vm) {
             entry.sending = Some((migration.operation, sending));
         }
     }
@@ -104,7 +104,7 @@ impl World {
             (receiver.memory_version, receiver.booted_ms) = (source.memory_version, source.booted_ms);
         }
         // The answer of the destination may get lost.
-        let is_sent = self.is_link_up(to, site) && !self.should_fail();
+        let is_sent = self.is_link_up(to, site) && !self.draw_action_failure();
         let later = self.store.next_id();
         if let Some(source) = self.sites[site].qemus.get_mut(&vm) {
             match is_sent {
@@ -122,7 +122,7 @@ impl World {
 
     /// QEMU executes `cont` after a migration. It needs the lock of its disk for that.
     pub(super) fn resume_after_migration(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
-        let is_locked = self.is_locked(vm);
+        let is_locked = self.is_disk_locked(vm);
         let later = self.store.next_id();
         let is_it = |qemu: &&mut SimQemu| qemu.attempt == attempt && !qemu.stopped;
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
@@ -130,7 +130,9 @@ impl World {
         };
         match qemu.run {
             SimRunState::PostMigrate | SimRunState::Incoming { .. } if qemu.shared && is_locked => return false,
-            SimRunState::Incoming { has_memory: false } if !self.setup.breaks.has(Break::MoveEmpty) => return false,
+            SimRunState::Incoming { has_memory: false } if !self.setup.breaks.contains(Break::MoveEmpty) => {
+                return false;
+            }
             SimRunState::Incoming { .. } => self.counts.migrations += 1,
             SimRunState::PostMigrate => qemu.memory_version = later,
             _ => return true,

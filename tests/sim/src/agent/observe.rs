@@ -46,7 +46,7 @@ impl World {
         server.next_reconcile_ms = None;
         let view = self
             .store
-            .at(self.sites[site].server.as_ref().map_or(0, |server| server.applied))
+            .commit_at(self.sites[site].server.as_ref().map_or(0, |server| server.applied))
             .view
             .clone();
         self.step_keepers(site, run, &view);
@@ -64,7 +64,7 @@ impl World {
         if ids.is_empty() {
             return;
         }
-        self.withdraw_leases(site, &view);
+        self.end_leases_early(site, &view);
         let ids: Vec<VmId> = ids.into_iter().filter(|vm| !self.is_backing_off(site, *vm)).collect();
         let mut locals = BTreeMap::new();
         for vm in &ids {
@@ -74,8 +74,8 @@ impl World {
         for action in reconcile(&here) {
             self.execute_host_action(site, run, action, &here);
         }
-        self.kill_unknown(site, &view);
-        self.forget_idle(site, &here);
+        self.kill_unknown_vms(site, &view);
+        self.drop_idle_vm_entries(site, &here);
     }
 
     fn host_snapshot(&self, site: usize, view: &ClusterView, mut locals: BTreeMap<VmId, LocalVmState>) -> HostSnapshot {
@@ -85,7 +85,7 @@ impl World {
         let rights = rights.unwrap_or_default();
         let lease = OwnLease {
             left_ms: rights.lease_left_ms(local_ms),
-            voters: self.voters(),
+            voters: self.voter_count(),
         };
         let ids: Vec<VmId> = locals.keys().copied().collect();
         let now_ms = self.wall_ms(site);
@@ -117,7 +117,7 @@ impl World {
         let entry = match known {
             Some(entry) => entry,
             None => {
-                let entry = SimVmEntry::new(self.fresh_attempt());
+                let entry = SimVmEntry::new(self.next_attempt_id());
                 if let Some(server) = &mut self.sites[site].server {
                     server.entries.insert(vm, entry.clone());
                 }
@@ -147,7 +147,7 @@ impl World {
             claimed_attempt,
             launch_failure: entry.launch_failed.clone(),
             is_storage_unresponsive: false,
-            disk_space: self.space_status(site, vm, view),
+            disk_space: self.disk_space_status(site, vm, view),
             volumes: entry.volumes.clone(),
             failed_changes: None,
             claimed_command: entry.accepted_operation,
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    fn space_status(&self, site: usize, vm: VmId, view: &ClusterView) -> VmSpaceStatus {
+    fn disk_space_status(&self, site: usize, vm: VmId, view: &ClusterView) -> VmSpaceStatus {
         let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
         let Some(record) = record.filter(|_| self.sites[site].is_full) else {
             return VmSpaceStatus::Enough;
@@ -192,7 +192,7 @@ impl World {
     }
 
     fn observe_machine(&self, vm: VmId, qemu: &SimQemu, leased: bool, view: &ClusterView) -> ObservedMachine {
-        let mut observed = qemu.observed();
+        let mut observed = qemu.observed_phase();
         let mut attempt = qemu.attempt;
         if self.has_break(Break::PowerOffMeansGone) && observed == MachinePhase::PoweredOff {
             observed = MachinePhase::Exited(QemuExit::GuestPoweredOff);
@@ -231,7 +231,7 @@ impl World {
     }
 
     /// The break: a lease that is switched off ends at once, instead of only after "not leased" is stored.
-    fn withdraw_leases(&mut self, site: usize, view: &ClusterView) {
+    fn end_leases_early(&mut self, site: usize, view: &ClusterView) {
         if !self.has_break(Break::LeaseWithdrawn) {
             return;
         }
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// The break: a VM without a stored record is taken for deleted.
-    fn kill_unknown(&mut self, site: usize, view: &ClusterView) {
+    fn kill_unknown_vms(&mut self, site: usize, view: &ClusterView) {
         if !self.has_break(Break::MissingRecordAsProof) {
             return;
         }
@@ -263,7 +263,7 @@ impl World {
         }
     }
 
-    fn forget_idle(&mut self, site: usize, here: &HostSnapshot) {
+    fn drop_idle_vm_entries(&mut self, site: usize, here: &HostSnapshot) {
         let host = self.sites[site].host;
         let Some(server) = &mut self.sites[site].server else {
             return;

@@ -8,7 +8,7 @@ use plasmavmc_core::stored::Key;
 use plasmavmc_core::terms::LeaseTerms;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::revision_of;
-use plasmavmc_types::{Capacity, HeartbeatSequence, HostInfo, PoolName, Usage};
+use plasmavmc_types::{HeartbeatSequence, HostCapacity, HostInfo, PoolName, Usage};
 
 use crate::breaks::Break;
 use crate::store::{ReadPurpose, ReplyTo, SentHeartbeat, SimTxn, TxnAuthor, TxnOutcome};
@@ -38,7 +38,7 @@ impl World {
             SessionStep::Send(heartbeat) if is_retried && !heartbeat.opens_session() => {
                 self.send_heartbeat(site, run, heartbeat)
             }
-            _ => self.step_session(site, run, HostSession::next),
+            _ => self.step_session(site, run, HostSession::next_step),
         }
     }
 
@@ -82,7 +82,7 @@ impl World {
             }
             SessionStep::Read => {
                 let number = self.set_session_timer(site, run, SESSION_READ_TIMEOUT_MS);
-                self.read(site, run, ReadPurpose::Session { number });
+                self.send_linearizable_read(site, run, ReadPurpose::Session { number });
             }
             SessionStep::Send(heartbeat) => self.send_heartbeat(site, run, heartbeat),
         }
@@ -114,14 +114,14 @@ impl World {
         };
         let what = if sent.opens_session { "open" } else { "heartbeat" };
         let txn = SimTxn::new(change, TxnAuthor::Session(site), what);
-        self.propose(site, txn, ReplyTo::Heartbeat { run, sent });
+        self.propose_txn(site, txn, ReplyTo::Heartbeat { run, sent });
     }
 
     fn heartbeat_transaction(&self, site: usize, mut heartbeat: NextHeartbeat) -> Option<Transaction> {
         let here = &self.sites[site];
         let shared = PoolName::new("shared").into_iter().filter(|_| here.shared_pool);
         let shared: Vec<PoolName> = shared.collect();
-        let capacity = Capacity {
+        let capacity = HostCapacity {
             vcpus: 64,
             memory_mb: here.memory_mb,
         };
@@ -163,7 +163,7 @@ impl World {
             TxnOutcome::Done(revision) => self.step_session(site, run, |host, now| host.on_committed(revision, now)),
             _ if is_late => return,
             TxnOutcome::Raced => return self.step_session(site, run, HostSession::on_conflict),
-            TxnOutcome::Unknown => return self.step_session(site, run, HostSession::next),
+            TxnOutcome::Unknown => return self.step_session(site, run, HostSession::next_step),
         }
         if sent.opens_session {
             return;
@@ -194,13 +194,13 @@ impl World {
         let found = self.stored_session(site, index);
         let server = self.sites[site].server_for_run(run);
         if server.is_some_and(|server| server.contact.awaited_event == number) {
-            self.step_session(site, run, |host, now| host.on_read(&found, now));
+            self.step_session(site, run, |host, now| host.on_state_read(&found, now));
         }
     }
 
     /// The stored state of a host, as that host sees it.
     fn stored_session(&self, site: usize, index: usize) -> StoredSessionState {
-        let (me, view) = (&self.sites[site], &self.store.at(index).view);
+        let (me, view) = (&self.sites[site], &self.store.commit_at(index).view);
         let stored = view.hosts.get(&me.host);
         let mut session = stored.and_then(|host| host.session.clone());
         let heartbeat = stored.and_then(|host| host.heartbeat.as_ref());

@@ -34,7 +34,7 @@ impl World {
         if self.sites[site].server_for_run(run).is_none() {
             return;
         }
-        if let Some(entry) = self.entry(site, vm)
+        if let Some(entry) = self.vm_entry_mut(site, vm)
             && entry.lease_action.is_some_and(|(_, it)| it == number)
         {
             entry.lease_action = None;
@@ -49,8 +49,8 @@ impl World {
 
     pub fn on_thaw_read(&mut self, site: usize, run: u64, (vm, number): (VmId, u64), index: usize) {
         let host = self.sites[site].host;
-        let view = self.store.at(index).view.clone();
-        let requested = self.entry(site, vm).and_then(|entry| entry.thawing);
+        let view = self.store.commit_at(index).view.clone();
+        let requested = self.vm_entry_mut(site, vm).and_then(|entry| entry.thawing);
         let placement = view
             .vms
             .get(&vm)
@@ -70,7 +70,9 @@ impl World {
 
     /// The first proof holds; the guard checks the second. The request may be late, like every message.
     pub fn send_thaw_request(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
-        let Some(entry) = self.entry(site, vm) else { return };
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         let is_it = entry.lease_action.is_some_and(|(_, it)| it == number);
         let Some((_, epoch, attempt)) = entry.thawing.filter(|_| is_it) else {
             return;
@@ -81,7 +83,7 @@ impl World {
         } else {
             (self.setup.delays.late_percent, self.setup.delays.late)
         };
-        if !self.healed && self.rng.percent(percent) {
+        if !self.healed && self.rng.percent_chance(percent) {
             duration_ms += self.rng.in_range(late);
         }
         let request = ThawRequest {

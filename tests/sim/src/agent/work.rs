@@ -13,21 +13,21 @@ use crate::world::{SimEvent, World};
 const POWER_OFF_RETRY_INTERVAL_MS: u64 = 200;
 
 /// Why an action failed.
-pub type WorkFailure = (LaunchFailureKind, String);
+pub type VmWorkFailure = (LaunchFailureKind, String);
 
 impl World {
     /// Whether an action on a QEMU fails, at random.
-    pub fn should_fail(&mut self) -> bool {
-        !self.healed && self.rng.percent(self.setup.delays.fail_percent)
+    pub fn draw_action_failure(&mut self) -> bool {
+        !self.healed && self.rng.percent_chance(self.setup.delays.fail_percent)
     }
 
     /// An action on a machine ends, unless a later one has replaced it.
-    pub fn finish_work(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
+    pub fn finish_vm_work(&mut self, site: usize, run: u64, vm: VmId, number: u64) {
         if self.sites[site].server_for_run(run).is_none() {
             return;
         }
         let Some(entry) = self
-            .entry(site, vm)
+            .vm_entry_mut(site, vm)
             .filter(|entry| entry.activity.is_some_and(|(_, it)| it == number))
         else {
             return;
@@ -45,7 +45,7 @@ impl World {
         if let VmWork::Disks { attempt, volumes } = &work {
             entry.volumes = Some((*attempt, volumes.clone()));
         }
-        let fails = self.should_fail();
+        let fails = self.draw_action_failure();
         match &work {
             VmWork::Launch { attempt, .. } => {
                 let done = match fails {
@@ -53,21 +53,21 @@ impl World {
                         Err((LaunchFailureKind::ResourceBusy, "its replicas are not ready".to_owned()))
                     }
                     true => Err(self.inject_launch_failure(site, vm, &work)),
-                    false => self.do_work(site, vm, &work),
+                    false => self.execute_vm_work(site, vm, &work),
                 };
                 self.on_launch_result(site, vm, *attempt, done);
             }
             VmWork::Send(migration) => self.finish_send(site, vm, migration),
-            _ if fails || self.do_work(site, vm, &work).is_err() => self.back_off(site, vm),
+            _ if fails || self.execute_vm_work(site, vm, &work).is_err() => self.back_off_vm(site, vm),
             _ => {}
         }
         self.schedule_reconcile(site, 1);
     }
 
     /// Makes a launch fail in a random way, possibly with leftovers.
-    fn inject_launch_failure(&mut self, site: usize, vm: VmId, work: &VmWork) -> WorkFailure {
-        if self.rng.percent(30) {
-            drop(self.do_work(site, vm, work));
+    fn inject_launch_failure(&mut self, site: usize, vm: VmId, work: &VmWork) -> VmWorkFailure {
+        if self.rng.percent_chance(30) {
+            drop(self.execute_vm_work(site, vm, work));
         }
         let kinds = [
             LaunchFailureKind::ResourceBusy,
@@ -79,10 +79,10 @@ impl World {
     }
 
     /// Executes the action, even if the server that started it is gone.
-    pub fn do_work(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), WorkFailure> {
+    pub fn execute_vm_work(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), VmWorkFailure> {
         let is_done = match work {
             VmWork::Launch { .. } => return self.spawn_qemu(site, vm, work),
-            VmWork::Cont { attempt } => self.cont(site, vm, *attempt),
+            VmWork::Cont { attempt } => self.start_guest(site, vm, *attempt),
             VmWork::ResumeAfterMigration { attempt } => self.resume_after_migration(site, vm, *attempt),
             VmWork::Send(migration) => {
                 self.finish_send(site, vm, migration);
@@ -107,13 +107,15 @@ impl World {
         }
     }
 
-    fn on_launch_result(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), WorkFailure>) {
+    fn on_launch_result(&mut self, site: usize, vm: VmId, attempt: AttemptId, done: Result<(), VmWorkFailure>) {
         let leased = self.sites[site].live_qemu(vm).map(|qemu| qemu.leased);
         if let Err((_, text)) = &done {
             let (vm_name, name) = (self.vm_name(vm), self.sites[site].name.clone());
             self.log_fact(|| format!("{vm_name} not started on {name}: {text}"));
         }
-        let Some(entry) = self.entry(site, vm) else { return };
+        let Some(entry) = self.vm_entry_mut(site, vm) else {
+            return;
+        };
         match done {
             Ok(()) => {
                 entry.machine_attempt = Some(attempt);
@@ -151,7 +153,7 @@ impl World {
     }
 
     /// Starts a process with a paused guest, unless another process holds a resource that it needs.
-    fn spawn_qemu(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), WorkFailure> {
+    fn spawn_qemu(&mut self, site: usize, vm: VmId, work: &VmWork) -> Result<(), VmWorkFailure> {
         let VmWork::Launch {
             attempt,
             incarnation,
@@ -183,7 +185,7 @@ impl World {
             if let Err(text) = self.create_claim_file(site, vm, *incarnation) {
                 return waits(text);
             }
-            if self.is_locked(vm) {
+            if self.is_disk_locked(vm) {
                 return waits("somebody else has the lock of its disk");
             }
         }
@@ -223,13 +225,13 @@ impl World {
     }
 
     /// Whether a process holds the lock of the VM's disk, or a dead host still does.
-    pub(super) fn is_locked(&self, vm: VmId) -> bool {
+    pub(super) fn is_disk_locked(&self, vm: VmId) -> bool {
         let expires = self.pool.locked_until.get(&vm).copied().unwrap_or(0);
         expires > self.now_ms
             || self
                 .sites
                 .iter()
-                .any(|site| site.live_qemu(vm).is_some_and(SimQemu::has_lock))
+                .any(|site| site.live_qemu(vm).is_some_and(SimQemu::holds_disk_lock))
     }
 
     /// `<vm>.claims/<incarnation>`: created exclusively, never overwritten; the highest one wins.
@@ -253,7 +255,7 @@ impl World {
     }
 
     /// The guest executes for the first time. A leased one may do so only before the lease deadline.
-    fn cont(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
+    fn start_guest(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         let local = self.local_ms(site);
         let (no_guard, memory) = (self.has_break(Break::NoGuard), self.store.next_id());
         let here = &mut self.sites[site];
@@ -282,7 +284,7 @@ impl World {
 
     fn execute_operation(&mut self, site: usize, vm: VmId, ordered: &CommandRequest, is_refused: bool) {
         let now_ms = self.now_ms;
-        let fails = self.should_fail();
+        let fails = self.draw_action_failure();
         let is_it = |qemu: &&mut SimQemu| qemu.attempt == ordered.attempt && qemu.is_alive();
         let Some(qemu) = self.sites[site].qemus.get_mut(&vm).filter(is_it) else {
             return self.finish_operation(site, vm, Ok(()));
@@ -314,7 +316,7 @@ impl World {
     }
 
     /// The guest powers off, and then its process exits. A stopped process does so later.
-    pub fn advance_power_off(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
+    pub fn advance_guest_shutdown(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
         let Some(qemu) = self.sites[site]
             .qemus
             .get_mut(&vm)
@@ -332,7 +334,7 @@ impl World {
                 self.schedule_in(duration_ms, SimEvent::PowersOff { site, vm, attempt });
             }
             SimRunState::Shutdown if !qemu.stopped => {
-                let is_asked = self.entry(site, vm).is_some_and(|entry| {
+                let is_asked = self.vm_entry_mut(site, vm).is_some_and(|entry| {
                     matches!(
                         entry.activity,
                         Some((MachineActivity::Command(_) | MachineActivity::StopForShutdown, _))

@@ -85,11 +85,11 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     let mut rng = Rng::new(seed ^ 0x5eed);
     let mut setup = SimSetup {
         seed,
-        hosts: hosts(profile, &mut rng),
-        vms: vms(profile, &mut rng),
-        timings: timings(profile, &mut rng),
-        delays: delays(profile, broken, &mut rng),
-        breaks: broken.map(BreakSet::with_companions).unwrap_or_default(),
+        hosts: random_hosts(profile, &mut rng),
+        vms: random_vms(profile, &mut rng),
+        timings: random_timings(profile, &mut rng),
+        delays: random_delays(profile, broken, &mut rng),
+        breaks: broken.map(BreakSet::with_masking_rules).unwrap_or_default(),
         heal_at_ms: HEAL_AT_MS,
         converge_timeout_ms: CONVERGE_TIMEOUT_MS,
         interrupt_percent: 0,
@@ -99,7 +99,7 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     if profile == FaultProfile::Replicas {
         setup.interrupt_percent = [0, 1, 3, 6][rng.index(4)];
         setup.guests_idle_from_ms = rng.in_range((FAULTS_FROM_MS, 4 * HEAL_AT_MS));
-        setup.guards_hang = rng.percent(10);
+        setup.guards_hang = rng.percent_chance(10);
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
@@ -113,10 +113,10 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
         events: &mut events,
     };
     if profile == FaultProfile::SingleFailure {
-        faults.single_failure(HEAL_AT_MS / 2);
+        faults.add_single_failure(HEAL_AT_MS / 2);
     } else {
         add_faults(&mut faults);
-        add_independent(&setup, profile, broken, &mut events);
+        add_independent_events(&setup, profile, broken, &mut events);
     }
     events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)
@@ -135,9 +135,9 @@ fn add_faults(faults: &mut FaultGenerator<'_>) {
             FaultProfile::SwitchOutages => FAULTS_FROM_MS + number * 20_000 + faults.rng.in_range((0, 5000)),
             _ => faults.rng.in_range((FAULTS_FROM_MS, HEAL_AT_MS - 6000)),
         };
-        faults.add(at_ms);
+        faults.add_random_fault(at_ms);
     }
-    let changes = if faults.rng.percent(40) {
+    let changes = if faults.rng.percent_chance(40) {
         faults.rng.in_range((1, 4))
     } else {
         0
@@ -153,20 +153,20 @@ fn add_faults(faults: &mut FaultGenerator<'_>) {
     };
     for _ in 0..faults.rng.in_range((0, calls)) {
         let at_ms = faults.rng.in_range((FAULTS_FROM_MS - 2000, HEAL_AT_MS - 2000));
-        faults.add_call(at_ms);
+        faults.add_client_call(at_ms);
     }
 }
 
 /// Adds the events that have random choices of their own, so that the other events of a seed stay the same.
-fn add_independent(
+fn add_independent_events(
     setup: &SimSetup,
     profile: FaultProfile,
     broken: Option<Break>,
     events: &mut Vec<(u64, ExternalEvent)>,
 ) {
     let seed = setup.seed;
-    if has_rollback(seed, profile, broken) {
-        add_rollback(&mut Rng::new(seed ^ 0xd15c), setup, events);
+    if has_disk_rollback(seed, profile, broken) {
+        add_disk_rollback(&mut Rng::new(seed ^ 0xd15c), setup, events);
     }
     if broken.is_none_or(|broken| matches!(broken, Break::GuardSleepsToo | Break::GuardHeldUp)) {
         events.extend(faults::guard_faults(setup, profile));
@@ -183,7 +183,7 @@ fn add_independent(
 }
 
 /// Whether a disk is rolled back in this simulation. This does not change any other random choice.
-fn has_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool {
+fn has_disk_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool {
     let may_fail = !matches!(
         profile,
         FaultProfile::SwitchOutages | FaultProfile::Pauses | FaultProfile::Clone
@@ -196,7 +196,7 @@ fn has_rollback(seed: u64, profile: FaultProfile, broken: Option<Break>) -> bool
 
 /// Copies the disk of one member, and turns another off for a while. When that one returns, the first is rolled back to
 /// its copy, and the third is turned off.
-fn add_rollback(rng: &mut Rng, setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
+fn add_disk_rollback(rng: &mut Rng, setup: &SimSetup, events: &mut Vec<(u64, ExternalEvent)>) {
     let voters = setup.hosts.iter().filter(|host| host.voter).count();
     let set_back = rng.index(voters);
     let (away, has_all) = ((set_back + 1) % voters, (set_back + 2) % voters);
@@ -216,9 +216,9 @@ fn add_rollback(rng: &mut Rng, setup: &SimSetup, events: &mut Vec<(u64, External
     ]);
 }
 
-fn hosts(profile: FaultProfile, rng: &mut Rng) -> Vec<HostSetup> {
+fn random_hosts(profile: FaultProfile, rng: &mut Rng) -> Vec<HostSetup> {
     let count = rng.in_range((3, 5));
-    let with_witness = rng.percent(25) || count == 4;
+    let with_witness = rng.percent_chance(25) || count == 4;
     let mut hosts: Vec<HostSetup> = (1..=count)
         .map(|number| HostSetup {
             rate_ppm: rng.in_range((950_000, 1_050_000)),
@@ -241,7 +241,7 @@ fn hosts(profile: FaultProfile, rng: &mut Rng) -> Vec<HostSetup> {
     hosts
 }
 
-fn vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
+fn random_vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
     let count = rng.in_range((1, if profile == FaultProfile::Replicas { 2 } else { 5 }));
     (0..count)
         .map(|number| {
@@ -267,7 +267,9 @@ fn vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
                     .unwrap_or(&AgentPolicy::None);
             }
             vm.priority = u8::try_from(rng.in_range((50, 150))).unwrap_or(100);
-            if matches!(profile, FaultProfile::Mixed | FaultProfile::Calls | FaultProfile::Clone) && rng.percent(15) {
+            if matches!(profile, FaultProfile::Mixed | FaultProfile::Calls | FaultProfile::Clone)
+                && rng.percent_chance(15)
+            {
                 vm.ha = HaPolicy::Off;
             }
             vm
@@ -275,19 +277,19 @@ fn vms(profile: FaultProfile, rng: &mut Rng) -> Vec<VmSetup> {
         .collect()
 }
 
-fn timings(profile: FaultProfile, rng: &mut Rng) -> Timings {
+fn random_timings(profile: FaultProfile, rng: &mut Rng) -> Timings {
     let mut fields: TimingsFields = *Timings::default();
     // The smallest allowed margin, which just covers the largest allowed difference between clocks.
-    if profile != FaultProfile::SwitchOutages && rng.percent(30) {
+    if profile != FaultProfile::SwitchOutages && rng.percent_chance(30) {
         fields.failover_after_ms = 5000;
     }
-    if rng.percent(15) {
+    if rng.percent_chance(15) {
         (fields.heartbeat_ms, fields.freeze_after_ms, fields.failover_after_ms) = (500, 3000, 4000);
     }
     Timings::new(fields).unwrap_or_default()
 }
 
-fn delays(profile: FaultProfile, broken: Option<Break>, rng: &mut Rng) -> Delays {
+fn random_delays(profile: FaultProfile, broken: Option<Break>, rng: &mut Rng) -> Delays {
     let mut delays = Delays::random();
     match rng.below(4) {
         0 => (delays.late_percent, delays.late) = (12, (200, 4500)),

@@ -17,7 +17,7 @@ use crate::world::{SimEvent, World};
 pub use parse::{ExpectedLine, Scenario, ScenarioParseError, parse};
 
 /// The tolerance around each time when a log is written into a file.
-const SLACK_MS: u64 = 300;
+const TIME_TOLERANCE_MS: u64 = 300;
 
 /// The result of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub fn run(scenario: &Scenario) -> ScenarioResult {
         world.schedule_at(*at_ms, SimEvent::External(what.clone()));
     }
     world.run_until(scenario.end_ms);
-    let ends = final_states(&world);
+    let ends = final_vm_states(&world);
     for text in ends {
         world.log_fact(|| text);
     }
     let log: Vec<LogLine> = world
         .log
-        .facts()
+        .fact_lines()
         .filter(|line| line.at_ms >= scenario.from_ms)
         .cloned()
         .collect();
@@ -48,12 +48,12 @@ pub fn run(scenario: &Scenario) -> ScenarioResult {
         .violations
         .first()
         .map(|it| format!("{}: {}", it.rule, it.text));
-    let problem = violation.or_else(|| first_difference(&log, &scenario.expected));
+    let problem = violation.or_else(|| first_log_mismatch(&log, &scenario.expected));
     ScenarioResult { log, problem }
 }
 
 /// Where each VM runs at the end.
-fn final_states(world: &World) -> Vec<String> {
+fn final_vm_states(world: &World) -> Vec<String> {
     let count = world.setup.vms.len() as u64;
     let ids = (1..=count).map(crate::ids::vm);
     let lines = ids.map(|vm| {
@@ -67,7 +67,7 @@ fn final_states(world: &World) -> Vec<String> {
             .sites
             .iter()
             .filter(|site| site.powered && !site.is_executing(vm))
-            .filter_map(|site| Some(format!("{} on {}", state_label(site.live_qemu(vm)?), site.name)))
+            .filter_map(|site| Some(format!("{} on {}", qemu_state_label(site.live_qemu(vm)?), site.name)))
             .collect();
         let executes = if at.is_empty() {
             "nowhere".to_owned()
@@ -84,7 +84,7 @@ fn final_states(world: &World) -> Vec<String> {
     lines.collect()
 }
 
-fn state_label(qemu: &crate::world::host::SimQemu) -> &'static str {
+fn qemu_state_label(qemu: &crate::world::host::SimQemu) -> &'static str {
     use crate::world::host::SimRunState;
     match qemu.run {
         _ if qemu.stopped || qemu.freeze_mark => "frozen",
@@ -98,7 +98,7 @@ fn state_label(qemu: &crate::world::host::SimQemu) -> &'static str {
     }
 }
 
-fn first_difference(log: &[LogLine], expected: &[ExpectedLine]) -> Option<String> {
+fn first_log_mismatch(log: &[LogLine], expected: &[ExpectedLine]) -> Option<String> {
     for (index, line) in log.iter().enumerate() {
         let Some(expected_line) = expected.get(index) else {
             return Some(format!("unexpected: {}", format_line(line)));
@@ -107,28 +107,28 @@ fn first_difference(log: &[LogLine], expected: &[ExpectedLine]) -> Option<String
         if expected_line.text != line.text || !in_time {
             return Some(format!(
                 "expected: {}\n     found: {}",
-                format_expected(expected_line),
+                format_expected_line(expected_line),
                 format_line(line)
             ));
         }
     }
     let missing = expected.get(log.len())?;
-    Some(format!("missing: {}", format_expected(missing)))
+    Some(format!("missing: {}", format_expected_line(missing)))
 }
 
-fn seconds(ms: u64) -> String {
+fn format_seconds(ms: u64) -> String {
     format!("{}.{:03}", ms / 1000, ms % 1000)
 }
 
 fn format_line(line: &LogLine) -> String {
-    format!("{:>8}  {}", seconds(line.at_ms), line.text)
+    format!("{:>8}  {}", format_seconds(line.at_ms), line.text)
 }
 
-fn format_expected(expected_line: &ExpectedLine) -> String {
+fn format_expected_line(expected_line: &ExpectedLine) -> String {
     format!(
         "{}-{}  {}",
-        seconds(expected_line.from_ms),
-        seconds(expected_line.to_ms),
+        format_seconds(expected_line.from_ms),
+        format_seconds(expected_line.to_ms),
         expected_line.text
     )
 }
@@ -143,7 +143,7 @@ pub fn render_with_log(scenario: &Scenario, log: &[LogLine]) -> String {
     let tenths = |ms: u64| format!("{}.{}", ms / 1000, ms % 1000 / 100);
     for line in log {
         let is_exact = line.text.starts_with("> ") || line.text.starts_with("end: ");
-        let slack = if is_exact { 0 } else { SLACK_MS };
+        let slack = if is_exact { 0 } else { TIME_TOLERANCE_MS };
         let (from, to) = (
             line.at_ms.saturating_sub(slack),
             (line.at_ms + slack).next_multiple_of(100),
@@ -155,7 +155,7 @@ pub fn render_with_log(scenario: &Scenario, log: &[LogLine]) -> String {
 }
 
 /// The files at a path, sorted by name.
-pub fn files(path: &Path) -> Vec<PathBuf> {
+pub fn scenario_files(path: &Path) -> Vec<PathBuf> {
     if !path.is_dir() {
         return vec![path.to_owned()];
     }
@@ -179,7 +179,7 @@ struct ScenarioSummary {
 
 pub fn run_all(paths: &[PathBuf], shows_log: bool, writes: bool) -> bool {
     let mut summary = ScenarioSummary { passed: 0, failed: 0 };
-    for file in paths.iter().flat_map(|path| files(path)) {
+    for file in paths.iter().flat_map(|path| scenario_files(path)) {
         match run_file(&file, shows_log, writes) {
             Ok(()) => summary.passed += 1,
             Err(problem) => {
@@ -216,7 +216,7 @@ fn run_file(file: &Path, shows_log: bool, writes: bool) -> Result<(), String> {
             let mut text = format!("{problem}\n  the log, next to what was expected:\n");
             for index in 0..result.log.len().max(scenario.expected.len()) {
                 let found = result.log.get(index).map_or(String::new(), format_line);
-                let expected_line = scenario.expected.get(index).map_or(String::new(), format_expected);
+                let expected_line = scenario.expected.get(index).map_or(String::new(), format_expected_line);
                 let _ = writeln!(text, "  {found:<80} | {expected_line}");
             }
             Err(text)

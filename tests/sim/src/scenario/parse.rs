@@ -48,7 +48,7 @@ pub fn parse(text: &str) -> Result<Scenario, ScenarioParseError> {
         })?;
     }
     parser
-        .finish()
+        .into_scenario()
         .map_err(|problem| ScenarioParseError { line: 0, problem })
 }
 
@@ -96,7 +96,7 @@ impl ScenarioParser {
             return Ok(());
         };
         if self.in_expect_section {
-            return self.parse_expected(line);
+            return self.parse_expected_line(line);
         }
         match *first {
             "hosts" => self.hosts.extend(rest.iter().map(|name| HostSetup::new(name))),
@@ -111,25 +111,25 @@ impl ScenarioParser {
                 let [name, "of", of] = rest else {
                     return Err("clone NAME of HOST".to_owned());
                 };
-                let clone_of = Some(self.host(of)?);
+                let clone_of = Some(self.host_index(of)?);
                 self.hosts.push(HostSetup {
                     clone_of,
                     voter: false,
                     ..HostSetup::new(name)
                 });
             }
-            "host" => self.edit_host(rest)?,
+            "host" => self.parse_host_options(rest)?,
             "vm" => self.add_vm(rest)?,
             "timings" => self.timings = self.timings(rest)?,
             "seed" => {
-                self.seed = number(rest.first().copied().unwrap_or(""))?;
+                self.seed = parse_number(rest.first().copied().unwrap_or(""))?;
                 self.delays = Delays::random();
             }
-            "from" => self.from_ms = Some(time(rest.first().copied().unwrap_or(""))?),
-            "end" => self.end_ms = time(rest.first().copied().unwrap_or(""))?,
+            "from" => self.from_ms = Some(parse_time_ms(rest.first().copied().unwrap_or(""))?),
+            "end" => self.end_ms = parse_time_ms(rest.first().copied().unwrap_or(""))?,
             "at" => {
                 let (at, command) = rest.split_first().ok_or("at TIME COMMAND")?;
-                let (at_ms, what) = (time(at)?, self.command(command)?);
+                let (at_ms, what) = (parse_time_ms(at)?, self.parse_event(command)?);
                 self.events.push((at_ms, what));
             }
             "expect" => self.in_expect_section = true,
@@ -138,41 +138,41 @@ impl ScenarioParser {
         Ok(())
     }
 
-    fn parse_expected(&mut self, line: &str) -> ParseResult<()> {
+    fn parse_expected_line(&mut self, line: &str) -> ParseResult<()> {
         let line = line.trim();
         let (when, text) = line.split_once(' ').ok_or("TIME-TIME TEXT")?;
         let (from, to) = when.split_once('-').unwrap_or((when, when));
         self.expected.push(ExpectedLine {
-            from_ms: time(from)?,
-            to_ms: time(to)?,
+            from_ms: parse_time_ms(from)?,
+            to_ms: parse_time_ms(to)?,
             text: text.trim().to_owned(),
         });
         Ok(())
     }
 
-    fn host(&self, name: &str) -> ParseResult<usize> {
+    fn host_index(&self, name: &str) -> ParseResult<usize> {
         let found = self.hosts.iter().position(|host| host.name == name);
         found.ok_or_else(|| format!("there is no host {name}"))
     }
 
-    fn vm(&self, name: &str) -> ParseResult<u64> {
+    fn vm_number(&self, name: &str) -> ParseResult<u64> {
         let found = self.vms.iter().position(|vm| vm.name == name);
         found
             .map(|index| index as u64 + 1)
             .ok_or_else(|| format!("there is no VM {name}"))
     }
 
-    fn edit_host(&mut self, words: &[&str]) -> ParseResult<()> {
+    fn parse_host_options(&mut self, words: &[&str]) -> ParseResult<()> {
         let (name, rest) = words.split_first().ok_or("host NAME KEY=VALUE")?;
-        let index = self.host(name)?;
+        let index = self.host_index(name)?;
         for word in rest {
             let (key, value) = word.split_once('=').ok_or("KEY=VALUE")?;
             let host = &mut self.hosts[index];
             match key {
-                "memory" => host.memory_mb = number(value)?,
+                "memory" => host.memory_mb = parse_number(value)?,
                 "pool" => host.shared_pool = value == "shared",
-                "rate" => host.rate_ppm = number(value)?,
-                "clock" => host.wall_skew_ms = time(value)?,
+                "rate" => host.rate_ppm = parse_number(value)?,
+                "clock" => host.wall_skew_ms = parse_time_ms(value)?,
                 other => return Err(format!("a host has no {other}")),
             }
         }
@@ -187,28 +187,41 @@ impl ScenarioParser {
         for word in rest {
             let (key, value) = word.split_once('=').ok_or("KEY=VALUE")?;
             match key {
-                "memory" => vm.memory_mb = number(value)?,
-                "priority" => vm.priority = u8::try_from(number(value)?).map_err(|_| "a priority is at most 255")?,
-                "disks" => vm.disks = disks(value)?,
-                "ha" => vm.ha = ha(value)?,
-                "agent" => vm.agent = agent(value)?,
+                "memory" => vm.memory_mb = parse_number(value)?,
+                "priority" => {
+                    vm.priority = u8::try_from(parse_number(value)?).map_err(|_| "a priority is at most 255")?
+                }
+                "disks" => vm.disks = parse_disk_setup(value)?,
+                "ha" => vm.ha = parse_ha_policy(value)?,
+                "agent" => vm.agent = parse_agent_policy(value)?,
                 "on" => vm.only_on = value.split(',').map(str::to_owned).collect(),
-                "apart" => vm.apart_from = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?,
+                "apart" => {
+                    vm.apart_from = value
+                        .split(',')
+                        .map(|name| self.vm_number(name))
+                        .collect::<ParseResult<_>>()?
+                }
                 "together" => {
-                    vm.together_with = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?
+                    vm.together_with = value
+                        .split(',')
+                        .map(|name| self.vm_number(name))
+                        .collect::<ParseResult<_>>()?
                 }
                 "rather-on" => vm.prefer_on = value.split(',').map(str::to_owned).collect(),
                 "rather-apart" => {
-                    vm.prefer_apart_from = value.split(',').map(|name| self.vm(name)).collect::<ParseResult<_>>()?;
+                    vm.prefer_apart_from = value
+                        .split(',')
+                        .map(|name| self.vm_number(name))
+                        .collect::<ParseResult<_>>()?;
                 }
-                "after" => vm.after = Some(self.vm(value)?),
+                "after" => vm.after = Some(self.vm_number(value)?),
                 "restart" if value == "never" => vm.restart = RestartPolicy::Never,
                 "restart" => {
-                    let tries = u32::try_from(number(value)?).map_err(|_| "too many tries")?;
+                    let tries = u32::try_from(parse_number(value)?).map_err(|_| "too many tries")?;
                     vm.restart = RestartPolicy::OnCrash { tries, window_s: 600 };
                 }
                 "created" if value == "no" => is_created = false,
-                "created" => vm.created_ms = time(value)?,
+                "created" => vm.created_ms = parse_time_ms(value)?,
                 other => return Err(format!("a VM has no {other}")),
             }
         }
@@ -227,18 +240,18 @@ impl ScenarioParser {
         for word in words {
             let (key, value) = word.split_once('=').ok_or("KEY=VALUE")?;
             match key {
-                "heartbeat" => fields.heartbeat_ms = time(value)?,
-                "freeze" => fields.freeze_after_ms = time(value)?,
-                "failover" => fields.failover_after_ms = time(value)?,
+                "heartbeat" => fields.heartbeat_ms = parse_time_ms(value)?,
+                "freeze" => fields.freeze_after_ms = parse_time_ms(value)?,
+                "failover" => fields.failover_after_ms = parse_time_ms(value)?,
                 other => return Err(format!("there is no timing {other}")),
             }
         }
         Timings::new(fields).map_err(|invalid| invalid.to_string())
     }
 
-    fn command(&self, words: &[&str]) -> ParseResult<ExternalEvent> {
-        let host = |name: &&str| self.host(name);
-        let vm = |name: &&str| self.vm(name);
+    fn parse_event(&self, words: &[&str]) -> ParseResult<ExternalEvent> {
+        let host = |name: &&str| self.host_index(name);
+        let vm = |name: &&str| self.vm_number(name);
         let force = words.last() == Some(&"force");
         Ok(match words {
             ["cut", name] => ExternalEvent::Isolate(host(name)?),
@@ -249,19 +262,19 @@ impl ScenarioParser {
             ["mend-all"] => ExternalEvent::RestoreAllLinks,
             ["power-off", name] => ExternalEvent::PowerOff(host(name)?),
             ["power-on", name] => ExternalEvent::PowerOn(host(name)?, 2000),
-            ["power-on", name, after] => ExternalEvent::PowerOn(host(name)?, time(after)?),
+            ["power-on", name, after] => ExternalEvent::PowerOn(host(name)?, parse_time_ms(after)?),
             ["kill-server", name] => ExternalEvent::KillServer(host(name)?),
             ["start-server", name] => ExternalEvent::StartServer(host(name)?),
             ["kill-guard", name] => ExternalEvent::KillGuard(host(name)?),
             ["break-guard", name] => ExternalEvent::BreakGuard(host(name)?, true),
             ["mend-guard", name] => ExternalEvent::BreakGuard(host(name)?, false),
-            ["hold-guard", name, time_of_it] => ExternalEvent::BlockGuard(host(name)?, time(time_of_it)?),
+            ["hold-guard", name, time_of_it] => ExternalEvent::BlockGuard(host(name)?, parse_time_ms(time_of_it)?),
             ["suspend", name] => ExternalEvent::Suspend(host(name)?),
             ["wake", name] => ExternalEvent::Wake(host(name)?),
-            ["pause", name] if self.host(name).is_ok() => ExternalEvent::Pause(host(name)?),
-            ["resume", name] if self.host(name).is_ok() => ExternalEvent::Resume(host(name)?),
-            ["slow-store", name, by] => ExternalEvent::SlowStore(host(name)?, time(by)?),
-            ["lag", name, by] => ExternalEvent::Lag(host(name)?, time(by)?),
+            ["pause", name] if self.host_index(name).is_ok() => ExternalEvent::Pause(host(name)?),
+            ["resume", name] if self.host_index(name).is_ok() => ExternalEvent::Resume(host(name)?),
+            ["slow-store", name, by] => ExternalEvent::SlowStore(host(name)?, parse_time_ms(by)?),
+            ["lag", name, by] => ExternalEvent::Lag(host(name)?, parse_time_ms(by)?),
             ["read-only", name] => ExternalEvent::ReadOnly(host(name)?, true),
             ["writable", name] => ExternalEvent::ReadOnly(host(name)?, false),
             ["lead", name] => ExternalEvent::ForceLeader(host(name)?),
@@ -285,7 +298,7 @@ impl ScenarioParser {
             ["pause", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Pause),
             ["resume", name] => ExternalEvent::Operation(vm(name)?, OperationKind::Resume),
             ["delete", name, ..] => ExternalEvent::Delete(vm(name)?, force),
-            ["ha", name, policy] => ExternalEvent::Ha(vm(name)?, ha(policy)?),
+            ["ha", name, policy] => ExternalEvent::Ha(vm(name)?, parse_ha_policy(policy)?),
             ["guest-dies", name] => ExternalEvent::GuestDies(vm(name)?),
             ["guest-powers-off", name] => ExternalEvent::GuestPowersOff(vm(name)?),
             ["guest-halts", name] => ExternalEvent::GuestHalts(vm(name)?),
@@ -301,13 +314,13 @@ impl ScenarioParser {
             ["mended", name, on] => ExternalEvent::LaunchFails(vm(name)?, host(on)?, false),
             ["timings", changed @ ..] => ExternalEvent::Timings(self.timings(changed)?),
             ["recover", name, from] => ExternalEvent::Recover(vm(name)?, host(from)?),
-            [word, name] if let Some(fault) = StorageFault::named(word) => ExternalEvent::Storage(host(name)?, fault),
+            [word, on] if let Some(fault) = StorageFault::from_name(word) => ExternalEvent::Storage(host(on)?, fault),
             ["heal"] => ExternalEvent::Heal,
             other => return Err(format!("{} is no command", other.join(" "))),
         })
     }
 
-    fn finish(self) -> ParseResult<Scenario> {
+    fn into_scenario(self) -> ParseResult<Scenario> {
         if self.hosts.is_empty() {
             return Err("there are no hosts".to_owned());
         }
@@ -336,22 +349,22 @@ impl ScenarioParser {
     }
 }
 
-fn number(text: &str) -> ParseResult<u64> {
+fn parse_number(text: &str) -> ParseResult<u64> {
     text.parse().map_err(|_| format!("{text:?} is no number"))
 }
 
 /// `5s`, `1.5s`, `300ms`; a number without a unit means seconds.
-fn time(text: &str) -> ParseResult<u64> {
+fn parse_time_ms(text: &str) -> ParseResult<u64> {
     if let Some(ms) = text.strip_suffix("ms") {
-        return number(ms);
+        return parse_number(ms);
     }
     let text = text.strip_suffix('s').unwrap_or(text);
     let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
     let part = format!("{part:0<3}");
-    Ok(number(whole)? * 1000 + number(part.get(..3).unwrap_or("0"))?)
+    Ok(parse_number(whole)? * 1000 + parse_number(part.get(..3).unwrap_or("0"))?)
 }
 
-fn disks(text: &str) -> ParseResult<DiskSetup> {
+fn parse_disk_setup(text: &str) -> ParseResult<DiskSetup> {
     match text {
         "none" => Ok(DiskSetup::None),
         "shared" => Ok(DiskSetup::Shared),
@@ -361,7 +374,7 @@ fn disks(text: &str) -> ParseResult<DiskSetup> {
     }
 }
 
-fn agent(text: &str) -> ParseResult<AgentPolicy> {
+fn parse_agent_policy(text: &str) -> ParseResult<AgentPolicy> {
     match text {
         "required" => Ok(AgentPolicy::Required),
         "optional" => Ok(AgentPolicy::Optional),
@@ -370,7 +383,7 @@ fn agent(text: &str) -> ParseResult<AgentPolicy> {
     }
 }
 
-fn ha(text: &str) -> ParseResult<HaPolicy> {
+fn parse_ha_policy(text: &str) -> ParseResult<HaPolicy> {
     match text {
         "auto" => Ok(HaPolicy::Auto),
         "on" => Ok(HaPolicy::On),

@@ -27,11 +27,11 @@ use plasmavmc_types::{
     Session, SessionState, VmId,
 };
 
-use crate::world::replicas::Ledger;
+use crate::world::replicas::WriteLedger;
 
 mod cold_start;
 
-use crate::store::{MIGRATION_COMMIT, SimTxn, TxnAuthor};
+use crate::store::{MIGRATION_COMMIT_LABEL, SimTxn, TxnAuthor};
 use crate::world::host::{SimRunState, VmWork};
 use crate::world::{World, host};
 
@@ -46,9 +46,9 @@ pub struct Violation {
 }
 
 #[derive(Debug, Clone, Default)]
-pub struct Checker {
+pub struct InvariantChecker {
     pub violations: Vec<Violation>,
-    pub ledgers: BTreeMap<VmId, Ledger>,
+    pub ledgers: BTreeMap<VmId, WriteLedger>,
     /// The highest incarnation that has executed, by VM.
     pub executed: BTreeMap<VmId, Incarnation>,
     /// The state of the guest that has executed last, by VM.
@@ -104,14 +104,14 @@ impl World {
         for (rule, text) in found {
             self.report_violation(rule, text);
         }
-        self.check_locks();
+        self.check_disk_locks();
     }
 
     /// Checks that only one process holds the lock of a disk.
-    fn check_locks(&mut self) {
+    fn check_disk_locks(&mut self) {
         let mut held: BTreeMap<VmId, usize> = BTreeMap::new();
         for site in self.sites.iter().filter(|site| site.powered) {
-            for (vm, _) in site.qemus.iter().filter(|(_, qemu)| qemu.has_lock()) {
+            for (vm, _) in site.qemus.iter().filter(|(_, qemu)| qemu.holds_disk_lock()) {
                 *held.entry(*vm).or_default() += 1;
             }
         }
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Checks the result of a step function before it is sent.
-    pub fn check_change(&mut self, change: &Transaction) {
+    pub fn check_transaction(&mut self, change: &Transaction) {
         let unguarded = change.unguarded_keys();
         if !unguarded.is_empty() {
             self.report_violation("I6", format!("written without a compare: {unguarded:?}"));
@@ -135,16 +135,16 @@ impl World {
         }
         if let Some((host, heartbeat)) = &txn.change.heartbeat {
             let stored = before.hosts.get(host).and_then(|host| host.session.as_ref());
-            if !stored.is_some_and(|stored| heartbeat.belongs_to(&stored.value)) {
+            if !stored.is_some_and(|stored| heartbeat.is_in_open_session(&stored.value)) {
                 self.report_violation("one writer", "a heartbeat counted outside its session".to_owned());
             }
         }
         for put in &txn.change.puts {
             match put {
                 // Only its consequences are checked: the source writes both for the destination.
-                Entry::Placement(..) | Entry::Status(..) if txn.label == MIGRATION_COMMIT => {}
+                Entry::Placement(..) | Entry::Status(..) if txn.label == MIGRATION_COMMIT_LABEL => {}
                 Entry::Placement(vm, placement) => self.check_placement(before, txn, *vm, placement),
-                Entry::Status(vm, status) => self.check_status(before, txn, *vm, status),
+                Entry::Status(vm, status) => self.check_status_write(before, txn, *vm, status),
                 Entry::Replicas(vm, record) => self.check_replica_record(before, txn.author, *vm, record),
                 Entry::Operation(_, operation) => self.check_operation(before, operation),
                 Entry::Session(host, session) if session.is_open() => {
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    fn check_status(&mut self, before: &ClusterView, txn: &SimTxn, vm: VmId, status: &plasmavmc_types::VmStatus) {
+    fn check_status_write(&mut self, before: &ClusterView, txn: &SimTxn, vm: VmId, status: &plasmavmc_types::VmStatus) {
         let TxnAuthor::Agent(site) = txn.author else {
             return self.report_violation("one writer", format!("{:?} wrote the status of {vm}", txn.author));
         };
@@ -272,8 +272,8 @@ impl World {
             self.report_violation("one attempt", format!("{vm} was claimed twice for one attempt"));
         }
         let launches = |entry: &host::SimVmEntry| matches!(entry.work, Some(VmWork::Launch { .. }));
-        let is_here =
-            self.sites[site].live_qemu(vm).is_some() || self.entry(site, vm).is_some_and(|entry| launches(entry));
+        let is_here = self.sites[site].live_qemu(vm).is_some()
+            || self.vm_entry_mut(site, vm).is_some_and(|entry| launches(entry));
         if (is_claim || is_finished) && is_here && self.sites[site].powered {
             self.report_violation("one attempt", format!("{vm} is here, and its host says {status:?}"));
         }
@@ -285,7 +285,7 @@ impl World {
         if known.is_some_and(|known| known.value.is_finished()) {
             self.report_violation("operations end once", format!("{operation:?}"));
         }
-        let Some((vm, kind)) = operation.lifecycle() else {
+        let Some((vm, kind)) = operation.as_lifecycle() else {
             return;
         };
         let status = before.vms.get(&vm).and_then(|vm| vm.status.as_ref());
@@ -314,7 +314,7 @@ impl World {
     /// still valid.
     pub fn check_launch(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
         let here = &self.sites[site];
-        let view = self.store.newest();
+        let view = self.store.latest_view();
         let stored = view.hosts.get(&here.host).and_then(|host| host.session.as_ref());
         let own = here.server.as_ref().and_then(|server| server.contact.rights.session);
         let status = view.vms.get(&vm).and_then(|vm| vm.current_status());
@@ -334,7 +334,7 @@ impl World {
             return;
         };
         let host = self.sites[site].host;
-        let view = self.store.newest().clone();
+        let view = self.store.latest_view().clone();
         let Some(known) = view.vms.get(&vm) else { return };
         let is_deleted = known.record.as_ref().is_none_or(|record| record.value.is_deleted());
         let placement = known.placement.as_ref().map(|placement| placement.value);
@@ -353,7 +353,7 @@ impl World {
 
     pub fn check_thaw(&mut self, site: usize, vm: VmId) {
         let (local, host) = (self.local_ms(site), self.sites[site].host);
-        let view = self.store.newest().clone();
+        let view = self.store.latest_view().clone();
         let Some(qemu) = self.sites[site].qemus.get(&vm).copied() else {
             return;
         };
@@ -381,7 +381,7 @@ impl World {
         self.counts.fences += 1;
         let leader = self.store.leader;
         let is_healthy = self.sites.iter().any(|site| {
-            let hears = leader.is_some_and(|leader| self.connected(leader, site.index));
+            let hears = leader.is_some_and(|leader| self.are_connected(leader, site.index));
             site.host == host && !site.is_clone && site.is_up() && hears
         });
         if is_healthy {
@@ -391,13 +391,13 @@ impl World {
 
     /// The differences between the cluster and its desired state; empty if there are none.
     pub fn convergence_gaps(&self) -> Vec<String> {
-        let view = self.store.newest();
+        let view = self.store.latest_view();
         let mut missing = Vec::new();
         for (vm, known) in view.vms.iter().filter(|(vm, _)| !self.has_lost_disks(**vm)) {
-            missing.extend(self.unsettled_replicas(*vm));
+            missing.extend(self.replica_convergence_gap(*vm));
             let Some(record) = &known.record else { continue };
             let name = self.vm_name(*vm);
-            let running: Vec<&crate::world::host::Site> =
+            let running: Vec<&crate::world::host::SimHost> =
                 self.sites.iter().filter(|site| site.is_executing(*vm)).collect();
             let living = self.sites.iter().filter(|site| site.live_qemu(*vm).is_some()).count();
             let status = known.current_status().map(|status| &status.value);
@@ -441,14 +441,14 @@ impl World {
     }
 
     fn unfinished_work(&self) -> Vec<String> {
-        let view = self.store.newest();
+        let view = self.store.latest_view();
         let mut missing = Vec::new();
         let migrating = view.vms.iter().filter(|(_, vm)| vm.migration.is_some());
         missing.extend(migrating.map(|(vm, _)| format!("the migration of {} is left", self.vm_name(*vm))));
         let open = view
             .operations
             .values()
-            .filter(|operation| !operation.value.is_finished() && !self.cannot_finish(&operation.value));
+            .filter(|operation| !operation.value.is_finished() && !self.is_operation_doomed(&operation.value));
         missing.extend(open.map(|operation| format!("{:?} has not ended", operation.value)));
         for site in &self.sites {
             let entries = site.server.iter().flat_map(|server| &server.entries);
@@ -461,12 +461,12 @@ impl World {
         missing
     }
 
-    fn cannot_finish(&self, operation: &Operation) -> bool {
-        operation.lifecycle().is_some_and(|(vm, _)| self.has_lost_disks(vm))
+    fn is_operation_doomed(&self, operation: &Operation) -> bool {
+        operation.as_lifecycle().is_some_and(|(vm, _)| self.has_lost_disks(vm))
     }
 
     /// Checks that every VM runs, although the one failure has not been repaired. A resync may pause it briefly.
-    pub fn check_survival(&mut self, from_ms: u64, until_ms: u64) {
+    pub fn check_vms_survive(&mut self, from_ms: u64, until_ms: u64) {
         self.run_until(from_ms);
         let mut down = self.checker.acknowledged.clone();
         for at_ms in (from_ms..until_ms).step_by(100) {
@@ -480,18 +480,18 @@ impl World {
 
     /// Checks that acknowledged VMs still exist unless they were deleted, and that operations finished in time.
     pub fn check_final_state(&mut self) {
-        let view = self.store.newest().clone();
+        let view = self.store.latest_view().clone();
         // A guest that ignores a stop may use up all the time.
         let too_late = |operation: &Stored<Operation>| match &operation.value.state {
             OperationState::Failed(error) => {
-                error.code == Code::DeadlineExceeded.number() && error.reason != GUEST_DID_NOT_POWER_OFF
+                error.code == Code::DeadlineExceeded.grpc_number() && error.reason != GUEST_DID_NOT_POWER_OFF
             }
             _ => false,
         };
         let in_time = std::mem::take(&mut self.checker.must_finish);
         let ended = in_time.iter().filter_map(|operation| view.operations.get(operation));
         for operation in ended.filter(|operation| too_late(operation)) {
-            if self.cannot_finish(&operation.value) {
+            if self.is_operation_doomed(&operation.value) {
                 continue;
             }
             self.report_violation("done in time", format!("{:?}", operation.value));

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use plasmavmc_core::plan::{ControlAction, ControlKind, plan};
+use plasmavmc_core::plan::{ControlAction, ControlActionKind, plan};
 use plasmavmc_core::stored::{Entry, Key};
-use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverContact};
+use plasmavmc_core::view::{ClusterView, HeartbeatAges, ObserverConnectivity};
 use plasmavmc_types::Heartbeat;
 
 use super::{SimEvent, World};
@@ -18,12 +18,12 @@ const APPLIED_POLL_INTERVAL_MS: u64 = 5;
 
 impl World {
     /// Schedules the controller's next pass, unless an earlier one is scheduled.
-    pub(super) fn schedule_control(&mut self, site: usize) {
+    pub(super) fn schedule_controller(&mut self, site: usize) {
         let duration_ms = self.rng.in_range(self.setup.delays.control);
-        self.schedule_control_in(site, duration_ms);
+        self.schedule_controller_in(site, duration_ms);
     }
 
-    fn schedule_control_in(&mut self, site: usize, in_ms: u64) {
+    fn schedule_controller_in(&mut self, site: usize, in_ms: u64) {
         let at_ms = self.now_ms + in_ms;
         let Some(server) = &mut self.sites[site].server else {
             return;
@@ -44,7 +44,7 @@ impl World {
         self.schedule_at(at_ms, SimEvent::Control { site, run, term });
     }
 
-    pub(super) fn begin_round(&mut self, site: usize, run: u64, term: u64) {
+    pub(super) fn begin_control_round(&mut self, site: usize, run: u64, term: u64) {
         let (now_ms, skips_read) = (self.now_ms, self.has_break(Break::FenceWithoutQuorum));
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
@@ -70,7 +70,7 @@ impl World {
                 },
             );
         } else {
-            self.read(site, run, ReadPurpose::Control { round });
+            self.send_linearizable_read(site, run, ReadPurpose::Control { round });
         }
     }
 
@@ -93,11 +93,11 @@ impl World {
             );
         }
         let applied = server.applied;
-        let (mut view, heartbeat_ages) = (self.store.at(applied).view.clone(), self.heartbeat_ages(site));
+        let (mut view, heartbeat_ages) = (self.store.commit_at(applied).view.clone(), self.heartbeat_ages(site));
         if self.has_break(Break::TodaysTimingsJudge) {
             apply_current_timings(Arc::make_mut(&mut view));
         }
-        self.break_controller_view(&mut view);
+        self.falsify_controller_view(&mut view);
         let actions = plan(&view, &heartbeat_ages, self.wall_ms(site));
         let count = actions.len();
         if let Some(server) = self.sites[site].server_for_run(run) {
@@ -107,7 +107,7 @@ impl World {
             self.propose_control_action(site, run, round, action);
         }
         if count == 0 {
-            self.finish_round(site, run, round);
+            self.finish_control_round(site, run, round);
         }
     }
 
@@ -123,7 +123,7 @@ impl World {
             .iter()
             .map(|(host, at)| (*host, ago(*at)))
             .collect();
-        let mut contact = ObserverContact {
+        let mut contact = ObserverConnectivity {
             quorum_age_ms: server.quorum_ms.map(ago),
             gapless_for_ms: if ago(server.last_applied_ms)
                 > plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site))
@@ -154,12 +154,12 @@ impl World {
 
     fn propose_control_action(&mut self, site: usize, run: u64, round: u64, action: ControlAction) {
         let mut change = action.change;
-        self.check_change(&change);
+        self.check_transaction(&change);
         match action.kind {
-            ControlKind::Fence if self.has_break(Break::FenceWithoutHeartbeatGuard) => {
+            ControlActionKind::Fence if self.has_break(Break::FenceWithoutHeartbeatGuard) => {
                 change.expects.retain(|part, _| !matches!(part, Key::Heartbeat(_)));
             }
-            ControlKind::Failover if self.has_break(Break::IncarnationNotRaised) => {
+            ControlActionKind::Failover if self.has_break(Break::IncarnationNotRaised) => {
                 for put in &mut change.puts {
                     if let Entry::Placement(_, placement) = put {
                         let lower = placement.incarnation.get().saturating_sub(1);
@@ -178,7 +178,7 @@ impl World {
             self.log_detail(|| format!("{name} decides: {kind}: {text}"));
         }
         let txn = SimTxn::new(change, TxnAuthor::Controller(site), action.kind.as_str());
-        self.propose(site, txn, ReplyTo::Control { run, round });
+        self.propose_txn(site, txn, ReplyTo::Control { run, round });
     }
 
     pub(super) fn on_control_result(&mut self, site: usize, run: u64, round: u64) {
@@ -190,11 +190,11 @@ impl World {
         }
         server.pending_replies = server.pending_replies.saturating_sub(1);
         if server.pending_replies == 0 {
-            self.finish_round(site, run, round);
+            self.finish_control_round(site, run, round);
         }
     }
 
-    pub(super) fn finish_round(&mut self, site: usize, run: u64, round: u64) {
+    pub(super) fn finish_control_round(&mut self, site: usize, run: u64, round: u64) {
         let Some(server) = self.sites[site].server_for_run(run) else {
             return;
         };
@@ -205,9 +205,9 @@ impl World {
         server.next_control_ms = None;
         let due = std::mem::take(&mut server.control_due);
         if due {
-            self.schedule_control(site);
+            self.schedule_controller(site);
         } else {
-            self.schedule_control_in(site, CONTROL_INTERVAL_MS);
+            self.schedule_controller_in(site, CONTROL_INTERVAL_MS);
         }
     }
 }

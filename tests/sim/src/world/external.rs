@@ -7,7 +7,7 @@ use plasmavmc_core::operations::cancel::cancel;
 use plasmavmc_core::stored::{Entry, Key};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::{admit, admit_delete};
+use plasmavmc_core::vms::lifecycle::{admit_delete, admit_operation};
 use plasmavmc_core::vms::visible;
 use plasmavmc_types::{
     Departure, DeparturePolicy, HaPolicy, HostMode, ObservedState, OperationKind, PauseCause, QemuExit, Timings, VmId,
@@ -24,7 +24,7 @@ use crate::world::{SimEvent, World};
 const DEPARTURE_TIMEOUT_MS: u64 = 10_000;
 const MIGRATION_TIMEOUT_MS: u64 = 4000;
 /// An operation with this much time left must finish in time once all faults are repaired.
-const MIN_TIME_LEFT_MS: u64 = 70_000;
+const MIN_OPERATION_TIME_MS: u64 = 70_000;
 
 /// An external event. Hosts are given by their index in the setup, VMs by their number.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,23 +97,23 @@ pub enum ExternalEvent {
 }
 
 impl World {
-    pub fn apply_external(&mut self, what: ExternalEvent) {
+    pub fn apply_external_event(&mut self, what: ExternalEvent) {
         let text = self.describe_event(&what);
-        if !what.is_call() {
+        if !what.is_client_call() {
             self.log_fact(|| format!("> {text}"));
         }
         match what {
-            ExternalEvent::PowerOff(site) => self.power_off(site),
-            ExternalEvent::PowerOn(site, duration_ms) => self.power_on(site, duration_ms),
+            ExternalEvent::PowerOff(site) => self.power_off_host(site),
+            ExternalEvent::PowerOn(site, duration_ms) => self.power_on_host(site, duration_ms),
             ExternalEvent::KillServer(site) => self.stop_server(site, "is killed"),
             ExternalEvent::StartServer(site) => self.start_server(site),
             ExternalEvent::KillGuard(site) => self.kill_guard(site),
             ExternalEvent::Pause(site) if self.sites[site].powered => self.sites[site].paused = true,
             ExternalEvent::Pause(_) => {}
-            ExternalEvent::BreakGuard(site, is_broken) => self.break_guard(site, is_broken),
+            ExternalEvent::BreakGuard(site, is_broken) => self.set_guard_broken(site, is_broken),
             ExternalEvent::BlockGuard(site, for_ms) => self.block_guard(site, for_ms),
-            ExternalEvent::Suspend(site) => self.suspend(site),
-            ExternalEvent::Wake(site) => self.wake(site),
+            ExternalEvent::Suspend(site) => self.suspend_host(site),
+            ExternalEvent::Wake(site) => self.wake_host(site),
             ExternalEvent::Resume(site) => self.sites[site].paused = false,
             ExternalEvent::Isolate(site) => self.isolate_site(site),
             ExternalEvent::Reconnect(site) => self.cut_links.retain(|(from, to)| *from != site && *to != site),
@@ -132,10 +132,10 @@ impl World {
             }
             ExternalEvent::CopyDisk(site) => self.sites[site].backup_index = Some(self.sites[site].synced),
             ExternalEvent::RollBackDisk(site) => self.roll_back_disk(site),
-            ExternalEvent::Storage(site, fault) => self.storage_fault(site, fault),
-            ExternalEvent::Heal => self.heal(),
-            ExternalEvent::GuestDies(vm) => self.guest_dies(ids::vm(vm)),
-            ExternalEvent::GuestPowersOff(vm) => self.guest_powers_off(ids::vm(vm)),
+            ExternalEvent::Storage(site, fault) => self.inject_storage_fault(site, fault),
+            ExternalEvent::Heal => self.heal_all_faults(),
+            ExternalEvent::GuestDies(vm) => self.crash_guest(ids::vm(vm)),
+            ExternalEvent::GuestPowersOff(vm) => self.power_off_guest(ids::vm(vm)),
             ExternalEvent::GuestHalts(vm) => self.edit_qemu(vm, |qemu| {
                 if qemu.is_executing() {
                     qemu.run = SimRunState::Paused(PauseCause::IoError);
@@ -165,10 +165,10 @@ impl World {
     }
 
     /// Repairs everything: all machines, processes and links work again.
-    fn heal(&mut self) {
+    fn heal_all_faults(&mut self) {
         self.healed = true;
-        let until_ms = self.wall_ms(0) + MIN_TIME_LEFT_MS;
-        let view = self.store.newest();
+        let until_ms = self.wall_ms(0) + MIN_OPERATION_TIME_MS;
+        let view = self.store.latest_view();
         let open = view
             .operations
             .values()
@@ -185,13 +185,13 @@ impl World {
                 (qemu.agent_is_silent, qemu.monitor_is_silent) = (false, false);
             }
             (here.guard_broken, here.guard_blocked_until_ms) = (false, 0);
-            self.storage_fault(site, StorageFault::Repair);
-            self.wake(site);
+            self.inject_storage_fault(site, StorageFault::Repair);
+            self.wake_host(site);
             let here = &self.sites[site];
             if here.is_clone && !here.powered {
                 continue;
             }
-            self.power_on(site, 500);
+            self.power_on_host(site, 500);
             self.schedule_in(600, SimEvent::StartServer { site });
         }
     }
@@ -206,7 +206,7 @@ impl World {
         }
     }
 
-    fn guest_dies(&mut self, vm: VmId) {
+    fn crash_guest(&mut self, vm: VmId) {
         let at = self
             .sites
             .iter()
@@ -217,7 +217,7 @@ impl World {
         }
     }
 
-    fn guest_powers_off(&mut self, vm: VmId) {
+    fn power_off_guest(&mut self, vm: VmId) {
         let Some(site) = self.sites.iter().find(|site| site.is_executing(vm)) else {
             return;
         };
@@ -231,14 +231,14 @@ impl World {
     /// A client's request, checked by the real admission rules against the stored state.
     fn handle_client_call(&mut self, call: &ExternalEvent) {
         let now_ms = crate::setup::START_WALL_MS + self.now_ms;
-        let view = self.store.newest().clone();
+        let view = self.store.latest_view().clone();
         let change = match call {
             ExternalEvent::Create(number) => {
                 self.operations += 1;
                 let operation = self.operations;
                 let index = usize::try_from(*number).unwrap_or(0).saturating_sub(1);
                 let setup = self.setup.vms.get(index);
-                setup.and_then(|vm| vm.create(*number, operation, now_ms))
+                setup.and_then(|vm| vm.create_transaction(*number, operation, now_ms))
             }
             ExternalEvent::Ha(number, policy) => view.vms.get(&ids::vm(*number)).and_then(|vm| {
                 let record = vm.record.as_ref()?;
@@ -253,7 +253,7 @@ impl World {
             | ExternalEvent::DepartLive(_)
             | ExternalEvent::RemoveDeadHost(_) => self.host_call_transaction(call, &view, now_ms),
             ExternalEvent::Operation(number, kind) => self.admit_operation(ids::vm(*number), *kind, false, now_ms),
-            ExternalEvent::Migrate(number, site) => self.migrate(ids::vm(*number), *site, now_ms),
+            ExternalEvent::Migrate(number, site) => self.migration_transaction(ids::vm(*number), *site, now_ms),
             ExternalEvent::Recover(number, site) => self.recover_from_replica(ids::vm(*number), *site),
             ExternalEvent::Cancel(number) => {
                 let open = view.open_operations(ids::vm(*number));
@@ -326,7 +326,7 @@ impl World {
     }
 
     fn admit_operation(&mut self, vm: VmId, kind: OperationKind, force: bool, now_ms: u64) -> Option<Transaction> {
-        let view = self.store.newest().clone();
+        let view = self.store.latest_view().clone();
         let known = view.vms.get(&vm)?;
         let heartbeat_ages = self
             .store
@@ -337,7 +337,7 @@ impl World {
         let open = view.open_operations(vm);
         let admitted = match kind {
             OperationKind::Delete => admit_delete(force, known, &open, &visible_state),
-            kind => admit(kind, known, &open, &visible_state),
+            kind => admit_operation(kind, known, &open, &visible_state),
         };
         let admission = admitted.ok()?;
         self.operations += 1;
@@ -345,7 +345,7 @@ impl World {
         Some(admission.into_transaction(operation))
     }
 
-    fn migrate(&mut self, vm: VmId, site: usize, now_ms: u64) -> Option<Transaction> {
+    fn migration_transaction(&mut self, vm: VmId, site: usize, now_ms: u64) -> Option<Transaction> {
         let admitted = self.admit_operation(vm, OperationKind::Migrate, false, now_ms)?;
         let request = migration::MigrationRequest {
             vm,
@@ -355,7 +355,7 @@ impl World {
         };
         let heartbeat_ages = self.heartbeat_ages(self.store.leader?);
 
-        let mut prepared = migration::prepare(self.store.newest(), &heartbeat_ages, request).ok()?;
+        let mut prepared = migration::prepare_record(self.store.latest_view(), &heartbeat_ages, request).ok()?;
         if self.has_break(Break::MigrationKeepsIncarnation) {
             prepared.to.placement.incarnation = prepared.from.placement.incarnation;
         }
@@ -378,7 +378,7 @@ impl World {
                         (self.vm_name(*vm), self.host_name(placement.host), placement.incarnation);
                     self.log_fact(|| format!("{vm} placed on {host} (incarnation {incarnation}, {})", txn.label));
                 }
-                Entry::Status(vm, status) => self.log_status(before, *vm, status, txn),
+                Entry::Status(vm, status) => self.log_vm_status(before, *vm, status, txn),
                 _ => {}
             }
         }
@@ -398,7 +398,7 @@ impl World {
         }
     }
 
-    fn log_status(
+    fn log_vm_status(
         &mut self,
         before: &plasmavmc_core::view::ClusterView,
         vm: VmId,

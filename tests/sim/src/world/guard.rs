@@ -60,11 +60,11 @@ impl World {
             return;
         };
         guard.ticking = false;
-        self.enforce_deadline(site);
+        self.enforce_lease_deadline(site);
         self.schedule_guard_tick(site);
     }
 
-    fn enforce_deadline(&mut self, site: usize) {
+    fn enforce_lease_deadline(&mut self, site: usize) {
         let local = self.local_ms(site);
         let is_off = self.has_break(Break::NoGuard);
         let Some(guard) = &self.sites[site].guard else { return };
@@ -86,7 +86,7 @@ impl World {
         }
     }
 
-    pub fn suspend(&mut self, site: usize) {
+    pub fn suspend_host(&mut self, site: usize) {
         if self.sites[site].powered {
             self.sites[site].paused = true;
             self.sites[site].suspended_ms = Some(self.local_ms(site));
@@ -95,7 +95,7 @@ impl World {
 
     /// Wakes a suspended host: its memory is unchanged, but its clock has advanced. The guard's timer has expired, and
     /// the guard runs first.
-    pub fn wake(&mut self, site: usize) {
+    pub fn wake_host(&mut self, site: usize) {
         self.sites[site].paused = false;
         let here = &mut self.sites[site];
         let Some(slept_ms) = here.suspended_ms.take() else {
@@ -106,7 +106,7 @@ impl World {
             return self.block_guard(site, deadman.until_ms().saturating_sub(slept_ms));
         }
         if self.sites[site].guard_blocked_until_ms <= self.now_ms {
-            self.enforce_deadline(site);
+            self.enforce_lease_deadline(site);
         }
     }
 
@@ -118,7 +118,7 @@ impl World {
     }
 
     /// Ends the guard and prevents a new one until this is repaired.
-    pub fn break_guard(&mut self, site: usize, is_broken: bool) {
+    pub fn set_guard_broken(&mut self, site: usize, is_broken: bool) {
         self.sites[site].guard_broken = is_broken;
         if is_broken {
             self.kill_guard(site);
@@ -180,7 +180,7 @@ impl World {
                 .flat_map(|guard| guard.leased.clone())
                 .collect();
             for vm in held {
-                self.signal_cont(site, vm, false);
+                self.send_sigcont(site, vm, false);
             }
         }
     }
@@ -201,12 +201,12 @@ impl World {
         let is_held = guard.deadman.epoch() == Some(epoch) || !checks_epoch;
         let may = guard.deadman.may_thaw(local) && is_held;
         if may {
-            self.signal_cont(site, vm, true);
+            self.send_sigcont(site, vm, true);
         }
         may
     }
 
-    fn signal_cont(&mut self, site: usize, vm: VmId, is_ordered: bool) {
+    fn send_sigcont(&mut self, site: usize, vm: VmId, is_ordered: bool) {
         let local = self.local_ms(site);
         let here = &mut self.sites[site];
         let is_ahead = here.guard.as_ref().is_some_and(|guard| guard.deadman.may_thaw(local));

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::failover::uptimes::Uptimes;
 use plasmavmc_core::reconcile::{
-    CommandOutcome, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity, MachinePhase, TransferState,
+    CommandOutcome, LaunchFailure, LeaseActivity, LocalVmState, MachineActivity, MachinePhase, MemoryTransferState,
 };
 use plasmavmc_core::session::{HostRights, HostSession, SessionStep};
 use plasmavmc_guard::deadman::Deadman;
@@ -29,7 +29,7 @@ pub struct HostClock {
 }
 
 impl HostClock {
-    pub fn at(self, now_ms: u64) -> u64 {
+    pub fn local_ms_at(self, now_ms: u64) -> u64 {
         self.offset_ms + now_ms * self.rate_ppm / 1_000_000
     }
 
@@ -88,7 +88,7 @@ impl SimQemu {
         !matches!(self.run, SimRunState::Gone(_))
     }
 
-    pub fn has_lock(&self) -> bool {
+    pub fn holds_disk_lock(&self) -> bool {
         self.shared
             && !matches!(
                 self.run,
@@ -105,7 +105,7 @@ impl SimQemu {
     }
 
     /// The state that the host agent sees.
-    pub fn observed(&self) -> MachinePhase {
+    pub fn observed_phase(&self) -> MachinePhase {
         match self.run {
             SimRunState::Gone(how) => MachinePhase::Exited(how),
             _ if self.stopped => MachinePhase::Frozen,
@@ -210,7 +210,7 @@ pub struct SimVmEntry {
     pub accepted_operation: Option<OperationId>,
     pub outcome: Option<CommandOutcome>,
     pub receives: Option<AttemptId>,
-    pub sending: Option<(OperationId, TransferState)>,
+    pub sending: Option<(OperationId, MemoryTransferState)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
     pub backoff_until_ms: u64,
@@ -288,7 +288,7 @@ pub struct SimServer {
 }
 
 #[derive(Debug, Clone)]
-pub struct Site {
+pub struct SimHost {
     pub index: usize,
     pub host: HostId,
     pub name: String,
@@ -335,7 +335,7 @@ pub struct Site {
     pub read_only: bool,
 }
 
-impl Site {
+impl SimHost {
     pub fn is_up(&self) -> bool {
         self.powered && !self.paused && self.server.is_some()
     }

@@ -16,11 +16,11 @@ impl World {
             return Some(0);
         }
         let delays = self.setup.delays;
-        if !self.healed && self.rng.percent(delays.loss_percent) {
+        if !self.healed && self.rng.percent_chance(delays.loss_percent) {
             return None;
         }
         let mut duration_ms = self.rng.in_range(delays.net);
-        if !self.healed && self.rng.percent(delays.late_percent) {
+        if !self.healed && self.rng.percent_chance(delays.late_percent) {
             duration_ms += self.rng.in_range(delays.late);
         }
         Some(duration_ms)
@@ -36,12 +36,12 @@ impl World {
     }
 
     /// Sends a transaction, once.
-    pub fn propose(&mut self, site: usize, txn: SimTxn, reply: ReplyTo) -> u64 {
-        self.propose_after(0, site, txn, reply)
+    pub fn propose_txn(&mut self, site: usize, txn: SimTxn, reply: ReplyTo) -> u64 {
+        self.propose_txn_after(0, site, txn, reply)
     }
 
     /// Sends a transaction that is delayed on its way.
-    pub fn propose_after(&mut self, delay_ms: u64, site: usize, txn: SimTxn, reply: ReplyTo) -> u64 {
+    pub fn propose_txn_after(&mut self, delay_ms: u64, site: usize, txn: SimTxn, reply: ReplyTo) -> u64 {
         let id = self.store.next_id();
         let Some(leader) = self.believed_leader(site) else {
             return id;
@@ -81,7 +81,7 @@ impl World {
         self.schedule_in(duration_ms, SimEvent::Commit(id));
     }
 
-    pub(super) fn try_commit(&mut self, id: u64) {
+    pub(super) fn try_commit_proposal(&mut self, id: u64) {
         let taken = self.store.proposals.get(&id).and_then(|proposal| proposal.accepted_by);
         let Some((leader, term)) = taken else { return };
         if self.store.leader != Some(leader) || self.store.term != term {
@@ -113,16 +113,16 @@ impl World {
         };
         match proposal.reply {
             ReplyTo::Nobody => {}
-            ReplyTo::Keeper { vm, number } => self.keeper_committed(site, vm, number, outcome),
+            ReplyTo::Keeper { vm, number } => self.on_keeper_commit(site, vm, number, outcome),
             ReplyTo::Heartbeat { run, sent } => self.on_heartbeat_result(site, run, sent, outcome),
             ReplyTo::Write { run, vm, number } => self.on_write_result(site, run, (vm, number), outcome),
-            ReplyTo::StopGate { run, vm, number } => self.on_stop_gate_result(site, run, (vm, number), outcome),
+            ReplyTo::StopGate { run, vm, number } => self.on_stop_check_result(site, run, (vm, number), outcome),
             ReplyTo::Control { run, round } => self.on_control_result(site, run, round),
         }
     }
 
     /// Sends a linearizable read.
-    pub fn read(&mut self, site: usize, run: u64, purpose: ReadPurpose) -> u64 {
+    pub fn send_linearizable_read(&mut self, site: usize, run: u64, purpose: ReadPurpose) -> u64 {
         let id = self.store.next_id();
         let read = PendingRead {
             requester: site,
@@ -160,7 +160,7 @@ impl World {
             self.store.reads.remove(&id);
             return;
         };
-        let last = self.store.last();
+        let last = self.store.last_index();
         if let Some(read) = self.store.reads.get_mut(&id) {
             read.accepted_by = Some((leader, term, last));
         }
@@ -200,11 +200,11 @@ impl World {
             return;
         }
         match read.purpose {
-            ReadPurpose::CatchUp => self.on_caught_up(site, run, index),
+            ReadPurpose::CatchUp => self.on_view_caught_up(site, run, index),
             ReadPurpose::Session { number } => self.on_session_read(site, run, number, index),
             ReadPurpose::Thaw { vm, number } => self.on_thaw_read(site, run, (vm, number), index),
             ReadPurpose::Control { round } => {
-                let issued = self.sites[site].clock.at(read.issued_ms);
+                let issued = self.sites[site].clock.local_ms_at(read.issued_ms);
                 if let Some(server) = self.sites[site].server_for_run(run) {
                     server.quorum_ms = Some(issued);
                 }

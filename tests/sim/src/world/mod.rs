@@ -29,8 +29,8 @@ use crate::log::{LogLevel, SimLog};
 use crate::rng::Rng;
 use crate::setup::{DiskSetup, START_WALL_MS, SimSetup, VmSetup};
 use crate::store::{SimStore, TxnOutcome};
-use crate::world::check::Checker;
-use crate::world::host::{HostClock, Site};
+use crate::world::check::InvariantChecker;
+use crate::world::host::{HostClock, SimHost};
 
 #[derive(Debug)]
 struct ScheduledEvent(u64, u64, SimEvent);
@@ -112,12 +112,12 @@ pub struct World {
     /// Separate random numbers, for features that must not change the other random choices.
     pub side_rng: Rng,
     pub store: SimStore,
-    pub sites: Vec<Site>,
+    pub sites: Vec<SimHost>,
     /// Links that drop messages, by sender and receiver.
     pub cut_links: BTreeSet<(usize, usize)>,
     pub pool: SharedPool,
     pub log: SimLog,
-    pub checker: Checker,
+    pub checker: InvariantChecker,
     pub counts: SimCounters,
     pub healed: bool,
     pub last_run_id: u64,
@@ -136,7 +136,7 @@ impl World {
         view.edit_settings(|config| config.timings = setup.timings);
         for (index, host) in setup.hosts.iter().enumerate() {
             if let Some(record) = host
-                .record(index as u64 + 1)
+                .host_record(index as u64 + 1)
                 .filter(|_| !host.witness && host.clone_of.is_none())
             {
                 view.revision += 1;
@@ -154,7 +154,7 @@ impl World {
             cut_links: BTreeSet::new(),
             pool: SharedPool::default(),
             log: SimLog::new(log_level),
-            checker: Checker::default(),
+            checker: InvariantChecker::default(),
             counts: SimCounters::default(),
             healed: false,
             last_run_id: 0,
@@ -176,7 +176,7 @@ impl World {
     fn add_site(&mut self, index: usize) {
         let host = self.setup.hosts[index].clone();
         let number = host.clone_of.unwrap_or(index) as u64 + 1;
-        let mut site = Site {
+        let mut site = SimHost {
             index,
             host: ids::host(number),
             name: host.name,
@@ -217,17 +217,17 @@ impl World {
         site.election_timeout_ms = self.rng.in_range(self.setup.delays.election);
         self.sites.push(site);
         if host.clone_of.is_none() {
-            self.power_on(index, 0);
+            self.power_on_host(index, 0);
         }
     }
 
     pub fn has_break(&self, one: Break) -> bool {
-        self.setup.breaks.has(one)
+        self.setup.breaks.contains(one)
     }
 
     /// The cluster's timings as this member knows them. It may have applied an old state.
     pub fn timings(&self, site: usize) -> Timings {
-        self.store.at(self.sites[site].applied).view.timings()
+        self.store.commit_at(self.sites[site].applied).view.timings()
     }
 
     pub fn next_run_id(&mut self) -> u64 {
@@ -240,7 +240,7 @@ impl World {
     }
 
     pub fn local_ms(&self, site: usize) -> u64 {
-        self.sites[site].clock.at(self.now_ms)
+        self.sites[site].clock.local_ms_at(self.now_ms)
     }
 
     pub fn schedule_at(&mut self, at_ms: u64, event: SimEvent) {
@@ -285,7 +285,7 @@ impl World {
     }
 
     /// Runs the next event and checks the invariants. `false` if there is no event left, or after a violation.
-    pub fn step(&mut self, until_ms: u64) -> bool {
+    pub fn run_next_event(&mut self, until_ms: u64) -> bool {
         let is_due = self.queue.peek().is_some_and(|Reverse(due)| due.0 <= until_ms);
         if !is_due || !self.checker.violations.is_empty() {
             return false;
@@ -293,20 +293,20 @@ impl World {
         if let Some(Reverse(ScheduledEvent(at_ms, _, event))) = self.queue.pop() {
             self.now_ms = at_ms;
             self.counts.steps += 1;
-            self.dispatch(event);
+            self.dispatch_event(event);
             self.check_invariants();
         }
         true
     }
 
     pub fn run_until(&mut self, until_ms: u64) {
-        while self.step(until_ms) {}
+        while self.run_next_event(until_ms) {}
         if self.checker.violations.is_empty() {
             self.now_ms = until_ms;
         }
     }
 
-    fn dispatch(&mut self, event: SimEvent) {
+    fn dispatch_event(&mut self, event: SimEvent) {
         if event.site().is_some_and(|site| self.sites[site].paused) {
             let late = self.rng.in_range((5, 60));
             return self.schedule_in(late, event);
@@ -317,38 +317,38 @@ impl World {
             return self.schedule_at(free_ms, event);
         }
         match event {
-            SimEvent::GuestIo { site, vm, attempt } => self.guest_io(site, vm, attempt),
+            SimEvent::GuestIo { site, vm, attempt } => self.guest_io_tick(site, vm, attempt),
             SimEvent::RaftTick => self.raft_tick(),
             SimEvent::ProposalArrive(proposal) => self.on_proposal_arrival(proposal),
-            SimEvent::Commit(proposal) => self.try_commit(proposal),
+            SimEvent::Commit(proposal) => self.try_commit_proposal(proposal),
             SimEvent::ProposalResult { proposal, outcome } => self.on_proposal_result(proposal, outcome),
-            SimEvent::Apply { site, run, upto } => self.apply(site, run, upto),
+            SimEvent::Apply { site, run, upto } => self.apply_commits(site, run, upto),
             SimEvent::ReadArrive(read) => self.on_read_arrival(read),
             SimEvent::ReadConfirm(read) => self.confirm_read(read),
             SimEvent::ReadResult { read, index } => self.on_read_result(read, index),
             SimEvent::StartServer { site } => self.start_server(site),
-            SimEvent::Ready { site, run, index } => self.on_caught_up(site, run, index),
+            SimEvent::Ready { site, run, index } => self.on_view_caught_up(site, run, index),
             SimEvent::SessionTimer { site, run, number } => self.on_session_timer(site, run, number),
-            SimEvent::Tick { site, run } => self.tick(site, run),
+            SimEvent::Tick { site, run } => self.server_tick(site, run),
             SimEvent::Reconcile { site, run } => self.run_reconcile(site, run),
             SimEvent::WriteTimeout { site, run, vm, number } => {
                 self.on_write_result(site, run, (vm, number), TxnOutcome::Unknown)
             }
-            SimEvent::WorkDone { site, run, vm, number } => self.finish_work(site, run, vm, number),
+            SimEvent::WorkDone { site, run, vm, number } => self.finish_vm_work(site, run, vm, number),
             SimEvent::Frozen { site, vm, run, number } => self.on_qmp_stop(site, vm, run, number),
             SimEvent::ThawRequest { site, request } => self.on_thaw_request(site, request),
             SimEvent::LeaseRequest { site, request } => self.on_lease_request(site, request),
             SimEvent::LeaseSet { site, request, done } => self.on_lease_result(site, request, done),
             SimEvent::ThawTimeout { site, vm, run, number } => self.on_thaw_timeout(site, run, vm, number),
-            SimEvent::PowersOff { site, vm, attempt } => self.advance_power_off(site, vm, attempt),
-            SimEvent::Control { site, run, term } => self.begin_round(site, run, term),
+            SimEvent::PowersOff { site, vm, attempt } => self.advance_guest_shutdown(site, vm, attempt),
+            SimEvent::Control { site, run, term } => self.begin_control_round(site, run, term),
             SimEvent::Plan {
                 site,
                 run,
                 round,
                 index,
             } => self.plan_when_applied(site, run, round, index),
-            SimEvent::EndRound { site, run, round } => self.finish_round(site, run, round),
+            SimEvent::EndRound { site, run, round } => self.finish_control_round(site, run, round),
             SimEvent::StartupRead { site, run } => self.send_startup_read(site, run),
             SimEvent::StartupReadResult {
                 site,
@@ -362,7 +362,7 @@ impl World {
             SimEvent::StartGuard { site } => self.start_guard(site),
             SimEvent::GuardTick { site, run } => self.guard_tick(site, run),
             SimEvent::GuardKills { site, vm, attempt } => self.on_guard_kill(site, vm, attempt),
-            SimEvent::External(outside) => self.apply_external(outside),
+            SimEvent::External(outside) => self.apply_external_event(outside),
         }
     }
 }

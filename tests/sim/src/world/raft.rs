@@ -15,29 +15,29 @@ impl World {
         from == to || !self.cut_links.contains(&(from, to))
     }
 
-    pub fn connected(&self, a: usize, b: usize) -> bool {
+    pub fn are_connected(&self, a: usize, b: usize) -> bool {
         self.is_link_up(a, b) && self.is_link_up(b, a)
     }
 
-    pub fn voters(&self) -> usize {
+    pub fn voter_count(&self) -> usize {
         self.sites.iter().filter(|site| site.voter).count()
     }
 
     pub fn has_quorum(&self, member: usize) -> bool {
         let is_with =
-            |site: &&crate::world::host::Site| site.voter && site.is_up() && self.connected(member, site.index);
+            |site: &&crate::world::host::SimHost| site.voter && site.is_up() && self.are_connected(member, site.index);
         let with = self.sites.iter().filter(is_with).count();
-        self.sites[member].is_up() && with * 2 > self.voters()
+        self.sites[member].is_up() && with * 2 > self.voter_count()
     }
 
     /// Whether a majority would vote for it. Members that hear a leader refuse.
-    fn has_votes(&self, member: usize) -> bool {
+    fn can_win_election(&self, member: usize) -> bool {
         let shortest = self.setup.delays.election.0;
-        let votes = |site: &&crate::world::host::Site| {
+        let votes = |site: &&crate::world::host::SimHost| {
             let hears = self.now_ms < site.leader_contact_ms + shortest;
-            site.voter && site.is_up() && self.connected(member, site.index) && !hears
+            site.voter && site.is_up() && self.are_connected(member, site.index) && !hears
         };
-        self.sites.iter().filter(votes).count() * 2 > self.voters()
+        self.sites.iter().filter(votes).count() * 2 > self.voter_count()
     }
 
     pub(super) fn raft_tick(&mut self) {
@@ -52,12 +52,12 @@ impl World {
                 }
             }
         }
-        let is_candidate = |site: &crate::world::host::Site| {
+        let is_candidate = |site: &crate::world::host::SimHost| {
             site.voter
                 && site.is_up()
                 && !site.read_only
                 && self.now_ms >= site.leader_contact_ms + site.election_timeout_ms
-                && self.has_votes(site.index)
+                && self.can_win_election(site.index)
         };
         let candidates: Vec<usize> = self
             .sites
@@ -125,7 +125,7 @@ impl World {
             }
             self.schedule_in(1, SimEvent::PollUptimes { site, run, term });
         }
-        self.schedule_control(member);
+        self.schedule_controller(member);
     }
 
     /// With the break, a member uses the heartbeat times of another member instead of its own.
@@ -149,7 +149,7 @@ impl World {
             let Some(proposal) = self.store.proposals.remove(&id) else {
                 continue;
             };
-            if self.setup.delays.random && self.rng.percent(50) {
+            if self.setup.delays.random && self.rng.percent_chance(50) {
                 self.log_detail(|| format!("the new leader commits what the old one took: {}", proposal.txn.label));
                 self.commit_now(leader, &proposal.txn);
             }
@@ -158,11 +158,11 @@ impl World {
 
     /// Commits it if its compares hold. All reachable members apply it after a delay.
     pub(super) fn commit_now(&mut self, leader: usize, txn: &SimTxn) -> TxnOutcome {
-        let before = self.store.newest().clone();
+        let before = self.store.latest_view().clone();
         if let Some(revision) = self.retried_heartbeat_revision(txn) {
             return TxnOutcome::Done(revision);
         }
-        if !txn.change.holds_in(&before) {
+        if !txn.change.preconditions_hold(&before) {
             self.log_detail(|| format!("raced: {}", txn.label));
             return TxnOutcome::Raced;
         }
@@ -170,8 +170,8 @@ impl World {
         self.check_commit(&before, txn, revision);
         self.log_commit(&before, txn);
         for member in 0..self.sites.len() {
-            if self.sites[member].is_up() && self.connected(leader, member) {
-                self.sites[member].synced = self.store.last();
+            if self.sites[member].is_up() && self.are_connected(leader, member) {
+                self.sites[member].synced = self.store.last_index();
                 self.send_commits(leader, member);
             }
         }
@@ -185,17 +185,17 @@ impl World {
             .heartbeat
             .as_ref()
             .filter(|_| self.has_break(Break::HeartbeatRetried))?;
-        let stored = self.store.newest().hosts.get(host)?.heartbeat.as_ref()?;
+        let stored = self.store.latest_view().hosts.get(host)?.heartbeat.as_ref()?;
         (stored.value.sequence == heartbeat.sequence && stored.value.epoch == heartbeat.epoch)
             .then_some(stored.revision)
     }
 
     /// Sends a member all commits that it has not been sent yet.
     pub(super) fn send_commits(&mut self, leader: usize, member: usize) {
-        if !self.connected(leader, member) {
+        if !self.are_connected(leader, member) {
             return;
         }
-        let upto = self.store.last();
+        let upto = self.store.last_index();
         let (net, apply) = (self.setup.delays.net, self.setup.delays.apply);
         let Some(server) = self.sites[member].server.as_mut() else {
             return;
@@ -207,7 +207,7 @@ impl World {
         let run = server.run;
         let late = if member == leader { 0 } else { self.rng.in_range(net) };
         let mut in_ms = late + self.rng.in_range(apply) + self.sites[member].lag_ms;
-        if member != leader && self.rng.percent(self.setup.delays.late_percent) {
+        if member != leader && self.rng.percent_chance(self.setup.delays.late_percent) {
             in_ms += self.rng.in_range(self.setup.delays.late) / 4;
         }
         self.schedule_in(
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// A member applies the commits that it received, and records whose heartbeats it heard.
-    pub(super) fn apply(&mut self, site: usize, run: u64, upto: usize) {
+    pub(super) fn apply_commits(&mut self, site: usize, run: u64, upto: usize) {
         let local = self.local_ms(site);
         let gap_ms = plasmavmc_core::failover::liveness::max_commit_gap_ms(&self.timings(site));
         let store = &self.store;
@@ -233,7 +233,7 @@ impl World {
         }
         let mut changed = false;
         for index in server.applied + 1..=upto {
-            let commit = store.at(index);
+            let commit = store.commit_at(index);
             changed |= !commit.only_heartbeat;
             if let Some(host) = commit.heartbeat_host {
                 server.last_heartbeat_ms.insert(host, local);
@@ -250,7 +250,7 @@ impl World {
         if changed {
             self.schedule_reconcile(site, 1);
             if leads {
-                self.schedule_control(site);
+                self.schedule_controller(site);
             }
         }
     }

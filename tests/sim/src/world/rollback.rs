@@ -14,13 +14,13 @@ impl World {
         let Some(copy) = self.sites[site].backup_index else {
             return;
         };
-        let may_know = |other: &crate::world::host::Site| other.index == site || !other.voter || other.synced > copy;
+        let may_know = |other: &crate::world::host::SimHost| other.index == site || !other.voter || other.synced > copy;
         if !self.sites.iter().all(may_know) {
             return self.log_detail(|| "nobody could know: it is not set back".to_owned());
         }
         self.stop_server(site, "is killed, and its disk is set back");
         let here = &mut self.sites[site];
-        if self.setup.breaks.has(Break::SetBackVotes) {
+        if self.setup.breaks.contains(Break::SetBackVotes) {
             (here.synced, here.applied) = (copy, copy.min(here.applied));
             return self.schedule_in(RESTART_DELAY_MS, SimEvent::StartServer { site });
         }
@@ -33,7 +33,7 @@ impl World {
             return;
         };
         for site in 0..self.sites.len() {
-            if self.sites[site].awaits_seed && self.sites[site].powered && self.connected(leader, site) {
+            if self.sites[site].awaits_seed && self.sites[site].powered && self.are_connected(leader, site) {
                 self.sites[site].awaits_seed = false;
                 self.schedule_in(RESTART_DELAY_MS, SimEvent::StartServer { site });
             }
@@ -45,9 +45,10 @@ impl World {
         if !self.has_break(Break::SetBackVotes) {
             return;
         }
-        let votes = |site: &&crate::world::host::Site| site.voter && site.is_up() && self.connected(leader, site.index);
+        let votes =
+            |site: &&crate::world::host::SimHost| site.voter && site.is_up() && self.are_connected(leader, site.index);
         let known = self.sites.iter().filter(votes).map(|site| site.synced).max();
-        let Some(known) = known.filter(|known| *known < self.store.last()) else {
+        let Some(known) = known.filter(|known| *known < self.store.last_index()) else {
             return;
         };
         self.store.truncate_after(known);

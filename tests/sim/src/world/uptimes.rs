@@ -26,7 +26,7 @@ impl World {
     /// The delay of such a message; `None` if it is lost.
     fn uptime_message_delay(&mut self, from: usize, to: usize) -> Option<u64> {
         let delays = self.setup.delays;
-        let is_lost = !self.healed && self.side_rng.percent(delays.loss_percent);
+        let is_lost = !self.healed && self.side_rng.percent_chance(delays.loss_percent);
         if is_lost || !self.is_link_up(from, to) {
             return None;
         }
@@ -42,19 +42,19 @@ impl World {
             return;
         }
         self.schedule_in(RETRY_INTERVAL_MS, SimEvent::StartupRead { site, run });
-        let mut index = self.store.last();
+        let mut index = self.store.last_index();
         if self.has_break(Break::ReplayCounts) {
             index = self.sites[site].applied;
         } else {
             let leader = self.store.leader.filter(|leader| self.has_quorum(*leader));
-            let Some(leader) = leader.filter(|leader| self.connected(site, *leader)) else {
+            let Some(leader) = leader.filter(|leader| self.are_connected(site, *leader)) else {
                 return;
             };
             if self.uptime_message_delay(site, leader).is_none() {
                 return;
             }
         }
-        let revision = self.store.at(index).view.revision;
+        let revision = self.store.commit_at(index).view.revision;
         let duration_ms = self.side_rng.in_range(self.setup.delays.net);
         self.schedule_in(
             duration_ms,
@@ -100,7 +100,7 @@ impl World {
         let (own, applied) = (server.listening_since.map(|(revision, _)| revision), server.applied);
         let heartbeat_ms = self.sites[site].clock.to_real_ms(self.setup.timings.heartbeat_ms);
         self.schedule_in(heartbeat_ms, SimEvent::PollUptimes { site, run, term });
-        if !needs_reports(&self.store.at(applied).view, own) {
+        if !needs_reports(&self.store.commit_at(applied).view, own) {
             return;
         }
         for to in 0..self.sites.len() {
@@ -139,7 +139,7 @@ impl World {
             && server.leadership.is_some()
             && local.saturating_sub(sent_ms) <= timeout_ms
         {
-            server.uptimes.record(host, revision, sent_ms);
+            server.uptimes.record_report(host, revision, sent_ms);
         }
     }
 }

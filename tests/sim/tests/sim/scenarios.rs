@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use plasmavmc_sim::scenario::{files, parse, render_with_log, run};
+use plasmavmc_sim::scenario::{parse, render_with_log, run, scenario_files};
 
 fn directory() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios"))
@@ -10,7 +10,7 @@ fn directory() -> &'static Path {
 
 #[test]
 fn every_file_is_as_it_says() {
-    let files = files(directory());
+    let files = scenario_files(directory());
     assert!(files.len() >= 60, "{}", files.len());
     for file in files {
         let text = std::fs::read_to_string(&file).unwrap();

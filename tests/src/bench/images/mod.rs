@@ -15,7 +15,7 @@ use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use by_hand::ByHand;
+use by_hand::BaselineQemu;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, Disk, ListOperationsRequest, Vm};
 use serde_json::Value;
@@ -23,18 +23,18 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
-use crate::lab::cluster::{Client, NamespaceCluster, bare, describe, pool_disk, run_tool, until};
+use crate::lab::cluster::{Client, NamespaceCluster, bare_vm_request, describe_vm, pool_disk, run_tool, until};
 use crate::lab::machine::debian_disk;
 use crate::lab::stats::{millis, percentile, rounded};
 
 const IMAGE: &str = "debian-12";
 /// The longest that a command may take.
-const DONE_TIMEOUT: Duration = Duration::from_secs(300);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// The first boot of a whole distribution takes one to three minutes under TCG.
-const BOOTS_TIMEOUT: Duration = Duration::from_secs(360);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(360);
 const SSH_PORT: u16 = 22;
-const CONNECTS_TIMEOUT: Duration = Duration::from_secs(1);
-const GREETS_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const SSH_BANNER_TIMEOUT: Duration = Duration::from_secs(10);
 /// cloud-init otherwise makes an RSA key, too, which takes a random time.
 const USER_DATA: &str = "#cloud-config\nssh_genkeytypes: [ed25519]\n";
 
@@ -75,7 +75,7 @@ async fn measure_imports(cluster: &NamespaceCluster, rounds: usize, figures: &mu
     let mut converting = Vec::new();
     let ours = async || {
         let begun = Instant::now();
-        typed(cluster, &["image", "import", &file, "--replace", "--name", IMAGE]).await?;
+        run_cli(cluster, &["image", "import", &file, "--replace", "--name", IMAGE]).await?;
         let took = begun.elapsed();
         let last = ListOperationsRequest {
             include_ended: true,
@@ -98,7 +98,9 @@ async fn measure_imports(cluster: &NamespaceCluster, rounds: usize, figures: &mu
         std::fs::remove_file(directory.join("plain.qcow2"))?;
         anyhow::Ok(took)
     };
-    let (our, their) = in_turn(1, rounds, ours, theirs).await.context("importing an image")?;
+    let (our, their) = measure_alternately(1, rounds, ours, theirs)
+        .await
+        .context("importing an image")?;
     let after_sending = percentile(&mut converting, 0.5);
     eprintln!(
         "import: {our:.0} ms, {after_sending:.0} ms of it after the file was sent   qemu-img convert: {their:.0} ms   \
@@ -119,9 +121,11 @@ async fn measure_clones(cluster: &NamespaceCluster, rounds: usize, figures: &mut
         ..pool_disk("default", "clone")
     };
     let client = cluster.client(0)?;
-    let with_clone = async || created(&client, vec![disk.clone()]).await;
-    let without = async || created(&client, Vec::new()).await;
-    let (with_clone, without) = in_turn(1, rounds, with_clone, without).await.context("creating a VM")?;
+    let with_clone = async || time_vm_creation(&client, vec![disk.clone()]).await;
+    let without = async || time_vm_creation(&client, Vec::new()).await;
+    let (with_clone, without) = measure_alternately(1, rounds, with_clone, without)
+        .await
+        .context("creating a VM")?;
     eprintln!(
         "create to running: {with_clone:.0} ms with a clone, {without:.0} ms without a disk, {:.0} ms more",
         with_clone - without
@@ -132,33 +136,35 @@ async fn measure_clones(cluster: &NamespaceCluster, rounds: usize, figures: &mut
 }
 
 /// Creates a VM without a guest, and returns the time until it runs.
-async fn created(client: &Client, disks: Vec<Disk>) -> Result<Duration> {
+async fn time_vm_creation(client: &Client, disks: Vec<Disk>) -> Result<Duration> {
     let request = CreateVmRequest {
         disks,
         wait: true,
-        ..bare("bench")
+        ..bare_vm_request("bench")
     };
     let begun = Instant::now();
-    let vm = client.create(request).await?;
+    let vm = client.create_vm(request).await?;
     let took = begun.elapsed();
-    ensure!(vm.state() == State::Running, "{}", describe(&vm));
-    client.delete(&vm.id, true).await?;
+    ensure!(vm.state() == State::Running, "{}", describe_vm(&vm));
+    client.delete_vm(&vm.id, true).await?;
     Ok(took)
 }
 
 async fn measure_boots(cluster: &NamespaceCluster, rounds: usize, figures: &mut Figures) -> Result<()> {
-    let by_hand = ByHand::prepare(cluster).await.context("preparing a QEMU")?;
+    let by_hand = BaselineQemu::prepare(cluster).await.context("preparing a QEMU")?;
     let client = cluster.client(0)?;
     let ours = async || {
         let begun = Instant::now();
-        let vm = ordered(cluster, "bench", &[]).await?;
+        let vm = create_from_image(cluster, "bench", &[]).await?;
         until_ssh(cluster, &vm).await?;
         let took = begun.elapsed();
-        client.delete(&vm.id, true).await?;
+        client.delete_vm(&vm.id, true).await?;
         anyhow::Ok(took)
     };
-    let theirs = async || by_hand.boot().await;
-    let (our, their) = in_turn(0, rounds, ours, theirs).await.context("booting a guest")?;
+    let theirs = async || by_hand.time_first_boot().await;
+    let (our, their) = measure_alternately(0, rounds, ours, theirs)
+        .await
+        .context("booting a guest")?;
     eprintln!(
         "order to SSH: {:.1} s   started by hand: {:.1} s   ratio {:.3}",
         our / 1e3,
@@ -172,7 +178,7 @@ async fn measure_boots(cluster: &NamespaceCluster, rounds: usize, figures: &mut 
 }
 
 /// Lets two sides take turns, and returns their medians in milliseconds. The rounds that warm up do not count.
-async fn in_turn(
+async fn measure_alternately(
     warm_ups: usize,
     rounds: usize,
     mut ours: impl AsyncFnMut() -> Result<Duration>,
@@ -193,16 +199,16 @@ async fn in_turn(
 }
 
 /// Types a command on the host.
-async fn typed(cluster: &NamespaceCluster, words: &[&str]) -> Result<()> {
+async fn run_cli(cluster: &NamespaceCluster, words: &[&str]) -> Result<()> {
     let (is_done, said) = cluster
-        .run_program(0, &cluster.programs().cli, words, DONE_TIMEOUT)
+        .run_program(0, &cluster.programs().cli, words, COMMAND_TIMEOUT)
         .await?;
     ensure!(is_done, "plasmavmc {}: {said}", words.join(" "));
     Ok(())
 }
 
 /// Types `vm create --image`, and returns the VM when it runs.
-async fn ordered(cluster: &NamespaceCluster, name: &str, more: &[&str]) -> Result<Vm> {
+async fn create_from_image(cluster: &NamespaceCluster, name: &str, more: &[&str]) -> Result<Vm> {
     let file = cluster.lab().directory().join("user-data");
     std::fs::write(&file, USER_DATA)?;
     let file = file.display().to_string();
@@ -217,19 +223,19 @@ async fn ordered(cluster: &NamespaceCluster, name: &str, more: &[&str]) -> Resul
         "--user-data",
         &file,
     ];
-    typed(cluster, &[&words[..], more].concat()).await?;
-    Ok(cluster.client(0)?.get(name).await?)
+    run_cli(cluster, &[&words[..], more].concat()).await?;
+    Ok(cluster.client(0)?.get_vm(name).await?)
 }
 
 /// Waits until the SSH server at the address of a VM greets. The connections come from the host.
 async fn until_ssh(cluster: &NamespaceCluster, vm: &Vm) -> Result<()> {
     let card = vm.spec.as_ref().and_then(|spec| spec.nics.first());
     let address: Ipv4Addr = card.context("the VM has no card")?.address.parse()?;
-    until("SSH to answer", BOOTS_TIMEOUT, async || {
+    until("SSH to answer", BOOT_TIMEOUT, async || {
         let socket = cluster.lab()[0].run_in_netns(TcpSocket::new_v4)??;
-        let mut guest = timeout(CONNECTS_TIMEOUT, socket.connect((address, SSH_PORT).into())).await??;
+        let mut guest = timeout(CONNECT_TIMEOUT, socket.connect((address, SSH_PORT).into())).await??;
         let mut greeting = [0; 4];
-        timeout(GREETS_TIMEOUT, guest.read_exact(&mut greeting)).await??;
+        timeout(SSH_BANNER_TIMEOUT, guest.read_exact(&mut greeting)).await??;
         ensure!(greeting == *b"SSH-", "it says {greeting:?}");
         anyhow::Ok(())
     })

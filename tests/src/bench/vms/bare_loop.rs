@@ -10,12 +10,12 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 
-const IN_FLIGHT: usize = 2;
-const GREETING: Duration = Duration::from_secs(30);
-const LOOK_INTERVAL: Duration = Duration::from_millis(1);
+const PARALLEL_STARTS: usize = 2;
+const QMP_GREETING_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The arguments of a running QEMU.
-pub fn arguments_of(pid: u32) -> Result<Vec<String>> {
+pub fn qemu_arguments(pid: u32) -> Result<Vec<String>> {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).context("reading a QEMU's arguments")?;
     let words = line
         .split(|byte| *byte == 0)
@@ -26,10 +26,10 @@ pub fn arguments_of(pid: u32) -> Result<Vec<String>> {
 }
 
 /// Returns VMs per second, from the first start to the last QMP greeting. Ends all of them.
-pub async fn rate(directory: &Path, arguments: &[String], count: usize) -> Result<f64> {
+pub async fn measure_start_rate(directory: &Path, arguments: &[String], count: usize) -> Result<f64> {
     let begun = Instant::now();
-    let starts = (0..count).map(|number| start(directory.join(format!("bare-{number}")), arguments));
-    let mut started = futures::stream::iter(starts).buffer_unordered(IN_FLIGHT);
+    let starts = (0..count).map(|number| start_qemu(directory.join(format!("bare-{number}")), arguments));
+    let mut started = futures::stream::iter(starts).buffer_unordered(PARALLEL_STARTS);
     let mut children = Vec::new();
     while let Some(child) = started.next().await {
         children.push(child?);
@@ -47,7 +47,7 @@ pub async fn rate(directory: &Path, arguments: &[String], count: usize) -> Resul
     Ok(rate)
 }
 
-async fn start(directory: PathBuf, arguments: &[String]) -> Result<Child> {
+async fn start_qemu(directory: PathBuf, arguments: &[String]) -> Result<Child> {
     std::fs::create_dir_all(&directory)?;
     let (program, arguments) = arguments.split_first().context("no arguments")?;
     let log = std::fs::File::create(directory.join("qemu.log"))?;
@@ -60,7 +60,7 @@ async fn start(directory: PathBuf, arguments: &[String]) -> Result<Child> {
         .kill_on_drop(true)
         .spawn()
         .context("starting QEMU")?;
-    let deadline = Instant::now() + GREETING;
+    let deadline = Instant::now() + QMP_GREETING_TIMEOUT;
     loop {
         if let Some(status) = child.try_wait()? {
             let said = std::fs::read_to_string(directory.join("qemu.log")).unwrap_or_default();
@@ -73,8 +73,8 @@ async fn start(directory: PathBuf, arguments: &[String]) -> Result<Child> {
             }
         }
         if Instant::now() > deadline {
-            bail!("a bare QEMU does not greet within {GREETING:?}");
+            bail!("a bare QEMU does not greet within {QMP_GREETING_TIMEOUT:?}");
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

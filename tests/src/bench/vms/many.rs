@@ -13,30 +13,30 @@ use plasmavmc_proto::api::{ListVmsRequest, RestartPolicy, Vm, WatchVmsRequest};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{Figures, bare_loop};
-use crate::lab::cluster::{Client, LoopbackCluster, Node, bare, until};
+use crate::lab::cluster::{Client, LoopbackCluster, Node, bare_vm_request, until};
 use crate::lab::stats::{millis, percentile, process_cpu_time, process_rss_mb, rounded};
 
 /// Concurrent requests, over all nodes.
-const IN_FLIGHT: usize = 12;
-const SETTLE: Duration = Duration::from_secs(300);
-const CALM: Duration = Duration::from_secs(5);
-const IDLE: Duration = Duration::from_secs(20);
-const LISTS: usize = 50;
+const PARALLEL_REQUESTS: usize = 12;
+const READOPT_TIMEOUT: Duration = Duration::from_secs(300);
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+const IDLE_SAMPLE_TIME: Duration = Duration::from_secs(20);
+const LIST_ROUNDS: usize = 50;
 
 pub async fn measure(cluster: &LoopbackCluster, count: usize, figures: &mut Figures) -> Result<()> {
     let clients = cluster.nodes().iter().map(Node::client).collect::<Result<Vec<_>>>()?;
     let first = clients.first().context("a node")?;
-    let sample = create(first, "sample".to_owned()).await?;
-    let arguments = bare_loop::arguments_of(sample.pid)?;
-    first.delete(&sample.id, true).await?;
+    let sample = create_vm(first, "sample".to_owned()).await?;
+    let arguments = bare_loop::qemu_arguments(sample.pid)?;
+    first.delete_vm(&sample.id, true).await?;
 
-    let watched = Watched::begin(clients.last().context("a node")?).await?;
+    let watched = VmWatch::start(clients.last().context("a node")?).await?;
     let bare_directory = cluster.directory().join("bare");
-    let before = bare_loop::rate(&bare_directory, &arguments, count).await?;
+    let before = bare_loop::measure_start_rate(&bare_directory, &arguments, count).await?;
     let begun = Instant::now();
-    let orders = (0..count).map(|number| create(&clients[number % clients.len()], format!("many-{number}")));
+    let orders = (0..count).map(|number| create_vm(&clients[number % clients.len()], format!("many-{number}")));
     let created: Vec<Vm> = futures::stream::iter(orders)
-        .buffer_unordered(IN_FLIGHT)
+        .buffer_unordered(PARALLEL_REQUESTS)
         .try_collect()
         .await?;
     let rate = count as f64 / begun.elapsed().as_secs_f64();
@@ -48,15 +48,15 @@ pub async fn measure(cluster: &LoopbackCluster, count: usize, figures: &mut Figu
     figures.insert("vms_per_s", rounded(rate));
     figures.insert("bare_vms_per_s", rounded(before));
     figures.insert("spawn_rate_ratio", rounded(rate / before));
-    figures.insert("watch_missed", watched.missed(&created).await?.into());
+    figures.insert("watch_missed", watched.count_missed_vms(&created).await?.into());
 
-    list(&clients, count, figures).await?;
-    idle(cluster, figures).await?;
-    readopt(cluster, &created, figures).await
+    measure_listing(&clients, count, figures).await?;
+    measure_idle_cost(cluster, figures).await?;
+    measure_readoption(cluster, &created, figures).await
 }
 
-async fn create(client: &Client, name: String) -> Result<Vm> {
-    let mut request = bare(&name);
+async fn create_vm(client: &Client, name: String) -> Result<Vm> {
+    let mut request = bare_vm_request(&name);
     request.wait = true;
     // As in the bare loop: firmware without a disk would keep waking up.
     request.start_paused = true;
@@ -65,16 +65,16 @@ async fn create(client: &Client, name: String) -> Result<Vm> {
         ..RestartPolicy::default()
     });
     let vm = client
-        .create(request)
+        .create_vm(request)
         .await
         .with_context(|| format!("creating {name}"))?;
     ensure!(vm.state() == State::Paused, "{vm:?}");
     Ok(vm)
 }
 
-async fn list(clients: &[Client], count: usize, figures: &mut Figures) -> Result<()> {
+async fn measure_listing(clients: &[Client], count: usize, figures: &mut Figures) -> Result<()> {
     let mut times = Vec::new();
-    for round in 0..LISTS {
+    for round in 0..LIST_ROUNDS {
         let client = &clients[round % clients.len()];
         let begun = Instant::now();
         let mut request = ListVmsRequest::default();
@@ -98,8 +98,8 @@ async fn list(clients: &[Client], count: usize, figures: &mut Figures) -> Result
 }
 
 /// The processor time and memory of the most expensive server while nothing happens.
-async fn idle(cluster: &LoopbackCluster, figures: &mut Figures) -> Result<()> {
-    tokio::time::sleep(CALM).await;
+async fn measure_idle_cost(cluster: &LoopbackCluster, figures: &mut Figures) -> Result<()> {
+    tokio::time::sleep(SETTLE_TIME).await;
     let pids: Vec<String> = cluster
         .nodes()
         .iter()
@@ -111,7 +111,7 @@ async fn idle(cluster: &LoopbackCluster, figures: &mut Figures) -> Result<()> {
         .map(|pid| process_cpu_time(pid))
         .collect::<Result<Vec<_>>>()?;
     let watched = Instant::now();
-    tokio::time::sleep(IDLE).await;
+    tokio::time::sleep(IDLE_SAMPLE_TIME).await;
     let (mut most_cpu, mut most_rss) = (0.0_f64, 0.0_f64);
     for (pid, before) in pids.iter().zip(before) {
         let busy = process_cpu_time(pid)?.saturating_sub(before);
@@ -126,17 +126,17 @@ async fn idle(cluster: &LoopbackCluster, figures: &mut Figures) -> Result<()> {
 
 /// Kills a server, and one of its QEMUs while it is down. The server has recovered when it reports that QEMU's death
 /// and has taken over all other VMs.
-async fn readopt(cluster: &LoopbackCluster, vms: &[Vm], figures: &mut Figures) -> Result<()> {
+async fn measure_readoption(cluster: &LoopbackCluster, vms: &[Vm], figures: &mut Figures) -> Result<()> {
     let node = cluster.nodes().first().context("a node")?;
     let share: Vec<&Vm> = vms.iter().filter(|vm| vm.host == node.name).collect();
     let (victim, others) = share.split_first().context("the first node has no VM")?;
     node.kill();
     let pid = Pid::from_raw(i32::try_from(victim.pid)?).context("a pid")?;
     kill_process(pid, Signal::KILL)?;
-    let started = cluster.restart(node, &[])?;
+    let started = cluster.restart_node(node, &[])?;
     let client = node.client()?;
-    until("the server to have its share again", SETTLE, async || {
-        let shown = client.list().await.map_err(|status| status.to_string())?;
+    until("the server to have its share again", READOPT_TIMEOUT, async || {
+        let shown = client.list_vms().await.map_err(|status| status.to_string())?;
         let state = |id: &str| shown.iter().find(|vm| vm.id == id).map(Vm::state);
         let knows = state(&victim.id).is_some_and(|state| state == State::Failed || state == State::Stopped);
         let held = others.iter().filter(|vm| state(&vm.id) == Some(State::Paused)).count();
@@ -159,13 +159,13 @@ async fn readopt(cluster: &LoopbackCluster, vms: &[Vm], figures: &mut Figures) -
 }
 
 /// A watch and the changes that it delivered.
-struct Watched {
+struct VmWatch {
     held: Arc<Mutex<BTreeSet<String>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Watched {
-    async fn begin(client: &Client) -> Result<Self> {
+impl VmWatch {
+    async fn start(client: &Client) -> Result<Self> {
         // Without a deadline, because a watch has no end.
         let mut changes = client.vms().watch_vms(WatchVmsRequest::default()).await?.into_inner();
         let held = Arc::new(Mutex::new(BTreeSet::new()));
@@ -183,12 +183,12 @@ impl Watched {
     }
 
     /// How many of the VMs the watch did not deliver.
-    async fn missed(self, vms: &[Vm]) -> Result<usize> {
+    async fn count_missed_vms(self, vms: &[Vm]) -> Result<usize> {
         let missing = || {
             let seen = self.held.lock();
             vms.iter().filter(|vm| !seen.contains(&vm.id)).count()
         };
-        let told = until("the watch to tell of all", CALM, async || match missing() {
+        let told = until("the watch to tell of all", SETTLE_TIME, async || match missing() {
             0 => Ok(()),
             count => Err(format!("{count} are missing")),
         });

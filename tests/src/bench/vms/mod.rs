@@ -33,7 +33,7 @@ pub async fn run(options: &Options) -> Result<Figures> {
     let count = options.vms.unwrap_or(if options.quick { 60 } else { 500 });
     let mut figures = Figures::new();
     // On the disk that contains the build, because the system's temporary directory may be in memory.
-    let site = Sandbox::new_in(&default_scratch())?;
+    let site = Sandbox::new_in(&default_scratch_dir())?;
     let cluster = LoopbackCluster::start_at(site, Programs::find()?, 3).await?;
     let measured = async {
         one::measure(&cluster, rounds, &mut figures).await.context("one VM")?;
@@ -44,7 +44,7 @@ pub async fn run(options: &Options) -> Result<Figures> {
 }
 
 /// A directory on the disk of the build: /tmp may be in memory.
-fn default_scratch() -> std::path::PathBuf {
+fn default_scratch_dir() -> std::path::PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     program.ancestors().nth(2).unwrap_or("target".as_ref()).join("bench")
 }

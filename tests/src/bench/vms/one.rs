@@ -10,7 +10,7 @@ use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskLocation, Display};
 use plasmavmc_types::DiskFormat;
 
 use super::Figures;
-use crate::lab::cluster::{Client, LoopbackCluster, bare, describe};
+use crate::lab::cluster::{Client, LoopbackCluster, bare_vm_request, describe_vm};
 use crate::lab::libvirt::{Libvirt, MEMORY_MB};
 use crate::lab::stats::{millis, percentile, rounded};
 
@@ -24,8 +24,8 @@ pub async fn measure(cluster: &LoopbackCluster, rounds: usize, figures: &mut Fig
     img.create("disks[0].location", &image, DiskFormat::Qcow2, DISK_MB)
         .await?;
     let peer = Libvirt::start(&directory, &image).await?;
-    let follower = follower(cluster).await?;
-    let mut request = bare("bench-one");
+    let follower = follower_client(cluster).await?;
+    let mut request = bare_vm_request("bench-one");
     request.memory_mb = MEMORY_MB;
     request.rng = None;
     request.balloon = None;
@@ -45,7 +45,7 @@ pub async fn measure(cluster: &LoopbackCluster, rounds: usize, figures: &mut Fig
     for round in 0..=rounds {
         for side in [round % 2, 1 - round % 2] {
             let took = if side == 0 {
-                our_round(&follower, &request).await?
+                time_vm_creation(&follower, &request).await?
             } else {
                 peer.time_start_stop().await?.0
             };
@@ -73,16 +73,16 @@ pub async fn measure(cluster: &LoopbackCluster, rounds: usize, figures: &mut Fig
 }
 
 /// A node that does not lead: requests through it take one more hop.
-async fn follower(cluster: &LoopbackCluster) -> Result<Client> {
+async fn follower_client(cluster: &LoopbackCluster) -> Result<Client> {
     let leader = cluster.leader(&cluster.client(0)?).await?;
-    cluster.others(leader).first().context("a follower")?.client()
+    cluster.other_nodes(leader).first().context("a follower")?.client()
 }
 
-async fn our_round(client: &Client, request: &CreateVmRequest) -> Result<f64> {
+async fn time_vm_creation(client: &Client, request: &CreateVmRequest) -> Result<f64> {
     let begun = Instant::now();
-    let vm = client.create(request.clone()).await?;
+    let vm = client.create_vm(request.clone()).await?;
     let took = millis(begun.elapsed());
-    ensure!(vm.state() == State::Running, "{}", describe(&vm));
-    client.delete(&vm.id, true).await?;
+    ensure!(vm.state() == State::Running, "{}", describe_vm(&vm));
+    client.delete_vm(&vm.id, true).await?;
     Ok(took)
 }

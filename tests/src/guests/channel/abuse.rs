@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::channel::{Channel, ChannelEvent};
 
-use super::guest::{BETWEEN_LOOKS, COMMAND, ECHO_PORTS, Guest, UNREAD_BYTES, connected, until_seen};
-use super::{FLOW_RETURNS, Report};
+use super::guest::{COMMAND_TIMEOUT, ECHO_PORTS, Guest, POLL_INTERVAL, SLOW_INBOX_BYTES, read_until, until_connected};
+use super::{RECOVERY_TIMEOUT, Report};
 
 /// Every this many sessions, the listener is replaced, as by a restarted server.
-const LISTENER_INTERVAL: u64 = 5;
+const SESSIONS_PER_LISTENER: u64 = 5;
 const INBOX_BYTES: usize = 1024 * 1024;
 /// A frame can be lost with its connection, so the request is repeated after this time.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Ends sessions, and checks each new one by having a frame echoed.
-pub async fn reconnect(guest: &Guest, wanted: u64, report: &mut Report) {
+pub async fn test_reconnects(guest: &Guest, wanted: u64, report: &mut Report) {
     let ports = wanted.clamp(1, ECHO_PORTS as u64);
     let echo = format!(
         "for number in $(seq 0 {}); do port=/dev/virtio-ports/echo$number
@@ -23,19 +23,19 @@ pub async fn reconnect(guest: &Guest, wanted: u64, report: &mut Report) {
         ports - 1
     );
     if let Err(error) = guest.shell(&echo).await {
-        return report.fails("echoing ports", &error);
+        return report.add_failure("echoing ports", &error);
     }
     let each = wanted.div_ceil(ports);
     let ports = (0..ports).map(|number| reconnect_port(guest, number, each));
     for (count, failures) in futures::future::join_all(ports).await {
         report.reconnects += count;
         for error in failures {
-            report.fails("reconnect", &error);
+            report.add_failure("reconnect", &error);
         }
     }
     // Twenty busy reconnect loops would leave the guest no processor time.
     if let Err(error) = guest.shell("kill $(cat /run/echoes)").await {
-        report.fails("ending the echoing ports", &error);
+        report.add_failure("ending the echoing ports", &error);
     }
 }
 
@@ -50,13 +50,13 @@ async fn reconnect_port(guest: &Guest, number: u64, wanted: u64) -> (u64, Vec<an
     for round in 0..=wanted {
         if round > 0 {
             // The ports have their turns at different rounds, so that one round has both kinds of ends.
-            let replaces = (number + round).is_multiple_of(LISTENER_INTERVAL);
+            let replaces = (number + round).is_multiple_of(SESSIONS_PER_LISTENER);
             channel = match end_session(guest, &port, channel, replaces).await {
                 Ok(channel) => channel,
                 Err(error) => return (count, vec![error]),
             };
         }
-        match echoed(&mut channel, &format!("<{port} round {round}>")).await {
+        match check_echo(&mut channel, &format!("<{port} round {round}>")).await {
             Ok(()) => count += u64::from(round > 0),
             Err(error) => failures.push(error.context(format!("{port}, round {round}"))),
         }
@@ -74,22 +74,22 @@ async fn end_session(guest: &Guest, port: &str, channel: Channel, replaces: bool
     channel.sender().disconnect().await;
     let mut state = channel.state();
     let again = state.wait_for(|state| state.sessions > before);
-    tokio::time::timeout(FLOW_RETURNS, again)
+    tokio::time::timeout(RECOVERY_TIMEOUT, again)
         .await
         .context("QEMU did not connect again")??;
     Ok(channel)
 }
 
-async fn echoed(channel: &mut Channel, frame: &str) -> Result<()> {
-    connected(channel).await?;
-    let deadline = Instant::now() + FLOW_RETURNS;
+async fn check_echo(channel: &mut Channel, frame: &str) -> Result<()> {
+    until_connected(channel).await?;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         // A frame that cannot be sent is treated like a lost one.
         let sent = channel
             .sender()
-            .send(format!("{frame}\n").into_bytes(), ASK_AGAIN)
+            .send(format!("{frame}\n").into_bytes(), RESEND_INTERVAL)
             .await;
-        let seen = until_seen(channel, frame, ASK_AGAIN).await;
+        let seen = read_until(channel, frame, RESEND_INTERVAL).await;
         match seen {
             Ok(()) => return Ok(()),
             Err(error) if Instant::now() >= deadline => {
@@ -103,30 +103,30 @@ async fn echoed(channel: &mut Channel, frame: &str) -> Result<()> {
 /// Kills the agent while it sends a long answer.
 pub async fn kill_agents(guest: &Guest, kills: u32, report: &mut Report) {
     if let Err(error) = guest.shell("head -c 3000000 /dev/zero >/run/big").await {
-        return report.fails("a big file", &error);
+        return report.add_failure("a big file", &error);
     }
     for round in 0..kills {
         // A different moment of the response each time.
         let delay_us = 1000 + 7919 * u64::from(round) % 150_000;
         match kill_agent(guest, delay_us).await {
             Ok(()) => report.agent_kills += 1,
-            Err(error) => report.fails(&format!("agent kill {round}"), &error),
+            Err(error) => report.add_failure(&format!("agent kill {round}"), &error),
         }
     }
 }
 
 async fn kill_agent(guest: &Guest, delay_us: u64) -> Result<()> {
-    cut_answer(guest, &format!("usleep {delay_us}; killall -9 qemu-ga")).await?;
-    guest.answers(FLOW_RETURNS).await?;
+    interrupt_response(guest, &format!("usleep {delay_us}; killall -9 qemu-ga")).await?;
+    guest.until_agent_responds(RECOVERY_TIMEOUT).await?;
     guest.shell("true").await
 }
 
 /// Has the agent send `/run/big` while the guest runs this script, which kills the agent.
-pub async fn cut_answer(guest: &Guest, script: &str) -> Result<()> {
+pub async fn interrupt_response(guest: &Guest, script: &str) -> Result<()> {
     guest.shell(&format!("({script}) </dev/null >/dev/null 2>&1 &")).await?;
     // One response of several megabytes: the next sync has to skip the part that remains in the port.
     let open = serde_json::json!({ "path": "/run/big", "mode": "r" });
-    if let Ok(handle) = guest.agent.execute_raw("guest-file-open", open, COMMAND).await {
+    if let Ok(handle) = guest.agent.execute_raw("guest-file-open", open, COMMAND_TIMEOUT).await {
         let read = serde_json::json!({ "handle": handle, "count": 3_000_000 });
         // The agent may die before, during or after the response. In each case the next command must succeed.
         let _ = guest
@@ -138,35 +138,35 @@ pub async fn cut_answer(guest: &Guest, script: &str) -> Result<()> {
 }
 
 /// Lets the guest write while nobody reads, and then reads what has arrived.
-pub async fn leave_unread(guest: &Guest, report: &mut Report) {
-    match flood(guest).await {
+pub async fn test_backpressure(guest: &Guest, report: &mut Report) {
+    match flood_port(guest).await {
         Ok(bytes) => report.drained_bytes += bytes,
-        Err(error) => report.fails("a reader that pauses", &error),
+        Err(error) => report.add_failure("a reader that pauses", &error),
     }
 }
 
-async fn flood(guest: &Guest) -> Result<u64> {
+async fn flood_port(guest: &Guest) -> Result<u64> {
     const FLOOD_BYTES: u64 = 8 * 1024 * 1024;
     const FLOOD_BLOCK_BYTES: u64 = 32 * 1024;
-    let mut channel = guest.listen("flood", UNREAD_BYTES)?;
-    connected(&channel).await?;
+    let mut channel = guest.listen("flood", SLOW_INBOX_BYTES)?;
+    until_connected(&channel).await?;
     let blocks = FLOOD_BYTES / FLOOD_BLOCK_BYTES;
     let script = format!("dd if=/dev/zero of=/dev/virtio-ports/flood bs={FLOOD_BLOCK_BYTES} count={blocks}");
     // It ends even though nobody reads the data, because the channel's reader drains the port.
     let written = guest.shell(&script).await;
     written.with_context(|| format!("the guest's writer was blocked after {} bytes", channel.lost_bytes()))?;
-    let deadline = Instant::now() + FLOW_RETURNS;
-    while channel.lost_bytes() + (UNREAD_BYTES as u64) < FLOOD_BYTES {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    while channel.lost_bytes() + (SLOW_INBOX_BYTES as u64) < FLOOD_BYTES {
         ensure!(
             Instant::now() < deadline,
             "only {} bytes were drained",
             channel.lost_bytes()
         );
-        tokio::time::sleep(BETWEEN_LOOKS).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let mut marked = 0;
     let mut kept = 0;
-    while let Ok(Some(incoming)) = tokio::time::timeout(BETWEEN_LOOKS, channel.receive()).await {
+    while let Ok(Some(incoming)) = tokio::time::timeout(POLL_INTERVAL, channel.receive()).await {
         match incoming {
             ChannelEvent::Lost { bytes } => marked += bytes,
             ChannelEvent::Data(bytes) => kept += bytes.len() as u64,
@@ -183,7 +183,7 @@ async fn flood(guest: &Guest) -> Result<u64> {
         "{marked} lost and {kept} kept are less than was sent"
     );
     guest.shell("echo still here >/dev/virtio-ports/flood").await?;
-    until_seen(&mut channel, "still here", FLOW_RETURNS).await?;
+    read_until(&mut channel, "still here", RECOVERY_TIMEOUT).await?;
     channel.close().await;
     Ok(marked)
 }

@@ -13,26 +13,26 @@ use tempfile::TempDir;
 /// Ports on which a program in the guest echoes its input.
 pub const ECHO_PORTS: usize = 20;
 /// The inbox size of the port that is read slowly.
-pub const UNREAD_BYTES: usize = 64 * 1024;
+pub const SLOW_INBOX_BYTES: usize = 64 * 1024;
 
 /// The socket of plasmavmc-agent's port.
-pub const REPORTER: &str = "reporter";
+pub const TELEMETRY_PORT: &str = "reporter";
 /// Runs plasmavmc-agent beside qemu-ga, again whenever it ends. The kernel starts this shell, which then becomes the
 /// guest's usual init.
-const REPORTING: &str = " rdinit=/bin/sh -- -c \"mount -t devtmpfs dev /dev; (while :; do \
+const TELEMETRY_KERNEL_ARGS: &str = " rdinit=/bin/sh -- -c \"mount -t devtmpfs dev /dev; (while :; do \
                          [ -e /run/down ] || [ ! -e /data/run ] || \
                          (until pidof qemu-ga; do usleep 50000; done; echo both agents run >/dev/console; \
                          sh /data/run); \
                          usleep 200000; done </dev/null >/dev/null 2>&1) & exec /init\"";
 
-pub const BOOT: Duration = Duration::from_secs(90);
-pub const COMMAND: Duration = Duration::from_secs(20);
+pub const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Poll interval for states without a notification.
-pub const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The order in which the parts start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Start {
+pub enum StartOrder {
     ListenerFirst,
     /// QEMU runs, and retries, before the server listens.
     ListenerLast,
@@ -42,7 +42,7 @@ pub enum Start {
     GuestStopped,
 }
 
-impl Start {
+impl StartOrder {
     pub const ALL: [Self; 4] = [
         Self::ListenerFirst,
         Self::ListenerLast,
@@ -52,7 +52,7 @@ impl Start {
 }
 
 /// What a guest boots from.
-pub struct Image {
+pub struct BootImage {
     /// The directory with kernel and initrd.
     pub directory: PathBuf,
     /// The disk with plasmavmc-agent, for guests that run it.
@@ -78,36 +78,36 @@ impl Drop for Qemu {
 
 impl Guest {
     /// Boots the guest and waits until the agent has answered.
-    pub async fn boot(image: &Image, start: Start) -> Result<Self> {
+    pub async fn boot(image: &BootImage, start: StartOrder) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("channel-torture-").tempdir()?;
-        let attach = || attach(directory.path());
+        let attach = || attach_qga(directory.path());
         let (qemu, agent) = match start {
-            Start::ListenerFirst => {
+            StartOrder::ListenerFirst => {
                 let agent = attach()?;
-                (spawn(image, directory.path())?, agent)
+                (spawn_qemu(image, directory.path())?, agent)
             }
-            Start::ListenerLast => {
-                let qemu = spawn(image, directory.path())?;
+            StartOrder::ListenerLast => {
+                let qemu = spawn_qemu(image, directory.path())?;
                 // Long enough for at least one failed connection attempt of QEMU.
                 tokio::time::sleep(Duration::from_millis(1500)).await;
                 (qemu, attach()?)
             }
-            Start::ListenerReplaced => {
+            StartOrder::ListenerReplaced => {
                 let first = attach()?;
-                let qemu = spawn(image, directory.path())?;
+                let qemu = spawn_qemu(image, directory.path())?;
                 while first
-                    .ping(COMMAND)
+                    .ping(COMMAND_TIMEOUT)
                     .await
                     .is_err_and(|error| error.to_string().contains("not connected"))
                 {
-                    tokio::time::sleep(BETWEEN_LOOKS).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 first.close().await;
                 (qemu, attach()?)
             }
-            Start::GuestStopped => {
+            StartOrder::GuestStopped => {
                 let agent = attach()?;
-                let qemu = spawn(image, directory.path())?;
+                let qemu = spawn_qemu(image, directory.path())?;
                 let pid = Pid::from_child(&qemu.0);
                 for _ in 0..3 {
                     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -120,20 +120,20 @@ impl Guest {
         };
         let guest = Self { qemu, agent, directory };
         guest
-            .answers(BOOT)
+            .until_agent_responds(BOOT_TIMEOUT)
             .await
             .with_context(|| format!("started as {start:?}"))?;
         Ok(guest)
     }
 
     /// Waits until the agent has answered.
-    pub async fn answers(&self, within: Duration) -> Result<()> {
+    pub async fn until_agent_responds(&self, within: Duration) -> Result<()> {
         let deadline = Instant::now() + within;
-        while let Err(error) = self.agent.ping(COMMAND).await {
+        while let Err(error) = self.agent.ping(COMMAND_TIMEOUT).await {
             if Instant::now() >= deadline {
                 return Err(error).context("the agent did not come back");
             }
-            tokio::time::sleep(BETWEEN_LOOKS).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -142,7 +142,7 @@ impl Guest {
     pub async fn shell(&self, script: &str) -> Result<()> {
         let outcome = self
             .agent
-            .exec(&GuestExec::new("/bin/sh").args(["-c", script]), COMMAND)
+            .exec(&GuestExec::new("/bin/sh").args(["-c", script]), COMMAND_TIMEOUT)
             .await?;
         if outcome.end != plasmavmc_kvm::qga::ExecExit::Exited(0) {
             bail!("{script:?} ended with {outcome:?}");
@@ -174,11 +174,11 @@ impl Guest {
     }
 
     /// Ends the server's side, and starts it again when `meanwhile` has ended.
-    pub async fn without_server(self, meanwhile: impl Future<Output = Result<()>>) -> Result<Self> {
+    pub async fn with_server_down(self, meanwhile: impl Future<Output = Result<()>>) -> Result<Self> {
         let Self { qemu, agent, directory } = self;
         agent.close().await;
         meanwhile.await?;
-        let agent = attach(directory.path())?;
+        let agent = attach_qga(directory.path())?;
         Ok(Self { qemu, agent, directory })
     }
 
@@ -187,14 +187,14 @@ impl Guest {
     }
 
     /// Waits until QEMU has at most `expected` descriptors. Returns their number, also after a timeout.
-    pub async fn settled_fds(&self, expected: usize) -> Result<usize> {
-        let deadline = Instant::now() + super::FLOW_RETURNS;
+    pub async fn until_fds_at_most(&self, expected: usize) -> Result<usize> {
+        let deadline = Instant::now() + super::RECOVERY_TIMEOUT;
         loop {
             let now = super::open_fds(&self.pid())?;
             if now <= expected || Instant::now() >= deadline {
                 return Ok(now);
             }
-            tokio::time::sleep(BETWEEN_LOOKS).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -206,7 +206,7 @@ impl Guest {
     }
 }
 
-fn attach(directory: &Path) -> Result<QgaClient> {
+fn attach_qga(directory: &Path) -> Result<QgaClient> {
     let channel = Channel::listen(&directory.join("qga.sock"), ChannelOptions::default())?;
     let sync_timeout = Duration::from_millis(1000);
     Ok(QgaClient::attach(
@@ -217,15 +217,15 @@ fn attach(directory: &Path) -> Result<QgaClient> {
 }
 
 /// Waits only until a session exists.
-pub async fn connected(channel: &Channel) -> Result<()> {
+pub async fn until_connected(channel: &Channel) -> Result<()> {
     let mut state = channel.state();
-    let waited = tokio::time::timeout(super::FLOW_RETURNS, state.wait_for(|state| state.connected)).await;
+    let waited = tokio::time::timeout(super::RECOVERY_TIMEOUT, state.wait_for(|state| state.connected)).await;
     waited.context("QEMU did not connect again")??;
     Ok(())
 }
 
 /// Reads until the wanted text has arrived, in any number of pieces.
-pub async fn until_seen(channel: &mut Channel, wanted: &str, within: Duration) -> Result<()> {
+pub async fn read_until(channel: &mut Channel, wanted: &str, within: Duration) -> Result<()> {
     let mut seen = String::new();
     let read = async {
         while !seen.contains(wanted) {
@@ -240,7 +240,7 @@ pub async fn until_seen(channel: &mut Channel, wanted: &str, within: Duration) -
     tokio::time::timeout(within, read).await?
 }
 
-fn spawn(image: &Image, directory: &Path) -> Result<Qemu> {
+fn spawn_qemu(image: &BootImage, directory: &Path) -> Result<Qemu> {
     let mut command = Command::new("qemu-system-x86_64");
     command.current_dir(directory);
     command.args([
@@ -253,7 +253,11 @@ fn spawn(image: &Image, directory: &Path) -> Result<Qemu> {
         "-m",
         "256",
     ]);
-    let reporting = if image.reporter.is_some() { REPORTING } else { "" };
+    let reporting = if image.reporter.is_some() {
+        TELEMETRY_KERNEL_ARGS
+    } else {
+        ""
+    };
     command.args(["-append", &format!("console=ttyS0 quiet{reporting}")]);
     command.args(["-chardev", "file,id=console,path=console.log"]);
     command.args(["-serial", "chardev:console"]);
@@ -275,7 +279,7 @@ fn spawn(image: &Image, directory: &Path) -> Result<Qemu> {
     port("qga", "org.qemu.guest_agent.0");
     port("flood", "flood");
     if image.reporter.is_some() {
-        port(REPORTER, "org.plasmavmc.agent.0");
+        port(TELEMETRY_PORT, "org.plasmavmc.agent.0");
     }
     for number in 0..ECHO_PORTS {
         port(&format!("echo{number}"), &format!("echo{number}"));

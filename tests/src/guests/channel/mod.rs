@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
-use guest::{Guest, Image, Start};
+use guest::{BootImage, Guest, StartOrder};
 use serde::Serialize;
 
 #[derive(Debug, Clone, Args)]
@@ -25,7 +25,7 @@ pub struct Options {
     #[arg(long)]
     pub guest: Option<PathBuf>,
     /// In how many orders listener and guest start, each with a boot.
-    #[arg(long, default_value_t = Start::ALL.len())]
+    #[arg(long, default_value_t = StartOrder::ALL.len())]
     pub starts: usize,
     /// How many times the server side disconnects and returns.
     #[arg(long, default_value_t = 1000)]
@@ -64,10 +64,10 @@ impl Report {
 }
 
 /// How long the channel may take to recover: QEMU reconnects after a second, and this machine may be busy.
-const FLOW_RETURNS: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(options: &Options) -> Result<Report> {
-    let image = Image {
+    let image = BootImage {
         directory: match &options.guest {
             Some(directory) => directory.clone(),
             None => crate::lab::machine::guest_dir("micro")?,
@@ -87,21 +87,21 @@ pub async fn run(options: &Options) -> Result<Report> {
         leaked_fds: 0,
         seconds: 0.0,
     };
-    for start in Start::ALL.into_iter().take(options.starts) {
+    for start in StartOrder::ALL.into_iter().take(options.starts) {
         report.startup_cases += 1;
         match Guest::boot(&image, start).await {
             Ok(guest) => guest.close().await,
-            Err(error) => report.fails(&format!("start {start:?}"), &error),
+            Err(error) => report.add_failure(&format!("start {start:?}"), &error),
         }
     }
     orders::run(&image.directory, options, &mut report).await?;
-    let guest = Guest::boot(&image, Start::ListenerFirst).await?;
+    let guest = Guest::boot(&image, StartOrder::ListenerFirst).await?;
     let qemu_before = open_fds(&guest.pid())?;
-    abuse::reconnect(&guest, options.reconnects, &mut report).await;
+    abuse::test_reconnects(&guest, options.reconnects, &mut report).await;
     abuse::kill_agents(&guest, options.agent_kills, &mut report).await;
-    abuse::leave_unread(&guest, &mut report).await;
+    abuse::test_backpressure(&guest, &mut report).await;
     // All sessions are as at the start again, one per port.
-    report.leaked_fds += guest.settled_fds(qemu_before).await?.saturating_sub(qemu_before);
+    report.leaked_fds += guest.until_fds_at_most(qemu_before).await?.saturating_sub(qemu_before);
     guest.close().await;
     report.leaked_fds += open_fds("self")?.saturating_sub(fds_before);
     report.seconds = started.elapsed().as_secs_f64();
@@ -109,7 +109,7 @@ pub async fn run(options: &Options) -> Result<Report> {
 }
 
 impl Report {
-    fn fails(&mut self, what: &str, error: &anyhow::Error) {
+    fn add_failure(&mut self, what: &str, error: &anyhow::Error) {
         eprintln!("torture channel: {what}: {error:#}");
         self.failures += 1;
     }

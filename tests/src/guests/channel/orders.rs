@@ -10,24 +10,25 @@ use plasmavmc_kvm::telemetry::Telemetry;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::abuse::cut_answer;
-use super::guest::{BETWEEN_LOOKS, BOOT, Guest, Image, REPORTER, Start};
+use super::abuse::interrupt_response;
+use super::guest::{BOOT_TIMEOUT, BootImage, Guest, POLL_INTERVAL, StartOrder, TELEMETRY_PORT};
 use super::{Options, Report};
-use crate::bench::guests::{disk_with_agent, reported};
+use crate::bench::guests::{disk_with_agent, until_reported};
 
-const ANSWERS_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A frozen guest does not notice its pause, so plasmavmc-agent sends its next report when it is due.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const AWAY: Duration = Duration::from_secs(2);
+const DOWNTIME: Duration = Duration::from_secs(2);
 
-const DOWN: &str = "touch /run/down; mv /bin/qemu-ga /bin/away; killall -9 qemu-ga; kill -9 $(cat /run/reporter)";
-const UP: &str = "mv /bin/away /bin/qemu-ga; rm /run/down";
+const STOP_AGENTS_SCRIPT: &str =
+    "touch /run/down; mv /bin/qemu-ga /bin/away; killall -9 qemu-ga; kill -9 $(cat /run/reporter)";
+const START_AGENTS_SCRIPT: &str = "mv /bin/away /bin/qemu-ga; rm /run/down";
 /// Kills plasmavmc-agent, and leaves the beginning of a frame in its port.
-const CUT_REPORT: &str = "kill -9 $(cat /run/reporter); \
+const PARTIAL_FRAME_SCRIPT: &str = "kill -9 $(cat /run/reporter); \
                           printf 'QTX\\001\\000\\000\\020\\000' >/dev/virtio-ports/org.plasmavmc.agent.0";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Order {
+enum StartupScenario {
     GuestFirst,
     HostFirst,
     BothAtOnce,
@@ -40,16 +41,16 @@ enum Order {
     FailedOver,
 }
 
-const ORDERS: [(Order, &str); 9] = [
-    (Order::GuestFirst, "guest first"),
-    (Order::HostFirst, "host first"),
-    (Order::BothAtOnce, "both at once"),
-    (Order::ServerRestarted, "server restarted"),
-    (Order::AgentsRestarted, "agents restarted"),
-    (Order::KilledInFrame, "agents killed in a frame"),
-    (Order::Reset, "VM reset"),
-    (Order::Thawed, "frozen and thawed"),
-    (Order::FailedOver, "failover"),
+const SCENARIOS: [(StartupScenario, &str); 9] = [
+    (StartupScenario::GuestFirst, "guest first"),
+    (StartupScenario::HostFirst, "host first"),
+    (StartupScenario::BothAtOnce, "both at once"),
+    (StartupScenario::ServerRestarted, "server restarted"),
+    (StartupScenario::AgentsRestarted, "agents restarted"),
+    (StartupScenario::KilledInFrame, "agents killed in a frame"),
+    (StartupScenario::Reset, "VM reset"),
+    (StartupScenario::Thawed, "frozen and thawed"),
+    (StartupScenario::FailedOver, "failover"),
 ];
 
 /// Tests each order this many times.
@@ -58,22 +59,22 @@ pub async fn run(image: &Path, options: &Options, report: &mut Report) -> Result
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
-    let image = Image {
+    let image = BootImage {
         directory: image.to_owned(),
         reporter: Some(disk_with_agent(directory.path())?),
     };
-    let mut both = Both::boot(&image).await?;
-    for (order, name) in ORDERS {
+    let mut both = TwoAgentGuest::boot(&image).await?;
+    for (order, name) in SCENARIOS {
         for round in 0..options.orders {
-            both = match both.take(order, round, &image).await {
+            both = match both.run_scenario(order, round, &image).await {
                 Ok((both, took)) => {
                     *report.orders.entry(name).or_default() += 1;
                     report.slowest_answer_s = report.slowest_answer_s.max(took.as_secs_f64());
                     both
                 }
                 Err(error) => {
-                    report.fails(&format!("{name}, round {round}"), &error);
-                    Both::boot(&image).await?
+                    report.add_failure(&format!("{name}, round {round}"), &error);
+                    TwoAgentGuest::boot(&image).await?
                 }
             };
         }
@@ -83,20 +84,20 @@ pub async fn run(image: &Path, options: &Options, report: &mut Report) -> Result
 }
 
 /// A guest, and the server's ends of both ports.
-struct Both {
+struct TwoAgentGuest {
     guest: Guest,
     telemetry: Telemetry,
 }
 
-impl Both {
-    async fn boot(image: &Image) -> Result<Self> {
-        let guest = Guest::boot(image, Start::ListenerFirst).await?;
-        agents_started(guest.console(), 0).await?;
+impl TwoAgentGuest {
+    async fn boot(image: &BootImage) -> Result<Self> {
+        let guest = Guest::boot(image, StartOrder::ListenerFirst).await?;
+        until_agents_started(guest.console(), 0).await?;
         Self::listen(guest)
     }
 
     fn listen(guest: Guest) -> Result<Self> {
-        let telemetry = Telemetry::listen(&guest.socket(REPORTER), "the tortured guest", None)?;
+        let telemetry = Telemetry::listen(&guest.socket(TELEMETRY_PORT), "the tortured guest", None)?;
         Ok(Self { guest, telemetry })
     }
 
@@ -106,92 +107,99 @@ impl Both {
     }
 
     /// Returns how long the agents took to answer once both ends ran.
-    async fn take(self, order: Order, round: u32, image: &Image) -> Result<(Self, Duration)> {
+    async fn run_scenario(self, order: StartupScenario, round: u32, image: &BootImage) -> Result<(Self, Duration)> {
         let begun = Instant::now();
         let console = self.guest.console();
-        let before = starts(&console)?;
-        let started = agents_started(console, before);
+        let before = count_agent_starts(&console)?;
+        let started = until_agents_started(console, before);
         let both = match order {
-            Order::GuestFirst => {
-                self.soon(&format!("{DOWN}; {UP}")).await?;
-                self.without_server(started).await?
+            StartupScenario::GuestFirst => {
+                self.schedule_script(&format!("{STOP_AGENTS_SCRIPT}; {START_AGENTS_SCRIPT}"))
+                    .await?;
+                self.with_server_down(started).await?
             }
-            Order::HostFirst => {
-                self.soon(&format!("{DOWN}; sleep 2; {UP}")).await?;
-                let both = self.without_server(ready(Ok(()))).await?;
+            StartupScenario::HostFirst => {
+                self.schedule_script(&format!("{STOP_AGENTS_SCRIPT}; sleep 2; {START_AGENTS_SCRIPT}"))
+                    .await?;
+                let both = self.with_server_down(ready(Ok(()))).await?;
                 started.await?;
                 both
             }
-            Order::BothAtOnce => {
-                self.soon(&format!("{DOWN}; sleep 1; {UP}")).await?;
-                let both = self.without_server(pause(AWAY)).await?;
+            StartupScenario::BothAtOnce => {
+                self.schedule_script(&format!("{STOP_AGENTS_SCRIPT}; sleep 1; {START_AGENTS_SCRIPT}"))
+                    .await?;
+                let both = self.with_server_down(pause(DOWNTIME)).await?;
                 started.await?;
                 both
             }
             // The longer the server is away, the more rarely the agents look for it.
-            Order::ServerRestarted => self.without_server(pause(AWAY / 4 * round)).await?,
-            Order::AgentsRestarted => {
-                self.soon("killall qemu-ga; kill $(cat /run/reporter)").await?;
+            StartupScenario::ServerRestarted => self.with_server_down(pause(DOWNTIME / 4 * round)).await?,
+            StartupScenario::AgentsRestarted => {
+                self.schedule_script("killall qemu-ga; kill $(cat /run/reporter)")
+                    .await?;
                 started.await?;
                 self
             }
-            Order::KilledInFrame => {
+            StartupScenario::KilledInFrame => {
                 self.guest.shell("head -c 3000000 /dev/zero >/run/big").await?;
                 let delay_us = 1000 + 7919 * u64::from(round) % 150_000;
-                cut_answer(&self.guest, &format!("usleep {delay_us}; killall -9 qemu-ga")).await?;
-                self.guest.answers(ANSWERS_TIMEOUT).await?;
-                self.soon(CUT_REPORT).await?;
+                interrupt_response(&self.guest, &format!("usleep {delay_us}; killall -9 qemu-ga")).await?;
+                self.guest.until_agent_responds(RESPONSE_TIMEOUT).await?;
+                self.schedule_script(PARTIAL_FRAME_SCRIPT).await?;
                 started.await?;
                 self
             }
-            Order::Reset => {
-                self.soon("echo b >/proc/sysrq-trigger").await?;
+            StartupScenario::Reset => {
+                self.schedule_script("echo b >/proc/sysrq-trigger").await?;
                 started.await?;
                 self
             }
-            Order::Thawed => {
+            StartupScenario::Thawed => {
                 self.guest.signal(Signal::STOP)?;
-                sleep(AWAY).await;
+                sleep(DOWNTIME).await;
                 self.guest.signal(Signal::CONT)?;
                 self
             }
-            Order::FailedOver => {
+            StartupScenario::FailedOver => {
                 self.close().await;
                 Self::boot(image).await?
             }
         };
-        let took = both.answer(order, begun).await?;
+        let took = both.time_agent_responses(order, begun).await?;
         Ok((both, took))
     }
 
     /// Both ends run from now on.
-    async fn answer(&self, order: Order, begun: Instant) -> Result<Duration> {
+    async fn time_agent_responses(&self, order: StartupScenario, begun: Instant) -> Result<Duration> {
         let since = Instant::now();
-        self.guest.answers(ANSWERS_TIMEOUT).await?;
+        self.guest.until_agent_responds(RESPONSE_TIMEOUT).await?;
         let took = since.elapsed();
-        ensure!(took <= ANSWERS_TIMEOUT, "qemu-ga answered only after {took:?}");
+        ensure!(took <= RESPONSE_TIMEOUT, "qemu-ga answered only after {took:?}");
         // A server that was restarted knows no older reports.
         let is_new = matches!(
             order,
-            Order::GuestFirst | Order::BothAtOnce | Order::ServerRestarted | Order::FailedOver
+            StartupScenario::GuestFirst
+                | StartupScenario::BothAtOnce
+                | StartupScenario::ServerRestarted
+                | StartupScenario::FailedOver
         );
         let after = if is_new { begun } else { since };
-        let is_due_later = order == Order::Thawed;
-        let within = ANSWERS_TIMEOUT + if is_due_later { REPORT_INTERVAL } else { Duration::ZERO };
-        let report = timeout(within.saturating_sub(took), reported(&self.telemetry, after)).await;
+        let is_due_later = order == StartupScenario::Thawed;
+        let within = RESPONSE_TIMEOUT + if is_due_later { REPORT_INTERVAL } else { Duration::ZERO };
+        let report = timeout(within.saturating_sub(took), until_reported(&self.telemetry, after)).await;
         report.with_context(|| format!("plasmavmc-agent did not report within {within:?}"))??;
         Ok(if is_due_later { took } else { since.elapsed() })
     }
 
     /// Runs a script that ends the agents, once they have confirmed it.
-    async fn soon(&self, script: &str) -> Result<()> {
+    async fn schedule_script(&self, script: &str) -> Result<()> {
         let script = format!("(sleep 1; {script}) </dev/null >/dev/null 2>&1 &");
         self.guest.shell(&script).await
     }
 
-    async fn without_server(self, meanwhile: impl Future<Output = Result<()>>) -> Result<Self> {
+    async fn with_server_down(self, meanwhile: impl Future<Output = Result<()>>) -> Result<Self> {
         drop(self.telemetry);
-        Self::listen(self.guest.without_server(meanwhile).await?)
+        Self::listen(self.guest.with_server_down(meanwhile).await?)
     }
 }
 
@@ -201,16 +209,16 @@ async fn pause(duration: Duration) -> Result<()> {
 }
 
 /// Waits until the guest has started its agents more than this many times.
-async fn agents_started(console: PathBuf, before: usize) -> Result<()> {
-    let deadline = Instant::now() + BOOT;
-    while starts(&console)? <= before {
+async fn until_agents_started(console: PathBuf, before: usize) -> Result<()> {
+    let deadline = Instant::now() + BOOT_TIMEOUT;
+    while count_agent_starts(&console)? <= before {
         ensure!(Instant::now() < deadline, "the guest does not start its agents");
-        sleep(BETWEEN_LOOKS).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn starts(console: &Path) -> Result<usize> {
+fn count_agent_starts(console: &Path) -> Result<usize> {
     let said = std::fs::read(console).context("reading the console of the guest")?;
     Ok(String::from_utf8_lossy(&said).matches("both agents run").count())
 }

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::guests::{GuestComponent, check, repair};
+use plasmavmc_kvm::guests::{GuestComponent, check_health, repair};
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_types::QemuExit;
 
 use super::{WITHOUT_CLOUD_INIT, root_disk, run_script, telemetry};
-use crate::lab::machine::{TestHost, debian, wait_for_agent};
+use crate::lab::machine::{TestHost, debian_spec, wait_for_agent};
 
-const STOP: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// What breaks a part of a guest, and what mends it if that is not possible from outside.
-const BREAKS: [(GuestComponent, &str, &str); 5] = [
+const COMPONENT_FAULTS: [(GuestComponent, &str, &str); 5] = [
     (GuestComponent::Service, "systemctl mask qemu-guest-agent", ""),
     (GuestComponent::Shutdown, "systemctl mask poweroff.target", ""),
     (GuestComponent::Systemd, "touch /lib/systemd/system/dbus.service", ""),
@@ -28,20 +28,20 @@ const BREAKS: [(GuestComponent, &str, &str); 5] = [
     ),
 ];
 
-pub async fn is_told_and_repaired() -> Result<()> {
+pub async fn test_detect_and_repair() -> Result<()> {
     let place = TestHost::new().await?;
     let disk = root_disk(&place).await?;
-    let machine = place.launch(debian("debian", &disk, WITHOUT_CLOUD_INIT)?).await?;
+    let machine = place.launch(debian_spec("debian", &disk, WITHOUT_CLOUD_INIT)?).await?;
     machine.cont().await?;
     wait_for_agent(&machine).await?;
     // Without a network, some units may have failed in this boot.
     run_script(&machine, "systemctl is-system-running --wait; systemctl reset-failed").await?;
-    let healthy = broken(&machine).await;
+    let healthy = broken_components(&machine).await;
     ensure!(healthy.is_empty(), "{healthy:?} before anything was broken");
-    for (part, breaks, mends) in BREAKS {
+    for (part, breaks, mends) in COMPONENT_FAULTS {
         run_script(&machine, breaks).await?;
-        let found = broken(&machine).await;
-        ensure!(found == [part], "after {breaks}: {:?}", check(&machine).await);
+        let found = broken_components(&machine).await;
+        ensure!(found == [part], "after {breaks}: {:?}", check_health(&machine).await);
         let (repaired, _) = repair(&machine).await;
         ensure!(
             repaired.len() == usize::from(mends.is_empty()),
@@ -52,17 +52,17 @@ pub async fn is_told_and_repaired() -> Result<()> {
         }
         let (repaired, health) = repair(&machine).await;
         ensure!(repaired.is_empty(), "{breaks} was repaired twice: {repaired:?}");
-        ensure!(broken(&machine).await.is_empty(), "{breaks}: {health:?}");
+        ensure!(broken_components(&machine).await.is_empty(), "{breaks}: {health:?}");
     }
-    telemetry::is_installed_and_replaced(&machine, place.directory()).await?;
-    machine.stop(STOP).await?;
+    telemetry::test_agent_upgrade(&machine, place.directory()).await?;
+    machine.stop(STOP_TIMEOUT).await?;
     let phase = machine.state().borrow().phase;
     ensure!(phase == QemuPhase::Gone(QemuExit::Stopped), "{phase:?}");
     place.ensure_empty().await
 }
 
-async fn broken(machine: &Machine) -> Vec<GuestComponent> {
-    let health = check(machine).await;
+async fn broken_components(machine: &Machine) -> Vec<GuestComponent> {
+    let health = check_health(machine).await;
     let parts = health.findings.keys().copied();
     parts.filter(|part| health.problem(*part).is_some()).collect()
 }

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::lab::machine::{TestHost, debian_disk};
 
-const SOON: Duration = Duration::from_secs(20);
+const AGENT_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(120);
 /// cloud-init would take half of each boot, and these tests are not about it. Without the host keys that it makes,
 /// the SSH server would fail, some seconds after the boot.
@@ -45,7 +45,7 @@ impl Report {
         self.violations.is_empty()
     }
 
-    async fn note(&mut self, name: &'static str, test: impl Future<Output = Result<()>>) {
+    async fn run_test(&mut self, name: &'static str, test: impl Future<Output = Result<()>>) {
         let begun = Instant::now();
         if let Err(error) = test.await {
             self.violations.push(format!("{name}: {error:#}"));
@@ -61,13 +61,13 @@ pub async fn run(options: &Options) -> Result<Report> {
     let mut report = Report::default();
     let wants = |name: &str| options.only.as_ref().is_none_or(|only| only == name);
     if wants("journal") {
-        report.note("journal", journal::tells_a_kill_from_a_stop()).await;
+        report.run_test("journal", journal::test_kill_versus_stop()).await;
     }
     if wants("health") {
-        report.note("health", health::is_told_and_repaired()).await;
+        report.run_test("health", health::test_detect_and_repair()).await;
     }
     if wants("vlans") {
-        report.note("vlans", vlans::keep_guests_apart()).await;
+        report.run_test("vlans", vlans::test_isolation()).await;
     }
     Ok(report)
 }
@@ -82,7 +82,7 @@ async fn root_disk(place: &TestHost) -> Result<PathBuf> {
     Ok(clone)
 }
 
-fn exec(path: &str, args: &[&str]) -> GuestExec {
+fn exec_request(path: &str, args: &[&str]) -> GuestExec {
     GuestExec::new(path).args(args.iter().copied())
 }
 
@@ -90,7 +90,7 @@ fn exec(path: &str, args: &[&str]) -> GuestExec {
 async fn run_script(machine: &Machine, script: &str) -> Result<()> {
     let ran = machine
         .agent()
-        .exec(&exec("/bin/sh", &["-c", script]), SCRIPT_TIMEOUT)
+        .exec(&exec_request("/bin/sh", &["-c", script]), SCRIPT_TIMEOUT)
         .await?;
     ensure!(ran.end == ExecExit::Exited(0), "{script}: {ran:?}");
     Ok(())

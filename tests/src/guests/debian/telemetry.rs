@@ -4,23 +4,23 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install};
+use plasmavmc_kvm::guests::{InstallError, InstallOutcome, install_agent};
 use plasmavmc_kvm::machine::Machine;
 
 use super::run_script;
-use crate::bench::guests::reported;
+use crate::bench::guests::until_reported;
 use crate::lab::machine::stripped_agent;
 
 /// Passes the checks before the swap, and then says nothing.
-const SILENT: &str = "#!/bin/sh\n[ \"$1\" = --version ] || exec sleep 1000\n";
+const SILENT_AGENT_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = --version ] || exec sleep 1000\n";
 
-pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> Result<()> {
+pub async fn test_agent_upgrade(machine: &Machine, directory: &Path) -> Result<()> {
     let first = std::fs::read(stripped_agent(directory)?)?;
     let second = [&first[..], b"another version"].concat();
     let offer = async |program: &[u8]| {
         let path = directory.join("offered");
         std::fs::write(&path, program)?;
-        anyhow::Ok(install(machine, &path).await)
+        anyhow::Ok(install_agent(machine, &path).await)
     };
     let check = async |program: &[u8], expected: InstallOutcome| {
         let installed = offer(program).await??;
@@ -28,14 +28,14 @@ pub async fn is_installed_and_replaced(machine: &Machine, directory: &Path) -> R
         Ok(())
     };
     let is_taken_back = async || {
-        let outcome = offer(SILENT.as_bytes()).await?;
+        let outcome = offer(SILENT_AGENT_SCRIPT.as_bytes()).await?;
         ensure!(matches!(outcome, Err(InstallError::NoReport)), "{outcome:?}");
         Ok(())
     };
 
     is_taken_back().await?;
     check(&first, InstallOutcome::New).await?;
-    let report = reported(&machine.channels().telemetry, Instant::now()).await?;
+    let report = until_reported(&machine.channels().telemetry, Instant::now()).await?;
     ensure!(report.file_systems.iter().any(|disk| disk.path == "/"), "{report:?}");
     check(&first, InstallOutcome::UpToDate).await?;
     run_script(machine, "systemctl stop plasmavmc-agent").await?;

@@ -103,7 +103,7 @@ impl RemoteUser {
 }
 
 /// Creates a user.
-pub async fn invite(client: &Client, name: &str, role: Role, only: Option<Limits>) -> Result<Invitation> {
+pub async fn invite_user(client: &Client, name: &str, role: Role, only: Option<Limits>) -> Result<Invitation> {
     let request = CreateUserRequest {
         name: name.to_owned(),
         role: role.into(),

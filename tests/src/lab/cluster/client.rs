@@ -159,7 +159,7 @@ impl Client {
     }
 
     /// Drains a host: it gets no new VMs, and its stopped VMs can move.
-    pub async fn drain(&self, host: &str) -> Result<(), Status> {
+    pub async fn drain_host(&self, host: &str) -> Result<(), Status> {
         let request = DrainHostRequest {
             id: host.to_owned(),
             migrations: Some(0),
@@ -168,13 +168,13 @@ impl Client {
         self.hosts().drain_host(request).await.map(drop)
     }
 
-    pub async fn activate(&self, host: &str) -> Result<(), Status> {
+    pub async fn activate_host(&self, host: &str) -> Result<(), Status> {
         let request = ActivateHostRequest { id: host.to_owned() };
         self.hosts().activate_host(request).await.map(drop)
     }
 
     /// Removes a host that is permanently off.
-    pub async fn remove_dead(&self, host: &str) -> Result<(), Status> {
+    pub async fn remove_dead_host(&self, host: &str) -> Result<(), Status> {
         let request = RemoveHostRequest {
             id: host.to_owned(),
             dead: true,
@@ -191,7 +191,7 @@ impl Client {
         Ok(self.cluster().set_timings(request).await?.into_inner())
     }
 
-    pub async fn create(&self, request: CreateVmRequest) -> Result<Vm, Status> {
+    pub async fn create_vm(&self, request: CreateVmRequest) -> Result<Vm, Status> {
         Ok(self.vms().create_vm(request).await?.into_inner())
     }
 
@@ -199,13 +199,16 @@ impl Client {
     pub async fn create_running(&self, mut request: CreateVmRequest) -> Result<Vm> {
         request.wait = true;
         let name = request.name.clone();
-        let vm = self.create(request).await.with_context(|| format!("creating {name}"))?;
-        ensure!(vm.state() == vm::State::Running, "{}", describe(&vm));
+        let vm = self
+            .create_vm(request)
+            .await
+            .with_context(|| format!("creating {name}"))?;
+        ensure!(vm.state() == vm::State::Running, "{}", describe_vm(&vm));
         ensure!(!vm.host.is_empty() && vm.pid > 0, "{vm:?}");
         Ok(vm)
     }
 
-    pub async fn get(&self, id: &str) -> Result<Vm, Status> {
+    pub async fn get_vm(&self, id: &str) -> Result<Vm, Status> {
         let request = GetVmRequest {
             id: id.to_owned(),
             stale: false,
@@ -214,7 +217,7 @@ impl Client {
     }
 
     /// Returns all VMs, page by page.
-    pub async fn list(&self) -> Result<Vec<Vm>, Status> {
+    pub async fn list_vms(&self) -> Result<Vec<Vm>, Status> {
         let mut all = Vec::new();
         let mut request = ListVmsRequest::default();
         loop {
@@ -228,7 +231,7 @@ impl Client {
     }
 
     /// Starts the VM and returns the finished operation.
-    pub async fn start(&self, id: &str) -> Result<Operation, Status> {
+    pub async fn start_vm(&self, id: &str) -> Result<Operation, Status> {
         let request = StartVmRequest {
             id: id.to_owned(),
             wait: true,
@@ -238,7 +241,7 @@ impl Client {
     }
 
     /// Stops the VM and returns the finished operation.
-    pub async fn stop(&self, id: &str, force: bool) -> Result<Operation, Status> {
+    pub async fn stop_vm(&self, id: &str, force: bool) -> Result<Operation, Status> {
         let request = StopVmRequest {
             id: id.to_owned(),
             force,
@@ -249,7 +252,7 @@ impl Client {
     }
 
     /// Deletes the VM and returns the finished operation.
-    pub async fn delete(&self, id: &str, force: bool) -> Result<Operation, Status> {
+    pub async fn delete_vm(&self, id: &str, force: bool) -> Result<Operation, Status> {
         let request = DeleteVmRequest {
             id: id.to_owned(),
             force,
@@ -299,7 +302,7 @@ impl Client {
     }
 
     /// Waits until the VM is in a state, and returns it.
-    pub async fn until_state(&self, id: &str, state: vm::State, timeout: Duration) -> Result<Vm> {
+    pub async fn until_vm_state(&self, id: &str, state: vm::State, timeout: Duration) -> Result<Vm> {
         self.until_vm(id, &format!("{id} to be {state:?}"), timeout, |vm| vm.state() == state)
             .await
     }
@@ -307,14 +310,14 @@ impl Client {
     /// Waits until the VM meets a condition, and returns it.
     pub async fn until_vm(&self, id: &str, what: &str, timeout: Duration, wanted: impl Fn(&Vm) -> bool) -> Result<Vm> {
         until(what, timeout, async || {
-            let vm = self.get(id).await.map_err(|status| status.to_string())?;
-            if wanted(&vm) { Ok(vm) } else { Err(describe(&vm)) }
+            let vm = self.get_vm(id).await.map_err(|status| status.to_string())?;
+            if wanted(&vm) { Ok(vm) } else { Err(describe_vm(&vm)) }
         })
         .await
     }
 
     /// Waits until an operation has ended, and returns it.
-    pub async fn until_finished(&self, id: &str, timeout: Duration) -> Result<Operation> {
+    pub async fn until_operation_ends(&self, id: &str, timeout: Duration) -> Result<Operation> {
         until(&format!("operation {id} to end"), timeout, async || {
             let operation = self.operation(id).await.map_err(|status| status.to_string())?;
             if is_finished(&operation) {
@@ -346,7 +349,7 @@ pub fn is_finished(operation: &Operation) -> bool {
 }
 
 /// Describes a VM in one line, for messages about failures.
-pub fn describe(vm: &Vm) -> String {
+pub fn describe_vm(vm: &Vm) -> String {
     format!(
         "{} is {:?} ({}), host {:?}, power {}, agent {:?}, qemu {:?}, conditions {:?}",
         vm.name,

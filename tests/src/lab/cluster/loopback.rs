@@ -31,7 +31,7 @@ impl LoopbackCluster {
 
     /// Prepares a cluster without starting anything.
     pub fn prepare_at(sandbox: Sandbox, programs: Programs, size: usize) -> Result<Self> {
-        let network = free_network(size)?;
+        let network = unused_subnet(size)?;
         let plan = |number| {
             Node::new(
                 &format!("h{number}"),
@@ -100,7 +100,7 @@ impl LoopbackCluster {
     }
 
     /// All nodes except one.
-    pub fn others(&self, except: &Node) -> Vec<&Node> {
+    pub fn other_nodes(&self, except: &Node) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.name != except.name).collect()
     }
 
@@ -113,7 +113,7 @@ impl LoopbackCluster {
     }
 
     /// Restarts a server on its directory. Returns the time of the start.
-    pub fn restart(&self, node: &Node, env: &[(&str, &str)]) -> Result<Instant> {
+    pub fn restart_node(&self, node: &Node, env: &[(&str, &str)]) -> Result<Instant> {
         let started = Instant::now();
         node.start(&self.programs, &[], env)?;
         Ok(started)
@@ -168,7 +168,7 @@ impl LoopbackCluster {
 
     pub(crate) async fn leftovers(&self, client: &Client) -> Result<Vec<String>> {
         let mut left: Vec<String> = Vec::new();
-        left.extend(client.list().await?.iter().map(super::client::describe));
+        left.extend(client.list_vms().await?.iter().map(super::client::describe_vm));
         let operations = client.open_operations().await?;
         left.extend(operations.iter().map(|operation| format!("open: {operation:?}")));
         let images = client.images().list_images(ListImagesRequest::default()).await?;
@@ -214,7 +214,7 @@ pub fn with_cluster<F: Future<Output = Result<()>>>(size: usize, test: impl FnOn
 
 /// The first three numbers of loopback addresses that no other cluster uses. Every loopback address is local, so
 /// clusters need not share ports, and a restarted server finds its own port free.
-fn free_network(size: usize) -> Result<String> {
+fn unused_subnet(size: usize) -> Result<String> {
     for _ in 0..100 {
         let mut random = rand::rng();
         let network = format!("127.{}.{}", random.random_range(1..255), random.random_range(0..255));
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn networks_on_loopback_are_free_and_differ() {
-        let networks: std::collections::BTreeSet<_> = (0..20).map(|_| free_network(3).unwrap()).collect();
+        let networks: std::collections::BTreeSet<_> = (0..20).map(|_| unused_subnet(3).unwrap()).collect();
         assert!(networks.len() > 15, "{networks:?}");
         assert!(
             networks

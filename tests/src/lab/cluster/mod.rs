@@ -23,11 +23,11 @@ mod tls;
 mod wait;
 
 pub use crate::lab::sandbox::Sandbox;
-pub use client::{Client, code_and_reason, describe, is_finished};
+pub use client::{Client, code_and_reason, describe_vm, is_finished};
 pub use images::{PUBLISHER_ADDRESS, Publisher, catalogue_entry, run_tool, small_images};
 pub use loopback::{LoopbackCluster, with_cluster};
 pub use namespaced::{NamespaceCluster, SHARED_POOL};
 pub use node::Node;
 pub use programs::{Programs, SERVER_ENV, find_program};
-pub use specs::{bare, debian, micro, micro_in_network, pool_disk, private_nic};
+pub use specs::{bare_vm_request, debian_request, micro_in_network, micro_request, pool_disk, private_nic};
 pub use wait::{report_elapsed, until};

@@ -31,10 +31,10 @@ pub struct NamespaceCluster {
 impl NamespaceCluster {
     /// Creates hosts that are on but run nothing yet.
     pub fn build(size: usize) -> Result<Self> {
-        Self::build_with(size, HostDiskKind::Directory)
+        Self::build_with_disks(size, HostDiskKind::Directory)
     }
 
-    /// The same, with per-host boot ids, so that [`Self::boot`] looks like a real reboot.
+    /// The same, with per-host boot ids, so that [`Self::boot_host`] looks like a real reboot.
     pub fn build_rebootable(size: usize) -> Result<Self> {
         let cluster = Self::build(size)?;
         cluster.lab.hosts().iter().try_for_each(|host| host.assign_identity())?;
@@ -45,13 +45,13 @@ impl NamespaceCluster {
     pub fn build_with_volatile_pools(size: usize) -> Result<Self> {
         let cluster = Self::build_rebootable(size)?;
         for host in 0..size {
-            cluster.lab[host].make_volatile(&cluster.dir(host).join("pools/default"))?;
+            cluster.lab[host].make_volatile(&cluster.server_dir(host).join("pools/default"))?;
         }
         Ok(cluster)
     }
 
     /// The same, with disks of this kind.
-    pub fn build_with(size: usize, disk: HostDiskKind) -> Result<Self> {
+    pub fn build_with_disks(size: usize, disk: HostDiskKind) -> Result<Self> {
         let lab = Arc::new(Lab::build(LabConfig { hosts: size, disk })?);
         Ok(Self {
             nodes: (0..size)
@@ -65,7 +65,7 @@ impl NamespaceCluster {
 
     /// The same, with other names than h1, h2 and so on.
     pub fn build_named(names: &[&str], disk: HostDiskKind) -> Result<Self> {
-        let mut cluster = Self::build_with(names.len(), disk)?;
+        let mut cluster = Self::build_with_disks(names.len(), disk)?;
         for (node, name) in cluster.nodes.iter_mut().zip(names) {
             node.name = (*name).to_owned();
         }
@@ -74,14 +74,14 @@ impl NamespaceCluster {
 
     /// The same, with a pool that all hosts share.
     pub fn build_with_pool(size: usize, disk: HostDiskKind) -> Result<Self> {
-        let mut cluster = Self::build_with(size, disk)?;
+        let mut cluster = Self::build_with_disks(size, disk)?;
         let directory = cluster.lab.directory().join(SHARED_POOL);
         std::fs::create_dir(&directory).context("making the shared pool")?;
         let pool = |name: &str, kind: &str, path: &Path| {
             format!("[[pool]]\nname = {name:?}\nkind = {kind:?}\npath = {path:?}\n")
         };
         for host in 0..size {
-            cluster.nodes[host].config = pool("default", "dir", &cluster.dir(host).join("pools/default"))
+            cluster.nodes[host].config = pool("default", "dir", &cluster.server_dir(host).join("pools/default"))
                 + &pool(SHARED_POOL, "shared", &directory);
         }
         cluster.shared = Some(directory);
@@ -133,11 +133,11 @@ impl NamespaceCluster {
 
     /// Initializes the cluster and waits until all hosts have joined.
     pub async fn form(&self) -> Result<()> {
-        self.form_with(&[]).await
+        self.form_with_join_args(&[]).await
     }
 
     /// The same, with extra arguments for the last host's join, which can make it another kind of member.
-    pub async fn form_with(&self, last: &[&str]) -> Result<()> {
+    pub async fn form_with_join_args(&self, last: &[&str]) -> Result<()> {
         self.init().await?;
         self.join_others(last).await
     }
@@ -178,11 +178,11 @@ impl NamespaceCluster {
     /// Waits until one host receives the next heartbeat of another. From then on it can confirm that the other host was
     /// alive.
     pub async fn until_heartbeats(&self, observer: usize, host: usize) -> Result<()> {
-        self.client(observer)?.until_heartbeats(&self.name(host)).await
+        self.client(observer)?.until_heartbeats(&self.host_name(host)).await
     }
 
     /// Removes everything that the server of a host without power has stored, so that it can join as a new host.
-    pub fn wipe(&self, host: usize) -> Result<()> {
+    pub fn wipe_host(&self, host: usize) -> Result<()> {
         let directory = self.lab[host].disk_from_outside().join(SERVER_DIR);
         match std::fs::remove_dir_all(&directory) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -200,7 +200,7 @@ impl NamespaceCluster {
     }
 
     /// Turns a host on as after a real reboot, and starts its server.
-    pub fn boot(&self, host: usize) -> Result<()> {
+    pub fn boot_host(&self, host: usize) -> Result<()> {
         self.lab[host].power_on()?;
         self.lab[host].assign_identity()?;
         self.start_server(host, &[])
@@ -248,7 +248,7 @@ impl NamespaceCluster {
         let program = Program::new(program)
             .args(arguments)
             .env("PLASMAVMC_SERVER", self.api_address(host))
-            .env("PLASMAVMC_AUTHORITY", self.dir(host).join(CA_DIR));
+            .env("PLASMAVMC_AUTHORITY", self.server_dir(host).join(CA_DIR));
         Ok(self.lab[host].spawn(&program)?)
     }
 
@@ -289,12 +289,12 @@ impl NamespaceCluster {
         format!("{}:{CLUSTER_PORT}", self.lab[host].ipv4())
     }
 
-    pub fn dir(&self, host: usize) -> PathBuf {
+    pub fn server_dir(&self, host: usize) -> PathBuf {
         self.lab[host].disk().join(SERVER_DIR)
     }
 
     /// The name of the host with this index.
-    pub fn name(&self, host: usize) -> String {
+    pub fn host_name(&self, host: usize) -> String {
         self.nodes[host].name.clone()
     }
 

@@ -10,12 +10,12 @@ use plasmavmc_proto::api::{
 use crate::lab::machine::{debian_disk, guest_dir};
 
 /// The micro guest, which has a guest agent. Its init reads its tasks from the extra kernel arguments.
-pub fn micro(name: &str, kernel_args: &str) -> Result<CreateVmRequest> {
+pub fn micro_request(name: &str, kernel_args: &str) -> Result<CreateVmRequest> {
     direct_boot_request("micro", name, kernel_args)
 }
 
 /// The debian guest on a clone of its disk, without cloud-init, which would take half of each boot.
-pub fn debian(name: &str) -> Result<CreateVmRequest> {
+pub fn debian_request(name: &str) -> Result<CreateVmRequest> {
     let mut request = direct_boot_request("debian", name, "cloud-init=disabled")?;
     request.memory_mb = 512;
     let mut root = pool_disk("default", name);
@@ -34,7 +34,7 @@ fn direct_boot_request(kind: &str, name: &str, kernel_args: &str) -> Result<Crea
     let directory = guest_dir(kind)?;
     let own = std::fs::read_to_string(directory.join("cmdline")).context("reading the guest's command line")?;
     let path = |file: &str| directory.join(file).to_string_lossy().into_owned();
-    let mut request = bare(name);
+    let mut request = bare_vm_request(name);
     request.memory_mb = 256;
     request.direct_boot = Some(DirectBoot {
         kernel: path("kernel"),
@@ -50,7 +50,7 @@ fn direct_boot_request(kind: &str, name: &str, kernel_args: &str) -> Result<Crea
 pub fn micro_in_network(name: &str, host: String, card: (&str, &str), script: &str) -> Result<CreateVmRequest> {
     // The kernel starts this shell, which then becomes the guest's usual init. Background processes need /dev/null.
     let first = format!("mount -t devtmpfs dev /dev; ({script}) & exec /init");
-    let mut request = micro(name, &format!("micro.do=serve rdinit=/bin/sh -- -c \"{first}\""))?;
+    let mut request = micro_request(name, &format!("micro.do=serve rdinit=/bin/sh -- -c \"{first}\""))?;
     let (network, address) = card;
     request.nics = vec![private_nic(network, address)];
     request.affinity = Some(Affinity {
@@ -71,7 +71,7 @@ pub fn private_nic(network: &str, address: &str) -> Nic {
 }
 
 /// A VM without a guest, with the least memory that QEMU accepts.
-pub fn bare(name: &str) -> CreateVmRequest {
+pub fn bare_vm_request(name: &str) -> CreateVmRequest {
     let mut request = CreateVmRequest {
         name: name.to_owned(),
         vcpus: 1,

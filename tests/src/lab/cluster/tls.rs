@@ -18,10 +18,12 @@ use uuid::Uuid;
 /// Connects lazily. The CA is read each time, because a host has none before it joins a cluster.
 pub fn connect(endpoint: &Endpoint, authority: &Path) -> Channel {
     let authority = authority.to_owned();
-    endpoint.connect_with_connector_lazy(tower::service_fn(move |server: Uri| open(server, authority.clone())))
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |server: Uri| {
+        open_stream(server, authority.clone())
+    }))
 }
 
-async fn open(server: Uri, authority: PathBuf) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
+async fn open_stream(server: Uri, authority: PathBuf) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
     let tls = client_config(&authority)?;
     let (host, port) = (server.host().unwrap_or_default(), server.port_u16().unwrap_or_default());
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;

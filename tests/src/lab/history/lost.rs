@@ -12,11 +12,13 @@ use super::op::{Action, Op};
 use super::violation::Violation;
 
 /// Compares the final rows with all acknowledged writes.
-pub fn check(ops: &[Op], rows: &[KeyValue], violations: &mut Vec<Violation>) {
+pub fn check_lost_writes(ops: &[Op], rows: &[KeyValue], violations: &mut Vec<Violation>) {
     let rows: HashMap<&Key, &KeyValue> = rows.iter().map(|row| (&row.key, row)).collect();
     let mut last: HashMap<&Key, (Revision, &Op)> = HashMap::new();
     for op in ops {
-        let Some(revision) = op.made_revision() else { continue };
+        let Some(revision) = op.created_revision() else {
+            continue;
+        };
         let entry = last.entry(&op.key).or_insert((revision, op));
         if entry.0 < revision {
             *entry = (revision, op);
@@ -24,7 +26,7 @@ pub fn check(ops: &[Op], rows: &[KeyValue], violations: &mut Vec<Violation>) {
     }
     for (key, (revision, op)) in last {
         let row = rows.get(key).copied();
-        if !is_kept(op, revision, row, ops) {
+        if !write_survived(op, revision, row, ops) {
             violations.push(Violation::LostWrite {
                 key: key.clone(),
                 revision,
@@ -34,7 +36,7 @@ pub fn check(ops: &[Op], rows: &[KeyValue], violations: &mut Vec<Violation>) {
     }
 }
 
-fn is_kept(write: &Op, revision: Revision, row: Option<&KeyValue>, ops: &[Op]) -> bool {
+fn write_survived(write: &Op, revision: Revision, row: Option<&KeyValue>, ops: &[Op]) -> bool {
     let unknown = |test: &dyn Fn(&Op) -> bool| ops.iter().any(|op| op.key == write.key && op.is_unknown() && test(op));
     match (row, write.value()) {
         (Some(row), Some(value)) if row.mod_revision == revision => row.value == value,
@@ -47,11 +49,11 @@ fn is_kept(write: &Op, revision: Revision, row: Option<&KeyValue>, ops: &[Op]) -
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::history::sample::{delete, put, put_action, row, unknown};
+    use crate::lab::history::sample::{delete, put, put_action, row, unknown_op};
 
     fn lost(ops: &[Op], row: Option<KeyValue>) -> bool {
         let mut violations = Vec::new();
-        check(ops, row.as_slice(), &mut violations);
+        check_lost_writes(ops, row.as_slice(), &mut violations);
         !violations.is_empty()
     }
 
@@ -77,7 +79,7 @@ mod tests {
 
     #[test]
     fn a_call_of_unknown_outcome_excuses_what_it_could_have_done() {
-        let ops = |action| [put(0, 1, "a", 1), unknown(2, action)];
+        let ops = |action| [put(0, 1, "a", 1), unknown_op(2, action)];
         assert!(!lost(&ops(put_action("b")), Some(row("k", "b", 1, 2, 2))));
         assert!(!lost(&ops(Action::Delete), None));
         assert!(lost(&ops(put_action("b")), None));

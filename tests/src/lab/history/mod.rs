@@ -1,7 +1,7 @@
 //! Records what clients of a store saw, and checks it against the guarantees of the store.
 //!
-//! Clients record every call with its times, answer or lack of one ([`Op`]), every listing ([`Reading`]) and every
-//! watch ([`WatchRun`]). [`judge`] then asks:
+//! Clients record every call with its times, answer or lack of one ([`Op`]), every listing ([`ReadResult`]) and every
+//! watch ([`WatchRun`]). [`check_history`] then asks:
 //!
 //! | question | module |
 //! |---|---|
@@ -26,9 +26,9 @@ mod verdict;
 mod violation;
 pub mod watching;
 
-pub use op::{Action, Answer, End, Guard, Nanos, Op};
-pub use reading::Reading;
-pub use truth::Truth;
-pub use verdict::{History, Verdict, judge};
+pub use op::{Action, Answer, CasCondition, Nanos, Op, OpOutcome};
+pub use reading::ReadResult;
+pub use truth::ChangeLog;
+pub use verdict::{History, Verdict, check_history};
 pub use violation::{Violation, ViolationKind};
-pub use watching::{SeenBatch, WatchRun};
+pub use watching::{ReceivedBatch, WatchRun};

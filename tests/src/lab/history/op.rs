@@ -7,7 +7,7 @@ pub type Nanos = u64;
 
 /// The condition on a key for a compare-and-swap.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Guard {
+pub enum CasCondition {
     /// The last change has this revision; 0: the key does not exist.
     Revision(Revision),
     Value(Value),
@@ -23,7 +23,7 @@ pub enum Action {
     },
     Delete,
     Cas {
-        guard: Guard,
+        guard: CasCondition,
         value: Value,
     },
 }
@@ -39,7 +39,7 @@ pub enum Answer {
 
 /// How a call ended. Refused calls (nothing was changed) are not recorded at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
+pub enum OpOutcome {
     Known {
         at: Nanos,
         /// For a write: the revision that it created. Otherwise: the revision in the answer.
@@ -59,13 +59,13 @@ pub struct Op {
     pub key: Key,
     pub action: Action,
     pub invoked: Nanos,
-    pub end: End,
+    pub end: OpOutcome,
 }
 
 impl Op {
     /// The revision that this call is known to have created, if it is known to have changed something.
-    pub fn made_revision(&self) -> Option<Revision> {
-        let End::Known { revision, answer, .. } = &self.end else {
+    pub fn created_revision(&self) -> Option<Revision> {
+        let OpOutcome::Known { revision, answer, .. } = &self.end else {
             return None;
         };
         let changed = match answer {
@@ -86,7 +86,7 @@ impl Op {
     }
 
     pub fn is_unknown(&self) -> bool {
-        self.end == End::Unknown
+        self.end == OpOutcome::Unknown
     }
 
     pub fn is_write(&self) -> bool {

@@ -2,13 +2,13 @@
 
 use chainfire::kv::{Key, KeyValue, Revision};
 
-use super::op::{Answer, End, Nanos, Op};
-use super::truth::{Replay, Truth};
+use super::op::{Answer, Nanos, Op, OpOutcome};
+use super::truth::{ChangeLog, Replay};
 use super::violation::Violation;
 
 /// The result of one read of some keys. All pages of a listing are one reading.
 #[derive(Debug, Clone)]
-pub struct Reading {
+pub struct ReadResult {
     /// The client and member, for messages.
     pub reader: String,
     pub invoked: Nanos,
@@ -16,22 +16,22 @@ pub struct Reading {
     /// Whether the read must be up to date. A stale read may be old, but never wrong.
     pub linearizable: bool,
     /// One key, or all keys under a prefix.
-    pub scope: Scope,
+    pub scope: ReadScope,
     pub revision: Revision,
     pub rows: Vec<KeyValue>,
 }
 
 /// The keys that were read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
+pub enum ReadScope {
     Key(Key),
     Prefix(Key),
 }
 
-impl Reading {
+impl ReadResult {
     /// The reading of a get; `None` for other calls and unknown outcomes.
-    pub fn of(op: &Op) -> Option<Self> {
-        let End::Known {
+    pub fn from_op(op: &Op) -> Option<Self> {
+        let OpOutcome::Known {
             at,
             revision,
             answer: Answer::Row(row),
@@ -44,7 +44,7 @@ impl Reading {
             invoked: op.invoked,
             returned: *at,
             linearizable: true,
-            scope: Scope::Key(op.key.clone()),
+            scope: ReadScope::Key(op.key.clone()),
             revision: *revision,
             rows: row.iter().cloned().collect(),
         })
@@ -53,28 +53,31 @@ impl Reading {
 
 /// Compares every reading with the changes replayed up to its revision. `end` is the last revision of the changes; no
 /// correct read can show a later one.
-pub fn check(readings: &[Reading], truth: &Truth, end: Revision, violations: &mut Vec<Violation>) {
-    let mut in_order: Vec<&Reading> = readings.iter().collect();
+pub fn check_reads(readings: &[ReadResult], truth: &ChangeLog, end: Revision, violations: &mut Vec<Violation>) {
+    let mut in_order: Vec<&ReadResult> = readings.iter().collect();
     in_order.sort_by_key(|reading| reading.revision);
     let mut replay = Replay::default();
     let mut replayed = 0;
     for reading in in_order {
         if reading.revision > end {
-            violations.push(wrong(reading, format!("a revision above {end}, the last there is")));
+            violations.push(wrong_read(
+                reading,
+                format!("a revision above {end}, the last there is"),
+            ));
             continue;
         }
-        for event in truth.between(replayed, reading.revision + 1) {
-            replay.apply(event);
+        for event in truth.events_between(replayed, reading.revision + 1) {
+            replay.apply_event(event);
         }
         replayed = replayed.max(reading.revision + 1);
-        if let Some(detail) = difference(reading, &replay) {
-            violations.push(wrong(reading, detail));
+        if let Some(detail) = replay_mismatch(reading, &replay) {
+            violations.push(wrong_read(reading, detail));
         }
     }
 }
 
-fn wrong(reading: &Reading, detail: String) -> Violation {
-    let (Scope::Key(key) | Scope::Prefix(key)) = &reading.scope;
+fn wrong_read(reading: &ReadResult, detail: String) -> Violation {
+    let (ReadScope::Key(key) | ReadScope::Prefix(key)) = &reading.scope;
     Violation::WrongRead {
         key: key.clone(),
         revision: reading.revision,
@@ -82,10 +85,10 @@ fn wrong(reading: &Reading, detail: String) -> Violation {
     }
 }
 
-fn difference(reading: &Reading, replay: &Replay) -> Option<String> {
+fn replay_mismatch(reading: &ReadResult, replay: &Replay) -> Option<String> {
     let expected: Vec<&KeyValue> = match &reading.scope {
-        Scope::Key(key) => replay.rows.get(key).into_iter().collect(),
-        Scope::Prefix(prefix) => {
+        ReadScope::Key(key) => replay.rows.get(key).into_iter().collect(),
+        ReadScope::Prefix(prefix) => {
             let from_prefix = replay.rows.range(prefix.clone()..);
             from_prefix
                 .map(|(_, row)| row)
@@ -111,7 +114,7 @@ fn difference(reading: &Reading, replay: &Replay) -> Option<String> {
 mod tests {
     use super::*;
     use crate::lab::history::sample::{delete_event, put_event, row};
-    use crate::lab::history::{SeenBatch, WatchRun};
+    use crate::lab::history::{ReceivedBatch, WatchRun};
 
     /// Checks a reading of all keys at a revision against: a=1@1, b=2@2, a deleted @3.
     fn judge(revision: Revision, rows: Vec<KeyValue>) -> Vec<Violation> {
@@ -120,23 +123,23 @@ mod tests {
             watcher: "w".into(),
             prefix: Key::new(),
             from: 1,
-            batches: vec![SeenBatch {
+            batches: vec![ReceivedBatch {
                 events,
                 next_revision: 4,
             }],
         };
         let mut violations = Vec::new();
-        let truth = Truth::merge(&[watch], &mut violations);
-        let reading = Reading {
+        let truth = ChangeLog::from_watches(&[watch], &mut violations);
+        let reading = ReadResult {
             reader: "r".into(),
             invoked: 0,
             returned: 1,
             linearizable: false,
-            scope: Scope::Prefix(Key::new()),
+            scope: ReadScope::Prefix(Key::new()),
             revision,
             rows,
         };
-        check(&[reading], &truth, 3, &mut violations);
+        check_reads(&[reading], &truth, 3, &mut violations);
         violations
     }
 

@@ -7,11 +7,11 @@ use std::collections::HashMap;
 
 use chainfire::kv::Revision;
 
-use super::op::{End, Nanos, Op};
-use super::reading::Reading;
+use super::op::{Nanos, Op, OpOutcome};
+use super::reading::ReadResult;
 use super::violation::Violation;
 
-struct Point {
+struct TimedRevision {
     invoked: Nanos,
     returned: Nanos,
     revision: Revision,
@@ -19,7 +19,7 @@ struct Point {
     what: String,
 }
 
-impl Point {
+impl TimedRevision {
     fn describe(&self) -> String {
         let [from, to] = [self.invoked, self.returned].map(|nanos| nanos / 1_000);
         format!("{} (from {from} to {to} us)", self.what)
@@ -27,24 +27,24 @@ impl Point {
 }
 
 /// Checks all known calls and linearizable readings against each other.
-pub fn check(ops: &[Op], readings: &[Reading], violations: &mut Vec<Violation>) {
+pub fn check(ops: &[Op], readings: &[ReadResult], violations: &mut Vec<Violation>) {
     check_unique(ops, violations);
     let calls = ops.iter().filter_map(|op| {
-        let End::Known { at, revision, .. } = op.end else {
+        let OpOutcome::Known { at, revision, .. } = op.end else {
             return None;
         };
-        Some(Point {
+        Some(TimedRevision {
             invoked: op.invoked,
             returned: at,
             revision,
-            writes: op.made_revision().is_some(),
+            writes: op.created_revision().is_some(),
             what: format!("{:?} of {:?} by client {}", op.action, op.key, op.client),
         })
     });
     let listings = readings
         .iter()
         .filter(|reading| reading.linearizable)
-        .map(|reading| Point {
+        .map(|reading| TimedRevision {
             invoked: reading.invoked,
             returned: reading.returned,
             revision: reading.revision,
@@ -57,7 +57,9 @@ pub fn check(ops: &[Op], readings: &[Reading], violations: &mut Vec<Violation>) 
 fn check_unique(ops: &[Op], violations: &mut Vec<Violation>) {
     let mut writers: HashMap<Revision, &Op> = HashMap::new();
     for op in ops {
-        let Some(revision) = op.made_revision() else { continue };
+        let Some(revision) = op.created_revision() else {
+            continue;
+        };
         let first = writers.entry(revision).or_insert(op);
         if first.txn != op.txn {
             violations.push(Violation::RevisionReused {
@@ -71,12 +73,12 @@ fn check_unique(ops: &[Op], violations: &mut Vec<Violation>) {
     }
 }
 
-fn check_order(mut points: Vec<Point>, violations: &mut Vec<Violation>) {
+fn check_order(mut points: Vec<TimedRevision>, violations: &mut Vec<Violation>) {
     points.sort_by_key(|point| point.invoked);
     let mut by_return: Vec<usize> = (0..points.len()).collect();
     by_return.sort_by_key(|index| points[*index].returned);
     let mut ended = by_return.into_iter().peekable();
-    let mut highest: Option<&Point> = None;
+    let mut highest: Option<&TimedRevision> = None;
     for later in &points {
         while let Some(index) = ended.next_if(|index| points[*index].returned < later.invoked) {
             let point = &points[index];
@@ -99,11 +101,11 @@ fn check_order(mut points: Vec<Point>, violations: &mut Vec<Violation>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::history::Guard;
-    use crate::lab::history::reading::Scope;
+    use crate::lab::history::CasCondition;
+    use crate::lab::history::reading::ReadScope;
     use crate::lab::history::sample::{cas, get, put};
 
-    fn judge(ops: &[Op], readings: &[Reading]) -> Vec<Violation> {
+    fn judge(ops: &[Op], readings: &[ReadResult]) -> Vec<Violation> {
         let mut violations = Vec::new();
         check(ops, readings, &mut violations);
         violations
@@ -121,7 +123,7 @@ mod tests {
         let both = [
             put(0, 1, "a", 1),
             put(0, 1, "a", 1),
-            cas(2, 3, Guard::Revision(9), "b", false, 1),
+            cas(2, 3, CasCondition::Revision(9), "b", false, 1),
         ];
         assert_eq!(judge(&both, &[]), []);
     }
@@ -155,12 +157,12 @@ mod tests {
 
     #[test]
     fn linearizable_listings_take_part_and_stale_ones_do_not() {
-        let listing = |linearizable| Reading {
+        let listing = |linearizable| ReadResult {
             reader: "r".into(),
             invoked: 2,
             returned: 3,
             linearizable,
-            scope: Scope::Prefix("k".into()),
+            scope: ReadScope::Prefix("k".into()),
             revision: 4,
             rows: vec![],
         };

@@ -2,7 +2,7 @@
 
 use chainfire::kv::{Event, EventKind, Key, KeyValue, Revision, Value};
 
-use super::op::{Action, Answer, End, Guard, Nanos, Op};
+use super::op::{Action, Answer, CasCondition, Nanos, Op, OpOutcome};
 
 /// A call from `from` to `to`. Several samples form one history; `txn` numbers follow their times.
 pub fn op(from: Nanos, to: Nanos, action: Action, revision: Revision, answer: Answer) -> Op {
@@ -12,7 +12,7 @@ pub fn op(from: Nanos, to: Nanos, action: Action, revision: Revision, answer: An
         key: "k".into(),
         action,
         invoked: from,
-        end: End::Known {
+        end: OpOutcome::Known {
             at: to,
             revision,
             answer,
@@ -20,9 +20,9 @@ pub fn op(from: Nanos, to: Nanos, action: Action, revision: Revision, answer: An
     }
 }
 
-pub fn unknown(from: Nanos, action: Action) -> Op {
+pub fn unknown_op(from: Nanos, action: Action) -> Op {
     Op {
-        end: End::Unknown,
+        end: OpOutcome::Unknown,
         ..op(from, from, action, 0, Answer::Written)
     }
 }
@@ -48,7 +48,7 @@ pub fn delete(from: Nanos, to: Nanos, existed: bool, revision: Revision) -> Op {
     op(from, to, Action::Delete, revision, Answer::Deleted { existed })
 }
 
-pub fn cas(from: Nanos, to: Nanos, guard: Guard, text: &str, swapped: bool, revision: Revision) -> Op {
+pub fn cas(from: Nanos, to: Nanos, guard: CasCondition, text: &str, swapped: bool, revision: Revision) -> Op {
     let action = Action::Cas {
         guard,
         value: value(text),

@@ -1,26 +1,26 @@
 //! Every change under a prefix, merged from all watches: the store's own account of the events.
 //!
 //! No single watch is trusted. If two watches show different changes for one key and revision, it is a violation.
-//! [`Truth::explain`] checks whether the merged list explains the answers that clients got, and [`Truth::resolve`]
+//! [`ChangeLog::explain`] checks whether the merged list explains the answers that clients got, and [`ChangeLog::resolve_unknown_ops`]
 //! finds the outcome of unknown calls.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use chainfire::kv::{Event, EventKind, Key, KeyValue, Revision, Value};
 
-use super::op::{Action, Answer, End, Nanos, Op};
+use super::op::{Action, Answer, Nanos, Op, OpOutcome};
 use super::violation::Violation;
 use super::watching::WatchRun;
 
 /// Changes by revision and key.
 #[derive(Debug, Default)]
-pub struct Truth {
+pub struct ChangeLog {
     changes: BTreeMap<Revision, BTreeMap<Key, Event>>,
 }
 
-impl Truth {
+impl ChangeLog {
     /// Merges the changes of all watches.
-    pub fn merge(watches: &[WatchRun], violations: &mut Vec<Violation>) -> Self {
+    pub fn from_watches(watches: &[WatchRun], violations: &mut Vec<Violation>) -> Self {
         let mut truth = Self::default();
         for watch in watches {
             for event in watch.batches.iter().flat_map(|batch| &batch.events) {
@@ -43,13 +43,13 @@ impl Truth {
     }
 
     /// Changes with `from <= revision < to`, in order.
-    pub fn between(&self, from: Revision, to: Revision) -> impl Iterator<Item = &Event> {
+    pub fn events_between(&self, from: Revision, to: Revision) -> impl Iterator<Item = &Event> {
         let range = if from < to { from..to } else { from..from };
         self.changes.range(range).flat_map(|(_, changes)| changes.values())
     }
 
     /// The changes made at one revision.
-    pub fn at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
+    pub fn events_at(&self, revision: Revision) -> impl Iterator<Item = &Event> {
         self.changes.get(&revision).into_iter().flat_map(BTreeMap::values)
     }
 
@@ -60,12 +60,12 @@ impl Truth {
 
     /// Checks that every acknowledged write reached a watch, that a client wrote every delivered change, and that all
     /// parts of a transaction have one revision.
-    pub fn explain(&self, ops: &[Op], violations: &mut Vec<Violation>) {
+    pub fn check_against_ops(&self, ops: &[Op], violations: &mut Vec<Violation>) {
         let mut writers: HashMap<(&Key, &Value), &Op> = HashMap::new();
         let mut deleted: HashSet<(&Key, Revision)> = HashSet::new();
         let mut unknown_deletes: HashMap<&Key, usize> = HashMap::new();
         for op in ops {
-            if let Some(revision) = op.made_revision() {
+            if let Some(revision) = op.created_revision() {
                 self.check_delivered(op, revision, violations);
                 if op.action == Action::Delete {
                     deleted.insert((&op.key, revision));
@@ -82,7 +82,7 @@ impl Truth {
             let explained = match event.kind {
                 EventKind::Put => writers
                     .get(&(key, &event.kv.value))
-                    .is_some_and(|op| could_make(op, revision)),
+                    .is_some_and(|op| may_have_created(op, revision)),
                 EventKind::Delete if deleted.contains(&(key, revision)) => true,
                 EventKind::Delete => match unknown_deletes.get_mut(key) {
                     Some(left) if *left > 0 => {
@@ -99,7 +99,7 @@ impl Truth {
                 });
             }
         }
-        self.check_whole(ops, violations);
+        self.check_atomicity(ops, violations);
     }
 
     fn check_delivered(&self, op: &Op, revision: Revision, violations: &mut Vec<Violation>) {
@@ -117,12 +117,12 @@ impl Truth {
     }
 
     /// A transaction of puts with an unknown outcome must have happened completely or not at all.
-    fn check_whole(&self, ops: &[Op], violations: &mut Vec<Violation>) {
+    fn check_atomicity(&self, ops: &[Op], violations: &mut Vec<Violation>) {
         let mut transactions: HashMap<u64, Vec<&Op>> = HashMap::new();
         for op in ops.iter().filter(|op| op.is_unknown() && op.value().is_some()) {
             transactions.entry(op.txn).or_default().push(op);
         }
-        let written = self.written();
+        let written = self.put_revisions();
         for parts in transactions.values().filter(|parts| parts.len() > 1) {
             let place = |op: &Op| op.value().and_then(|value| written.get(&(&op.key, value))).copied();
             let Some(revision) = parts.iter().find_map(|op| place(op)) else {
@@ -137,7 +137,7 @@ impl Truth {
         }
     }
 
-    fn written(&self) -> HashMap<(&Key, &Value), Revision> {
+    fn put_revisions(&self) -> HashMap<(&Key, &Value), Revision> {
         let events = self.changes.values().flat_map(BTreeMap::values);
         let puts = events.filter(|event| event.kind == EventKind::Put);
         puts.map(|event| ((&event.kv.key, &event.kv.value), event.kv.mod_revision))
@@ -146,8 +146,8 @@ impl Truth {
 
     /// Sets the outcome of unknown calls from the changes. If the changes are `complete`, unknown calls without a
     /// change are removed: they had no effect before the end of this history.
-    pub fn resolve(&self, ops: &[Op], complete: bool) -> Vec<Op> {
-        let written = self.written();
+    pub fn resolve_unknown_ops(&self, ops: &[Op], complete: bool) -> Vec<Op> {
+        let written = self.put_revisions();
         let mut deletions = self.unexplained_deletions(ops);
         let mut in_order: Vec<&Op> = ops.iter().collect();
         in_order.sort_by_key(|op| op.invoked);
@@ -168,7 +168,7 @@ impl Truth {
             };
             match outcome {
                 Some((revision, answer)) => Some(Op {
-                    end: End::Known {
+                    end: OpOutcome::Known {
                         at: Nanos::MAX,
                         revision,
                         answer,
@@ -184,7 +184,7 @@ impl Truth {
     fn unexplained_deletions(&self, ops: &[Op]) -> HashMap<Key, std::vec::IntoIter<Revision>> {
         let known: HashSet<(&Key, Revision)> = ops
             .iter()
-            .filter_map(|op| Some((&op.key, op.made_revision()?)))
+            .filter_map(|op| Some((&op.key, op.created_revision()?)))
             .collect();
         let mut left: HashMap<Key, Vec<Revision>> = HashMap::new();
         for event in self.changes.values().flat_map(BTreeMap::values) {
@@ -200,8 +200,8 @@ impl Truth {
 }
 
 /// Whether this call may have created this revision.
-fn could_make(op: &Op, revision: Revision) -> bool {
-    op.is_unknown() || op.made_revision() == Some(revision)
+fn may_have_created(op: &Op, revision: Revision) -> bool {
+    op.is_unknown() || op.created_revision() == Some(revision)
 }
 
 /// The rows after a series of changes.
@@ -211,7 +211,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    pub fn apply(&mut self, event: &Event) {
+    pub fn apply_event(&mut self, event: &Event) {
         match event.kind {
             EventKind::Put => self.rows.insert(event.kv.key.clone(), event.kv.clone()),
             EventKind::Delete => self.rows.remove(&event.kv.key),
@@ -222,31 +222,31 @@ impl Replay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::history::SeenBatch;
-    use crate::lab::history::sample::{delete, delete_event, put, put_action, put_event, unknown};
+    use crate::lab::history::ReceivedBatch;
+    use crate::lab::history::sample::{delete, delete_event, put, put_action, put_event, unknown_op};
 
-    fn truth(events: &[Event]) -> Truth {
+    fn truth(events: &[Event]) -> ChangeLog {
         let run = WatchRun {
             watcher: "w".into(),
             prefix: Key::new(),
             from: 1,
-            batches: vec![SeenBatch {
+            batches: vec![ReceivedBatch {
                 events: events.to_vec(),
                 next_revision: 100,
             }],
         };
-        Truth::merge(&[run], &mut Vec::new())
+        ChangeLog::from_watches(&[run], &mut Vec::new())
     }
 
     fn explain(events: &[Event], ops: &[Op]) -> Vec<Violation> {
         let mut violations = Vec::new();
-        truth(events).explain(ops, &mut violations);
+        truth(events).check_against_ops(ops, &mut violations);
         violations
     }
 
     #[test]
     fn writes_and_changes_explain_each_other() {
-        let ops = [put(0, 1, "a", 1), delete(2, 3, true, 2), unknown(4, put_action("b"))];
+        let ops = [put(0, 1, "a", 1), delete(2, 3, true, 2), unknown_op(4, put_action("b"))];
         let events = [put_event("k", "a", 1), delete_event("k", 2)];
         assert_eq!(explain(&events, &ops), []);
         assert_eq!(
@@ -282,7 +282,7 @@ mod tests {
     fn half_a_transaction_is_torn() {
         let half = |key: &'static str| Op {
             key: key.into(),
-            ..unknown(0, put_action("both"))
+            ..unknown_op(0, put_action("both"))
         };
         let ops = [half("k"), half("l")];
         assert_eq!(
@@ -299,14 +299,14 @@ mod tests {
     #[test]
     fn unknown_calls_get_the_outcome_that_changes_show() {
         let ops = [
-            unknown(0, put_action("a")),
-            unknown(1, put_action("b")),
-            unknown(2, Action::Delete),
+            unknown_op(0, put_action("a")),
+            unknown_op(1, put_action("b")),
+            unknown_op(2, Action::Delete),
         ];
         let truth = truth(&[put_event("k", "b", 7), delete_event("k", 9)]);
-        let resolved = truth.resolve(&ops, true);
-        let made: Vec<_> = resolved.iter().map(Op::made_revision).collect();
+        let resolved = truth.resolve_unknown_ops(&ops, true);
+        let made: Vec<_> = resolved.iter().map(Op::created_revision).collect();
         assert_eq!(made, [Some(7), Some(9)]);
-        assert_eq!(truth.resolve(&ops, false).len(), 3);
+        assert_eq!(truth.resolve_unknown_ops(&ops, false).len(), 3);
     }
 }

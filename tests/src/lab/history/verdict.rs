@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use chainfire::kv::{Key, Revision};
 
-use super::linear::Spec;
+use super::linear::RegisterModel;
 use super::op::Op;
-use super::reading::Reading;
-use super::truth::Truth;
+use super::reading::ReadResult;
+use super::truth::ChangeLog;
 use super::violation::Violation;
 use super::watching::WatchRun;
 use super::{linear, lost, reading, revisions, watching};
@@ -18,11 +18,11 @@ pub struct History {
     /// The lowest revision that any of these calls can have created.
     pub from: Revision,
     pub ops: Vec<Op>,
-    pub readings: Vec<Reading>,
+    pub readings: Vec<ReadResult>,
     /// Together they must cover everything from the first write to the last reading.
     pub watches: Vec<WatchRun>,
     /// A linearizable listing of all keys after all faults were repaired and all clients had stopped.
-    pub last: Option<Reading>,
+    pub last: Option<ReadResult>,
 }
 
 /// The result of the checks.
@@ -34,40 +34,40 @@ pub struct Verdict {
 }
 
 /// Checks a history.
-pub fn judge(history: &History) -> Verdict {
+pub fn check_history(history: &History) -> Verdict {
     let mut violations = Vec::new();
-    let truth = Truth::merge(&history.watches, &mut violations);
+    let truth = ChangeLog::from_watches(&history.watches, &mut violations);
     for run in &history.watches {
-        watching::check(run, &truth, &mut violations);
+        watching::check_watch_run(run, &truth, &mut violations);
     }
     let uncovered = history
         .last
         .as_ref()
-        .and_then(|last| first_uncovered(history, last.revision));
+        .and_then(|last| first_unwatched_range(history, last.revision));
     match uncovered {
         Some((from, to)) => violations.push(Violation::NotCovered { from, to }),
-        None => truth.explain(&history.ops, &mut violations),
+        None => truth.check_against_ops(&history.ops, &mut violations),
     }
     // Only a faultless list of changes may settle unknown calls.
     let complete = violations.is_empty() && history.last.is_some();
 
-    let mut readings: Vec<Reading> = history.readings.clone();
+    let mut readings: Vec<ReadResult> = history.readings.clone();
     readings.extend(history.last.clone());
     revisions::check(&history.ops, &readings, &mut violations);
     if let Some(last) = &history.last {
-        lost::check(&history.ops, &last.rows, &mut violations);
-        readings.extend(history.ops.iter().filter_map(Reading::of));
+        lost::check_lost_writes(&history.ops, &last.rows, &mut violations);
+        readings.extend(history.ops.iter().filter_map(ReadResult::from_op));
         if uncovered.is_none() {
-            reading::check(&readings, &truth, last.revision, &mut violations);
+            reading::check_reads(&readings, &truth, last.revision, &mut violations);
         }
     }
 
     let mut by_key: BTreeMap<Key, Vec<Op>> = BTreeMap::new();
-    for op in truth.resolve(&history.ops, complete) {
+    for op in truth.resolve_unknown_ops(&history.ops, complete) {
         by_key.entry(op.key.clone()).or_default().push(op);
     }
     for ops in by_key.values() {
-        violations.extend(linear::check_key(ops, Spec::Revisions).err());
+        violations.extend(linear::check_key(ops, RegisterModel::Revisions).err());
     }
     Verdict {
         violations,
@@ -76,7 +76,7 @@ pub fn judge(history: &History) -> Verdict {
 }
 
 /// The first revisions up to `to` that no watch has covered.
-fn first_uncovered(history: &History, to: Revision) -> Option<(Revision, Revision)> {
+fn first_unwatched_range(history: &History, to: Revision) -> Option<(Revision, Revision)> {
     let mut runs: Vec<&WatchRun> = history.watches.iter().collect();
     runs.sort_by_key(|run| run.from);
     let mut next = history.from;
@@ -92,9 +92,9 @@ fn first_uncovered(history: &History, to: Revision) -> Option<(Revision, Revisio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::history::reading::Scope;
-    use crate::lab::history::sample::{get, put, put_action, put_event, row, unknown};
-    use crate::lab::history::{SeenBatch, ViolationKind};
+    use crate::lab::history::reading::ReadScope;
+    use crate::lab::history::sample::{get, put, put_action, put_event, row, unknown_op};
+    use crate::lab::history::{ReceivedBatch, ViolationKind};
 
     fn history(ops: Vec<Op>) -> History {
         let events = vec![put_event("k", "a", 1), chained("b", 2)];
@@ -102,7 +102,7 @@ mod tests {
             watcher: watcher.into(),
             prefix: "k".into(),
             from: 1,
-            batches: vec![SeenBatch {
+            batches: vec![ReceivedBatch {
                 events: events.clone(),
                 next_revision: 3,
             }],
@@ -112,12 +112,12 @@ mod tests {
             ops,
             readings: Vec::new(),
             watches: vec![watch("v"), watch("w")],
-            last: Some(Reading {
+            last: Some(ReadResult {
                 reader: "the last".into(),
                 invoked: 100,
                 returned: 101,
                 linearizable: true,
-                scope: Scope::Prefix("k".into()),
+                scope: ReadScope::Prefix("k".into()),
                 revision: 2,
                 rows: vec![row("k", "b", 1, 2, 2)],
             }),
@@ -132,7 +132,7 @@ mod tests {
     }
 
     fn kinds(history: &History) -> Vec<ViolationKind> {
-        let mut kinds: Vec<_> = judge(history).violations.iter().map(Violation::kind).collect();
+        let mut kinds: Vec<_> = check_history(history).violations.iter().map(Violation::kind).collect();
         kinds.sort();
         kinds.dedup();
         kinds
@@ -142,11 +142,11 @@ mod tests {
     fn an_honest_history_passes() {
         let honest = history(vec![
             put(0, 1, "a", 1),
-            unknown(2, put_action("b")),
-            unknown(3, put_action("c")),
+            unknown_op(2, put_action("b")),
+            unknown_op(3, put_action("c")),
         ]);
         assert_eq!(kinds(&honest), []);
-        assert_eq!(judge(&honest).operations, 3);
+        assert_eq!(check_history(&honest).operations, 3);
     }
 
     #[test]
@@ -174,9 +174,15 @@ mod tests {
             watch.from = 2;
             watch.batches[0].events.remove(0);
         }
-        assert_eq!(judge(&short).violations, [Violation::NotCovered { from: 1, to: 1 }]);
+        assert_eq!(
+            check_history(&short).violations,
+            [Violation::NotCovered { from: 1, to: 1 }]
+        );
         short.watches.clear();
-        assert_eq!(judge(&short).violations, [Violation::NotCovered { from: 1, to: 2 }]);
+        assert_eq!(
+            check_history(&short).violations,
+            [Violation::NotCovered { from: 1, to: 2 }]
+        );
     }
 
     #[test]

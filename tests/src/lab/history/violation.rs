@@ -105,7 +105,7 @@ pub enum ViolationKind {
 
 impl ViolationKind {
     /// Whether it proves a broken guarantee about data, and not only a delay.
-    pub fn is_proof(self) -> bool {
+    pub fn is_safety_violation(self) -> bool {
         !matches!(self, Self::Undecided | Self::Convergence)
     }
 }

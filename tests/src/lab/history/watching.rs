@@ -4,12 +4,12 @@ use std::collections::HashSet;
 
 use chainfire::kv::{Event, Key, Revision};
 
-use super::truth::Truth;
+use super::truth::ChangeLog;
 use super::violation::Violation;
 
 /// One message of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SeenBatch {
+pub struct ReceivedBatch {
     pub events: Vec<Event>,
     pub next_revision: Revision,
 }
@@ -23,7 +23,7 @@ pub struct WatchRun {
     pub prefix: Key,
     /// The watch must deliver everything from this revision on.
     pub from: Revision,
-    pub batches: Vec<SeenBatch>,
+    pub batches: Vec<ReceivedBatch>,
 }
 
 impl WatchRun {
@@ -34,9 +34,9 @@ impl WatchRun {
 }
 
 /// Checks one run by itself and against the merged changes of all watches.
-pub fn check(run: &WatchRun, truth: &Truth, violations: &mut Vec<Violation>) {
+pub fn check_watch_run(run: &WatchRun, truth: &ChangeLog, violations: &mut Vec<Violation>) {
     let seen = check_order(run, violations);
-    let due = truth.between(run.from, run.covered_to());
+    let due = truth.events_between(run.from, run.covered_to());
     for event in due.filter(|event| event.kv.key.starts_with(&run.prefix)) {
         let (key, revision) = (&event.kv.key, event.kv.mod_revision);
         if !seen.contains(&(revision, key)) {
@@ -103,7 +103,7 @@ mod tests {
     use crate::lab::history::sample::{delete_event, put_event};
 
     fn run(watcher: &str, from: Revision, batches: &[(&[Event], Revision)]) -> WatchRun {
-        let batch = |(events, next): &(&[Event], Revision)| SeenBatch {
+        let batch = |(events, next): &(&[Event], Revision)| ReceivedBatch {
             events: events.to_vec(),
             next_revision: *next,
         };
@@ -118,8 +118,9 @@ mod tests {
     /// Checks runs against each other.
     fn judge(runs: &[WatchRun]) -> Vec<Violation> {
         let mut violations = Vec::new();
-        let truth = Truth::merge(runs, &mut violations);
-        runs.iter().for_each(|run| check(run, &truth, &mut violations));
+        let truth = ChangeLog::from_watches(runs, &mut violations);
+        runs.iter()
+            .for_each(|run| check_watch_run(run, &truth, &mut violations));
         violations
     }
 

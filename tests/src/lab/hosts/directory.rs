@@ -115,14 +115,14 @@ impl OwnedDirectory {
     pub fn create(purpose: &str) -> Result<Self, LabError> {
         static COUNTER: AtomicU64 = AtomicU64::new(0);
         let base = std::env::temp_dir().join("plasmavmc-labs");
-        std::fs::create_dir_all(&base).map_err(LabError::file(&base))?;
-        sweep(&base)?;
+        std::fs::create_dir_all(&base).map_err(LabError::for_path(&base))?;
+        remove_orphaned_dirs(&base)?;
         loop {
             let number = COUNTER.fetch_add(1, Ordering::Relaxed);
             let path = base.join(format!("{purpose}-{}-{number}", std::process::id()));
             let lock_path = path.with_extension("lock");
             let Some(lock) = create_lock(&lock_path)? else { continue };
-            std::fs::create_dir(&path).map_err(LabError::file(&path))?;
+            std::fs::create_dir(&path).map_err(LabError::for_path(&path))?;
             return Ok(Self {
                 cleanup: CleanupProcess::spawn(&path, &lock_path)?,
                 path,
@@ -146,18 +146,18 @@ fn create_lock(path: &Path) -> Result<Option<File>, LabError> {
     let lock = match File::create_new(path) {
         Ok(lock) => lock,
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => return Ok(None),
-        Err(error) => return Err(LabError::file(path)(error)),
+        Err(error) => return Err(LabError::for_path(path)(error)),
     };
     match lock.try_lock() {
         Ok(()) if path.exists() => Ok(Some(lock)),
         Ok(()) | Err(TryLockError::WouldBlock) => Ok(None),
-        Err(TryLockError::Error(error)) => Err(LabError::file(path)(error)),
+        Err(TryLockError::Error(error)) => Err(LabError::for_path(path)(error)),
     }
 }
 
 /// Removes the directories of dead owners whose cleanup process did not run.
-fn sweep(base: &Path) -> Result<(), LabError> {
-    for entry in std::fs::read_dir(base).map_err(LabError::file(base))?.flatten() {
+fn remove_orphaned_dirs(base: &Path) -> Result<(), LabError> {
+    for entry in std::fs::read_dir(base).map_err(LabError::for_path(base))?.flatten() {
         let lock_path = entry.path();
         if lock_path.extension().is_none_or(|extension| extension != "lock") {
             continue;
@@ -182,7 +182,7 @@ mod tests {
         let path = directory.path().to_owned();
         std::fs::write(path.join("file"), "content").expect("a file");
         // The sweep of another owner must not remove it.
-        sweep(path.parent().expect("the base")).expect("a sweep");
+        remove_orphaned_dirs(path.parent().expect("the base")).expect("a sweep");
         assert!(path.join("file").exists());
         drop(directory);
         assert!(!path.exists());
@@ -195,7 +195,7 @@ mod tests {
         let orphan = base.path().join("orphan");
         std::fs::create_dir(&orphan).expect("a directory");
         std::fs::write(orphan.with_extension("lock"), "").expect("a lock file");
-        sweep(base.path()).expect("a sweep");
+        remove_orphaned_dirs(base.path()).expect("a sweep");
         assert!(!orphan.exists());
         assert!(!orphan.with_extension("lock").exists());
     }

@@ -26,16 +26,16 @@ pub enum HostDiskKind {
 pub(super) struct HostDisk {
     kind: HostDiskKind,
     /// The path for processes on the host.
-    inside: PathBuf,
+    inside_path: PathBuf,
     /// The path for the test's process.
-    outside: PathBuf,
+    outside_path: PathBuf,
 }
 
 impl HostDisk {
     /// `anchor` is the process whose mount namespace gets the disk.
     pub fn create(kind: HostDiskKind, directory: &Path, anchor: &HolderProcess) -> Result<Self, LabError> {
-        std::fs::create_dir_all(directory).map_err(LabError::file(directory))?;
-        let mut outside = directory.to_owned();
+        std::fs::create_dir_all(directory).map_err(LabError::for_path(directory))?;
+        let mut outside_path = directory.to_owned();
         if let HostDiskKind::Limited { mib } = kind {
             let mut mount = Command::new("nsenter");
             mount
@@ -46,21 +46,21 @@ impl HostDisk {
                 .arg(directory);
             run_with_input(mount, "mount", "mount", "")?;
             let relative = directory.strip_prefix("/").unwrap_or(directory);
-            outside = PathBuf::from(format!("/proc/{}/root", anchor.pid())).join(relative);
+            outside_path = PathBuf::from(format!("/proc/{}/root", anchor.pid())).join(relative);
         }
         Ok(Self {
             kind,
-            inside: directory.to_owned(),
-            outside,
+            inside_path: directory.to_owned(),
+            outside_path,
         })
     }
 
-    pub fn inside(&self) -> &Path {
-        &self.inside
+    pub fn inside_path(&self) -> &Path {
+        &self.inside_path
     }
 
-    pub fn outside(&self) -> &Path {
-        &self.outside
+    pub fn outside_path(&self) -> &Path {
+        &self.outside_path
     }
 
     /// Fills the disk. Returns false if it has no limit.
@@ -68,32 +68,32 @@ impl HostDisk {
         if self.kind == HostDiskKind::Directory {
             return Ok(false);
         }
-        let path = self.filler();
+        let path = self.filler_path();
         let mut filler = File::options()
             .create(true)
             .append(true)
             .open(&path)
-            .map_err(LabError::file(&path))?;
+            .map_err(LabError::for_path(&path))?;
         let mut block = vec![0xa5_u8; 1 << 20];
         // Smaller and smaller blocks, down to the last page.
         while !block.is_empty() {
             match filler.write(&block) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => block.truncate(block.len() / 2),
-                Err(error) => return Err(LabError::file(path)(error)),
+                Err(error) => return Err(LabError::for_path(path)(error)),
             }
         }
         Ok(true)
     }
 
-    pub fn free(&self) -> Result<(), LabError> {
-        match std::fs::remove_file(self.filler()) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(LabError::file(self.filler())(error)),
+    pub fn remove_filler(&self) -> Result<(), LabError> {
+        match std::fs::remove_file(self.filler_path()) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(LabError::for_path(self.filler_path())(error)),
             _ => Ok(()),
         }
     }
 
-    fn filler(&self) -> PathBuf {
-        self.outside.join("filler")
+    fn filler_path(&self) -> PathBuf {
+        self.outside_path.join("filler")
     }
 }

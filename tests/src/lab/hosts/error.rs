@@ -41,7 +41,7 @@ pub enum LabError {
 
 impl LabError {
     /// For `map_err` on calls about one path.
-    pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    pub fn for_path(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
     }

@@ -14,8 +14,8 @@ use super::process::Process;
 use super::volatile::VolatileFs;
 use super::{HostDiskKind, LabError, Program, links};
 
-const NET: [u8; 3] = [10, 77, 0];
-const NET6: u16 = 0xfd77;
+const IPV4_PREFIX: [u8; 3] = [10, 77, 0];
+const IPV6_PREFIX: u16 = 0xfd77;
 const FIRST_ADDRESS: u8 = 10;
 /// How long a killed PID namespace may take to disappear; the measured time is 25 ms.
 const POWER_CUT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -119,12 +119,12 @@ impl LabHost {
 
     pub fn ipv4(&self) -> Ipv4Addr {
         let last = FIRST_ADDRESS + u8::try_from(self.index).unwrap_or(u8::MAX);
-        Ipv4Addr::new(NET[0], NET[1], NET[2], last)
+        Ipv4Addr::new(IPV4_PREFIX[0], IPV4_PREFIX[1], IPV4_PREFIX[2], last)
     }
 
     pub fn ipv6(&self) -> Ipv6Addr {
         let last = u16::from(FIRST_ADDRESS) + u16::try_from(self.index).unwrap_or(u16::MAX);
-        Ipv6Addr::new(NET6, 0, 0, 0, 0, 0, 0, last)
+        Ipv6Addr::new(IPV6_PREFIX, 0, 0, 0, 0, 0, 0, last)
     }
 
     /// The host's IPv4 address.
@@ -134,12 +134,12 @@ impl LabHost {
 
     /// The path of the disk for processes on the host.
     pub fn disk(&self) -> &Path {
-        self.disk.inside()
+        self.disk.inside_path()
     }
 
     /// The same disk, for the test to inspect or damage. Works with the power off.
     pub fn disk_from_outside(&self) -> &Path {
-        self.disk.outside()
+        self.disk.outside_path()
     }
 
     /// Fills the host's limited disk.
@@ -152,7 +152,7 @@ impl LabHost {
 
     /// Frees the space that [`Self::fill_disk`] used.
     pub fn free_disk(&self) -> Result<(), LabError> {
-        self.disk.free()
+        self.disk.remove_filler()
     }
 
     /// Mounts an empty directory over this one, only on this host, until its power is cut.
@@ -329,8 +329,8 @@ impl LabHost {
             .create(true)
             .append(true)
             .open(&log)
-            .map_err(LabError::file(&log))?;
-        let both = out.try_clone().map_err(LabError::file(&log))?;
+            .map_err(LabError::for_path(&log))?;
+        let both = out.try_clone().map_err(LabError::for_path(&log))?;
         let mut command = Command::new("nsenter");
         command
             .arg(format!("--net={}", self.network.path().display()))

@@ -86,7 +86,7 @@ impl Lab {
     /// Partitions the network: hosts without a common group cannot reach each other; hosts in no group keep all their
     /// links. Replaces earlier cuts.
     pub fn partition(&self, groups: &[&[usize]]) -> Result<(), LabError> {
-        self.links.lock().set(&self.switch, partition_cuts(groups))
+        self.links.lock().set_cuts(&self.switch, partition_cuts(groups))
     }
 
     /// From now on, packets from `from` do not reach `to`. Adds to earlier cuts.
@@ -94,26 +94,28 @@ impl Lab {
         let mut links = self.links.lock();
         let mut cuts = links.cuts().clone();
         cuts.insert((from, to));
-        links.set(&self.switch, cuts)
+        links.set_cuts(&self.switch, cuts)
     }
 
     /// From now on, a host receives nothing from the others. Adds to earlier cuts.
     pub fn block_inbound(&self, host: usize) -> Result<(), LabError> {
-        self.others(host).try_for_each(|other| self.cut_one_way(other, host))
+        self.other_hosts(host)
+            .try_for_each(|other| self.cut_one_way(other, host))
     }
 
     /// From now on, the others receive nothing from a host. Adds to earlier cuts.
     pub fn block_outbound(&self, host: usize) -> Result<(), LabError> {
-        self.others(host).try_for_each(|other| self.cut_one_way(host, other))
+        self.other_hosts(host)
+            .try_for_each(|other| self.cut_one_way(host, other))
     }
 
-    fn others(&self, host: usize) -> impl Iterator<Item = usize> + use<> {
+    fn other_hosts(&self, host: usize) -> impl Iterator<Item = usize> + use<> {
         (0..self.hosts.len()).filter(move |other| *other != host)
     }
 
     /// Restores every link.
-    pub fn heal(&self) -> Result<(), LabError> {
-        self.links.lock().set(&self.switch, BTreeSet::new())
+    pub fn heal_network(&self) -> Result<(), LabError> {
+        self.links.lock().set_cuts(&self.switch, BTreeSet::new())
     }
 
     /// Runs a future on a runtime whose threads are in the switch's network: sockets opened there reach the hosts.

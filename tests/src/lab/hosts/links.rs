@@ -10,7 +10,7 @@ use std::fmt::Write;
 use super::LabError;
 use super::namespace::NetNamespace;
 
-const RULES: &str = "
+const NFT_RULES: &str = "
 add table bridge links
 add set bridge links cut { type ifname . ifname; }
 add chain bridge links passing { type filter hook forward priority 0; }
@@ -25,11 +25,11 @@ pub(super) struct LinkFilter {
 
 impl LinkFilter {
     pub fn install(switch: &NetNamespace) -> Result<Self, LabError> {
-        switch.run_with_input("nft", "nftables", &["-f", "-"], RULES)?;
+        switch.run_with_input("nft", "nftables", &["-f", "-"], NFT_RULES)?;
         Ok(Self::default())
     }
 
-    pub fn set(&mut self, switch: &NetNamespace, cuts: BTreeSet<(usize, usize)>) -> Result<(), LabError> {
+    pub fn set_cuts(&mut self, switch: &NetNamespace, cuts: BTreeSet<(usize, usize)>) -> Result<(), LabError> {
         let mut change = String::from("flush set bridge links cut\n");
         for (from, to) in &cuts {
             let (from, to) = (port_name(*from), port_name(*to));

@@ -118,7 +118,7 @@ pub(super) struct NetNamespace {
 impl NetNamespace {
     pub fn from_holder(holder: &HolderProcess) -> Result<Self, LabError> {
         let path = holder.namespace("net");
-        let namespace = File::open(&path).map_err(LabError::file(path))?.into();
+        let namespace = File::open(&path).map_err(LabError::for_path(path))?.into();
         Ok(Self { namespace })
     }
 
@@ -204,7 +204,7 @@ pub(super) fn run_with_input(
 /// Entering a PID namespace affects only the later children of the calling thread, so this child gets its own thread.
 pub(super) fn spawn_in_pid_namespace(init: u32, mut command: Command) -> Result<Child, LabError> {
     let path = format!("/proc/{init}/ns/pid");
-    let namespace = File::open(&path).map_err(LabError::file(path))?;
+    let namespace = File::open(&path).map_err(LabError::for_path(path))?;
     let spawned = std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::ProcessID))

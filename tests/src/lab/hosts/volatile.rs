@@ -26,7 +26,7 @@ pub(super) struct VolatileFs {
 impl VolatileFs {
     pub fn create(image: PathBuf, directory: &Path) -> Result<Self, LabError> {
         let made = File::create(&image).and_then(|file| file.set_len(SIZE_BYTES));
-        made.map_err(LabError::file(&image))?;
+        made.map_err(LabError::for_path(&image))?;
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-m", "0", "-N", "4096", "-E", "lazy_journal_init=1"])
             .arg(&image);
@@ -43,7 +43,7 @@ impl VolatileFs {
 
     /// Keeps it mounted while its host dies, which would otherwise unmount it cleanly. `mounted`: as the test sees it.
     pub fn pin_mount(mounted: &Path) -> Result<File, LabError> {
-        File::open(mounted.join(PIN_FILE)).map_err(LabError::file(mounted))
+        File::open(mounted.join(PIN_FILE)).map_err(LabError::for_path(mounted))
     }
 
     /// Drops what was not synced, and returns when it can be mounted anew.
@@ -60,7 +60,7 @@ impl VolatileFs {
         let begun = Instant::now();
         while begun.elapsed() < RELEASE_TIMEOUT {
             let listed = Command::new("losetup").arg("-j").arg(&self.image).output();
-            if listed.map_err(LabError::file(&self.image))?.stdout.is_empty() {
+            if listed.map_err(LabError::for_path(&self.image))?.stdout.is_empty() {
                 return Ok(());
             }
         }

@@ -22,12 +22,12 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The micro guest. Its init reads its tasks from the extra kernel arguments.
-pub fn micro(name: &str, kernel_args: &str, change: impl FnOnce(&mut VmSpecFields)) -> Result<VmSpec> {
+pub fn micro_spec(name: &str, kernel_args: &str, change: impl FnOnce(&mut VmSpecFields)) -> Result<VmSpec> {
     direct_boot_spec("micro", name, kernel_args, 256, change)
 }
 
 /// The debian guest, on a clone of its disk, with extra kernel arguments.
-pub fn debian(name: &str, clone: &Path, kernel_args: &str) -> Result<VmSpec> {
+pub fn debian_spec(name: &str, clone: &Path, kernel_args: &str) -> Result<VmSpec> {
     let mut root = disk("root", clone, DiskFormat::Qcow2, DEBIAN_DISK_MB)?;
     let location = DiskLocation::File { path: debian_disk()? };
     root.backing.push(BackingImage {

@@ -9,7 +9,7 @@ use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::{Hypervisor, Machine, StartPlan, launch};
-use plasmavmc_kvm::qemu::Qemu;
+use plasmavmc_kvm::qemu::TestQemu;
 use plasmavmc_types::{AttemptId, VmId, VmSpec};
 use rustix::process::Pid;
 use uuid::Uuid;
@@ -66,7 +66,7 @@ pub fn guard_binary() -> Result<PathBuf> {
 #[derive(Debug)]
 pub struct TestHost {
     directory: PathBuf,
-    host: Arc<Hypervisor>,
+    hypervisor: Arc<Hypervisor>,
     /// Cleans up when this value is dropped or its process ends. `None` if another process does that.
     _sandbox: Option<Sandbox>,
 }
@@ -74,7 +74,7 @@ pub struct TestHost {
 impl TestHost {
     pub async fn new() -> Result<Self> {
         let sandbox = Sandbox::new()?;
-        let test_host = Self::at(sandbox.directory()).await?;
+        let test_host = Self::in_directory(sandbox.directory()).await?;
         Ok(Self {
             _sandbox: Some(sandbox),
             ..test_host
@@ -85,29 +85,29 @@ impl TestHost {
     pub async fn with_user(owner: ProcessOwner) -> Result<Self> {
         let mut test_host = Self::new().await?;
         std::fs::set_permissions(&test_host.directory, PermissionsExt::from_mode(0o711))?;
-        let host = Arc::get_mut(&mut test_host.host).context("the host is shared already")?;
+        let host = Arc::get_mut(&mut test_host.hypervisor).context("the host is shared already")?;
         host.run_as = Some(owner);
         Ok(test_host)
     }
 
     /// Uses a directory that another process created and will clean up.
-    pub async fn at(directory: &Path) -> Result<Self> {
+    pub async fn in_directory(directory: &Path) -> Result<Self> {
         let host = Hypervisor {
             vms: directory.join("vms"),
             guard_client: GuardClient::new(directory.join("guard"), guard_binary()?),
-            qemu: Qemu::find(None).await?,
+            qemu: TestQemu::find(None).await?,
             run_as: None,
             cgroup: None,
         };
         Ok(Self {
             directory: directory.to_owned(),
-            host: Arc::new(host),
+            hypervisor: Arc::new(host),
             _sandbox: None,
         })
     }
 
-    pub fn host(&self) -> &Arc<Hypervisor> {
-        &self.host
+    pub fn hypervisor(&self) -> &Arc<Hypervisor> {
+        &self.hypervisor
     }
 
     pub fn directory(&self) -> &Path {
@@ -125,7 +125,7 @@ impl TestHost {
             attempt: AttemptId::from_uuid(Uuid::new_v4()),
             spec,
             capabilities: QemuCapabilities {
-                qemu: self.host.qemu.version(),
+                qemu: self.hypervisor.qemu.version(),
                 accelerator: Accelerator::Tcg,
                 cpu_model: None,
                 uefi: UefiFirmwares::installed(),
@@ -141,7 +141,7 @@ impl TestHost {
     /// Starts a VM whose guest does not execute yet.
     pub async fn launch(&self, spec: VmSpec) -> Result<Machine> {
         let id = VmId::from_uuid(Uuid::new_v4());
-        Ok(launch(&self.host, self.start_plan(id, spec)).await?)
+        Ok(launch(&self.hypervisor, self.start_plan(id, spec)).await?)
     }
 
     /// Processes whose command line contains this directory, or whose working directory is in it.
@@ -163,9 +163,9 @@ impl TestHost {
     pub async fn ensure_empty(&self) -> Result<()> {
         let qemus = self.qemus();
         ensure!(qemus.is_empty(), "a QEMU is left: {qemus:?}");
-        let directories: Vec<_> = std::fs::read_dir(&self.host.vms)?.flatten().collect();
+        let directories: Vec<_> = std::fs::read_dir(&self.hypervisor.vms)?.flatten().collect();
         ensure!(directories.is_empty(), "runtime directories are left: {directories:?}");
-        let held = self.host.guard_client.list().await?;
+        let held = self.hypervisor.guard_client.list().await?;
         ensure!(held.is_empty(), "the guard holds {held:?}");
         Ok(())
     }

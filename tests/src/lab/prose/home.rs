@@ -21,7 +21,7 @@ const DISK_MIB: u32 = 2048;
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(600);
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-const PATHS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Variables and the working directory are kept between blocks, as in a terminal. A failing command ends the block.
 const TERMINAL_SCRIPT: &str = r#"
@@ -149,7 +149,7 @@ impl DocsLab {
     pub fn run_script(&self, host: usize, script: &str) -> Result<()> {
         let program = Program::new("bash")
             .args(["-ec", script])
-            .env("PATH", PATHS)
+            .env("PATH", SEARCH_PATH)
             .log("quiet");
         let process = self.lab[host].spawn(&program)?;
         let status = process.wait(STEP_TIMEOUT);
@@ -175,7 +175,7 @@ impl DocsLab {
         let mut printed = String::new();
         for hosts in hosts.chunks(at_once) {
             let begun = Instant::now();
-            let started = hosts.iter().map(|host| self.start(*host, &block.script));
+            let started = hosts.iter().map(|host| self.spawn_script(*host, &block.script));
             let started = started.collect::<Result<Vec<_>>>()?;
             for (host, process) in hosts.iter().zip(started) {
                 printed.push_str(&self.wait_for_block(*host, &process, block, begun)?);
@@ -218,7 +218,7 @@ impl DocsLab {
 
     /// Runs a block that does not end, and waits until it has printed `until`.
     pub fn open_terminal(&self, block: &CommandBlock, until: &str) -> Result<(Terminal, String)> {
-        let process = self.start(0, &block.script)?;
+        let process = self.spawn_script(0, &block.script)?;
         let begun = Instant::now();
         loop {
             let text = std::fs::read(process.log()).unwrap_or_default();
@@ -233,7 +233,7 @@ impl DocsLab {
         }
     }
 
-    fn start(&self, host: usize, script: &str) -> Result<Process> {
+    fn spawn_script(&self, host: usize, script: &str) -> Result<Process> {
         let number = self.script_count.fetch_add(1, Ordering::Relaxed) + 1;
         let file: PathBuf = self.lab.directory().join(format!("typed-{number}.sh"));
         std::fs::write(&file, script)?;
@@ -241,7 +241,7 @@ impl DocsLab {
             .args(["-c", TERMINAL_SCRIPT, "terminal"])
             .arg(&file)
             .env("HOME", "/root")
-            .env("PATH", PATHS)
+            .env("PATH", SEARCH_PATH)
             .log(format!("typed-{number}"));
         Ok(self.lab[host].spawn(&program)?)
     }

@@ -10,7 +10,7 @@ use chainfire::proto::kv_client::KvClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::lab::history::Guard;
+use crate::lab::history::CasCondition;
 
 /// The metadata key of the machine-readable reason.
 const REASON_KEY: &str = "chainfire-reason";
@@ -180,12 +180,12 @@ impl MemberClient {
     pub async fn compare_and_swap(
         &self,
         key: &Key,
-        guard: &Guard,
+        guard: &CasCondition,
         value: &Value,
     ) -> Result<(Revision, bool), CallFailure> {
         let target = match guard {
-            Guard::Revision(revision) => proto::compare::Target::ModRevision(*revision),
-            Guard::Value(value) => proto::compare::Target::Value(value.clone()),
+            CasCondition::Revision(revision) => proto::compare::Target::ModRevision(*revision),
+            CasCondition::Value(value) => proto::compare::Target::Value(value.clone()),
         };
         let request = proto::TxnRequest {
             compares: vec![proto::Compare {

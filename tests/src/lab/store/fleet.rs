@@ -52,7 +52,7 @@ impl<'lab> StoreCluster<'lab> {
             env,
             slots: lab.hosts().iter().map(|_| Mutex::default()).collect(),
         };
-        fleet.launch(0, StartMode::Init)?;
+        fleet.launch_member(0, StartMode::Init)?;
         let alone = ExpectedCluster {
             voters: 1,
             same_state: false,
@@ -74,14 +74,14 @@ impl<'lab> StoreCluster<'lab> {
     }
 
     /// The hosts whose members belong to the cluster.
-    pub fn enrolled(&self) -> Vec<usize> {
+    pub fn member_hosts(&self) -> Vec<usize> {
         (0..self.slots.len())
             .filter(|host| self.slots[*host].lock().enrolled)
             .collect()
     }
 
     /// The hosts without a member.
-    pub fn spare(&self) -> Vec<usize> {
+    pub fn spare_hosts(&self) -> Vec<usize> {
         (0..self.slots.len())
             .filter(|host| !self.slots[*host].lock().enrolled)
             .collect()
@@ -116,7 +116,7 @@ impl<'lab> StoreCluster<'lab> {
 
     /// Waits until all enrolled members agree.
     pub async fn await_converged(&self, expected: ExpectedCluster, timeout: Duration) -> anyhow::Result<()> {
-        let members = self.enrolled().into_iter().map(|host| self.admin_client(host));
+        let members = self.member_hosts().into_iter().map(|host| self.admin_client(host));
         let members = members.collect::<anyhow::Result<Vec<_>>>()?;
         match await_agreement(&members, expected, timeout).await {
             Ok(_) => Ok(()),
@@ -127,7 +127,7 @@ impl<'lab> StoreCluster<'lab> {
     /// The host of the leader that most members name.
     pub async fn leader(&self) -> Option<usize> {
         let asked = self
-            .enrolled()
+            .member_hosts()
             .into_iter()
             .filter_map(|host| self.client(host, Duration::from_millis(300)).ok());
         let clients: Vec<MemberClient> = asked.collect();
@@ -149,12 +149,12 @@ impl<'lab> StoreCluster<'lab> {
 
     /// Starts a new member with an empty directory. It joins the enrolled ones and becomes a voter.
     pub fn join(&self, host: usize) -> anyhow::Result<()> {
-        let others: Vec<usize> = self.enrolled().into_iter().filter(|other| *other != host).collect();
-        self.launch(host, StartMode::Join(&others))
+        let others: Vec<usize> = self.member_hosts().into_iter().filter(|other| *other != host).collect();
+        self.launch_member(host, StartMode::Join(&others))
     }
 
     /// Ends the member permanently and deletes its data. Remove it from the cluster first.
-    pub fn retire(&self, host: usize) -> anyhow::Result<()> {
+    pub fn destroy_member(&self, host: usize) -> anyhow::Result<()> {
         let mut slot = self.slots[host].lock();
         if let Some(process) = slot.process.take() {
             process.kill();
@@ -211,7 +211,7 @@ impl<'lab> StoreCluster<'lab> {
                     .is_none_or(|process| process.exit_status().is_some())
         };
         if idle {
-            self.launch(host, StartMode::Restart)
+            self.launch_member(host, StartMode::Restart)
         } else {
             Ok(())
         }
@@ -246,7 +246,7 @@ impl<'lab> StoreCluster<'lab> {
         (0..self.slots.len()).filter_map(trouble).collect()
     }
 
-    fn launch(&self, host: usize, mode: StartMode<'_>) -> anyhow::Result<()> {
+    fn launch_member(&self, host: usize, mode: StartMode<'_>) -> anyhow::Result<()> {
         let address = self.address(host);
         let mut program = Program::new(&self.binary)
             .arg("--dir")

@@ -44,7 +44,7 @@ pub async fn await_agreement(
         }
         // Reported problems do not fail the check, but they help to explain a failure.
         let reporting = statuses.iter().filter(|status| !status.problem.is_empty());
-        wrong.extend(reporting.map(|status| format!("{} says: {}", name(status), status.problem)));
+        wrong.extend(reporting.map(|status| format!("{} says: {}", member_name(status), status.problem)));
         if Instant::now() >= end {
             return Err(format!("after {timeout:?}: {}", wrong.join("; ")));
         }
@@ -67,14 +67,14 @@ pub fn state_divergence(statuses: &[StatusResponse]) -> Option<String> {
     })
 }
 
-fn name(status: &StatusResponse) -> &str {
+fn member_name(status: &StatusResponse) -> &str {
     status.member.as_ref().map_or("?", |member| &member.name)
 }
 
 fn unmet_expectations(statuses: &[StatusResponse], expected: ExpectedCluster) -> Vec<String> {
     let mut wrong = Vec::new();
     for status in statuses {
-        let name = name(status);
+        let name = member_name(status);
         let voters = status.members.iter().filter(|member| member.voter).count();
         if status.leader_id == 0 || statuses.iter().any(|other| other.leader_id != status.leader_id) {
             wrong.push(format!("{name} knows leader {}", status.leader_id));

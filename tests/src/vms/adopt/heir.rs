@@ -5,15 +5,15 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use plasmavmc_kvm::adopt::adopt_all;
 
-use super::{At, Testimony};
+use super::{AdoptionReport, ChildArgs};
 use crate::lab::machine::TestHost;
 
-pub async fn run(at: &At) -> Result<()> {
-    let place = TestHost::at(&at.dir).await?;
+pub async fn run(at: &ChildArgs) -> Result<()> {
+    let place = TestHost::in_directory(&at.dir).await?;
     let begun = Instant::now();
-    let inheritance = adopt_all(place.host()).await?;
+    let inheritance = adopt_all(place.hypervisor()).await?;
     let inherit_ms = begun.elapsed().as_millis();
-    let mut testimony = Testimony {
+    let mut testimony = AdoptionReport {
         machines: inheritance
             .machines
             .iter()

@@ -27,20 +27,20 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 pub use heir::run as run_heir;
-use owner::HOLD;
+use owner::HOLD_STEP;
 pub use owner::run as run_owner;
 
 use crate::lab::machine::TestHost;
 
 /// The maximum duration of an owner's script. The kill can come at any moment of it.
-const SCRIPT: Duration = Duration::from_millis(900);
-const HEIR: Duration = Duration::from_secs(60);
-const SETTLE: Duration = Duration::from_secs(20);
+const MAX_SCRIPT_TIME: Duration = Duration::from_millis(900);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// A successor that takes longer is reported.
-const SLOW: Duration = Duration::from_secs(2);
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const SLOW_ADOPTION: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// One cycle in this many kills the owner of a VM that is prepared and has not started yet.
-const HOLD_INTERVAL: u32 = 8;
+const CYCLES_PER_HOLD: u32 = 8;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -52,7 +52,7 @@ pub struct Options {
 
 /// The directory of the two processes. Internal: `torture adopt` starts them.
 #[derive(Debug, Clone, clap::Args)]
-pub struct At {
+pub struct ChildArgs {
     #[arg(long)]
     pub dir: PathBuf,
     #[arg(long, default_value_t = 0)]
@@ -61,8 +61,8 @@ pub struct At {
 
 /// Whether the owner of this cycle waits, with its VM prepared, until it is killed. Random kills hit this short moment
 /// too rarely.
-fn holds(cycle: u32) -> bool {
-    cycle % HOLD_INTERVAL == HOLD_INTERVAL - 1
+fn holds_before_start(cycle: u32) -> bool {
+    cycle % CYCLES_PER_HOLD == CYCLES_PER_HOLD - 1
 }
 
 /// Which process is killed.
@@ -104,7 +104,7 @@ impl Report {
 
 /// The report of a successor: what it found and did.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Testimony {
+pub struct AdoptionReport {
     /// Phase and process of each running VM.
     pub machines: Vec<(String, i32)>,
     pub ended: usize,
@@ -123,16 +123,16 @@ pub async fn run(options: &Options) -> Result<Report> {
         ..Report::default()
     };
     // Starts the guard, which the whole run uses unless it is killed.
-    place.host().guard_client.list().await?;
+    place.hypervisor().guard_client.list().await?;
     let mut fds_at_first = None;
     for cycle in 0..options.cycles {
         let victims = [Victim::Owner, Victim::Both, Victim::Guard];
         // An owner that holds its VM never exits by itself.
-        let choice = if holds(cycle) { 2 } else { victims.len() };
+        let choice = if holds_before_start(cycle) { 2 } else { victims.len() };
         let victim = victims[random.random_range(0..choice)];
         // Squared, to favour early moments: the start is short, and has the most steps that a kill can interrupt.
-        let after = SCRIPT.mul_f64(random.random::<f64>().powi(2));
-        let complaint = one_cycle(&place, cycle, victim, after, &mut report).await;
+        let after = MAX_SCRIPT_TIME.mul_f64(random.random::<f64>().powi(2));
+        let complaint = run_cycle(&place, cycle, victim, after, &mut report).await;
         report.cycles += 1;
         let name = match victim {
             Victim::Owner => "owner",
@@ -148,7 +148,7 @@ pub async fn run(options: &Options) -> Result<Report> {
         if !left.is_empty() {
             report.leaked += 1;
             eprintln!("cycle {cycle} ({victim:?} after {after:?}, seed {seed}): left: {left:?}");
-            clear(&place);
+            clean_up_host(&place);
         }
         let fds = own_fds();
         let first = *fds_at_first.get_or_insert(fds);
@@ -160,16 +160,16 @@ pub async fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-async fn one_cycle(place: &TestHost, cycle: u32, victim: Victim, after: Duration, report: &mut Report) -> Result<()> {
-    let mut owner = start("vm-owner", place.directory(), cycle)?;
-    if holds(cycle) {
+async fn run_cycle(place: &TestHost, cycle: u32, victim: Victim, after: Duration, report: &mut Report) -> Result<()> {
+    let mut owner = spawn_child("vm-owner", place.directory(), cycle)?;
+    if holds_before_start(cycle) {
         let said = owner.stdout.as_mut().context("the owner has no output")?;
         let mut steps = BufReader::new(said).lines();
         let held = async {
-            while steps.next_line().await?.context("the owner ended early")? != HOLD {}
+            while steps.next_line().await?.context("the owner ended early")? != HOLD_STEP {}
             anyhow::Ok(())
         };
-        tokio::time::timeout(HEIR, held)
+        tokio::time::timeout(SUCCESSOR_TIMEOUT, held)
             .await
             .context("the owner prepares no VM")??;
     } else {
@@ -186,48 +186,49 @@ async fn one_cycle(place: &TestHost, cycle: u32, victim: Victim, after: Duration
     }
     // An owner that survives its guard continues its script, and exits at its end.
     let waited = Instant::now();
-    if tokio::time::timeout(HEIR, owner.wait()).await.is_err() {
+    if tokio::time::timeout(SUCCESSOR_TIMEOUT, owner.wait()).await.is_err() {
         owner.start_kill()?;
         let output = owner.wait_with_output().await?;
         let steps = String::from_utf8_lossy(&output.stdout).replace('\n', " ");
         bail!("the owner hangs after these steps: {steps}");
     }
     report.slowest_owner_ms = report.slowest_owner_ms.max(waited.elapsed().as_millis());
-    settled(place).await?;
-    let before = Living {
+    await_pending_starts(place).await?;
+    let before = LiveProcesses {
         qemus: place.qemus(),
         all: place.processes(),
     };
 
     let begun = Instant::now();
-    let heir = start("vm-heir", place.directory(), cycle)?;
-    let output = tokio::time::timeout(HEIR, heir.wait_with_output())
+    let heir = spawn_child("vm-heir", place.directory(), cycle)?;
+    let output = tokio::time::timeout(SUCCESSOR_TIMEOUT, heir.wait_with_output())
         .await
         .context("the heir hangs")??;
     let took = begun.elapsed();
     report.slowest_heir_ms = report.slowest_heir_ms.max(took.as_millis());
     let said = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "the heir failed: {said}");
-    let testimony: Testimony = serde_json::from_str(said.lines().last().unwrap_or_default()).context("its words")?;
-    if took > SLOW {
+    let testimony: AdoptionReport =
+        serde_json::from_str(said.lines().last().unwrap_or_default()).context("its words")?;
+    if took > SLOW_ADOPTION {
         eprintln!("cycle {cycle} ({victim:?}): the heir took {took:?}: {testimony:?}");
     }
-    judge(&testimony, &before, report)
+    check_adoption(&testimony, &before, report)
 }
 
 /// The processes that run before the successor starts.
-struct Living {
+struct LiveProcesses {
     qemus: Vec<Pid>,
     /// Including processes that have not yet become a QEMU: without a guard nothing reports when they do.
     all: Vec<Pid>,
 }
 
 /// Waits for starts that a guard is still executing: a request stays valid after its sender's death.
-async fn settled(place: &TestHost) -> Result<()> {
-    let deadline = Instant::now() + SETTLE;
+async fn await_pending_starts(place: &TestHost) -> Result<()> {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     while let Ok(guard) = plasmavmc_guard::client::Client::connect(&place.guard_directory()) {
         // An error means that the guard is gone.
-        let Ok(held) = guard.list().await else { break };
+        let Ok(held) = guard.list_children().await else { break };
         let is_under_way = |phase: &ChildPhase| {
             matches!(
                 phase,
@@ -238,12 +239,12 @@ async fn settled(place: &TestHost) -> Result<()> {
             break;
         }
         ensure!(Instant::now() < deadline, "a start takes for ever: {held:?}");
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn judge(testimony: &Testimony, before: &Living, report: &mut Report) -> Result<()> {
+fn check_adoption(testimony: &AdoptionReport, before: &LiveProcesses, report: &mut Report) -> Result<()> {
     let raw = |pids: &[Pid]| -> Vec<i32> { pids.iter().map(|pid| pid.as_raw_pid()).collect() };
     let (living, all) = (raw(&before.qemus), raw(&before.all));
     let told: Vec<i32> = testimony.machines.iter().map(|(_, pid)| *pid).collect();
@@ -277,7 +278,7 @@ fn judge(testimony: &Testimony, before: &Living, report: &mut Report) -> Result<
     Ok(())
 }
 
-fn start(what: &str, dir: &Path, script: u32) -> Result<Child> {
+fn spawn_child(what: &str, dir: &Path, script: u32) -> Result<Child> {
     Ok(Command::new(std::env::current_exe()?)
         .arg(what)
         .arg("--dir")
@@ -296,28 +297,31 @@ async fn guard_pid(place: &TestHost) -> Option<Pid> {
 
 /// What the successor should have removed. Processes that are ending get a moment.
 async fn leftovers(place: &TestHost) -> Vec<String> {
-    let deadline = Instant::now() + SETTLE;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let mut left: Vec<String> = place.qemus().iter().map(|pid| format!("QEMU {pid}")).collect();
-        let directories = std::fs::read_dir(&place.host().vms).into_iter().flatten().flatten();
+        let directories = std::fs::read_dir(&place.hypervisor().vms)
+            .into_iter()
+            .flatten()
+            .flatten();
         left.extend(directories.map(|entry| entry.path().display().to_string()));
-        match place.host().guard_client.list().await {
+        match place.hypervisor().guard_client.list().await {
             Ok(held) => left.extend(held.iter().map(|held| format!("held: {held:?}"))),
             Err(error) => left.push(format!("the guard: {error}")),
         }
         if left.is_empty() || Instant::now() > deadline {
             return left;
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Cleans up, so that one failed cycle does not fail the following ones.
-fn clear(place: &TestHost) {
+fn clean_up_host(place: &TestHost) {
     for pid in place.qemus() {
         let _ = kill_process(pid, Signal::KILL);
     }
-    let _ = std::fs::remove_dir_all(&place.host().vms);
+    let _ = std::fs::remove_dir_all(&place.hypervisor().vms);
 }
 
 fn own_fds() -> i64 {

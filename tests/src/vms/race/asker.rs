@@ -9,21 +9,21 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use tonic::{Code, Status};
 
-use super::history::Event;
+use super::history::CallRecord;
 use crate::lab::cluster::client::is_finished;
 use crate::lab::cluster::{Client, code_and_reason, until};
 
 /// Long enough for elections and slow machines.
-const PATIENCE: Duration = Duration::from_secs(120);
-const AGAIN_AFTER: Duration = Duration::from_millis(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// The probability that a client cancels a call and repeats it elsewhere. The first call may have been executed, may
 /// still run, or may never have arrived.
-const HUNG_UP: f64 = 0.1;
-const HANGS_UP_WITHIN_US: std::ops::Range<u64> = 100..30_000;
+const CANCEL_PROBABILITY: f64 = 0.1;
+const CANCEL_DELAY_US: std::ops::Range<u64> = 100..30_000;
 /// The probability that an answered call is repeated.
-const REPEATED: f64 = 0.05;
+const REPEAT_PROBABILITY: f64 = 0.05;
 
-pub struct Asker {
+pub struct RaceClient {
     pub number: u64,
     pub random: StdRng,
     pub calls: u64,
@@ -32,7 +32,7 @@ pub struct Asker {
     pub slowest: Duration,
     clients: Vec<Client>,
     begun: Instant,
-    events: Vec<Event>,
+    events: Vec<CallRecord>,
     /// Ids of the shared VMs, newest last.
     pub known: Vec<String>,
 }
@@ -57,13 +57,13 @@ impl From<&Status> for Refusal {
 }
 
 /// An answer, with the times of the call and of the answer.
-pub struct Answered<T> {
+pub struct TimedResponse<T> {
     pub call_ns: u64,
     pub return_ns: u64,
     pub answer: Result<T, Refusal>,
 }
 
-impl Asker {
+impl RaceClient {
     pub fn new(number: u64, clients: Vec<Client>, random: StdRng, begun: Instant) -> Self {
         Self {
             number,
@@ -84,40 +84,40 @@ impl Asker {
         format!("race-{}-{}", self.number, self.calls)
     }
 
-    pub fn record(&mut self, event: Event) {
+    pub fn record_event(&mut self, event: CallRecord) {
         self.events.push(event);
     }
 
-    pub fn into_events(self) -> Vec<Event> {
+    pub fn into_events(self) -> Vec<CallRecord> {
         self.events
     }
 
     /// Repeats the call until there is an answer. `is_idempotent`: the request has an id, or changes nothing.
-    pub async fn ask<T: PartialEq + std::fmt::Debug>(
+    pub async fn call_with_retries<T: PartialEq + std::fmt::Debug>(
         &mut self,
         what: &str,
         mut call: impl AsyncFnMut(Client) -> Result<T, Status>,
-    ) -> Result<Answered<T>> {
+    ) -> Result<TimedResponse<T>> {
         self.calls += 1;
         let call_ns = self.now();
         let begun = Instant::now();
         loop {
             let node = self.random.random_range(0..self.clients.len());
             let asked = call(self.clients[node].clone());
-            let answer = if self.random.random_bool(HUNG_UP) {
-                let patience = Duration::from_micros(self.random.random_range(HANGS_UP_WITHIN_US));
+            let answer = if self.random.random_bool(CANCEL_PROBABILITY) {
+                let patience = Duration::from_micros(self.random.random_range(CANCEL_DELAY_US));
                 let answer = tokio::time::timeout(patience, asked).await;
                 answer.unwrap_or_else(|_| Err(Status::cancelled("the client hung up")))
             } else {
                 asked.await
             };
             match answer {
-                Err(status) if is_no_answer(&status) => {
-                    if begun.elapsed() > PATIENCE {
-                        bail!("{what}: no answer within {PATIENCE:?}: {status}");
+                Err(status) if is_outcome_unknown(&status) => {
+                    if begun.elapsed() > RETRY_TIMEOUT {
+                        bail!("{what}: no answer within {RETRY_TIMEOUT:?}: {status}");
                     }
                     self.retries += 1;
-                    tokio::time::sleep(AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 answer => {
                     self.slowest = self.slowest.max(begun.elapsed());
@@ -127,7 +127,7 @@ impl Asker {
                         |_| "ok".to_owned(),
                     );
                     *self.answers.entry(format!("{what}: {told}")).or_default() += 1;
-                    return Ok(Answered {
+                    return Ok(TimedResponse {
                         call_ns,
                         return_ns: self.now(),
                         answer,
@@ -138,17 +138,17 @@ impl Asker {
     }
 
     /// Makes a call with a request id, and sometimes repeats it: both answers must be about the same object.
-    pub async fn ask_once<T: PartialEq + std::fmt::Debug>(
+    pub async fn call_idempotent<T: PartialEq + std::fmt::Debug>(
         &mut self,
         what: &str,
         mut call: impl AsyncFnMut(Client) -> Result<T, Status>,
         identity: impl Fn(&T) -> String,
-    ) -> Result<Answered<T>> {
-        let first = self.ask(what, &mut call).await?;
-        if self.random.random_bool(REPEATED)
+    ) -> Result<TimedResponse<T>> {
+        let first = self.call_with_retries(what, &mut call).await?;
+        if self.random.random_bool(REPEAT_PROBABILITY)
             && let Ok(answer) = &first.answer
         {
-            let again = self.ask(&format!("{what} again"), &mut call).await?;
+            let again = self.call_with_retries(&format!("{what} again"), &mut call).await?;
             match &again.answer {
                 Ok(again) if identity(again) == identity(answer) => {}
                 other => bail!("{what}: repeated under its id, answered {other:?} after {answer:?}"),
@@ -158,12 +158,12 @@ impl Asker {
     }
 
     /// Waits until an operation ends whose call returned earlier. `Err` contains the reason of its failure.
-    pub async fn end_of(&mut self, operation: Operation) -> Result<Result<(), Refusal>> {
+    pub async fn until_operation_ends(&mut self, operation: Operation) -> Result<Result<(), Refusal>> {
         let mut ended = operation;
         if !is_finished(&ended) {
             let client = self.clients[0].clone();
             let id = ended.id.clone();
-            ended = until(&format!("operation {id} to end"), PATIENCE, async || {
+            ended = until(&format!("operation {id} to end"), RETRY_TIMEOUT, async || {
                 let operation = client.operation(&id).await.map_err(|status| status.to_string())?;
                 if is_finished(&operation) {
                     Ok(operation)
@@ -196,7 +196,7 @@ impl Asker {
 }
 
 /// Errors that do not show whether the call was executed.
-fn is_no_answer(status: &Status) -> bool {
+fn is_outcome_unknown(status: &Status) -> bool {
     matches!(
         status.code(),
         Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown

@@ -5,20 +5,20 @@ use plasmavmc_proto::api::{DeleteVmRequest, StartVmRequest, StopVmRequest, Updat
 use rand::RngExt;
 use tonic::Code;
 
-use super::asker::{Answered, Asker, Refusal};
-use super::history::{Answer, Ask, Event, Seen};
-use crate::lab::cluster::{Client, bare};
+use super::asker::{RaceClient, Refusal, TimedResponse};
+use super::history::{CallRecord, ObservedVm, VmRequest, VmResponse};
+use crate::lab::cluster::{Client, bare_vm_request};
 
-const NAMES: u32 = 3;
-const NUMBERS: u32 = 2;
-const FIRST_NUMBER: u32 = 90_000;
-const REMEMBERED: usize = 12;
+const NAME_COUNT: u32 = 3;
+const VMID_COUNT: u32 = 2;
+const FIRST_VMID: u32 = 90_000;
+const MAX_KNOWN_IDS: usize = 12;
 
-pub async fn step(asker: &mut Asker) -> Result<()> {
+pub async fn random_call(asker: &mut RaceClient) -> Result<()> {
     match asker.random.random_range(0..100) {
         0..22 => create(asker).await,
-        22..42 => get_name(asker).await,
-        42..52 => get_id(asker).await,
+        22..42 => get_by_name(asker).await,
+        42..52 => get_by_id(asker).await,
         52..72 => update(asker).await,
         72..82 => delete(asker).await,
         82..87 => start_or_stop(asker).await,
@@ -26,28 +26,28 @@ pub async fn step(asker: &mut Asker) -> Result<()> {
     }
 }
 
-fn name(asker: &mut Asker) -> String {
-    format!("contested-{}", asker.random.random_range(0..NAMES))
+fn random_name(asker: &mut RaceClient) -> String {
+    format!("contested-{}", asker.random.random_range(0..NAME_COUNT))
 }
 
-fn known(asker: &mut Asker) -> Option<String> {
+fn pick_known_id(asker: &mut RaceClient) -> Option<String> {
     let last = asker.known.len().checked_sub(1)?;
     // The newest VMs are the most likely to exist.
     let back = asker.random.random_range(0..=last.min(3));
     asker.known.get(last - back).cloned()
 }
 
-fn learn(asker: &mut Asker, id: &str) {
+fn remember_id(asker: &mut RaceClient, id: &str) {
     if !asker.known.iter().any(|known| known == id) {
         asker.known.push(id.to_owned());
     }
-    if asker.known.len() > REMEMBERED {
+    if asker.known.len() > MAX_KNOWN_IDS {
         asker.known.remove(0);
     }
 }
 
-fn seen(vm: &Vm) -> Seen {
-    Seen {
+fn observed_vm(vm: &Vm) -> ObservedVm {
+    ObservedVm {
         id: vm.id.clone(),
         name: vm.name.clone(),
         vmid: vm.vmid,
@@ -58,78 +58,84 @@ fn seen(vm: &Vm) -> Seen {
     }
 }
 
-fn answer_of(answer: Result<&Vm, &Refusal>) -> Answer {
+fn to_response(answer: Result<&Vm, &Refusal>) -> VmResponse {
     match answer {
-        Ok(vm) => Answer::Vm(seen(vm)),
+        Ok(vm) => VmResponse::Vm(observed_vm(vm)),
         Err(refusal) => match refusal.code {
-            Code::NotFound => Answer::NotFound,
-            Code::AlreadyExists => Answer::Exists,
-            _ => Answer::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
+            Code::NotFound => VmResponse::NotFound,
+            Code::AlreadyExists => VmResponse::Exists,
+            _ => VmResponse::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
         },
     }
 }
 
-fn note<T>(asker: &mut Asker, ask: Ask, answered: &Answered<T>, answer: Answer) {
-    let event = Event {
+fn record_call<T>(asker: &mut RaceClient, ask: VmRequest, answered: &TimedResponse<T>, answer: VmResponse) {
+    let event = CallRecord {
         call_ns: answered.call_ns,
         return_ns: answered.return_ns,
         ask,
         answer,
     };
-    asker.record(event);
+    asker.record_event(event);
 }
 
-async fn create(asker: &mut Asker) -> Result<()> {
-    let mut request = bare(&name(asker));
+async fn create(asker: &mut RaceClient) -> Result<()> {
+    let mut request = bare_vm_request(&random_name(asker));
     request.powered_off = true;
     request.priority = Some(asker.random.random_range(0..=255));
     if asker.random.random_bool(0.3) {
-        request.vmid = FIRST_NUMBER + asker.random.random_range(0..NUMBERS);
+        request.vmid = FIRST_VMID + asker.random.random_range(0..VMID_COUNT);
     }
     request.request_id = asker.request_id();
-    let call = async |client: Client| client.create(request.clone()).await;
-    let answered = asker.ask_once("contested create", call, |vm| vm.id.clone()).await?;
+    let call = async |client: Client| client.create_vm(request.clone()).await;
+    let answered = asker
+        .call_idempotent("contested create", call, |vm| vm.id.clone())
+        .await?;
     if let Ok(vm) = &answered.answer {
-        learn(asker, &vm.id);
+        remember_id(asker, &vm.id);
     }
-    let ask = Ask::Create {
+    let ask = VmRequest::Create {
         name: request.name.clone(),
         vmid: request.vmid,
     };
-    let answer = answer_of(answered.answer.as_ref());
-    note(asker, ask, &answered, answer);
+    let answer = to_response(answered.answer.as_ref());
+    record_call(asker, ask, &answered, answer);
     Ok(())
 }
 
-async fn get_name(asker: &mut Asker) -> Result<()> {
-    let name = name(asker);
+async fn get_by_name(asker: &mut RaceClient) -> Result<()> {
+    let name = random_name(asker);
     let answered = asker
-        .ask("contested get", async |client| client.get(&name).await)
+        .call_with_retries("contested get", async |client| client.get_vm(&name).await)
         .await?;
     if let Ok(vm) = &answered.answer {
-        learn(asker, &vm.id);
+        remember_id(asker, &vm.id);
     }
-    let answer = answer_of(answered.answer.as_ref());
-    note(asker, Ask::GetName { name }, &answered, answer);
+    let answer = to_response(answered.answer.as_ref());
+    record_call(asker, VmRequest::GetName { name }, &answered, answer);
     Ok(())
 }
 
-async fn get_id(asker: &mut Asker) -> Result<()> {
-    let Some(id) = known(asker) else { return Ok(()) };
-    let answered = asker.ask("contested get", async |client| client.get(&id).await).await?;
-    let answer = answer_of(answered.answer.as_ref());
-    note(asker, Ask::GetId { id }, &answered, answer);
+async fn get_by_id(asker: &mut RaceClient) -> Result<()> {
+    let Some(id) = pick_known_id(asker) else { return Ok(()) };
+    let answered = asker
+        .call_with_retries("contested get", async |client| client.get_vm(&id).await)
+        .await?;
+    let answer = to_response(answered.answer.as_ref());
+    record_call(asker, VmRequest::GetId { id }, &answered, answer);
     Ok(())
 }
 
-async fn update(asker: &mut Asker) -> Result<()> {
-    let Some(id) = known(asker) else { return Ok(()) };
+async fn update(asker: &mut RaceClient) -> Result<()> {
+    let Some(id) = pick_known_id(asker) else { return Ok(()) };
     let mut generation = 0;
     if asker.random.random_bool(0.6) {
-        let answered = asker.ask("contested get", async |client| client.get(&id).await).await?;
+        let answered = asker
+            .call_with_retries("contested get", async |client| client.get_vm(&id).await)
+            .await?;
         generation = answered.answer.as_ref().map_or(1, |vm| vm.generation);
-        let answer = answer_of(answered.answer.as_ref());
-        note(asker, Ask::GetId { id: id.clone() }, &answered, answer);
+        let answer = to_response(answered.answer.as_ref());
+        record_call(asker, VmRequest::GetId { id: id.clone() }, &answered, answer);
     }
     let priority = asker.random.random_range(0..=255);
     let request = UpdateVmRequest {
@@ -151,19 +157,19 @@ async fn update(asker: &mut Asker) -> Result<()> {
             .await
             .map(tonic::Response::into_inner)
     };
-    let answered = asker.ask("contested update", call).await?;
-    let answer = answer_of(answered.answer.as_ref());
-    let ask = Ask::Update {
+    let answered = asker.call_with_retries("contested update", call).await?;
+    let answer = to_response(answered.answer.as_ref());
+    let ask = VmRequest::Update {
         id,
         generation,
         priority,
     };
-    note(asker, ask, &answered, answer);
+    record_call(asker, ask, &answered, answer);
     Ok(())
 }
 
-async fn delete(asker: &mut Asker) -> Result<()> {
-    let Some(id) = known(asker) else { return Ok(()) };
+async fn delete(asker: &mut RaceClient) -> Result<()> {
+    let Some(id) = pick_known_id(asker) else { return Ok(()) };
     let request = DeleteVmRequest {
         keep_disks: false,
         id: id.clone(),
@@ -179,21 +185,21 @@ async fn delete(asker: &mut Asker) -> Result<()> {
             .await
             .map(tonic::Response::into_inner)
     };
-    let mut answered = asker.ask("contested delete", call).await?;
+    let mut answered = asker.call_with_retries("contested delete", call).await?;
     let answer = match &answered.answer {
-        Ok(operation) => match asker.end_of(operation.clone()).await? {
-            Ok(()) => Answer::Done,
-            Err(refusal) => Answer::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
+        Ok(operation) => match asker.until_operation_ends(operation.clone()).await? {
+            Ok(()) => VmResponse::Done,
+            Err(refusal) => VmResponse::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
         },
-        Err(refusal) => answer_of(Err(refusal)),
+        Err(refusal) => to_response(Err(refusal)),
     };
     answered.return_ns = asker.now();
-    note(asker, Ask::Delete { id }, &answered, answer);
+    record_call(asker, VmRequest::Delete { id }, &answered, answer);
     Ok(())
 }
 
-async fn start_or_stop(asker: &mut Asker) -> Result<()> {
-    let Some(id) = known(asker) else { return Ok(()) };
+async fn start_or_stop(asker: &mut RaceClient) -> Result<()> {
+    let Some(id) = pick_known_id(asker) else { return Ok(()) };
     let is_start = asker.random.random_bool(0.4);
     let request_id = asker.request_id();
     let call = async |client: Client| {
@@ -220,31 +226,33 @@ async fn start_or_stop(asker: &mut Asker) -> Result<()> {
         answer.map(tonic::Response::into_inner)
     };
     let mut answered = asker
-        .ask(if is_start { "contested start" } else { "contested stop" }, call)
+        .call_with_retries(if is_start { "contested start" } else { "contested stop" }, call)
         .await?;
     let answer = match &answered.answer {
-        Ok(operation) => match asker.end_of(operation.clone()).await? {
-            Ok(()) => Answer::Done,
-            Err(refusal) => Answer::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
+        Ok(operation) => match asker.until_operation_ends(operation.clone()).await? {
+            Ok(()) => VmResponse::Done,
+            Err(refusal) => VmResponse::Refused(format!("{:?} {}", refusal.code, refusal.reason)),
         },
-        Err(refusal) => answer_of(Err(refusal)),
+        Err(refusal) => to_response(Err(refusal)),
     };
     answered.return_ns = asker.now();
-    note(asker, Ask::Power { id }, &answered, answer);
+    record_call(asker, VmRequest::Power { id }, &answered, answer);
     Ok(())
 }
 
-async fn list(asker: &mut Asker) -> Result<()> {
-    let answered = asker.ask("contested list", async |client| client.list().await).await?;
+async fn list(asker: &mut RaceClient) -> Result<()> {
+    let answered = asker
+        .call_with_retries("contested list", async |client| client.list_vms().await)
+        .await?;
     let answer = match &answered.answer {
-        Ok(vms) => Answer::Vms(
+        Ok(vms) => VmResponse::Vms(
             vms.iter()
                 .filter(|vm| vm.name.starts_with("contested-"))
-                .map(seen)
+                .map(observed_vm)
                 .collect(),
         ),
-        Err(refusal) => Answer::Refused(format!("{refusal:?}")),
+        Err(refusal) => VmResponse::Refused(format!("{refusal:?}")),
     };
-    note(asker, Ask::List, &answered, answer);
+    record_call(asker, VmRequest::List, &answered, answer);
     Ok(())
 }

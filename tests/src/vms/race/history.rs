@@ -9,15 +9,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// One call and its answer.
 #[derive(Debug, Clone)]
-pub struct Event {
+pub struct CallRecord {
     pub call_ns: u64,
     pub return_ns: u64,
-    pub ask: Ask,
-    pub answer: Answer,
+    pub ask: VmRequest,
+    pub answer: VmResponse,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ask {
+pub enum VmRequest {
     Create { name: String, vmid: u32 },
     GetName { name: String },
     GetId { id: String },
@@ -28,9 +28,9 @@ pub enum Ask {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
-    Vm(Seen),
-    Vms(Vec<Seen>),
+pub enum VmResponse {
+    Vm(ObservedVm),
+    Vms(Vec<ObservedVm>),
     Done,
     NotFound,
     Exists,
@@ -39,7 +39,7 @@ pub enum Answer {
 
 /// What an answer showed of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seen {
+pub struct ObservedVm {
     pub id: String,
     pub name: String,
     pub vmid: u32,
@@ -51,7 +51,7 @@ pub struct Seen {
 
 /// Bounds of a VM's existence.
 #[derive(Debug, Clone)]
-struct Existence {
+struct VmLifespan {
     name: String,
     vmid: u32,
     asked_ns: u64,
@@ -62,35 +62,37 @@ struct Existence {
     gone_ns: u64,
 }
 
-impl Existence {
-    fn certainly_throughout(&self, event: &Event) -> bool {
+impl VmLifespan {
+    fn certainly_throughout(&self, event: &CallRecord) -> bool {
         self.created_ns < event.call_ns && event.return_ns < self.ending_ns
     }
 
-    fn possibly_during(&self, event: &Event) -> bool {
+    fn possibly_during(&self, event: &CallRecord) -> bool {
         self.asked_ns <= event.return_ns && event.call_ns <= self.gone_ns
     }
 }
 
 /// Returns every answer that contradicts the others.
-pub fn judge(events: &[Event]) -> Vec<String> {
-    let (existences, mut violations) = existences(events);
-    let judge = Judge { existences };
-    violations.extend(events.iter().filter_map(|event| judge.existence(event)));
-    violations.extend(contents(events));
-    violations.extend(order(events));
-    violations.extend(guarded_updates(events));
+pub fn find_violations(events: &[CallRecord]) -> Vec<String> {
+    let (existences, mut violations) = vm_lifespans(events);
+    let judge = HistoryChecker {
+        vm_lifespans: existences,
+    };
+    violations.extend(events.iter().filter_map(|event| judge.check_lifespan(event)));
+    violations.extend(check_generation_specs(events));
+    violations.extend(check_monotonic_reads(events));
+    violations.extend(check_cas_updates(events));
     violations
 }
 
-fn existences(events: &[Event]) -> (BTreeMap<String, Existence>, Vec<String>) {
-    let mut found: BTreeMap<String, Existence> = BTreeMap::new();
+fn vm_lifespans(events: &[CallRecord]) -> (BTreeMap<String, VmLifespan>, Vec<String>) {
+    let mut found: BTreeMap<String, VmLifespan> = BTreeMap::new();
     let mut violations = Vec::new();
     for event in events {
-        let (Ask::Create { name, .. }, Answer::Vm(seen)) = (&event.ask, &event.answer) else {
+        let (VmRequest::Create { name, .. }, VmResponse::Vm(seen)) = (&event.ask, &event.answer) else {
             continue;
         };
-        let existence = Existence {
+        let existence = VmLifespan {
             name: name.clone(),
             vmid: seen.vmid,
             asked_ns: event.call_ns,
@@ -103,77 +105,89 @@ fn existences(events: &[Event]) -> (BTreeMap<String, Existence>, Vec<String>) {
         }
     }
     for event in events {
-        let (Ask::Delete { id } | Ask::GetId { id } | Ask::Update { id, .. } | Ask::Power { id }) = &event.ask else {
+        let (VmRequest::Delete { id }
+        | VmRequest::GetId { id }
+        | VmRequest::Update { id, .. }
+        | VmRequest::Power { id }) = &event.ask
+        else {
             continue;
         };
         let Some(existence) = found.get_mut(id) else { continue };
-        let is_delete = matches!(event.ask, Ask::Delete { .. });
+        let is_delete = matches!(event.ask, VmRequest::Delete { .. });
         if is_delete {
             existence.ending_ns = existence.ending_ns.min(event.call_ns);
         }
-        if event.answer == Answer::NotFound || (is_delete && event.answer == Answer::Done) {
+        if event.answer == VmResponse::NotFound || (is_delete && event.answer == VmResponse::Done) {
             existence.gone_ns = existence.gone_ns.min(event.return_ns);
         }
     }
     (found, violations)
 }
 
-struct Judge {
-    existences: BTreeMap<String, Existence>,
+struct HistoryChecker {
+    vm_lifespans: BTreeMap<String, VmLifespan>,
 }
 
-impl Judge {
+impl HistoryChecker {
     /// Whether an answer agrees with the VM's existence.
-    fn existence(&self, event: &Event) -> Option<String> {
+    fn check_lifespan(&self, event: &CallRecord) -> Option<String> {
         let problem = match (&event.ask, &event.answer) {
-            (Ask::Create { name, vmid }, Answer::Vm(seen)) => self.not_alone(event, name, *vmid, &seen.id),
-            (Ask::Create { name, vmid }, Answer::Exists) => self.nothing_there(event, name, *vmid),
-            (Ask::GetName { name }, Answer::NotFound) => {
+            (VmRequest::Create { name, vmid }, VmResponse::Vm(seen)) => {
+                self.check_no_conflict(event, name, *vmid, &seen.id)
+            }
+            (VmRequest::Create { name, vmid }, VmResponse::Exists) => self.check_conflict_exists(event, name, *vmid),
+            (VmRequest::GetName { name }, VmResponse::NotFound) => {
                 let there = self
-                    .existences
+                    .vm_lifespans
                     .values()
                     .find(|vm| vm.name == *name && vm.certainly_throughout(event));
                 there.map(|vm| format!("it was there all the time: {vm:?}"))
             }
-            (Ask::GetId { id } | Ask::Update { id, .. } | Ask::Delete { id } | Ask::Power { id }, Answer::NotFound) => {
-                let there = self.existences.get(id).filter(|vm| vm.certainly_throughout(event));
+            (
+                VmRequest::GetId { id }
+                | VmRequest::Update { id, .. }
+                | VmRequest::Delete { id }
+                | VmRequest::Power { id },
+                VmResponse::NotFound,
+            ) => {
+                let there = self.vm_lifespans.get(id).filter(|vm| vm.certainly_throughout(event));
                 there.map(|vm| format!("it was there all the time: {vm:?}"))
             }
-            (_, Answer::Vm(seen)) => self.gone(event, seen),
-            (_, Answer::Vms(listed)) => self.list(event, listed),
+            (_, VmResponse::Vm(seen)) => self.check_not_deleted(event, seen),
+            (_, VmResponse::Vms(listed)) => self.check_listing(event, listed),
             _ => None,
         };
         problem.map(|problem| format!("{event:?}: {problem}"))
     }
 
-    fn not_alone(&self, event: &Event, name: &str, vmid: u32, id: &str) -> Option<String> {
-        let others = self.existences.iter().filter(|(other, _)| *other != id);
+    fn check_no_conflict(&self, event: &CallRecord, name: &str, vmid: u32, id: &str) -> Option<String> {
+        let others = self.vm_lifespans.iter().filter(|(other, _)| *other != id);
         let clashes =
-            |vm: &Existence| (vm.name == name || (vmid != 0 && vm.vmid == vmid)) && vm.certainly_throughout(event);
+            |vm: &VmLifespan| (vm.name == name || (vmid != 0 && vm.vmid == vmid)) && vm.certainly_throughout(event);
         let mut clashing = others.filter(|(_, vm)| clashes(vm));
         clashing
             .next()
             .map(|(other, vm)| format!("{other} had its name or number all the time: {vm:?}"))
     }
 
-    fn nothing_there(&self, event: &Event, name: &str, vmid: u32) -> Option<String> {
-        let holds = |vm: &Existence| (vm.name == name || (vmid != 0 && vm.vmid == vmid)) && vm.possibly_during(event);
-        let nobody = !self.existences.values().any(holds);
+    fn check_conflict_exists(&self, event: &CallRecord, name: &str, vmid: u32) -> Option<String> {
+        let holds = |vm: &VmLifespan| (vm.name == name || (vmid != 0 && vm.vmid == vmid)) && vm.possibly_during(event);
+        let nobody = !self.vm_lifespans.values().any(holds);
         nobody.then(|| "nobody had that name or number".to_owned())
     }
 
-    fn gone(&self, event: &Event, seen: &Seen) -> Option<String> {
-        let existence = self.existences.get(&seen.id)?;
+    fn check_not_deleted(&self, event: &CallRecord, seen: &ObservedVm) -> Option<String> {
+        let existence = self.vm_lifespans.get(&seen.id)?;
         (event.call_ns > existence.gone_ns).then(|| format!("it was gone before: {existence:?}"))
     }
 
-    fn list(&self, event: &Event, listed: &[Seen]) -> Option<String> {
+    fn check_listing(&self, event: &CallRecord, listed: &[ObservedVm]) -> Option<String> {
         let ids: BTreeSet<&String> = listed.iter().map(|seen| &seen.id).collect();
         if ids.len() != listed.len() {
             return Some("one VM is listed twice".to_owned());
         }
         let missing = self
-            .existences
+            .vm_lifespans
             .iter()
             .find(|(id, vm)| vm.certainly_throughout(event) && !ids.contains(id));
         if let Some((id, vm)) = missing {
@@ -183,24 +197,24 @@ impl Judge {
         if names.len() != listed.len() {
             return Some("two VMs with one name are listed".to_owned());
         }
-        listed.iter().find_map(|seen| self.gone(event, seen))
+        listed.iter().find_map(|seen| self.check_not_deleted(event, seen))
     }
 }
 
-fn all_seen(event: &Event) -> Vec<&Seen> {
+fn observed_vms(event: &CallRecord) -> Vec<&ObservedVm> {
     match &event.answer {
-        Answer::Vm(seen) => vec![seen],
-        Answer::Vms(listed) => listed.iter().collect(),
+        VmResponse::Vm(seen) => vec![seen],
+        VmResponse::Vms(listed) => listed.iter().collect(),
         _ => Vec::new(),
     }
 }
 
 /// One generation of a VM always has the same specification.
-fn contents(events: &[Event]) -> Vec<String> {
-    let mut known: BTreeMap<(&str, u64), &Seen> = BTreeMap::new();
+fn check_generation_specs(events: &[CallRecord]) -> Vec<String> {
+    let mut known: BTreeMap<(&str, u64), &ObservedVm> = BTreeMap::new();
     let mut violations = Vec::new();
     for event in events {
-        for seen in all_seen(event) {
+        for seen in observed_vms(event) {
             let first = *known.entry((&seen.id, seen.generation)).or_insert(seen);
             if first != seen {
                 violations.push(format!("one generation, two contents: {first:?} and {seen:?}"));
@@ -211,10 +225,10 @@ fn contents(events: &[Event]) -> Vec<String> {
 }
 
 /// A call must not return an older state than an answer that came before the call started.
-fn order(events: &[Event]) -> Vec<String> {
+fn check_monotonic_reads(events: &[CallRecord]) -> Vec<String> {
     let mut by_vm: BTreeMap<&str, Vec<(u64, u64, u64)>> = BTreeMap::new();
     for event in events {
-        for seen in all_seen(event) {
+        for seen in observed_vms(event) {
             let told = (event.call_ns, event.return_ns, seen.generation);
             by_vm.entry(&seen.id).or_default().push(told);
         }
@@ -240,17 +254,17 @@ fn order(events: &[Event]) -> Vec<String> {
 }
 
 /// Only one update based on a generation can succeed, and it creates the next generation.
-fn guarded_updates(events: &[Event]) -> Vec<String> {
+fn check_cas_updates(events: &[CallRecord]) -> Vec<String> {
     let mut made: BTreeSet<(&str, u64)> = BTreeSet::new();
     let mut violations = Vec::new();
     for event in events {
         let (
-            Ask::Update {
+            VmRequest::Update {
                 id,
                 generation,
                 priority,
             },
-            Answer::Vm(seen),
+            VmResponse::Vm(seen),
         ) = (&event.ask, &event.answer)
         else {
             continue;
@@ -271,8 +285,8 @@ fn guarded_updates(events: &[Event]) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn event(call_ns: u64, return_ns: u64, ask: Ask, answer: Answer) -> Event {
-        Event {
+    fn event(call_ns: u64, return_ns: u64, ask: VmRequest, answer: VmResponse) -> CallRecord {
+        CallRecord {
             call_ns,
             return_ns,
             ask,
@@ -280,8 +294,8 @@ mod tests {
         }
     }
 
-    fn seen(id: &str, generation: u64, priority: u32) -> Seen {
-        Seen {
+    fn seen(id: &str, generation: u64, priority: u32) -> ObservedVm {
+        ObservedVm {
             id: id.to_owned(),
             name: "n".to_owned(),
             vmid: 7,
@@ -292,47 +306,65 @@ mod tests {
         }
     }
 
-    fn create(call_ns: u64, return_ns: u64, id: &str) -> Event {
-        let ask = Ask::Create {
+    fn create(call_ns: u64, return_ns: u64, id: &str) -> CallRecord {
+        let ask = VmRequest::Create {
             name: "n".to_owned(),
             vmid: 0,
         };
-        event(call_ns, return_ns, ask, Answer::Vm(seen(id, 1, 0)))
+        event(call_ns, return_ns, ask, VmResponse::Vm(seen(id, 1, 0)))
     }
 
-    fn get(call_ns: u64, return_ns: u64, answer: Answer) -> Event {
-        event(call_ns, return_ns, Ask::GetId { id: "a".to_owned() }, answer)
+    fn get(call_ns: u64, return_ns: u64, answer: VmResponse) -> CallRecord {
+        event(call_ns, return_ns, VmRequest::GetId { id: "a".to_owned() }, answer)
     }
 
-    fn delete(call_ns: u64, return_ns: u64) -> Event {
-        event(call_ns, return_ns, Ask::Delete { id: "a".to_owned() }, Answer::Done)
+    fn delete(call_ns: u64, return_ns: u64) -> CallRecord {
+        event(
+            call_ns,
+            return_ns,
+            VmRequest::Delete { id: "a".to_owned() },
+            VmResponse::Done,
+        )
     }
 
-    fn update(call_ns: u64, return_ns: u64, of: u64, made: u64) -> Event {
-        let ask = Ask::Update {
+    fn update(call_ns: u64, return_ns: u64, of: u64, made: u64) -> CallRecord {
+        let ask = VmRequest::Update {
             id: "a".to_owned(),
             generation: of,
             priority: 9,
         };
-        event(call_ns, return_ns, ask, Answer::Vm(seen("a", made, 9)))
+        event(call_ns, return_ns, ask, VmResponse::Vm(seen("a", made, 9)))
     }
 
-    fn check(events: &[Event], violations: usize) {
-        assert_eq!(judge(events).len(), violations, "{events:?}: {:?}", judge(events));
+    fn check(events: &[CallRecord], violations: usize) {
+        assert_eq!(
+            find_violations(events).len(),
+            violations,
+            "{events:?}: {:?}",
+            find_violations(events)
+        );
     }
 
     #[test]
     fn a_vm_is_there_from_its_creation_to_its_deletion() {
         check(
-            &[create(0, 1, "a"), get(2, 3, Answer::Vm(seen("a", 1, 0))), delete(4, 5)],
+            &[
+                create(0, 1, "a"),
+                get(2, 3, VmResponse::Vm(seen("a", 1, 0))),
+                delete(4, 5),
+            ],
             0,
         );
-        check(&[create(0, 1, "a"), get(2, 3, Answer::NotFound)], 1);
+        check(&[create(0, 1, "a"), get(2, 3, VmResponse::NotFound)], 1);
         // During a creation or deletion, both answers are valid.
-        check(&[create(0, 5, "a"), get(2, 3, Answer::NotFound)], 0);
-        check(&[create(0, 1, "a"), get(2, 5, Answer::NotFound), delete(4, 9)], 0);
+        check(&[create(0, 5, "a"), get(2, 3, VmResponse::NotFound)], 0);
+        check(&[create(0, 1, "a"), get(2, 5, VmResponse::NotFound), delete(4, 9)], 0);
         check(
-            &[create(0, 1, "a"), delete(2, 3), get(4, 5, Answer::Vm(seen("a", 1, 0)))],
+            &[
+                create(0, 1, "a"),
+                delete(2, 3),
+                get(4, 5, VmResponse::Vm(seen("a", 1, 0))),
+            ],
             1,
         );
     }
@@ -341,11 +373,11 @@ mod tests {
     fn two_vms_never_have_one_name() {
         check(&[create(0, 1, "a"), create(2, 3, "b")], 1);
         check(&[create(0, 1, "a"), delete(2, 4), create(3, 5, "b")], 0);
-        let ask = Ask::Create {
+        let ask = VmRequest::Create {
             name: "n".to_owned(),
             vmid: 0,
         };
-        let exists = |call, end| event(call, end, ask.clone(), Answer::Exists);
+        let exists = |call, end| event(call, end, ask.clone(), VmResponse::Exists);
         check(&[create(0, 1, "a"), exists(2, 3)], 0);
         check(&[exists(2, 3)], 1);
         check(&[create(0, 1, "a"), delete(2, 3), exists(4, 5)], 1);
@@ -353,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_list_has_everything_once() {
-        let list = |vms| event(2, 3, Ask::List, Answer::Vms(vms));
+        let list = |vms| event(2, 3, VmRequest::List, VmResponse::Vms(vms));
         check(&[create(0, 1, "a"), list(vec![seen("a", 1, 0)])], 0);
         check(&[create(0, 1, "a"), list(vec![])], 1);
         check(&[create(0, 1, "a"), list(vec![seen("a", 1, 0), seen("a", 1, 0)])], 1);
@@ -368,7 +400,7 @@ mod tests {
             &[
                 create(0, 1, "a"),
                 update(2, 3, 1, 2),
-                get(4, 5, Answer::Vm(seen("a", 1, 0))),
+                get(4, 5, VmResponse::Vm(seen("a", 1, 0))),
             ],
             1,
         );
@@ -376,7 +408,7 @@ mod tests {
             &[
                 create(0, 1, "a"),
                 update(2, 3, 1, 2),
-                get(4, 5, Answer::Vm(seen("a", 2, 1))),
+                get(4, 5, VmResponse::Vm(seen("a", 2, 1))),
             ],
             1,
         );

@@ -19,14 +19,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use asker::Asker;
+use asker::RaceClient;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::lab::cluster::{Client, LoopbackCluster, Programs, Sandbox, until};
 
-const SETTLE: Duration = Duration::from_secs(120);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -81,8 +81,8 @@ async fn race(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
             .map(crate::lab::cluster::Node::client)
             .collect::<Result<Vec<_>>>()?;
         let random = StdRng::seed_from_u64(seed.wrapping_add(number));
-        let asker = Asker::new(number, clients, random, begun);
-        running.push(one_client(asker, each));
+        let asker = RaceClient::new(number, clients, random, begun);
+        running.push(run_client(asker, each));
     }
     let mut events = Vec::new();
     // One task is enough, because clients mostly wait.
@@ -96,8 +96,8 @@ async fn race(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
         }
         events.extend(asker.into_events());
     }
-    report.violations.extend(history::judge(&events));
-    if let Err(error) = settle(cluster).await {
+    report.violations.extend(history::find_violations(&events));
+    if let Err(error) = verify_and_clean_up(cluster).await {
         report.violations.push(format!("in the end: {error:#}"));
     }
     report.seconds = begun.elapsed().as_secs_f64();
@@ -105,14 +105,14 @@ async fn race(cluster: &LoopbackCluster, options: &Options) -> Result<Report> {
 }
 
 /// Makes calls. Half of them are about VMs that only this client uses.
-async fn one_client(mut asker: Asker, calls: u64) -> (Asker, Vec<String>) {
+async fn run_client(mut asker: RaceClient, calls: u64) -> (RaceClient, Vec<String>) {
     let mut violations = Vec::new();
-    let mut own = own::Own::new(asker.number);
+    let mut own = own::ExclusiveVms::new(asker.number);
     while asker.calls < calls {
         let step = if asker.random.random_bool(0.5) {
-            own.step(&mut asker).await
+            own.random_call(&mut asker).await
         } else {
-            contested::step(&mut asker).await
+            contested::random_call(&mut asker).await
         };
         if let Err(error) = step {
             violations.push(format!("client {}: {error:#}", asker.number));
@@ -124,14 +124,14 @@ async fn one_client(mut asker: Asker, calls: u64) -> (Asker, Vec<String>) {
 }
 
 /// Checks that all nodes show the same, deletes everything, and checks that nothing is left.
-async fn settle(cluster: &LoopbackCluster) -> Result<()> {
+async fn verify_and_clean_up(cluster: &LoopbackCluster) -> Result<()> {
     let clients = cluster
         .nodes()
         .iter()
         .map(crate::lab::cluster::Node::client)
         .collect::<Result<Vec<_>>>()?;
     let first = clients.first().context("a node")?;
-    until("all operations to end", SETTLE, async || {
+    until("all operations to end", CONVERGE_TIMEOUT, async || {
         let open = first.open_operations().await.map_err(|status| status.to_string())?;
         if open.is_empty() {
             Ok(())
@@ -140,10 +140,10 @@ async fn settle(cluster: &LoopbackCluster) -> Result<()> {
         }
     })
     .await?;
-    until("all nodes to show the same", SETTLE, async || {
+    until("all nodes to show the same", CONVERGE_TIMEOUT, async || {
         let mut shown = Vec::new();
         for client in &clients {
-            shown.push(listing(client).await?);
+            shown.push(vm_summaries(client).await?);
         }
         let mut pairs = shown.iter().zip(shown.iter().skip(1));
         if pairs.all(|(one, other)| one == other) {
@@ -153,17 +153,17 @@ async fn settle(cluster: &LoopbackCluster) -> Result<()> {
         }
     })
     .await?;
-    for vm in first.list().await? {
+    for vm in first.list_vms().await? {
         first
-            .delete(&vm.id, true)
+            .delete_vm(&vm.id, true)
             .await
             .with_context(|| format!("deleting {}", vm.name))?;
     }
-    cluster.until_no_leftovers(first, SETTLE).await
+    cluster.until_no_leftovers(first, CONVERGE_TIMEOUT).await
 }
 
-async fn listing(client: &Client) -> Result<Vec<String>, String> {
-    let vms = client.list().await.map_err(|status| status.to_string())?;
+async fn vm_summaries(client: &Client) -> Result<Vec<String>, String> {
+    let vms = client.list_vms().await.map_err(|status| status.to_string())?;
     let key =
         |vm: &plasmavmc_proto::api::Vm| format!("{} {} {} {:?} {}", vm.id, vm.name, vm.vmid, vm.state(), vm.generation);
     let mut all: Vec<String> = vms.iter().map(key).collect();

@@ -9,15 +9,15 @@ use plasmavmc_proto::api::{
 use rand::RngExt;
 use tonic::{Code, Status};
 
-use super::asker::{Asker, Refusal};
-use crate::lab::cluster::{Client, bare, describe};
+use super::asker::{RaceClient, Refusal};
+use crate::lab::cluster::{Client, bare_vm_request, describe_vm};
 
 /// The limit of VMs per client. QEMUs are rarely started, because they would take all processor time.
-const AT_MOST: usize = 4;
+const MAX_VMS_PER_CLIENT: usize = 4;
 
 /// The model of one VM.
 #[derive(Debug, Clone)]
-struct Expected {
+struct ExpectedVm {
     id: String,
     name: String,
     vmid: u32,
@@ -26,21 +26,21 @@ struct Expected {
     priority: u32,
 }
 
-pub struct Own {
+pub struct ExclusiveVms {
     client: u64,
     made: u64,
-    vms: Vec<Expected>,
+    vms: Vec<ExpectedVm>,
     /// Deleted VMs.
     gone: Vec<String>,
 }
 
 /// The model's prediction for an action.
-enum Foretold {
+enum Prediction {
     Done(State),
     Refused(Code, &'static str),
 }
 
-impl Own {
+impl ExclusiveVms {
     pub fn new(client: u64) -> Self {
         Self {
             client,
@@ -50,36 +50,36 @@ impl Own {
         }
     }
 
-    pub async fn step(&mut self, asker: &mut Asker) -> Result<()> {
-        let is_full = self.vms.len() >= AT_MOST;
+    pub async fn random_call(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let is_full = self.vms.len() >= MAX_VMS_PER_CLIENT;
         match asker.random.random_range(0..100) {
             0..20 if !is_full => self.create(asker).await,
             0..20 => self.delete(asker).await,
-            20..25 => self.create_twice(asker).await,
+            20..25 => self.create_duplicate(asker).await,
             25..50 => self.get(asker).await,
             50..70 => self.update(asker).await,
-            70..73 => self.get_gone(asker).await,
-            73..95 => self.act(asker).await,
+            70..73 => self.get_deleted(asker).await,
+            73..95 => self.random_power_action(asker).await,
             _ => self.delete(asker).await,
         }
     }
 
-    fn pick(&self, asker: &mut Asker) -> Option<usize> {
+    fn pick_vm(&self, asker: &mut RaceClient) -> Option<usize> {
         (!self.vms.is_empty()).then(|| asker.random.random_range(0..self.vms.len()))
     }
 
-    async fn create(&mut self, asker: &mut Asker) -> Result<()> {
+    async fn create(&mut self, asker: &mut RaceClient) -> Result<()> {
         self.made += 1;
         let is_on = asker.random.random_bool(0.15);
-        let mut request = bare(&format!("own-{}-{}", self.client, self.made));
+        let mut request = bare_vm_request(&format!("own-{}-{}", self.client, self.made));
         request.powered_off = !is_on;
         request.wait = true;
         request.priority = Some(asker.random.random_range(0..=255));
         request.request_id = asker.request_id();
         let answered = asker
-            .ask_once(
+            .call_idempotent(
                 "create",
-                async |client| client.create(request.clone()).await,
+                async |client| client.create_vm(request.clone()).await,
                 |vm| vm.id.clone(),
             )
             .await?;
@@ -87,7 +87,7 @@ impl Own {
             .answer
             .map_err(|refusal| anyhow::anyhow!("creating {}: {refusal:?}", request.name))?;
         let state = if is_on { State::Running } else { State::Stopped };
-        let expected = Expected {
+        let expected = ExpectedVm {
             id: vm.id.clone(),
             name: request.name.clone(),
             vmid: vm.vmid,
@@ -95,20 +95,20 @@ impl Own {
             generation: vm.generation,
             priority: request.priority.unwrap_or_default(),
         };
-        compare(&expected, &vm).context("created")?;
+        check_against_model(&expected, &vm).context("created")?;
         self.vms.push(expected);
-        self.refuse_other_content(asker, request).await
+        self.check_request_id_reuse(asker, request).await
     }
 
     /// A request id belongs to one content: the same id with another content must be refused.
-    async fn refuse_other_content(&mut self, asker: &mut Asker, mut request: CreateVmRequest) -> Result<()> {
+    async fn check_request_id_reuse(&mut self, asker: &mut RaceClient, mut request: CreateVmRequest) -> Result<()> {
         if !asker.random.random_bool(0.1) {
             return Ok(());
         }
         request.memory_mb += 1;
         let answered = asker
-            .ask("create with another's id", async |client| {
-                client.create(request.clone()).await
+            .call_with_retries("create with another's id", async |client| {
+                client.create_vm(request.clone()).await
             })
             .await?;
         let refusal = answered.answer.err().context("an id was used for two contents")?;
@@ -116,10 +116,12 @@ impl Own {
         Ok(())
     }
 
-    async fn create_twice(&mut self, asker: &mut Asker) -> Result<()> {
-        let Some(index) = self.pick(asker) else { return Ok(()) };
+    async fn create_duplicate(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let Some(index) = self.pick_vm(asker) else {
+            return Ok(());
+        };
         let by_name = asker.random.random_bool(0.5);
-        let mut request = bare(&self.vms[index].name);
+        let mut request = bare_vm_request(&self.vms[index].name);
         if !by_name {
             self.made += 1;
             request.name = format!("own-{}-{}", self.client, self.made);
@@ -128,29 +130,33 @@ impl Own {
         request.powered_off = true;
         request.request_id = asker.request_id();
         let answered = asker
-            .ask("create twice", async |client| client.create(request.clone()).await)
+            .call_with_retries("create twice", async |client| client.create_vm(request.clone()).await)
             .await?;
         let refusal = answered.answer.err().context("two VMs of one name or number")?;
         ensure!(refusal.code == Code::AlreadyExists, "{refusal:?}");
         Ok(())
     }
 
-    async fn get(&mut self, asker: &mut Asker) -> Result<()> {
-        let Some(index) = self.pick(asker) else { return Ok(()) };
+    async fn get(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let Some(index) = self.pick_vm(asker) else {
+            return Ok(());
+        };
         let expected = self.vms[index].clone();
         let key = match asker.random.random_range(0..3) {
             0 => expected.id.clone(),
             1 => expected.name.clone(),
             _ => expected.vmid.to_string(),
         };
-        let answered = asker.ask("get", async |client| client.get(&key).await).await?;
+        let answered = asker
+            .call_with_retries("get", async |client| client.get_vm(&key).await)
+            .await?;
         let vm = answered
             .answer
             .map_err(|refusal| anyhow::anyhow!("getting {key}: {refusal:?}"))?;
-        compare(&expected, &vm).context("got")
+        check_against_model(&expected, &vm).context("got")
     }
 
-    async fn get_gone(&mut self, asker: &mut Asker) -> Result<()> {
+    async fn get_deleted(&mut self, asker: &mut RaceClient) -> Result<()> {
         let Some(id) = self.gone.last().cloned() else {
             return Ok(());
         };
@@ -162,14 +168,16 @@ impl Own {
                 .await
                 .map(tonic::Response::into_inner)
         };
-        let answered = asker.ask("get gone", call).await?;
+        let answered = asker.call_with_retries("get gone", call).await?;
         let refusal = answered.answer.err().context("a deleted VM is there")?;
         ensure!(refusal.code == Code::NotFound, "{refusal:?}");
         Ok(())
     }
 
-    async fn update(&mut self, asker: &mut Asker) -> Result<()> {
-        let Some(index) = self.pick(asker) else { return Ok(()) };
+    async fn update(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let Some(index) = self.pick_vm(asker) else {
+            return Ok(());
+        };
         let expected = self.vms[index].clone();
         let is_stale = asker.random.random_bool(0.2);
         // Always a different value, because an update without a difference may keep the generation.
@@ -197,7 +205,9 @@ impl Own {
                 .await
                 .map(tonic::Response::into_inner)
         };
-        let answered = asker.ask_once("update", call, |vm| vm.generation.to_string()).await?;
+        let answered = asker
+            .call_idempotent("update", call, |vm| vm.generation.to_string())
+            .await?;
         if is_stale {
             let refusal = answered
                 .answer
@@ -224,8 +234,10 @@ impl Own {
         Ok(())
     }
 
-    async fn delete(&mut self, asker: &mut Asker) -> Result<()> {
-        let Some(index) = self.pick(asker) else { return Ok(()) };
+    async fn delete(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let Some(index) = self.pick_vm(asker) else {
+            return Ok(());
+        };
         let expected = self.vms[index].clone();
         let force = asker.random.random_bool(0.7);
         let request = DeleteVmRequest {
@@ -243,55 +255,59 @@ impl Own {
                 .await
                 .map(tonic::Response::into_inner)
         };
-        let answered = asker.ask("delete", call).await?;
+        let answered = asker.call_with_retries("delete", call).await?;
         if !force && expected.state != State::Stopped {
-            return is_refused(answered.answer.map(drop), Code::FailedPrecondition, "VM_RUNNING");
+            return expect_refusal(answered.answer.map(drop), Code::FailedPrecondition, "VM_RUNNING");
         }
         let operation = answered
             .answer
             .map_err(|refusal| anyhow::anyhow!("deleting {}: {refusal:?}", expected.name))?;
-        let end = asker.end_of(operation).await?;
+        let end = asker.until_operation_ends(operation).await?;
         ensure!(end.is_ok(), "deleting {}: {end:?}", expected.name);
         self.vms.swap_remove(index);
         self.gone.push(expected.id);
         Ok(())
     }
 
-    async fn act(&mut self, asker: &mut Asker) -> Result<()> {
-        let Some(index) = self.pick(asker) else { return Ok(()) };
+    async fn random_power_action(&mut self, asker: &mut RaceClient) -> Result<()> {
+        let Some(index) = self.pick_vm(asker) else {
+            return Ok(());
+        };
         let expected = self.vms[index].clone();
         let action = ["start", "stop", "pause", "resume", "reset"][asker.random.random_range(0..5)];
         let request_id = asker.request_id();
-        let call = async |client: Client| order(client, action, &expected.id, &request_id).await;
-        let answered = asker.ask(action, call).await?;
+        let call = async |client: Client| request_action(client, action, &expected.id, &request_id).await;
+        let answered = asker.call_with_retries(action, call).await?;
         let ended = match answered.answer {
-            Ok(operation) => asker.end_of(operation).await?,
+            Ok(operation) => asker.until_operation_ends(operation).await?,
             Err(refusal) => Err(refusal),
         };
-        match foretell(action, expected.state) {
-            Foretold::Refused(code, reason) => {
-                is_refused(ended, code, reason).with_context(|| format!("{action}: {expected:?}"))
+        match predict_outcome(action, expected.state) {
+            Prediction::Refused(code, reason) => {
+                expect_refusal(ended, code, reason).with_context(|| format!("{action}: {expected:?}"))
             }
-            Foretold::Done(state) => {
+            Prediction::Done(state) => {
                 ensure!(ended.is_ok(), "{action} of {expected:?}: {ended:?}");
                 self.vms[index].state = state;
-                self.settled(asker, index).await
+                self.check_after_action(asker, index).await
             }
         }
     }
 
     /// Checks the state after a finished action, and records the new generation.
-    async fn settled(&mut self, asker: &mut Asker, index: usize) -> Result<()> {
+    async fn check_after_action(&mut self, asker: &mut RaceClient, index: usize) -> Result<()> {
         let expected = self.vms[index].clone();
-        let answered = asker.ask("get", async |client| client.get(&expected.id).await).await?;
+        let answered = asker
+            .call_with_retries("get", async |client| client.get_vm(&expected.id).await)
+            .await?;
         let vm = answered.answer.map_err(|refusal| anyhow::anyhow!("{refusal:?}"))?;
         ensure!(vm.generation >= expected.generation, "the generation went back: {vm:?}");
         self.vms[index].generation = vm.generation;
-        compare(&self.vms[index], &vm).context("after an action that is done")
+        check_against_model(&self.vms[index], &vm).context("after an action that is done")
     }
 }
 
-async fn order(client: Client, action: &str, id: &str, request_id: &str) -> Result<Operation, Status> {
+async fn request_action(client: Client, action: &str, id: &str, request_id: &str) -> Result<Operation, Status> {
     let (id, request_id, wait) = (id.to_owned(), request_id.to_owned(), true);
     let mut vms = client.vms();
     let answer = match action {
@@ -322,8 +338,8 @@ async fn order(client: Client, action: &str, id: &str, request_id: &str) -> Resu
 }
 
 /// The documented table of `plasmavmc_core::vms::lifecycle`.
-fn foretell(action: &str, state: State) -> Foretold {
-    use Foretold::{Done, Refused};
+fn predict_outcome(action: &str, state: State) -> Prediction {
+    use Prediction::{Done, Refused};
     let not_running = Refused(Code::FailedPrecondition, "VM_NOT_RUNNING");
     match (action, state) {
         ("start", State::Paused) => Refused(Code::FailedPrecondition, "VM_PAUSED"),
@@ -336,7 +352,7 @@ fn foretell(action: &str, state: State) -> Foretold {
     }
 }
 
-fn is_refused(ended: Result<(), Refusal>, code: Code, reason: &str) -> Result<()> {
+fn expect_refusal(ended: Result<(), Refusal>, code: Code, reason: &str) -> Result<()> {
     let refusal = ended
         .err()
         .with_context(|| format!("it was done, and should have been refused: {reason}"))?;
@@ -347,7 +363,7 @@ fn is_refused(ended: Result<(), Refusal>, code: Code, reason: &str) -> Result<()
     Ok(())
 }
 
-fn compare(expected: &Expected, vm: &Vm) -> Result<()> {
+fn check_against_model(expected: &ExpectedVm, vm: &Vm) -> Result<()> {
     let priority = vm.spec.as_ref().and_then(|spec| spec.priority);
     let is_same = vm.id == expected.id
         && vm.name == expected.name
@@ -359,7 +375,7 @@ fn compare(expected: &Expected, vm: &Vm) -> Result<()> {
     ensure!(
         is_same,
         "{expected:?} was expected; {}, generation {}, {vm:?}",
-        describe(vm),
+        describe_vm(vm),
         vm.generation
     );
     Ok(())

@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_tests::environments::{Change, apply, diff, micro_guests, typed, until_idle};
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare, describe, report_elapsed, small_images};
+use plasmavmc_tests::environments::{PlannedChange, apply, diff, micro_guest_defaults, run_cli, until_idle};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare_vm_request, describe_vm, report_elapsed, small_images};
 use serde::Deserialize;
 
 use super::SOON;
@@ -28,7 +28,7 @@ vms:
 ";
 
 #[derive(Debug, Deserialize)]
-struct Key {
+struct StoredKey {
     key: String,
     mod_revision: u64,
 }
@@ -36,25 +36,25 @@ struct Key {
 /// The revisions of all keys that change only if somebody asks for something: not those that hosts report in, and not
 /// the log of calls. Without such a change, no host does anything to a VM.
 async fn revisions(cluster: &NamespaceCluster) -> Result<BTreeMap<String, u64>> {
-    let listed = typed(cluster, 0, &["-o", "json", "kv", "list", "/", "--keys-only"], SOON).await?;
-    let keys: Vec<Key> = serde_json::from_str(&listed.with_status(0)?.stdout)?;
+    let listed = run_cli(cluster, 0, &["-o", "json", "kv", "list", "/", "--keys-only"], SOON).await?;
+    let keys: Vec<StoredKey> = serde_json::from_str(&listed.expect_status(0)?.stdout)?;
     let is_report = |key: &str| key.ends_with("/heartbeat") || key.ends_with("/status") || key.starts_with("/audit/");
     let keys = keys.into_iter().filter(|known| !is_report(&known.key));
     Ok(keys.map(|known| (known.key, known.mod_revision)).collect())
 }
 
 /// Applies another version of the file, after which nothing is left to do. Returns what was planned.
-async fn changed(cluster: &NamespaceCluster, file: &str, text: &str, flags: &[&str]) -> Result<Vec<Change>> {
+async fn changed(cluster: &NamespaceCluster, file: &str, text: &str, flags: &[&str]) -> Result<Vec<PlannedChange>> {
     std::fs::write(file, text)?;
     let planned = diff(cluster, 0, file, flags).await?;
-    apply(cluster, 0, file, flags).await?.with_status(0)?;
+    apply(cluster, 0, file, flags).await?.expect_status(0)?;
     let left = diff(cluster, 0, file, flags).await?;
     ensure!(left.is_empty(), "{left:?}");
     Ok(planned)
 }
 
-fn change(name: &str, action: &str, at_next_start: &[&str]) -> Change {
-    Change {
+fn change(name: &str, action: &str, at_next_start: &[&str]) -> PlannedChange {
+    PlannedChange {
         kind: "vm".to_owned(),
         name: name.to_owned(),
         action: action.to_owned(),
@@ -67,17 +67,17 @@ fn a_file_is_carried_out_once_and_then_only_its_changes() {
     on_hosts(1, |cluster, sampler| async move {
         let cluster = &cluster;
         let client = cluster.client(0)?;
-        client.create_running(bare("by-hand")).await?;
+        client.create_running(bare_vm_request("by-hand")).await?;
         let file = cluster.lab().directory().join("shop.yaml").display().to_string();
-        let first = format!("defaults: {}{SHOP}", micro_guests()?);
+        let first = format!("defaults: {}{SHOP}", micro_guest_defaults()?);
         std::fs::write(&file, &first)?;
 
         let begun = Instant::now();
-        apply(cluster, 0, &file, &[]).await?.with_status(0)?;
+        apply(cluster, 0, &file, &[]).await?.expect_status(0)?;
         report_elapsed("four guests are applied", begun);
-        let vms = client.list().await?;
+        let vms = client.list_vms().await?;
         let off = vms.iter().find(|vm| vm.state() != State::Running);
-        ensure!(vms.len() == 5 && off.is_none(), "{:?}", off.map(describe));
+        ensure!(vms.len() == 5 && off.is_none(), "{:?}", off.map(describe_vm));
         let starts = sampler.first_starts();
         let chain = ["db", "app", "web"].map(|name| {
             let vm = vms.iter().find(|vm| vm.name == name);
@@ -103,10 +103,10 @@ fn a_file_is_carried_out_once_and_then_only_its_changes() {
         let without_web = limit.replace("  web: {depends_on: [{vm: app, until: running}]}\n", "");
         let planned = changed(cluster, &file, &without_web, &["--prune"]).await?;
         ensure!(planned == [change("web", "delete", &[])], "{planned:?}");
-        let names: BTreeSet<String> = client.list().await?.into_iter().map(|vm| vm.name).collect();
+        let names: BTreeSet<String> = client.list_vms().await?.into_iter().map(|vm| vm.name).collect();
         ensure!(names.iter().eq(["app", "by-hand", "cache", "db"]), "{names:?}");
 
-        let exported = typed(cluster, 0, &["export"], SOON).await?.with_status(0)?.stdout;
+        let exported = run_cli(cluster, 0, &["export"], SOON).await?.expect_status(0)?.stdout;
         std::fs::write(&file, &exported)?;
         let differs = diff(cluster, 0, &file, &[]).await?;
         ensure!(differs.is_empty(), "{differs:?}: {exported}");
@@ -121,7 +121,7 @@ fn the_examples_of_the_documentation_can_be_applied_to_an_empty_cluster() {
         let image = small_images(cluster.lab().directory(), &["debian-12"])?.join("debian-12.qcow2");
         let image = image.display().to_string();
         let import = ["image", "import", &image, "--replace", "--name", "debian-12"];
-        typed(&cluster, 0, &import, SOON).await?.with_status(0)?;
+        run_cli(&cluster, 0, &import, SOON).await?.expect_status(0)?;
 
         let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/examples");
         let files = std::fs::read_dir(&examples).context("there are no examples")?;
@@ -134,7 +134,7 @@ fn the_examples_of_the_documentation_can_be_applied_to_an_empty_cluster() {
             }
             let path = examples.join(&file).display().to_string();
             let changes = diff(&cluster, 0, &path, &[]).await.with_context(|| file.clone())?;
-            let is_new = |change: &Change| matches!(change.action.as_str(), "create" | "run");
+            let is_new = |change: &PlannedChange| matches!(change.action.as_str(), "create" | "run");
             ensure!(!changes.is_empty() && changes.iter().all(is_new), "{file}: {changes:?}");
             seen += 1;
         }

@@ -5,8 +5,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{Affinity, CreateVmRequest, HaPolicy};
-use plasmavmc_tests::failover::leased_on;
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro, micro_in_network, private_nic, report_elapsed, until};
+use plasmavmc_tests::failover::create_leased_on;
+use plasmavmc_tests::lab::cluster::{
+    NamespaceCluster, micro_in_network, micro_request, private_nic, report_elapsed, until,
+};
 use plasmavmc_types::MacAddress;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, eth, socket_with};
@@ -25,7 +27,7 @@ const RARP: [u8; 2] = [0x80, 0x35];
 
 /// A guest that sends nothing by itself, and may run on these hosts.
 fn wanderer(hosts: Vec<String>) -> Result<CreateVmRequest> {
-    let mut request = micro("wanderer", &format!("micro.ip={WANDERER}/24"))?;
+    let mut request = micro_request("wanderer", &format!("micro.ip={WANDERER}/24"))?;
     request.set_ha(HaPolicy::Auto);
     request.nics = vec![private_nic("private", WANDERER)];
     request.affinity = Some(Affinity {
@@ -36,9 +38,9 @@ fn wanderer(hosts: Vec<String>) -> Result<CreateVmRequest> {
 }
 
 /// Sees every frame on all links of a host.
-struct Wire(OwnedFd);
+struct PacketSniffer(OwnedFd);
 
-impl Wire {
+impl PacketSniffer {
     fn of(cluster: &NamespaceCluster, host: usize) -> Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let open = || socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL));
@@ -70,24 +72,24 @@ mod slow {
         on_hosts(3, |cluster, _| async move {
             let (dies, takes_over, asks) = (0, 1, 2);
             let client = cluster.client(asks)?;
-            let hosts = [dies, takes_over].map(|host| cluster.name(host));
-            let vm = leased_on(&cluster, dies, wanderer(hosts.into())?).await?;
+            let hosts = [dies, takes_over].map(|host| cluster.host_name(host));
+            let vm = create_leased_on(&cluster, dies, wanderer(hosts.into())?).await?;
             let card = vm.spec.unwrap_or_default().nics.pop().context("it has no card")?;
             let mac = card.mac.parse::<MacAddress>()?.bytes();
             let is_answer = |frame: &[u8]| frame[6..12] == mac && frame[12..14] == IPV4 && frame[0] & 1 == 0;
             let is_own = |frame: &[u8]| frame[6..12] == mac && frame[12..14] != RARP;
 
-            let wire = Wire::of(&cluster, asks)?;
+            let wire = PacketSniffer::of(&cluster, asks)?;
             let pings = format!("while :; do ping -c 1 -W 1 {WANDERER} >/dev/null & usleep 200000; done");
-            let asker = micro_in_network("asker", cluster.name(asks), ("private", ASKER), &pings)?;
+            let asker = micro_in_network("asker", cluster.host_name(asks), ("private", ASKER), &pings)?;
             client.create_running(asker).await?;
             until("the VM to answer", BOOT, async || wire.carries(is_answer)).await?;
 
             cluster.lab()[dies].power_cut()?;
-            let there = Wire::of(&cluster, takes_over)?;
+            let there = PacketSniffer::of(&cluster, takes_over)?;
             until("its first packet on another host", BOOT, async || there.carries(is_own)).await?;
             let first = Instant::now();
-            let wire = Wire::of(&cluster, asks)?;
+            let wire = PacketSniffer::of(&cluster, asks)?;
             until("the VM to answer again", BOOT, async || wire.carries(is_answer)).await?;
             let took = report_elapsed("a VM answers after its first packet on another host", first);
             ensure!(took < FOUND_TIMEOUT, "{took:?}");

@@ -7,9 +7,10 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{
     Affinity, CancelOperationRequest, CreateVmRequest, DeleteImageRequest, Disk, Operation, PullImageRequest, operation,
 };
-use plasmavmc_tests::failover::watched;
+use plasmavmc_tests::failover::with_watched_cluster;
 use plasmavmc_tests::lab::cluster::{
-    Client, NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare, catalogue_entry, pool_disk, small_images, until,
+    Client, NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare_vm_request, catalogue_entry, pool_disk, small_images,
+    until,
 };
 
 use super::{SOON, done};
@@ -21,7 +22,7 @@ const CLEANED_TIMEOUT: Duration = Duration::from_secs(60);
 fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
     let names = ["used", "unused"];
     let cluster = NamespaceCluster::build_with_images(2, &offers(&names));
-    watched(cluster, &[], |cluster, _| async move {
+    with_watched_cluster(cluster, &[], |cluster, _| async move {
         let files = small_images(cluster.lab().directory(), &names)?;
         let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
         let client = cluster.client(0)?;
@@ -30,7 +31,7 @@ fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
         let (used, unused) = (pool_of(&cluster, 0), pool_of(&cluster, 1));
         ensure!(used.len() == 1 && unused.len() == 1, "{used:?} {unused:?}");
 
-        let vm = client.create_running(made_from("used", cluster.name(1))).await?;
+        let vm = client.create_running(made_from("used", cluster.host_name(1))).await?;
         let needed = &pool_of(&cluster, 1) - &unused;
         ensure!(needed.len() == 2 && needed.is_superset(&used), "{needed:?}");
         for name in names {
@@ -39,7 +40,7 @@ fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
         }
         // Once the unused image is gone, the host has also looked at the other one.
         until_left(&cluster, 1, &needed).await?;
-        done(&client.delete(&vm.id, true).await?)?;
+        done(&client.delete_vm(&vm.id, true).await?)?;
         for host in 0..2 {
             until_left(&cluster, host, &BTreeSet::new()).await?;
         }
@@ -49,7 +50,7 @@ fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
 
 /// A VM on this host, with a disk that is made from an image.
 fn made_from(image: &str, host: String) -> CreateVmRequest {
-    let mut request = bare("clone");
+    let mut request = bare_vm_request("clone");
     request.disks = vec![Disk {
         image: image.to_owned(),
         ..pool_disk("default", "clone")
@@ -78,7 +79,7 @@ async fn pull(client: &Client, name: &str) -> Result<Operation> {
 /// Pulls an image, and returns the operation after its end.
 async fn pulled(client: &Client, name: &str) -> Result<Operation> {
     let begun = pull(client, name).await?;
-    client.until_finished(&begun.id, SOON).await
+    client.until_operation_ends(&begun.id, SOON).await
 }
 
 /// Begins to pull a slow image, and waits until a part of it is there.
@@ -96,7 +97,7 @@ async fn pulled_in_part(client: &Client, name: &str) -> Result<Operation> {
 
 /// The files in the pool of a host, without the marker that every pool has.
 fn pool_of(cluster: &NamespaceCluster, host: usize) -> BTreeSet<String> {
-    let entries = std::fs::read_dir(cluster.dir(host).join("pools/default"));
+    let entries = std::fs::read_dir(cluster.server_dir(host).join("pools/default"));
     let entries = entries.into_iter().flatten().flatten();
     let names = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.filter(|name| name != ".plasmavmc").collect()
@@ -129,7 +130,7 @@ mod slow {
     fn a_pull_goes_on_where_the_last_one_ended_and_a_forged_image_leaves_nothing() {
         let names = ["slow-and-cancelled", "slow-and-killed", "forged"];
         let cluster = NamespaceCluster::build_with_images(1, &offers(&names));
-        watched(cluster, &[], |cluster, _| async move {
+        with_watched_cluster(cluster, &[], |cluster, _| async move {
             let files = small_images(cluster.lab().directory(), &names)?;
             let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
             let client = cluster.client(0)?;
@@ -137,7 +138,7 @@ mod slow {
             let begun = pulled_in_part(&client, "slow-and-cancelled").await?;
             let request = CancelOperationRequest { id: begun.id.clone() };
             client.operations().cancel_operation(request).await?;
-            let ended = client.until_finished(&begun.id, SOON).await?;
+            let ended = client.until_operation_ends(&begun.id, SOON).await?;
             ensure!(ended.state() == operation::State::Cancelled, "{ended:?}");
             // From its beginning, it would be slow again.
             done(&pulled(&client, "slow-and-cancelled").await?)?;
@@ -146,7 +147,7 @@ mod slow {
             cluster.server(0).context("a server")?.kill();
             cluster.start_server(0, &[])?;
             cluster.until_formed(0, 1).await?;
-            let ended = client.until_finished(&begun.id, SOON).await?;
+            let ended = client.until_operation_ends(&begun.id, SOON).await?;
             let error = ended.error.clone().unwrap_or_default();
             ensure!(error.reason == "HOST_LOST", "{ended:?}");
             done(&pulled(&client, "slow-and-killed").await?)?;

@@ -129,7 +129,7 @@ mod slow {
             typed(&cluster, "vm reset old").await?;
             until("the system", BOOT, async || says(&cluster, "installed").await).await?;
 
-            let vm = cluster.client(0)?.get("old").await?;
+            let vm = cluster.client(0)?.get_vm("old").await?;
             let qemu = only_qemu(&cluster, &vm)?;
             let first = opened(qemu)?;
             let said = typed(&cluster, "vm update old --iso drivers").await?;

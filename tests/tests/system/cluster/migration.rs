@@ -10,14 +10,14 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CancelOperationRequest, Vm, operation};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_in_network, until};
 use plasmavmc_tests::lab::hosts::HostDiskKind;
-use plasmavmc_tests::migration::{Disks, Guest, HOSTS, SETTLES, begin, form, qemus_of};
-use plasmavmc_tests::replicas::hosts_of;
+use plasmavmc_tests::migration::{DiskLocation, Guest, HOSTS, SETTLE_TIMEOUT, form_cluster, start_migration, vm_qemus};
+use plasmavmc_tests::replicas::primary_and_replica;
 use plasmavmc_types::Volume;
 
 fn on_three(test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
     let cluster = NamespaceCluster::build_for_migrations(HOSTS).unwrap();
     let outcome = cluster.run(async || {
-        form(&cluster).await?;
+        form_cluster(&cluster).await?;
         test(&cluster).await
     });
     if let Err(error) = outcome {
@@ -28,7 +28,9 @@ fn on_three(test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
 /// Runs the CLI, and checks whether it succeeds and what it says.
 async fn typed(cluster: &NamespaceCluster, line: &str, succeeds: bool, says: &str) -> Result<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let (is_done, said) = cluster.run_program(0, &cluster.programs().cli, &words, SETTLES).await?;
+    let (is_done, said) = cluster
+        .run_program(0, &cluster.programs().cli, &words, SETTLE_TIMEOUT)
+        .await?;
     ensure!(is_done == succeeds && said.contains(says), "{line}: {said}");
     Ok(said)
 }
@@ -37,14 +39,17 @@ async fn typed(cluster: &NamespaceCluster, line: &str, succeeds: bool, says: &st
 async fn create(cluster: &NamespaceCluster, name: &str, more: &str) -> Result<Vm> {
     let line = format!("vm create {name} --vcpus 1 --memory 128M --agent none --prefer-host h1 {more}");
     typed(cluster, &line, true, "").await?;
-    cluster.client(0)?.until_state(name, State::Running, SETTLES).await
+    cluster
+        .client(0)?
+        .until_vm_state(name, State::Running, SETTLE_TIMEOUT)
+        .await
 }
 
 #[test]
 fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
     on_three(async |cluster| {
         let client = cluster.client(1)?;
-        let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
+        let mut guest = Guest::start(cluster, 0, DiskLocation::Replicated, 256).await?;
         let from = guest.vm.host.clone();
         let rather = format!("--prefer-host {from}");
         typed(cluster, &format!("vm update guest-0 {rather}"), true, "").await?;
@@ -54,13 +59,13 @@ fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
         // The VM whose disk would have to be copied does not wait for the end of this hour.
         let line = format!("host prepare-shutdown {from} --migrate-for 1h --guest-timeout 1s");
         typed(cluster, &line, true, "guest-0: running on").await?;
-        guest.settle(cluster).await?;
-        guest.check().await?;
-        ensure!(guest.vm.host != from && client.get("local").await?.state() == State::Stopped);
+        guest.until_healthy(cluster).await?;
+        guest.check_intact().await?;
+        ensure!(guest.vm.host != from && client.get_vm("local").await?.state() == State::Stopped);
 
         typed(cluster, &format!("host activate {from}"), true, "").await?;
         typed(cluster, "cluster balance", true, "preferred by affinity rules").await?;
-        ensure!(client.get("guest-0").await?.host != from);
+        ensure!(client.get_vm("guest-0").await?.host != from);
         typed(
             cluster,
             "cluster balance --apply",
@@ -69,8 +74,8 @@ fn a_host_is_emptied_for_its_shutdown_and_filled_again() {
         )
         .await?;
         typed(cluster, "cluster balance", true, "no migration").await?;
-        guest.settle(cluster).await?;
-        guest.check().await
+        guest.until_healthy(cluster).await?;
+        guest.check_intact().await
     });
 }
 
@@ -83,7 +88,9 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
     std::fs::set_permissions(&older, Permissions::from_mode(0o755)).unwrap();
     let outcome = cluster.run(async || {
         let cluster = &cluster;
-        cluster.form_with(&["--qemu", &older.to_string_lossy()]).await?;
+        cluster
+            .form_with_join_args(&["--qemu", &older.to_string_lossy()])
+            .await?;
         typed(cluster, "host get h1", true, "Westmere").await?;
         let vm = create(cluster, "usual", "").await?;
         typed(cluster, "vm update usual --prefer-host h3", true, "").await?;
@@ -91,10 +98,10 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
         let has_moved = |vm: &Vm| vm.host == "h3" && vm.state() == State::Running;
         cluster
             .client(0)?
-            .until_vm(&vm.id, "to move", SETTLES, has_moved)
+            .until_vm(&vm.id, "to move", SETTLE_TIMEOUT, has_moved)
             .await?;
         typed(cluster, "vm explain usual", true, "preferred by affinity rules").await?;
-        let there = qemus_of(cluster, 2, &vm.id);
+        let there = vm_qemus(cluster, 2, &vm.id);
         let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", there[0]))?;
         ensure!(arguments.contains("-cpu\0Westmere"), "{arguments}");
 
@@ -117,12 +124,12 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
         // It accepts one connection, and no other one after that.
         let listens = micro_in_network(
             "one",
-            cluster.name(0),
+            cluster.host_name(0),
             ("private", "10.90.1.20"),
             "nc -l -p 7 -e /bin/sh",
         )?;
         let talks = "while :; do while echo touch /heard; do usleep 100000; done | nc 10.90.1.20 7; sleep 1; done";
-        let mut moves = micro_in_network("two", cluster.name(0), ("private", "10.90.1.21"), talks)?;
+        let mut moves = micro_in_network("two", cluster.host_name(0), ("private", "10.90.1.21"), talks)?;
         moves.affinity = None;
         client.create_running(listens).await?;
         let from = cluster.host_index(&client.create_running(moves).await?.host)?;
@@ -136,15 +143,17 @@ fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves()
                 "-c",
                 "rm -f /heard; sleep 1; test -e /heard",
             ];
-            let (has_heard, said) = cluster.run_program(0, &cluster.programs().cli, &words, SETTLES).await?;
+            let (has_heard, said) = cluster
+                .run_program(0, &cluster.programs().cli, &words, SETTLE_TIMEOUT)
+                .await?;
             ensure!(has_heard, "{said}");
             Ok(())
         };
-        until("the connection", SETTLES, hears).await?;
+        until("the connection", SETTLE_TIMEOUT, hears).await?;
         for step in 1..=HOSTS {
-            let to = cluster.name((from + step) % HOSTS);
+            let to = cluster.host_name((from + step) % HOSTS);
             typed(cluster, &format!("vm migrate two {to}"), true, "running on").await?;
-            until("the same connection", SETTLES, hears).await?;
+            until("the same connection", SETTLE_TIMEOUT, hears).await?;
         }
         Ok(())
     });
@@ -157,7 +166,7 @@ fn a_vm_stays_if_the_destination_cannot_take_its_disks() {
         // A file where the copy needs a directory.
         std::fs::write(cluster.local_pool(1).join(format!(".copy.{}", vm.id)), "")?;
         typed(cluster, "vm migrate db h2", false, "disk replication").await?;
-        ensure!(cluster.client(0)?.get("db").await?.pid == vm.pid);
+        ensure!(cluster.client(0)?.get_vm("db").await?.pid == vm.pid);
         typed(cluster, "vm migrate db h3", true, "running on h3")
             .await
             .map(drop)
@@ -171,12 +180,12 @@ mod slow {
     fn a_migration_can_be_followed_and_cancelled_and_gives_way_to_a_forced_stop() {
         on_three(async |cluster| {
             let client = cluster.client(0)?;
-            let mut guest = Guest::start(cluster, 0, Disks::Local, 256).await?;
+            let mut guest = Guest::start(cluster, 0, DiskLocation::Local, 256).await?;
             let (vm, name) = (guest.vm.clone(), guest.vm.name.clone());
             let to = (cluster.host_index(&vm.host)? + 1) % HOSTS;
             let slowly = async || {
-                let operation = begin(&client, &vm.id, cluster.name(to), 1).await?;
-                until("progress", SETTLES, async || {
+                let operation = start_migration(&client, &vm.id, cluster.host_name(to), 1).await?;
+                until("progress", SETTLE_TIMEOUT, async || {
                     let seen = client.operation(&operation.id).await?;
                     ensure!(seen.step.contains("MiB sent"), "{seen:?}");
                     Ok(())
@@ -200,20 +209,20 @@ mod slow {
                 .cancel_operation(CancelOperationRequest { id })
                 .await?;
             ensure!(cancelled.get_ref().state() == operation::State::Cancelled);
-            guest.settle(cluster).await?;
-            guest.check().await?;
-            guest.until_nothing_is_left(cluster).await?;
+            guest.until_healthy(cluster).await?;
+            guest.check_intact().await?;
+            guest.until_no_leftovers(cluster).await?;
             ensure!(guest.vm.pid == vm.pid, "{:?}", guest.vm);
 
             let id = slowly().await?;
-            client.stop(&vm.id, true).await?;
-            ensure!(client.until_finished(&id, SETTLES).await?.state() == operation::State::Failed);
-            until("both QEMUs to end", SETTLES, async || {
-                ensure!((0..HOSTS).all(|host| qemus_of(cluster, host, &vm.id).is_empty()));
+            client.stop_vm(&vm.id, true).await?;
+            ensure!(client.until_operation_ends(&id, SETTLE_TIMEOUT).await?.state() == operation::State::Failed);
+            until("both QEMUs to end", SETTLE_TIMEOUT, async || {
+                ensure!((0..HOSTS).all(|host| vm_qemus(cluster, host, &vm.id).is_empty()));
                 Ok(())
             })
             .await?;
-            guest.until_nothing_is_left(cluster).await?;
+            guest.until_no_leftovers(cluster).await?;
             typed(cluster, &format!("vm migrate {name}"), false, "start it first")
                 .await
                 .map(drop)
@@ -278,7 +287,7 @@ mod slow {
     #[test]
     fn a_vm_stays_if_its_disk_does_not_fit_at_the_destination() {
         const DATA_MB: usize = 700;
-        let cluster = NamespaceCluster::build_with(HOSTS, HostDiskKind::Limited { mib: 1024 }).unwrap();
+        let cluster = NamespaceCluster::build_with_disks(HOSTS, HostDiskKind::Limited { mib: 1024 }).unwrap();
         let outcome = cluster.run(async || {
             let cluster = &cluster;
             cluster.form().await?;
@@ -301,12 +310,12 @@ mod slow {
             File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
             std::fs::write(cluster.local_pool(1).join("ballast"), &data)?;
             typed(cluster, "vm migrate large h2", false, "insufficient space").await?;
-            until("the empty copy to be deleted", SETTLES, async || {
+            until("the empty copy to be deleted", SETTLE_TIMEOUT, async || {
                 ensure!(files(1)?.is_empty());
                 Ok(())
             })
             .await?;
-            let stays = cluster.client(0)?.get(&vm.id).await?;
+            let stays = cluster.client(0)?.get_vm(&vm.id).await?;
             ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
             typed(cluster, "vm migrate large h3", true, "running on h3").await
         });
@@ -317,10 +326,10 @@ mod slow {
     fn a_cold_move_restarts_a_vm_where_its_disks_are_and_stops_none_in_vain() {
         on_three(async |cluster| {
             let client = cluster.client(0)?;
-            let mut guest = Guest::start(cluster, 0, Disks::Replicated, 256).await?;
+            let mut guest = Guest::start(cluster, 0, DiskLocation::Replicated, 256).await?;
             let before = guest.vm.clone();
-            let (from, replica) = hosts_of(cluster, &before)?;
-            let third = cluster.name(HOSTS - from - replica);
+            let (from, replica) = primary_and_replica(cluster, &before)?;
+            let third = cluster.host_name(HOSTS - from - replica);
             typed(
                 cluster,
                 &format!("vm migrate guest-0 {third} --cold"),
@@ -328,18 +337,18 @@ mod slow {
                 "does not copy disks",
             )
             .await?;
-            guest.check().await?;
+            guest.check_intact().await?;
 
             typed(cluster, "vm migrate guest-0 --cold", true, "start guest-0: running").await?;
-            guest.settle(cluster).await?;
-            ensure!(guest.vm.host == cluster.name(replica) && guest.journal.said().boots == 2);
+            guest.until_healthy(cluster).await?;
+            ensure!(guest.vm.host == cluster.host_name(replica) && guest.journal.summary().boots == 2);
 
-            client.stop(&before.id, false).await?;
+            client.stop_vm(&before.id, false).await?;
             typed(cluster, &format!("vm migrate guest-0 {} --cold", before.host), true, "").await?;
-            let off = client.get(&before.id).await?;
+            let off = client.get_vm(&before.id).await?;
             ensure!((off.state(), &off.host) == (State::Stopped, &before.host), "{off:?}");
-            client.start(&before.id).await?;
-            guest.settle(cluster).await?;
+            client.start_vm(&before.id).await?;
+            guest.until_healthy(cluster).await?;
             ensure!(guest.vm.host == before.host, "{:?}", guest.vm);
             Ok(())
         });
@@ -357,20 +366,20 @@ mod slow {
                 vars.is_ok_and(|vars| vars.windows(entry.len()).any(|part| part == entry))
             };
             let from = cluster.host_index(&vm.host)?;
-            until("boot entries", SETTLES, async || {
+            until("boot entries", SETTLE_TIMEOUT, async || {
                 has_entries(from).then_some(()).ok_or("none")
             })
             .await?;
             let to = (from + 1) % HOSTS;
             typed(
                 cluster,
-                &format!("vm migrate win {}", cluster.name(to)),
+                &format!("vm migrate win {}", cluster.host_name(to)),
                 true,
                 "running on",
             )
             .await?;
             ensure!(has_entries(to), "the boot entries are lost");
-            until("the old ones to be deleted", SETTLES, async || {
+            until("the old ones to be deleted", SETTLE_TIMEOUT, async || {
                 (!has_entries(from)).then_some(()).ok_or("there")
             })
             .await

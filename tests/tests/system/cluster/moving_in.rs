@@ -1,7 +1,7 @@
 //! VMs come from other systems, and go back. A test plays the Proxmox host: its files, `qm` and `pvesm`.
 
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
-use plasmavmc_tests::snapshots::script;
+use plasmavmc_tests::snapshots::run_script;
 
 use super::snapshots::with;
 
@@ -96,7 +96,7 @@ plasmavmc vm start shop; says running plasmavmc vm list
 #[test]
 fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
     with(NamespaceCluster::build(1), async |cluster| {
-        script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
+        run_script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
     });
 }
 
@@ -144,7 +144,7 @@ mod slow {
         with(NamespaceCluster::build(1), async |cluster| {
             let ovf = include_str!("../../../../plasmavmc-cli/src/import/tests/vmware.ovf");
             std::fs::write(cluster.lab().directory().join("shop.ovf"), ovf)?;
-            script(cluster, 0, FILES).await.map(drop)
+            run_script(cluster, 0, FILES).await.map(drop)
         });
     }
 }

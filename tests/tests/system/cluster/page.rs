@@ -1,10 +1,10 @@
 //! The web page in a real browser. The tests are in `web/tests`.
 
-use plasmavmc_tests::page::{drive, drive_at_home};
+use plasmavmc_tests::page::{run_browser_script, run_on_named_hosts};
 
 #[test]
 fn every_view_works_in_a_browser_also_when_its_server_dies() {
-    drive("tests/page.test.mjs").unwrap();
+    run_browser_script("tests/page.test.mjs").unwrap();
 }
 
 mod slow {
@@ -12,6 +12,6 @@ mod slow {
 
     #[test]
     fn a_healthy_cluster_looks_as_in_the_readme() {
-        drive_at_home("tests/picture.mjs").unwrap();
+        run_on_named_hosts("tests/picture.mjs").unwrap();
     }
 }

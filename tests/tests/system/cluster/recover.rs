@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Vm, host};
-use plasmavmc_tests::failover::{movable, running_leased};
+use plasmavmc_tests::failover::{create_leased, ha_vm_request};
 use plasmavmc_tests::lab::cluster::{LoopbackCluster, Node, until, with_cluster};
 
 use super::{SOON, only_qemu};
@@ -15,12 +15,12 @@ const RECOVERED: u64 = 1 << 32;
 /// A leased VM on one host.
 async fn vm_on(cluster: &LoopbackCluster, node: &Node, name: &str) -> Result<Vm> {
     let client = node.client()?;
-    for other in cluster.others(node) {
-        client.drain(&other.name).await?;
+    for other in cluster.other_nodes(node) {
+        client.drain_host(&other.name).await?;
     }
-    let vm = running_leased(&client, movable(name)).await?;
-    for other in cluster.others(node) {
-        client.activate(&other.name).await?;
+    let vm = create_leased(&client, ha_vm_request(name)).await?;
+    for other in cluster.other_nodes(node) {
+        client.activate_host(&other.name).await?;
     }
     ensure!(vm.host == node.name, "{vm:?}");
     Ok(vm)
@@ -70,12 +70,12 @@ fn one_member_goes_on_when_the_others_are_lost_for_good() {
 
 /// One member forms a new cluster, and the VMs that it knew to run on it run there again.
 async fn goes_on_anew(cluster: &LoopbackCluster, left: &Node, before: &str, kept: &Vm) -> Result<()> {
-    cluster.restart(left, &[])?;
+    cluster.restart_node(left, &[])?;
     let client = cluster.until_serving(left).await?;
     let status = client.status().await?;
     ensure!(status.cluster_id != before && status.members.len() == 1, "{status:?}");
-    let after = client.create(movable("after")).await?;
-    let after = client.until_state(&after.id, State::Running, SOON).await?;
+    let after = client.create_vm(ha_vm_request("after")).await?;
+    let after = client.until_vm_state(&after.id, State::Running, SOON).await?;
     ensure!(after.incarnation > RECOVERED, "{after:?}");
     // It was leased. The lost members may have started it elsewhere, so it is restarted here.
     let what = "what ran here to run anew";
@@ -87,7 +87,7 @@ async fn goes_on_anew(cluster: &LoopbackCluster, left: &Node, before: &str, kept
 
 /// A member that returns with its old data does not belong to the recovered cluster.
 async fn nobody_comes_back_as_he_was(cluster: &LoopbackCluster, left: &Node, back: &Node, before: &str) -> Result<()> {
-    cluster.restart(back, &[])?;
+    cluster.restart_node(back, &[])?;
     let old = back.client()?;
     until("the old member to be there, without a quorum", SOON, async || {
         let status = old.status().await.map_err(|status| status.to_string())?;
@@ -110,14 +110,14 @@ async fn confirmed_off_it_moves(cluster: &LoopbackCluster, left: &Node, lost: &N
     cluster
         .until_host_state(&client, &lost.name, host::State::Fenced, SOON)
         .await?;
-    let seen = client.get(&stranded.id).await?;
+    let seen = client.get_vm(&stranded.id).await?;
     ensure!(
         seen.state() == State::Unknown && seen.host == lost.name && seen.reason.contains("during cluster recovery"),
         "{seen:?}"
     );
     ensure!(seen.incarnation == stranded.incarnation, "{seen:?}");
-    client.remove_dead(&lost.name).await?;
-    let moved = client.until_state(&stranded.id, State::Running, SOON).await?;
+    client.remove_dead_host(&lost.name).await?;
+    let moved = client.until_vm_state(&stranded.id, State::Running, SOON).await?;
     ensure!(moved.host == left.name && moved.incarnation > RECOVERED, "{moved:?}");
     only_qemu(cluster, &moved)?;
     Ok(())
@@ -157,7 +157,7 @@ mod slow {
             let (is_done, said) = left.recover(cluster.programs(), &[backup[0], backup[1], ACCEPT])?;
             ensure!(is_done && said.contains("plasmavmc cluster remove h2 --dead"), "{said}");
             goes_on_anew(&cluster, left, &before, &kept).await?;
-            let gone = client.get(&later.id).await.unwrap_err();
+            let gone = client.get_vm(&later.id).await.unwrap_err();
             ensure!(gone.code() == tonic::Code::NotFound, "{gone:?}");
             confirmed_off_it_moves(&cluster, left, lost, &stranded).await
         });

@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, Host, PauseVmRequest, ResumeVmRequest, Vm, host};
-use plasmavmc_tests::failover::{Sampler, signal, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare, pool_disk, report_elapsed, until};
+use plasmavmc_tests::failover::{QemuSampler, signal, until_failed_over};
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare_vm_request, pool_disk, report_elapsed, until};
 use plasmavmc_tests::lab::hosts::HostDiskKind;
 use plasmavmc_tests::replicas::{
-    Journal, PROTECTED_TIMEOUT, compare, daemons, file_of, hosts_of, in_sync, is_protected, journaling, until_protected,
+    Journal, PROTECTED_TIMEOUT, compare_replicas, disk_file, in_sync_hosts, is_protected, journal_guest,
+    primary_and_replica, replica_daemons, until_protected,
 };
-use plasmavmc_tests::snapshots::script;
+use plasmavmc_tests::snapshots::run_script;
 use rustix::process::Signal;
 
 use super::snapshots::with;
@@ -28,15 +29,15 @@ fn with_a_witness(test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()
 /// The last host joins with these arguments.
 fn with_three(last: &[&str], test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()> + Send) {
     let cluster = NamespaceCluster::build_rebootable(3).unwrap();
-    let sampler = Sampler::start(cluster.lab().directory());
+    let sampler = QemuSampler::start(cluster.lab().directory());
     let outcome = cluster.run(async || {
-        cluster.form_with(last).await?;
+        cluster.form_with_join_args(last).await?;
         test(&cluster, cluster.client(WITNESS)?).await
     });
     if let Err(error) = outcome {
         panic!("{error:?}");
     }
-    assert_eq!(sampler.doubles(), []);
+    assert_eq!(sampler.double_runs(), []);
 }
 
 /// Runs the CLI on a host that is on. Returns whether it has succeeded, and its output.
@@ -50,15 +51,15 @@ async fn typed(cluster: &NamespaceCluster, host: usize, line: &str) -> Result<(b
 /// Waits until the guest is protected, and checks that both copies are equal and have all of its writes.
 async fn nothing_is_lost(cluster: &NamespaceCluster, client: &Client, id: &str, journal: &Journal) -> Result<Vm> {
     let (vm, compared) = until("both copies to be read", PROTECTED_TIMEOUT, async || {
-        journal.writes().await?;
+        journal.until_more_writes().await?;
         let vm = until_protected(client, id).await?;
-        let compared = compare(cluster, client, &vm, journal).await?;
+        let compared = compare_replicas(cluster, client, &vm, journal).await?;
         compared
             .map(|compared| (vm, compared))
             .ok_or(anyhow::anyhow!("the replica has left"))
     })
     .await?;
-    let said = journal.writes().await?;
+    let said = journal.until_more_writes().await?;
     ensure!(compared.are_equal && compared.lost == 0, "{compared:?}");
     ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
     Ok(vm)
@@ -67,28 +68,28 @@ async fn nothing_is_lost(cluster: &NamespaceCluster, client: &Client, id: &str, 
 #[test]
 fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
     with_a_witness(async |cluster, client| {
-        let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
-        let journal = Journal::of(cluster, &id);
+        let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+        let journal = Journal::follow(cluster, &id);
         let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
-        let (owner, replica) = hosts_of(cluster, &first)?;
+        let (owner, replica) = primary_and_replica(cluster, &first)?;
 
         // The replica fails. The guest goes on in the same process, and the replica catches up.
-        daemons(cluster, replica)
+        replica_daemons(cluster, replica)
             .into_iter()
             .try_for_each(|pid| signal(pid, Signal::KILL))?;
         let again = nothing_is_lost(cluster, &client, &id, &journal).await?;
         ensure!(again.pid == first.pid, "{again:?}");
 
         // After a shutdown the copies are known to be equal, and the VM is protected from its first instruction.
-        client.stop(&id, false).await?;
-        client.start(&id).await?;
+        client.stop_vm(&id, false).await?;
+        client.start_vm(&id).await?;
         let vm = nothing_is_lost(cluster, &client, &id, &journal).await?;
 
         let cut = Instant::now();
         cluster.lab()[owner].power_cut()?;
-        let moved = until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+        let moved = until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
         report_elapsed("a VM with a replica runs elsewhere", cut);
-        let said = journal.writes().await?;
+        let said = journal.until_more_writes().await?;
         ensure!(said.lost == 0 && said.boots == 3, "{said:?}");
         let (_, shown) = typed(cluster, replica, "vm get db").await?;
         let alone = format!(
@@ -97,13 +98,13 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
         );
         ensure!(shown.contains(&alone), "{shown}");
 
-        cluster.boot(owner)?;
+        cluster.boot_host(owner)?;
         let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
         ensure!(back.pid == moved.pid, "{back:?}");
 
-        client.delete(&id, true).await?;
+        client.delete_vm(&id, true).await?;
         for host in [owner, replica] {
-            ensure!(files_of(cluster, host, &vm)?.is_empty() && daemons(cluster, host).is_empty());
+            ensure!(files_of(cluster, host, &vm)?.is_empty() && replica_daemons(cluster, host).is_empty());
         }
         Ok(())
     });
@@ -112,11 +113,11 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
 #[test]
 fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
     with_a_witness(async |cluster, client| {
-        let id = client.create_running(journaling("db", DiskFormat::Raw)?).await?.id;
-        Journal::of(cluster, &id).writes().await?;
+        let id = client.create_running(journal_guest("db", DiskFormat::Raw)?).await?.id;
+        Journal::follow(cluster, &id).until_more_writes().await?;
         for after_ms in (0..400).step_by(20) {
-            let (_, replica) = hosts_of(cluster, &until_protected(&client, &id).await?)?;
-            daemons(cluster, replica)
+            let (_, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
+            replica_daemons(cluster, replica)
                 .into_iter()
                 .try_for_each(|pid| signal(pid, Signal::KILL))?;
             // Each round meets another moment of the change.
@@ -125,7 +126,7 @@ fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
             let pause = PauseVmRequest { id, wait, request_id };
             // It fails if the failed write has just paused the guest.
             let paused = client.vms().pause_vm(pause.clone()).await;
-            let vm = client.get(&pause.id).await?;
+            let vm = client.get_vm(&pause.id).await?;
             if paused.is_ok_and(|it| it.get_ref().step == "done") {
                 ensure!(vm.state() == State::Paused, "after {after_ms} ms: {vm:?}");
                 let PauseVmRequest { id, wait, request_id } = pause;
@@ -144,7 +145,7 @@ fn files_of(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<Stri
 }
 
 fn without_guest() -> CreateVmRequest {
-    let mut request = bare("db");
+    let mut request = bare_vm_request("db");
     request.disks = vec![pool_disk("default", "db")];
     request.disks[0].size_mb = 8;
     request.disks[0].set_format(DiskFormat::Raw);
@@ -155,12 +156,12 @@ fn without_guest() -> CreateVmRequest {
 
 /// Cuts the power of the replica's host, and waits until the VM goes on alone and that host is given up.
 async fn lose_replica(cluster: &NamespaceCluster, client: &Client, vm: &Vm) -> Result<()> {
-    let (_, replica) = hosts_of(cluster, vm)?;
+    let (_, replica) = primary_and_replica(cluster, vm)?;
     cluster.lab()[replica].power_cut()?;
     until("the VM to go on alone", PROTECTED_TIMEOUT, async || {
-        let (seen, hosts) = (client.get(&vm.id).await?, client.list_hosts().await?);
-        let is_fenced = |host: &Host| host.name == cluster.name(replica) && host.fenced_at_ms > 0;
-        let is_alone = !seen.leased && in_sync(&seen) == [vm.host.clone()];
+        let (seen, hosts) = (client.get_vm(&vm.id).await?, client.list_hosts().await?);
+        let is_fenced = |host: &Host| host.name == cluster.host_name(replica) && host.fenced_at_ms > 0;
+        let is_alone = !seen.leased && in_sync_hosts(&seen) == [vm.host.clone()];
         ensure!(is_alone && hosts.iter().any(is_fenced), "{seen:?}");
         Ok(())
     })
@@ -187,16 +188,16 @@ mod slow {
     #[test]
     fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
         with_three(&[], async |cluster, client| {
-            let mut request = journaling("db", DiskFormat::Raw)?;
+            let mut request = journal_guest("db", DiskFormat::Raw)?;
             request.set_ha(HaPolicy::On);
             request.replicas = 0;
             // It is refused until the server knows of three voters, and of the room in their pools.
             let create = async || client.create_running(request.clone()).await;
             let id = until("a VM that can fail over", PROTECTED_TIMEOUT, create).await?.id;
-            let journal = Journal::of(cluster, &id);
+            let journal = Journal::follow(cluster, &id);
             let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
-            let (owner, replica) = hosts_of(cluster, &first)?;
-            let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.name(replica))).await?;
+            let (owner, replica) = primary_and_replica(cluster, &first)?;
+            let (is_done, said) = typed(cluster, owner, &format!("host drain {}", cluster.host_name(replica))).await?;
             ensure!(is_done, "{said}");
             until("the old replica to be deleted", PROTECTED_TIMEOUT, async || {
                 let files = files_of(cluster, replica, &first)?;
@@ -206,17 +207,17 @@ mod slow {
             .await?;
             let moved = nothing_is_lost(cluster, &client, &id, &journal).await?;
             ensure!(
-                moved.pid == first.pid && hosts_of(cluster, &moved)?.1 != replica,
+                moved.pid == first.pid && primary_and_replica(cluster, &moved)?.1 != replica,
                 "{moved:?}"
             );
 
-            let new = file_of(cluster, hosts_of(cluster, &moved)?.1, &moved).metadata()?;
+            let new = disk_file(cluster, primary_and_replica(cluster, &moved)?.1, &moved).metadata()?;
             ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
 
             let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, replica, &moved, PROTECTED_TIMEOUT).await?;
-            let said = journal.writes().await?;
+            until_failed_over(cluster, replica, &moved, PROTECTED_TIMEOUT).await?;
+            let said = journal.until_more_writes().await?;
             ensure!(said.lost == 0 && said.faults.is_empty(), "{said:?}");
             Ok(())
         });
@@ -227,25 +228,25 @@ mod slow {
         with_a_witness(async |cluster, client| {
             let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
-            let (owner, replica) = hosts_of(cluster, &vm)?;
+            let (owner, replica) = primary_and_replica(cluster, &vm)?;
             lose_replica(cluster, &client, &vm).await?;
             cluster.lab()[owner].power_cut()?;
-            cluster.boot(replica)?;
+            cluster.boot_host(replica)?;
 
-            let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+            let recover = format!("vm recover db --from-replica {}", cluster.host_name(replica));
             until("the cost to be told", PROTECTED_TIMEOUT, async || {
                 let (is_done, said) = typed(cluster, replica, &recover).await?;
                 ensure!(!is_done && said.contains("would be lost"), "{said}");
                 Ok(())
             })
             .await?;
-            ensure!(client.get(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
+            ensure!(client.get_vm(&id).await?.host == vm.host && cluster.qemus(replica).is_empty());
             let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+            until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
 
             // What only the first host had is not overwritten.
-            cluster.boot(owner)?;
+            cluster.boot_host(owner)?;
             until_kept_aside(cluster, owner, &vm).await?;
             until_protected(&client, &id).await.map(drop)
         });
@@ -257,16 +258,16 @@ mod slow {
             let id = client.create_running(without_guest()).await?.id;
             let mut vm = until_protected(&client, &id).await?;
             for is_replica_away in [false, true] {
-                let (owner, replica) = hosts_of(cluster, &vm)?;
+                let (owner, replica) = primary_and_replica(cluster, &vm)?;
                 if is_replica_away {
                     lose_replica(cluster, &client, &vm).await?;
                 }
-                let file = file_of(cluster, owner, &vm).metadata()?.ino();
+                let file = disk_file(cluster, owner, &vm).metadata()?.ino();
                 let (is_done, said) = typed(cluster, owner, "vm delete db --force --yes --keep-disks").await?;
                 ensure!(is_done, "{said}");
                 ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
                 if is_replica_away {
-                    cluster.boot(replica)?;
+                    cluster.boot_host(replica)?;
                     until("the host to be back", PROTECTED_TIMEOUT, async || {
                         let hosts = client.list_hosts().await?;
                         let alive = hosts.iter().filter(|host| host.state() == host::State::Alive);
@@ -277,10 +278,12 @@ mod slow {
                 }
                 let mut heir = without_guest();
                 heir.disks[0].kept_from = vm.id;
-                heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.name(replica)];
+                heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.host_name(replica)];
                 let id = client.create_running(heir).await?.id;
                 vm = until_protected(&client, &id).await?;
-                ensure!(vm.host == cluster.name(owner) && file_of(cluster, owner, &vm).metadata()?.ino() == file);
+                ensure!(
+                    vm.host == cluster.host_name(owner) && disk_file(cluster, owner, &vm).metadata()?.ino() == file
+                );
             }
             Ok(())
         });
@@ -291,16 +294,16 @@ mod slow {
         with_a_witness(async |cluster, client| {
             let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
-            let (owner, replica) = hosts_of(cluster, &vm)?;
+            let (owner, replica) = primary_and_replica(cluster, &vm)?;
             for host in [owner, replica] {
                 cluster.lab()[host].power_cut()?;
             }
             for host in [owner, replica] {
                 // As in a backup from before the first stamp.
                 std::fs::remove_file(cluster.local_pool(host).join(".plasmavmc/stamp"))?;
-                cluster.boot(host)?;
+                cluster.boot_host(host)?;
             }
-            let recover = format!("vm recover db --from-replica {}", cluster.name(replica));
+            let recover = format!("vm recover db --from-replica {}", cluster.host_name(replica));
             until("the backup to be offered", PROTECTED_TIMEOUT, async || {
                 let (is_done, said) = typed(cluster, replica, &recover).await?;
                 ensure!(!is_done && said.contains("dates from the backup"), "{said}");
@@ -309,7 +312,7 @@ mod slow {
             .await?;
             let (is_done, said) = typed(cluster, replica, &format!("{recover} --accept-loss")).await?;
             ensure!(is_done, "{said}");
-            until_elsewhere(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
+            until_failed_over(cluster, WITNESS, &vm, PROTECTED_TIMEOUT).await?;
             until_kept_aside(cluster, owner, &vm).await?;
             until_protected(&client, &id).await.map(drop)
         });
@@ -320,29 +323,29 @@ mod slow {
         with_a_witness(async |cluster, client| {
             let id = client.create_running(without_guest()).await?.id;
             let vm = until_protected(&client, &id).await?;
-            let (owner, replica) = hosts_of(cluster, &vm)?;
+            let (owner, replica) = primary_and_replica(cluster, &vm)?;
             let backup = cluster.lab().directory().join("backup");
             copy_all(&cluster.local_pool(replica), &backup)?;
             // Each export raises the stamp of the pool, as each minute does.
-            client.stop(&id, true).await?;
-            client.start(&id).await?;
+            client.stop_vm(&id, true).await?;
+            client.start_vm(&id).await?;
             until_protected(&client, &id).await?;
 
             lose_replica(cluster, &client, &vm).await?;
             copy_all(&backup, &cluster.local_pool(replica))?;
-            cluster.boot(replica)?;
+            cluster.boot_host(replica)?;
             until_kept_aside(cluster, replica, &vm).await?;
-            let is_back = |seen: &Vm| is_protected(seen) && file_of(cluster, replica, &vm).exists();
+            let is_back = |seen: &Vm| is_protected(seen) && disk_file(cluster, replica, &vm).exists();
             client
                 .until_vm(&id, "a new replica", PROTECTED_TIMEOUT, is_back)
                 .await?;
 
             // From here on, the VM keeps its QEMU. Both copies grow.
-            let pid = client.get(&id).await?.pid;
+            let pid = client.get_vm(&id).await?.pid;
             let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
             ensure!(is_done && !said.contains("restart to apply"), "{said}");
             let is_grown = |host| {
-                file_of(cluster, host, &vm)
+                disk_file(cluster, host, &vm)
                     .metadata()
                     .is_ok_and(|file| file.len() == 16 << 20)
             };
@@ -358,7 +361,7 @@ mod slow {
             client
                 .until_vm(&id, "it to have one copy", Duration::from_secs(60), is_plain)
                 .await?;
-            ensure!(!file_of(cluster, replica, &vm).exists());
+            ensure!(!disk_file(cluster, replica, &vm).exists());
             for line in [add, "vm update db --replicas 2"] {
                 let (is_done, said) = typed(cluster, owner, line).await?;
                 ensure!(is_done && !said.contains("restart to apply"), "{line}: {said}");
@@ -377,15 +380,15 @@ mod slow {
     fn a_guest_goes_on_while_the_disk_of_its_replica_hangs() {
         with(NamespaceCluster::build_with_volatile_pools(3), async |cluster| {
             let client = cluster.client(0)?;
-            let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
-            let journal = Journal::of(cluster, &id);
-            let (_, replica) = hosts_of(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
-            journal.writes().await?;
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::follow(cluster, &id);
+            let (_, replica) = primary_and_replica(cluster, &nothing_is_lost(cluster, &client, &id, &journal).await?)?;
+            journal.until_more_writes().await?;
             journal.take_longest_pause();
             let hang = r#"trap 'fsfreeze -u $POOL' EXIT; fsfreeze -f $POOL
                 soon bash -c "! plasmavmc vm get db | grep -E '^replicas +protected'""#;
-            script(cluster, replica, hang).await?;
-            journal.writes().await?;
+            run_script(cluster, replica, hang).await?;
+            journal.until_more_writes().await?;
             let pause = journal.take_longest_pause();
             println!("the guest stood still for {pause:.1?}");
             ensure!(pause < Duration::from_secs(15), "{pause:?}");
@@ -395,21 +398,21 @@ mod slow {
 
     #[test]
     fn a_guest_goes_on_while_the_disk_of_its_replica_is_full() {
-        let cluster = NamespaceCluster::build_with(3, HostDiskKind::Limited { mib: 1024 }).unwrap();
+        let cluster = NamespaceCluster::build_with_disks(3, HostDiskKind::Limited { mib: 1024 }).unwrap();
         let outcome = cluster.run(async || {
-            cluster.form_with(&["--witness"]).await?;
+            cluster.form_with_join_args(&["--witness"]).await?;
             let client = cluster.client(WITNESS)?;
-            let id = client.create_running(journaling("db", DiskFormat::Qcow2)?).await?.id;
-            let journal = Journal::of(&cluster, &id);
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::follow(&cluster, &id);
             let before = nothing_is_lost(&cluster, &client, &id, &journal).await?;
-            let replica = &cluster.lab()[hosts_of(&cluster, &before)?.1];
+            let replica = &cluster.lab()[primary_and_replica(&cluster, &before)?.1];
             replica.fill_disk()?;
             // Its journal grows, and so needs more of the thin disk.
-            let is_alone = |vm: &Vm| in_sync(vm).len() == 1;
+            let is_alone = |vm: &Vm| in_sync_hosts(vm).len() == 1;
             client
                 .until_vm(&id, "the replica to leave", PROTECTED_TIMEOUT, is_alone)
                 .await?;
-            journal.writes().await?;
+            journal.until_more_writes().await?;
             replica.free_disk()?;
             let after = nothing_is_lost(&cluster, &client, &id, &journal).await?;
             ensure!(after.pid == before.pid, "{after:?}");

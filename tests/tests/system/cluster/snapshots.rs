@@ -2,10 +2,10 @@
 
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, Disk, DiskBus};
-use plasmavmc_tests::failover::until_elsewhere;
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, SHARED_POOL, micro, pool_disk};
-use plasmavmc_tests::replicas::{Journal, PROTECTED_TIMEOUT, hosts_of, until_protected};
-use plasmavmc_tests::snapshots::{pairing, script};
+use plasmavmc_tests::failover::until_failed_over;
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, SHARED_POOL, micro_request, pool_disk};
+use plasmavmc_tests::replicas::{Journal, PROTECTED_TIMEOUT, primary_and_replica, until_protected};
+use plasmavmc_tests::snapshots::{run_script, two_disk_guest};
 
 pub fn with(cluster: Result<NamespaceCluster>, test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
     let cluster = cluster.unwrap();
@@ -23,7 +23,7 @@ pub fn with(cluster: Result<NamespaceCluster>, test: impl AsyncFnOnce(&Namespace
 
 /// A guest with one disk of 64 MiB, `data`.
 pub fn with_disk(name: &str, pool: &str) -> Result<CreateVmRequest> {
-    let mut request = micro(name, "")?;
+    let mut request = micro_request(name, "")?;
     request.disks = vec![Disk {
         name: "data".to_owned(),
         size_mb: 64,
@@ -45,47 +45,47 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
     with(NamespaceCluster::build_rebootable(3), async |cluster| {
         let id = cluster
             .client(0)?
-            .create_running(pairing("db", "default", 2)?)
+            .create_running(two_disk_guest("db", "default", 2)?)
             .await?
             .id;
-        let journal = Journal::of(cluster, &id);
+        let journal = Journal::follow(cluster, &id);
         let vm = until_protected(&cluster.client(0)?, &id).await?;
-        let (owner, replica) = hosts_of(cluster, &vm)?;
-        let (third, before) = (3 - owner - replica, journal.writes().await?.newest);
+        let (owner, replica) = primary_and_replica(cluster, &vm)?;
+        let (third, before) = (3 - owner - replica, journal.until_more_writes().await?.newest);
         let taken =
             "plasmavmc vm snapshot create db one; says 'one .* [a-z0-9-]+,[a-z0-9-]+' plasmavmc vm snapshot list db";
-        script(cluster, third, taken).await?;
-        let moment = before..=journal.writes().await?.newest;
-        journal.writes().await?;
+        run_script(cluster, third, taken).await?;
+        let moment = before..=journal.until_more_writes().await?.newest;
+        journal.until_more_writes().await?;
 
         cluster.lab()[owner].power_cut()?;
-        until_elsewhere(cluster, third, &vm, PROTECTED_TIMEOUT).await?;
-        ensure!(journal.writes().await?.setbacks.is_empty());
+        until_failed_over(cluster, third, &vm, PROTECTED_TIMEOUT).await?;
+        ensure!(journal.until_more_writes().await?.setbacks.is_empty());
         let revert = "plasmavmc vm snapshot revert db one; plasmavmc vm start db --wait=agent";
-        script(cluster, third, revert).await?;
-        let first = journal.writes().await?.setbacks;
+        run_script(cluster, third, revert).await?;
+        let first = journal.until_more_writes().await?.setbacks;
         ensure!(first.len() == 1 && moment.contains(&first[0]), "{first:?} {moment:?}");
 
         // This host has never had the disks.
-        cluster.boot(owner)?;
+        cluster.boot_host(owner)?;
         until_protected(&cluster.client(third)?, &id).await?;
-        script(
+        run_script(
             cluster,
             third,
-            &format!("plasmavmc vm migrate db {}", cluster.name(third)),
+            &format!("plasmavmc vm migrate db {}", cluster.host_name(third)),
         )
         .await?;
-        ensure!(journal.writes().await?.setbacks == first);
-        script(cluster, third, revert).await?;
-        let said = journal.writes().await?;
+        ensure!(journal.until_more_writes().await?.setbacks == first);
+        run_script(cluster, third, revert).await?;
+        let said = journal.until_more_writes().await?;
         ensure!(said.setbacks == [first[0]; 2] && said.faults.is_empty(), "{said:?}");
 
         // The replica has been brought back to the snapshot, too.
         let vm = until_protected(&cluster.client(owner)?, &id).await?;
-        journal.writes().await?;
+        journal.until_more_writes().await?;
         cluster.lab()[third].power_cut()?;
-        until_elsewhere(cluster, owner, &vm, PROTECTED_TIMEOUT).await?;
-        let last = journal.writes().await?;
+        until_failed_over(cluster, owner, &vm, PROTECTED_TIMEOUT).await?;
+        let last = journal.until_more_writes().await?;
         ensure!(last.setbacks == said.setbacks && last.faults.is_empty(), "{last:?}");
         Ok(())
     });
@@ -131,7 +131,7 @@ mod slow {
             # Kept disks take their layers along.
             put web last 3
             plasmavmc vm delete web --force --keep-disks"#;
-            script(cluster, 0, &format!("{PUT}{steps}")).await?;
+            run_script(cluster, 0, &format!("{PUT}{steps}")).await?;
             let mut heir = with_disk("heir", "default")?;
             (heir.disks[0].kept_from, heir.disks[0].size_mb) = (id.clone(), 80);
             cluster.client(0)?.create_running(heir).await?;
@@ -139,13 +139,13 @@ mod slow {
             "has heir one; has heir last 3; layers data.{id} 0; plasmavmc vm snapshot create heir one; soon layers data 1
              plasmavmc vm delete heir --force; layers data 0"
         );
-            script(cluster, 0, &format!("{PUT}{steps}")).await?;
+            run_script(cluster, 0, &format!("{PUT}{steps}")).await?;
 
             let steps = r#"
             declared() { echo "vms: {db: {vcpus: 1, memory_mb: $1, agent: none, disks: {data: {size_mb: 8}}}}" >db.yaml; }
             declared 128; plasmavmc apply -f db.yaml --snapshot --yes; says 'no snapshot' plasmavmc vm snapshot list db
             declared 160; says 'to roll back' plasmavmc apply -f db.yaml --snapshot --yes; layers data 1"#;
-            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+            run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
         });
     }
 
@@ -162,7 +162,7 @@ mod slow {
             plasmavmc vm migrate db $(printf '%s\n' h1 h2 h3 | grep -v $home | grep -v $(plasmavmc vm get db | awk '$1 == "host" {print $2}'))
             says "one .* $home" plasmavmc vm snapshot list db
             plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^replicas' | grep -q $home""#;
-            script(cluster, 0, steps).await.map(drop)
+            run_script(cluster, 0, steps).await.map(drop)
         });
     }
 
@@ -181,7 +181,7 @@ mod slow {
             soon bash -c "(( \$(du -sm $POOL | cut -f1) < 300 ))"; plasmavmc vm stop db --force; plasmavmc vm snapshot create db new
             soon write 400M 280M; plasmavmc vm snapshot create db newest; plasmavmc vm snapshot delete db new
             soon says 'cannot free the space of deleted snapshots of VM db: pool default needs 350 MiB' plasmavmc cluster status"#;
-            script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+            run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
         });
     }
 
@@ -199,7 +199,7 @@ mod slow {
             has web one; has web two 1; put web three 2; plasmavmc vm snapshot create web two; put web four 3
             plasmavmc vm snapshot delete web one; plasmavmc vm migrate web; has web one; has web four 3
             plasmavmc vm snapshot revert web two; has web '' 3; has web three 2; has web one";
-                script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+                run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
             },
         );
     }

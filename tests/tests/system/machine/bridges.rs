@@ -9,7 +9,7 @@ use plasmavmc_kvm::machine::{HotplugCommand, Machine, launch};
 use plasmavmc_kvm::qga::ExecExit;
 use plasmavmc_kvm::tap::{NetworkBridges, TapError, open_nic, tap_name};
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig};
-use plasmavmc_tests::lab::machine::{TestHost, boot_id, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, boot_id, micro_spec, wait_for_boot};
 use plasmavmc_types::{BridgeName, MacAddress, Nic, NicNetwork, ShortName, VmId, VmSpec};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use uuid::Uuid;
@@ -22,9 +22,9 @@ const MTU: &str = "1400";
 const REACHED: Duration = Duration::from_secs(60);
 
 /// A host with a bridge, in its own network namespace.
-struct Wired(Lab);
+struct BridgedHost(Lab);
 
-impl Wired {
+impl BridgedHost {
     fn new() -> Result<Self> {
         let plan = LabConfig {
             hosts: 1,
@@ -64,7 +64,7 @@ impl Wired {
         let taps = self.here(|| spec.nics.iter().map(open).collect::<Result<BTreeMap<_, _>, _>>())??;
         let mut plan = place.start_plan(id, spec);
         plan.taps = taps;
-        Ok(launch(place.host(), plan).await?)
+        Ok(launch(place.hypervisor(), plan).await?)
     }
 }
 
@@ -118,14 +118,14 @@ mod slow {
     #[test]
     fn guests_on_a_bridge_reach_each_other_also_through_a_card_plugged_in_later_and_no_tap_is_left() {
         at_a_place(async |place| {
-            let wired = Wired::new()?;
+            let wired = BridgedHost::new()?;
             let (left_id, right_id) = (VmId::from_uuid(Uuid::new_v4()), VmId::from_uuid(Uuid::new_v4()));
             let (left_tap, right_tap) = (tap_name(left_id, &label("net0")), tap_name(right_id, &label("net0")));
-            let spec = micro("left", "micro.ip=10.9.0.1/24 micro.do=serve:80", |fields| {
+            let spec = micro_spec("left", "micro.ip=10.9.0.1/24 micro.do=serve:80", |fields| {
                 fields.nics.push(on_bridge("net0", 1));
             })?;
             let left = wired.launch(&place, left_id, spec).await?;
-            let spec = micro("right", "micro.ip=10.9.0.2/24", |fields| {
+            let spec = micro_spec("right", "micro.ip=10.9.0.2/24", |fields| {
                 let mut card = named("net0", 2);
                 card.queues = 2;
                 fields.nics.push(card);
@@ -171,7 +171,7 @@ mod slow {
 
     #[test]
     fn a_tap_that_cannot_be_had_says_why_and_leaves_nothing() {
-        let wired = Wired::new().unwrap();
+        let wired = BridgedHost::new().unwrap();
         let vm = VmId::from_uuid(Uuid::new_v4());
         let open = |nic: &Nic| wired.here(|| open_nic(nic, vm, &networks())).unwrap();
         for queues in [1, 4] {

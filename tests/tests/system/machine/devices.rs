@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
-use plasmavmc_tests::lab::machine::{TestHost, disk, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
 
 use super::{SOON, at_a_place, exec};
@@ -13,7 +13,7 @@ use super::{SOON, at_a_place, exec};
 #[test]
 fn disks_and_network_cards_come_and_go() {
     at_a_place(async |place| {
-        let machine = place.launch(micro("plugs", "", |_| {})?).await?;
+        let machine = place.launch(micro_spec("plugs", "", |_| {})?).await?;
         machine.cont().await?;
         wait_for_boot(&machine).await?;
         disks_come_and_go_and_grow(&place, &machine).await?;

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_kvm::channel::{ConsoleChunk, ConsoleWatcher};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::qga::{QgaClient, QgaError};
-use plasmavmc_tests::lab::machine::{TestHost, disk, disk_dmesg, mentions_fs_recovery, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, disk, disk_dmesg, mentions_fs_recovery, micro_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, VmSpec};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -35,7 +35,7 @@ fn ext4(place: &TestHost) -> Result<PathBuf> {
 
 fn with_data(name: &str, data: &Path) -> Result<VmSpec> {
     let data = disk("data", data, DiskFormat::Raw, DISK_MB)?;
-    micro(name, "", |fields| fields.disks.push(data))
+    micro_spec(name, "", |fields| fields.disks.push(data))
 }
 
 /// Whether the next mount has to replay the journal, according to the superblock.
@@ -48,12 +48,12 @@ fn needs_recovery(data: &Path) -> Result<bool> {
 }
 
 /// Reads the console line by line.
-struct Lines {
+struct ConsoleLines {
     watcher: ConsoleWatcher,
     rest: Vec<u8>,
 }
 
-impl Lines {
+impl ConsoleLines {
     fn of(machine: &Machine) -> Self {
         Self {
             watcher: machine.channels().console.watch(),
@@ -95,14 +95,14 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
         machine.cont().await?;
         wait_for_boot(&machine).await?;
         let agent = machine.agent();
-        let mut lines = Lines::of(&machine);
+        let mut lines = ConsoleLines::of(&machine);
         words(&machine, &["count"]).await?;
         words(&machine, &["count-data"]).await?;
         lines.until("data ", 3, "count ").await?;
         assert_eq!(freeze_state(agent).await?, "thawed");
         assert!(needs_recovery(&data)?, "a mounted journal is expected to say so");
 
-        assert_eq!(agent.freeze(SOON).await?, 1, "file systems");
+        assert_eq!(agent.freeze_filesystems(SOON).await?, 1, "file systems");
         assert_eq!(freeze_state(agent).await?, "frozen");
         // Writes from before the freeze may be reported after it, but not later than the first ticks.
         lines.until("count ", 5, "data ").await?;
@@ -111,7 +111,7 @@ fn a_freeze_stops_the_writes_and_leaves_the_disk_in_order_and_a_thaw_lets_them_g
         // A copy of the disk taken now is consistent without its journal.
         assert!(!needs_recovery(&data)?);
 
-        assert_eq!(agent.thaw(SOON).await?, 1, "file systems");
+        assert_eq!(agent.thaw_filesystems(SOON).await?, 1, "file systems");
         assert_eq!(freeze_state(agent).await?, "thawed");
         lines.until("data ", 3, "count ").await?;
         machine.stop(STOP).await?;
@@ -134,7 +134,7 @@ mod slow {
                 Ok(machine)
             };
             let writing = async |machine: &Machine| -> Result<()> {
-                let mut lines = Lines::of(machine);
+                let mut lines = ConsoleLines::of(machine);
                 words(machine, &["count-data"]).await?;
                 lines.until("data ", 3, "count ").await.map(drop)
             };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_kvm::machine::{MachineError, PhaseError, QemuPhase};
 use plasmavmc_kvm::qga::ExecExit;
-use plasmavmc_tests::lab::machine::{boot_id, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{boot_id, micro_spec, wait_for_boot};
 use plasmavmc_types::{AgentPolicy, PauseCause, QemuExit};
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -13,7 +13,7 @@ use super::{SOON, STOP, at_a_place, cause, exec, until, words};
 #[test]
 fn a_guest_boots_works_reboots_and_stops() {
     at_a_place(async |place| {
-        let machine = place.launch(micro("life", "", |_| {})?).await?;
+        let machine = place.launch(micro_spec("life", "", |_| {})?).await?;
         assert_eq!(machine.state().borrow().phase, QemuPhase::Prepared);
         let refused = machine.stop(SOON).await.unwrap_err();
         assert!(
@@ -86,7 +86,7 @@ fn a_guest_boots_works_reboots_and_stops() {
 fn a_guest_without_an_agent_powers_off_though_it_was_booting_when_it_was_asked() {
     at_a_place(async |place| {
         let machine = place
-            .launch(micro("early", "", |fields| fields.agent = AgentPolicy::None)?)
+            .launch(micro_spec("early", "", |fields| fields.agent = AgentPolicy::None)?)
             .await?;
         machine.cont().await?;
         machine.stop(STOP).await?;
@@ -99,7 +99,7 @@ fn a_guest_without_an_agent_powers_off_though_it_was_booting_when_it_was_asked()
 fn without_an_agent_by_policy_the_acpi_button_is_pressed() {
     at_a_place(async |place| {
         let machine = place
-            .launch(micro("acpi", "", |fields| fields.agent = AgentPolicy::None)?)
+            .launch(micro_spec("acpi", "", |fields| fields.agent = AgentPolicy::None)?)
             .await?;
         machine.cont().await?;
         wait_for_boot(&machine).await?;
@@ -115,8 +115,8 @@ mod slow {
     #[test]
     fn a_guest_that_powers_itself_off_is_told_from_a_qemu_that_dies() {
         at_a_place(async |place| {
-            let off = place.launch(micro("off", "", |_| {})?).await?;
-            let shot = place.launch(micro("shot", "", |_| {})?).await?;
+            let off = place.launch(micro_spec("off", "", |_| {})?).await?;
+            let shot = place.launch(micro_spec("shot", "", |_| {})?).await?;
             off.cont().await?;
             wait_for_boot(&off).await?;
             // The guest may power off before it answers.
@@ -136,7 +136,7 @@ mod slow {
     #[test]
     fn a_reset_of_a_paused_vm_leaves_it_paused_and_it_boots_when_it_is_resumed() {
         at_a_place(async |place| {
-            let machine = place.launch(micro("held", "", |_| {})?).await?;
+            let machine = place.launch(micro_spec("held", "", |_| {})?).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;
             let first = boot_id(&machine).await?;
@@ -161,7 +161,7 @@ mod slow {
     #[test]
     fn a_silent_agent_fails_graceful_actions_fast_and_a_kill_works() {
         at_a_place(async |place| {
-            let machine = place.launch(micro("mute", "", |_| {})?).await?;
+            let machine = place.launch(micro_spec("mute", "", |_| {})?).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;
             words(&machine, &["mute"]).await?;
@@ -191,7 +191,7 @@ mod slow {
     fn a_guest_whose_agent_hangs_in_the_shutdown_is_given_up_in_time() {
         const TIMEOUT: Duration = Duration::from_secs(6);
         at_a_place(async |place| {
-            let machine = place.launch(micro("hung", "", |_| {})?).await?;
+            let machine = place.launch(micro_spec("hung", "", |_| {})?).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;
             let hangs = b"#!/bin/sh\nexec sleep 100000\n";

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{HotplugCommand, Machine};
 use plasmavmc_kvm::qga::ExecExit;
-use plasmavmc_tests::lab::machine::{disk, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{Disk, DiskFormat};
 
 use super::{SOON, at_a_place, exec};
@@ -45,7 +45,7 @@ mod slow {
                 bandwidth_mb: NonZeroU64::new(4),
                 ..free.clone()
             };
-            let spec = micro("limits", "", |fields| fields.disks.push(slow.clone()))?;
+            let spec = micro_spec("limits", "", |fields| fields.disks.push(slow.clone()))?;
             let machine = place.launch(spec).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;

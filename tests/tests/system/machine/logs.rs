@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use plasmavmc_kvm::runtime::{MAX_LOG_BYTES, file};
-use plasmavmc_tests::lab::machine::{micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{micro_spec, wait_for_boot};
 
 use super::{at_a_place, words};
 
@@ -18,11 +18,11 @@ mod slow {
     #[test]
     fn a_console_log_that_grew_too_long_is_cut_and_the_guest_goes_on_at_its_end() {
         at_a_place(async |place| {
-            let machine = place.launch(micro("loud", "", |_| {})?).await?;
+            let machine = place.launch(micro_spec("loud", "", |_| {})?).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;
             let log = place
-                .host()
+                .hypervisor()
                 .vms
                 .join(machine.key().vm.to_string())
                 .join(file::CONSOLE_LOG);

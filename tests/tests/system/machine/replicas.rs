@@ -12,7 +12,7 @@ use plasmavmc_kvm::machine::{Machine, launch};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
 use plasmavmc_storage::replicas::{ReplicaExportParams, StorageDaemon, digests, list_exports};
-use plasmavmc_tests::lab::machine::{TestHost, disk, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
@@ -28,7 +28,7 @@ const WRITER: &str = "n=0; while :; do n=$((n + 1)); \
     printf '%08d' $n | dd of=/dev/$1 bs=4096 seek=$((n % 16)) conv=notrunc,fsync 2>/dev/null \
     && echo \"acked $1 $n.\" >/dev/console; done";
 
-struct Scene {
+struct ReplicaFixture {
     machine: Machine,
     runtime: PathBuf,
     copies: Replication,
@@ -40,7 +40,7 @@ struct Scene {
     exports: u64,
 }
 
-impl Scene {
+impl ReplicaFixture {
     async fn begin(place: &TestHost) -> Result<Self> {
         let images = QemuImg::find(None).await?;
         let path = |name: &str| place.directory().join(name);
@@ -65,11 +65,11 @@ impl Scene {
             });
             replicas::create(&images, disk, &there).await?;
         }
-        let spec = micro("copies", "", |fields| fields.disks = disks.clone())?;
+        let spec = micro_spec("copies", "", |fields| fields.disks = disks.clone())?;
         let mut plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), spec.clone());
         plan.resources.copies = true;
-        let runtime = place.host().vms.join(plan.id.to_string());
-        let machine = launch(place.host(), plan).await?;
+        let runtime = place.hypervisor().vms.join(plan.id.to_string());
+        let machine = launch(place.hypervisor(), plan).await?;
         let copies = Replication::connect(&runtime, &spec, None).await?;
         machine.cont().await?;
         wait_for_boot(&machine).await?;
@@ -107,7 +107,7 @@ impl Scene {
                 address: "127.0.0.1:0".parse()?,
                 keys: &self.keys,
             };
-            disks.insert(disk.name.clone(), self.daemon.open(opening).await?);
+            disks.insert(disk.name.clone(), self.daemon.export_replica(opening).await?);
         }
         Ok(ReplicaEndpoint { name, disks, key })
     }
@@ -116,13 +116,13 @@ impl Scene {
     async fn join(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
         self.copies.catch_up(&replica.name, None).await?;
         let (members, begun) = ([replica.name.clone()], Instant::now());
-        self.copies.join(&replica.name, &[]).await?;
+        self.copies.add_replica(&replica.name, &[]).await?;
         let pause = begun.elapsed();
-        ensure!(self.copies.is_halted());
-        self.copies.flush(&members).await?;
+        ensure!(self.copies.is_guest_halted());
+        self.copies.flush_members(&members).await?;
         self.compare()?;
-        self.copies.resume(&members).await?;
-        self.copies.flush(&members).await?;
+        self.copies.resume_guest(&members).await?;
+        self.copies.flush_members(&members).await?;
         Ok(pause)
     }
 
@@ -131,8 +131,8 @@ impl Scene {
         for disk in &self.disks {
             let format = format_of(disk);
             let own = VmResources::default();
-            let (here, _) = own.resolve("", &disk.location)?;
-            let (there, _) = self.there.resolve("", &disk.location)?;
+            let (here, _) = own.resolve_image("", &disk.location)?;
+            let (there, _) = self.there.resolve_image("", &disk.location)?;
             let compare = std::process::Command::new("qemu-img")
                 .args(["compare", "-U", "-f", format, "-F", format])
                 .args([here, there])
@@ -144,10 +144,10 @@ impl Scene {
 
     async fn leave(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
         let begun = Instant::now();
-        self.copies.leave(&[]).await?;
-        self.copies.resume(&[]).await?;
+        self.copies.retain_replicas(&[]).await?;
+        self.copies.resume_guest(&[]).await?;
         let pause = begun.elapsed();
-        self.copies.detach(std::slice::from_ref(&replica.name)).await?;
+        self.copies.detach_replicas(std::slice::from_ref(&replica.name)).await?;
         Ok(pause)
     }
 
@@ -182,10 +182,10 @@ impl Scene {
     /// Damages a replica behind everybody's back, and joins it again after a comparison.
     async fn repair(&mut self, replica: &ReplicaEndpoint) -> Result<ReplicaEndpoint> {
         self.leave(replica).await?;
-        self.copies.track(COPY).await?;
+        self.copies.start_dirty_tracking(COPY).await?;
         for disk in &self.disks {
-            let (path, _) = self.there.resolve("", &disk.location)?;
-            replicas::close(path).await?;
+            let (path, _) = self.there.resolve_image("", &disk.location)?;
+            replicas::close_replica(path).await?;
             let damage = "write -q -P 9 3M 64k";
             let written = std::process::Command::new("qemu-io")
                 .args(["-f", format_of(disk), "-c", damage, "-c", "write -q -P 7 40M 2M"])
@@ -197,7 +197,7 @@ impl Scene {
         for disk in &self.disks {
             let here = digests(&self.copies.export_socket(), disk.name.as_str()).await?;
             let there = self.daemon.digests(disk, &self.there).await?;
-            let differences = here.differences(&there);
+            let differences = here.differing_ranges(&there);
             for damaged in [3 << 20, 40 << 20, 41 << 20] {
                 ensure!(
                     differences.iter().any(|part| part.contains(&damaged)),
@@ -209,7 +209,7 @@ impl Scene {
             self.copies.mark_dirty(COPY, &disk.name, &differences).await?;
         }
         let replica = self.open().await?;
-        self.copies.attach(&replica).await?;
+        self.copies.attach_replica(&replica).await?;
         self.join(&replica).await?;
         Ok(replica)
     }
@@ -220,12 +220,12 @@ impl Scene {
         self.copies.close().await;
         let copies = Replication::connect(&self.runtime, &spec, None).await?;
         let old = ReplicaName::new(COPY, self.exports - 1, "boot-1");
-        let found = copies.attached(&[old, replica.name.clone()]).await?;
+        let found = copies.attached_replicas(&[old, replica.name.clone()]).await?;
         ensure!(
             found.is_complete && found.replicas == [replica.name.clone()],
             "{found:?}"
         );
-        ensure!(!copies.attached(&[]).await?.is_complete);
+        ensure!(!copies.attached_replicas(&[]).await?.is_complete);
         Ok(Self { copies, ..self })
     }
 
@@ -245,7 +245,7 @@ impl Scene {
     /// Every acknowledged record, or a later one in its place, is in the files of the other host.
     fn check_records(&self, acked: [u64; 2], directory: &Path) -> Result<()> {
         for (disk, acked) in self.disks.iter().zip(acked) {
-            let (path, _) = self.there.resolve("", &disk.location)?;
+            let (path, _) = self.there.resolve_image("", &disk.location)?;
             let raw = directory.join(format!("{}.raw", disk.name));
             let format = format_of(disk);
             let converted = std::process::Command::new("qemu-img")
@@ -281,16 +281,19 @@ fn format_of(disk: &Disk) -> &'static str {
 #[test]
 fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
     at_a_place(async |place| {
-        let mut scene = Scene::begin(&place).await?;
+        let mut scene = ReplicaFixture::begin(&place).await?;
         let alone = scene.writes().await?;
-        scene.copies.track(COPY).await?;
+        scene.copies.start_dirty_tracking(COPY).await?;
         let mut replica = scene.open().await?;
         let stranger = ReplicaEndpoint {
             key: ReplicaKey::generate(),
             ..replica.clone()
         };
-        ensure!(scene.copies.attach(&stranger).await.is_err(), "any key is accepted");
-        scene.copies.attach(&replica).await?;
+        ensure!(
+            scene.copies.attach_replica(&stranger).await.is_err(),
+            "any key is accepted"
+        );
+        scene.copies.attach_replica(&replica).await?;
         scene.copies.full_sync(&replica.name, None).await?;
         let first = scene.join(&replica).await?;
         println!(
@@ -299,17 +302,19 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         );
         for fate in [Some(Signal::KILL), Some(Signal::STOP), None] {
             if let Some(signal) = fate {
-                let lost = scene.copies.wait_until_lost(&replica.name, Duration::from_secs(1));
+                let lost = scene
+                    .copies
+                    .wait_for_replica_loss(&replica.name, Duration::from_secs(1));
                 scene.signal_daemons(signal)?;
                 // A flush makes QEMU itself wait for a silent replica.
-                let flushed = scene.copies.flush(std::slice::from_ref(&replica.name));
+                let flushed = scene.copies.flush_members(std::slice::from_ref(&replica.name));
                 let (why, _) = tokio::join!(tokio::time::timeout(SOON, lost), flushed);
                 println!("{}", why?);
             }
             let left = scene.leave(&replica).await?;
             scene.writes().await?;
             replica = scene.open().await?;
-            scene.copies.attach(&replica).await?;
+            scene.copies.attach_replica(&replica).await?;
             let joined = scene.join(&replica).await?;
             println!("{fate:?}: left in {left:?}, joined in {joined:?}");
             scene.writes().await?;
@@ -320,7 +325,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         scene.machine.kill().await?;
         let acked = scene.acked();
         for image in &scene.there.images {
-            replicas::close(&image.path).await?;
+            replicas::close_replica(&image.path).await?;
         }
         ensure!(scene.daemons()?.is_empty());
         scene.check_records(acked, place.directory())

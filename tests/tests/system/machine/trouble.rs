@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{MachineError, PhaseError, QemuPhase};
-use plasmavmc_tests::lab::machine::{disk, micro, wait_for_boot};
+use plasmavmc_tests::lab::machine::{disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, GuestWatchdog, PauseCause};
 
 use super::{SOON, at_a_place, until, words};
 
 /// A file system of limited size, which exists until this value is dropped.
-struct Small(std::path::PathBuf);
+struct SmallFileSystem(std::path::PathBuf);
 
-impl Small {
+impl SmallFileSystem {
     fn mount(at: &Path, mib: u32) -> anyhow::Result<Self> {
         std::fs::create_dir_all(at)?;
         let size = format!("size={mib}m");
@@ -26,7 +26,7 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallFileSystem {
     fn drop(&mut self) {
         let _ = std::process::Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
@@ -38,7 +38,7 @@ mod slow {
     #[test]
     fn panic_and_watchdog_are_seen_with_their_cause() {
         at_a_place(async |place| {
-            let watched = |name: &str| micro(name, "", |fields| fields.watchdog = GuestWatchdog::I6300esb);
+            let watched = |name: &str| micro_spec(name, "", |fields| fields.watchdog = GuestWatchdog::I6300esb);
             let (panics, hangs) = (
                 place.launch(watched("panics")?).await?,
                 place.launch(watched("hangs")?).await?,
@@ -84,13 +84,13 @@ mod slow {
     fn a_disk_that_fills_up_pauses_the_guest_and_room_lets_it_go_on() {
         at_a_place(async |place| {
             let small = place.directory().join("small");
-            let _small = Small::mount(&small, 8)?;
+            let _small = SmallFileSystem::mount(&small, 8)?;
             let image = small.join("data.qcow2");
             let images = QemuImg::find(None).await?;
             images
                 .create("disks[0].location", &image, DiskFormat::Qcow2, 64)
                 .await?;
-            let spec = micro("full", "", |fields| {
+            let spec = micro_spec("full", "", |fields| {
                 let mut data = disk("data", &image, DiskFormat::Qcow2, 64).unwrap();
                 data.cache = plasmavmc_types::DiskCache::Writeback;
                 fields.disks.push(data);

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_kvm::adopt::adopt_all;
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
-use plasmavmc_tests::lab::machine::{TestHost, boot_id, disk, micro, wait_for_agent, wait_for_boot};
+use plasmavmc_tests::lab::machine::{TestHost, boot_id, disk, micro_spec, wait_for_agent, wait_for_boot};
 use plasmavmc_types::{DiskFormat, QemuExit, VmSpec};
 
 use super::{SOON, STOP, at_this_place, cause, exec, in_runtime};
@@ -21,7 +21,7 @@ fn spec(place: &TestHost) -> Result<VmSpec> {
     let image = place.directory().join("data.raw");
     std::fs::File::create(&image)?.set_len(DISK_MB * 1024 * 1024)?;
     chown(&image, Some(USER), Some(USER))?;
-    let spec = micro("unprivileged", "", |_| {})?;
+    let spec = micro_spec("unprivileged", "", |_| {})?;
     let mut boot = spec.direct_boot.clone().context("it is booted directly")?;
     let readable = |from: &Path, name: &str| -> Result<_> {
         let to = place.directory().join(name);
@@ -65,7 +65,7 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
             assert_eq!(ids(&machine, "Groups:")?, Vec::<u32>::new());
             assert_eq!(ids(&machine, "NoNewPrivs:")?, [1]);
             assert_eq!(ids(&machine, "CapEff:")?, [0]);
-            let directory = place.host().vms.join(machine.key().vm.to_string());
+            let directory = place.hypervisor().vms.join(machine.key().vm.to_string());
             assert_eq!(directory.metadata()?.uid(), USER);
             assert_eq!(
                 directory.join("machine.json").metadata()?.uid(),
@@ -81,7 +81,7 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
 
             let boot = boot_id(&machine).await?;
             machine.close().await;
-            let mut inheritance = adopt_all(place.host()).await?;
+            let mut inheritance = adopt_all(place.hypervisor()).await?;
             ensure!(inheritance.skipped.is_empty(), "{inheritance:?}");
             let machine = inheritance.machines.pop().context("nothing was adopted")?;
             assert_eq!(machine.state().borrow().phase, QemuPhase::Running);

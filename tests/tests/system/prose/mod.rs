@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::failover::Sampler;
+use plasmavmc_tests::failover::QemuSampler;
 use plasmavmc_tests::lab::cluster::{PUBLISHER_ADDRESS, Programs, Publisher, catalogue_entry, report_elapsed};
 use plasmavmc_tests::lab::machine::debian_disk;
 use plasmavmc_tests::lab::prose::{BlockTarget, CommandBlock, DocsLab, HOST_NAMES, parse_blocks};
@@ -143,9 +143,9 @@ fn needs_package(block: &CommandBlock) -> bool {
 #[test]
 fn three_commands_lead_from_the_package_to_the_prompt_of_a_debian_guest() -> Result<()> {
     let home = DocsLab::build(1)?;
-    let sampler = Sampler::start(home.lab().directory());
+    let sampler = QemuSampler::start(home.lab().directory());
     home.lab().run_with(|| a_newcomer_logs_in(&home))?;
-    let doubles = sampler.doubles();
+    let doubles = sampler.double_runs();
     ensure!(doubles.is_empty(), "VMs ran twice: {doubles:?}");
     ensure!(sampler.first_starts().len() == 1, "the sampler has not seen the VM");
     Ok(())

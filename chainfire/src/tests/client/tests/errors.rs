@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use async_trait::async_trait;
 use tokio::time::Instant;
 
-use super::{Member, client, options};
+use super::{KillableMember, client, options};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{
     Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Revision, Txn, TxnResult, WatchStream,
@@ -14,7 +14,7 @@ use crate::kv::{
 
 /// A store that returns a given error for its first calls, and may carry out the call anyway.
 #[derive(Debug)]
-struct Faulty {
+struct FaultyKv {
     kv: MemoryKv,
     error: KvError,
     faults_left: AtomicUsize,
@@ -23,7 +23,7 @@ struct Faulty {
     calls: AtomicUsize,
 }
 
-impl Faulty {
+impl FaultyKv {
     fn new(error: KvError, faults: usize) -> Arc<Self> {
         Arc::new(Self {
             kv: MemoryKv::default(),
@@ -48,7 +48,7 @@ impl Faulty {
 }
 
 #[async_trait]
-impl Kv for Faulty {
+impl Kv for FaultyKv {
     async fn get(&self, key: Key, consistency: Consistency) -> Result<GetResult, KvError> {
         self.fault()?;
         self.kv.get(key, consistency).await
@@ -90,8 +90,8 @@ async fn a_write_that_changed_nothing_is_repeated() {
             reason: "x".into(),
         },
     ] {
-        let faulty = Faulty::new(error.clone(), 3);
-        let member = Member::start(Arc::clone(&faulty) as _);
+        let faulty = FaultyKv::new(error.clone(), 3);
+        let member = KillableMember::start(Arc::clone(&faulty) as _);
         let client = client(&[&member]);
         assert_eq!(client.put("a".into(), "1".into()).await, Ok(1), "{error}");
         assert_eq!(faulty.calls(), 4, "{error}");
@@ -108,13 +108,13 @@ async fn a_write_that_may_have_changed_something_is_never_repeated() {
         KvError::Internal { reason: "x".into() },
         KvError::DiskFull { reason: "x".into() },
     ] {
-        let faulty = Arc::new(Faulty {
+        let faulty = Arc::new(FaultyKv {
             carried_out: true,
-            ..Arc::into_inner(Faulty::new(error.clone(), 1)).expect("not shared yet")
+            ..Arc::into_inner(FaultyKv::new(error.clone(), 1)).expect("not shared yet")
         });
         let members = [
-            Member::start(Arc::clone(&faulty) as _),
-            Member::start(Arc::clone(&faulty) as _),
+            KillableMember::start(Arc::clone(&faulty) as _),
+            KillableMember::start(Arc::clone(&faulty) as _),
         ];
         let client = client(&[&members[0], &members[1]]);
         let answer = client
@@ -132,10 +132,10 @@ async fn a_write_that_may_have_changed_something_is_never_repeated() {
 
 #[tokio::test]
 async fn an_overloaded_cluster_is_asked_once_per_member() {
-    let faulty = Faulty::new(KvError::Overloaded { limit: 1 }, usize::MAX);
+    let faulty = FaultyKv::new(KvError::Overloaded { limit: 1 }, usize::MAX);
     let members = [
-        Member::start(Arc::clone(&faulty) as _),
-        Member::start(Arc::clone(&faulty) as _),
+        KillableMember::start(Arc::clone(&faulty) as _),
+        KillableMember::start(Arc::clone(&faulty) as _),
     ];
     let client = client(&[&members[0], &members[1]]);
     let error = client.put("a".into(), "1".into()).await.expect_err("overloaded");
@@ -144,8 +144,8 @@ async fn an_overloaded_cluster_is_asked_once_per_member() {
 
 #[tokio::test]
 async fn without_a_quorum_the_reason_comes_in_time() {
-    let faulty = Faulty::new(no_leader(), usize::MAX);
-    let member = Member::start(Arc::clone(&faulty) as _);
+    let faulty = FaultyKv::new(no_leader(), usize::MAX);
+    let member = KillableMember::start(Arc::clone(&faulty) as _);
     let client = client(&[&member]);
     let started = Instant::now();
     assert_eq!(client.put("a".into(), "1".into()).await, Err(no_leader()));

@@ -6,7 +6,7 @@ use tonic::transport::server::TcpIncoming;
 use futures::StreamExt;
 use tokio::time::Instant;
 
-use super::{Member, client, client_of, options};
+use super::{KillableMember, client, client_of, options};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Consistency, Kv, KvError};
 use crate::tests::client::MAX_REQUEST_BYTES;
@@ -15,7 +15,10 @@ use crate::transport;
 #[tokio::test]
 async fn the_next_member_answers_when_one_is_gone() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::default());
-    let mut members = [Member::start(Arc::clone(&kv)), Member::start(Arc::clone(&kv))];
+    let mut members = [
+        KillableMember::start(Arc::clone(&kv)),
+        KillableMember::start(Arc::clone(&kv)),
+    ];
     let client = client(&[&members[0], &members[1]]);
     client.put("a".into(), "1".into()).await.expect("a put");
     members[0].kill();
@@ -32,7 +35,7 @@ async fn the_next_member_answers_when_one_is_gone() {
 
 #[tokio::test]
 async fn where_nobody_listens_nothing_was_changed_and_the_address_is_named() {
-    let mut member = Member::start(Arc::new(MemoryKv::default()));
+    let mut member = KillableMember::start(Arc::new(MemoryKv::default()));
     let address = member.address.clone();
     member.kill();
     let client = client_of([address.as_str()]);
@@ -59,7 +62,7 @@ async fn silent_member() -> (String, tokio::task::JoinHandle<()>) {
 async fn a_silent_member_delays_a_read_and_leaves_a_write_unknown() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::default());
     kv.put("a".into(), "1".into()).await.expect("a put");
-    let member = Member::start(Arc::clone(&kv));
+    let member = KillableMember::start(Arc::clone(&kv));
     let (silent, _accepting) = silent_member().await;
     let started = Instant::now();
     let reading = client_of([silent.as_str(), member.address.as_str()]);
@@ -81,7 +84,7 @@ async fn a_silent_member_delays_a_read_and_leaves_a_write_unknown() {
 
 #[tokio::test]
 async fn a_request_that_no_member_would_read_is_not_sent() {
-    let member = Member::start(Arc::new(MemoryKv::default()));
+    let member = KillableMember::start(Arc::new(MemoryKv::default()));
     let client = client(&[&member]);
     let huge = vec![0; MAX_REQUEST_BYTES];
     let error = client.put("a".into(), huge.into()).await.expect_err("too large");

@@ -13,21 +13,21 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::{Client, ClientOptions};
-use crate::kv::conformance::{Compactable, PATIENCE, Subject, differential};
+use crate::kv::conformance::{CASE_TIMEOUT, Compactable, StoreUnderTest, assert_same_behavior};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Kv, KvLimits};
 use crate::service::KvService;
 use crate::transport;
 
 /// A member with its own runtime, so that it can be killed with all its connections.
-struct Member {
+struct KillableMember {
     address: String,
     runtime: Option<Runtime>,
     shutdown: CancellationToken,
     finished: tokio::task::JoinHandle<()>,
 }
 
-impl Member {
+impl KillableMember {
     fn start(kv: Arc<dyn Kv>) -> Self {
         Self::start_at("127.0.0.1:0", kv)
     }
@@ -53,7 +53,7 @@ impl Member {
             );
             served.await.expect("the server ends well");
         });
-        let address = address_of_it.recv_timeout(PATIENCE).expect("the server starts");
+        let address = address_of_it.recv_timeout(CASE_TIMEOUT).expect("the server starts");
         Self {
             address,
             runtime: Some(runtime),
@@ -71,7 +71,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for KillableMember {
     fn drop(&mut self) {
         self.kill();
     }
@@ -87,7 +87,7 @@ fn options() -> ClientOptions {
     }
 }
 
-fn client(members: &[&Member]) -> Client {
+fn client(members: &[&KillableMember]) -> Client {
     client_of(members.iter().map(|member| member.address.as_str()))
 }
 
@@ -95,22 +95,22 @@ fn client_of<'a>(addresses: impl IntoIterator<Item = &'a str>) -> Client {
     Client::new(addresses, options()).expect("a client")
 }
 
-async fn start(limits: KvLimits) -> Subject {
+async fn start(limits: KvLimits) -> StoreUnderTest {
     let kv = Arc::new(MemoryKv::new(limits));
-    let member = Member::start(Arc::clone(&kv) as _);
+    let member = KillableMember::start(Arc::clone(&kv) as _);
     let patient = ClientOptions {
-        timeout: PATIENCE,
-        read_attempt_timeout: PATIENCE,
+        timeout: CASE_TIMEOUT,
+        read_attempt_timeout: CASE_TIMEOUT,
         ..ClientOptions::default()
     };
     let client = Client::new([&member.address], patient).expect("a client");
-    Subject::new(Arc::new(client), limits)
+    StoreUnderTest::new(Arc::new(client), limits)
         .with_compaction(kv as Arc<dyn Compactable>)
-        .within(Mutex::new(member))
+        .with_resources(Mutex::new(member))
 }
 
-async fn start_in_memory(limits: KvLimits) -> Subject {
-    Subject::new(Arc::new(MemoryKv::new(limits)), limits)
+async fn start_in_memory(limits: KvLimits) -> StoreUnderTest {
+    StoreUnderTest::new(Arc::new(MemoryKv::new(limits)), limits)
 }
 
 crate::kv_conformance!(start);
@@ -118,13 +118,13 @@ crate::kv_compaction_conformance!(start);
 
 #[test]
 fn a_client_does_not_differ_from_its_store() {
-    differential(32, start_in_memory, start);
+    assert_same_behavior(32, start_in_memory, start);
 }
 
 #[tokio::test]
 async fn a_member_is_reached_by_name_and_over_ipv6() {
     for address in ["localhost:0", "[::1]:0"] {
-        let member = Member::start_at(address, Arc::new(MemoryKv::default()));
+        let member = KillableMember::start_at(address, Arc::new(MemoryKv::default()));
         let port = member.address.rsplit(':').next().expect("a port");
         let host = address.strip_suffix(":0").expect("a host");
         let client = client_of([format!("http://{host}:{port}").as_str()]);

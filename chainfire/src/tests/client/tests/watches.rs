@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 
-use super::{Member, client};
+use super::{KillableMember, client};
 use crate::kv::memory::MemoryKv;
 use crate::kv::{Kv, KvError};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_survives_the_death_of_every_member_in_turn() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::default());
-    let mut members: Vec<Member> = (0..3).map(|_| Member::start(Arc::clone(&kv))).collect();
+    let mut members: Vec<KillableMember> = (0..3).map(|_| KillableMember::start(Arc::clone(&kv))).collect();
     let client = client(&members.iter().collect::<Vec<_>>());
     let mut watch = client.watch("a".into(), 0).await.expect("a watch");
     let (rounds, writes) = (6, 50);
@@ -28,7 +28,7 @@ async fn a_watch_survives_the_death_of_every_member_in_turn() {
         }
         let victim = &mut members[round % 3];
         victim.kill();
-        *victim = Member::start_at(&victim.address.clone(), Arc::clone(&kv));
+        *victim = KillableMember::start_at(&victim.address.clone(), Arc::clone(&kv));
     }
     while seen.len() < rounds * writes {
         let batch = watch.next().await.expect("the watch goes on").expect("a batch");
@@ -43,7 +43,7 @@ async fn a_watch_survives_the_death_of_every_member_in_turn() {
 #[tokio::test]
 async fn a_watch_that_fell_behind_ends_with_the_reason() {
     let kv = Arc::new(MemoryKv::default());
-    let member = Member::start(Arc::clone(&kv) as _);
+    let member = KillableMember::start(Arc::clone(&kv) as _);
     let client = client(&[&member]);
     let mut watch = client.watch("".into(), 0).await.expect("a watch");
     // More data than all buffers in between can hold.
@@ -74,7 +74,7 @@ async fn a_watch_that_fell_behind_ends_with_the_reason() {
 #[tokio::test]
 async fn a_watch_that_cannot_resume_says_why() {
     let kv = Arc::new(MemoryKv::default());
-    let mut member = Member::start(Arc::clone(&kv) as _);
+    let mut member = KillableMember::start(Arc::clone(&kv) as _);
     let client = client(&[&member]);
     let mut watch = client.watch("a".into(), 0).await.expect("a watch");
     watch.next().await.expect("the bookmark").expect("no error");
@@ -83,7 +83,7 @@ async fn a_watch_that_cannot_resume_says_why() {
         kv.put("a".into(), "x".into()).await.expect("a put");
     }
     kv.compact(3).expect("a compaction");
-    let _again = Member::start_at(&member.address.clone(), Arc::clone(&kv) as _);
+    let _again = KillableMember::start_at(&member.address.clone(), Arc::clone(&kv) as _);
     let expected = KvError::Compacted {
         requested: 1,
         compacted: 3,
@@ -94,7 +94,7 @@ async fn a_watch_that_cannot_resume_says_why() {
 #[tokio::test]
 async fn a_member_with_open_watches_shuts_down_in_time() {
     let kv: Arc<dyn Kv> = Arc::new(MemoryKv::default());
-    let mut member = Member::start(Arc::clone(&kv));
+    let mut member = KillableMember::start(Arc::clone(&kv));
     let client = client(&[&member]);
     let mut watches = Vec::new();
     for _ in 0..20 {

@@ -88,7 +88,7 @@ impl TryFrom<proto::OpResult> for OpResult {
         match message.result {
             Some(Message::Touched(count)) => Ok(OpResult::Affected(count)),
             Some(Message::Get(got)) => Ok(OpResult::Read(got.kv.map(Into::into))),
-            None => Err(malformed("result", "is missing")),
+            None => Err(malformed_error("result", "is missing")),
         }
     }
 }
@@ -110,7 +110,7 @@ impl TryFrom<proto::TxnResponse> for TxnResult {
         Ok(Self {
             succeeded: response.succeeded,
             revision: response.revision,
-            results: translate_all("results", response.results, OpResult::try_from)?,
+            results: convert_repeated("results", response.results, OpResult::try_from)?,
         })
     }
 }
@@ -123,9 +123,9 @@ impl TryFrom<proto::Event> for Event {
             kind: match proto::event::Kind::try_from(message.kind) {
                 Ok(proto::event::Kind::Put) => EventKind::Put,
                 Ok(proto::event::Kind::Delete) => EventKind::Delete,
-                Err(_) => return Err(malformed("kind", &format!("{} is unknown", message.kind))),
+                Err(_) => return Err(malformed_error("kind", &format!("{} is unknown", message.kind))),
             },
-            kv: message.kv.ok_or_else(|| malformed("kv", "is missing"))?.into(),
+            kv: message.kv.ok_or_else(|| malformed_error("kv", "is missing"))?.into(),
         })
     }
 }
@@ -135,7 +135,7 @@ impl TryFrom<proto::WatchResponse> for WatchBatch {
 
     fn try_from(response: proto::WatchResponse) -> Result<Self, KvError> {
         Ok(Self {
-            events: translate_all("events", response.events, Event::try_from)?,
+            events: convert_repeated("events", response.events, Event::try_from)?,
             next_revision: response.next_revision,
         })
     }

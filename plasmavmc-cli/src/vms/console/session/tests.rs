@@ -4,11 +4,11 @@ use tonic::Streaming;
 
 use super::*;
 use crate::client::parse_server;
-use crate::fake::{Answers, Fake};
+use crate::fake::{FakeServer, ReplyStream};
 
 const LINGER: Duration = Duration::from_millis(200);
 
-fn client_of(fakes: &[&Fake]) -> Client {
+fn client_of(fakes: &[&FakeServer]) -> Client {
     Client::new(
         fakes.iter().map(|fake| parse_server(&fake.address).unwrap()).collect(),
         Duration::from_secs(10),
@@ -25,7 +25,7 @@ fn said(text: &str, is_history: bool) -> Vec<u8> {
 }
 
 /// Sends its history, then returns its input in capitals.
-fn shouting(requests: Streaming<Vec<u8>>) -> Result<Answers, Status> {
+fn shouting(requests: Streaming<Vec<u8>>) -> Result<ReplyStream, Status> {
     let history = stream::iter([Ok(said("login: ", true))]);
     let echo = requests.filter_map(|request| async {
         let input = ConsoleInput::decode(request.ok()?.as_slice()).ok()?;
@@ -55,7 +55,7 @@ async fn carried(
 
 #[tokio::test]
 async fn history_comes_first_and_what_is_piped_in_is_answered() {
-    let fake = Fake::streaming(shouting).await;
+    let fake = FakeServer::with_stream_handler(shouting).await;
     let piped = vec![
         InputEvent::Bytes(b"root\n".to_vec()),
         InputEvent::Bytes(b"ls\n".to_vec()),
@@ -70,14 +70,14 @@ async fn history_comes_first_and_what_is_piped_in_is_answered() {
 
 #[tokio::test]
 async fn ctrl_bracket_leaves() {
-    let fake = Fake::streaming(shouting).await;
+    let fake = FakeServer::with_stream_handler(shouting).await;
     let (left, _) = carried(&client_of(&[&fake]), vec![InputEvent::Detach], None).await;
     assert_eq!(left.unwrap(), ConsoleExit::Detached);
 }
 
 #[tokio::test]
 async fn a_console_that_the_server_closes_is_over() {
-    let fake = Fake::streaming(|_| Ok(stream::iter([Ok(said("bye", true))]).boxed())).await;
+    let fake = FakeServer::with_stream_handler(|_| Ok(stream::iter([Ok(said("bye", true))]).boxed())).await;
     let (sender, typed) = mpsc::channel(1);
     let mut out = Vec::new();
     let client = client_of(&[&fake]);
@@ -92,7 +92,7 @@ async fn a_console_that_the_server_closes_is_over() {
 
 #[tokio::test]
 async fn a_break_is_taken_up_at_another_server_without_the_history() {
-    let breaking = Fake::streaming(|_| {
+    let breaking = FakeServer::with_stream_handler(|_| {
         let broken = Err(Status::unavailable("the host of web was lost"));
         Ok(stream::iter([Ok(said("one ", false)), broken]).boxed())
     })
@@ -100,7 +100,7 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
     let first = ConsoleSession::open(&client_of(&[&breaking]), "web", false)
         .await
         .unwrap();
-    let whole = Fake::streaming(|requests| {
+    let whole = FakeServer::with_stream_handler(|requests| {
         let first = requests.take(1).map(|request| {
             let input = ConsoleInput::decode(request?.as_slice()).unwrap();
             Ok(said(&format!("{} {}", input.id, input.no_history), false))
@@ -122,11 +122,11 @@ async fn a_break_is_taken_up_at_another_server_without_the_history() {
 
 #[tokio::test]
 async fn a_vm_without_a_console_is_refused_before_anything_else() {
-    let fake = Fake::streaming(|_| Err(Status::failed_precondition("web is stopped"))).await;
+    let fake = FakeServer::with_stream_handler(|_| Err(Status::failed_precondition("web is stopped"))).await;
     let failure = ConsoleSession::open(&client_of(&[&fake]), "web", false)
         .await
         .unwrap_err();
-    assert_eq!(failure.exit(), crate::failure::ExitKind::Refused);
+    assert_eq!(failure.exit_kind(), crate::failure::ExitKind::Refused);
     assert!(
         failure
             .to_string()
@@ -138,7 +138,7 @@ async fn a_vm_without_a_console_is_refused_before_anything_else() {
 #[test]
 fn lost_bytes_are_told() {
     let mut out = Vec::new();
-    show(
+    write_guest_output(
         &mut out,
         &ConsoleOutput {
             data: b"x".to_vec(),

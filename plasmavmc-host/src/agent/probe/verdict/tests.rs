@@ -88,11 +88,11 @@ fn one_look_says_what_it_can() {
         ),
     ];
     for (name, sight, alive, expected) in table {
-        let verdict = SharingVerifier::default().evaluate(&seen(sight, false), &alive, 0);
+        let verdict = SharingVerifier::default().evaluate_probe(&seen(sight, false), &alive, 0);
         assert_eq!(word(&verdict), expected, "{name}");
     }
     // The lock of a host that is not known to be alive proves nothing.
-    let verdict = SharingVerifier::default().evaluate(&seen(Some((sign(1, 1), true)), false), &nobody(), 0);
+    let verdict = SharingVerifier::default().evaluate_probe(&seen(Some((sign(1, 1), true)), false), &nobody(), 0);
     assert_ne!(verdict, SharingStatus::Shared);
 }
 
@@ -104,7 +104,7 @@ fn history(name: &str, is_proven: bool, looks: &[(Seen, &str)]) {
     };
     for (number, (sight, expected)) in looks.iter().enumerate() {
         let looked = seen(*sight, memory.is_proven);
-        let verdict = memory.evaluate(&looked, &other(true, true), number as u64 * 1000);
+        let verdict = memory.evaluate_probe(&looked, &other(true, true), number as u64 * 1000);
         assert_eq!(word(&verdict), *expected, "{name}, look {number}");
         assert_eq!(memory.is_proven, *expected == "shared", "{name}, look {number}");
     }
@@ -162,15 +162,18 @@ fn a_file_that_is_written_on_with_its_lock_free_says_that_locks_do_not_work() {
 fn what_was_proven_stays_so_when_the_witness_dies() {
     let mut memory = SharingVerifier::default();
     let locked = seen(Some((sign(1, 1), true)), false);
-    assert_eq!(memory.evaluate(&locked, &other(true, true), 0), SharingStatus::Shared);
+    assert_eq!(
+        memory.evaluate_probe(&locked, &other(true, true), 0),
+        SharingStatus::Shared
+    );
     for looked in [seen(None, true), seen(Some((sign(1, 1), false)), true)] {
         for alive in [BTreeMap::new(), other(true, true)] {
-            assert_eq!(memory.evaluate(&looked, &alive, 1000), SharingStatus::Shared);
+            assert_eq!(memory.evaluate_probe(&looked, &alive, 1000), SharingStatus::Shared);
         }
     }
     // The path leads to another directory now, in which nothing was proven.
     assert_eq!(
-        memory.evaluate(&seen(None, false), &BTreeMap::new(), 2000),
+        memory.evaluate_probe(&seen(None, false), &BTreeMap::new(), 2000),
         SharingStatus::Alone
     );
     assert!(!memory.is_proven);
@@ -192,29 +195,29 @@ fn a_host_that_offers_another_directory_is_no_company() {
     };
     let with_two = seen(Some((sign(1, 1), true)), false);
     assert_eq!(
-        memory.evaluate(&with_two, &stranger(true), 0),
+        memory.evaluate_probe(&with_two, &stranger(true), 0),
         SharingStatus::Unverified,
         "not in a hurry"
     );
-    let later = memory.evaluate(&with_two, &stranger(true), GRACE_PERIOD_MS);
+    let later = memory.evaluate_probe(&with_two, &stranger(true), CONTRADICTION_GRACE_MS);
     assert!(
         matches!(&later, SharingStatus::NotShared(why) if why.contains("on three ")),
         "{later:?}"
     );
     // This stays so when the other host stops offering the pool, too. Otherwise both would start again.
-    let later = memory.evaluate(&with_two, &stranger(false), GRACE_PERIOD_MS + 1);
+    let later = memory.evaluate_probe(&with_two, &stranger(false), CONTRADICTION_GRACE_MS + 1);
     assert_eq!(word(&later), "not shared");
     assert_eq!(
-        memory.evaluate(&with_two, &other(true, true), GRACE_PERIOD_MS + 2),
+        memory.evaluate_probe(&with_two, &other(true, true), CONTRADICTION_GRACE_MS + 2),
         SharingStatus::Shared
     );
     // A host that appears later gets time: the directory may be cached.
     let proven = seen(Some((sign(1, 1), true)), true);
     assert_eq!(
-        memory.evaluate(&proven, &stranger(true), GRACE_PERIOD_MS + 3),
+        memory.evaluate_probe(&proven, &stranger(true), CONTRADICTION_GRACE_MS + 3),
         SharingStatus::Shared
     );
-    let late = memory.evaluate(&proven, &stranger(true), 2 * GRACE_PERIOD_MS + 3);
+    let late = memory.evaluate_probe(&proven, &stranger(true), 2 * CONTRADICTION_GRACE_MS + 3);
     assert_eq!(word(&late), "not shared");
 }
 
@@ -222,17 +225,20 @@ fn a_host_that_offers_another_directory_is_no_company() {
 fn a_mount_or_another_server_of_this_host_rules_it_out() {
     let mut memory = SharingVerifier::default();
     let locked = seen(Some((sign(1, 1), true)), false);
-    assert_eq!(memory.evaluate(&locked, &other(true, true), 0), SharingStatus::Shared);
+    assert_eq!(
+        memory.evaluate_probe(&locked, &other(true, true), 0),
+        SharingStatus::Shared
+    );
     let alive = other(true, true);
     assert_eq!(
-        memory.evaluate(&PoolProbeResult::OwnFileLocked, &alive, 10),
+        memory.evaluate_probe(&PoolProbeResult::OwnFileLocked, &alive, 10),
         SharingStatus::Shared,
         "it is just ending"
     );
-    let lasting = memory.evaluate(&PoolProbeResult::OwnFileLocked, &alive, 10 + GRACE_PERIOD_MS);
+    let lasting = memory.evaluate_probe(&PoolProbeResult::OwnFileLocked, &alive, 10 + CONTRADICTION_GRACE_MS);
     assert_eq!(word(&lasting), "not shared");
     let why = "it is NFS 3".to_owned();
-    let refused = memory.evaluate(&PoolProbeResult::UnsuitableMount(why.clone()), &alive, 20);
+    let refused = memory.evaluate_probe(&PoolProbeResult::UnsuitableMount(why.clone()), &alive, 20);
     assert_eq!(refused, SharingStatus::NotShared(why));
     assert!(!memory.is_proven);
 }

@@ -12,12 +12,12 @@ use crate::world::external::ExternalEvent;
 /// has its own random numbers, so that the rest of the simulation stays the same.
 pub(super) fn guard_faults(setup: &SimSetup, profile: FaultProfile) -> Vec<(u64, ExternalEvent)> {
     let mut rng = Rng::new(setup.seed ^ 0x6a4d);
-    if profile != FaultProfile::Net || rng.percent(50) {
+    if profile != FaultProfile::Net || rng.percent_chance(50) {
         return Vec::new();
     }
     // The largest delay that the smallest margin between freezing and fencing allows, with the largest difference
     // between clocks.
-    let late_ms = match setup.breaks.has(Break::GuardHeldUp) {
+    let late_ms = match setup.breaks.contains(Break::GuardHeldUp) {
         true => (3000, 12_000),
         false => (0, 300),
     };
@@ -58,12 +58,12 @@ pub(super) struct FaultGenerator<'a> {
 }
 
 impl FaultGenerator<'_> {
-    pub fn push(&mut self, at_ms: u64, what: ExternalEvent) {
+    pub fn push_event(&mut self, at_ms: u64, what: ExternalEvent) {
         self.events.push((at_ms.min(HEAL_AT_MS - 1), what));
     }
 
     /// Makes a host active again, when there is a leader to accept that.
-    pub fn reactivate(&mut self, site: usize) {
+    pub fn reactivate_host(&mut self, site: usize) {
         self.events.push((
             HEAL_AT_MS + REACTIVATE_DELAY_MS,
             ExternalEvent::Mode(site, HostMode::Active),
@@ -85,80 +85,82 @@ impl FaultGenerator<'_> {
         self.rng.index(originals)
     }
 
-    pub fn add(&mut self, at_ms: u64) {
+    pub fn add_random_fault(&mut self, at_ms: u64) {
         let (site, until_ms) = (self.random_site(), at_ms + self.fault_duration());
         match self.profile {
             FaultProfile::SwitchOutages => {
                 let until_ms = until_ms.min(at_ms + 12_000);
-                self.push(at_ms, ExternalEvent::CutAll);
-                self.push(until_ms, ExternalEvent::RestoreAllLinks);
+                self.push_event(at_ms, ExternalEvent::CutAll);
+                self.push_event(until_ms, ExternalEvent::RestoreAllLinks);
             }
-            FaultProfile::Replicas if self.rng.percent(60) => self.replica_fault(site, at_ms, until_ms),
-            FaultProfile::Pauses if self.rng.percent(50) => {
-                self.push(at_ms, ExternalEvent::Pause(site));
-                self.push(until_ms, ExternalEvent::Resume(site));
+            FaultProfile::Replicas if self.rng.percent_chance(60) => self.add_replica_fault(site, at_ms, until_ms),
+            FaultProfile::Pauses if self.rng.percent_chance(50) => {
+                self.push_event(at_ms, ExternalEvent::Pause(site));
+                self.push_event(until_ms, ExternalEvent::Resume(site));
             }
-            FaultProfile::Clone if self.rng.percent(30) => {
+            FaultProfile::Clone if self.rng.percent_chance(30) => {
                 let clone = self.setup.hosts.len() - 1;
-                self.push(at_ms, ExternalEvent::PowerOn(clone, 200));
-                self.isolate_during(0, at_ms, until_ms);
+                self.push_event(at_ms, ExternalEvent::PowerOn(clone, 200));
+                self.add_host_isolation(0, at_ms, until_ms);
             }
-            FaultProfile::HaToggles if self.rng.percent(60) => {
+            FaultProfile::HaToggles if self.rng.percent_chance(60) => {
                 let vm = self.random_vm();
-                self.push(at_ms, ExternalEvent::Ha(vm, HaPolicy::Off));
+                self.push_event(at_ms, ExternalEvent::Ha(vm, HaPolicy::Off));
                 let later = at_ms + self.rng.in_range((100, 4000));
-                self.push(later, ExternalEvent::Ha(vm, HaPolicy::On));
+                self.push_event(later, ExternalEvent::Ha(vm, HaPolicy::On));
                 let cut_at = at_ms + self.rng.in_range((0, 2500));
-                self.isolate_during(site, cut_at, cut_at + 12_000);
+                self.add_host_isolation(site, cut_at, cut_at + 12_000);
             }
-            FaultProfile::Net | FaultProfile::Clone | FaultProfile::HaToggles => self.net_fault(site, at_ms, until_ms),
-            _ if self.rng.percent(50) => self.net_fault(site, at_ms, until_ms),
-            _ => self.host_fault(site, at_ms, until_ms),
+            FaultProfile::Net | FaultProfile::Clone | FaultProfile::HaToggles => {
+                self.add_network_fault(site, at_ms, until_ms)
+            }
+            _ if self.rng.percent_chance(50) => self.add_network_fault(site, at_ms, until_ms),
+            _ => self.add_host_fault(site, at_ms, until_ms),
         }
     }
 
-    pub fn isolate_during(&mut self, site: usize, at_ms: u64, until_ms: u64) {
-        self.push(at_ms, ExternalEvent::Isolate(site));
-        self.push(until_ms, ExternalEvent::Reconnect(site));
+    pub fn add_host_isolation(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+        self.push_event(at_ms, ExternalEvent::Isolate(site));
+        self.push_event(until_ms, ExternalEvent::Reconnect(site));
     }
 
-    fn net_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+    fn add_network_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         let other = self.random_site();
         match self.rng.below(12) {
-            0..=3 => self.isolate_during(site, at_ms, until_ms),
+            0..=3 => self.add_host_isolation(site, at_ms, until_ms),
             4 if site != other => {
-                self.push(at_ms, ExternalEvent::CutOneWay(site, other));
-                self.push(until_ms, ExternalEvent::RestoreLink(site, other));
+                self.push_event(at_ms, ExternalEvent::CutOneWay(site, other));
+                self.push_event(until_ms, ExternalEvent::RestoreLink(site, other));
             }
             5 => {
-                self.push(at_ms, ExternalEvent::CutAll);
-                self.push(until_ms, ExternalEvent::RestoreAllLinks);
+                self.push_event(at_ms, ExternalEvent::CutAll);
+                self.push_event(until_ms, ExternalEvent::RestoreAllLinks);
             }
             6 | 7 => {
-                self.push(at_ms, ExternalEvent::KillServer(site));
-                self.push(until_ms, ExternalEvent::StartServer(site));
+                self.push_event(at_ms, ExternalEvent::KillServer(site));
+                self.push_event(until_ms, ExternalEvent::StartServer(site));
             }
-            8 => self.push(at_ms, ExternalEvent::ForceLeader(site)),
+            8 => self.push_event(at_ms, ExternalEvent::ForceLeader(site)),
             9 => {
                 let ms = self.rng.in_range((300, 3000));
-                self.push(at_ms, ExternalEvent::SlowStore(site, ms));
-                self.push(until_ms, ExternalEvent::SlowStore(site, 0));
+                self.push_event(at_ms, ExternalEvent::SlowStore(site, ms));
+                self.push_event(until_ms, ExternalEvent::SlowStore(site, 0));
             }
             10 => {
                 let ms = self.rng.in_range((300, 4000));
-                self.push(at_ms.saturating_sub(2000), ExternalEvent::Lag(site, ms));
-                self.isolate_during(site, at_ms, until_ms);
-                self.push(until_ms + 6000, ExternalEvent::Lag(site, 0));
+                self.push_event(at_ms.saturating_sub(2000), ExternalEvent::Lag(site, ms));
+                self.add_host_isolation(site, at_ms, until_ms);
+                self.push_event(until_ms + 6000, ExternalEvent::Lag(site, 0));
             }
             _ => {
-                self.isolate_during(site, at_ms, until_ms);
+                self.add_host_isolation(site, at_ms, until_ms);
                 let back = until_ms + self.rng.in_range((0, 2000));
-                self.push(back, ExternalEvent::ForceLeader(other));
+                self.push_event(back, ExternalEvent::ForceLeader(other));
             }
         }
     }
 
-    fn host_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+    fn add_host_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         match self.rng.below(13) {
             11 => {
                 let departs = match self.rng.below(3) {
@@ -166,35 +168,35 @@ impl FaultGenerator<'_> {
                     1 => ExternalEvent::Depart(site, DeparturePolicy::Stay),
                     _ => ExternalEvent::DepartLive(site),
                 };
-                self.push(at_ms, departs);
-                if self.rng.percent(70) {
+                self.push_event(at_ms, departs);
+                if self.rng.percent_chance(70) {
                     let goes = at_ms + self.rng.in_range((500, 12_000));
-                    self.push(goes, ExternalEvent::PowerOff(site));
-                    self.push(until_ms + 12_000, ExternalEvent::PowerOn(site, 1000));
+                    self.push_event(goes, ExternalEvent::PowerOff(site));
+                    self.push_event(until_ms + 12_000, ExternalEvent::PowerOn(site, 1000));
                 }
-                self.reactivate(site);
+                self.reactivate_host(site);
             }
             0..=3 => {
-                self.push(at_ms, ExternalEvent::PowerOff(site));
+                self.push_event(at_ms, ExternalEvent::PowerOff(site));
                 let boots = self.rng.in_range((500, 5000));
-                self.push(until_ms, ExternalEvent::PowerOn(site, boots));
+                self.push_event(until_ms, ExternalEvent::PowerOn(site, boots));
             }
-            4 => self.push(at_ms, ExternalEvent::KillGuard(site)),
+            4 => self.push_event(at_ms, ExternalEvent::KillGuard(site)),
             5 => {
-                self.push(at_ms, ExternalEvent::KillServer(site));
-                self.push(at_ms + 5, ExternalEvent::KillGuard(site));
-                self.push(until_ms, ExternalEvent::StartServer(site));
+                self.push_event(at_ms, ExternalEvent::KillServer(site));
+                self.push_event(at_ms + 5, ExternalEvent::KillGuard(site));
+                self.push_event(until_ms, ExternalEvent::StartServer(site));
             }
-            6 => self.push(at_ms, ExternalEvent::Reseed(site)),
+            6 => self.push_event(at_ms, ExternalEvent::Reseed(site)),
             7 => {
-                self.push(at_ms, ExternalEvent::ReadOnly(site, true));
-                self.push(until_ms, ExternalEvent::ReadOnly(site, false));
+                self.push_event(at_ms, ExternalEvent::ReadOnly(site, true));
+                self.push_event(until_ms, ExternalEvent::ReadOnly(site, false));
             }
-            8 if self.rng.percent(40) => {
+            8 if self.rng.percent_chance(40) => {
                 for site in 0..self.setup.hosts.iter().filter(|host| host.clone_of.is_none()).count() {
-                    self.push(at_ms, ExternalEvent::PowerOff(site));
+                    self.push_event(at_ms, ExternalEvent::PowerOff(site));
                     let boots = self.rng.in_range((500, 8000));
-                    self.push(until_ms, ExternalEvent::PowerOn(site, boots));
+                    self.push_event(until_ms, ExternalEvent::PowerOn(site, boots));
                 }
             }
             9 => {
@@ -203,14 +205,14 @@ impl FaultGenerator<'_> {
                     1 => ExternalEvent::Mode(site, HostMode::Maintenance),
                     _ => ExternalEvent::DrainLive(site),
                 };
-                self.push(at_ms, closes);
-                self.reactivate(site);
+                self.push_event(at_ms, closes);
+                self.reactivate_host(site);
             }
             10 => {
                 let vm = self.random_vm();
-                self.push(at_ms, ExternalEvent::GuestDies(vm));
+                self.push_event(at_ms, ExternalEvent::GuestDies(vm));
             }
-            _ => self.push(at_ms, ExternalEvent::ForceLeader(site)),
+            _ => self.push_event(at_ms, ExternalEvent::ForceLeader(site)),
         }
     }
 
@@ -234,12 +236,12 @@ impl FaultGenerator<'_> {
             failover_after_ms,
         };
         let Ok(timings) = Timings::new(fields) else { return };
-        self.push(at_ms, ExternalEvent::Timings(timings));
-        if self.profile != FaultProfile::SwitchOutages && self.rng.percent(60) {
+        self.push_event(at_ms, ExternalEvent::Timings(timings));
+        if self.profile != FaultProfile::SwitchOutages && self.rng.percent_chance(60) {
             let site = self.random_site();
             let cut_at = (at_ms + self.rng.in_range((0, 3000))).saturating_sub(1000);
             let until_ms = cut_at + self.fault_duration().max(failover_after_ms);
-            self.isolate_during(site, cut_at, until_ms);
+            self.add_host_isolation(site, cut_at, until_ms);
         }
     }
 
@@ -248,8 +250,8 @@ impl FaultGenerator<'_> {
     }
 
     /// Requests of clients, and events in guests and pools.
-    pub fn add_call(&mut self, at_ms: u64) {
-        let (vm, force) = (self.random_vm(), self.rng.percent(50));
+    pub fn add_client_call(&mut self, at_ms: u64) {
+        let (vm, force) = (self.random_vm(), self.rng.percent_chance(50));
         let what = match self.rng.below(22) {
             0 | 1 => ExternalEvent::Operation(vm, OperationKind::Stop { force }),
             2..=4 => ExternalEvent::Operation(vm, OperationKind::Start),
@@ -267,19 +269,19 @@ impl FaultGenerator<'_> {
             18 => ExternalEvent::GuestHalts(vm),
             drawn => return self.add_stall(at_ms, vm, drawn),
         };
-        self.push(at_ms, what);
+        self.push_event(at_ms, what);
     }
 
     /// Migrations within these times. Some meet a fault or a call of their own.
     pub fn add_migrations(&mut self, range: (u64, u64)) {
         for _ in 0..self.rng.in_range((5, 30)) {
             let (at_ms, vm, site) = (self.rng.in_range(range), self.random_vm(), self.random_site());
-            self.push(at_ms, ExternalEvent::Migrate(vm, site));
+            self.push_event(at_ms, ExternalEvent::Migrate(vm, site));
             let meanwhile = at_ms + self.rng.in_range((0, 3000));
             match self.rng.below(12) {
-                0 | 1 => self.add(meanwhile),
-                2 | 3 => self.push(meanwhile, ExternalEvent::Cancel(vm)),
-                4 => self.add_call(meanwhile),
+                0 | 1 => self.add_random_fault(meanwhile),
+                2 | 3 => self.push_event(meanwhile, ExternalEvent::Cancel(vm)),
+                4 => self.add_client_call(meanwhile),
                 _ => {}
             }
         }
@@ -293,7 +295,7 @@ impl FaultGenerator<'_> {
             20 => ExternalEvent::MonitorSilent(vm, active),
             _ => ExternalEvent::PoolsFull(site, active),
         };
-        self.push(at_ms, of(true));
-        self.push(until_ms, of(false));
+        self.push_event(at_ms, of(true));
+        self.push_event(until_ms, of(false));
     }
 }

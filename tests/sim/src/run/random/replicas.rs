@@ -7,75 +7,75 @@ use crate::world::external::ExternalEvent;
 use crate::world::replicas::StorageFault;
 
 impl FaultGenerator<'_> {
-    fn reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {
-        self.push(at_ms, ExternalEvent::PowerOff(site));
-        self.push(until_ms, ExternalEvent::PowerOn(site, 1500));
+    fn add_host_reboot(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+        self.push_event(at_ms, ExternalEvent::PowerOff(site));
+        self.push_event(until_ms, ExternalEvent::PowerOn(site, 1500));
     }
 
-    pub fn replica_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
+    pub fn add_replica_fault(&mut self, site: usize, at_ms: u64, until_ms: u64) {
         let other = self.random_site();
         let vm = self.random_vm();
         let storage = |fault| ExternalEvent::Storage(site, fault);
         match self.rng.below(11) {
-            0 => self.reboot(site, at_ms, at_ms + 300),
-            1 => self.push(at_ms, storage(StorageFault::KillExports)),
+            0 => self.add_host_reboot(site, at_ms, at_ms + 300),
+            1 => self.push_event(at_ms, storage(StorageFault::KillExports)),
             2 => {
-                self.push(at_ms, storage(StorageFault::FailDisk));
-                self.push(until_ms, storage(StorageFault::Repair));
+                self.push_event(at_ms, storage(StorageFault::FailDisk));
+                self.push_event(until_ms, storage(StorageFault::Repair));
             }
             drawn @ (3 | 4) => {
-                self.push(at_ms, storage(StorageFault::StallExports));
-                self.push(until_ms + 6000, storage(StorageFault::Repair));
+                self.push_event(at_ms, storage(StorageFault::StallExports));
+                self.push_event(until_ms + 6000, storage(StorageFault::Repair));
                 if drawn == 4 {
-                    self.reboot(other, at_ms + 1000, until_ms + 1000);
+                    self.add_host_reboot(other, at_ms + 1000, until_ms + 1000);
                 }
             }
             5 => {
-                if self.rng.percent(60) {
-                    self.push(at_ms - 3000, storage(StorageFault::BackUpPool));
+                if self.rng.percent_chance(60) {
+                    self.push_event(at_ms - 3000, storage(StorageFault::BackUpPool));
                 }
-                self.reboot(site, at_ms, until_ms);
-                self.push(at_ms + 1, storage(StorageFault::ReplacePool));
+                self.add_host_reboot(site, at_ms, until_ms);
+                self.push_event(at_ms + 1, storage(StorageFault::ReplacePool));
             }
             // A replica falls behind, then the primary dies.
             6 => {
-                self.isolate_during(site, at_ms, at_ms + 4000);
+                self.add_host_isolation(site, at_ms, at_ms + 4000);
                 let dies_ms = at_ms + self.rng.in_range((3000, 6000));
-                self.reboot(other, dies_ms, until_ms + 16_000);
-                self.push(at_ms + 16_000, ExternalEvent::Recover(vm, site));
+                self.add_host_reboot(other, dies_ms, until_ms + 16_000);
+                self.push_event(at_ms + 16_000, ExternalEvent::Recover(vm, site));
             }
             7 => {
-                self.push(
+                self.push_event(
                     at_ms,
                     ExternalEvent::Operation(vm, OperationKind::Stop { force: false }),
                 );
-                self.reboot(site, at_ms + 2500, at_ms + 3000);
-                self.push(until_ms + 2000, ExternalEvent::Operation(vm, OperationKind::Start));
+                self.add_host_reboot(site, at_ms + 2500, at_ms + 3000);
+                self.push_event(until_ms + 2000, ExternalEvent::Operation(vm, OperationKind::Start));
             }
             8 => {
-                self.push(at_ms, ExternalEvent::DrainLive(site));
-                self.push(until_ms, ExternalEvent::Mode(site, HostMode::Active));
-                self.reactivate(site);
+                self.push_event(at_ms, ExternalEvent::DrainLive(site));
+                self.push_event(until_ms, ExternalEvent::Mode(site, HostMode::Active));
+                self.reactivate_host(site);
             }
             _ if self.setup.guards_hang => {
-                self.push(at_ms, ExternalEvent::BlockGuard(site, 15_000));
-                self.push(at_ms, ExternalEvent::KillServer(site));
-                self.push(at_ms + 15_000, ExternalEvent::StartServer(site));
+                self.push_event(at_ms, ExternalEvent::BlockGuard(site, 15_000));
+                self.push_event(at_ms, ExternalEvent::KillServer(site));
+                self.push_event(at_ms + 15_000, ExternalEvent::StartServer(site));
             }
-            _ => self.push(at_ms, ExternalEvent::Migrate(vm, site)),
+            _ => self.push_event(at_ms, ExternalEvent::Migrate(vm, site)),
         }
     }
 
     /// One failure of a healthy cluster, which nobody repairs before the end.
-    pub fn single_failure(&mut self, at_ms: u64) {
+    pub fn add_single_failure(&mut self, at_ms: u64) {
         let site = self.random_site();
         let fault = match self.rng.below(9) {
-            0 => return self.reboot(site, at_ms, at_ms + 300),
+            0 => return self.add_host_reboot(site, at_ms, at_ms + 300),
             1 => ExternalEvent::PowerOff(site),
             2 => ExternalEvent::Isolate(site),
             3 => {
                 let other = (site + 1) % self.setup.hosts.len();
-                self.push(at_ms, ExternalEvent::CutOneWay(other, site));
+                self.push_event(at_ms, ExternalEvent::CutOneWay(other, site));
                 ExternalEvent::CutOneWay(site, other)
             }
             4 => ExternalEvent::KillServer(site),
@@ -84,6 +84,6 @@ impl FaultGenerator<'_> {
             7 => ExternalEvent::Storage(site, StorageFault::StallExports),
             _ => ExternalEvent::Storage(site, StorageFault::KillExports),
         };
-        self.push(at_ms, fault);
+        self.push_event(at_ms, fault);
     }
 }

@@ -3,15 +3,15 @@
 use plasmavmc_core::failover::liveness::BOOT_GRACE_MS;
 use plasmavmc_types::HostId;
 
-use super::Checker;
+use super::InvariantChecker;
 use crate::store::TxnAuthor;
 use crate::world::World;
 
 /// A dead server's observations stay valid for two heartbeats; after that, a controller round and a commit may take
 /// long.
-const EVIDENCE_GRACE_MS: u64 = 10_000;
+const OBSERVATION_TTL_MS: u64 = 10_000;
 
-impl Checker {
+impl InvariantChecker {
     /// Records the end of a server.
     pub fn record_server_exit(&mut self, began_ms: u64, ended_ms: u64) {
         self.server_lifetimes.push((began_ms, ended_ms));
@@ -32,7 +32,7 @@ impl World {
         }
         let mut living = self.sites.iter().filter_map(|site| site.server.as_ref());
         let mut ended = self.checker.server_lifetimes.iter();
-        let is_recent = |ended_ms: u64| ended_ms + EVIDENCE_GRACE_MS >= self.now_ms;
+        let is_recent = |ended_ms: u64| ended_ms + OBSERVATION_TTL_MS >= self.now_ms;
         let was_outlived = living.any(|server| server.began_ms <= last)
             || ended.any(|(began_ms, ended_ms)| *began_ms <= last && is_recent(*ended_ms));
         if !was_outlived {

@@ -8,7 +8,7 @@ use crate::world::World;
 
 impl ExternalEvent {
     /// Whether it is a client's call, which gets an answer.
-    pub fn is_call(&self) -> bool {
+    pub fn is_client_call(&self) -> bool {
         matches!(
             self,
             ExternalEvent::Create(_)

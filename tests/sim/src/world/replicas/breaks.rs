@@ -10,52 +10,52 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ReplicaRecord, ReplicaState, VmId};
 
-use super::keeper::Step;
+use super::keeper::KeeperStep;
 use crate::breaks::Break;
 use crate::world::World;
 
-fn record_in(change: &mut Transaction) -> Option<&mut ReplicaRecord> {
+fn replica_record_mut(change: &mut Transaction) -> Option<&mut ReplicaRecord> {
     change.puts.iter_mut().find_map(|entry| match entry {
         Entry::Replicas(_, record) => Some(record),
         _ => None,
     })
 }
 
-fn relabel(record: &mut ReplicaRecord, from: ReplicaState, to: ReplicaState) {
+fn replace_replica_state(record: &mut ReplicaRecord, from: ReplicaState, to: ReplicaState) {
     for replica in record.replicas.values_mut().filter(|replica| replica.state == from) {
         replica.state = to;
     }
 }
 
-fn relabel_all(view: &mut Arc<ClusterView>, from: ReplicaState, to: ReplicaState) {
+fn replace_state_in_view(view: &mut Arc<ClusterView>, from: ReplicaState, to: ReplicaState) {
     for record in Arc::make_mut(view)
         .vms
         .values_mut()
         .filter_map(|vm| vm.replicas.as_mut())
     {
-        relabel(&mut record.value, from, to);
+        replace_replica_state(&mut record.value, from, to);
     }
 }
 
 impl World {
-    pub fn break_controller_view(&self, view: &mut Arc<ClusterView>) {
+    pub fn falsify_controller_view(&self, view: &mut Arc<ClusterView>) {
         if self.has_break(Break::AnyCopy) {
-            relabel_all(view, ReplicaState::OutOfSync, ReplicaState::InSync);
+            replace_state_in_view(view, ReplicaState::OutOfSync, ReplicaState::InSync);
         }
     }
 
-    pub(super) fn broken_keeper_view(&self, site: usize, vm: VmId, view: &ClusterView) -> Option<ClusterView> {
+    pub(super) fn falsified_keeper_view(&self, site: usize, vm: VmId, view: &ClusterView) -> Option<ClusterView> {
         let breaks = [Break::UncleanAttach, Break::ColdStartEarly, Break::IdleReplica];
         let broken = breaks.into_iter().find(|broken| self.has_break(*broken))?;
         let here = &self.sites[site];
-        let known = ReplicaSet::of(view, vm).filter(|known| known.primary() == here.host)?;
+        let known = ReplicaSet::for_vm(view, vm).filter(|known| known.primary() == here.host)?;
         let mut view = view.clone();
         let record = &mut view.vms.get_mut(&vm)?.replicas.as_mut()?.value;
         match broken {
             Break::UncleanAttach => record.clean |= !record.live && here.live_qemu(vm).is_some(),
             Break::ColdStartEarly => record.replicas.get_mut(&here.host)?.boot = Some(here.boot),
             _ => {
-                for (host, replica) in known.in_set_except(here.host).filter(|_| record.live) {
+                for (host, replica) in known.set_members_except(here.host).filter(|_| record.live) {
                     view.hosts.get_mut(&host)?.session.as_mut()?.value.boot_id = replica.boot?;
                 }
             }
@@ -63,23 +63,23 @@ impl World {
         Some(view)
     }
 
-    pub(super) fn broken_recovery_view(&self) -> Arc<ClusterView> {
-        let mut view = self.store.newest().clone();
+    pub(super) fn falsified_recovery_view(&self) -> Arc<ClusterView> {
+        let mut view = self.store.latest_view().clone();
         if self.has_break(Break::MixtureUntold) {
-            relabel_all(&mut view, ReplicaState::Syncing, ReplicaState::OutOfSync);
+            replace_state_in_view(&mut view, ReplicaState::Syncing, ReplicaState::OutOfSync);
         }
         view
     }
 
-    pub(super) fn break_recovery(&self, mut change: Transaction) -> Transaction {
-        if let Some(record) = record_in(&mut change).filter(|_| self.has_break(Break::SpareIgnored)) {
-            relabel(record, ReplicaState::Diverged, ReplicaState::OutOfSync);
+    pub(super) fn falsify_recovery(&self, mut change: Transaction) -> Transaction {
+        if let Some(record) = replica_record_mut(&mut change).filter(|_| self.has_break(Break::SpareIgnored)) {
+            replace_replica_state(record, ReplicaState::Diverged, ReplicaState::OutOfSync);
         }
         change
     }
 }
 
-impl Step<'_> {
+impl KeeperStep<'_> {
     pub fn decide_files_with_breaks(&self, facts: replica::ReplicaInput<'_>) -> Option<replica::ReplicaAction> {
         let breaks = |broken| self.world.has_break(broken);
         let is_owner = facts.set.primary() == self.host;
@@ -100,7 +100,7 @@ impl Step<'_> {
             Break::OldExport
         });
         let none = BTreeSet::new();
-        replica::step(&replica::ReplicaInput {
+        replica::next_action(&replica::ReplicaInput {
             exports: if ignores_exports { &none } else { facts.exports },
             disk: if breaks(Break::NoCounter) {
                 PoolDiskState::Unchanged
@@ -111,9 +111,9 @@ impl Step<'_> {
         })
     }
 
-    pub fn break_commit(&self, change: &mut Transaction) {
+    pub fn falsify_commit(&self, change: &mut Transaction) {
         let breaks = |broken| self.world.has_break(broken);
-        let Some(known) = ReplicaSet::of(self.view, self.vm) else {
+        let Some(known) = ReplicaSet::for_vm(self.view, self.vm) else {
             return;
         };
         change.expects.retain(|key, _| match key {
@@ -121,7 +121,7 @@ impl Step<'_> {
             Key::Session(host) if *host == self.host => !breaks(Break::NoSession),
             _ => true,
         });
-        let Some(next) = record_in(change) else { return };
+        let Some(next) = replica_record_mut(change) else { return };
         for (host, replica) in &mut next.replicas {
             let Some(old) = known.replica(*host).filter(|old| old.state == ReplicaState::OutOfSync) else {
                 continue;

@@ -11,27 +11,27 @@
 use std::collections::BTreeMap;
 
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::replicas::accept::accept;
+use plasmavmc_core::replicas::accept::accept_stale_replica;
 use plasmavmc_core::replicas::replica::PoolDiskState;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Incarnation, PauseCause, ReplicaRecord, ReplicaState, VmId};
 
-use super::BLOCKS;
-use super::io::{IoError, Request};
+use super::BLOCKS_PER_VM;
+use super::io::{IoError, IoRequest};
 use crate::store::TxnAuthor;
 use crate::world::World;
-use crate::world::host::{SimRunState, Site};
+use crate::world::host::{SimHost, SimRunState};
 
-const NO_LOST_WRITE: &str = "no lost write";
+const RULE_NO_LOST_WRITE: &str = "no lost write";
 
 /// What the guest of one VM may find on its disks.
 #[derive(Debug, Clone)]
-pub struct Ledger {
+pub struct WriteLedger {
     /// The values of each block since its last flushed one.
-    history: [Vec<u64>; BLOCKS],
+    history: [Vec<u64>; BLOCKS_PER_VM],
     /// The index of the last acknowledged value in each history.
-    acknowledged: [usize; BLOCKS],
+    acknowledged: [usize; BLOCKS_PER_VM],
     /// The newest incarnation that has read the disks.
     incarnation: Option<Incarnation>,
     read_at_start: Vec<u64>,
@@ -39,11 +39,11 @@ pub struct Ledger {
     surplus_since_ms: BTreeMap<HostId, u64>,
 }
 
-impl Default for Ledger {
+impl Default for WriteLedger {
     fn default() -> Self {
         Self {
             history: std::array::from_fn(|_| vec![0]),
-            acknowledged: [0; BLOCKS],
+            acknowledged: [0; BLOCKS_PER_VM],
             incarnation: None,
             read_at_start: Vec::new(),
             surplus_since_ms: BTreeMap::new(),
@@ -51,16 +51,16 @@ impl Default for Ledger {
     }
 }
 
-impl Ledger {
-    fn has_flushed(&self, data: &[u64; BLOCKS]) -> bool {
-        (0..BLOCKS).all(|block| self.history[block].contains(&data[block]))
+impl WriteLedger {
+    fn has_flushed_writes(&self, data: &[u64; BLOCKS_PER_VM]) -> bool {
+        (0..BLOCKS_PER_VM).all(|block| self.history[block].contains(&data[block]))
     }
 
-    fn has_acknowledged(&self, data: &[u64; BLOCKS]) -> bool {
-        (0..BLOCKS).all(|block| self.history[block][self.acknowledged[block]..].contains(&data[block]))
+    fn has_acked_writes(&self, data: &[u64; BLOCKS_PER_VM]) -> bool {
+        (0..BLOCKS_PER_VM).all(|block| self.history[block][self.acknowledged[block]..].contains(&data[block]))
     }
 
-    fn acknowledge(&mut self, block: usize, value: u64) {
+    fn acknowledge_write(&mut self, block: usize, value: u64) {
         self.acknowledged[block] = self.history[block]
             .iter()
             .rposition(|other| *other == value)
@@ -68,7 +68,7 @@ impl Ledger {
     }
 }
 
-fn in_sync(record: &ReplicaRecord) -> Vec<HostId> {
+fn in_sync_hosts(record: &ReplicaRecord) -> Vec<HostId> {
     let replicas = record
         .replicas
         .iter()
@@ -77,44 +77,44 @@ fn in_sync(record: &ReplicaRecord) -> Vec<HostId> {
 }
 
 impl World {
-    fn ledger(&mut self, vm: VmId) -> &mut Ledger {
+    fn write_ledger_mut(&mut self, vm: VmId) -> &mut WriteLedger {
         self.checker.ledgers.entry(vm).or_default()
     }
 
-    fn disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
+    fn report_disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
         self.report_violation(
             rule,
             format!("{} on {}: {text}", self.vm_name(vm), self.sites[site].name),
         );
     }
 
-    fn is_superseded(&mut self, site: usize, vm: VmId) -> bool {
-        self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation) < self.ledger(vm).incarnation
+    fn is_qemu_superseded(&mut self, site: usize, vm: VmId) -> bool {
+        self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation) < self.write_ledger_mut(vm).incarnation
     }
 
-    pub(super) fn record_request(&mut self, site: usize, vm: VmId, request: Request) {
-        if let Request::Write { block, value } = request
-            && !self.is_superseded(site, vm)
+    pub(super) fn record_io_request(&mut self, site: usize, vm: VmId, request: IoRequest) {
+        if let IoRequest::Write { block, value } = request
+            && !self.is_qemu_superseded(site, vm)
         {
-            self.ledger(vm).history[block].push(value);
+            self.write_ledger_mut(vm).history[block].push(value);
         }
     }
 
-    pub(super) fn record_acknowledgement(&mut self, site: usize, vm: VmId, request: Request) {
-        if self.is_superseded(site, vm) {
+    pub(super) fn record_io_ack(&mut self, site: usize, vm: VmId, request: IoRequest) {
+        if self.is_qemu_superseded(site, vm) {
             // A write may have reached the new host before the failover.
-            if let Request::Write { value, .. } = request
-                && !self.ledger(vm).read_at_start.contains(&value)
+            if let IoRequest::Write { value, .. } = request
+                && !self.write_ledger_mut(vm).read_at_start.contains(&value)
             {
-                self.disk_violation("one writer", site, vm, "a superseded QEMU acknowledges a write");
+                self.report_disk_violation("one writer", site, vm, "a superseded QEMU acknowledges a write");
             }
             return;
         }
-        let ledger = self.ledger(vm);
+        let ledger = self.write_ledger_mut(vm);
         match request {
-            Request::Write { block, value } => ledger.acknowledge(block, value),
-            Request::Flush => {
-                for block in 0..BLOCKS {
+            IoRequest::Write { block, value } => ledger.acknowledge_write(block, value),
+            IoRequest::Flush => {
+                for block in 0..BLOCKS_PER_VM {
                     ledger.history[block].drain(..std::mem::take(&mut ledger.acknowledged[block]));
                 }
             }
@@ -128,26 +128,26 @@ impl World {
         let Some(file) = self.sites[site].storage.files.get(&vm).copied() else {
             return;
         };
-        if self.is_superseded(site, vm) {
+        if self.is_qemu_superseded(site, vm) {
             return;
         }
         let incarnation = self.sites[site].live_qemu(vm).map(|qemu| qemu.incarnation);
-        let has_replicas = ReplicaSet::of(self.store.newest(), vm).is_some();
-        let ledger = self.ledger(vm);
-        if !ledger.has_flushed(&file.cached) || has_replicas && !ledger.has_acknowledged(&file.cached) {
+        let has_replicas = ReplicaSet::for_vm(self.store.latest_view(), vm).is_some();
+        let ledger = self.write_ledger_mut(vm);
+        if !ledger.has_flushed_writes(&file.cached) || has_replicas && !ledger.has_acked_writes(&file.cached) {
             let text = format!("the guest reads {:?}, expected {ledger:?}", file.cached);
-            return self.disk_violation(NO_LOST_WRITE, site, vm, &text);
+            return self.report_disk_violation(RULE_NO_LOST_WRITE, site, vm, &text);
         }
         ledger.incarnation = incarnation;
         ledger.read_at_start.extend(file.cached);
-        for block in 0..BLOCKS {
-            ledger.acknowledge(block, file.cached[block]);
+        for block in 0..BLOCKS_PER_VM {
+            ledger.acknowledge_write(block, file.cached[block]);
             ledger.history[block].truncate(ledger.acknowledged[block] + 1);
         }
     }
 
     fn check_in_sync(&mut self, vm: VmId) {
-        let known = ReplicaSet::of(self.store.newest(), vm).filter(|known| !known.is_deleted());
+        let known = ReplicaSet::for_vm(self.store.latest_view(), vm).filter(|known| !known.is_deleted());
         let (Some(known), Some(ledger)) = (known, self.checker.ledgers.get(&vm)) else {
             return;
         };
@@ -159,39 +159,43 @@ impl World {
                 .storage
                 .files
                 .get(&vm)
-                .filter(|_| site.storage.disk() == PoolDiskState::Unchanged)?;
+                .filter(|_| site.storage.disk_state() == PoolDiskState::Unchanged)?;
             let has_cache = site.powered && replica.boot == Some(site.boot);
-            let is_stale = !ledger.has_flushed(&file.durable) || has_cache && !ledger.has_acknowledged(&file.cached);
+            let is_stale =
+                !ledger.has_flushed_writes(&file.durable) || has_cache && !ledger.has_acked_writes(&file.cached);
             is_stale.then(|| (site.index, format!("{file:?} counts as in sync, expected {ledger:?}")))
         });
         if let Some((site, text)) = stale {
-            self.disk_violation(NO_LOST_WRITE, site, vm, &text);
+            self.report_disk_violation(RULE_NO_LOST_WRITE, site, vm, &text);
         }
     }
 
     /// Checks a change of the replica record that has just been committed.
     pub fn check_replica_record(&mut self, before: &ClusterView, by: TxnAuthor, vm: VmId, next: &ReplicaRecord) {
         self.log_replica_record(before, vm, next);
-        let Some(known) = ReplicaSet::of(before, vm) else {
+        let Some(known) = ReplicaSet::for_vm(before, vm) else {
             return;
         };
-        let (old, new) = (in_sync(&known.replicas.value), in_sync(next));
+        let (old, new) = (in_sync_hosts(&known.replicas.value), in_sync_hosts(next));
         self.counts.resyncs += u64::from(new.len() > old.len());
         if let TxnAuthor::Keeper(site) = by
             && old != new
             && !known.has_open_session(self.sites[site].host)
         {
-            self.disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
+            self.report_disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
         }
         let boot = |record: &ReplicaRecord| record.replicas.get(&known.primary()).and_then(|replica| replica.boot);
         let is_cold_start = next.live && boot(next) != boot(&known.replicas.value);
         if is_cold_start && !old.iter().any(|host| known.is_in_sync(*host)) {
             self.counts.cold_starts += 1;
-            self.ledger(vm).acknowledged = [0; BLOCKS];
+            self.write_ledger_mut(vm).acknowledged = [0; BLOCKS_PER_VM];
         }
         let now_ms = self.now_ms;
         for (host, _) in next.replicas.iter().filter(|(_, replica)| replica.is_surplus) {
-            self.ledger(vm).surplus_since_ms.entry(*host).or_insert(now_ms);
+            self.write_ledger_mut(vm)
+                .surplus_since_ms
+                .entry(*host)
+                .or_insert(now_ms);
         }
         if let (TxnAuthor::Client, [host]) = (by, new.as_slice()) {
             self.record_accepted_loss(self.site_index(*host), vm, &old);
@@ -212,7 +216,7 @@ impl World {
             )
         };
         let text = describe(next);
-        if ReplicaSet::of(before, vm).is_some_and(|known| describe(&known.replicas.value) == text) {
+        if ReplicaSet::for_vm(before, vm).is_some_and(|known| describe(&known.replicas.value) == text) {
             self.log_detail(|| {
                 format!(
                     "{text}; live {}, clean {}, moving {}",
@@ -228,21 +232,21 @@ impl World {
 
     /// An admin recovers a VM from an older replica, after making sure that the hosts with newer data are off.
     pub fn recover_from_replica(&self, vm: VmId, site: usize) -> Option<Transaction> {
-        let view = self.broken_recovery_view();
-        let known = ReplicaSet::of(&view, vm).filter(|known| !known.is_deleted())?;
-        let newer = in_sync(&known.replicas.value);
-        let is_in_use = |site: &Site| site.powered && newer.contains(&site.host) || site.live_qemu(vm).is_some();
+        let view = self.falsified_recovery_view();
+        let known = ReplicaSet::for_vm(&view, vm).filter(|known| !known.is_deleted())?;
+        let newer = in_sync_hosts(&known.replicas.value);
+        let is_in_use = |site: &SimHost| site.powered && newer.contains(&site.host) || site.live_qemu(vm).is_some();
         let here = &self.sites[site];
-        if self.sites.iter().any(is_in_use) || !here.is_up() || here.storage.disk() == PoolDiskState::Replaced {
+        if self.sites.iter().any(is_in_use) || !here.is_up() || here.storage.disk_state() == PoolDiskState::Replaced {
             return None;
         }
         let id = known
             .replica(here.host)
             .and(here.storage.files.get(&vm))
             .map(|file| file.id);
-        accept(&known, here.host, id)
+        accept_stale_replica(&known, here.host, id)
             .ok()
-            .map(|change| self.break_recovery(change))
+            .map(|change| self.falsify_recovery(change))
     }
 
     fn record_accepted_loss(&mut self, site: usize, vm: VmId, newer: &[HostId]) {
@@ -258,27 +262,27 @@ impl World {
         let Some(file) = storage.files.get(&vm).copied() else {
             return;
         };
-        let mut history: [Vec<u64>; BLOCKS] =
+        let mut history: [Vec<u64>; BLOCKS_PER_VM] =
             std::array::from_fn(|block| vec![file.durable[block], file.cached[block]]);
         for (block, value) in storage.exports.values().filter_map(|export| export.queued) {
             history[block].push(value);
         }
-        let ledger = self.ledger(vm);
+        let ledger = self.write_ledger_mut(vm);
         ledger.history = history;
-        ledger.acknowledged = [1; BLOCKS];
+        ledger.acknowledged = [1; BLOCKS_PER_VM];
         if file.is_inconsistent {
-            self.disk_violation("consistent recovery", site, vm, "recovered from an unfinished sync");
+            self.report_disk_violation("consistent recovery", site, vm, "recovered from an unfinished sync");
         }
     }
 
-    pub(super) fn check_overwrite(&mut self, site: usize, vm: VmId) {
+    pub(super) fn check_file_overwrite(&mut self, site: usize, vm: VmId) {
         if self.sites[site]
             .storage
             .files
             .get(&vm)
             .is_some_and(|file| file.must_be_kept)
         {
-            self.disk_violation(
+            self.report_disk_violation(
                 "newer data is kept",
                 site,
                 vm,
@@ -288,18 +292,18 @@ impl World {
     }
 
     /// A surplus replica must outlive a host that was already dead when it became surplus.
-    pub(super) fn check_deletion(&mut self, site: usize, known: &ReplicaSet<'_>) {
+    pub(super) fn check_replica_deletion(&mut self, site: usize, known: &ReplicaSet<'_>) {
         let Some(spec) = known.spec().filter(|_| !known.is_deleted()) else {
             return;
         };
-        self.check_overwrite(site, known.vm);
+        self.check_file_overwrite(site, known.vm);
         let host = self.sites[site].host;
-        let since_ms = self.ledger(known.vm).surplus_since_ms.remove(&host);
-        let remaining = known.in_set_except(host).filter(|(other, _)| {
+        let since_ms = self.write_ledger_mut(known.vm).surplus_since_ms.remove(&host);
+        let remaining = known.set_members_except(host).filter(|(other, _)| {
             self.sites[self.site_index(*other)].powered || self.checker.heartbeats.get(other).copied() >= since_ms
         });
         if remaining.count() < spec.replicas as usize {
-            self.disk_violation(
+            self.report_disk_violation(
                 "enough replicas",
                 site,
                 known.vm,
@@ -310,16 +314,17 @@ impl World {
 
     /// Whether all up-to-date files of a VM were lost with replaced pools, so that it cannot start.
     pub fn has_lost_disks(&self, vm: VmId) -> bool {
-        let Some(known) = ReplicaSet::of(self.store.newest(), vm).filter(|known| !known.is_deleted()) else {
+        let Some(known) = ReplicaSet::for_vm(self.store.latest_view(), vm).filter(|known| !known.is_deleted()) else {
             return false;
         };
         let has_files = |host: &HostId| self.sites[self.site_index(*host)].storage.files.contains_key(&vm);
-        self.sites.iter().any(|site| site.storage.was_replaced) && !in_sync(&known.replicas.value).iter().any(has_files)
+        self.sites.iter().any(|site| site.storage.was_replaced)
+            && !in_sync_hosts(&known.replicas.value).iter().any(has_files)
     }
 
     /// How the replicas of a VM differ from their desired state.
-    pub fn unsettled_replicas(&self, vm: VmId) -> Option<String> {
-        let known = ReplicaSet::of(self.store.newest(), vm)?;
+    pub fn replica_convergence_gap(&self, vm: VmId) -> Option<String> {
+        let known = ReplicaSet::for_vm(self.store.latest_view(), vm)?;
         let site = &self.sites[self.site_index(known.primary())];
         let graph = site.storage.graphs.get(&vm)?;
         let replicas = &known.replicas.value.replicas;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_types::{AttemptId, PauseCause, ReplicaEpoch, VmId};
 
-use super::{BLOCKS, Bitmap};
+use super::{BLOCKS_PER_VM, BlockBitmap};
 use crate::breaks::Break;
 use crate::world::host::SimRunState;
 use crate::world::{SimEvent, World};
@@ -17,27 +17,27 @@ const REQUEST_INTERVAL_MS: (u64, u64) = (5, 700);
 #[derive(Debug, Clone, Default)]
 pub(super) struct BlockGraph {
     /// The attached replicas, by site.
-    pub links: BTreeMap<usize, Link>,
+    pub links: BTreeMap<usize, NbdConnection>,
     /// The blocks that each replica may lack, by its id.
-    pub dirty: BTreeMap<ReplicaEpoch, Bitmap>,
+    pub dirty: BTreeMap<ReplicaEpoch, BlockBitmap>,
     /// The keeper has paused the guest to change the graph.
     pub is_halted: bool,
     pub error: Option<IoError>,
     /// The request in flight, and the sites that have completed it.
-    request: Option<(Request, BTreeSet<usize>)>,
+    request: Option<(IoRequest, BTreeSet<usize>)>,
 }
 
 /// An NBD connection.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Link {
+pub(super) struct NbdConnection {
     pub key: u64,
     pub export: ReplicaEpoch,
-    pub disks: Bitmap,
+    pub disks: BlockBitmap,
     pub is_broken: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Request {
+pub(super) enum IoRequest {
     Write { block: usize, value: u64 },
     Flush,
 }
@@ -49,14 +49,14 @@ pub(super) enum IoError {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Response {
+pub(super) enum IoResponse {
     Ok,
     Error,
     None,
 }
 
 impl World {
-    pub(super) fn graph(&mut self, site: usize, vm: VmId) -> &mut BlockGraph {
+    pub(super) fn block_graph_mut(&mut self, site: usize, vm: VmId) -> &mut BlockGraph {
         self.sites[site].storage.graphs.entry(vm).or_default()
     }
 
@@ -73,9 +73,9 @@ impl World {
         if !self.has_local_disks(vm) {
             return true;
         }
-        *self.graph(site, vm) = BlockGraph::default();
-        let view = self.store.at(self.sites[site].applied).view.clone();
-        if let Some(known) = ReplicaSet::of(&view, vm).filter(|_| is_incoming) {
+        *self.block_graph_mut(site, vm) = BlockGraph::default();
+        let view = self.store.commit_at(self.sites[site].applied).view.clone();
+        if let Some(known) = ReplicaSet::for_vm(&view, vm).filter(|_| is_incoming) {
             self.track_in_sync_replicas(site, &known);
         }
         self.schedule_in(1, SimEvent::GuestIo { site, vm, attempt });
@@ -83,13 +83,13 @@ impl World {
     }
 
     pub(super) fn track_in_sync_replicas(&mut self, site: usize, known: &ReplicaSet<'_>) {
-        let replicas = known.in_set_except(self.sites[site].host);
-        self.graph(site, known.vm)
+        let replicas = known.set_members_except(self.sites[site].host);
+        self.block_graph_mut(site, known.vm)
             .dirty
             .extend(replicas.map(|(_, replica)| (replica.id, 0)));
     }
 
-    pub fn guest_io(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
+    pub fn guest_io_tick(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
         if self.sites[site]
             .live_qemu(vm)
             .is_none_or(|qemu| qemu.attempt != attempt)
@@ -99,65 +99,67 @@ impl World {
         let interval_ms = self.rng.in_range(REQUEST_INTERVAL_MS);
         self.schedule_in(interval_ms, SimEvent::GuestIo { site, vm, attempt });
         // A user or a thaw can resume a guest that the keeper has paused.
-        if !self.sites[site].is_executing(vm) || self.graph(site, vm).is_halted && !self.rng.percent(30) {
+        if !self.sites[site].is_executing(vm)
+            || self.block_graph_mut(site, vm).is_halted && !self.rng.percent_chance(30)
+        {
             return;
         }
-        self.graph(site, vm).error = None;
-        if self.graph(site, vm).request.is_none() && self.now_ms < self.setup.guests_idle_from_ms {
-            let request = if self.rng.percent(20) {
-                Request::Flush
+        self.block_graph_mut(site, vm).error = None;
+        if self.block_graph_mut(site, vm).request.is_none() && self.now_ms < self.setup.guests_idle_from_ms {
+            let request = if self.rng.percent_chance(20) {
+                IoRequest::Flush
             } else {
-                Request::Write {
-                    block: self.rng.index(BLOCKS),
+                IoRequest::Write {
+                    block: self.rng.index(BLOCKS_PER_VM),
                     value: self.store.next_id(),
                 }
             };
-            self.record_request(site, vm, request);
-            self.graph(site, vm).request = Some((request, BTreeSet::new()));
+            self.record_io_request(site, vm, request);
+            self.block_graph_mut(site, vm).request = Some((request, BTreeSet::new()));
         }
         self.advance_request(site, vm, 25);
     }
 
     /// Completes the request in flight. Returns false if it fails or hangs.
-    pub(super) fn drain(&mut self, site: usize, vm: VmId) -> bool {
+    pub(super) fn drain_io(&mut self, site: usize, vm: VmId) -> bool {
         if !self.has_io_error(site, vm) {
             self.advance_request(site, vm, 0);
         }
-        self.graph(site, vm).request.is_none()
+        self.block_graph_mut(site, vm).request.is_none()
     }
 
     fn advance_request(&mut self, site: usize, vm: VmId, slow_percent: u64) {
-        let graph = self.graph(site, vm);
+        let graph = self.block_graph_mut(site, vm);
         let Some((request, mut completed)) = graph.request.take() else {
             return;
         };
         let blocks = match request {
-            Request::Write { block, .. } => 1 << block,
-            Request::Flush => 0,
+            IoRequest::Write { block, .. } => 1 << block,
+            IoRequest::Flush => 0,
         };
         graph.dirty.values_mut().for_each(|dirty| *dirty |= blocks);
         let replicas = graph.links.iter().filter(|(_, link)| link.disks & blocks == blocks);
         let targets: Vec<usize> = replicas.map(|(to, _)| *to).chain([site]).collect();
         for &to in &targets {
-            if completed.contains(&to) || self.rng.percent(slow_percent) {
+            if completed.contains(&to) || self.rng.percent_chance(slow_percent) {
                 continue;
             }
-            match self.submit(site, to, vm, request) {
-                Response::Ok => drop(completed.insert(to)),
-                Response::Error => return self.fail_request(site, to, vm, request),
-                Response::None => {}
+            match self.submit_io(site, to, vm, request) {
+                IoResponse::Ok => drop(completed.insert(to)),
+                IoResponse::Error => return self.fail_request(site, to, vm, request),
+                IoResponse::None => {}
             }
         }
         if targets.iter().all(|to| completed.contains(to)) {
-            self.record_acknowledgement(site, vm, request);
+            self.record_io_ack(site, vm, request);
         } else {
-            self.graph(site, vm).request = Some((request, completed));
+            self.block_graph_mut(site, vm).request = Some((request, completed));
         }
     }
 
-    fn fail_request(&mut self, site: usize, at: usize, vm: VmId, request: Request) {
+    fn fail_request(&mut self, site: usize, at: usize, vm: VmId, request: IoRequest) {
         let blames_replicas = self.has_break(Break::ErrorDropsReplica);
-        let graph = self.graph(site, vm);
+        let graph = self.block_graph_mut(site, vm);
         graph.request = Some((request, BTreeSet::new()));
         graph.error = Some(if at == site && !blames_replicas {
             IoError::LocalDisk
@@ -180,39 +182,46 @@ impl World {
     }
 
     /// The response of the export with this key to a probe.
-    pub(super) fn probe(&self, from: usize, to: usize, key: u64) -> Response {
+    pub(super) fn probe_export(&self, from: usize, to: usize, key: u64) -> IoResponse {
         let target = &self.sites[to];
-        if !target.powered || target.paused || !self.connected(from, to) {
-            return Response::None;
+        if !target.powered || target.paused || !self.are_connected(from, to) {
+            return IoResponse::None;
         }
         match target.storage.exports.get(&key) {
-            Some(export) if export.is_stalled => Response::None,
-            Some(_) => Response::Ok,
-            None => Response::Error,
+            Some(export) if export.is_stalled => IoResponse::None,
+            Some(_) => IoResponse::Ok,
+            None => IoResponse::Error,
         }
     }
 
     /// Sends a request to the local disk or to an attached replica.
-    fn submit(&mut self, site: usize, to: usize, vm: VmId, request: Request) -> Response {
-        let Some(mut link) = self.graph(site, vm).links.get(&to).copied() else {
-            return self.execute(site, vm, request);
+    fn submit_io(&mut self, site: usize, to: usize, vm: VmId, request: IoRequest) -> IoResponse {
+        let Some(mut link) = self.block_graph_mut(site, vm).links.get(&to).copied() else {
+            return self.execute_io(site, vm, request);
         };
         let response = if link.is_broken {
-            Response::Error
+            IoResponse::Error
         } else {
             self.send_to_export(site, to, vm, link.key, request)
         };
-        link.is_broken = response == Response::Error;
-        self.graph(site, vm).links.insert(to, link);
+        link.is_broken = response == IoResponse::Error;
+        self.block_graph_mut(site, vm).links.insert(to, link);
         response
     }
 
-    pub(super) fn send_to_export(&mut self, site: usize, to: usize, vm: VmId, key: u64, request: Request) -> Response {
-        let response = self.probe(site, to, key);
-        if response == Response::Ok {
-            return self.execute(to, vm, request);
+    pub(super) fn send_to_export(
+        &mut self,
+        site: usize,
+        to: usize,
+        vm: VmId,
+        key: u64,
+        request: IoRequest,
+    ) -> IoResponse {
+        let response = self.probe_export(site, to, key);
+        if response == IoResponse::Ok {
+            return self.execute_io(to, vm, request);
         }
-        if let Request::Write { block, value } = request
+        if let IoRequest::Write { block, value } = request
             && self.is_link_up(site, to)
             && let Some(export) = self.sites[to]
                 .storage
@@ -225,32 +234,38 @@ impl World {
         response
     }
 
-    fn execute(&mut self, site: usize, vm: VmId, request: Request) -> Response {
+    fn execute_io(&mut self, site: usize, vm: VmId, request: IoRequest) -> IoResponse {
         let storage = &mut self.sites[site].storage;
         let Some(file) = storage.files.get_mut(&vm).filter(|_| !storage.is_failing) else {
-            return Response::Error;
+            return IoResponse::Error;
         };
         match request {
-            Request::Write { block, value } => file.cached[block] = value,
-            Request::Flush => file.durable = file.cached,
+            IoRequest::Write { block, value } => file.cached[block] = value,
+            IoRequest::Flush => file.durable = file.cached,
         }
-        Response::Ok
+        IoResponse::Ok
     }
 
     /// Flushes the local disks and all attached replicas. Returns whether all succeeded.
-    pub(super) fn flush_all(&mut self, site: usize, vm: VmId) -> bool {
-        let targets: Vec<usize> = self.graph(site, vm).links.keys().copied().chain([site]).collect();
-        self.drain(site, vm)
+    pub(super) fn flush_all_disks(&mut self, site: usize, vm: VmId) -> bool {
+        let targets: Vec<usize> = self
+            .block_graph_mut(site, vm)
+            .links
+            .keys()
+            .copied()
+            .chain([site])
+            .collect();
+        self.drain_io(site, vm)
             && targets
                 .into_iter()
-                .all(|to| self.submit(site, to, vm, Request::Flush) == Response::Ok)
+                .all(|to| self.submit_io(site, to, vm, IoRequest::Flush) == IoResponse::Ok)
     }
 
     /// QEMU flushes its disks before it completes a migration.
     pub fn flush_for_migration(&mut self, site: usize, vm: VmId) -> bool {
         if self.has_break(Break::MoveWithoutFlush) {
-            return self.drain(site, vm);
+            return self.drain_io(site, vm);
         }
-        !self.has_local_disks(vm) || self.flush_all(site, vm)
+        !self.has_local_disks(vm) || self.flush_all_disks(site, vm)
     }
 }

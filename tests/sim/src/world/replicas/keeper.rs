@@ -9,7 +9,7 @@ use plasmavmc_core::view::{ClusterView, revision_of};
 use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
 
 use super::primary::{Primary, Resync};
-use super::storage::{Export, File};
+use super::storage::{NbdExport, ReplicaFile};
 use crate::breaks::Break;
 use crate::store::{ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 use crate::world::World;
@@ -27,7 +27,7 @@ pub enum StartApproval {
 
 /// A request from the VM's host to open the replica.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct OpenRequest {
+pub(super) struct OpenReplicaRequest {
     pub export: ReplicaEpoch,
     pub key: u64,
     pub revision: u64,
@@ -35,7 +35,7 @@ pub(super) struct OpenRequest {
 
 /// What follows a commit if it succeeds.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum AfterCommit {
+pub(super) enum PostCommitAction {
     Nothing,
     Start,
     Sync(Resync),
@@ -46,12 +46,12 @@ struct PendingCommit {
     number: u64,
     deadline_ms: u64,
     outcome: Option<TxnOutcome>,
-    then: AfterCommit,
+    then: PostCommitAction,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Keeper {
-    pub(super) open_request: Option<OpenRequest>,
+    pub(super) open_request: Option<OpenReplicaRequest>,
     pub(super) primary: Option<Primary>,
     pub(super) flushed_at: Option<ReplicaEpoch>,
     commit: Option<PendingCommit>,
@@ -60,7 +60,7 @@ pub struct Keeper {
 }
 
 /// One step of a keeper, which is taken out of its server meanwhile.
-pub(super) struct Step<'a> {
+pub(super) struct KeeperStep<'a> {
     pub world: &'a mut World,
     pub keeper: &'a mut Keeper,
     pub view: &'a ClusterView,
@@ -84,14 +84,14 @@ impl World {
                 .is_some_and(|stored| record::needs_keeper(stored, host))
             {
                 self.sites[site].storage.close_exports(vm);
-                self.answer_start(site, vm, StartApproval::Refused);
+                self.answer_start_request(site, vm, StartApproval::Refused);
                 continue;
             }
             let mut keeper = keeper.unwrap_or_default();
             if keeper.next_step_ms <= self.now_ms {
-                let broken_view = self.broken_keeper_view(site, vm, view);
+                let broken_view = self.falsified_keeper_view(site, vm, view);
                 let view = broken_view.as_ref().unwrap_or(view);
-                let mut step = Step {
+                let mut step = KeeperStep {
                     world: self,
                     keeper: &mut keeper,
                     view,
@@ -102,7 +102,7 @@ impl World {
                 if step.run() {
                     let duration_ms = self.rng.in_range(self.setup.delays.action);
                     keeper.next_step_ms = self.now_ms + duration_ms;
-                    self.maybe_interrupt(vm);
+                    self.maybe_fail_host(vm);
                 }
             }
             if keeper.next_step_ms > self.now_ms {
@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    pub fn keeper_committed(&mut self, site: usize, vm: VmId, number: u64, outcome: TxnOutcome) {
+    pub fn on_keeper_commit(&mut self, site: usize, vm: VmId, number: u64, outcome: TxnOutcome) {
         let keeper = self.sites[site]
             .server
             .as_mut()
@@ -128,9 +128,9 @@ impl World {
         }
     }
 
-    fn answer_start(&mut self, site: usize, vm: VmId, answer: StartApproval) {
+    fn answer_start_request(&mut self, site: usize, vm: VmId, answer: StartApproval) {
         if let Some(entry) = self
-            .entry(site, vm)
+            .vm_entry_mut(site, vm)
             .filter(|entry| entry.approval == StartApproval::Requested)
         {
             entry.approval = answer;
@@ -144,7 +144,7 @@ impl World {
     }
 }
 
-impl Step<'_> {
+impl KeeperStep<'_> {
     /// Returns whether it did something.
     fn run(&mut self) -> bool {
         if let Some(commit) = self.keeper.commit {
@@ -162,7 +162,7 @@ impl Step<'_> {
             .live_qemu(self.vm)
             .copied()
             .filter(|qemu| Some(qemu.attempt) == attempt);
-        let known = ReplicaSet::of(self.view, self.vm);
+        let known = ReplicaSet::for_vm(self.view, self.vm);
         self.keeper
             .primary
             .take_if(|primary| known.is_none() || qemu.is_none_or(|qemu| qemu.attempt != primary.attempt));
@@ -173,39 +173,42 @@ impl Step<'_> {
             .session
             .is_some_and(|own| own.revision == stored_session);
         if !has_session || qemu.is_none() && here.storage.is_failing {
-            return self.refuse();
+            return self.refuse_vm_start();
         }
         let Some(known) = known else {
-            return self.create_record(qemu, is_starting);
+            return self.create_replica_record(qemu, is_starting);
         };
-        if let Some(action) = self.decide_files(&known, qemu.is_some()) {
-            return self.change_files(&known, action);
+        if let Some(action) = self.decide_file_action(&known, qemu.is_some()) {
+            return self.apply_file_action(&known, action);
         }
         if known.primary() != self.host || known.is_deleted() {
-            return self.refuse();
+            return self.refuse_vm_start();
         }
         match qemu {
             Some(qemu)
-                if !self.is_claimed(&qemu) || known.is_switching_over() || qemu.run == SimRunState::PostMigrate =>
+                if !self.is_qemu_claimed(&qemu)
+                    || known.is_switching_over()
+                    || qemu.run == SimRunState::PostMigrate =>
             {
                 false
             }
-            Some(qemu) => self.with_qemu(&known, &qemu),
-            None => self.without_qemu(&known, is_starting),
+            Some(qemu) => self.step_primary(&known, &qemu),
+            None => self.run_without_qemu(&known, is_starting),
         }
     }
 
-    fn refuse(&mut self) -> bool {
-        self.world.answer_start(self.site, self.vm, StartApproval::Refused);
+    fn refuse_vm_start(&mut self) -> bool {
+        self.world
+            .answer_start_request(self.site, self.vm, StartApproval::Refused);
         false
     }
 
-    fn is_claimed(&self, qemu: &SimQemu) -> bool {
+    fn is_qemu_claimed(&self, qemu: &SimQemu) -> bool {
         let status = self.view.vms.get(&self.vm).and_then(|vm| vm.current_status());
         status.is_some_and(|status| status.value.attempt == qemu.attempt)
     }
 
-    fn file_id(&self) -> Option<ReplicaEpoch> {
+    fn replica_file_id(&self) -> Option<ReplicaEpoch> {
         self.world.sites[self.site]
             .storage
             .files
@@ -213,9 +216,9 @@ impl Step<'_> {
             .map(|file| file.id)
     }
 
-    pub fn commit(&mut self, mut change: Transaction, then: AfterCommit) -> bool {
-        self.world.check_change(&change);
-        self.break_commit(&mut change);
+    pub fn commit(&mut self, mut change: Transaction, then: PostCommitAction) -> bool {
+        self.world.check_transaction(&change);
+        self.falsify_commit(&mut change);
         let world = &mut *self.world;
         let number = world.store.next_id();
         let deadline_ms = world.now_ms + COMMIT_TIMEOUT_MS;
@@ -225,10 +228,10 @@ impl Step<'_> {
             outcome: None,
             then,
         });
-        let is_late = !world.healed && world.rng.percent(world.setup.interrupt_percent * 2);
+        let is_late = !world.healed && world.rng.percent_chance(world.setup.interrupt_percent * 2);
         let delay_ms = if is_late { world.rng.in_range((1000, 9000)) } else { 0 };
         let txn = SimTxn::new(change, TxnAuthor::Keeper(self.site), "replicas");
-        world.propose_after(delay_ms, self.site, txn, ReplyTo::Keeper { vm: self.vm, number });
+        world.propose_txn_after(delay_ms, self.site, txn, ReplyTo::Keeper { vm: self.vm, number });
         true
     }
 
@@ -238,9 +241,12 @@ impl Step<'_> {
             Some(TxnOutcome::Done(revision)) if revision <= self.view.revision => {
                 self.keeper.is_answered = true;
                 match commit.then {
-                    AfterCommit::Nothing => {}
-                    AfterCommit::Start => self.world.answer_start(self.site, self.vm, StartApproval::Granted),
-                    AfterCommit::Sync(resync) => self.start_resync(resync),
+                    PostCommitAction::Nothing => {}
+                    PostCommitAction::Start => {
+                        self.world
+                            .answer_start_request(self.site, self.vm, StartApproval::Granted)
+                    }
+                    PostCommitAction::Sync(resync) => self.start_resync(resync),
                 }
             }
             Some(TxnOutcome::Raced) => {}
@@ -251,27 +257,29 @@ impl Step<'_> {
         true
     }
 
-    fn create_record(&mut self, qemu: Option<SimQemu>, is_starting: bool) -> bool {
-        if !qemu.map_or(is_starting, |qemu| self.is_claimed(&qemu) && self.is_steady(&qemu)) {
+    fn create_replica_record(&mut self, qemu: Option<SimQemu>, is_starting: bool) -> bool {
+        if !qemu.map_or(is_starting, |qemu| {
+            self.is_qemu_claimed(&qemu) && self.can_pause_guest(&qemu)
+        }) {
             return false;
         }
         let here = &mut self.world.sites[self.site];
         let Some((id, change)) = record::create(self.view, self.vm, self.host, here.boot, qemu.is_some()) else {
-            return self.refuse();
+            return self.refuse_vm_start();
         };
         if let Some(file) = here.storage.files.get_mut(&self.vm) {
             file.id = id;
         }
-        self.world.raise_stamp(self.site, self.view) && self.commit(change, AfterCommit::Nothing)
+        self.world.raise_stamp(self.site, self.view) && self.commit(change, PostCommitAction::Nothing)
     }
 
-    fn open_request(&self) -> Option<OpenRequest> {
+    fn open_request(&self) -> Option<OpenReplicaRequest> {
         self.keeper
             .open_request
             .filter(|request| request.revision <= self.view.revision)
     }
 
-    fn decide_files(&self, set: &ReplicaSet<'_>, has_qemu: bool) -> Option<replica::ReplicaAction> {
+    fn decide_file_action(&self, set: &ReplicaSet<'_>, has_qemu: bool) -> Option<replica::ReplicaAction> {
         let here = &self.world.sites[self.site];
         let requested = self.open_request().map(|request| request.export);
         let exports = here.storage.exports.values().filter(|export| export.vm == self.vm);
@@ -284,41 +292,41 @@ impl Step<'_> {
             host: self.host,
             boot: here.boot,
             disk: if checks_stamp {
-                here.storage.disk()
+                here.storage.disk_state()
             } else {
                 PoolDiskState::Unchanged
             },
             has_qemu,
             exports: &exports.collect(),
-            files: self.file_id().filter(|_| !has_qemu),
+            files: self.replica_file_id().filter(|_| !has_qemu),
             live_hosts: &set.hosts_alive_since_change(&self.world.heartbeat_ages(self.site)),
         })
     }
 
-    fn change_files(&mut self, known: &ReplicaSet<'_>, action: replica::ReplicaAction) -> bool {
+    fn apply_file_action(&mut self, known: &ReplicaSet<'_>, action: replica::ReplicaAction) -> bool {
         let (site, vm) = (self.site, self.vm);
         let request = self.open_request();
         let storage = &mut self.world.sites[site].storage;
         match action {
-            replica::ReplicaAction::Commit(change) => return self.commit(*change, AfterCommit::Nothing),
+            replica::ReplicaAction::Commit(change) => return self.commit(*change, PostCommitAction::Nothing),
             replica::ReplicaAction::KillExport(_) => storage.close_exports(vm),
             replica::ReplicaAction::Quarantine => drop(storage.files.remove(&vm)),
             replica::ReplicaAction::Create(id) if request.is_some() => {
                 storage.files.insert(
                     vm,
-                    File {
+                    ReplicaFile {
                         is_inconsistent: true,
-                        ..File::empty(id)
+                        ..ReplicaFile::empty(id)
                     },
                 );
             }
             replica::ReplicaAction::Delete => {
-                self.world.check_deletion(site, known);
+                self.world.check_replica_deletion(site, known);
                 self.world.sites[site].storage.files.remove(&vm);
             }
             replica::ReplicaAction::Export(number) => {
                 let Some(request) = request.filter(|request| request.export == number) else {
-                    return self.refuse();
+                    return self.refuse_vm_start();
                 };
                 if !self.world.raise_stamp(site, self.view) {
                     return false;
@@ -327,7 +335,7 @@ impl Step<'_> {
                 exports.retain(|_, export| (export.vm, export.number) != (vm, number));
                 exports.insert(
                     request.key,
-                    Export {
+                    NbdExport {
                         vm,
                         number,
                         is_stalled: false,
@@ -336,23 +344,23 @@ impl Step<'_> {
                 );
                 self.keeper.open_request = None;
             }
-            replica::ReplicaAction::Create(_) | replica::ReplicaAction::WaitForQemu => return self.refuse(),
+            replica::ReplicaAction::Create(_) | replica::ReplicaAction::WaitForQemu => return self.refuse_vm_start(),
         }
         self.world.trace_replicas(site, vm, || format!("{action:?}"));
         true
     }
 
-    pub fn decide(
+    pub fn decide_primary_action(
         &self,
         set: &ReplicaSet<'_>,
         qemu: Option<&primary::PrimaryQemu>,
         failed_hosts: &BTreeSet<HostId>,
     ) -> Option<primary::PrimaryAction> {
-        primary::step(&primary::PrimaryInput {
+        primary::next_action(&primary::PrimaryInput {
             set,
             host: self.host,
             boot: self.world.sites[self.site].boot,
-            has_disks: qemu.is_some() || self.file_id() == set.replica(self.host).map(|replica| replica.id),
+            has_disks: qemu.is_some() || self.replica_file_id() == set.replica(self.host).map(|replica| replica.id),
             is_commit_resolved: self.keeper.is_answered || self.world.has_break(Break::NotCountedUp),
             flushed_at: self.keeper.flushed_at,
             unavailable_ms: set.unavailable_ms(&self.world.heartbeat_ages(self.site)),
@@ -362,14 +370,14 @@ impl Step<'_> {
         })
     }
 
-    fn without_qemu(&mut self, known: &ReplicaSet<'_>, is_starting: bool) -> bool {
+    fn run_without_qemu(&mut self, known: &ReplicaSet<'_>, is_starting: bool) -> bool {
         if let Some(change) = record::remove(known) {
-            return self.commit(change, AfterCommit::Start);
+            return self.commit(change, PostCommitAction::Start);
         }
-        match self.decide(known, None, &BTreeSet::new()) {
-            Some(primary::PrimaryAction::Commit(change)) => self.commit(*change, AfterCommit::Nothing),
-            Some(primary::PrimaryAction::Start(change)) if is_starting => self.commit(*change, AfterCommit::Start),
-            _ => self.refuse(),
+        match self.decide_primary_action(known, None, &BTreeSet::new()) {
+            Some(primary::PrimaryAction::Commit(change)) => self.commit(*change, PostCommitAction::Nothing),
+            Some(primary::PrimaryAction::Start(change)) if is_starting => self.commit(*change, PostCommitAction::Start),
+            _ => self.refuse_vm_start(),
         }
     }
 }

@@ -17,13 +17,13 @@ mod keeper;
 mod primary;
 mod storage;
 
-pub use check::Ledger;
+pub use check::WriteLedger;
 pub use keeper::{Keeper, StartApproval};
 pub use storage::{Storage, StorageFault};
 
 /// Every VM has two disks of two blocks each.
-const BLOCKS: usize = 4;
+const BLOCKS_PER_VM: usize = 4;
 /// A set of blocks, one bit each.
-type Bitmap = u8;
-const FIRST_DISK: Bitmap = 0b0011;
-const ALL_DISKS: Bitmap = 0b1111;
+type BlockBitmap = u8;
+const FIRST_DISK: BlockBitmap = 0b0011;
+const ALL_DISKS: BlockBitmap = 0b1111;

@@ -6,9 +6,9 @@ use plasmavmc_core::replicas::primary::{GuestRunState, PrimaryAction, ResyncPhas
 use plasmavmc_core::replicas::{ReplicaSet, primary, record};
 use plasmavmc_types::{AttemptId, HaPolicy, HostId, PauseCause, QemuExit, ReplicaEpoch, ReplicaState};
 
-use super::io::{BlockGraph, IoError, Link, Request, Response};
-use super::keeper::{AfterCommit, OpenRequest, Step};
-use super::{ALL_DISKS, BLOCKS, FIRST_DISK};
+use super::io::{BlockGraph, IoError, IoRequest, IoResponse, NbdConnection};
+use super::keeper::{KeeperStep, OpenReplicaRequest, PostCommitAction};
+use super::{ALL_DISKS, BLOCKS_PER_VM, FIRST_DISK};
 use crate::breaks::Break;
 use crate::world::host::{SimQemu, SimRunState};
 
@@ -42,13 +42,13 @@ pub(super) struct Resync {
     is_attaching: bool,
 }
 
-impl Step<'_> {
-    fn graph(&mut self) -> &mut BlockGraph {
-        self.world.graph(self.site, self.vm)
+impl KeeperStep<'_> {
+    fn block_graph(&mut self) -> &mut BlockGraph {
+        self.world.block_graph_mut(self.site, self.vm)
     }
 
     /// Whether the guest can be paused for a change.
-    pub fn is_steady(&self, qemu: &SimQemu) -> bool {
+    pub fn can_pause_guest(&self, qemu: &SimQemu) -> bool {
         matches!(
             qemu.run,
             SimRunState::Running | SimRunState::Paused(PauseCause::Requested)
@@ -56,24 +56,24 @@ impl Step<'_> {
             && !qemu.freeze_mark
     }
 
-    pub fn with_qemu(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
+    pub fn step_primary(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
         let mut primary = match self.keeper.primary.take() {
             Some(primary) => primary,
             None if qemu.stopped => return false,
-            None => self.adopt(known, qemu),
+            None => self.adopt_block_graph(known, qemu),
         };
         let has_acted = match primary.resync.filter(|resync| resync.is_attaching) {
-            Some(resync) => self.attach(&mut primary, resync, qemu),
-            None => self.advance_resync(&mut primary, known, qemu) | self.act(&mut primary, known, qemu),
+            Some(resync) => self.attach_replica(&mut primary, resync, qemu),
+            None => self.advance_resync(&mut primary, known, qemu) | self.run_next_action(&mut primary, known, qemu),
         };
         self.keeper.primary = Some(primary);
         has_acted
     }
 
     /// Reads the block graph of a QEMU that was just started, or that an earlier server has left.
-    fn adopt(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> Primary {
+    fn adopt_block_graph(&mut self, known: &ReplicaSet<'_>, qemu: &SimQemu) -> Primary {
         let now_ms = self.world.now_ms;
-        let links = self.graph().links.clone();
+        let links = self.block_graph().links.clone();
         let host_of = |site: &usize| self.world.sites[*site].host;
         let is_torn = links.iter().any(|(site, link)| {
             link.disks != ALL_DISKS
@@ -102,35 +102,37 @@ impl Step<'_> {
     }
 
     /// Probes an attached replica, and cuts its connection if it is lost. Returns whether it is healthy.
-    fn watch(&mut self, host: HostId, last_response_ms: &mut u64) -> bool {
+    fn probe_replica(&mut self, host: HostId, last_response_ms: &mut u64) -> bool {
         let to = self.world.site_index(host);
-        let Some(mut link) = self.graph().links.get(&to).copied() else {
+        let Some(mut link) = self.block_graph().links.get(&to).copied() else {
             return false;
         };
-        match self.world.probe(self.site, to, link.key) {
+        match self.world.probe_export(self.site, to, link.key) {
             _ if self.world.has_break(Break::NoProbes) => {}
-            Response::Ok => *last_response_ms = self.world.now_ms,
-            Response::Error => link.is_broken = true,
-            Response::None => link.is_broken |= self.world.now_ms > *last_response_ms + REPLICA_TIMEOUT_MS,
+            IoResponse::Ok => *last_response_ms = self.world.now_ms,
+            IoResponse::Error => link.is_broken = true,
+            IoResponse::None => link.is_broken |= self.world.now_ms > *last_response_ms + REPLICA_TIMEOUT_MS,
         }
-        self.graph().links.insert(to, link);
+        self.block_graph().links.insert(to, link);
         if link.is_broken && self.world.has_break(Break::QemuFirstOut) {
-            self.graph().links.remove(&to);
+            self.block_graph().links.remove(&to);
         }
         !link.is_broken
     }
 
-    fn observe(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> primary::PrimaryQemu {
+    fn observe_qemu(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> primary::PrimaryQemu {
         let mut replicas = BTreeMap::new();
         if self.world.has_break(Break::StartKeepsSet) {
             let healthy = primary::AttachedReplica {
                 has_all_disks: true,
                 is_healthy: true,
             };
-            replicas.extend(known.in_set_except(self.host).map(|(host, _)| (host, healthy)));
+            replicas.extend(known.set_members_except(self.host).map(|(host, _)| (host, healthy)));
         }
         for (host, last_response_ms) in &mut primary.members {
-            let is_healthy = last_response_ms.as_mut().is_some_and(|last| self.watch(*host, last));
+            let is_healthy = last_response_ms
+                .as_mut()
+                .is_some_and(|last| self.probe_replica(*host, last));
             replicas.insert(
                 *host,
                 primary::AttachedReplica {
@@ -140,12 +142,12 @@ impl Step<'_> {
             );
         }
         let is_stalled = qemu.run == SimRunState::Paused(PauseCause::IoError);
-        let has_failed_disk = is_stalled && self.graph().error == Some(IoError::LocalDisk);
+        let has_failed_disk = is_stalled && self.block_graph().error == Some(IoError::LocalDisk);
         let retries =
             is_stalled && !has_failed_disk && primary.retry_io_at_ms.is_some_and(|at| at <= self.world.now_ms);
         let guest = match qemu.run {
             SimRunState::Shutdown => GuestRunState::Off,
-            _ if retries || primary.is_torn || self.graph().is_halted => GuestRunState::Paused,
+            _ if retries || primary.is_torn || self.block_graph().is_halted => GuestRunState::Paused,
             _ => GuestRunState::Running,
         };
         let server = self.world.sites[self.site].server.as_ref();
@@ -160,19 +162,19 @@ impl Step<'_> {
         }
     }
 
-    fn act(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
-        let observed = self.observe(primary, known, qemu);
+    fn run_next_action(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
+        let observed = self.observe_qemu(primary, known, qemu);
         primary
             .backoff_until_ms
             .retain(|_, until_ms| *until_ms > self.world.now_ms);
-        let is_unfit = |host: &HostId| !self.is_steady(qemu) || primary.backoff_until_ms.contains_key(host);
+        let is_unfit = |host: &HostId| !self.can_pause_guest(qemu) || primary.backoff_until_ms.contains_key(host);
         let unfit: BTreeSet<HostId> = known.replicas.value.replicas.keys().copied().filter(is_unfit).collect();
-        let Some(action) = self.decide(known, Some(&observed), &unfit) else {
+        let Some(action) = self.decide_primary_action(known, Some(&observed), &unfit) else {
             return !observed.is_frozen && self.maintain(primary, known, qemu);
         };
         match action {
             PrimaryAction::Commit(change) | PrimaryAction::Start(change) => {
-                return self.commit(*change, AfterCommit::Nothing);
+                return self.commit(*change, PostCommitAction::Nothing);
             }
             PrimaryAction::StartResync {
                 commit,
@@ -181,17 +183,17 @@ impl Step<'_> {
                 full,
             } => {
                 let target = self.world.site_index(to);
-                if !self.world.sites[target].is_up() || !self.world.connected(self.site, target) {
+                if !self.world.sites[target].is_up() || !self.world.are_connected(self.site, target) {
                     primary
                         .backoff_until_ms
                         .insert(to, self.world.now_ms + RETRY_INTERVAL_MS);
                     return false;
                 }
                 let resync = self.new_resync(known, to, export, full);
-                return self.commit(*commit, AfterCommit::Sync(resync));
+                return self.commit(*commit, PostCommitAction::Sync(resync));
             }
             PrimaryAction::Kill => self.world.kill_qemu(self.site, self.vm, QemuExit::Killed),
-            _ if qemu.stopped => self.tear(primary),
+            _ if qemu.stopped => self.mark_graph_torn(primary),
             PrimaryAction::Attach(host) => {
                 let export = known
                     .replica(host)
@@ -211,12 +213,12 @@ impl Step<'_> {
                 });
             }
             PrimaryAction::Flush(host) => self.flush_joined(primary, known, host),
-            PrimaryAction::Detach(_) => self.detach(primary, known),
-            PrimaryAction::Continue => self.resume(primary, known),
+            PrimaryAction::Detach(_) => self.detach_stale_replicas(primary, known),
+            PrimaryAction::Continue => self.resume_guest(primary, known),
             PrimaryAction::Quit if primary.has_quit => return false,
             PrimaryAction::Quit => {
                 primary.has_quit = true;
-                let is_flushed = self.world.has_break(Break::QuitWithoutFlush) || self.flush(known);
+                let is_flushed = self.world.has_break(Break::QuitWithoutFlush) || self.flush_members(known);
                 self.keeper.flushed_at = is_flushed.then_some(known.replicas.value.epoch);
             }
         }
@@ -228,13 +230,13 @@ impl Step<'_> {
         if known.replicas.value.moving.is_some() {
             return false;
         }
-        let migrate = known.ready_to_migrate().filter(|_| primary.resync.is_none());
+        let migrate = known.mark_migration_ready().filter(|_| primary.resync.is_none());
         if let Some(change) = migrate.or_else(|| record::remove(known).filter(|_| primary.members.is_empty())) {
-            return self.commit(change, AfterCommit::Nothing);
+            return self.commit(change, PostCommitAction::Nothing);
         }
         if primary.flush_at_ms <= self.world.now_ms && !qemu.stopped && !self.world.has_break(Break::NoProbes) {
             primary.flush_at_ms = self.world.now_ms + FLUSH_INTERVAL_MS;
-            self.flush(known);
+            self.flush_members(known);
         }
         false
     }
@@ -247,7 +249,7 @@ impl Step<'_> {
             join: primary::Resync {
                 to,
                 export,
-                step: ResyncPhase::Copying,
+                phase: ResyncPhase::Copying,
             },
             id: replica.map_or(export, |replica| replica.id),
             key: self.world.store.next_id(),
@@ -259,9 +261,9 @@ impl Step<'_> {
 
     pub fn start_resync(&mut self, resync: Resync) {
         if resync.is_full {
-            self.graph().dirty.insert(resync.id, ALL_DISKS);
+            self.block_graph().dirty.insert(resync.id, ALL_DISKS);
         } else if self.world.has_break(Break::NotedAnyQemu) {
-            self.graph().dirty.entry(resync.id).or_default();
+            self.block_graph().dirty.entry(resync.id).or_default();
         }
         let resync = self.request_export(resync);
         if let Some(primary) = &mut self.keeper.primary {
@@ -274,7 +276,7 @@ impl Step<'_> {
         if self.world.is_link_up(self.site, to)
             && let Some(server) = &mut self.world.sites[to].server
         {
-            let request = OpenRequest {
+            let request = OpenReplicaRequest {
                 export: resync.join.export,
                 key: resync.key,
                 revision: self.view.revision,
@@ -294,7 +296,7 @@ impl Step<'_> {
         let Some(resync) = primary
             .resync
             .as_mut()
-            .filter(|resync| resync.join.step == ResyncPhase::Copying)
+            .filter(|resync| resync.join.phase == ResyncPhase::Copying)
         else {
             return false;
         };
@@ -303,7 +305,7 @@ impl Step<'_> {
         } else {
             self.copy_blocks(resync, 1)
         } {
-            Some(0 | 1) => resync.join.step = ResyncPhase::Converged,
+            Some(0 | 1) => resync.join.phase = ResyncPhase::Converged,
             Some(_) => resync.deadline_ms = self.world.now_ms + REPLICA_TIMEOUT_MS,
             None if self.world.now_ms < resync.deadline_ms => return false,
             None => self.abort_resync(primary),
@@ -325,56 +327,62 @@ impl Step<'_> {
         let to = self.world.site_index(resync.join.to);
         let storage = &self.world.sites[site].storage;
         let source = *storage.files.get(&vm)?;
-        if storage.is_failing || self.world.probe(site, to, resync.key) != Response::Ok {
+        if storage.is_failing || self.world.probe_export(site, to, resync.key) != IoResponse::Ok {
             return None;
         }
-        let dirty = *self.graph().dirty.get(&resync.id)?;
-        for block in (0..BLOCKS).filter(|block| dirty >> block & 1 == 1).take(limit) {
-            let write = Request::Write {
+        let dirty = *self.block_graph().dirty.get(&resync.id)?;
+        for block in (0..BLOCKS_PER_VM).filter(|block| dirty >> block & 1 == 1).take(limit) {
+            let write = IoRequest::Write {
                 block,
                 value: source.cached[block],
             };
-            if self.world.send_to_export(site, to, vm, resync.key, write) != Response::Ok {
+            if self.world.send_to_export(site, to, vm, resync.key, write) != IoResponse::Ok {
                 return None;
             }
-            self.world.check_overwrite(to, vm);
+            self.world.check_file_overwrite(to, vm);
             self.world.sites[to].storage.files.get_mut(&vm)?.is_inconsistent = true;
-            *self.graph().dirty.get_mut(&resync.id)? &= !(1 << block);
+            *self.block_graph().dirty.get_mut(&resync.id)? &= !(1 << block);
         }
-        Some(self.graph().dirty.get(&resync.id)?.count_ones())
+        Some(self.block_graph().dirty.get(&resync.id)?.count_ones())
     }
 
     /// Pauses the guest, copies the rest, and adds the replica to one disk per call.
-    fn attach(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &SimQemu) -> bool {
+    fn attach_replica(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &SimQemu) -> bool {
         let to = self.world.site_index(resync.join.to);
-        let is_second_disk = self.graph().links.get(&to).is_some_and(|link| link.key == resync.key);
-        if self.world.probe(self.site, to, resync.key) != Response::Ok && self.world.now_ms < resync.deadline_ms {
+        let is_second_disk = self
+            .block_graph()
+            .links
+            .get(&to)
+            .is_some_and(|link| link.key == resync.key);
+        if self.world.probe_export(self.site, to, resync.key) != IoResponse::Ok
+            && self.world.now_ms < resync.deadline_ms
+        {
             return false;
         }
-        let mut link = Link {
+        let mut link = NbdConnection {
             key: resync.key,
             export: resync.join.export,
             disks: FIRST_DISK,
             is_broken: false,
         };
-        let succeeds = if qemu.stopped || self.world.should_fail() {
+        let succeeds = if qemu.stopped || self.world.draw_action_failure() {
             is_second_disk && self.world.has_break(Break::OneDisk)
         } else if is_second_disk {
             link.disks = ALL_DISKS;
-            self.graph().dirty.get(&resync.id) == Some(&0) || self.world.has_break(Break::GateOpen)
+            self.block_graph().dirty.get(&resync.id) == Some(&0) || self.world.has_break(Break::GateOpen)
         } else {
-            self.graph().is_halted |= qemu.run == SimRunState::Running;
-            self.world.drain(self.site, self.vm) && self.copy_blocks(&resync, BLOCKS).is_some()
+            self.block_graph().is_halted |= qemu.run == SimRunState::Running;
+            self.world.drain_io(self.site, self.vm) && self.copy_blocks(&resync, BLOCKS_PER_VM).is_some()
         };
         if !succeeds {
-            self.tear(primary);
+            self.mark_graph_torn(primary);
             return true;
         }
-        self.graph().links.insert(to, link);
+        self.block_graph().links.insert(to, link);
         if is_second_disk {
             primary.members.insert(resync.join.to, Some(self.world.now_ms));
             resync.is_attaching = false;
-            resync.join.step = ResyncPhase::Mirroring;
+            resync.join.phase = ResyncPhase::Mirroring;
             primary.resync = Some(resync);
             if let Some(file) = self.world.sites[to].storage.files.get_mut(&self.vm) {
                 file.is_inconsistent = false;
@@ -383,24 +391,24 @@ impl Step<'_> {
         true
     }
 
-    fn tear(&mut self, primary: &mut Primary) {
+    fn mark_graph_torn(&mut self, primary: &mut Primary) {
         primary.is_torn = true;
         primary.members.values_mut().for_each(|member| *member = None);
         self.abort_resync(primary);
     }
 
     /// Flushes all members. Only this clears the dirty bitmap of an attached replica.
-    fn flush(&mut self, known: &ReplicaSet<'_>) -> bool {
-        let is_flushed = self.world.flush_all(self.site, self.vm);
+    fn flush_members(&mut self, known: &ReplicaSet<'_>) -> bool {
+        let is_flushed = self.world.flush_all_disks(self.site, self.vm);
         for (host, replica) in known.replicas.value.replicas.iter().filter(|_| is_flushed) {
             let site = self.world.site_index(*host);
             if self
-                .graph()
+                .block_graph()
                 .links
                 .get(&site)
                 .is_some_and(|link| link.disks == ALL_DISKS)
             {
-                self.graph().dirty.insert(replica.id, 0);
+                self.block_graph().dirty.insert(replica.id, 0);
             }
         }
         is_flushed
@@ -410,13 +418,13 @@ impl Step<'_> {
         let reboots = !self.world.sites[self.world.site_index(host)].powered;
         let is_skipped = self.world.has_break(Break::NoFlush) || reboots && self.world.has_break(Break::FlushAnyBoot);
         match &mut primary.resync {
-            Some(resync) if is_skipped || self.flush(known) => resync.join.step = ResyncPhase::Flushed,
-            _ => self.tear(primary),
+            Some(resync) if is_skipped || self.flush_members(known) => resync.join.phase = ResyncPhase::Flushed,
+            _ => self.mark_graph_torn(primary),
         }
     }
 
     /// Takes all replicas out of the graph that the record does not list as in sync.
-    fn detach(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
+    fn detach_stale_replicas(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
         self.abort_resync(primary);
         primary.members.retain(|host, _| {
             known
@@ -428,18 +436,18 @@ impl Step<'_> {
             .keys()
             .map(|host| self.world.site_index(*host))
             .collect();
-        self.graph().links.retain(|site, _| staying.contains(site));
-        self.graph().is_halted = true;
+        self.block_graph().links.retain(|site, _| staying.contains(site));
+        self.block_graph().is_halted = true;
         primary.is_torn = false;
         primary.retry_io_at_ms = Some(self.world.now_ms);
     }
 
-    fn resume(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
+    fn resume_guest(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>) {
         if primary.is_torn {
-            self.detach(primary, known);
+            self.detach_stale_replicas(primary, known);
         }
-        self.graph().is_halted = false;
-        self.graph().error = None;
+        self.block_graph().is_halted = false;
+        self.block_graph().error = None;
         if let Some(qemu) = self.world.sites[self.site].qemus.get_mut(&self.vm)
             && qemu.run == SimRunState::Paused(PauseCause::IoError)
         {

@@ -6,7 +6,7 @@ use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ReplicaEpoch, VmId};
 
-use super::BLOCKS;
+use super::BLOCKS_PER_VM;
 use super::io::BlockGraph;
 use crate::breaks::Break;
 use crate::world::external::ExternalEvent;
@@ -14,23 +14,23 @@ use crate::world::{SimEvent, World};
 
 /// The disks of one VM on one host. Each write has a value of its own.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct File {
+pub(super) struct ReplicaFile {
     pub id: ReplicaEpoch,
-    pub cached: [u64; BLOCKS],
+    pub cached: [u64; BLOCKS_PER_VM],
     /// What survives a power failure.
-    pub durable: [u64; BLOCKS],
+    pub durable: [u64; BLOCKS_PER_VM],
     /// A sync has started and not finished.
     pub is_inconsistent: bool,
     /// It has writes that an admin gave up by recovering from an older replica.
     pub must_be_kept: bool,
 }
 
-impl File {
+impl ReplicaFile {
     pub fn empty(id: ReplicaEpoch) -> Self {
         Self {
             id,
-            cached: [0; BLOCKS],
-            durable: [0; BLOCKS],
+            cached: [0; BLOCKS_PER_VM],
+            durable: [0; BLOCKS_PER_VM],
             is_inconsistent: false,
             must_be_kept: false,
         }
@@ -39,7 +39,7 @@ impl File {
 
 /// An NBD server for a replica. It outlives the server of its host.
 #[derive(Debug, Clone)]
-pub(super) struct Export {
+pub(super) struct NbdExport {
     pub vm: VmId,
     pub number: ReplicaEpoch,
     pub is_stalled: bool,
@@ -49,9 +49,9 @@ pub(super) struct Export {
 
 #[derive(Debug, Clone, Default)]
 pub struct Storage {
-    pub(super) files: BTreeMap<VmId, File>,
+    pub(super) files: BTreeMap<VmId, ReplicaFile>,
     /// By the key that QEMU needs to connect.
-    pub(super) exports: BTreeMap<u64, Export>,
+    pub(super) exports: BTreeMap<u64, NbdExport>,
     pub(super) graphs: BTreeMap<VmId, BlockGraph>,
     /// The disk returns I/O errors.
     pub(super) is_failing: bool,
@@ -59,12 +59,12 @@ pub struct Storage {
     /// The pool's stamp on the disk, and in the store.
     stamp: u64,
     stored_stamp: u64,
-    backup: Option<(u64, BTreeMap<VmId, File>)>,
+    backup: Option<(u64, BTreeMap<VmId, ReplicaFile>)>,
 }
 
 impl Storage {
-    pub(super) fn disk(&self) -> PoolDiskState {
-        PoolDiskState::of(self.stamp, self.stored_stamp)
+    pub(super) fn disk_state(&self) -> PoolDiskState {
+        PoolDiskState::from_stamps(self.stamp, self.stored_stamp)
     }
 
     fn raise_stamp(&mut self) {
@@ -73,7 +73,9 @@ impl Storage {
     }
 
     pub fn create_disks(&mut self, vm: VmId) {
-        self.files.entry(vm).or_insert(File::empty(ReplicaEpoch::from_raw(0)));
+        self.files
+            .entry(vm)
+            .or_insert(ReplicaFile::empty(ReplicaEpoch::from_raw(0)));
     }
 
     pub fn close_exports(&mut self, vm: VmId) {
@@ -103,7 +105,7 @@ impl StorageFault {
         (Self::ReplacePool, "replace-pool"),
     ];
 
-    pub fn named(word: &str) -> Option<Self> {
+    pub fn from_name(word: &str) -> Option<Self> {
         Self::NAMES
             .iter()
             .find(|(_, name)| *name == word)
@@ -119,7 +121,7 @@ impl StorageFault {
 }
 
 impl World {
-    pub fn storage_fault(&mut self, site: usize, fault: StorageFault) {
+    pub fn inject_storage_fault(&mut self, site: usize, fault: StorageFault) {
         let is_on = self.sites[site].powered;
         let storage = &mut self.sites[site].storage;
         match fault {
@@ -138,7 +140,7 @@ impl World {
                 }
             }
             // The daemon detects only backups that are older than its last stamp.
-            StorageFault::BackUpPool if is_on && storage.disk() == PoolDiskState::Unchanged => {
+            StorageFault::BackUpPool if is_on && storage.disk_state() == PoolDiskState::Unchanged => {
                 let mut files = storage.files.clone();
                 files.values_mut().for_each(|file| file.cached = file.durable);
                 storage.backup = Some((storage.stamp, files));
@@ -158,7 +160,7 @@ impl World {
             self.sites[site].storage.exports.clear();
         }
         for file in self.sites[site].storage.files.values_mut() {
-            for block in (0..BLOCKS).filter(|_| self.rng.percent(25)) {
+            for block in (0..BLOCKS_PER_VM).filter(|_| self.rng.percent_chance(25)) {
                 file.durable[block] = file.cached[block];
             }
             file.cached = file.durable;
@@ -172,7 +174,7 @@ impl World {
             .vms
             .values()
             .filter_map(|vm| vm.replicas.as_ref()?.value.replicas.get(&here.host));
-        let is_allowed = here.storage.disk() == PoolDiskState::Unchanged || !replicas.any(is_trusted);
+        let is_allowed = here.storage.disk_state() == PoolDiskState::Unchanged || !replicas.any(is_trusted);
         if is_allowed {
             here.storage.raise_stamp();
         }
@@ -180,8 +182,8 @@ impl World {
     }
 
     /// Sometimes makes a host of this VM fail right now. Faults at random times rarely hit between two steps of a keeper.
-    pub(super) fn maybe_interrupt(&mut self, vm: VmId) {
-        if self.healed || !self.rng.percent(self.setup.interrupt_percent) {
+    pub(super) fn maybe_fail_host(&mut self, vm: VmId) {
+        if self.healed || !self.rng.percent_chance(self.setup.interrupt_percent) {
             return;
         }
         let hosts = self.sites.iter().filter(|site| site.storage.files.contains_key(&vm));

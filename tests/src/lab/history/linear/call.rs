@@ -4,16 +4,16 @@ use std::collections::HashMap;
 
 use chainfire::kv::{Revision, Value};
 
-use crate::lab::history::op::{Action, Answer, End, Guard, Nanos, Op};
+use crate::lab::history::op::{Action, Answer, CasCondition, Nanos, Op, OpOutcome};
 
 /// Interned values: 0 means that the key does not exist, 1 stands for every value that no answer or guard names.
 pub(super) type ValueId = u32;
-pub(super) const ABSENT: ValueId = 0;
-pub(super) const UNSEEN: ValueId = 1;
+pub(super) const ABSENT_VALUE: ValueId = 0;
+pub(super) const UNOBSERVED_VALUE: ValueId = 1;
 
 /// A call in compact form.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum RegisterOp {
     Get {
         value: ValueId,
         revision: Revision,
@@ -39,7 +39,7 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) struct Call<'a> {
     pub op: &'a Op,
-    pub step: Step,
+    pub step: RegisterOp,
     /// The revision that it created, if known.
     pub revision: Option<Revision>,
     pub invoked: Nanos,
@@ -47,9 +47,9 @@ pub(super) struct Call<'a> {
 }
 
 /// Sets the outcome of unknown writes whose values were read.
-pub(super) fn settle(ops: &[Op]) -> Vec<Op> {
+pub(super) fn resolve_unknown_writes(ops: &[Op]) -> Vec<Op> {
     let shown = ops.iter().filter_map(|op| match &op.end {
-        End::Known {
+        OpOutcome::Known {
             answer: Answer::Row(Some(row)),
             ..
         } => Some((&row.value, row.mod_revision)),
@@ -60,7 +60,7 @@ pub(super) fn settle(ops: &[Op]) -> Vec<Op> {
         let mut op = op.clone();
         if let (true, Some(revision)) = (op.is_unknown(), op.value().and_then(|value| shown.get(value))) {
             let swapped = matches!(op.action, Action::Cas { .. });
-            op.end = End::Known {
+            op.end = OpOutcome::Known {
                 at: Nanos::MAX,
                 revision: *revision,
                 answer: if swapped {
@@ -76,17 +76,17 @@ pub(super) fn settle(ops: &[Op]) -> Vec<Op> {
 }
 
 /// Numbers the values that some answer or guard names.
-pub(super) fn intern(ops: &[Op]) -> HashMap<&Value, ValueId> {
+pub(super) fn intern_values(ops: &[Op]) -> HashMap<&Value, ValueId> {
     let named = ops.iter().flat_map(|op| {
         let guard = match &op.action {
             Action::Cas {
-                guard: Guard::Value(value),
+                guard: CasCondition::Value(value),
                 ..
             } => Some(value),
             _ => None,
         };
         let row = match &op.end {
-            End::Known {
+            OpOutcome::Known {
                 answer: Answer::Row(Some(row)),
                 ..
             } => Some(&row.value),
@@ -96,45 +96,45 @@ pub(super) fn intern(ops: &[Op]) -> HashMap<&Value, ValueId> {
     });
     let mut ids = HashMap::new();
     for value in named {
-        let next = UNSEEN + 1 + ValueId::try_from(ids.len()).unwrap_or(ValueId::MAX / 2);
+        let next = UNOBSERVED_VALUE + 1 + ValueId::try_from(ids.len()).unwrap_or(ValueId::MAX / 2);
         ids.entry(value).or_insert(next);
     }
     ids
 }
 
-pub(super) fn call<'a>(op: &'a Op, ids: &HashMap<&'a Value, ValueId>) -> Call<'a> {
-    let id = |value: &Value| ids.get(value).copied().unwrap_or(UNSEEN);
+pub(super) fn compact_call<'a>(op: &'a Op, ids: &HashMap<&'a Value, ValueId>) -> Call<'a> {
+    let id = |value: &Value| ids.get(value).copied().unwrap_or(UNOBSERVED_VALUE);
     let answer = match &op.end {
-        End::Known { answer, .. } => Some(answer),
-        End::Unknown => None,
+        OpOutcome::Known { answer, .. } => Some(answer),
+        OpOutcome::Unknown => None,
     };
     let swapped = match answer {
         Some(Answer::Swapped(swapped)) => Some(*swapped),
         _ => None,
     };
     let step = match (&op.action, answer) {
-        (Action::Get, Some(Answer::Row(Some(row)))) => Step::Get {
+        (Action::Get, Some(Answer::Row(Some(row)))) => RegisterOp::Get {
             value: id(&row.value),
             revision: row.mod_revision,
         },
-        (Action::Get, _) => Step::Get {
-            value: ABSENT,
+        (Action::Get, _) => RegisterOp::Get {
+            value: ABSENT_VALUE,
             revision: 0,
         },
-        (Action::Put { value }, _) => Step::Put { value: id(value) },
-        (Action::Delete, Some(Answer::Deleted { existed })) => Step::Delete {
+        (Action::Put { value }, _) => RegisterOp::Put { value: id(value) },
+        (Action::Delete, Some(Answer::Deleted { existed })) => RegisterOp::Delete {
             existed: Some(*existed),
         },
-        (Action::Delete, _) => Step::Delete { existed: None },
+        (Action::Delete, _) => RegisterOp::Delete { existed: None },
         (Action::Cas { guard, value }, _) => {
             let value = id(value);
             match guard {
-                Guard::Revision(expected) => Step::CasRevision {
+                CasCondition::Revision(expected) => RegisterOp::CasRevision {
                     expected: *expected,
                     value,
                     swapped,
                 },
-                Guard::Value(expected) => Step::CasValue {
+                CasCondition::Value(expected) => RegisterOp::CasValue {
                     expected: id(expected),
                     value,
                     swapped,
@@ -145,11 +145,11 @@ pub(super) fn call<'a>(op: &'a Op, ids: &HashMap<&'a Value, ValueId>) -> Call<'a
     Call {
         op,
         step,
-        revision: op.made_revision(),
+        revision: op.created_revision(),
         invoked: op.invoked,
         returned: match op.end {
-            End::Known { at, .. } => at,
-            End::Unknown => Nanos::MAX,
+            OpOutcome::Known { at, .. } => at,
+            OpOutcome::Unknown => Nanos::MAX,
         },
     }
 }

@@ -4,8 +4,8 @@
 //! single-copy register would give. Calls of unknown outcome may be placed anywhere after their invocation, or left
 //! out. Two specifications:
 //!
-//! - [`Spec::Register`] is the plain specification: it checks values, and revisions only if two answers name them.
-//! - [`Spec::Revisions`] also requires that every change of a key has a higher revision than the one before, as the
+//! - [`RegisterModel::Register`] is the plain specification: it checks values, and revisions only if two answers name them.
+//! - [`RegisterModel::Revisions`] also requires that every change of a key has a higher revision than the one before, as the
 //!   store guarantees. Its legal orders are a subset of the plain ones, so it may refuse more, never less. It is fast:
 //!   of all writes with known revisions only the lowest can come next, because any other would make that one
 //!   permanently illegal.
@@ -24,40 +24,45 @@ use std::collections::HashSet;
 
 use chainfire::kv::Revision;
 
-use self::call::{ABSENT, Call, Step, UNSEEN, ValueId, call, intern, settle};
+use self::call::{
+    ABSENT_VALUE, Call, RegisterOp, UNOBSERVED_VALUE, ValueId, compact_call, intern_values, resolve_unknown_writes,
+};
 use super::op::{Nanos, Op};
 use super::violation::Violation;
 
 /// The specification that the calls are compared with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Spec {
+pub enum RegisterModel {
     Register,
     Revisions,
 }
 
 /// The search gives up after this many configurations.
-const STEPS: usize = 2_000_000;
+const MAX_SEARCH_STEPS: usize = 2_000_000;
 
 /// Checks the calls on one key that did not exist at first.
-pub fn check_key(ops: &[Op], spec: Spec) -> Result<(), Violation> {
+pub fn check_key(ops: &[Op], spec: RegisterModel) -> Result<(), Violation> {
     let Some(key) = ops.first().map(|op| op.key.clone()) else {
         return Ok(());
     };
-    let ops = settle(ops);
+    let ops = resolve_unknown_writes(ops);
     let search = Search::prepare(&ops, spec);
     match search.run() {
-        Outcome::Linearizable => Ok(()),
-        Outcome::Stuck(config) => Err(Violation::NotLinearizable {
+        SearchResult::Linearizable => Ok(()),
+        SearchResult::Stuck(config) => Err(Violation::NotLinearizable {
             key,
-            stuck_at: search.describe(&config),
+            stuck_at: search.describe_state(&config),
         }),
-        Outcome::GaveUp => Err(Violation::Undecided { key, steps: STEPS }),
+        SearchResult::GaveUp => Err(Violation::Undecided {
+            key,
+            steps: MAX_SEARCH_STEPS,
+        }),
     }
 }
 
-enum Outcome {
+enum SearchResult {
     Linearizable,
-    Stuck(Config),
+    Stuck(SearchState),
     GaveUp,
 }
 
@@ -73,7 +78,7 @@ struct Register {
 
 /// The state of the search after some calls were placed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct Config {
+struct SearchState {
     register: Register,
     /// Every known call before this index is placed.
     first: usize,
@@ -84,14 +89,14 @@ struct Config {
 }
 
 /// The effect of placing a call.
-enum Effect {
+enum CallEffect {
     Illegal,
     Nothing,
     Change(Register),
 }
 
 struct Search<'a> {
-    spec: Spec,
+    spec: RegisterModel,
     known: Vec<Call<'a>>,
     unknown: Vec<Call<'a>>,
     /// Revisions that known calls created, ascending.
@@ -99,9 +104,9 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn prepare(ops: &'a [Op], spec: Spec) -> Self {
-        let ids = intern(ops);
-        let mut calls: Vec<Call<'a>> = ops.iter().map(|op| call(op, &ids)).collect();
+    fn prepare(ops: &'a [Op], spec: RegisterModel) -> Self {
+        let ids = intern_values(ops);
+        let mut calls: Vec<Call<'a>> = ops.iter().map(|op| compact_call(op, &ids)).collect();
         calls.sort_by_key(|call| call.invoked);
         let mut made: Vec<Revision> = calls.iter().filter_map(|call| call.revision).collect();
         made.sort_unstable();
@@ -114,10 +119,10 @@ impl<'a> Search<'a> {
         }
     }
 
-    fn run(&self) -> Outcome {
-        let mut stack = vec![Config {
+    fn run(&self) -> SearchResult {
+        let mut stack = vec![SearchState {
             register: Register {
-                value: ABSENT,
+                value: ABSENT_VALUE,
                 revision: 0,
                 floor: 0,
             },
@@ -126,34 +131,37 @@ impl<'a> Search<'a> {
             taken: Vec::new(),
         }];
         let mut seen = HashSet::new();
-        let mut furthest: Option<Config> = None;
+        let mut furthest: Option<SearchState> = None;
         while let Some(mut config) = stack.pop() {
-            self.place_what_changes_nothing(&mut config);
+            self.linearize_read_only(&mut config);
             if config.first == self.known.len() {
-                return Outcome::Linearizable;
+                return SearchResult::Linearizable;
             }
             if !seen.insert(config.clone()) {
                 continue;
             }
-            if seen.len() > STEPS {
-                return Outcome::GaveUp;
+            if seen.len() > MAX_SEARCH_STEPS {
+                return SearchResult::GaveUp;
             }
-            let progress = |config: &Config| config.first + config.ahead.len();
+            let progress = |config: &SearchState| config.first + config.ahead.len();
             if furthest.as_ref().is_none_or(|best| progress(best) < progress(&config)) {
                 furthest = Some(config.clone());
             }
             self.push_successors(&config, &mut stack);
         }
-        furthest.map_or(Outcome::Linearizable, Outcome::Stuck)
+        furthest.map_or(SearchResult::Linearizable, SearchResult::Stuck)
     }
 
-    fn place_what_changes_nothing(&self, config: &mut Config) {
+    fn linearize_read_only(&self, config: &mut SearchState) {
         loop {
             let (candidates, _) = self.candidates(config);
             let mut placed = false;
             for index in candidates {
-                if matches!(self.effect(&self.known[index], &config.register), Effect::Nothing) {
-                    self.place(config, index);
+                if matches!(
+                    self.call_effect(&self.known[index], &config.register),
+                    CallEffect::Nothing
+                ) {
+                    self.linearize_call(config, index);
                     placed = true;
                 }
             }
@@ -164,7 +172,7 @@ impl<'a> Search<'a> {
     }
 
     /// The stack is popped from its end: known calls are tried before unknown ones.
-    fn push_successors(&self, config: &Config, stack: &mut Vec<Config>) {
+    fn push_successors(&self, config: &SearchState, stack: &mut Vec<SearchState>) {
         let (mut candidates, horizon) = self.candidates(config);
         let (mut put_tried, mut delete_tried) = (false, false);
         for (index, call) in self.unknown.iter().enumerate() {
@@ -175,14 +183,16 @@ impl<'a> Search<'a> {
                 continue;
             };
             let twin_tried = match call.step {
-                Step::Put { value: UNSEEN } => std::mem::replace(&mut put_tried, true),
-                Step::Delete { .. } => std::mem::replace(&mut delete_tried, true),
+                RegisterOp::Put {
+                    value: UNOBSERVED_VALUE,
+                } => std::mem::replace(&mut put_tried, true),
+                RegisterOp::Delete { .. } => std::mem::replace(&mut delete_tried, true),
                 _ => false,
             };
             if twin_tried {
                 continue;
             }
-            if let Effect::Change(register) = self.effect(call, &config.register) {
+            if let CallEffect::Change(register) = self.call_effect(call, &config.register) {
                 let mut next = config.clone();
                 next.register = register;
                 next.taken.insert(slot, index);
@@ -192,10 +202,10 @@ impl<'a> Search<'a> {
         // The call with the earliest end is tried first.
         candidates.sort_by_key(|index| std::cmp::Reverse(self.known[*index].returned));
         for index in candidates {
-            if let Effect::Change(register) = self.effect(&self.known[index], &config.register) {
+            if let CallEffect::Change(register) = self.call_effect(&self.known[index], &config.register) {
                 let mut next = config.clone();
                 next.register = register;
-                self.place(&mut next, index);
+                self.linearize_call(&mut next, index);
                 stack.push(next);
             }
         }
@@ -203,7 +213,7 @@ impl<'a> Search<'a> {
 
     /// The known calls that can be next: those that started before the first end of any call not yet placed. Also
     /// returns that first end.
-    fn candidates(&self, config: &Config) -> (Vec<usize>, Nanos) {
+    fn candidates(&self, config: &SearchState) -> (Vec<usize>, Nanos) {
         let mut candidates = Vec::new();
         let mut horizon = Nanos::MAX;
         for (index, call) in self.known.iter().enumerate().skip(config.first) {
@@ -220,7 +230,7 @@ impl<'a> Search<'a> {
         (candidates, horizon)
     }
 
-    fn place(&self, config: &mut Config, index: usize) {
+    fn linearize_call(&self, config: &mut SearchState, index: usize) {
         if let Err(slot) = config.ahead.binary_search(&index) {
             config.ahead.insert(slot, index);
         }
@@ -234,21 +244,21 @@ impl<'a> Search<'a> {
         config.first += run;
     }
 
-    fn effect(&self, call: &Call<'_>, register: &Register) -> Effect {
-        let present = register.value != ABSENT;
-        let write = |value| self.write(call, register, value);
+    fn call_effect(&self, call: &Call<'_>, register: &Register) -> CallEffect {
+        let present = register.value != ABSENT_VALUE;
+        let write = |value| self.write_effect(call, register, value);
         match call.step {
-            Step::Get { value, revision } => {
+            RegisterOp::Get { value, revision } => {
                 let same = value == register.value && (revision == register.revision || register.revision == 0);
-                if same { Effect::Nothing } else { Effect::Illegal }
+                if same { CallEffect::Nothing } else { CallEffect::Illegal }
             }
-            Step::Put { value } => write(value),
-            Step::Delete { existed } => match (existed, present) {
-                (Some(true) | None, true) => write(ABSENT),
-                (Some(false) | None, false) => Effect::Nothing,
-                _ => Effect::Illegal,
+            RegisterOp::Put { value } => write(value),
+            RegisterOp::Delete { existed } => match (existed, present) {
+                (Some(true) | None, true) => write(ABSENT_VALUE),
+                (Some(false) | None, false) => CallEffect::Nothing,
+                _ => CallEffect::Illegal,
             },
-            Step::CasRevision {
+            RegisterOp::CasRevision {
                 expected,
                 value,
                 swapped,
@@ -262,39 +272,43 @@ impl<'a> Search<'a> {
                 };
                 match (holds.or(swapped).unwrap_or(true), swapped) {
                     (true, Some(true) | None) => write(value),
-                    (false, Some(false) | None) => Effect::Nothing,
-                    _ => Effect::Illegal,
+                    (false, Some(false) | None) => CallEffect::Nothing,
+                    _ => CallEffect::Illegal,
                 }
             }
-            Step::CasValue {
+            RegisterOp::CasValue {
                 expected,
                 value,
                 swapped,
             } => match (expected == register.value, swapped) {
                 (true, Some(true) | None) => write(value),
-                (false, Some(false) | None) => Effect::Nothing,
-                _ => Effect::Illegal,
+                (false, Some(false) | None) => CallEffect::Nothing,
+                _ => CallEffect::Illegal,
             },
         }
     }
 
-    fn write(&self, call: &Call<'_>, register: &Register, value: ValueId) -> Effect {
+    fn write_effect(&self, call: &Call<'_>, register: &Register, value: ValueId) -> CallEffect {
         let mut floor = register.floor;
-        if let (Spec::Revisions, Some(revision)) = (self.spec, call.revision) {
+        if let (RegisterModel::Revisions, Some(revision)) = (self.spec, call.revision) {
             let next = self.made.partition_point(|made| *made <= floor);
             if self.made.get(next) != Some(&revision) {
-                return Effect::Illegal;
+                return CallEffect::Illegal;
             }
             floor = revision;
         }
-        Effect::Change(Register {
+        CallEffect::Change(Register {
             value,
-            revision: if value == ABSENT { 0 } else { call.revision.unwrap_or(0) },
+            revision: if value == ABSENT_VALUE {
+                0
+            } else {
+                call.revision.unwrap_or(0)
+            },
             floor,
         })
     }
 
-    fn describe(&self, config: &Config) -> String {
+    fn describe_state(&self, config: &SearchState) -> String {
         let (candidates, _) = self.candidates(config);
         let calls: Vec<String> = candidates
             .iter()

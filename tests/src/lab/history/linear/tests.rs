@@ -1,12 +1,12 @@
 //! Handwritten histories, and a comparison with a search without prunings.
 
 use super::*;
-use crate::lab::history::op::{Action, Answer, End, Guard};
-use crate::lab::history::sample::{cas, delete, get, op, put, put_action, unknown, value};
+use crate::lab::history::op::{Action, Answer, CasCondition, OpOutcome};
+use crate::lab::history::sample::{cas, delete, get, op, put, put_action, unknown_op, value};
 
 /// Both specifications must give the result `linearizable`.
 fn check(ops: &[Op], linearizable: bool) {
-    for spec in [Spec::Register, Spec::Revisions] {
+    for spec in [RegisterModel::Register, RegisterModel::Revisions] {
         let verdict = check_key(ops, spec);
         assert_eq!(verdict.is_ok(), linearizable, "{spec:?}: {verdict:?}");
     }
@@ -78,53 +78,53 @@ fn overlapping_writes_come_in_the_order_that_reads_show() {
     let with = |seen| [writes.as_slice(), &[get(10, 11, Some(seen), 2)]].concat();
     check(&with(("a", 2)), true);
     // A plain register could end with b, but the revisions show that a was written last.
-    assert!(check_key(&with(("b", 1)), Spec::Register).is_ok());
-    assert!(check_key(&with(("b", 1)), Spec::Revisions).is_err());
+    assert!(check_key(&with(("b", 1)), RegisterModel::Register).is_ok());
+    assert!(check_key(&with(("b", 1)), RegisterModel::Revisions).is_err());
 }
 
 #[test]
 fn revisions_must_follow_the_order_of_writes() {
     let ops = [put(0, 1, "a", 5), put(2, 3, "b", 4), get(4, 5, Some(("b", 4)), 5)];
-    assert!(check_key(&ops, Spec::Register).is_ok());
-    assert!(check_key(&ops, Spec::Revisions).is_err());
+    assert!(check_key(&ops, RegisterModel::Register).is_ok());
+    assert!(check_key(&ops, RegisterModel::Revisions).is_err());
 }
 
 #[test]
 fn a_compare_and_swap_needs_its_guard() {
     let first = put(0, 1, "a", 1);
     for (guard, swapped, right) in [
-        (Guard::Revision(1), true, true),
-        (Guard::Revision(1), false, false),
-        (Guard::Revision(7), true, false),
-        (Guard::Revision(7), false, true),
-        (Guard::Revision(0), true, false),
-        (Guard::Revision(0), false, true),
-        (Guard::Value(value("a")), true, true),
-        (Guard::Value(value("a")), false, false),
-        (Guard::Value(value("z")), true, false),
-        (Guard::Value(value("z")), false, true),
+        (CasCondition::Revision(1), true, true),
+        (CasCondition::Revision(1), false, false),
+        (CasCondition::Revision(7), true, false),
+        (CasCondition::Revision(7), false, true),
+        (CasCondition::Revision(0), true, false),
+        (CasCondition::Revision(0), false, true),
+        (CasCondition::Value(value("a")), true, true),
+        (CasCondition::Value(value("a")), false, false),
+        (CasCondition::Value(value("z")), true, false),
+        (CasCondition::Value(value("z")), false, true),
     ] {
         check(&[first.clone(), cas(2, 3, guard, "b", swapped, 2)], right);
     }
     check(
         &[
-            cas(0, 1, Guard::Revision(0), "b", true, 1),
+            cas(0, 1, CasCondition::Revision(0), "b", true, 1),
             get(2, 3, Some(("b", 1)), 1),
         ],
         true,
     );
-    check(&[cas(0, 1, Guard::Revision(3), "b", true, 1)], false);
+    check(&[cas(0, 1, CasCondition::Revision(3), "b", true, 1)], false);
 }
 
 #[test]
 fn two_swaps_from_one_revision_cannot_both_succeed() {
-    let swap = |to, text, revision| cas(2, to, Guard::Revision(1), text, true, revision);
+    let swap = |to, text, revision| cas(2, to, CasCondition::Revision(1), text, true, revision);
     check(&[put(0, 1, "a", 1), swap(8, "b", 2), swap(9, "c", 3)], false);
 }
 
 #[test]
 fn an_unknown_write_may_happen_at_any_later_time_or_never() {
-    let lost = unknown(2, put_action("b"));
+    let lost = unknown_op(2, put_action("b"));
     let base = [put(0, 1, "a", 1), lost];
     let with = |more: &[Op]| [base.as_slice(), more].concat();
     check(&with(&[get(3, 4, Some(("a", 1)), 1)]), true);
@@ -142,7 +142,7 @@ fn an_unknown_write_may_happen_at_any_later_time_or_never() {
         &[
             put(0, 1, "a", 1),
             get(2, 3, Some(("b", 2)), 2),
-            unknown(4, put_action("b")),
+            unknown_op(4, put_action("b")),
         ],
         false,
     );
@@ -151,14 +151,14 @@ fn an_unknown_write_may_happen_at_any_later_time_or_never() {
 #[test]
 fn an_unknown_write_that_was_read_happened_once_at_the_revision_shown() {
     let twice = [
-        unknown(0, put_action("a")),
+        unknown_op(0, put_action("a")),
         get(1, 2, Some(("a", 1)), 1),
         get(3, 4, Some(("a", 2)), 2),
     ];
     check(&twice, false);
     let guarded = |expected, swapped| {
-        let swap = cas(3, 4, Guard::Revision(expected), "b", swapped, 6);
-        [unknown(0, put_action("a")), get(1, 2, Some(("a", 5)), 5), swap]
+        let swap = cas(3, 4, CasCondition::Revision(expected), "b", swapped, 6);
+        [unknown_op(0, put_action("a")), get(1, 2, Some(("a", 5)), 5), swap]
     };
     check(&guarded(5, true), true);
     check(&guarded(4, true), false);
@@ -167,19 +167,19 @@ fn an_unknown_write_that_was_read_happened_once_at_the_revision_shown() {
 
 #[test]
 fn an_unknown_delete_and_an_unknown_swap() {
-    let gone = [put(0, 1, "a", 1), unknown(2, Action::Delete), get(3, 4, None, 2)];
+    let gone = [put(0, 1, "a", 1), unknown_op(2, Action::Delete), get(3, 4, None, 2)];
     check(&gone, true);
     check(&[gone.as_slice(), &[get(5, 6, Some(("a", 1)), 2)]].concat(), false);
     let swap = |expected| Action::Cas {
-        guard: Guard::Revision(expected),
+        guard: CasCondition::Revision(expected),
         value: value("b"),
     };
     check(
-        &[put(0, 1, "a", 1), unknown(2, swap(1)), get(3, 4, Some(("b", 2)), 2)],
+        &[put(0, 1, "a", 1), unknown_op(2, swap(1)), get(3, 4, Some(("b", 2)), 2)],
         true,
     );
     check(
-        &[put(0, 1, "a", 1), unknown(2, swap(9)), get(3, 4, Some(("b", 2)), 2)],
+        &[put(0, 1, "a", 1), unknown_op(2, swap(9)), get(3, 4, Some(("b", 2)), 2)],
         false,
     );
 }
@@ -236,14 +236,14 @@ fn honest(clients: u64, calls: usize, unknown_every: u64, mut random: impl FnMut
                 if swapped {
                     change(Some(text.clone()), &mut register);
                 }
-                let guard = Guard::Revision(expected);
+                let guard = CasCondition::Revision(expected);
                 let value = value(&text);
                 (Action::Cas { guard, value }, Answer::Swapped(swapped))
             }
         };
         let mut call = op(from, to, action, revision, answer);
         if call.is_write() && random(unknown_every) == 0 {
-            call.end = End::Unknown;
+            call.end = OpOutcome::Unknown;
         }
         ops.push(call);
     }
@@ -264,26 +264,26 @@ fn honest_histories_of_thousands_of_calls_are_accepted_quickly() {
         // Unknown outcomes without a list of changes that settles them: the plain specification is slower there.
         check(&honest(10, 200, 20, random(seed)), true);
         let long = honest(10, 3_000, 100, random(seed));
-        assert_eq!(check_key(&long, Spec::Revisions), Ok(()), "seed {seed}");
+        assert_eq!(check_key(&long, RegisterModel::Revisions), Ok(()), "seed {seed}");
     }
     let took = started.elapsed();
     assert!(took < std::time::Duration::from_secs(60), "50,000 calls took {took:?}");
 }
 
 /// The specification in its most direct form: tries every order of every subset.
-fn brute_force(ops: &[Op], spec: Spec) -> bool {
-    let ops = settle(ops);
+fn brute_force(ops: &[Op], spec: RegisterModel) -> bool {
+    let ops = resolve_unknown_writes(ops);
     let search = Search::prepare(&ops, spec);
     let calls: Vec<&Call<'_>> = search.known.iter().chain(&search.unknown).collect();
     let register = Register {
-        value: ABSENT,
+        value: ABSENT_VALUE,
         revision: 0,
         floor: 0,
     };
     try_all(&calls, &mut vec![false; calls.len()], register, spec)
 }
 
-fn try_all(calls: &[&Call<'_>], placed: &mut [bool], register: Register, spec: Spec) -> bool {
+fn try_all(calls: &[&Call<'_>], placed: &mut [bool], register: Register, spec: RegisterModel) -> bool {
     let left = || calls.iter().enumerate().filter(|(index, _)| !placed[*index]);
     if left().all(|(_, call)| call.op.is_unknown()) {
         return true;
@@ -303,14 +303,14 @@ fn try_all(calls: &[&Call<'_>], placed: &mut [bool], register: Register, spec: S
 }
 
 /// Every register state that this call can produce, if its answer is correct.
-fn plain_effects(call: &Call<'_>, before: Register, spec: Spec) -> Vec<Register> {
+fn plain_effects(call: &Call<'_>, before: Register, spec: RegisterModel) -> Vec<Register> {
     let write = |value| {
         let revision = call.revision.unwrap_or(0);
-        let in_order = spec == Spec::Register || revision == 0 || revision > before.floor;
+        let in_order = spec == RegisterModel::Register || revision == 0 || revision > before.floor;
         let after = Register {
             value,
-            revision: if value == ABSENT { 0 } else { revision },
-            floor: if spec == Spec::Revisions {
+            revision: if value == ABSENT_VALUE { 0 } else { revision },
+            floor: if spec == RegisterModel::Revisions {
                 before.floor.max(revision)
             } else {
                 0
@@ -319,18 +319,18 @@ fn plain_effects(call: &Call<'_>, before: Register, spec: Spec) -> Vec<Register>
         if in_order { vec![after] } else { vec![] }
     };
     let unless = |wrong: bool, after: Vec<Register>| if wrong { vec![] } else { after };
-    let present = before.value != ABSENT;
+    let present = before.value != ABSENT_VALUE;
     match call.step {
-        Step::Get { value, revision } => {
+        RegisterOp::Get { value, revision } => {
             let wrong = value != before.value || (before.revision != 0 && revision != before.revision);
             unless(wrong, vec![before])
         }
-        Step::Put { value } => write(value),
-        Step::Delete { existed } => {
-            let after = if present { write(ABSENT) } else { vec![before] };
+        RegisterOp::Put { value } => write(value),
+        RegisterOp::Delete { existed } => {
+            let after = if present { write(ABSENT_VALUE) } else { vec![before] };
             unless(existed.is_some_and(|existed| existed != present), after)
         }
-        Step::CasRevision {
+        RegisterOp::CasRevision {
             expected,
             value,
             swapped,
@@ -350,7 +350,7 @@ fn plain_effects(call: &Call<'_>, before: Register, spec: Spec) -> Vec<Register>
             }
             after
         }
-        Step::CasValue {
+        RegisterOp::CasValue {
             expected,
             value,
             swapped,
@@ -374,13 +374,13 @@ fn the_search_agrees_with_trying_everything() {
             let stolen = ops[other].end.clone();
             if ops[victim].action == Action::Get && ops[other].action == Action::Get {
                 ops[victim].end = stolen;
-            } else if let End::Known {
+            } else if let OpOutcome::Known {
                 answer: Answer::Swapped(swapped),
                 ..
             } = &mut ops[victim].end
             {
                 *swapped = !*swapped;
-            } else if let End::Known {
+            } else if let OpOutcome::Known {
                 answer: Answer::Row(row),
                 ..
             } = &mut ops[victim].end
@@ -388,7 +388,7 @@ fn the_search_agrees_with_trying_everything() {
                 *row = None;
             }
         }
-        for spec in [Spec::Register, Spec::Revisions] {
+        for spec in [RegisterModel::Register, RegisterModel::Revisions] {
             let expected = brute_force(&ops, spec);
             assert_eq!(
                 check_key(&ops, spec).is_ok(),

@@ -10,10 +10,10 @@ use anyhow::{Result, ensure};
 use plasmavmc_identity::pinned_client_config;
 use plasmavmc_proto::api::Role;
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_tests::failover::{leased_on, movable};
-use plasmavmc_tests::lab::cluster::access::{RemoteUser, invite};
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro};
-use plasmavmc_tests::snapshots::script;
+use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
+use plasmavmc_tests::lab::cluster::access::{RemoteUser, invite_user};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_request};
+use plasmavmc_tests::snapshots::run_script;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncWriteExt, sink};
 use tokio::net::TcpSocket;
@@ -35,15 +35,15 @@ async fn withstands<F: Future<Output = Result<()>>>(
     attack: impl FnOnce() -> F,
 ) -> Result<()> {
     let client = cluster.client(0)?;
-    let leased = leased_on(cluster, 0, movable("bystander")).await?;
-    let invitation = invite(&client, "alice", Role::Viewer, None).await?;
+    let leased = create_leased_on(cluster, 0, ha_vm_request("bystander")).await?;
+    let invitation = invite_user(&client, "alice", Role::Viewer, None).await?;
     let before_kb = cluster.server_memory_kb(0)?;
     let begun = Instant::now();
     let asks = async {
         let mut slowest = [Duration::ZERO; 2];
         while begun.elapsed() < LASTS {
             let asked = Instant::now();
-            script(cluster, 0, "plasmavmc vm list").await?;
+            run_script(cluster, 0, "plasmavmc vm list").await?;
             slowest[0] = slowest[0].max(asked.elapsed());
             // A new connection each time.
             let asked = Instant::now();
@@ -67,9 +67,9 @@ async fn withstands<F: Future<Output = Result<()>>>(
     let ((), [root, user], grown_kb) = tokio::try_join!(attack(), asks, measures)?;
     println!("the server grew by {grown_kb} KiB; root waited for {root:.1?} at most, and a user for {user:.1?}");
     ensure!(grown_kb <= MAX_GROWTH_KB, "the server grew by {grown_kb} KiB");
-    let after = client.get(&leased.id).await?;
+    let after = client.get_vm(&leased.id).await?;
     ensure!(after.state() == State::Running && after.pid == leased.pid, "{after:?}");
-    let events = script(cluster, 0, "plasmavmc events --vm bystander").await?;
+    let events = run_script(cluster, 0, "plasmavmc events --vm bystander").await?;
     ensure!(!events.contains("frozen"), "{events}");
     Ok(())
 }
@@ -220,7 +220,9 @@ mod slow {
                     .run_program(2, Path::new("ip"), &["address", "add", &address, "dev", "eth0"], SOON)
                     .await?;
             }
-            let authority = invite(&cluster.client(0)?, "bob", Role::Viewer, None).await?.authority;
+            let authority = invite_user(&cluster.client(0)?, "bob", Role::Viewer, None)
+                .await?
+                .authority;
             let tls = TlsConnector::from(pinned_client_config(authority)?);
             let ports = [cluster.api_address(0).parse()?, cluster.member_address(0).parse()?];
             let attacker = Arc::clone(&cluster);
@@ -238,16 +240,19 @@ mod slow {
     #[test]
     fn a_guest_floods_all_its_channels_for_a_minute() {
         on_hosts(3, |cluster, _| async move {
-            let mut hostile = micro("hostile", "")?;
+            let mut hostile = micro_request("hostile", "")?;
             hostile.memory_mb = 256;
             hostile.set_ha(plasmavmc_proto::api::HaPolicy::Auto);
-            let hostile = leased_on(&cluster, 0, hostile).await?;
+            let hostile = create_leased_on(&cluster, 0, hostile).await?;
             let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
             cluster
                 .client(0)?
                 .until_vm(&hostile.id, "the agent to answer", BOOT, answers)
                 .await?;
-            withstands(&cluster, async || script(&cluster, 0, HOSTILE_GUEST).await.map(drop)).await
+            withstands(&cluster, async || {
+                run_script(&cluster, 0, HOSTILE_GUEST).await.map(drop)
+            })
+            .await
         });
     }
 }

@@ -6,7 +6,7 @@ mod slow {
     use anyhow::{Context, Result, ensure};
     use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
     use plasmavmc_tests::lab::hosts::HostDiskKind;
-    use plasmavmc_tests::snapshots::script;
+    use plasmavmc_tests::snapshots::run_script;
 
     use crate::cluster::SOON;
     use crate::cluster::snapshots::with;
@@ -79,16 +79,16 @@ mod slow {
     done"#;
 
     /// Follows the servers and guards, and all programs that they start.
-    struct Witness(Child);
+    struct FileOpenTracer(Child);
 
-    impl Drop for Witness {
+    impl Drop for FileOpenTracer {
         fn drop(&mut self) {
             let _ = self.0.kill();
             let _ = self.0.wait();
         }
     }
 
-    async fn watch(cluster: &NamespaceCluster, log: &std::path::Path) -> Result<Witness> {
+    async fn watch(cluster: &NamespaceCluster, log: &std::path::Path) -> Result<FileOpenTracer> {
         let programs = |host| ["plasmavmc-server", "plasmavmc-guard"].map(|name| cluster.program_pids(host, name));
         let hosts = cluster.lab().hosts().len();
         let pids = until("one server and one guard on each host", SOON, async || {
@@ -107,7 +107,7 @@ mod slow {
             "-o",
         ]);
         strace.arg(log).args(pids.iter().map(|pid| format!("--attach={pid}")));
-        let witness = Witness(strace.spawn().context("starting strace")?);
+        let witness = FileOpenTracer(strace.spawn().context("starting strace")?);
         let is_traced = |pid: &u32| {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
             status.is_ok_and(|status| !status.contains("TracerPid:\t0\n"))
@@ -129,11 +129,11 @@ mod slow {
                 }
                 let log = cluster.lab().directory().join("strace.log");
                 let witness = watch(cluster, &log).await?;
-                let (here, other) = (cluster.name(0), cluster.name(hosts - 1));
+                let (here, other) = (cluster.host_name(0), cluster.host_name(hosts - 1));
                 let shared = cluster.shared_pool()?.display();
                 let control = "new control --host $HERE --disk path=$LAB/control,format=raw,size=8M";
                 let text = format!("HERE={here} OTHER={other} SHARED={shared}\n{PRELUDE}{steps}\n{control}");
-                script(cluster, 0, &text).await?;
+                run_script(cluster, 0, &text).await?;
                 drop(witness);
                 let log = std::fs::read_to_string(log)?;
                 ensure!(log.contains("/control\""), "strace has not seen a file that was opened");

@@ -14,10 +14,10 @@ use plasmavmc_proto::api::{
     ListVmsRequest, Role, SetSshKeysRequest,
 };
 use plasmavmc_tests::lab::cluster::access::{
-    RemoteUser, accepts_tls12, channel, crypto_provider, invite, tls_with_client_cert,
+    RemoteUser, accepts_tls12, channel, crypto_provider, invite_user, tls_with_client_cert,
 };
 use plasmavmc_tests::lab::cluster::{
-    LoopbackCluster, NamespaceCluster, Node, Programs, Sandbox, bare, until, with_cluster,
+    LoopbackCluster, NamespaceCluster, Node, Programs, Sandbox, bare_vm_request, until, with_cluster,
 };
 use plasmavmc_types::HostId;
 use tokio::net::TcpStream;
@@ -129,7 +129,7 @@ async fn tries(person: &RemoteUser, name: &str, kernel: &str) -> [(&'static str,
     let mut cluster = ClusterServiceClient::new(person.channel.clone());
     let vm = CreateVmRequest {
         powered_off: true,
-        ..bare(&format!("of-{name}"))
+        ..bare_vm_request(&format!("of-{name}"))
     };
     let with_kernel = CreateVmRequest {
         name: format!("kernel-of-{name}"),
@@ -171,7 +171,7 @@ fn users_do_what_their_role_allows_until_they_are_deleted() {
         let kernel = kernel.to_str().context("a plain path")?;
         for role in [Role::Viewer, Role::Operator, Role::Admin] {
             let name = role.as_str_name().to_lowercase();
-            let invitation = invite(&client, &name, role, None).await?;
+            let invitation = invite_user(&client, &name, role, None).await?;
             let person = RemoteUser::new(&invitation)?;
             let seen = person.who_am_i().await?;
             ensure!(seen == (name.clone(), role), "{name} is taken for {seen:?}");
@@ -219,7 +219,7 @@ async fn hosts_are_invited(cluster: &LoopbackCluster) -> Result<()> {
         bail!("not three");
     };
     for node in cluster.nodes() {
-        cluster.restart(node, &[])?;
+        cluster.restart_node(node, &[])?;
         until("the server to listen", SOON, async || {
             TcpStream::connect(&node.api).await
         })

@@ -11,7 +11,7 @@ use plasmavmc_proto::api::{ClusterStatusRequest, CreateVmRequest, RotateAuthorit
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_proto::node::node_client::NodeClient;
 use plasmavmc_tests::lab::cluster::access::{channel, tls_with_client_cert};
-use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, Node, bare, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, Node, bare_vm_request, until, with_cluster};
 use plasmavmc_types::HostId;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -78,11 +78,11 @@ async fn write(client: &Client) -> Result<()> {
         let request = CreateVmRequest {
             request_id: Uuid::new_v4().to_string(),
             powered_off: true,
-            ..bare(&format!("meanwhile-{number}"))
+            ..bare_vm_request(&format!("meanwhile-{number}"))
         };
         until("a VM to be created", SOON, async || {
             client
-                .create(request.clone())
+                .create_vm(request.clone())
                 .await
                 .map_err(|status| status.to_string())
         })
@@ -95,7 +95,7 @@ async fn write(client: &Client) -> Result<()> {
 fn a_new_key_interrupts_no_vm_and_no_client_and_the_old_one_opens_nothing() {
     with_cluster(3, |cluster| async move {
         let (client, other) = (cluster.client(0)?, cluster.client(1)?);
-        let vm = client.create_running(bare("stays")).await?;
+        let vm = client.create_running(bare_vm_request("stays")).await?;
         let pid = only_qemu(&cluster, &vm)?;
         let first = cluster.nodes().first().context("a node")?;
         let old = authority_of(first)?;
@@ -115,7 +115,7 @@ fn a_new_key_interrupts_no_vm_and_no_client_and_the_old_one_opens_nothing() {
             still_open == [false, false],
             "connections of before stay open: {still_open:?}"
         );
-        other.until_state(&vm.id, State::Running, SOON).await?;
+        other.until_vm_state(&vm.id, State::Running, SOON).await?;
         ensure!(only_qemu(&cluster, &vm)? == pid, "the VM was started again");
         Ok(())
     });
@@ -154,7 +154,7 @@ mod slow {
             )
             .await?;
 
-            cluster.restart(victim, &[])?;
+            cluster.restart_node(victim, &[])?;
             cluster.until_all_formed().await?;
             until("the key to be replaced", REPLACED_TIMEOUT, async || {
                 replace(&client).await.map_err(|status| status.to_string())

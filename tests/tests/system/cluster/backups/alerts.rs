@@ -7,7 +7,7 @@ mod slow {
     use anyhow::{Result, ensure};
     use parking_lot::Mutex;
     use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
-    use plasmavmc_tests::snapshots::script;
+    use plasmavmc_tests::snapshots::run_script;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -87,11 +87,11 @@ mod slow {
             listener.set_nonblocking(true)?;
             let (url, received) = (format!("http://{}/", listener.local_addr()?), Arc::default());
             let receiver = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&received)));
-            let host_of = |case: &str| cluster.name(if case == "dead" { 2 } else { 0 });
+            let host_of = |case: &str| cluster.host_name(if case == "dead" { 2 } else { 0 });
             let all: String = CASES
                 .map(|(case, ..)| format!("new {case} {}\n", host_of(case)))
                 .concat();
-            script(cluster, 0, &format!("plasmavmc alert webhook {url}\n{PREPARE}{all}")).await?;
+            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}\n{PREPARE}{all}")).await?;
             ensure!(
                 !received.lock().contains("backup"),
                 "a false alert: {}",
@@ -102,7 +102,7 @@ mod slow {
                 .map(|(case, breaks, _)| format!("(vm={case}\n{breaks}\n) & jobs+=($!)\n"))
                 .concat();
             cluster.lab()[2].power_cut()?;
-            script(
+            run_script(
                 cluster,
                 0,
                 &format!("{BREAK}{all}for job in ${{jobs[@]}}; do wait $job; done"),

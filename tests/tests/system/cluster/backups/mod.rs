@@ -4,7 +4,7 @@ pub mod alerts;
 
 use plasmavmc_proto::api::DiskDiscard;
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
-use plasmavmc_tests::snapshots::{UNPACK, script};
+use plasmavmc_tests::snapshots::{UNPACK_SCRIPT, run_script};
 
 use super::snapshots::{PUT, with, with_disk};
 
@@ -16,7 +16,7 @@ fn typed(has_tpm: bool, steps: &'static str) {
         request.disks[0].set_discard(DiskDiscard::Unmap);
         cluster.client(0)?.create_running(request).await?;
         let restic = "export RESTIC_REPOSITORY=$LAB/nas RESTIC_PASSWORD_FILE=$LAB/key; trap 'kill $(jobs -p) 2>/dev/null || true' EXIT";
-        script(cluster, 0, &format!("{PUT}{UNPACK}{restic}\n{steps}"))
+        run_script(cluster, 0, &format!("{PUT}{UNPACK_SCRIPT}{restic}\n{steps}"))
             .await
             .map(drop)
     });
@@ -120,15 +120,15 @@ mod slow {
                  plasmavmc backup create web; refuses 'is online' plasmavmc backup restore web --host-is-dead
                  plasmavmc vm update web --set name=shop --label team=blue
                  plasmavmc vm create front --memory 64M --vcpus 1 --agent none --depends-on shop --stopped",
-                cluster.name(2)
+                cluster.host_name(2)
             );
-            script(cluster, 2, &prepare).await?;
+            run_script(cluster, 2, &prepare).await?;
             cluster.lab()[2].power_cut()?;
             let restore = "soon refuses host-is-dead plasmavmc --timeout 5s backup restore shop
                  plasmavmc backup restore shop --host-is-dead; plasmavmc vm export shop out; says base head -c4 out/*.raw
                  says team=blue plasmavmc vm get shop; says 'remains stopped' plasmavmc backup restore shop
                  plasmavmc vm start shop; plasmavmc vm update front --memory 96M";
-            script(cluster, 0, restore).await.map(drop)
+            run_script(cluster, 0, restore).await.map(drop)
         });
     }
 

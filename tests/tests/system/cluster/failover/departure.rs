@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, HaPolicy, Host, host};
-use plasmavmc_tests::failover::{leader, leased_on, movable, state_of, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro, report_elapsed, until};
+use plasmavmc_tests::failover::{create_leased_on, ha_vm_request, leader, process_state, until_failed_over};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_request, report_elapsed, until};
 
 use super::on_hosts;
 use crate::cluster::{BOOT, SOON};
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn host_of(cluster: &NamespaceCluster, asked: usize, host: usize) -> Result<Host> {
     let hosts = cluster.client(asked)?.list_hosts().await?;
-    let name = cluster.name(host);
+    let name = cluster.host_name(host);
     hosts.into_iter().find(|host| host.name == name).context("the host")
 }
 
@@ -25,7 +25,10 @@ async fn host_of(cluster: &NamespaceCluster, asked: usize, host: usize) -> Resul
 async fn goes_and_comes_back(cluster: &NamespaceCluster, leaves: usize, asked: usize, bound: &str) -> Result<()> {
     goes_down(cluster, leaves, asked).await?;
     comes_back(cluster, leaves, asked).await?;
-    cluster.client(asked)?.until_state(bound, State::Running, SOON).await?;
+    cluster
+        .client(asked)?
+        .until_vm_state(bound, State::Running, SOON)
+        .await?;
     Ok(())
 }
 
@@ -43,7 +46,7 @@ async fn goes_down(cluster: &NamespaceCluster, leaves: usize, asked: usize) -> R
     })
     .await?;
     let warnings = cluster.client(asked)?.status().await?.warnings;
-    let name = cluster.name(leaves);
+    let name = cluster.host_name(leaves);
     ensure!(!warnings.iter().any(|warning| warning.contains(&name)), "{warnings:?}");
     Ok(())
 }
@@ -67,14 +70,14 @@ mod slow {
             let leads = leader(&cluster, 0).await?;
             let (leaves, asked) = ((leads + 1) % HOSTS, leads);
             let client = cluster.client(asked)?;
-            let mut willing = micro("willing", "")?;
+            let mut willing = micro_request("willing", "")?;
             willing.set_ha(HaPolicy::Auto);
-            let willing = leased_on(&cluster, leaves, willing).await?;
+            let willing = create_leased_on(&cluster, leaves, willing).await?;
             // It has no guest that could power off.
-            let deaf = leased_on(&cluster, leaves, movable("deaf")).await?;
-            let mut bound = micro("bound", "")?;
+            let deaf = create_leased_on(&cluster, leaves, ha_vm_request("deaf")).await?;
+            let mut bound = micro_request("bound", "")?;
             bound.affinity = Some(Affinity {
-                hosts: vec![cluster.name(leaves)],
+                hosts: vec![cluster.host_name(leaves)],
                 ..Affinity::default()
             });
             let bound = client.create_running(bound).await?;
@@ -95,7 +98,7 @@ mod slow {
             ];
             let cli = cluster.programs().cli.clone();
             let moves = async {
-                let moved = until_elsewhere(&cluster, asked, &willing, BOOT).await?;
+                let moved = until_failed_over(&cluster, asked, &willing, BOOT).await?;
                 Ok::<_, anyhow::Error>((
                     moved,
                     report_elapsed("a VM of a host that is shut down runs elsewhere", begun),
@@ -107,14 +110,14 @@ mod slow {
             ensure!(moved.1 < TIMEOUT, "its plug was pulled: {:?}", moved.1);
             ensure!(moved.0.incarnation == willing.incarnation + 1, "{:?}", moved.0);
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-            until_elsewhere(&cluster, asked, &deaf, SOON).await?;
-            let waits = client.until_state(&bound.id, State::Stopped, SOON).await?;
+            until_failed_over(&cluster, asked, &deaf, SOON).await?;
+            let waits = client.until_vm_state(&bound.id, State::Stopped, SOON).await?;
             ensure!(waits.host == bound.host, "{waits:?}");
             let shown = host_of(&cluster, asked, leaves).await?;
             ensure!(shown.mode() == host::Mode::ShuttingDown, "{shown:?}");
 
             goes_and_comes_back(&cluster, leaves, asked, &bound.id).await?;
-            let still = client.get(&willing.id).await?;
+            let still = client.get_vm(&willing.id).await?;
             ensure!(still.pid == moved.0.pid && still.host == moved.0.host, "{still:?}");
             Ok(())
         });
@@ -126,7 +129,7 @@ mod slow {
             let leads = leader(&cluster, 0).await?;
             let (leaves, asked) = ((leads + 1) % HOSTS, leads);
             let client = cluster.client(asked)?;
-            let vm = leased_on(&cluster, leaves, movable("faithful")).await?;
+            let vm = create_leased_on(&cluster, leaves, ha_vm_request("faithful")).await?;
             let words = [
                 "host",
                 "prepare-shutdown",
@@ -140,19 +143,19 @@ mod slow {
             let (is_done, said) = cluster.run_program(leaves, &cli, &words, BOOT).await?;
             ensure!(is_done, "{said}");
             ensure!(cluster.qemus(leaves).is_empty(), "{:?}", cluster.qemus(leaves));
-            client.until_state(&vm.id, State::Stopped, SOON).await?;
+            client.until_vm_state(&vm.id, State::Stopped, SOON).await?;
 
             goes_down(&cluster, leaves, asked).await?;
             // Placing another VM after the fence proves that the leader has planned since then, and did not move this one.
-            client.create_running(movable("later")).await?;
-            let waits = client.get(&vm.id).await?;
+            client.create_running(ha_vm_request("later")).await?;
+            let waits = client.get_vm(&vm.id).await?;
             ensure!(
                 waits.state() == State::Stopped && waits.host == vm.host && waits.incarnation == vm.incarnation,
                 "{waits:?}"
             );
 
             comes_back(&cluster, leaves, asked).await?;
-            let runs = client.until_state(&vm.id, State::Running, SOON).await?;
+            let runs = client.until_vm_state(&vm.id, State::Running, SOON).await?;
             ensure!(runs.host == vm.host && runs.incarnation == vm.incarnation, "{runs:?}");
             Ok(())
         });
@@ -162,10 +165,10 @@ mod slow {
     fn the_last_host_of_a_cluster_lets_its_guests_power_off() {
         on_hosts(HOSTS, |cluster, _| async move {
             let client = cluster.client(0)?;
-            let mut last = micro("last", "")?;
+            let mut last = micro_request("last", "")?;
             last.set_ha(HaPolicy::Off);
             last.affinity = Some(Affinity {
-                hosts: vec![cluster.name(0)],
+                hosts: vec![cluster.host_name(0)],
                 ..Affinity::default()
             });
             let last = client.create_running(last).await?;
@@ -191,12 +194,12 @@ mod slow {
         on_hosts(HOSTS, |cluster, _| async move {
             let leads = leader(&cluster, 0).await?;
             let (leaves, asked) = ((leads + 1) % HOSTS, leads);
-            let vm = leased_on(&cluster, leaves, movable("islander")).await?;
+            let vm = create_leased_on(&cluster, leaves, ha_vm_request("islander")).await?;
             let qemus = cluster.qemus(leaves);
             let mainland: Vec<usize> = (0..HOSTS).filter(|host| *host != leaves).collect();
             cluster.lab().partition(&[&[leaves], &mainland])?;
             until("the VM to be frozen", SOON, async || {
-                let states: Vec<_> = qemus.iter().map(|pid| state_of(*pid)).collect();
+                let states: Vec<_> = qemus.iter().map(|pid| process_state(*pid)).collect();
                 match states.as_slice() {
                     ['T'] => Ok(()),
                     other => Err(format!("{other:?}")),
@@ -209,7 +212,7 @@ mod slow {
             ensure!(is_done && said.contains("the cluster has no quorum"), "{said}");
 
             let server = cluster.programs().server.clone();
-            let dir = cluster.dir(leaves).to_string_lossy().into_owned();
+            let dir = cluster.server_dir(leaves).to_string_lossy().into_owned();
             let (is_done, said) = cluster
                 .run_program(leaves, &server, &["--dir", &dir, "end-vms"], SOON)
                 .await?;
@@ -222,7 +225,7 @@ mod slow {
                 .run_program(leaves, &server, &["--dir", &dir, "end-vms"], SOON)
                 .await?;
             ensure!(is_done && said.contains("no QEMU processes were running"), "{said}");
-            let moved = until_elsewhere(&cluster, asked, &vm, SOON).await?;
+            let moved = until_failed_over(&cluster, asked, &vm, SOON).await?;
             ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
             Ok(())
         });

@@ -16,7 +16,8 @@ use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Dependency, DependencyReached, Vm};
 use plasmavmc_tests::failover::{
-    Sampler, leader, leased_on, movable, running_leased, start_ticks, state_of, until_elsewhere, until_leased, watched,
+    QemuSampler, create_leased, create_leased_on, ha_vm_request, leader, process_state, start_ticks, until_failed_over,
+    until_leased, with_watched_cluster,
 };
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, report_elapsed, until};
 
@@ -29,13 +30,13 @@ fn on_three_hosts<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<Namespac
 
 pub fn on_hosts<F: Future<Output = Result<()>>>(
     hosts: usize,
-    test: impl FnOnce(Arc<NamespaceCluster>, Arc<Sampler>) -> F + Send,
+    test: impl FnOnce(Arc<NamespaceCluster>, Arc<QemuSampler>) -> F + Send,
 ) {
-    watched(NamespaceCluster::build(hosts), &[], test);
+    with_watched_cluster(NamespaceCluster::build(hosts), &[], test);
 }
 
 async fn vm_on(cluster: &NamespaceCluster, host: usize, name: &str) -> Result<Vm> {
-    leased_on(cluster, host, movable(name)).await
+    create_leased_on(cluster, host, ha_vm_request(name)).await
 }
 
 async fn power_cut_of(cluster: &NamespaceCluster, is_leader: bool) -> Result<()> {
@@ -45,7 +46,7 @@ async fn power_cut_of(cluster: &NamespaceCluster, is_leader: bool) -> Result<()>
     let vm = vm_on(cluster, victim, "wanderer").await?;
     let cut = Instant::now();
     cluster.lab()[victim].power_cut()?;
-    let moved = until_elsewhere(cluster, asked, &vm, Duration::from_secs(20)).await?;
+    let moved = until_failed_over(cluster, asked, &vm, Duration::from_secs(20)).await?;
     let took = report_elapsed("a VM of a host without power runs elsewhere", cut);
     ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
     ensure!(took < Duration::from_secs(12), "{took:?}");
@@ -54,7 +55,7 @@ async fn power_cut_of(cluster: &NamespaceCluster, is_leader: bool) -> Result<()>
     cluster.until_formed(asked, 3).await?;
     let still = cluster
         .client(victim)?
-        .until_state(&vm.id, State::Running, SOON)
+        .until_vm_state(&vm.id, State::Running, SOON)
         .await?;
     ensure!(still.host == moved.host && still.pid == moved.pid, "{still:?}");
     Ok(())
@@ -73,12 +74,12 @@ fn a_leader_without_power_costs_seconds_and_freezes_nobody_else() {
         let bystander = vm_on(&cluster, beside, "bystander").await?;
         let qemus = cluster.qemus(beside);
         power_cut_of(&cluster, true).await?;
-        let seen = cluster.client(beside)?.get(&bystander.id).await?;
+        let seen = cluster.client(beside)?.get_vm(&bystander.id).await?;
         ensure!(
             seen.pid == bystander.pid && seen.incarnation == bystander.incarnation,
             "{seen:?}"
         );
-        let stopped = sampler.stopped();
+        let stopped = sampler.stopped_qemus();
         ensure!(
             qemus.len() == 1 && !qemus.iter().any(|pid| stopped.contains(pid)),
             "{qemus:?} of {stopped:?} stood still"
@@ -95,7 +96,7 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
         let client = cluster.client(0)?;
         let mut chain: Vec<Vm> = Vec::new();
         for name in ["base", "middle", "top"] {
-            let mut request = movable(name);
+            let mut request = ha_vm_request(name);
             request.depends_on = chain
                 .last()
                 .map(|below| Dependency {
@@ -104,11 +105,11 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
                 })
                 .into_iter()
                 .collect();
-            chain.push(running_leased(&client, request).await?);
+            chain.push(create_leased(&client, request).await?);
         }
-        let mut off = movable("off");
+        let mut off = ha_vm_request("off");
         off.powered_off = true;
-        let off = client.create(off).await?;
+        let off = client.create_vm(off).await?;
         for host in 0..3 {
             cluster.lab()[host].power_cut()?;
         }
@@ -121,7 +122,7 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
         let mut started = Vec::new();
         for vm in &chain {
             let again = until("it to run again", SOON, async || {
-                let seen = cluster.client(1)?.get(&vm.id).await?;
+                let seen = cluster.client(1)?.get_vm(&vm.id).await?;
                 let (host, is_running) = (cluster.host_index(&seen.host)?, seen.state() == State::Running);
                 let pid = cluster.qemus(host).into_iter().find(|pid| names(*pid, &vm.id));
                 match pid.filter(|_| is_running) {
@@ -134,7 +135,7 @@ fn after_a_power_loss_of_all_everything_wanted_runs_in_order() {
         }
         report_elapsed("after a power loss of all hosts everything wanted runs", back);
         ensure!(started.is_sorted(), "not in their order: {started:?}");
-        let off = cluster.client(1)?.get(&off.id).await?;
+        let off = cluster.client(1)?.get_vm(&off.id).await?;
         ensure!(off.state() == State::Stopped, "{off:?}");
         cluster.until_formed(0, 3).await
     });
@@ -169,7 +170,7 @@ pub async fn freezes_and_loses(
     let cut = Instant::now();
     cut_off()?;
     until("its QEMU to be stopped", SOON, async || {
-        let states: Vec<char> = old.iter().map(|pid| state_of(*pid)).collect();
+        let states: Vec<char> = old.iter().map(|pid| process_state(*pid)).collect();
         if states == ['T'] {
             Ok(())
         } else {
@@ -179,10 +180,10 @@ pub async fn freezes_and_loses(
     .await?;
     let frozen = report_elapsed("it is frozen", cut);
     ensure!(frozen < Duration::from_millis(5500), "{frozen:?}");
-    let moved = until_elsewhere(cluster, asked, &vm, Duration::from_secs(20)).await?;
+    let moved = until_failed_over(cluster, asked, &vm, Duration::from_secs(20)).await?;
     report_elapsed("it runs on the mainland", cut);
     ensure!(cluster.qemus(island) == old, "killed without proof");
-    cluster.lab().heal()?;
+    cluster.lab().heal_network()?;
     let healed = Instant::now();
     until("what was left behind to be killed", SOON, async || {
         let left = cluster.qemus(island);
@@ -195,7 +196,7 @@ pub async fn freezes_and_loses(
     .await?;
     report_elapsed("what was left behind is killed", healed);
     cluster.until_formed(island, 3).await?;
-    let still = cluster.client(island)?.get(&vm.id).await?;
+    let still = cluster.client(island)?.get_vm(&vm.id).await?;
     ensure!(still.pid == moved.pid && still.host == moved.host, "{still:?}");
     Ok(())
 }
@@ -209,20 +210,20 @@ fn a_cut_that_is_shorter_than_the_failover_costs_a_pause_only() {
         let vm = vm_on(&cluster, island, "sleeper").await?;
         let pid = *cluster.qemus(island).first().context("one")?;
         cluster.lab().partition(&[&[island], &mainland])?;
-        until("it to be frozen", SOON, async || match state_of(pid) {
+        until("it to be frozen", SOON, async || match process_state(pid) {
             'T' => Ok(()),
             state => Err(state.to_string()),
         })
         .await?;
-        cluster.lab().heal()?;
+        cluster.lab().heal_network()?;
         let healed = Instant::now();
         let seen = until("it to go on", SOON, async || {
-            let seen = cluster.client(leads)?.get(&vm.id).await?;
-            let goes_on = state_of(pid) != 'T' && seen.state() == State::Running && seen.qemu_state == "running";
+            let seen = cluster.client(leads)?.get_vm(&vm.id).await?;
+            let goes_on = process_state(pid) != 'T' && seen.state() == State::Running && seen.qemu_state == "running";
             if goes_on {
                 Ok(seen)
             } else {
-                Err(anyhow::anyhow!("{} {seen:?}", state_of(pid)))
+                Err(anyhow::anyhow!("{} {seen:?}", process_state(pid)))
             }
         })
         .await?;
@@ -240,20 +241,23 @@ mod slow {
     fn the_first_vm_of_a_cluster_is_leased_once_others_have_joined_and_outlives_its_host() {
         let run = || {
             let cluster = NamespaceCluster::build(3)?;
-            let sampler = Sampler::start(cluster.lab().directory());
+            let sampler = QemuSampler::start(cluster.lab().directory());
             let outcome = cluster.run(async || {
                 cluster.init().await?;
-                let vm = cluster.client(0)?.create_running(movable("first")).await?;
+                let vm = cluster.client(0)?.create_running(ha_vm_request("first")).await?;
                 ensure!(!vm.leased, "{vm:?}");
                 cluster.join_others(&[]).await?;
                 let vm = until_leased(&cluster.client(0)?, &vm).await?;
                 cluster.lab()[0].power_cut()?;
-                let moved = until_elsewhere(&cluster, 1, &vm, Duration::from_secs(20)).await?;
+                let moved = until_failed_over(&cluster, 1, &vm, Duration::from_secs(20)).await?;
                 ensure!(moved.leased && moved.incarnation == vm.incarnation + 1, "{moved:?}");
                 Ok(())
             });
-            let doubles = sampler.doubles();
-            ensure!(doubles.is_empty() && sampler.looks() > 0, "{doubles:?}; {outcome:?}");
+            let doubles = sampler.double_runs();
+            ensure!(
+                doubles.is_empty() && sampler.sample_count() > 0,
+                "{doubles:?}; {outcome:?}"
+            );
             outcome
         };
         if let Err(error) = run() {
@@ -276,7 +280,7 @@ mod slow {
                 cluster.lab()[victim].power_cut()?;
             }
             for vm in &vms {
-                let moved = until_elsewhere(&cluster, asked, vm, Duration::from_secs(20)).await?;
+                let moved = until_failed_over(&cluster, asked, vm, Duration::from_secs(20)).await?;
                 let host = cluster.host_index(&moved.host)?;
                 ensure!(
                     !victims.contains(&host) && moved.incarnation == vm.incarnation + 1,
@@ -311,7 +315,7 @@ mod slow {
             .await?;
             let cut = Instant::now();
             cluster.lab()[victim].power_cut()?;
-            let moved = until_elsewhere(&cluster, asked, &vm, Duration::from_secs(20)).await?;
+            let moved = until_failed_over(&cluster, asked, &vm, Duration::from_secs(20)).await?;
             let took = report_elapsed("a VM runs elsewhere though a server had just begun", cut);
             ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
             ensure!(took < Duration::from_secs(12), "{took:?}");

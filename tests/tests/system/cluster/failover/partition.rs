@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare, report_elapsed, until};
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, bare_vm_request, report_elapsed, until};
 use tonic::Code;
 
 use crate::cluster::{SOON, done};
 
 async fn cut_off_and_back(cluster: &NamespaceCluster) -> Result<()> {
     let asked = cluster.client(0)?;
-    let mut request = bare("islander");
+    let mut request = bare_vm_request("islander");
     // The VM may be on a follower or the leader. The host that runs it is the one that is cut off.
     request.affinity = None;
     let vm = asked.create_running(request).await?;
@@ -23,15 +23,15 @@ async fn cut_off_and_back(cluster: &NamespaceCluster) -> Result<()> {
     let cut = Instant::now();
     cluster.lab().partition(&[&[island], &mainland])?;
     let first = cluster.client(*mainland.first().context("two")?)?;
-    until("the mainland to serve", SOON, async || first.get(&vm.id).await).await?;
-    let unknown = first.until_state(&vm.id, State::Unknown, SOON).await?;
+    until("the mainland to serve", SOON, async || first.get_vm(&vm.id).await).await?;
+    let unknown = first.until_vm_state(&vm.id, State::Unknown, SOON).await?;
     report_elapsed("the VM of a host that is cut off is told as unknown", cut);
     ensure!(unknown.heartbeat_age_ms > 0, "{unknown:?}");
     let other = running_despite(&first).await?;
     ensure!(other.host != vm.host, "placed on the host that is cut off: {other:?}");
 
     let lonely = cluster.client_with_timeout(island, Duration::from_secs(5))?;
-    let refused = lonely.create(bare("on-the-island")).await;
+    let refused = lonely.create_vm(bare_vm_request("on-the-island")).await;
     let codes = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled];
     ensure!(
         refused.as_ref().is_err_and(|status| codes.contains(&status.code())),
@@ -40,28 +40,28 @@ async fn cut_off_and_back(cluster: &NamespaceCluster) -> Result<()> {
     ensure!(cluster.qemus(island) == before, "its VM was touched");
 
     let healed = Instant::now();
-    cluster.lab().heal()?;
-    let back = first.until_state(&vm.id, State::Running, SOON).await?;
+    cluster.lab().heal_network()?;
+    let back = first.until_vm_state(&vm.id, State::Running, SOON).await?;
     report_elapsed("it is known again after the network is mended", healed);
     ensure!(back.pid == vm.pid && cluster.qemus(island) == before, "{back:?}");
     for host in 0..3 {
         cluster.until_formed(host, 3).await?;
     }
     for id in [&vm.id, &other.id] {
-        done(&cluster.client(island)?.delete(id, true).await?)?;
+        done(&cluster.client(island)?.delete_vm(id, true).await?)?;
     }
     Ok(())
 }
 
 /// A call during an election may be refused.
 async fn running_despite(client: &Client) -> Result<plasmavmc_proto::api::Vm> {
-    let mut request = bare("mainlander");
+    let mut request = bare_vm_request("mainlander");
     request.request_id = "mainlander".to_owned();
     let created = until("a VM on the mainland", SOON, async || {
-        client.create(request.clone()).await
+        client.create_vm(request.clone()).await
     })
     .await?;
-    client.until_state(&created.id, State::Running, SOON).await
+    client.until_vm_state(&created.id, State::Running, SOON).await
 }
 
 mod slow {

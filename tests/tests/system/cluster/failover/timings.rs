@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ClusterTimings, Vm};
-use plasmavmc_tests::failover::{Sampler, leader, leased_on, movable, until_elsewhere};
+use plasmavmc_tests::failover::{QemuSampler, create_leased_on, ha_vm_request, leader, until_failed_over};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, code_and_reason, report_elapsed, until};
 use tonic::Code;
 
@@ -47,25 +47,25 @@ async fn change(cluster: &NamespaceCluster, asked: usize, wanted: ClusterTimings
 }
 
 /// One VM on every host, with its process.
-struct Watched {
+struct WatchedVms {
     vms: Vec<Vm>,
     qemus: Vec<Vec<u32>>,
 }
 
-impl Watched {
+impl WatchedVms {
     async fn on_all(cluster: &NamespaceCluster) -> Result<Self> {
         let mut vms = Vec::new();
         for host in 0..3 {
-            vms.push(leased_on(cluster, host, movable(&format!("on-{host}"))).await?);
+            vms.push(create_leased_on(cluster, host, ha_vm_request(&format!("on-{host}"))).await?);
         }
         let qemus = (0..3).map(|host| cluster.qemus(host)).collect();
         Ok(Self { vms, qemus })
     }
 
     /// Checks that all VMs still run on the same hosts, in the same processes, and never stopped.
-    async fn ran_on(&self, cluster: &NamespaceCluster, asked: usize, sampler: &Sampler) -> Result<()> {
+    async fn ran_on(&self, cluster: &NamespaceCluster, asked: usize, sampler: &QemuSampler) -> Result<()> {
         for (host, vm) in self.vms.iter().enumerate() {
-            let seen = cluster.client(asked)?.get(&vm.id).await?;
+            let seen = cluster.client(asked)?.get_vm(&vm.id).await?;
             ensure!(
                 seen.state() == State::Running && seen.pid == vm.pid && seen.incarnation == vm.incarnation,
                 "{seen:?}"
@@ -73,7 +73,7 @@ impl Watched {
             let qemus = cluster.qemus(host);
             ensure!(qemus.len() == 1 && qemus == self.qemus[host], "{qemus:?} on {host}");
         }
-        let stopped = sampler.stopped();
+        let stopped = sampler.stopped_qemus();
         let ours = self.qemus.iter().flatten();
         ensure!(
             ours.clone().all(|pid| !stopped.contains(pid)),
@@ -110,7 +110,7 @@ mod slow {
     fn shorter_and_longer_timings_freeze_nobody_and_a_failover_becomes_faster() {
         on_hosts(3, |cluster, sampler| async move {
             let leads = leader(&cluster, 0).await?;
-            let watched = Watched::on_all(&cluster).await?;
+            let watched = WatchedVms::on_all(&cluster).await?;
             for wanted in [SHORT, LONG] {
                 change(&cluster, leads, wanted).await?;
                 watched.ran_on(&cluster, leads, &sampler).await?;
@@ -126,7 +126,7 @@ mod slow {
             let vm = watched.vms.get(victim).context("one")?;
             let cut = Instant::now();
             cluster.lab()[victim].power_cut()?;
-            let moved = until_elsewhere(&cluster, leads, vm, Duration::from_secs(20)).await?;
+            let moved = until_failed_over(&cluster, leads, vm, Duration::from_secs(20)).await?;
             let took = report_elapsed(
                 "with 4 s to a failover a VM of a host without power runs elsewhere",
                 cut,
@@ -141,12 +141,12 @@ mod slow {
     fn with_longer_timings_a_cut_freezes_nobody_that_froze_before() {
         on_hosts(3, |cluster, sampler| async move {
             let leads = leader(&cluster, 0).await?;
-            let watched = Watched::on_all(&cluster).await?;
+            let watched = WatchedVms::on_all(&cluster).await?;
             change(&cluster, leads, LONG).await?;
             let island = (leads + 1) % 3;
             let mainland: Vec<usize> = (0..3).filter(|host| *host != island).collect();
             cluster.lab().partition(&[&[island], &mainland])?;
-            let name = cluster.name(island);
+            let name = cluster.host_name(island);
             until(
                 "it to be silent for longer than it used to be allowed",
                 SOON,
@@ -161,7 +161,7 @@ mod slow {
                 },
             )
             .await?;
-            cluster.lab().heal()?;
+            cluster.lab().heal_network()?;
             cluster.until_formed(leads, 3).await?;
             watched.ran_on(&cluster, leads, &sampler).await
         });

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Vm, host};
-use plasmavmc_tests::failover::{leader, movable, running_leased, until_elsewhere, until_leads, watched};
+use plasmavmc_tests::failover::{
+    create_leased, force_leader, ha_vm_request, leader, until_failed_over, with_watched_cluster,
+};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, code_and_reason, report_elapsed, until};
 
 use crate::cluster::SOON;
@@ -18,7 +20,7 @@ const MAX_MEMORY_KB: u64 = 40 << 10;
 
 /// Two hosts and a witness, watched from outside.
 fn on_two_and_a_witness<F: Future<Output = Result<()>>>(test: impl FnOnce(Arc<NamespaceCluster>) -> F + Send) {
-    watched(NamespaceCluster::build(3), &["--witness"], |cluster, _| test(cluster));
+    with_watched_cluster(NamespaceCluster::build(3), &["--witness"], |cluster, _| test(cluster));
 }
 
 /// Cuts the power of one member and checks that the VM runs, elsewhere or as before. Then restores the member.
@@ -28,14 +30,14 @@ async fn lose(cluster: &NamespaceCluster, victim: usize, vm: &Vm) -> Result<Vm> 
     let cut = Instant::now();
     cluster.lab()[victim].power_cut()?;
     let seen = if is_hit {
-        let moved = until_elsewhere(cluster, asked, vm, ELSEWHERE_TIMEOUT).await?;
+        let moved = until_failed_over(cluster, asked, vm, ELSEWHERE_TIMEOUT).await?;
         report_elapsed("a VM of a host without power runs on the only other one", cut);
         ensure!(moved.incarnation == vm.incarnation + 1, "{moved:?}");
         ensure!(cut.elapsed() < ELSEWHERE_TIMEOUT, "{:?}", cut.elapsed());
         moved
     } else {
         until_noticed(cluster, asked, victim).await?;
-        let seen = cluster.client(asked)?.get(&vm.id).await?;
+        let seen = cluster.client(asked)?.get_vm(&vm.id).await?;
         ensure!(
             seen.state() == State::Running && seen.pid == vm.pid && seen.incarnation == vm.incarnation,
             "{seen:?}"
@@ -71,7 +73,7 @@ fn a_witness_votes_and_runs_nothing() {
     on_two_and_a_witness(|cluster| async move {
         // Any member answers, including the witness.
         let client = cluster.client(WITNESS)?;
-        let vm = running_leased(&client, movable("first")).await?;
+        let vm = create_leased(&client, ha_vm_request("first")).await?;
         ensure!(cluster.host_index(&vm.host)? != WITNESS, "{vm:?}");
         let hosts = client.list_hosts().await?;
         let states: Vec<host::State> = hosts.iter().map(|host| host.state()).collect();
@@ -97,7 +99,7 @@ fn a_witness_votes_and_runs_nothing() {
             status.members.iter().filter(|member| member.role != "learner").count() == 3,
             "{status:?}"
         );
-        let refused = client.drain("h3").await.unwrap_err();
+        let refused = client.drain_host("h3").await.unwrap_err();
         ensure!(code_and_reason(&refused).1 == "HOST_IS_WITNESS", "{refused:?}");
         let memory_kb = cluster.server_memory_kb(WITNESS)?;
         println!("the witness takes {} MB beside its program", memory_kb / 1024);
@@ -113,7 +115,7 @@ fn a_witness_votes_and_runs_nothing() {
 #[test]
 fn each_of_two_hosts_and_a_witness_may_be_lost() {
     on_two_and_a_witness(|cluster| async move {
-        let mut vm = running_leased(&cluster.client(0)?, movable("wanderer")).await?;
+        let mut vm = create_leased(&cluster.client(0)?, ha_vm_request("wanderer")).await?;
         for victim in [WITNESS, 0, 1] {
             vm = lose(&cluster, victim, &vm).await?;
         }
@@ -127,8 +129,8 @@ mod slow {
     #[test]
     fn a_witness_that_leads_fails_over_and_may_be_lost_as_well() {
         on_two_and_a_witness(|cluster| async move {
-            let vm = running_leased(&cluster.client(0)?, movable("wanderer")).await?;
-            until_leads(&cluster, WITNESS).await?;
+            let vm = create_leased(&cluster.client(0)?, ha_vm_request("wanderer")).await?;
+            force_leader(&cluster, WITNESS).await?;
             let victim = cluster.host_index(&vm.host)?;
             let vm = lose(&cluster, victim, &vm).await?;
             ensure!(leader(&cluster, 0).await? == WITNESS, "it was to lead all the time");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Operation, RebootVmRequest, RestartVmRequest, StopVmRequest, operation};
-use plasmavmc_tests::lab::cluster::{Client, micro, report_elapsed, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, micro_request, report_elapsed, with_cluster};
 use tonic::{Code, Status};
 
 use crate::cluster::{BOOT, SOON, done, only_qemu};
@@ -15,8 +15,8 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
         let begun = Instant::now();
-        let willing = client.create_running(micro("willing", "")?).await?;
-        let mute = client.create_running(micro("mute", "micro.do=mute")?).await?;
+        let willing = client.create_running(micro_request("willing", "")?).await?;
+        let mute = client.create_running(micro_request("mute", "micro.do=mute")?).await?;
         let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
         client
             .until_vm(&willing.id, "the agent to answer", BOOT, answers)
@@ -32,7 +32,7 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
         };
         done(&client.vms().restart_vm(request).await?.into_inner())?;
         ensure!(only_qemu(&cluster, &willing)? != first, "a restart is a new process");
-        done(&client.delete(&willing.id, true).await?)?;
+        done(&client.delete_vm(&willing.id, true).await?)?;
 
         client
             .until_vm(&mute.id, "the mute agent to be known as such", BOOT, |vm| {
@@ -40,9 +40,12 @@ fn graceful_actions_need_an_agent_that_answers_and_refuse_without_one() {
             })
             .await?;
         refuses(&client, &mute.id).await?;
-        ensure!(client.get(&mute.id).await?.state() == State::Running, "it was touched");
-        done(&client.stop(&mute.id, true).await?).context("forcing power off")?;
-        done(&client.delete(&mute.id, false).await?)?;
+        ensure!(
+            client.get_vm(&mute.id).await?.state() == State::Running,
+            "it was touched"
+        );
+        done(&client.stop_vm(&mute.id, true).await?).context("forcing power off")?;
+        done(&client.delete_vm(&mute.id, false).await?)?;
         cluster.until_no_leftovers(&client, SOON).await
     });
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::Affinity;
 use plasmavmc_tests::lab::cluster::{
-    Client, LoopbackCluster, code_and_reason, micro, report_elapsed, until, with_cluster,
+    Client, LoopbackCluster, code_and_reason, micro_request, report_elapsed, until, with_cluster,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -107,7 +107,7 @@ async fn programs(cluster: &LoopbackCluster) -> Result<()> {
 
 /// Asks the VM to stop gracefully, and returns the reason and the message of the refusal.
 async fn refusal(client: &Client) -> Result<(String, String)> {
-    match client.stop("inside", false).await {
+    match client.stop_vm("inside", false).await {
         Ok(operation) => {
             let error = operation.error.context("it was stopped")?;
             Ok((error.reason, error.message))
@@ -154,7 +154,7 @@ mod slow {
     fn any_server_looks_into_a_guest_and_a_silent_agent_is_told_at_once() {
         with_cluster(2, |cluster| async move {
             let client = cluster.client(0)?;
-            let mut request = micro("inside", "")?;
+            let mut request = micro_request("inside", "")?;
             request.affinity = Some(Affinity {
                 hosts: vec![cluster.nodes()[0].name.clone()],
                 ..Affinity::default()
@@ -174,7 +174,7 @@ mod slow {
             let (reason, message) = refusal(&client).await?;
             let is_helpful = message.contains("Repair the guest");
             ensure!(reason == "AGENT_UNRESPONSIVE" && is_helpful, "{reason}: {message}");
-            client.stop(&vm.id, true).await?;
+            client.stop_vm(&vm.id, true).await?;
             says(&cluster, &["status", "inside"], 4, "the VM is stopped").await
         });
     }

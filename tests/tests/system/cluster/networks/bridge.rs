@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::nic::Network;
 use plasmavmc_proto::api::{Affinity, Nic};
-use plasmavmc_tests::failover::{movable, running_leased, until_elsewhere};
+use plasmavmc_tests::failover::{create_leased, ha_vm_request, until_failed_over};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
@@ -67,9 +67,9 @@ mod slow {
                 }
             }
             let client = cluster.client(without)?;
-            let mut request = movable("wired");
+            let mut request = ha_vm_request("wired");
             request.affinity = Some(Affinity {
-                prefer_hosts: vec![cluster.name(without)],
+                prefer_hosts: vec![cluster.host_name(without)],
                 ..Affinity::default()
             });
             let nic = |name: &str, network| Nic {
@@ -82,7 +82,7 @@ mod slow {
                 // Every cluster has this network, on br0.
                 nic("net1", Network::Named("lan".to_owned())),
             ];
-            let vm = running_leased(&client, request).await?;
+            let vm = create_leased(&client, request).await?;
             let host = cluster.host_index(&vm.host)?;
             let first = taps(&cluster, host)?;
             ensure!(first.len() == 2, "{}", ip(&cluster, host, "link")?);
@@ -91,16 +91,16 @@ mod slow {
             cluster.start_server(host, &[])?;
             cluster.until_formed(without, 3).await?;
             ensure!(taps(&cluster, host)? == first, "{}", ip(&cluster, host, "link")?);
-            let still = client.get(&vm.id).await?;
+            let still = client.get_vm(&vm.id).await?;
             ensure!(still.pid == vm.pid, "{still:?}");
 
             cluster.lab()[host].power_cut()?;
-            let moved = until_elsewhere(&cluster, without, &vm, SOON).await?;
+            let moved = until_failed_over(&cluster, without, &vm, SOON).await?;
             let other = cluster.host_index(&moved.host)?;
             ensure!(other != without, "{moved:?}");
             ensure!(taps(&cluster, other)?.len() == 2, "{}", ip(&cluster, other, "link")?);
 
-            done(&client.stop(&vm.id, true).await?)?;
+            done(&client.stop_vm(&vm.id, true).await?)?;
             for host in [host, other] {
                 until("the taps to go", SOON, async || match taps(&cluster, host) {
                     Ok(left) if left.is_empty() => Ok(()),

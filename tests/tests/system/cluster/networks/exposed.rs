@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, ExposedPort, HaPolicy, Nic, UpdateVmRequest, VmSpec, nic};
-use plasmavmc_tests::failover::{leader, leased_on, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare, micro_in_network, until, with_cluster};
+use plasmavmc_tests::failover::{create_leased_on, leader, until_failed_over};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare_vm_request, micro_in_network, until, with_cluster};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -63,9 +63,9 @@ fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
             powered_off: true,
             nics: vec![card],
             exposed_ports: exposed(),
-            ..bare("web")
+            ..bare_vm_request("web")
         };
-        client.create(request).await?;
+        client.create_vm(request).await?;
         let warns = async || {
             let hosts = client.list_hosts().await?;
             let mut warnings = hosts.iter().flat_map(|host| &host.warnings);
@@ -97,14 +97,14 @@ mod slow {
             let mut request = CreateVmRequest {
                 affinity: None,
                 exposed_ports: exposed(),
-                ..micro_in_network("web", cluster.name(victim), ("private", "10.90.1.20"), ":")?
+                ..micro_in_network("web", cluster.host_name(victim), ("private", "10.90.1.20"), ":")?
             };
             request.set_ha(HaPolicy::Auto);
-            let vm = leased_on(&cluster, victim, request).await?;
+            let vm = create_leased_on(&cluster, victim, request).await?;
             until_reached(&cluster, &[0, 1, 2]).await?;
 
             cluster.lab()[victim].power_cut()?;
-            until_elsewhere(&cluster, leads, &vm, SOON).await?;
+            until_failed_over(&cluster, leads, &vm, SOON).await?;
             until_reached(&cluster, &others).await?;
 
             let request = UpdateVmRequest {

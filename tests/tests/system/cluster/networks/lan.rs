@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{ConnectRequest, HaPolicy, ListNetworksRequest, Nic, connect_request, nic};
-use plasmavmc_tests::failover::{running_leased, until_elsewhere};
-use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, micro, until};
+use plasmavmc_tests::failover::{create_leased, until_failed_over};
+use plasmavmc_tests::lab::cluster::{Client, NamespaceCluster, micro_request, until};
 
 use super::bridge::{ip, reads};
 use crate::cluster::failover::on_hosts;
@@ -48,17 +48,17 @@ mod slow {
             }
             ip(&cluster, outside, "addr add 10.9.0.254/24 dev eth0")?;
             let client = cluster.client(outside)?;
-            let cards = [0, 1].map(|host| (cluster.name(host), "eth0".to_owned()));
+            let cards = [0, 1].map(|host| (cluster.host_name(host), "eth0".to_owned()));
             until_offered(&client, &BTreeMap::from(cards)).await?;
 
-            let mut request = micro("wired", "micro.ip=10.9.0.1/24 micro.do=serve:80")?;
+            let mut request = micro_request("wired", "micro.ip=10.9.0.1/24 micro.do=serve:80")?;
             request.set_ha(HaPolicy::Auto);
             request.nics = vec![Nic {
                 name: "net0".to_owned(),
                 network: Some(nic::Network::Named("lan".to_owned())),
                 ..Nic::default()
             }];
-            let vm = running_leased(&client, request).await?;
+            let vm = create_leased(&client, request).await?;
             let host = cluster.host_index(&vm.host)?;
             let limit = ["vm", "update", "wired", "--set", "nics[net0].bandwidth_mb=10M"];
             let (is_done, said) = cluster
@@ -84,12 +84,12 @@ mod slow {
             ensure!(reads(&cluster, outside).await? == served, "the guest has booted again");
 
             cluster.lab()[host].power_cut()?;
-            let moved = until_elsewhere(&cluster, outside, &vm, SOON).await?;
+            let moved = until_failed_over(&cluster, outside, &vm, SOON).await?;
             ensure!(reads(&cluster, outside).await? != served, "another boot says the same");
 
-            let stop = client.stop(&vm.id, false).await?;
-            done(&client.until_finished(&stop.id, BOOT).await?)?;
-            client.until_state(&vm.id, State::Stopped, SOON).await?;
+            let stop = client.stop_vm(&vm.id, false).await?;
+            done(&client.until_operation_ends(&stop.id, BOOT).await?)?;
+            client.until_vm_state(&vm.id, State::Stopped, SOON).await?;
             let nics = vm.spec.unwrap_or_default().nics;
             let mac = &nics.first().context("no card")?.mac;
             for host in [host, cluster.host_index(&moved.host)?] {

@@ -29,9 +29,9 @@ fn guests_reach_their_private_network_on_all_hosts_and_no_other_one() {
         client.networks().create_network(request).await?;
 
         let (one, two) = ("10.90.1.20", "10.90.1.21");
-        let request = micro_in_network("one", cluster.name(0), ("private", one), &asks(two))?;
+        let request = micro_in_network("one", cluster.host_name(0), ("private", one), &asks(two))?;
         client.create_running(request).await?;
-        let request = micro_in_network("two", cluster.name(1), ("private", two), &asks(one))?;
+        let request = micro_in_network("two", cluster.host_name(1), ("private", two), &asks(one))?;
         client.create_running(request).await?;
         for asked in 0..2 {
             let client = cluster.client(asked)?;
@@ -47,7 +47,7 @@ fn guests_reach_their_private_network_on_all_hosts_and_no_other_one() {
         }
 
         // It is on the same host as the guest that it asks, so only rules keep them apart.
-        let request = micro_in_network("stranger", cluster.name(0), ("blue", "10.90.2.20"), &asks(one))?;
+        let request = micro_in_network("stranger", cluster.host_name(0), ("blue", "10.90.2.20"), &asks(one))?;
         client.create_running(request).await?;
         until("the stranger to ask in vain", BOOT, async || {
             page(&client, "stranger", "asked").await
@@ -64,7 +64,7 @@ fn a_restarted_server_removes_networks_that_no_vm_on_its_host_needs_any_more() {
     on_hosts(1, |cluster, _| async move {
         cluster.server(0).context("a server")?.kill();
         // What a server leaves that ended before it noticed that the last VM had left.
-        let state = cluster.dir(0).join("networks");
+        let state = cluster.server_dir(0).join("networks");
         std::fs::create_dir_all(&state)?;
         std::fs::write(state.join("rules.nft"), "")?;
         ip(&cluster, 0, "link add pn7 type bridge")?;
@@ -131,7 +131,7 @@ mod slow {
         on_hosts(1, |cluster, _| async move {
             let client = cluster.client(0)?;
             let (victim, thief) = ("10.90.1.20", "10.90.1.21");
-            let request = micro_in_network("victim", cluster.name(0), ("private", victim), ":")?;
+            let request = micro_in_network("victim", cluster.host_name(0), ("private", victim), ":")?;
             let card = client
                 .create_running(request)
                 .await?
@@ -142,7 +142,7 @@ mod slow {
             let mac = card.context("the victim has no card")?.mac;
             let request = micro_in_network(
                 "thief",
-                cluster.name(0),
+                cluster.host_name(0),
                 ("private", thief),
                 &steals(thief, victim, &mac),
             )?;

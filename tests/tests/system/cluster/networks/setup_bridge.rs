@@ -37,7 +37,7 @@ exec "$@"
 fn arguments(cluster: &NamespaceCluster, host: usize, command: &str) -> Vec<String> {
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let etc = text(&cluster.lab()[host].disk().join("etc"));
-    let (server, dir) = (text(&cluster.programs().server), text(&cluster.dir(host)));
+    let (server, dir) = (text(&cluster.programs().server), text(&cluster.server_dir(host)));
     let own = ["--mount", "bash", "-c", OWN_FILES, &etc];
     let api = cluster.api_address(host);
     let told = [server.as_str(), "--dir", &dir, "--listen", &api, command];

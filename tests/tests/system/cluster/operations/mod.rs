@@ -5,11 +5,11 @@ mod slow;
 use std::sync::Arc;
 
 use anyhow::Result;
-use plasmavmc_tests::failover::watched;
+use plasmavmc_tests::failover::with_watched_cluster;
 use plasmavmc_tests::lab::cluster::{
-    NamespaceCluster, PUBLISHER_ADDRESS, Publisher, catalogue_entry, micro, small_images,
+    NamespaceCluster, PUBLISHER_ADDRESS, Publisher, catalogue_entry, micro_request, small_images,
 };
-use plasmavmc_tests::snapshots::script;
+use plasmavmc_tests::snapshots::run_script;
 
 const FUNCTIONS: &str = r#"
 create() { plasmavmc vm create --vcpus 1 --memory 64M --agent none --replicas 1 "$@"; }
@@ -19,14 +19,14 @@ idle() { says 'no operations in progress' plasmavmc op list; }
 "#;
 
 async fn run(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<String> {
-    script(cluster, host, &format!("{FUNCTIONS}{text}")).await
+    run_script(cluster, host, &format!("{FUNCTIONS}{text}")).await
 }
 
 /// Runs a test on hosts with failpoints, whose catalogue has the image `tiny`.
 fn with_hosts(hosts: usize, test: impl AsyncFnOnce(Arc<NamespaceCluster>) -> Result<()> + Send) {
     let cluster = NamespaceCluster::build_with_images(hosts, &catalogue_entry("tiny", "tiny.qcow2"))
         .and_then(NamespaceCluster::with_failpoints);
-    watched(cluster, &[], |cluster, _| async move {
+    with_watched_cluster(cluster, &[], |cluster, _| async move {
         let files = small_images(cluster.lab().directory(), &["tiny"])?;
         let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
         test(cluster).await

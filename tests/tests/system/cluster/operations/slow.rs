@@ -18,11 +18,11 @@ const INVENTORY: &str = r#"inventory() {
 }
 unchanged() { diff before <(inventory) >&2; }"#;
 
-struct Case {
+struct OperationCase {
     kind: &'static str,
     prepare: &'static str,
     command: &'static str,
-    /// It has to succeed in spite of the crash. The others may also fail with `HOST_LOST`.
+    /// It has to succeed in spite of the crash. The others may also fail with `REASON_HOST_LOST`.
     resumes: bool,
     /// Checks the result of a success.
     when_done: &'static str,
@@ -30,8 +30,8 @@ struct Case {
     undo: &'static str,
 }
 
-const IMAGES: &[Case] = &[
-    Case {
+const IMAGES: &[OperationCase] = &[
+    OperationCase {
         kind: "pull",
         prepare: "",
         command: "plasmavmc image pull tiny",
@@ -39,7 +39,7 @@ const IMAGES: &[Case] = &[
         when_done: "says tiny plasmavmc image list",
         undo: "plasmavmc image delete tiny || true",
     },
-    Case {
+    OperationCase {
         kind: "create",
         prepare: "",
         command: "plasmavmc image create golden --vm off",
@@ -47,7 +47,7 @@ const IMAGES: &[Case] = &[
         when_done: "says golden plasmavmc image list",
         undo: "plasmavmc image delete golden || true",
     },
-    Case {
+    OperationCase {
         kind: "apply",
         prepare: "echo '{environment: shop, vms: {shop: {vcpus: 1, memory_mb: 64}}}' >shop.yaml",
         command: "plasmavmc apply --yes -f shop.yaml",
@@ -57,8 +57,8 @@ const IMAGES: &[Case] = &[
     },
 ];
 
-const NEW_VMS: &[Case] = &[
-    Case {
+const NEW_VMS: &[OperationCase] = &[
+    OperationCase {
         kind: "create",
         prepare: "",
         command: "plasmavmc vm create new --memory 64M --vcpus 1 --disk pool=default,image=tiny",
@@ -66,7 +66,7 @@ const NEW_VMS: &[Case] = &[
         when_done: "is running new",
         undo: "delete new; plasmavmc image delete tiny",
     },
-    Case {
+    OperationCase {
         kind: "clone",
         prepare: "",
         command: "plasmavmc vm clone off twin",
@@ -76,8 +76,8 @@ const NEW_VMS: &[Case] = &[
     },
 ];
 
-const POWER: &[Case] = &[
-    Case {
+const POWER: &[OperationCase] = &[
+    OperationCase {
         kind: "stop",
         prepare: "",
         command: "plasmavmc vm stop a b --force",
@@ -85,7 +85,7 @@ const POWER: &[Case] = &[
         when_done: "is stopped a b",
         undo: "plasmavmc vm start a b",
     },
-    Case {
+    OperationCase {
         kind: "start",
         prepare: "plasmavmc vm stop a b --force",
         command: "plasmavmc vm start a b",
@@ -93,7 +93,7 @@ const POWER: &[Case] = &[
         when_done: "is running a b",
         undo: "",
     },
-    Case {
+    OperationCase {
         kind: "restart",
         prepare: "",
         command: "plasmavmc vm restart a b --force",
@@ -103,8 +103,8 @@ const POWER: &[Case] = &[
     },
 ];
 
-const PATCHES: &[Case] = &[
-    Case {
+const PATCHES: &[OperationCase] = &[
+    OperationCase {
         kind: "patch",
         prepare: r#"soon guest guest true; guest guest "$(<apt.sh); touch /run/reboot-required""#,
         command: "plasmavmc patch guest --reboot if-needed",
@@ -112,7 +112,7 @@ const PATCHES: &[Case] = &[
         when_done: "guest guest 'test ! -e /run/reboot-required'",
         undo: r#"guest guest "$(<apt.sh)""#,
     },
-    Case {
+    OperationCase {
         kind: "patch",
         prepare: "soon guest guest 'echo bash >/updates'",
         command: "plasmavmc patch guest --snapshot",
@@ -122,8 +122,8 @@ const PATCHES: &[Case] = &[
     },
 ];
 
-const DISKS: &[Case] = &[
-    Case {
+const DISKS: &[OperationCase] = &[
+    OperationCase {
         kind: "snapshot",
         prepare: "",
         command: "plasmavmc vm snapshot create a new",
@@ -131,7 +131,7 @@ const DISKS: &[Case] = &[
         when_done: "says new plasmavmc vm snapshot list a",
         undo: "plasmavmc vm snapshot delete a new || true",
     },
-    Case {
+    OperationCase {
         kind: "revert",
         prepare: "",
         command: "plasmavmc vm snapshot revert a first --yes",
@@ -139,7 +139,7 @@ const DISKS: &[Case] = &[
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
     },
-    Case {
+    OperationCase {
         kind: "export",
         prepare: "",
         command: "plasmavmc vm export a exported",
@@ -147,7 +147,7 @@ const DISKS: &[Case] = &[
         when_done: "",
         undo: "rm -rf exported",
     },
-    Case {
+    OperationCase {
         kind: "import",
         prepare: "",
         command: "plasmavmc import file publisher/tiny.qcow2 --vcpus 1 --memory 64M --name imported",
@@ -157,8 +157,8 @@ const DISKS: &[Case] = &[
     },
 ];
 
-const BACKUPS: &[Case] = &[
-    Case {
+const BACKUPS: &[OperationCase] = &[
+    OperationCase {
         kind: "backup",
         prepare: "",
         command: "plasmavmc backup create a",
@@ -166,7 +166,7 @@ const BACKUPS: &[Case] = &[
         when_done: "",
         undo: "",
     },
-    Case {
+    OperationCase {
         kind: "restore",
         prepare: "",
         command: "plasmavmc backup restore a --yes",
@@ -174,7 +174,7 @@ const BACKUPS: &[Case] = &[
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
     },
-    Case {
+    OperationCase {
         kind: "restore",
         prepare: "",
         command: "plasmavmc backup restore a --as restored",
@@ -182,7 +182,7 @@ const BACKUPS: &[Case] = &[
         when_done: "is stopped restored",
         undo: "delete restored",
     },
-    Case {
+    OperationCase {
         kind: "restore",
         prepare: "",
         command: "plasmavmc backup open guest",
@@ -190,7 +190,7 @@ const BACKUPS: &[Case] = &[
         when_done: "",
         undo: "for vm in $(plasmavmc vm list | grep -o 'backup-[0-9a-f]*'); do delete $vm; done",
     },
-    Case {
+    OperationCase {
         kind: "backup-test",
         prepare: "",
         command: "plasmavmc backup test guest",
@@ -198,7 +198,7 @@ const BACKUPS: &[Case] = &[
         when_done: "",
         undo: "",
     },
-    Case {
+    OperationCase {
         kind: "check",
         prepare: "",
         command: "plasmavmc backup target check nas",
@@ -209,7 +209,7 @@ const BACKUPS: &[Case] = &[
 ];
 
 /// No client starts a prune: the scheduler does, when the last one is a day old.
-const PRUNES: &[Case] = &[Case {
+const PRUNES: &[OperationCase] = &[OperationCase {
     kind: "prune",
     prepare: "",
     command: r#"(soon says 'pruned_at_ms"?: *[1-9]' plasmavmc kv get /backup-targets/nas; soon idle)"#,
@@ -218,8 +218,8 @@ const PRUNES: &[Case] = &[Case {
     undo: "plasmavmc backup create a; plasmavmc backup target check nas",
 }];
 
-const MIGRATIONS: &[Case] = &[
-    Case {
+const MIGRATIONS: &[OperationCase] = &[
+    OperationCase {
         kind: "migrate",
         prepare: "soon guest guest true",
         command: "plasmavmc vm migrate guest --cold",
@@ -227,7 +227,7 @@ const MIGRATIONS: &[Case] = &[
         when_done: "",
         undo: "",
     },
-    Case {
+    OperationCase {
         kind: "balance",
         prepare: "plasmavmc vm migrate a h3",
         command: "plasmavmc cluster balance --apply",
@@ -244,7 +244,7 @@ async fn restart(cluster: &NamespaceCluster, env: &[(&str, &str)]) -> Result<()>
 }
 
 /// Returns whether the server died, which it does not once `step` is beyond the last one.
-async fn crash_at(cluster: &NamespaceCluster, case: &Case, step: u32) -> Result<bool> {
+async fn crash_at(cluster: &NamespaceCluster, case: &OperationCase, step: u32) -> Result<bool> {
     run(cluster, 0, case.prepare).await?;
     restart(cluster, &[(FAILPOINT_ENV, &format!("engine-after:{step}"))]).await?;
     let command = format!(
@@ -295,7 +295,7 @@ async fn crash_at(cluster: &NamespaceCluster, case: &Case, step: u32) -> Result<
     Ok(has_died)
 }
 
-async fn crash_at_each_step(cluster: &NamespaceCluster, setup: &str, cases: &[Case]) -> Result<()> {
+async fn crash_at_each_step(cluster: &NamespaceCluster, setup: &str, cases: &[OperationCase]) -> Result<()> {
     run(cluster, 0, &format!("{INVENTORY}\n{setup}\ninventory >before")).await?;
     'cases: for case in cases {
         for step in 1..=MAX_STEPS {
@@ -376,7 +376,10 @@ fn migrations() -> Result<()> {
     cluster.run(async || {
         cluster.form().await?;
         run(&cluster, 0, "plasmavmc host drain h1").await?;
-        cluster.client(0)?.create_running(super::micro("guest", "")?).await?;
+        cluster
+            .client(0)?
+            .create_running(super::micro_request("guest", "")?)
+            .await?;
         crash_at_each_step(&cluster, "create a --prefer-host h2", MIGRATIONS).await
     })
 }

@@ -8,12 +8,12 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, DiskCache, Vm};
-use plasmavmc_tests::failover::guests::{read, until_counted, writing};
+use plasmavmc_tests::failover::guests::{start_ledger_reader, until_ledger_entry, workload_guest};
 use plasmavmc_tests::lab::cluster::{
-    Client, NamespaceCluster, SHARED_POOL, bare, code_and_reason, report_elapsed, until,
+    Client, NamespaceCluster, SHARED_POOL, bare_vm_request, code_and_reason, report_elapsed, until,
 };
 use plasmavmc_tests::lab::hosts::HostDiskKind;
-use plasmavmc_tests::snapshots::script;
+use plasmavmc_tests::snapshots::run_script;
 use tonic::{Code, Status};
 
 use crate::cluster::{BOOT, SOON, done};
@@ -21,7 +21,7 @@ use crate::cluster::{BOOT, SOON, done};
 const DISK: HostDiskKind = HostDiskKind::Limited { mib: 160 };
 
 fn with_full_disks(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
-    let cluster = NamespaceCluster::build_with(hosts, DISK).unwrap();
+    let cluster = NamespaceCluster::build_with_disks(hosts, DISK).unwrap();
     let outcome = cluster.run(|| async {
         cluster.form().await?;
         test(&cluster).await
@@ -35,7 +35,7 @@ fn with_full_disks(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster) -> Re
 fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
     with_full_disks(1, async |cluster| {
         let client = cluster.client(0)?;
-        let kept = client.create_running(bare("kept")).await?;
+        let kept = client.create_running(bare_vm_request("kept")).await?;
         let qemus = cluster.qemus(0);
         cluster.lab()[0].fill_disk()?;
         let mut attempts = 0;
@@ -43,10 +43,10 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
             // A new name each time: a request that was accepted before the disk space was checked would be answered
             // again.
             attempts += 1;
-            let mut request = bare(&format!("too-much-{attempts}"));
+            let mut request = bare_vm_request(&format!("too-much-{attempts}"));
             request.powered_off = true;
             request.request_id = request.name.clone();
-            match client.create(request.clone()).await {
+            match client.create_vm(request.clone()).await {
                 Err(status) if code_and_reason(&status) == (Code::ResourceExhausted, "DISK_FULL".to_owned()) => {
                     Ok((request, status))
                 }
@@ -60,15 +60,15 @@ fn a_full_disk_refuses_what_cannot_be_kept_and_stops_nothing() {
         let freed = Instant::now();
         cluster.lab()[0].free_disk()?;
         let created = until("room to be noticed", SOON, async || {
-            client.create(request.clone()).await
+            client.create_vm(request.clone()).await
         })
         .await?;
         report_elapsed("a VM is accepted after there is room", freed);
-        client.until_state(&created.id, State::Stopped, SOON).await?;
-        let back = client.until_state(&kept.id, State::Running, SOON).await?;
+        client.until_vm_state(&created.id, State::Stopped, SOON).await?;
+        let back = client.until_vm_state(&kept.id, State::Running, SOON).await?;
         ensure!(back.pid == kept.pid, "{back:?}");
-        for vm in client.list().await? {
-            done(&client.delete(&vm.id, true).await?)?;
+        for vm in client.list_vms().await? {
+            done(&client.delete_vm(&vm.id, true).await?)?;
         }
         ensure!(cluster.qemus(0).is_empty());
         Ok(())
@@ -87,30 +87,30 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
         let client = cluster.client(0)?;
         let disk = cluster.lab()[0].disk_from_outside();
         // The store takes its reserve a moment after its start, which would leave less than `ROOM_MB`.
-        script(&cluster, 0, "soon says . find $POOL/../.. -name reserve_file").await?;
+        run_script(&cluster, 0, "soon says . find $POOL/../.. -name reserve_file").await?;
         let beside = disk.join("beside");
         let taken = free_mb(disk)?.checked_sub(ROOM_MB).context("the disk is too small")?;
         std::fs::write(&beside, vec![0xa5_u8; usize::try_from(taken << 20)?])?;
-        let elsewhere = writing("elsewhere", "count-disk", SHARED_POOL, 8)?;
+        let elsewhere = workload_guest("elsewhere", "count-disk", SHARED_POOL, 8)?;
         let elsewhere = client.create_running(elsewhere).await?;
-        let mut request = writing("fills", "fill-disk", "default", WANTED_MB)?;
+        let mut request = workload_guest("fills", "fill-disk", "default", WANTED_MB)?;
         // Direct I/O on a tmpfs does not work with every kernel.
         request.disks[0].set_cache(DiskCache::Writeback);
-        let mut late = bare("late");
+        let mut late = bare_vm_request("late");
         late.disks.clone_from(&request.disks);
         let fills = client.create_running(request).await?;
         let paused = client.until_vm(&fills.id, "it to wait", BOOT, is_paused).await?;
         println!("measured: {} MiB are left: {}", free_mb(disk)?, paused.reason);
         until_warned(&client).await?;
         // The store still has enough space. New VMs are not started there, and guests elsewhere continue.
-        let late = client.create(late).await?;
+        let late = client.create_vm(late).await?;
         let waits = |vm: &Vm| vm.state() == State::Starting && vm.reason.contains(SHORT);
         client
             .until_vm(&late.id, "it to wait with its start", SOON, waits)
             .await?;
-        let counts = read(&cluster, "elsewhere")?;
-        let seen = until_counted(&counts, "it to count", |_| true).await?.count;
-        until_counted(&counts, "it to go on", |entry| entry.count > seen + 10).await?;
+        let counts = start_ledger_reader(&cluster, "elsewhere")?;
+        let seen = until_ledger_entry(&counts, "it to count", |_| true).await?.count;
+        until_ledger_entry(&counts, "it to go on", |entry| entry.count > seen + 10).await?;
 
         // The restarted server knows why the VM is paused.
         cluster.server(0).context("a server")?.kill();
@@ -119,13 +119,13 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
         client.until_vm(&fills.id, "it to wait still", SOON, is_paused).await?;
         let freed = Instant::now();
         std::fs::remove_file(&beside)?;
-        client.until_state(&fills.id, State::Running, SOON).await?;
+        client.until_vm_state(&fills.id, State::Running, SOON).await?;
         report_elapsed("a VM that waited for room goes on", freed);
         let image = disk.join(format!("plasmavmc/pools/default/fills.{}", fills.id));
         until_written(&image).await?;
-        client.until_state(&late.id, State::Running, SOON).await?;
+        client.until_vm_state(&late.id, State::Running, SOON).await?;
         for before in [&fills, &elsewhere] {
-            let now = client.get(&before.id).await?;
+            let now = client.get_vm(&before.id).await?;
             ensure!(now.state() == State::Running && now.pid == before.pid, "{now:?}");
         }
         Ok(())
@@ -191,7 +191,7 @@ mod slow {
             })
             .await?;
             report_elapsed("another host leads after the leader's disk was full", began);
-            let mut request = bare("elsewhere");
+            let mut request = bare_vm_request("elsewhere");
             request.request_id = "elsewhere".to_owned();
             // The host with the full disk has no space for QEMU's files either.
             let roomy = (0..3).filter(|host| *host != full).map(|host| format!("h{}", host + 1));
@@ -201,19 +201,19 @@ mod slow {
             });
             let created: Result<_, _> = until("a VM from the others", SOON, async || {
                 other
-                    .create(request.clone())
+                    .create_vm(request.clone())
                     .await
                     .map_err(|status: Status| status.to_string())
             })
             .await;
             let created = created?;
-            other.until_state(&created.id, State::Running, SOON).await?;
+            other.until_vm_state(&created.id, State::Running, SOON).await?;
             report_elapsed("a VM runs after the leader's disk was full", began);
             cluster.lab()[full].free_disk()?;
             for host in 0..3 {
                 cluster.until_formed(host, 3).await?;
             }
-            done(&cluster.client(full)?.delete(&created.id, true).await?)?;
+            done(&cluster.client(full)?.delete_vm(&created.id, true).await?)?;
             Ok(())
         });
     }
@@ -228,6 +228,6 @@ fn an_upload_ends_when_others_have_taken_its_room() {
         until ls -A $POOL | grep -q upload-; do :; done; kill -STOP $upload
         fallocate -l 300M $POOL/other; kill -CONT $upload
         if wait $upload; then false; fi; says 'room|space' cat said"#;
-        script(cluster, 0, steps).await.map(drop)
+        run_script(cluster, 0, steps).await.map(drop)
     });
 }

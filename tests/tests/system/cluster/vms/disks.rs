@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_tests::lab::cluster::{LoopbackCluster, micro, until, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, micro_request, until, with_cluster};
 
 use crate::cluster::{BOOT, SOON, only_qemu};
 
@@ -69,7 +69,7 @@ fn disks_that_are_kept_are_given_to_another_vm_by_what_was_printed() {
 fn a_vm_that_runs_gets_disks_and_cards_and_gives_them_back() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
-        let vm = client.create_running(micro("plugs", "")?).await?;
+        let vm = client.create_running(micro_request("plugs", "")?).await?;
         let answers = |vm: &plasmavmc_proto::api::Vm| vm.agent == "responding";
         client.until_vm(&vm.id, "its agent to answer", BOOT, answers).await?;
         let qemu = only_qemu(&cluster, &vm)?;

@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{PauseVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, Vm};
-use plasmavmc_tests::lab::cluster::{Client, bare, report_elapsed, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, bare_vm_request, report_elapsed, with_cluster};
 
 use crate::cluster::{SOON, done, only_qemu};
 
@@ -17,18 +17,18 @@ fn a_vm_is_created_through_any_node_and_seen_alike_from_all() {
             let begun = Instant::now();
             let vm = node
                 .client()?
-                .create_running(bare(&format!("through-{}", node.name)))
+                .create_running(bare_vm_request(&format!("through-{}", node.name)))
                 .await?;
             report_elapsed(&format!("created through {}, runs on {}", node.name, vm.host), begun);
             created.push(vm);
         }
         for node in cluster.nodes() {
             let client = node.client()?;
-            let listed = client.list().await?;
+            let listed = client.list_vms().await?;
             ensure!(listed.len() == created.len(), "{} lists {listed:?}", node.name);
             for vm in &created {
                 for key in [vm.id.clone(), vm.name.clone(), vm.vmid.to_string()] {
-                    let seen = client.get(&key).await.with_context(|| format!("getting {key}"))?;
+                    let seen = client.get_vm(&key).await.with_context(|| format!("getting {key}"))?;
                     same(vm, &seen)?;
                 }
                 let seen = listed.iter().find(|listed| listed.id == vm.id).context("not listed")?;
@@ -82,7 +82,7 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
         let [a, b, c] = clients.as_slice() else {
             anyhow::bail!("three nodes");
         };
-        let vm = a.create_running(bare("life")).await?;
+        let vm = a.create_running(bare_vm_request("life")).await?;
         let id = vm.id.clone();
         let first = only_qemu(&cluster, &vm)?;
 
@@ -93,14 +93,14 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
             ..Default::default()
         };
         done(&b.vms().pause_vm(request).await?.into_inner())?;
-        c.until_state(&id, State::Paused, SOON).await?;
+        c.until_vm_state(&id, State::Paused, SOON).await?;
         let request = ResumeVmRequest {
             id: id.clone(),
             wait,
             ..Default::default()
         };
         done(&c.vms().resume_vm(request).await?.into_inner())?;
-        a.until_state(&id, State::Running, SOON).await?;
+        a.until_vm_state(&id, State::Running, SOON).await?;
         let request = ResetVmRequest {
             id: id.clone(),
             wait,
@@ -116,23 +116,23 @@ fn a_vm_goes_through_its_life_and_leaves_nothing() {
             ..Default::default()
         };
         done(&b.vms().restart_vm(request).await?.into_inner())?;
-        b.until_state(&id, State::Running, SOON).await?;
+        b.until_vm_state(&id, State::Running, SOON).await?;
         ensure!(only_qemu(&cluster, &vm)? != first, "a restart is a new process");
 
-        done(&b.stop(&id, true).await?)?;
-        let stopped = c.until_state(&id, State::Stopped, SOON).await?;
+        done(&b.stop_vm(&id, true).await?)?;
+        let stopped = c.until_vm_state(&id, State::Stopped, SOON).await?;
         ensure!(
             !stopped.power_on && cluster.sandbox().vm_qemus(&id).is_empty(),
             "{stopped:?}"
         );
-        done(&c.stop(&id, true).await?).context("stopping what is stopped")?;
-        done(&c.start(&id).await?)?;
-        done(&a.start(&id).await?).context("starting what runs")?;
-        let again = a.until_state(&id, State::Running, SOON).await?;
+        done(&c.stop_vm(&id, true).await?).context("stopping what is stopped")?;
+        done(&c.start_vm(&id).await?)?;
+        done(&a.start_vm(&id).await?).context("starting what runs")?;
+        let again = a.until_vm_state(&id, State::Running, SOON).await?;
         only_qemu(&cluster, &again)?;
 
-        done(&b.delete(&id, true).await?)?;
-        let gone = a.get(&id).await;
+        done(&b.delete_vm(&id, true).await?)?;
+        let gone = a.get_vm(&id).await;
         ensure!(
             gone.as_ref()
                 .is_err_and(|status| status.code() == tonic::Code::NotFound),

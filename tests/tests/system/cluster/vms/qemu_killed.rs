@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{RestartPolicy, Vm};
-use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, bare, report_elapsed, with_cluster};
+use plasmavmc_tests::lab::cluster::{Client, LoopbackCluster, bare_vm_request, report_elapsed, with_cluster};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{SOON, done, only_qemu};
@@ -19,7 +19,7 @@ fn a_killed_qemu_is_told_at_once_and_started_again() {
             .map(|node| node.client())
             .collect::<Result<Vec<_>>>()?;
         let first = clients.first().context("three")?;
-        let vm = first.create_running(bare("phoenix")).await?;
+        let vm = first.create_running(bare_vm_request("phoenix")).await?;
         let pid = only_qemu(&cluster, &vm)?;
         let killed = kill(pid)?;
         for client in &clients {
@@ -79,7 +79,7 @@ mod slow {
     fn a_crash_loop_ends_in_failed_with_the_reason_and_a_start_begins_anew() {
         with_cluster(1, |cluster| async move {
             let client = cluster.client(0)?;
-            let mut request = bare("doomed");
+            let mut request = bare_vm_request("doomed");
             request.restart = Some(RestartPolicy {
                 never: false,
                 tries: 2,
@@ -95,9 +95,9 @@ mod slow {
                 .await?
                 .into_inner();
             ensure!(!explained.summary.is_empty(), "{explained:?}");
-            done(&client.start(&vm.id).await?)?;
-            client.until_state(&vm.id, State::Running, SOON).await?;
-            done(&client.delete(&vm.id, true).await?)?;
+            done(&client.start_vm(&vm.id).await?)?;
+            client.until_vm_state(&vm.id, State::Running, SOON).await?;
+            done(&client.delete_vm(&vm.id, true).await?)?;
             cluster.until_no_leftovers(&client, SOON).await
         });
     }

@@ -5,7 +5,7 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
     CreateVmRequest, Dependency, DependencyReached, ExecInGuestRequest, ExplainVmRequest, ReadyWhen, Vm, exec_end,
 };
-use plasmavmc_tests::lab::cluster::{Client, bare, micro_in_network, until};
+use plasmavmc_tests::lab::cluster::{Client, bare_vm_request, micro_in_network, until};
 
 use crate::cluster::failover::on_hosts;
 use crate::cluster::{BOOT, SOON, done};
@@ -34,13 +34,13 @@ fn needing(name: &str, needed: &Vm) -> CreateVmRequest {
     };
     CreateVmRequest {
         depends_on: vec![dependency],
-        ..bare(name)
+        ..bare_vm_request(name)
     }
 }
 
 /// Creates a VM that needs another one, and waits until the cluster says this about it.
 async fn waiting(client: &Client, name: &str, needed: &Vm, says: &str) -> Result<Vm> {
-    let vm = client.create(needing(name, needed)).await?;
+    let vm = client.create_vm(needing(name, needed)).await?;
     until("the reason why it waits", BOOT, async || {
         let request = ExplainVmRequest { id: vm.id.clone() };
         let summary = client.vms().explain_vm(request).await?.into_inner().summary;
@@ -63,17 +63,17 @@ mod slow {
                     port: 5432,
                     ..ReadyWhen::default()
                 }),
-                ..micro_in_network("db", cluster.name(0), ("private", "10.90.1.20"), ":")?
+                ..micro_in_network("db", cluster.host_name(0), ("private", "10.90.1.20"), ":")?
             };
             let db = client.create_running(request).await?;
             let closed = "port 5432 of VM db, which is not accepting connections yet";
             let web = waiting(&client, "web", &db, closed).await?;
             let answers = |vm: &Vm| vm.agent == "responding";
             client.until_vm(&db.id, "the agent to answer", BOOT, answers).await?;
-            let web = client.get(&web.id).await?;
+            let web = client.get_vm(&web.id).await?;
             ensure!(web.state() == State::Pending, "the agent alone was enough: {web:?}");
             in_db(&client, "/bin/micro", &["serve", "5432"]).await?;
-            client.until_state(&web.id, State::Running, SOON).await?;
+            client.until_vm_state(&web.id, State::Running, SOON).await?;
 
             let update = ["vm", "update", "db", "--ready-when", "script:test -e /run/up"];
             let (is_done, said) = cluster.run_program(0, &cluster.programs().cli, &update, SOON).await?;
@@ -86,8 +86,8 @@ mod slow {
             )
             .await?;
             in_db(&client, "/bin/touch", &["/run/up"]).await?;
-            client.until_state(&shop.id, State::Running, SOON).await?;
-            let ready = client.get(&db.id).await?.ready_since_ms;
+            client.until_vm_state(&shop.id, State::Running, SOON).await?;
+            let ready = client.get_vm(&db.id).await?.ready_since_ms;
             ensure!(ready > 0, "nobody knows since when it is ready");
 
             // It was ready in this boot, so a new server does not ask again.
@@ -97,13 +97,13 @@ mod slow {
             cluster.until_formed(0, 1).await?;
             let client = cluster.client(0)?;
             client.create_running(needing("late", &db)).await?;
-            let still = client.get(&db.id).await?;
+            let still = client.get_vm(&db.id).await?;
             ensure!(still.ready_since_ms == ready, "{still:?}");
 
-            done(&client.stop(&db.id, true).await?)?;
-            done(&client.start(&db.id).await?)?;
+            done(&client.stop_vm(&db.id, true).await?)?;
+            done(&client.start_vm(&db.id).await?)?;
             waiting(&client, "later", &db, "the readiness script of VM db").await?;
-            let anew = client.get(&db.id).await?;
+            let anew = client.get_vm(&db.id).await?;
             ensure!(anew.ready_since_ms == 0, "{anew:?}");
             Ok(())
         });

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::Display;
-use plasmavmc_tests::lab::cluster::{LoopbackCluster, bare, with_cluster};
+use plasmavmc_tests::lab::cluster::{LoopbackCluster, bare_vm_request, with_cluster};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
@@ -39,7 +39,7 @@ async fn greeting(cluster: &LoopbackCluster, server: &str) -> Result<[u8; 12]> {
 fn a_vnc_program_sees_the_screen_of_a_vm_through_every_server() {
     with_cluster(2, |cluster| async move {
         let client = cluster.client(0)?;
-        let mut request = bare("seen");
+        let mut request = bare_vm_request("seen");
         request.set_display(Display::Vnc);
         client.create_running(request).await?;
         for node in cluster.nodes() {
@@ -48,7 +48,7 @@ fn a_vnc_program_sees_the_screen_of_a_vm_through_every_server() {
             ensure!(greeting == *b"RFB 003.008\n", "{greeting:?} through {}", node.name);
         }
 
-        client.create_running(bare("blind")).await?;
+        client.create_running(bare_vm_request("blind")).await?;
         let refused = typed(&cluster, "vm screen blind")
             .await
             .err()
