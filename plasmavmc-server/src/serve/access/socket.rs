@@ -113,9 +113,14 @@ fn inbound_remote_sockets(table: &str) -> BTreeSet<u64> {
         ))
     });
     let (listeners, connections): (Vec<_>, Vec<_>) = rows.partition(|(_, _, state, _)| *state == TCP_LISTEN);
-    let ports: BTreeSet<&str> = listeners.iter().map(|((_, port), ..)| *port).collect();
-    let accepted = connections.into_iter();
-    let accepted = accepted.filter(|((address, port), peer, ..)| ports.contains(port) && address != peer);
+    // An outgoing connection can have the port of a listener on another address. The wildcard address becomes "".
+    let bound: BTreeSet<_> = listeners
+        .iter()
+        .map(|((address, port), ..)| (address.trim_start_matches('0'), *port))
+        .collect();
+    let accepted = connections.into_iter().filter(|((address, port), peer, ..)| {
+        address != peer && (bound.contains(&("", port)) || bound.contains(&(address.trim_start_matches('0'), port)))
+    });
     accepted.map(|(.., inode)| inode).collect()
 }
 
@@ -219,6 +224,16 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use super::*;
+
+    #[test]
+    fn a_connection_is_inbound_only_if_a_listener_has_its_address() {
+        for (listener, is_inbound) in [("00000000", true), ("0100007F", true), ("0200007F", false)] {
+            let table = format!(
+                "0: {listener}:C384 00000000:0000 0A - - - 0 0 1\n1: 0100007F:C384 0200007F:C383 01 - - - 0 0 2"
+            );
+            assert_eq!(inbound_remote_sockets(&table).contains(&2), is_inbound, "{listener}");
+        }
+    }
 
     #[test]
     fn a_socket_is_found_as_long_as_its_program_has_it() {
