@@ -81,7 +81,7 @@ fn dhcp_hosts_file(desired: &DesiredNetworks, network: &PrivateNetwork) -> Strin
     lines.collect()
 }
 
-/// Makes dnsmasq serve a network. `is_first_apply`: an earlier server may have ended after it wrote a file and before it told
+/// Makes dnsmasq serve a network. At the first call, an earlier server may have ended after it wrote a file and before it told
 /// dnsmasq.
 pub async fn serve_network(
     state: &Path,

@@ -156,7 +156,7 @@ counter!(
     Epoch
 );
 counter!(
-    /// The version of a VM's [`Copies`](crate::ReplicaRecord). Replicas and exports are identified by the epoch that created
+    /// The version of a VM's [`ReplicaRecord`](crate::ReplicaRecord). Replicas and exports are identified by the epoch that created
     /// them, so no id is reused.
     ReplicaEpoch
 );

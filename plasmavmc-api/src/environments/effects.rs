@@ -26,7 +26,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(90);
 
 #[async_trait]
 pub trait ApplyEffects: Debug + Send + Sync {
-    /// Refuses what [`Self::pull_image`] would refuse.
+    /// Refuses what the pull would refuse.
     fn preview_pull(&self, request: &PullImageRequest) -> Result<ExpectedImage, ApiError>;
 
     /// Begins to pull an image.

@@ -50,7 +50,7 @@ pub enum HostAction {
         /// If set, the guard enforces this host's lease on the machine from the beginning, under this incarnation.
         leased: Option<Incarnation>,
     },
-    /// Send the memory to the QEMU that waits for it. Ends with a [`super::Sending`], also if the record is deleted.
+    /// Send the memory to the QEMU that waits for it. Ends with a result, also if the record is deleted.
     SendMigration { vm: VmId, attempt: AttemptId },
     /// Resume a guest whose memory has arrived, once no replica process has its disks open. Its claim files are still
     /// to be created: [`super::Local::lease_unsure`] is set.

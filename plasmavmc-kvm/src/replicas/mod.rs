@@ -18,7 +18,7 @@
 //! its host.
 //!
 //! Must never happen: the guest resumes with half of a change, or with a replica too few or too many
-//! ([`Replication::go_on`] compares them; if somebody else sends `cont` in the middle of a change, writes fail, or the
+//! (resuming compares them; if somebody else sends `cont` in the middle of a change, writes fail, or the
 //! replica does not join); QEMU waits for an unresponsive replica: its connections are cut first, by commands that QEMU
 //! executes even while it waits.
 

@@ -113,7 +113,7 @@ impl BackupWorker {
         }
     }
 
-    /// The first part of the answer to [`Request::Read`].
+    /// The first part of the answer to [`WorkerRequest::Read`].
     pub async fn read_manifest(&mut self) -> Result<BackupManifest, BackupError> {
         let backup = self.read_backup_list().await?.pop();
         let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
@@ -127,7 +127,7 @@ impl BackupWorker {
         }
     }
 
-    /// Ends a [`Request::Write`].
+    /// Ends a [`WorkerRequest::Write`].
     pub async fn finish_backup(mut self) -> Result<Backup, BackupError> {
         self.send(&WorkerFrame::Done, &[]).await?;
         match self.receive_frame().await?.0 {

@@ -134,7 +134,7 @@ impl StorageDaemon {
         Err(start_error(&mut child, path, problem).await)
     }
 
-    /// Opens a disk for this process alone. `is_backup_running`: through [`LocalExport::nbd`].
+    /// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`].
     pub async fn export_locally(
         &self,
         disk: &Disk,

@@ -73,7 +73,7 @@ pub enum WorkAction {
         image: ImageName,
         pool: PoolName,
     },
-    /// Makes the temporary image [`ImageName::of_copy`]. The generation proves that the VM has not run between two copies.
+    /// Makes the temporary image [`ImageName::temporary`]. The generation proves that the VM has not run between two copies.
     CopyDisk {
         vm: VmId,
         generation: u64,

@@ -261,7 +261,7 @@ mod slow {
             create(cluster, "paused", "").await?;
             typed(cluster, "vm pause paused", true, "").await?;
 
-            typed(cluster, "vm migrate diskless h1", false, "is on h1 already").await?;
+            typed(cluster, "vm migrate diskless h1", false, "already on h1").await?;
             typed(cluster, "vm migrate diskless h9", false, "h9").await?;
             typed(cluster, "host drain h3", true, "draining").await?;
             typed(cluster, "vm migrate diskless h3", false, "h3: draining").await?;

@@ -71,7 +71,7 @@ async fn copies(cluster: &LoopbackCluster) -> Result<()> {
     says(cluster, &["cp", "inside:/tmp", "x"], 4, "it is a directory").await?;
     says(cluster, &["cp", "./sent", "inside:/tmp"], 4, "it is a directory").await?;
     says(cluster, &["cp", "./sent", "inside:/none/x"], 4, "does not exist").await?;
-    says(cluster, &["cp", "./sent", "inside:x"], 2, "absolute path").await?;
+    says(cluster, &["cp", "./sent", "inside:x"], 2, "absolute file path").await?;
     let list = ["exec", "inside", "--", "/bin/ls", "-A", "/tmp"];
     let left = guest(cluster, &list, b"").await?.stdout;
     ensure!(left == b"sent\n", "{:?} is left", String::from_utf8_lossy(&left));

@@ -22,7 +22,7 @@ struct OperationCase {
     kind: &'static str,
     prepare: &'static str,
     command: &'static str,
-    /// It has to succeed in spite of the crash. The others may also fail with `REASON_HOST_LOST`.
+    /// It has to succeed in spite of the crash. The others may also fail with `HOST_LOST`.
     resumes: bool,
     /// Checks the result of a success.
     when_done: &'static str,
