@@ -20,8 +20,10 @@ use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator};
 use tonic::{Request, Response, Status};
 
+use crate::Member;
 use crate::backend::Backend;
 use crate::error::{ApiError, ClusterError, RpcResult, to_rpc_result};
+use crate::upgrade::peer_statuses;
 use crate::workflow_call::WorkflowCall;
 use crate::{Api, LocalHost, find_host, show};
 
@@ -48,17 +50,24 @@ fn get_cached(backend: &Backend, host: &str) -> Result<api::Host, ApiError> {
     })
 }
 
-async fn predict_host_loss(backend: &Backend, host: &str) -> Result<api::PredictHostLossResponse, ApiError> {
-    backend.catch_up().await?;
-    let voters = *backend.voters.borrow();
+async fn predict_host_loss(
+    member: &Member,
+    backend: &Backend,
+    host: &str,
+) -> Result<api::PredictHostLossResponse, ApiError> {
+    let mut voters = peer_statuses(member).await?;
+    voters.retain(|peer| peer.is_voter);
     backend.read_with_heartbeats(|view, heartbeat_ages| {
-        let fates = simulate_failure(view, heartbeat_ages, find_host(view, host)?, voters).into_iter();
+        let lost = find_host(view, host)?;
+        let online = voters.iter().filter(|peer| peer.is_online && peer.host != lost).count();
+        let fates = simulate_failure(view, heartbeat_ages, lost, (voters.len(), online)).into_iter();
         let predictions = fates
             .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
             .map(|(vm, fate)| {
                 let (host, text) = match fate {
                     FailoverOutcome::StartsOn(host) => (view.host_name(host), "restarts within seconds".to_owned()),
                     FailoverOutcome::Waits(why) => (String::new(), format!("waits for its host: {why}")),
+                    FailoverOutcome::NoQuorum => (String::new(), "does not run until quorum is restored".to_owned()),
                     FailoverOutcome::LosesReplica => (
                         visible::vm(view, heartbeat_ages, vm).host_name,
                         "stays on its host, but loses its replica".to_owned(),
@@ -67,9 +76,9 @@ async fn predict_host_loss(backend: &Backend, host: &str) -> Result<api::Predict
                 let vm = view.vm_name(vm);
                 api::VmFate { vm, host, text }
             });
-        Ok(api::PredictHostLossResponse {
-            vms: predictions.collect(),
-        })
+        let mut vms: Vec<_> = predictions.collect();
+        vms.sort_by(|one, other| one.vm.cmp(&other.vm));
+        Ok(api::PredictHostLossResponse { vms })
     })
 }
 
@@ -280,7 +289,7 @@ impl HostService for Api {
         &self,
         request: Request<api::PredictHostLossRequest>,
     ) -> RpcResult<api::PredictHostLossResponse> {
-        to_rpc_result(predict_host_loss(&self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(predict_host_loss(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
     }
 
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {

@@ -62,7 +62,9 @@ pub fn unprotected_reason(view: &ClusterView, vm: VmId, voters: usize) -> Option
     }
     Some(match decide_lease(view, placement.value.host, &record.value, voters) {
         LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => why,
-        LeaseDecision::Leased if lacks_replica(view, vm) => "its replica is not in sync yet".to_owned(),
+        LeaseDecision::Leased if lacks_replica(view, vm) => {
+            "its replica is still syncing, or on an offline host".to_owned()
+        }
         LeaseDecision::Leased => "its host is about to activate HA".to_owned(),
     })
 }
@@ -121,6 +123,8 @@ pub enum FailoverOutcome {
     Waits(String),
     /// It keeps running, without a replica of its disks.
     LosesReplica,
+    /// It is leased, so it cannot execute anywhere.
+    NoQuorum,
 }
 
 /// The VMs that the loss of a host would affect.
@@ -128,7 +132,7 @@ pub fn simulate_failure(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     lost: HostId,
-    voters: usize,
+    (voters, online_without_it): (usize, usize),
 ) -> Vec<(VmId, FailoverOutcome)> {
     let leased = leased_vms(view).remove(&lost).unwrap_or_default();
     let scheduler = Scheduler::new(view, heartbeat_ages);
@@ -145,7 +149,15 @@ pub fn simulate_failure(
         let why = || unprotected_reason(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
         waits.then(|| (*id, FailoverOutcome::Waits(why())))
     });
-    moved.chain(others).collect()
+    let mut outcomes: BTreeMap<_, _> = moved.chain(others).collect();
+    if online_without_it * 2 <= voters {
+        let leased = view
+            .vms
+            .iter()
+            .filter(|(_, vm)| vm.is_leased() && !is_confirmed_stopped(vm));
+        outcomes.extend(leased.map(|(id, _)| (*id, FailoverOutcome::NoQuorum)));
+    }
+    outcomes.into_iter().collect()
 }
 
 /// Where the VMs of a lost host would start, if they are placed in boot order as in a failover.

@@ -194,10 +194,12 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
 
 #[test]
 fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
-    let fate = |cluster: &Cluster, lost| simulate_failure(&cluster.view, &cluster.heard, host_id(lost), 3);
+    let fate = |cluster: &Cluster, lost| simulate_failure(&cluster.view, &cluster.heard, host_id(lost), (3, 2));
     let protected = with_replica(ReplicaState::InSync);
     assert_eq!(fate(&protected, 1), [(vm_id(1), FailoverOutcome::StartsOn(host_id(3)))]);
     assert_eq!(fate(&protected, 2), []);
+    let without_quorum = simulate_failure(&protected.view, &protected.heard, host_id(2), (3, 1));
+    assert_eq!(without_quorum, [(vm_id(1), FailoverOutcome::NoQuorum)]);
     assert_eq!(fate(&protected, 3), [(vm_id(1), FailoverOutcome::LosesReplica)]);
     assert_eq!(unprotected_vms(&protected.view, 3), []);
     for (state, is_leased) in [(ReplicaState::Syncing, true), (ReplicaState::OutOfSync, false)] {
