@@ -173,6 +173,9 @@ impl Backend {
             ApiError::invalid_field("id", format!("must be a VM name or ID: {invalid}"))
         })?;
         let found = view.find_vm(&reference).filter(|vm| self.scope.can_see_vm(view, *vm));
+        if found.is_none() {
+            operations::workflow::check_not_planned(&self.scope, view, text)?;
+        }
         found.ok_or_else(|| ApiError::VmNotFound(text.to_owned()))
     }
 

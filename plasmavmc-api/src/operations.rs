@@ -14,7 +14,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{failpoint, task};
-use plasmavmc_types::{Operation, OperationId, OperationState, Role, WorkflowKind};
+use plasmavmc_types::{Operation, OperationId, OperationState, Role, VmId, WorkflowKind};
 use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -61,11 +61,13 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
         token => Some(parse_page_token(token)?),
     };
     backend.read_view(|view| {
-        let vm = backend.find_optional_vm(view, &request.vm)?;
+        // A VM that does not exist yet, or no longer, is found by the name that its operations have.
+        let vm = backend.find_optional_vm(view, &request.vm);
+        let is_selected = |(id, name): (VmId, &str)| vm.as_ref().map_or(name == request.vm, |vm| *vm == Some(id));
         let matches_filter = |operation: &&Operation| {
             (request.include_ended || !operation.is_finished())
                 && before.is_none_or(|before| sort_key(operation) < before)
-                && (vm.is_none() || operation.vm() == vm)
+                && (request.vm.is_empty() || operation.task.vms().any(is_selected))
                 && backend.scope.can_list_operation(view, operation)
         };
         let mut operations: Vec<&Operation> = view
@@ -74,6 +76,9 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
             .map(|stored| &stored.value)
             .filter(matches_filter)
             .collect();
+        if operations.is_empty() {
+            vm?;
+        }
         operations.sort_by_key(|operation| std::cmp::Reverse(sort_key(operation)));
         let size = usize::try_from(size).unwrap_or(usize::MAX);
         let next_page_token = match operations.get(size - 1) {

@@ -182,8 +182,11 @@ async fn find_backup(context: &Context, which: &BackupSelector) -> Result<(VmBac
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find_backup(context, &args.which).await?);
-    if exists && args.new_name.is_none() && !args.yes {
+    let overwrites = exists && args.new_name.is_none();
+    if overwrites {
         snapshots::warn_undo_replaced(context, vm, &snapshots::fetch_all(context, vm).await?);
+    }
+    if overwrites && !args.yes {
         confirm(&format!(
             "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a new VM instead.)"
         ))?;

@@ -258,7 +258,6 @@ impl Drop for ProgressLine {
 fn step_text(operation: &Operation) -> String {
     let is_start = operation.image.is_empty() && matches!(operation.kind.as_str(), "create" | "start");
     let step = match (operation.step.as_str(), operation.state()) {
-        ("", State::Pending) if is_start || !operation.image.is_empty() => "waiting for a host",
         ("", State::Pending) => "queued",
         ("", _) => "in progress",
         (step, _) => step,
@@ -297,7 +296,7 @@ mod tests {
             ("stop", "asking\nthe agent", "stop web: asking the agent"),
             ("stop", "", "stop web: queued"),
             ("delete", "", "delete web: queued"),
-            ("start", "", "start web: waiting for a host"),
+            ("start", "", "start web: queued"),
             ("create", "placed on h1", "create web: placed on h1"),
             (
                 "create",

@@ -72,6 +72,14 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
         let message = format!("disk {disk} of VM {name} has not been created yet: start the VM once");
         return refuse("DISK_NOT_CREATED", message);
     };
+    if view.open_session_epoch(placement.value.host).is_none() {
+        let host = view.host_name(placement.value.host);
+        let message = format!(
+            "host {host} of VM {name} is offline: start the host, or, if the VM has a replica or shared disks, \
+             start and stop the VM to move it"
+        );
+        return refuse("DISKS_ELSEWHERE", message);
+    }
     let image = disk.image.as_ref().and_then(|image| view.images.get(image));
     let user = spec.cloud_init.as_ref().map(|cloud_init| cloud_init.user.clone());
     Ok(SourceDisk {

@@ -35,7 +35,12 @@ pub async fn run(member: &Member, running: &RunningOperation, id: OperationId, i
     let outcome = loop {
         let attempt = async { ItemContext::load(member, running, id)?.execute().await };
         match task::boxed(attempt).await.map_err(OperationError::from) {
-            Err(error) if is_retryable(&error) && retries.next().is_some() => sleep(POLL_INTERVAL).await,
+            Err(error) if is_retryable(&error) && retries.next().is_some() => {
+                running
+                    .reporter
+                    .begin_step(one_line(&format!("retrying: {error}"), 512), 0);
+                sleep(POLL_INTERVAL).await;
+            }
             outcome => break outcome,
         }
         // Waits for a quorum, so that an outage does not use up the retries.

@@ -20,8 +20,7 @@ pub enum OpCommand {
         #[arg(value_parser = parse_operation_id)]
         id: String,
     },
-    /// Cancel a migration, an image pull or a queued operation; a cancelled start leaves the VM
-    /// stopped
+    /// Cancel an operation; finished steps are not undone, and a cancelled start leaves the VM stopped
     #[command(after_help = "Example:\n  plasmavmc op cancel 6f1c1c5e-7a52-4a55-9d8b-0e6f5a3c2b11")]
     Cancel {
         #[arg(value_parser = parse_operation_id)]

@@ -18,7 +18,7 @@ use crate::show::{print, printable_text};
 use crate::vms::all_vms;
 
 const OBJECT_KINDS: [&str; 3] = ["vm", "network", "image"];
-const SCRIPTS_OMITTED_NOTE: &str = "scripts omitted: the cluster does not store their contents";
+const OMITTED_NOTE: &str = "not included: scripts, and the contents of disks (also those that a clone copied)";
 
 pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure> {
     let mut requested = ExportFilter::read(objects).map_err(Failure::Usage)?;
@@ -123,7 +123,7 @@ impl ExportFile {
 
     fn into_yaml(mut self) -> String {
         if !self.vms.is_empty() {
-            self.remarks.push(SCRIPTS_OMITTED_NOTE.to_owned());
+            self.remarks.push(OMITTED_NOTE.to_owned());
         }
         let sections = [("images", self.images), ("networks", self.networks), ("vms", self.vms)];
         let sections = sections.into_iter().filter(|(_, objects)| !objects.is_empty());

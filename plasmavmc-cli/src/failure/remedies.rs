@@ -23,6 +23,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
             "from a URL: plasmavmc image pull {image} --url URL",
             "from a file: plasmavmc image import FILE --name {image}",
         ],
+        "URL_NOT_FOUND" => &["from another URL: plasmavmc image pull {image} --url URL"],
         "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
         "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
         "OPERATION_IN_PROGRESS" | "STILL_IN_PROGRESS" | "IN_PROGRESS" => &[

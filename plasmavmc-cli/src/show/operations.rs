@@ -52,10 +52,13 @@ fn step_line(step: &OperationStep, created_at_ms: u64) -> String {
 }
 
 pub fn item_line(item: &OperationItem) -> String {
-    let text = match &item.error {
-        Some(error) => &error.message,
-        None if item.result.is_empty() => state_text(item.state()).0,
-        None => &item.result,
+    let text = match (&item.error, item.state()) {
+        (Some(error), _) => &error.message,
+        _ if !item.result.is_empty() => &item.result,
+        (_, State::Pending) => "not started",
+        (_, State::Running) => "in progress",
+        (_, State::Cancelled) if item.action == "pull" => "left to its own operation: see plasmavmc op list",
+        (_, state) => state_text(state).0,
     };
     format!("{} {}: {text}", item.action, item.subject)
 }
@@ -107,7 +110,7 @@ pub fn operation_text(operation: &Operation, now_ms: u64) -> String {
     detail
         .add_line("updated", format_timestamp(operation.updated_at_ms))
         .add_line("deadline", format_timestamp(operation.deadline_ms));
-    if operation.cancel_requested {
+    if operation.cancel_requested && operation.state() < State::Done {
         detail.add_line("cancel", "requested");
     }
     detail.render()

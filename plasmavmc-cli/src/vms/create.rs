@@ -110,9 +110,7 @@ async fn create_and_wait(
     }
     if no_wait && should_start && uuid::Uuid::try_parse(&vm.operation).is_ok() {
         let operation = &vm.operation;
-        let note = format!(
-            "operation {operation}: wait for it with 'plasmavmc op wait', or cancel it with 'plasmavmc op cancel'"
-        );
+        let note = format!("running in the background; to wait: plasmavmc op wait {operation}");
         context.print_note(&note);
     }
     if !should_start || no_wait {
@@ -156,7 +154,7 @@ fn print_replication_hint(context: &Context, vm: &Vm) {
     if vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) {
         let name = &vm.name;
         context.print_note(&format!(
-            "the disks are replicated on two hosts, so the VM survives a host failure; 'plasmavmc \
+            "the disks are replicated on two hosts: once in sync, the VM survives a host failure; 'plasmavmc \
              vm update {name} --replicas 1' saves space and makes writes faster"
         ));
     }

@@ -14,6 +14,7 @@ use crate::args::{BootMilestone, PowerArgs};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::parse::RebootCheck;
+use crate::show::item_line;
 use crate::vms::milestone::wait_for_fresh_status;
 use crate::vms::wait_for_milestone;
 
@@ -82,6 +83,11 @@ pub async fn run(
     let summary = ActionSummary::new(verb, past, &subject);
     if let Err(failure) = wait_and_report(context, summary, begun, operation, args.wait).await {
         if let Failure::Operation { operation } = &failure {
+            let skipped = operation
+                .items
+                .iter()
+                .filter(|item| item.state() == operation::State::Pending);
+            skipped.for_each(|item| context.print_note(&item_line(item)));
             report_stopped_vms(context, command, operation).await;
         }
         return Err(failure);

@@ -4,7 +4,7 @@ use plasmavmc_types::{Disk, DiskLocation, ImageDigest, VmId, VmName, VmSpec};
 
 use crate::access::scope::Scope;
 use crate::admission::AdmissionError;
-use crate::operations::workflow::planned_vms;
+use crate::operations::workflow::{check_not_planned, planned_vms};
 use crate::view::ClusterView;
 use crate::vms::lifecycle::Rejection;
 
@@ -57,6 +57,7 @@ fn pool_files(spec: &VmSpec) -> Vec<&DiskLocation> {
 pub fn check_name_free(scope: &Scope, view: &ClusterView, vm: VmId, name: &VmName) -> Result<(), AdmissionError> {
     match view.names.get(name).filter(|owner| owner.value != vm) {
         None if planned_vms(view).any(|(other, planned, _)| other != vm && planned == name.as_str()) => {
+            check_not_planned(scope, view, name.as_str())?;
             Err(Rejection::name_taken_by_hidden_vm(name.to_string()).into())
         }
         None => Ok(()),

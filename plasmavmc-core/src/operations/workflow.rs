@@ -267,6 +267,16 @@ pub fn planned_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &str, &Ope
     })
 }
 
+/// Refuses the name or id of a VM that an operation of the caller is going to create.
+pub fn check_not_planned(scope: &Scope, view: &ClusterView, reference: &str) -> Result<(), Rejection> {
+    let mut planned = planned_vms(view).filter(|(vm, name, _)| *name == reference || vm.to_string() == reference);
+    let Some((_, name, by)) = planned.find(|(.., by)| scope.can_list_operation(view, by)) else {
+        return Ok(());
+    };
+    let message = format!("VM {name} is still being created (operation {})", by.id);
+    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(by.id))
+}
+
 /// Prepares a workflow for its end, and deletes its temporary images.
 pub(super) fn finalize_workflow(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) -> Transaction {
     for item in &mut workflow.items {

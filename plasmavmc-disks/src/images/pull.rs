@@ -162,6 +162,7 @@ impl PullError {
         let (code, reason) = match self {
             Self::Operation(error) => return error.clone(),
             Self::Fetch(FetchError::WrongChecksum { .. }) => (Code::FailedPrecondition, "WRONG_CHECKSUM"),
+            Self::Fetch(FetchError::NotFound { .. }) => (Code::NotFound, "URL_NOT_FOUND"),
             Self::Fetch(_) => (Code::Unavailable, "NOT_DOWNLOADED"),
             Self::Import(_) => (Code::FailedPrecondition, "IMAGE_REFUSED"),
             Self::Disk(_) => (Code::FailedPrecondition, "DISK_NOT_READ"),

@@ -165,6 +165,18 @@ impl Task {
         }
     }
 
+    /// The affected VMs with their names, including those of a workflow's items.
+    pub fn vms(&self) -> impl Iterator<Item = (VmId, &str)> {
+        let items = match self {
+            Self::Workflow(workflow) => &workflow.items[..],
+            _ => &[],
+        };
+        let of_items = items
+            .iter()
+            .filter_map(|item| Some((item.action.vm()?, item.subject.as_str())));
+        of_items.chain(self.vm().map(|(vm, name)| (vm, name.as_str())))
+    }
+
     /// The affected object, for display.
     pub fn subject(&self) -> String {
         match self {

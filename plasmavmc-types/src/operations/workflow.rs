@@ -111,7 +111,7 @@ impl WorkAction {
             Self::PullImage { .. } => "pull",
             Self::CopyDisk { .. } => "copy",
             Self::CreateVm { .. } | Self::CloneVm { .. } => "create",
-            Self::Await { .. } => "wait",
+            Self::Await { .. } => "start",
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
             Self::Upgrade(_) => "upgrade",

@@ -246,6 +246,14 @@ impl PlanRenderer<'_> {
                 nic.address.clear();
             }
         }
+        // The name of the image says more than its file.
+        for disk in rendered
+            .disks
+            .iter_mut()
+            .filter(|disk| before.disks.is_empty() && !disk.image.is_empty())
+        {
+            disk.backing.clear();
+        }
         let is_pulled = |image: &String| self.pulled.contains(image);
         for disk in rendered.disks.iter_mut().filter(|disk| is_pulled(&disk.image)) {
             let requested = declared.disks.iter().find(|requested| requested.name == disk.name);

@@ -83,7 +83,9 @@ impl Publisher {
 /// client has the beginning already and asks only for the rest.
 async fn handle_request(mut stream: TcpStream, directory: &Path) -> Result<()> {
     let (name, from) = read_request(&mut stream).await?;
-    let mut file = File::open(directory.join(&name)).await?;
+    let Ok(mut file) = File::open(directory.join(&name)).await else {
+        return Ok(stream.write_all(b"HTTP/1.1 404 Not Found\r\n\r\n").await?);
+    };
     let bytes = file.metadata().await?.len();
     let rest = bytes.checked_sub(from).context("the file is shorter")?;
     file.seek(SeekFrom::Start(from)).await?;

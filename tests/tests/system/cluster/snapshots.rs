@@ -119,7 +119,7 @@ mod slow {
             has web one; has web '' 9; has web '' 70; layers data 1
             plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
             [[ $(plasmavmc vm snapshot list web) != *four* ]]
-            says 'permanently deletes the disks that web had' plasmavmc vm snapshot revert web one; has web one
+            says 'permanently deletes the disks that web had' plasmavmc vm snapshot revert web one --yes; has web one
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.
             plasmavmc vm update web --disk pool=default,size=8M,name=more; soon guest web 'test -b /dev/vda'

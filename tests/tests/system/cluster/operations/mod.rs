@@ -22,12 +22,12 @@ async fn run(cluster: &NamespaceCluster, host: usize, text: &str) -> Result<Stri
     run_script(cluster, host, &format!("{FUNCTIONS}{text}")).await
 }
 
-/// Runs a test on hosts with failpoints, whose catalogue has the image `tiny`.
+/// Runs a test on hosts with failpoints, whose catalogue has the image `tiny`, and `slow`, whose pull never ends.
 fn with_hosts(hosts: usize, test: impl AsyncFnOnce(Arc<NamespaceCluster>) -> Result<()> + Send) {
-    let cluster = NamespaceCluster::build_with_images(hosts, &catalogue_entry("tiny", "tiny.qcow2"))
-        .and_then(NamespaceCluster::with_failpoints);
+    let catalogue = catalogue_entry("tiny", "tiny.qcow2") + &catalogue_entry("slow", "slow.qcow2");
+    let cluster = NamespaceCluster::build_with_images(hosts, &catalogue).and_then(NamespaceCluster::with_failpoints);
     with_watched_cluster(cluster, &[], |cluster, _| async move {
-        let files = small_images(cluster.lab().directory(), &["tiny"])?;
+        let files = small_images(cluster.lab().directory(), &["tiny", "slow"])?;
         let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
         test(cluster).await
     });

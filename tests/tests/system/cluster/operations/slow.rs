@@ -395,3 +395,37 @@ fn another_host_continues_a_workflow_whose_host_dies() {
         run(&cluster, 1, check).await.map(drop)
     });
 }
+
+#[test]
+fn errors_and_lists_lead_to_the_operation() {
+    with_hosts(1, async |cluster| {
+        let steps = r#"
+            rm publisher/tiny.qcow2
+            refuses 'image pull tiny --url' create gone --disk pool=default,image=tiny
+            says 'create +gone +failed' plasmavmc op list --all --vm gone
+            refuses VM_NOT_FOUND plasmavmc op list --all --vm never
+
+            id=$(create new --disk pool=default,image=slow --no-wait 2>&1 | sed -n 's/.*op wait //p')
+            refuses "op cancel $id" create new
+            refuses "op cancel $id" plasmavmc vm delete new --force
+            soon says pull plasmavmc op list
+            plasmavmc op cancel $id; soon says 'left to its own operation' plasmavmc op get $id
+
+            create a; create b; plasmavmc vm pause b
+            refuses 'stop a: not started' plasmavmc vm stop a b"#;
+        run(&cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
+fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
+    with_hosts(3, async |cluster| {
+        let steps = "create off --host h3 --disk pool=default,size=8M; plasmavmc vm stop off --force
+            create web --prefer-host h2; soon says 'restarts within' plasmavmc whatif --lose h2";
+        run(&cluster, 0, steps).await?;
+        cluster.lab()[2].power_cut()?;
+        let steps = "soon says 'until quorum' plasmavmc whatif --lose h2
+            refuses 'host h3 of VM off is offline' plasmavmc vm clone off twin";
+        run(&cluster, 0, steps).await.map(drop)
+    });
+}
