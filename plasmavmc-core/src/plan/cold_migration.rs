@@ -9,6 +9,7 @@ use crate::code::Code;
 use crate::migration::{MigrationRequest, destination};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::boot::is_off_on_purpose;
 use crate::vms::lifecycle::{Admission, Rejection, rejection};
 use crate::vms::visible::is_confirmed_stopped;
 
@@ -46,6 +47,11 @@ pub fn migrate_cold(
         return Err(cannot("an operation is in progress: wait for it to finish"));
     }
     if should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm) {
+        let mut needed = record.value.spec().depends_on.iter().map(|dependency| dependency.vm);
+        if let Some(off) = needed.find(|vm| is_off_on_purpose(view, *vm)) {
+            let why = format!("it depends on VM {}: start that first", view.vm_name(off));
+            return Err(cannot(&why));
+        }
         return Err(refused("VM_RUNNING", "stop it first"));
     }
     if let HostSearchResult::Found(choice) = planner.find_host(id, |host| host == to) {

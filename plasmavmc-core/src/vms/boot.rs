@@ -39,7 +39,7 @@ fn has_started(vm: &VmView, record: &VmRecord) -> bool {
     status.is_some_and(|status| status.process.is_some() || status.generation >= record.generation().get())
 }
 
-fn is_off_on_purpose(view: &ClusterView, vm: VmId) -> bool {
+pub(crate) fn is_off_on_purpose(view: &ClusterView, vm: VmId) -> bool {
     let record = view.vms.get(&vm).and_then(|vm| vm.record.as_ref());
     record.is_none_or(|record| record.value.power() == DesiredPower::Off)
 }

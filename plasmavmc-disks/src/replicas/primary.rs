@@ -232,6 +232,8 @@ impl PrimaryReplicator {
     }
 
     fn add_member(&mut self, host: HostId, name: ReplicaName) {
+        // After a clean shutdown a replica returns under its old name. The cleanup would cut its new connection.
+        self.detached.retain(|old| *old != name);
         let (vm, lost) = (
             self.machine.key().vm,
             self.replication.wait_for_replica_loss(&name, self.stall_timeout),

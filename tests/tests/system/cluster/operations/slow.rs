@@ -429,3 +429,18 @@ fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
         run(&cluster, 0, steps).await.map(drop)
     });
 }
+
+#[test]
+fn a_replica_stays_connected_after_a_cold_migration() {
+    with_hosts(3, async |cluster| {
+        boot_guest(&cluster, "guest").await?;
+        let steps = "plasmavmc vm update guest --replicas 2; soon says 'in sync on' plasmavmc vm get guest
+            create db --stopped; plasmavmc vm update guest --depends-on db:running
+            refuses 'depends on VM db' plasmavmc vm migrate guest --cold; plasmavmc vm start db
+
+            plasmavmc vm migrate guest --cold; soon guest guest true
+            guest guest 'micro poweroff' || true; soon is stopped guest
+            says 'in sync on' plasmavmc vm get guest";
+        run(&cluster, 0, steps).await.map(drop)
+    });
+}
