@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Disk, HostId, PoolName, UserName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, DiskLocation, HostId, ImageDigest, PoolName, UserName, VmId, VmRecord, VmSpec, Volume};
 
 use crate::code::Code;
 use crate::view::ClusterView;
@@ -92,6 +92,17 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
         host: placement.value.host,
         user: user.or_else(|| image?.value.user.clone()),
     })
+}
+
+/// A VM that has never started, and whose base image has no record: only the host that cloned it has its data.
+pub fn unstarted_clone(view: &ClusterView) -> Option<&VmRecord> {
+    let named: BTreeSet<_> = view.images.values().map(|it| it.value.digest.volume_name()).collect();
+    let is_copy = |file: &DiskLocation| {
+        matches!(file, DiskLocation::Volume { volume, .. }
+            if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) && !named.contains(volume))
+    };
+    let mut unstarted = view.vm_records().filter(|vm| view.vms[&vm.id()].status.is_none());
+    unstarted.find(|vm| !vm.is_deleted() && vm.spec().disk_locations().any(is_copy))
 }
 
 #[cfg(test)]

@@ -3,9 +3,11 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::workflow::check_not_planned;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::view::ClusterView;
@@ -108,6 +110,7 @@ impl<'a> VmRestore<'a> {
             view.to_mut().images.clear();
         }
         restored::check_name_free(&view, self.name)?;
+        check_not_planned(&Scope::All, &view, self.name.as_str())?;
         let old = settings::backed_up_vm_record(saved)?;
         let spec = match self.predecessor {
             Some(predecessor) => predecessor.successor_spec(old.spec())?,

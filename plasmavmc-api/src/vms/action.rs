@@ -162,8 +162,7 @@ pub fn action_transaction(
     let record = &vm.record.as_ref().ok_or_else(not_found)?.value;
     let now = record.generation().get();
     if order.generation != 0 && order.generation != now {
-        let idempotency_key = order.generation;
-        return Err(Rejection::stale_generation(idempotency_key, now).into());
+        return Err(Rejection::stale_generation(order.generation, now).into());
     }
     let (open, shown) = (view.open_operations(id), visible::vm(view, heartbeat_ages, id));
     let mut admission = match order.kind {
@@ -172,6 +171,15 @@ pub fn action_transaction(
     };
     if matches!(order.kind, OperationKind::Restart { .. }) {
         check_restartable(view, id, &record.spec().name)?;
+    }
+    if order.kind == OperationKind::Delete
+        && !order.force_delete
+        && let Some(copy) = snapshots::active_image_job(view, id)
+    {
+        let message = format!("a disk of VM {} is being copied", record.spec().name);
+        return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
+            .blocked_by(copy.id)
+            .into());
     }
     if order.keep_disks {
         admission.record = admission.record.map(VmRecord::with_disks_kept);

@@ -100,7 +100,13 @@ impl<'a> ItemContext<'a> {
 
     async fn execute(&self) -> Result<String, ApiError> {
         let id = self.record.id;
+        let is_deleted = |view: &ClusterView, vm| view.vm_record(vm).is_none_or(|record| record.is_deleted());
         match &self.record.action {
+            WorkAction::Lifecycle { vm, .. } | WorkAction::Probe { vm, .. }
+                if self.backend.read_view(|view| is_deleted(view, *vm)) =>
+            {
+                Ok("skipped: the VM was deleted".to_owned())
+            }
             WorkAction::Lifecycle { vm, kind, timeout_s } => {
                 self.run_vm_action(id, VmActionRequest::new(vm.to_string(), *kind, false, *timeout_s))
                     .await
@@ -307,7 +313,18 @@ impl<'a> ItemContext<'a> {
             let operation = begin.await?.id.parse()?;
             // Another server may have stored it.
             self.backend.catch_up().await?;
-            self.follow_operation(operation).await.map(drop)
+            let by = self
+                .backend
+                .read_view(|view| view.operations.get(&operation)?.value.requester.clone());
+            match self.follow_operation(operation).await {
+                // Another user has cancelled the pull that this one had joined. The retry begins a new one.
+                Err(ApiError::Failed(error))
+                    if error == operations::cancelled_error() && by != self.backend.requester =>
+                {
+                    Err(precondition_error("CONTENDED", "another user cancelled the pull"))
+                }
+                outcome => outcome.map(drop),
+            }
         };
         self.run_interruptible(ready).await
     }

@@ -29,6 +29,9 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
     for item in ended.items.iter().filter(|item| item.action == "create") {
         vms.push(fetch_vm(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
     }
+    if args.stopped {
+        context.print_note("until its first start, a clone has no replica or backup, and needs its source's host");
+    }
     let screen = &context.screen;
     let line = |vm: &Vm| if screen.quiet { vm.id.clone() } else { vm_line(vm) };
     match vms.as_slice() {

@@ -18,6 +18,8 @@ use crate::vms::visible;
 /// A host allows eight concurrent imports into a pool, shared by all callers.
 const PARALLEL_DISK_COPIES: usize = 4;
 const PARALLEL_DRY_RUNS: usize = 4;
+/// Generous, because a guest that powers off after its cold migration has failed stays off.
+const COLD_STEP_TIMEOUT_S: u32 = 1800;
 
 /// The length of a VM's longest dependency chain, and the VM.
 pub type RankedVm<'a> = (usize, &'a VmRecord);
@@ -79,10 +81,8 @@ pub fn power_workflow(
     for (_, record) in &vms {
         let (vm, name) = (record.id(), &record.spec().name);
         let item = items.add_next_stage(name, WorkAction::Lifecycle { vm, kind, timeout_s });
-        if kind != OperationKind::Start
-            && (vms.len() > 1 || options.probes.is_empty())
-            && visible::is_off(&view.vms[&vm])
-        {
+        let needs_guest = !matches!(kind, OperationKind::Start | OperationKind::Stop { .. });
+        if needs_guest && (vms.len() > 1 || options.probes.is_empty()) && visible::is_off(&view.vms[&vm]) {
             end_item(item, &Ok("skipped: already stopped".to_owned()));
             continue;
         }
@@ -103,6 +103,7 @@ pub fn cold_migration_workflow(
     timeout_s: u32,
 ) -> Workflow {
     let name = view.vm_name(vm);
+    let timeout_s = if timeout_s == 0 { COLD_STEP_TIMEOUT_S } else { timeout_s };
     let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s };
     items.add_next_stage(&name, lifecycle(OperationKind::Stop { force: false }));
     items.add_next_stage(&name, WorkAction::Migrate { vm, to, is_cold: true });

@@ -88,7 +88,12 @@ pub fn check_admission(
         );
         return Err(rejection(Code::ResourceExhausted, "TOO_LARGE", message));
     }
-    let Some((other, _)) = open().find(|(_, other)| conflicts(workflow, other)) else {
+    // The copies of a clone count against no quota until its VMs exist.
+    let is_limited = requester_permissions(view, requester, 0).is_ok_and(|(_, scope)| scope.is_limited());
+    let is_rationed = workflow.kind == WorkflowKind::Clone && is_limited;
+    let is_own_clone = |by: &Operation, kind| kind == WorkflowKind::Clone && by.requester.as_ref() == requester;
+    let mut blockers = open().filter(|(by, it)| conflicts(workflow, it) || is_rationed && is_own_clone(by, it.kind));
+    let Some((other, _)) = blockers.next() else {
         return Ok(());
     };
     let message = format!(
@@ -149,6 +154,9 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
                 .filter(|cleanup| *cleanup != error)
             {
                 error.message = format!("{error}; the cleanup also {cleanup}");
+            }
+            if error.reason == "GUEST_DID_NOT_POWER_OFF" && items.iter().any(|item| item.is_cleanup) {
+                error.message += ". If it powers off later, it stays off until you start it";
             }
             WorkflowDecision::End(Err(error))
         }

@@ -87,7 +87,7 @@ pub struct Rejection {
 
 impl Rejection {
     #[must_use]
-    pub(crate) fn blocked_by(mut self, operation: OperationId) -> Self {
+    pub fn blocked_by(mut self, operation: OperationId) -> Self {
         self.operation = Some(operation);
         self
     }

@@ -5,6 +5,7 @@
 
 use chainfire::service::ClusterService as MemberService;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
+use plasmavmc_core::images::unstarted_clone;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
@@ -107,6 +108,11 @@ fn check_removable(
                  confirm this (`dead`): the VMs then start on other hosts that can access their disks"
             }
         };
+        return Err(ClusterError::HostHasVms { host, vms, remedy }.into());
+    }
+    if let Some(clone) = unstarted_clone(view).filter(|_| !is_dead) {
+        let vms = format!("possibly the clone {}", clone.spec().name);
+        let remedy = "with this host online and drained, start the clone once, or delete it";
         return Err(ClusterError::HostHasVms { host, vms, remedy }.into());
     }
     match (state, is_dead) {
