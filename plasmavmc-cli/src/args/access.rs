@@ -37,7 +37,7 @@ pub enum UserCommand {
     #[command(after_help = "Examples:\n  plasmavmc user password alice\n  plasmavmc user password alice --none")]
     Password {
         name: String,
-        /// Remove the password
+        /// Remove the password, which disables password login to the web UI
         #[arg(long)]
         none: bool,
     },

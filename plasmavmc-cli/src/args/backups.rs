@@ -188,14 +188,14 @@ pub struct RestoreArgs {
     /// Restore as a new VM with this name and new network addresses; the original is not affected
     #[arg(long = "as", value_name = "NAME")]
     pub new_name: Option<String>,
-    /// Host for a newly created VM [default: automatic placement]
+    /// Host for the VM if the restore creates one [default: automatic placement]
     #[arg(long)]
     pub host: Option<String>,
     /// Confirm that the VM's host is powered off, and recreate the VM on another host with the same
     /// name and addresses
     #[arg(long, conflicts_with = "new_name")]
     pub host_is_dead: bool,
-    /// Start a newly created VM
+    /// Start the VM if the restore creates one
     #[arg(long)]
     pub start: bool,
     /// Do not ask for confirmation
@@ -239,7 +239,7 @@ pub enum TargetCommand {
         #[command(flatten)]
         access: RepositoryAccessArgs,
     },
-    /// Confirm that you have saved the key. Prompts for the key, or reads it from standard input
+    /// Confirm that you have saved a backup target's key, by entering or piping it
     #[command(after_help = "Example:\n  plasmavmc backup target confirm nas")]
     Confirm {
         /// Backup target name
@@ -315,16 +315,16 @@ pub struct PlanArgs {
     /// Number of most recent backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.last)]
     pub keep_last: u32,
-    /// Number of daily backups to keep
+    /// Number of daily backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.daily)]
     pub keep_daily: u32,
-    /// Number of weekly backups to keep
+    /// Number of weekly backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.weekly)]
     pub keep_weekly: u32,
-    /// Number of monthly backups to keep
+    /// Number of monthly backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.monthly)]
     pub keep_monthly: u32,
-    /// Number of yearly backups to keep
+    /// Number of yearly backups to keep per VM
     #[arg(long, value_name = "N", default_value_t = Retention::DEFAULT.yearly)]
     pub keep_yearly: u32,
     /// Interval between restore tests, which boot each VM's latest backup
@@ -333,7 +333,7 @@ pub struct PlanArgs {
     /// Disable restore tests
     #[arg(long, conflicts_with = "test_every")]
     pub no_test: bool,
-    /// Number of VMs that each host processes in parallel
+    /// Number of VMs that each host backs up or tests in parallel
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub parallel: u32,
 }

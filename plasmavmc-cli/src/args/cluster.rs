@@ -71,7 +71,7 @@ pub enum HostCommand {
         /// migration
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_time_or_zero, env = "PLASMAVMC_MIGRATE_FOR")]
         migrate_for: Duration,
-        /// Timeout for guests to shut down
+        /// Timeout for guests to shut down, after which their VMs are killed
         #[arg(long, default_value = "90s", value_parser = parse_duration)]
         guest_timeout: Duration,
         /// Do not wait until the host is empty
@@ -334,7 +334,7 @@ pub struct RemoveHostArgs {
     /// Host name or ID
     #[arg(value_parser = parse_host)]
     pub host: String,
-    /// Confirm that the host is permanently powered off
+    /// Remove an unreachable host, confirming that it is permanently powered off
     #[arg(long)]
     pub dead: bool,
     /// Like --dead, for a host whose disk could be compromised: also rotate the cluster's CA key,

@@ -44,8 +44,7 @@ pub enum ImageCommand {
         /// Disk name [default: the first disk]
         #[arg(long, value_name = "NAME")]
         disk: Option<String>,
-        /// Use the name even if it belongs to an image from another source or to a publisher's
-        /// image
+        /// Replace the image with this name, even if it is from another source or a publisher; disks are not affected
         #[arg(long)]
         replace: bool,
         #[command(flatten)]
@@ -95,7 +94,7 @@ pub struct ImageArgs {
     /// Pool to store the image in; it is copied to other pools on demand [default: default]
     #[arg(long, value_name = "POOL")]
     pub pool: Option<String>,
-    /// Use the name even if it belongs to an image from another source or to a publisher's image
+    /// Replace the image with this name, even if it is from another source or a publisher; disks are not affected
     #[arg(long)]
     pub replace: bool,
     #[command(flatten)]

@@ -220,8 +220,9 @@ pub enum Command {
         after_help = "Examples:\n  plasmavmc patch --dry-run\n  plasmavmc patch web db\n  plasmavmc patch --label env=prod --parallel 2 --reboot=never"
     )]
     Patch(PatchArgs),
-    /// Convert VM definitions from other systems into an environment file, and report the
-    /// differences
+    /// Convert VM definitions from other systems into an environment file
+    ///
+    /// Reports the settings that are changed or dropped.
     #[command(
         after_help = "Examples:\n  plasmavmc convert /etc/pve/qemu-server/100.conf\n  plasmavmc convert 100.conf 101.conf > shop.yaml\n  plasmavmc convert --from json vms.json > shop.yaml"
     )]

@@ -98,7 +98,7 @@ pub struct CreateArgs {
     /// Label for selecting VMs, such as env=prod (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// VM spec in JSON or YAML, or - for standard input
+    /// VM spec in JSON or YAML, or - for standard input; other options override its values
     #[arg(short, long, value_name = "FILE")]
     pub file: Option<PathBuf>,
     /// Numeric VM ID [default: assigned automatically]
@@ -163,7 +163,7 @@ pub struct HardwareArgs {
     /// QEMU CPU model [default: all host CPU features, or the best model that all hosts support]
     #[arg(long, value_name = "MODEL")]
     pub cpu: Option<String>,
-    /// Number of CPU sockets
+    /// Number of CPU sockets that the vCPUs are divided among
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=u32::MAX, 2))]
     pub sockets: Option<u32>,
     /// Boot order: names of disks, CD-ROMs and network cards
@@ -189,7 +189,7 @@ pub struct VmPolicyArgs {
     /// capacity)
     #[arg(long, value_name = "N", value_parser = integer_parser(1..=2, 2))]
     pub replicas: Option<u32>,
-    /// Priority from 0 to 255, higher first (default for new VMs: 100)
+    /// Priority from 0 to 255: higher is first in start, failover and drain, last in stop (default for new VMs: 100)
     #[arg(long, value_name = "N", value_parser = integer_parser(0..=255, 200))]
     pub priority: Option<u32>,
     /// Restart policy after a crash: never, or ATTEMPTS/PERIOD (default for new VMs: 3/10m)

@@ -58,7 +58,7 @@ pub struct EventsArgs {
     /// Keep printing new events until Ctrl-C
     #[arg(short, long)]
     pub follow: bool,
-    /// Only events after this revision
+    /// Only events after this revision of the cluster state
     #[arg(long, value_name = "REVISION")]
     pub from: Option<u64>,
     /// Only events for this VM (name, vmid or ID)

@@ -195,7 +195,7 @@ pub struct ListArgs {
     /// Read the contacted server's local state, which can be outdated; works without quorum
     #[arg(long)]
     pub stale: bool,
-    /// Also show IDs, reasons and labels
+    /// Also show each VM's ID, its labels, and the reason for its state
     #[arg(short, long)]
     pub wide: bool,
 }
@@ -252,7 +252,7 @@ pub struct PowerArgs {
     pub labels: Vec<(String, String)>,
     #[command(flatten)]
     pub wait: WaitArgs,
-    /// Timeout for the operation [default: 2m for stop and reboot, 5m for start and restart]
+    /// Timeout for the operation on each VM [default: 2m for stop and reboot, 5m for start and restart]
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub guest_timeout: Option<Duration>,
 }
@@ -292,7 +292,7 @@ pub struct RestartArgs {
     pub until: MilestoneArgs,
     #[command(flatten)]
     pub check: HealthCheckArgs,
-    /// Kill the VM instead of shutting it down gracefully
+    /// Kill the VM instead of shutting it down gracefully: data that the guest has not written yet is lost
     #[arg(long)]
     pub force: bool,
 }
@@ -354,7 +354,7 @@ pub struct DeleteArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,
-    /// Proceed only if the VM is still at this generation
+    /// Proceed only if the VM is still at this generation, which increases with every configuration change
     #[arg(long, value_name = "N")]
     pub generation: Option<u64>,
     #[command(flatten)]
@@ -419,7 +419,7 @@ pub struct UpdateArgs {
     /// Replace the whole VM spec with this JSON or YAML file, or - for standard input
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["sets", "vcpus", "memory", "disks", "nics", "remove", "labels", "iso", "eject", "size", "cdroms", "HardwareArgs", "VmPolicyArgs"])]
     pub file: Option<PathBuf>,
-    /// Proceed only if the VM is still at this generation
+    /// Proceed only if the VM is still at this generation, which increases with every configuration change
     #[arg(long, value_name = "N")]
     pub generation: Option<u64>,
     /// Do not wait for live changes to be applied to a running VM
@@ -436,7 +436,7 @@ pub struct ConsoleArgs {
     /// VM name, vmid or ID
     #[arg(value_parser = parse_vm)]
     pub vm: String,
-    /// Do not print earlier output first
+    /// Do not print the console output from before attaching
     #[arg(long)]
     pub no_history: bool,
     /// If standard input is not a terminal: after the input ends, exit once there is no output for
@@ -483,7 +483,7 @@ pub struct WatchArgs {
     /// Only this VM (name, vmid or ID)
     #[arg(value_parser = parse_vm)]
     pub vm: Option<String>,
-    /// Only changes after this revision
+    /// Only changes after this revision of the cluster state
     #[arg(long, value_name = "REVISION", default_value_t = 0)]
     pub from: u64,
     /// Print the current state, then exit

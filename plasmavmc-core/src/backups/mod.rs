@@ -300,8 +300,8 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(
-                "backup target {name} is unreadable without its key if this cluster is lost. \
-                 Store the key outside the cluster, then confirm the key of the backup target"
+                "if this cluster is lost, backup target {name} can be read only with a copy of its key. \
+                 Store a copy outside the cluster, then enter it to confirm the key of the backup target"
             );
             add(format!("key {name}"), LONG_DELAY_MS, text);
         }

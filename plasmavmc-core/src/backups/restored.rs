@@ -189,7 +189,7 @@ pub fn check_no_conflicts(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result
         )
     } else if let Some(port) = ports.find(|port| view.exposed_ports.contains_key(port)) {
         format!(
-            "forwarded port {port} of VM {name} is already used by another VM: free the port, or choose another name"
+            "forwarded port {port} of VM {name} is used by another VM: free the port, or restore under another name"
         )
     } else if let Some(NicNetwork::Named(network)) = spec.nics.iter().find(is_missing).map(|nic| &nic.network) {
         format!("VM {name} needs network {network}: create that network first")

@@ -406,8 +406,8 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 continue;
             };
             let text = format!(
-                "snapshot {} of VM {name} is missing on host {}, and can be used only on the hosts that have it. Its \
-                 last replica is kept, even on a drained host, until you delete the snapshot",
+                "snapshot {} of VM {name} is missing on host {}, and can be used only on the hosts that have it. Until \
+                 you delete the snapshot, the last replica that has it is kept, even on a drained host",
                 snapshot.name,
                 view.host_name(*lacking)
             );

@@ -264,7 +264,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     if voters.len() % 2 == 0 && !voters.is_empty() {
         let remedy = match voters.iter().any(|member| member.is_witness) {
             true => "add a host, or remove the witness",
-            false => "add a host or a witness, or remove one",
+            false => "add a host or a witness, or remove a host",
         };
         warnings.push(format!(
             "{} voters tolerate no more failures than {}: {remedy}",
@@ -278,7 +278,7 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     if status.commit_latency_ms > lease_ms * SLOW_COMMIT_FRACTION {
         warnings.push(format!(
             "a change takes {:.0} ms to commit, and a lease lasts {lease_ms:.0} ms: the disks or the network of the \
-             voters are too slow",
+             voters are too slow. Use faster ones, or increase the cluster timings",
             status.commit_latency_ms
         ));
     }
