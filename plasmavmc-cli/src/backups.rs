@@ -143,7 +143,7 @@ async fn create_backups(
         let request = CreateBackupRequest {
             id: vm.to_owned(),
             target: target.to_owned(),
-            request_id: context.request_id_for(vm),
+            request_id: context.vm_request_id(vm),
         };
         match context.call(&format!("back up vm {vm}"), request).await {
             // It has never run.
@@ -270,7 +270,7 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
             id: vm.backup,
             target: target.clone(),
             start: starts && vm.was_on,
-            request_id: context.request_id_for(name),
+            request_id: context.vm_request_id(name),
             ..RestoreBackupRequest::default()
         };
         let operation = context.client.call_slow(&format!("restore vm {name}"), request).await?;

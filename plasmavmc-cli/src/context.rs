@@ -94,7 +94,7 @@ impl Context {
     }
 
     /// The request id of the change to one of several VMs.
-    pub fn request_id_for(&self, vm: &str) -> String {
+    pub fn vm_request_id(&self, vm: &str) -> String {
         match &self.request_id {
             Some(id) => format!("{id}-{vm}"),
             None => self.request_id(),

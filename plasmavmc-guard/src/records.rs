@@ -151,7 +151,7 @@ fn acquire_lock(lock: &File) -> Result<(), DirectoryError> {
 }
 
 pub fn write(record: &ChildRecord) -> io::Result<()> {
-    let path = path_of(record.key.vm);
+    let path = record_path(record.key.vm);
     // Readers only read files that end in .json, so they ignore a half-written one.
     let temporary = format!("{path}.new");
     fs::write(&temporary, serde_json::to_vec(record)?)?;
@@ -159,7 +159,7 @@ pub fn write(record: &ChildRecord) -> io::Result<()> {
 }
 
 pub fn remove(vm: VmId) -> io::Result<()> {
-    remove_if_exists(&path_of(vm))
+    remove_if_exists(&record_path(vm))
 }
 
 /// A file in the directory of records, with its record or the reason why it could not be read.
@@ -206,7 +206,7 @@ fn file_name(vm: VmId) -> String {
     format!("{vm}.json")
 }
 
-fn path_of(vm: VmId) -> String {
+fn record_path(vm: VmId) -> String {
     format!("{RECORDS_DIR}/{}", file_name(vm))
 }
 

@@ -242,7 +242,7 @@ impl Member {
     /// Waits until the member stops unexpectedly, and returns the reason.
     pub(super) async fn wait_for_exit(&self) -> MemberFailure {
         tokio::select! {
-            rollback = self.rollback_detector.detected() => MemberFailure::RolledBack(rollback.to_string()),
+            rollback = self.rollback_detector.wait_for_rollback() => MemberFailure::RolledBack(rollback.to_string()),
             failure = self.wait_for_failure() => failure,
         }
     }

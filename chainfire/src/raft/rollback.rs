@@ -90,7 +90,7 @@ impl RollbackDetector {
     }
 
     /// Waits until a rollback is detected.
-    pub async fn detected(&self) -> &RollbackError {
+    pub async fn wait_for_rollback(&self) -> &RollbackError {
         self.detected.wait().await
     }
 }

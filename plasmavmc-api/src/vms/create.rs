@@ -161,7 +161,7 @@ pub(super) fn idempotency_key(request: &api::CreateVmRequest) -> Result<Idempote
 
 /// Returns the specification of a request, with defaults. Fails if it exceeds the size limits.
 pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec, ValidationError> {
-    let mut spec = super::update::spec_of(request);
+    let mut spec = super::update::extract_spec(request);
     check_size(&spec)?;
     set_default_resources(&mut spec);
     Ok(spec)

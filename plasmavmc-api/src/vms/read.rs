@@ -27,7 +27,7 @@ pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::V
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let id = match backend.find_vm(view, &request.id) {
             Ok(id) => id,
-            Err(error) => return pending_vm(backend, view, &request.id).ok_or(error),
+            Err(error) => return find_planned_vm(backend, view, &request.id).ok_or(error),
         };
         let vm = VmPresenter::new(view, heartbeat_ages).vm(id);
         vm.ok_or(ApiError::VmNotFound(request.id))
@@ -144,7 +144,7 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
 }
 
 /// A VM that an operation of the caller is going to create.
-fn pending_vm(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
+fn find_planned_vm(backend: &Backend, view: &ClusterView, reference: &str) -> Option<api::Vm> {
     let mut planned = planned_vms(view).filter(|(.., operation)| backend.scope.can_list_operation(view, operation));
     let (vm, name, operation) = planned.find(|(vm, name, _)| *name == reference || vm.to_string() == reference)?;
     Some(api::Vm {

@@ -24,7 +24,7 @@ macro_rules! fields {
         pub const FIELDS: &[&str] = &[$(stringify!($field)),*];
 
         /// The spec within a request for a new VM.
-        pub fn spec_of(request: &api::CreateVmRequest) -> api::VmSpec {
+        pub fn extract_spec(request: &api::CreateVmRequest) -> api::VmSpec {
             api::VmSpec { $($field: request.$field.clone()),* }
         }
 

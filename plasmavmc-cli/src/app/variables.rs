@@ -16,7 +16,7 @@ impl Variables {
         let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
         let values = lines.filter_map(|line| {
             let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
-            Some((name.trim().to_owned(), unquoted(value.trim()).to_owned()))
+            Some((name.trim().to_owned(), strip_quotes(value.trim()).to_owned()))
         });
         Self {
             values: values.collect(),
@@ -87,7 +87,7 @@ impl Variables {
     }
 }
 
-fn unquoted(value: &str) -> &str {
+fn strip_quotes(value: &str) -> &str {
     for quote in ['"', '\''] {
         if let Some((inner, _)) = value.strip_prefix(quote).and_then(|rest| rest.split_once(quote)) {
             return inner;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_proto::api::{ClusterStatusRequest, ExplainVmRequest, ListHostsRequest, ListVmsRequest};
-use redact::redacted;
+use redact::redact_secrets;
 
 use crate::args::{BundleArgs, EventsArgs};
 use crate::context::Context;
@@ -121,7 +121,7 @@ impl Bundle {
     fn add_json(&mut self, name: &str, node: Result<Node, Failure>) {
         match node {
             Ok(node) => {
-                let text = serde_json::to_string_pretty(&redacted(&node)).unwrap_or_default();
+                let text = serde_json::to_string_pretty(&redact_secrets(&node)).unwrap_or_default();
                 self.add_file(name, &text);
             }
             Err(failure) => self.missing.push(format!("{name}: {failure}")),

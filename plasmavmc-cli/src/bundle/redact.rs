@@ -7,7 +7,7 @@ const REDACTED_TEXT: &str = "(removed)";
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "user_data"];
 
 /// Returns the tree without secrets.
-pub fn redacted(node: &Node) -> Node {
+pub fn redact_secrets(node: &Node) -> Node {
     match node {
         Node::Mapping(fields) => {
             let field = |(name, value): (&Node, &Node)| match (name.as_str().unwrap_or_default(), value) {
@@ -16,11 +16,11 @@ pub fn redacted(node: &Node) -> Node {
                 (secret, Node::String(text)) if is_secret(secret) && !text.is_empty() => {
                     (name.clone(), REDACTED_TEXT.into())
                 }
-                _ => (name.clone(), redacted(value)),
+                _ => (name.clone(), redact_secrets(value)),
             };
             Node::Mapping(fields.iter().map(field).collect())
         }
-        Node::Sequence(items) => items.iter().map(redacted).collect(),
+        Node::Sequence(items) => items.iter().map(redact_secrets).collect(),
         other => other.clone(),
     }
 }
@@ -74,7 +74,7 @@ mod tests {
             spec: Some(spec),
             ..Vm::default()
         };
-        let text = serde_json::to_string(&redacted(&to_node(&vm))).unwrap();
+        let text = serde_json::to_string(&redact_secrets(&to_node(&vm))).unwrap();
         for secret in ["hunter2", "u:p@h", "abc", "rosebud", "tulip"] {
             assert!(!text.contains(secret), "{text}");
         }

@@ -262,7 +262,7 @@ mod tests {
     use super::*;
     use crate::environments::files::ParsedFiles;
     use crate::environments::read::parse_environment;
-    use crate::environments::tree::parse;
+    use crate::environments::yaml::parse;
 
     fn web() -> VmSpec {
         let volume = |pool: &str, volume: &str| {

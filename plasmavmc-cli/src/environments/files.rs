@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::tree::{SourceError, SourceLocation, YamlTree, parse};
+use super::yaml::{SourceError, SourceLocation, YamlTree, parse};
 use crate::failure::Failure;
 use crate::vms::read_text;
 

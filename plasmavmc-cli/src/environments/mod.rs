@@ -15,7 +15,7 @@ mod plan;
 mod read;
 mod schema;
 mod source_map;
-mod tree;
+mod yaml;
 
 use std::path::PathBuf;
 
@@ -35,7 +35,7 @@ use crate::vms::{confirm, is_interactive, shell_quote_if_needed};
 use plan::plan_text;
 use read::ParsedEnvironment;
 use source_map::SourceMap;
-use tree::SourceError;
+use yaml::SourceError;
 
 pub use export::{declared_fields, export};
 pub use schema::print_schema;
@@ -161,7 +161,7 @@ fn changed_vms(plan: &EnvironmentPlan) -> std::collections::BTreeSet<&str> {
 
 /// The VM that a text declares.
 pub fn parse_single_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmRequest, String> {
-    let documents = tree::parse(&"the converted VM".into(), text, &|_| {
+    let documents = yaml::parse(&"the converted VM".into(), text, &|_| {
         Err("!file is not supported here".to_owned())
     });
     let declared = documents.and_then(|documents| {
@@ -172,7 +172,7 @@ pub fn parse_single_vm(text: &str) -> Result<plasmavmc_proto::api::CreateVmReque
         })
     });
     let describe =
-        |errors: Vec<tree::SourceError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        |errors: Vec<yaml::SourceError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
     let first = declared.map_err(describe)?.environment.vms.pop();
     first
         .and_then(|declared| declared.vm)

@@ -14,7 +14,7 @@ use plasmavmc_types::VmDefaults;
 use super::check;
 use super::files::ParsedFiles;
 use super::source_map::SourceMap;
-use super::tree::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
+use super::yaml::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::apply_defaults;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::tree::SourceLocation;
+use super::yaml::SourceLocation;
 
 /// Command-line hints in server messages, and their equivalents in files.
 const FILE_SYNTAX_HINTS: [(&str, &str); 2] = [

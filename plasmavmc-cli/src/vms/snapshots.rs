@@ -28,7 +28,7 @@ async fn request_snapshot(context: &Context, vm: &str, name: &str, description: 
         id: vm.to_owned(),
         snapshot: name.to_owned(),
         description,
-        request_id: context.request_id_for(vm),
+        request_id: context.vm_request_id(vm),
     };
     context.call(&format!("take a snapshot of vm {vm}"), request).await
 }

@@ -42,7 +42,7 @@ const SYS_CLASS_NET: &str = "/sys/class/net";
 
 /// Calculates the capacity of a host from its size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CapacityRule {
+pub struct OvercommitPolicy {
     /// Number of vcpus for each processor.
     pub vcpus_per_cpu: u32,
     /// Processors reserved for the host itself.
@@ -53,7 +53,7 @@ pub struct CapacityRule {
     pub reserve_memory_mb: u64,
 }
 
-impl Default for CapacityRule {
+impl Default for OvercommitPolicy {
     fn default() -> Self {
         Self {
             vcpus_per_cpu: 16,
@@ -64,9 +64,9 @@ impl Default for CapacityRule {
     }
 }
 
-impl CapacityRule {
+impl OvercommitPolicy {
     /// At least one of each, so that a host without free capacity can still report itself.
-    pub fn capacity_for(self, cpus: u32, memory_mb: u64) -> HostCapacity {
+    pub fn allocatable(self, cpus: u32, memory_mb: u64) -> HostCapacity {
         let cpus = cpus.saturating_sub(self.reserve_vcpus);
         let memory_mb = memory_mb.saturating_sub(self.reserve_memory_mb);
         HostCapacity {
@@ -79,7 +79,7 @@ impl CapacityRule {
     pub fn local_capacity(self) -> HostCapacity {
         let cpus = std::thread::available_parallelism().map_or(1, |cpus| u32::try_from(cpus.get()).unwrap_or(u32::MAX));
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-        self.capacity_for(cpus, memory_mb(&meminfo).unwrap_or(0))
+        self.allocatable(cpus, memory_mb(&meminfo).unwrap_or(0))
     }
 }
 
@@ -193,7 +193,7 @@ impl InventoryCollector {
     async fn detect_processor(&self, warnings: &mut Vec<String>) -> HostInfo {
         let mut facts = HostInfo::default();
         let Some(spec) = default_vm_spec() else { return facts };
-        match self.provisioner.accelerator_for(&spec).await {
+        match self.provisioner.choose_accelerator(&spec).await {
             Err(error) => {
                 facts.accelerator = truncate_text(&format!("none: {error}"));
                 facts.kvm_problem = Some(truncate_text(&format!("KVM does not work: {error}")));
@@ -303,14 +303,14 @@ mod tests {
 
     #[test]
     fn capacity_follows_from_size_and_is_never_zero() {
-        let rule = CapacityRule {
+        let rule = OvercommitPolicy {
             vcpus_per_cpu: 4,
             reserve_vcpus: 1,
             memory_percent: 50,
             reserve_memory_mb: 1000,
         };
         let check = |cpus, memory_mb, expected: (u32, u64)| {
-            let capacity = rule.capacity_for(cpus, memory_mb);
+            let capacity = rule.allocatable(cpus, memory_mb);
             assert_eq!((capacity.vcpus, capacity.memory_mb), expected);
         };
         check(8, 9000, (28, 4000));

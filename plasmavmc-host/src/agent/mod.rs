@@ -72,7 +72,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use console::{AttachedConsole, ConsoleError, ConsoleHub, ConsoleWriter};
 pub use installer::GuestAgentInstaller;
-pub use inventory::CapacityRule;
+pub use inventory::OvercommitPolicy;
 pub use plasmavmc_disks::pools::LocalPool;
 pub use plasmavmc_disks::replicas::Keepers;
 pub use shutdown::LocalShutdown;
@@ -118,7 +118,7 @@ pub struct AgentConfig {
     pub resync_mb: Option<NonZeroU64>,
     /// The part of the time in which a backup may read while guests use their disks.
     pub backup_percent: Option<NonZeroU32>,
-    pub capacity: CapacityRule,
+    pub capacity: OvercommitPolicy,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.
     pub max_concurrent_starts: usize,
 }
@@ -139,7 +139,7 @@ impl AgentConfig {
             storage_address: None,
             resync_mb: None,
             backup_percent: None,
-            capacity: CapacityRule::default(),
+            capacity: OvercommitPolicy::default(),
             max_concurrent_starts: 0,
         }
     }

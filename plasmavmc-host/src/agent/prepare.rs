@@ -303,7 +303,7 @@ impl Provisioner {
     }
 
     /// The accelerator that this host has for such a VM, with the reason.
-    pub async fn accelerator_for(&self, spec: &VmSpec) -> Result<accel::AccelProbe, StartError> {
+    pub async fn choose_accelerator(&self, spec: &VmSpec) -> Result<accel::AccelProbe, StartError> {
         let kvm = plasmavmc_kvm::argv::Accelerator::Kvm;
         let question = accel::ProbeTarget {
             program: self.kvm.qemu.program(),
@@ -416,7 +416,7 @@ impl Provisioner {
     }
 
     pub(super) async fn host_capabilities(&self, spec: &VmSpec) -> Result<QemuCapabilities, StartError> {
-        let accelerator = self.accelerator_for(spec).await?.accelerator;
+        let accelerator = self.choose_accelerator(spec).await?.accelerator;
         let own = self.detect_processor(accelerator).await.ok();
         let common = |view: &ClusterView| common_model(view, self.claimant.host, own.as_ref()?).cloned();
         Ok(QemuCapabilities {

@@ -20,14 +20,14 @@ const L2_ENTRY_BYTES: u64 = 4096;
 pub(super) const SCSI_CONTROLLER_ID: &str = "scsi";
 
 /// How an image is opened.
-struct ImageAccess {
+struct ImageOpenOptions {
     read_only: bool,
     cache: DiskCache,
     aio: DiskAio,
     discard: DiskDiscard,
 }
 
-impl ImageAccess {
+impl ImageOpenOptions {
     fn for_disk(disk: &Disk) -> Self {
         Self {
             read_only: disk.read_only,
@@ -121,7 +121,7 @@ pub(crate) fn top_node_options(disk: &Disk, below: &str) -> Value {
 pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> Result<Vec<QemuObject>, PreflightError> {
     let mut nodes = Vec::new();
     let mut below: Option<String> = None;
-    let access = ImageAccess::for_backing(disk);
+    let access = ImageOpenOptions::for_backing(disk);
     for (index, image) in disk.backing.iter().enumerate().rev() {
         let field = format!("{field}.backing[{index}].location");
         let (format_name, file_name) = backing_nodes(&disk.name, index + 1);
@@ -131,7 +131,7 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
         below = Some(format_name);
     }
     let field = format!("{field}.location");
-    let access = ImageAccess::for_disk(disk);
+    let access = ImageOpenOptions::for_disk(disk);
     let (path, medium) = resources.resolve_image(&field, &disk.location)?;
     let layers = resources.layers(&disk.location);
     for (index, layer) in layers.iter().enumerate().rev() {
@@ -160,16 +160,16 @@ fn layer_objects(
 ) -> Result<[QemuObject; 2], PreflightError> {
     let name = layer_node(&disk.name, layer.inode);
     let (file, path) = (format!("{name}-file"), path_text("layer", &layer.path)?);
-    let format = ImageAccess {
+    let format = ImageOpenOptions {
         read_only: is_sealed || disk.read_only,
-        ..ImageAccess::for_disk(disk)
+        ..ImageOpenOptions::for_disk(disk)
     };
     let qcow2 = format
         .format_node(&name, DiskFormat::Qcow2, &file, below)
         .with("l2-cache-entry-size", L2_ENTRY_BYTES)
         .with_optional("l2-cache-size", l2_cache_bytes(disk.size_mb));
     Ok([
-        ImageAccess::for_disk(disk).file_node(&file, path, ImageMedium::File),
+        ImageOpenOptions::for_disk(disk).file_node(&file, path, ImageMedium::File),
         qcow2,
     ])
 }
@@ -229,7 +229,7 @@ pub(super) fn cdrom_nodes(
         return Ok(Vec::new());
     };
     let field = format!("{field}.image");
-    let access = ImageAccess::for_cdrom();
+    let access = ImageOpenOptions::for_cdrom();
     let (path, medium) = resources.resolve_image(&field, image)?;
     let file_name = file_node(&cdrom.name);
     let file = access.file_node(&file_name, path_text(&field, path)?, medium);

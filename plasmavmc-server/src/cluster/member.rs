@@ -27,7 +27,7 @@ use plasmavmc_api::networks::exposed;
 use plasmavmc_api::{ApiError, Backend, Member, MemberInner, workflows};
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::operations;
-use plasmavmc_host::agent::{AgentConfig, CapacityRule, HostAgent, HostAgentDeps, LocalPool};
+use plasmavmc_host::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool, OvercommitPolicy};
 use plasmavmc_host::node;
 use plasmavmc_host::node::{LocalNodeInner, NodeService};
 use plasmavmc_host::package::PackageInstaller;
@@ -428,7 +428,7 @@ fn agent_config(config: &Config) -> AgentConfig {
         resync_mb: config.server.resync_mb,
         backup_percent: config.server.backup_percent,
         accelerator: vms.accel,
-        capacity: CapacityRule {
+        capacity: OvercommitPolicy {
             vcpus_per_cpu: vms.vcpus_per_cpu,
             reserve_vcpus: vms.reserve_vcpus,
             memory_percent: vms.memory_percent,

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::environments::source_map::SourceMap;
-use crate::environments::tree::SourceLocation;
+use crate::environments::yaml::SourceLocation;
 use crate::environments::{check_required_flags, command_line, with_source_locations};
 use crate::failure::{ExitKind, Failure};
 use crate::fake::{FakeServer, single_response};

@@ -9,7 +9,7 @@ use crate::environments::files::{ParsedFiles, read_all};
 use crate::environments::format_errors;
 use crate::environments::read::{ParsedEnvironment, parse_environment};
 use crate::environments::schema::schema;
-use crate::environments::tree::parse;
+use crate::environments::yaml::parse;
 
 fn read(text: &str) -> Result<ParsedEnvironment, String> {
     let included = |name: &str| Ok::<_, String>(format!("text of {name}"));

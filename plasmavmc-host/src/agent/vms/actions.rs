@@ -55,7 +55,7 @@ impl VmManager {
             HostAction::Pause { vm, attempt } => self.pause_on_low_space(vm, attempt),
             HostAction::Resume { vm, attempt } => self.resume_after_low_space(vm, attempt),
             HostAction::Freeze { vm, attempt } => {
-                if let Some(machine) = self.machine_of(vm, attempt) {
+                if let Some(machine) = self.find_machine(vm, attempt) {
                     self.freeze(vm, machine);
                 }
             }
@@ -65,12 +65,12 @@ impl VmManager {
                 incarnation,
                 epoch,
             } => {
-                if let Some(machine) = self.machine_of(vm, attempt) {
+                if let Some(machine) = self.find_machine(vm, attempt) {
                     self.thaw(vm, machine, incarnation, epoch);
                 }
             }
             HostAction::SetLease { vm, attempt, leased } => {
-                if let Some(machine) = self.machine_of(vm, attempt) {
+                if let Some(machine) = self.find_machine(vm, attempt) {
                     self.set_lease(vm, machine, leased, snapshot);
                 }
             }
@@ -101,7 +101,7 @@ impl VmManager {
     ) where
         F: Future<Output = Result<(), E>> + Send + 'static,
     {
-        if let Some(work) = self.machine_of(vm, attempt).map(work) {
+        if let Some(work) = self.find_machine(vm, attempt).map(work) {
             let work = async move { ActionResult::Machine(work.await.map_err(|error| error_chain(&error))) };
             self.spawn_activity(vm, activity, work);
         }
@@ -141,8 +141,8 @@ impl VmManager {
         }));
     }
 
-    pub(super) fn machine_of(&self, vm: VmId, attempt: AttemptId) -> Option<Machine> {
-        self.entries.get(&vm)?.machine_of(attempt).cloned()
+    pub(super) fn find_machine(&self, vm: VmId, attempt: AttemptId) -> Option<Machine> {
+        self.entries.get(&vm)?.find_machine(attempt).cloned()
     }
 
     fn spawn_store_write(&mut self, write: HostWrite) {

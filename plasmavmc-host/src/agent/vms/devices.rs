@@ -28,7 +28,7 @@ impl VmManager {
         else {
             return;
         };
-        let (Some((start, _)), Some(machine)) = (start_params(action, snapshot), self.machine_of(vm, attempt)) else {
+        let (Some((start, _)), Some(machine)) = (start_params(action, snapshot), self.find_machine(vm, attempt)) else {
             return;
         };
         let locations = storage::vm_locations(&start.spec, self.deps.provisioner.pools());

@@ -16,7 +16,7 @@ use crate::agent::prepare::StartAttempt;
 impl VmManager {
     pub(super) fn create_disks(&mut self, mut start: StartAttempt, status: &VmStatus) {
         let (vm, attempt, generation) = (start.id, start.attempt, start.generation);
-        let runs = self.machine_of(vm, attempt).is_some();
+        let runs = self.find_machine(vm, attempt).is_some();
         if runs {
             // The running QEMU already has the others.
             match start.with_only_disks(|disk| start.is_new_volume(disk)) {

@@ -154,7 +154,7 @@ impl VmEntry {
     }
 
     /// The machine of an attempt.
-    pub fn machine_of(&self, attempt: AttemptId) -> Option<&Machine> {
+    pub fn find_machine(&self, attempt: AttemptId) -> Option<&Machine> {
         let machine = self.tracked.as_ref()?.machine.as_ref()?;
         (machine.key().attempt == attempt).then_some(machine)
     }

@@ -60,7 +60,7 @@ impl VmManager {
 
     /// The guard has frozen the VM.
     pub(super) fn on_frozen(&mut self, vm: VmId, attempt: AttemptId) {
-        let Some(machine) = self.machine_of(vm, attempt) else {
+        let Some(machine) = self.find_machine(vm, attempt) else {
             return;
         };
         let action_id = self.begin_lease_action(vm, LeaseActivity::Freezing);

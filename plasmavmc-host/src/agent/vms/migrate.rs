@@ -69,7 +69,7 @@ impl VmManager {
     }
 
     pub(super) fn send_migration(&mut self, vm: VmId, attempt: AttemptId, snapshot: &HostSnapshot) {
-        let (Some(link), Some(machine)) = (self.migration_link(vm, snapshot), self.machine_of(vm, attempt)) else {
+        let (Some(link), Some(machine)) = (self.migration_link(vm, snapshot), self.find_machine(vm, attempt)) else {
             return;
         };
         let events = self.event_sender();

@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 impl VmManager {
     pub(super) fn spawn_power_action(&mut self, request: CommandRequest, snapshot: &HostSnapshot) {
         let vm = request.vm;
-        let Some(machine) = self.machine_of(vm, request.attempt) else {
+        let Some(machine) = self.find_machine(vm, request.attempt) else {
             return;
         };
         let policy = agent_policy(vm, snapshot);

@@ -61,7 +61,7 @@ impl VmManager {
     }
 
     pub(super) fn resume_after_low_space(&mut self, vm: VmId, attempt: AttemptId) {
-        if self.machine_of(vm, attempt).is_none() {
+        if self.find_machine(vm, attempt).is_none() {
             return;
         }
         tracing::info!(%vm, "pool has free space again; resuming the VM");
