@@ -270,3 +270,14 @@ fn a_cold_migration_does_not_undo_the_stop_of_somebody_else() {
         assert_eq!(workflow::is_stopped_by_others(&view, &cold, vm_id(1)), expected);
     }
 }
+
+#[test]
+fn a_vm_has_one_cold_migration_at_a_time() {
+    let cold = |vm| planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(vm), None, 0));
+    let mut view = shop().view;
+    view.put(cold(1).into(), 1);
+    for (vm, is_admitted) in [(1, false), (2, true)] {
+        let admitted = workflow::check_admission(&view, cold(vm).workflow().unwrap(), None);
+        assert_eq!(admitted.is_ok(), is_admitted, "{admitted:?}");
+    }
+}

@@ -105,14 +105,16 @@ pub fn check_admission(
 }
 
 fn conflicts(one: &Workflow, other: &Workflow) -> bool {
-    let patched = |workflow: &Workflow| -> BTreeSet<VmId> {
-        let open = workflow.items.iter().filter(|item| !item.state.is_finished());
-        open.filter(|item| matches!(&item.action, WorkAction::Patch(patch) if !patch.is_dry_run))
-            .filter_map(|item| item.action.vm())
-            .collect()
+    let locked = |workflow: &Workflow| -> BTreeSet<VmId> {
+        let locks_vm = |item: &&WorkItem| match &item.action {
+            WorkAction::Patch(patch) => !patch.is_dry_run && !item.state.is_finished(),
+            action => matches!(action, WorkAction::Migrate { is_cold: true, .. }),
+        };
+        let items = workflow.items.iter().filter(locks_vm);
+        items.filter_map(|item| item.action.vm()).collect()
     };
     let is_exclusive = matches!(one.kind, WorkflowKind::Upgrade | WorkflowKind::Balance);
-    is_exclusive && one.kind == other.kind || !patched(one).is_disjoint(&patched(other))
+    is_exclusive && one.kind == other.kind || !locked(one).is_disjoint(&locked(other))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -252,7 +254,10 @@ pub(crate) fn child_operations(view: &ClusterView) -> BTreeSet<OperationId> {
 pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> Transaction {
     let can_conflict = matches!(
         workflow.kind,
-        WorkflowKind::Upgrade | WorkflowKind::Balance | WorkflowKind::Patch
+        WorkflowKind::Upgrade
+            | WorkflowKind::Balance
+            | WorkflowKind::Patch
+            | WorkflowKind::Lifecycle(OperationKind::Migrate)
     );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {
         Some(config) => Transaction::new().put_if_revision(config.revision, config.value),
