@@ -308,7 +308,8 @@ impl RunningOperation {
         let found = self.engine.store.wait_for(|view| match self.owned_record(view) {
             Err(lost) => Some(lost),
             Ok(_) if self.is_irrevocable.load(Ordering::Relaxed) => None,
-            Ok(stored) => operations::abort_reason(&stored.value, wall_ms()),
+            Ok(stored) => operations::abort_reason(&stored.value, wall_ms())
+                .or_else(|| operations::revocation_error(view, &stored.value, wall_ms())),
         });
         found.await.unwrap_or_else(|_| operations::host_lost_error())
     }

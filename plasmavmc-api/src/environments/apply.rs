@@ -18,7 +18,6 @@ use futures::{FutureExt, StreamExt, stream};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::environments::without_missing_objects;
-use plasmavmc_core::operations::workflow::requester_permissions;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
@@ -195,14 +194,7 @@ impl ApplyRun {
     async fn execute(self) {
         let work = async {
             self.report_progress();
-            let requester = self.backend.requester.as_ref();
-            let revoked = self
-                .backend
-                .wait_for(|view| requester_permissions(view, requester, wall_ms()).err());
-            tokio::select! {
-                () = self.apply_stages() => {}
-                Ok(refusal) = revoked => return Err(ApiError::from(refusal).into()),
-            }
+            self.apply_stages().await;
             self.check_no_failures()?;
             Ok(String::new())
         };

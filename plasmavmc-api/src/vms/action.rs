@@ -14,7 +14,7 @@ use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{OperationId, OperationKind, Task, VmId, VmName, VmRecord};
+use plasmavmc_types::{DiskTask, OperationId, OperationKind, Task, VmId, VmName, VmRecord};
 use uuid::Uuid;
 
 use crate::backend::Backend;
@@ -172,11 +172,12 @@ pub fn action_transaction(
     if matches!(order.kind, OperationKind::Restart { .. }) {
         check_restartable(view, id, &record.spec().name)?;
     }
+    let backup = || snapshots::disk_jobs(view, id).find(|(_, work)| matches!(work, DiskTask::Backup { .. }));
     if order.kind == OperationKind::Delete
         && !order.force_delete
-        && let Some(copy) = snapshots::active_image_job(view, id)
+        && let Some(copy) = snapshots::active_image_job(view, id).or_else(|| Some(backup()?.0))
     {
-        let message = format!("a disk of VM {} is being copied", record.spec().name);
+        let message = format!("a disk of VM {} is being copied or backed up", record.spec().name);
         return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
             .blocked_by(copy.id)
             .into());

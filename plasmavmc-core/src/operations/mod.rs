@@ -183,6 +183,12 @@ pub fn abort_reason(operation: &Operation, now_ms: u64) -> Option<OperationError
         .or_else(|| deadline_error(operation, now_ms))
 }
 
+/// Ends the work of a user who was removed or lost the role. A pull continues, because others may have joined it.
+pub fn revocation_error(view: &ClusterView, operation: &Operation, now_ms: u64) -> Option<OperationError> {
+    let refusal = workflow::requester_permissions(view, operation.requester.as_ref(), now_ms).err()?;
+    (!matches!(operation.task, Task::PullImage { .. })).then(|| refusal.code.error(refusal.reason, refusal.message))
+}
+
 /// Returns the comparison that every commit on behalf of an operation includes.
 pub fn commit_precondition(
     view: &ClusterView,

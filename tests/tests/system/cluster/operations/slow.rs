@@ -455,7 +455,10 @@ fn a_replica_stays_connected_after_a_cold_migration() {
 #[test]
 fn operations_of_different_users_do_not_undermine_each_other() {
     with_hosts(1, async |cluster| {
-        let steps = r#"
+        let stallable = r#"mkdir bin; printf '#!/bin/sh\n[ ! -e %s/stall ] || sleep 60\nexec %s "$@"\n' $LAB $(which qemu-img) |
+            install -m 755 /dev/stdin bin/qemu-img; echo -n $LAB/bin:$PATH"#;
+restart(&cluster, &[("PATH", &run(&cluster, 0, stallable).await?)]).await?;
+let steps = r#"
             as() { HOME=$LAB/$1 XDG_CONFIG_HOME=$LAB/$1 env -u PLASMAVMC_SERVER plasmavmc "${@:2}"; }
             add() { mkdir $1; as $1 login $(plasmavmc user add "$@" 2>&1 | grep -om1 "$1\.[^ ']*"); }
             add adam --role admin; add bob --role operator --only owner=bob
@@ -473,8 +476,9 @@ fn operations_of_different_users_do_not_undermine_each_other() {
             as bob op cancel $pull; soon says 'another user cancelled' plasmavmc op get $id
             refuses '' says '^state +(cancelled|failed)' plasmavmc op get $id
 
-            # Opening a file with a lease on it blocks, which stalls the copy.
-            perl -e '$SIG{IO} = "IGNORE"; open F, "+<", shift; fcntl F, 1024, 1 or die; fork or sleep 60' $(ls $POOL/off-disk0.* | grep -v layer-)
+            create other --disk pool=default,size=8M; plasmavmc vm stop other --force
+            touch stall
+            backup=$(plasmavmc backup create other --no-wait); refuses "op wait $backup" plasmavmc vm delete other
             as bob vm clone off one --no-wait; soon says copy-op plasmavmc op list
             refuses 'another clone' as bob vm clone off two
             refuses 'is being copied' plasmavmc vm delete off"#;
