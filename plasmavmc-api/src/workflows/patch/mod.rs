@@ -7,6 +7,7 @@ use plasmavmc_core::operations::patch::{GuestInspection, PatchStatus};
 use plasmavmc_core::operations::workflow::is_transient_error;
 use plasmavmc_core::operations::{host_lost_error, patch};
 use plasmavmc_core::snapshots;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::new_operation_id;
@@ -158,8 +159,20 @@ impl GuestPatcher<'_> {
     /// Only a new boot id proves that the guest has rebooted.
     async fn reboot(&self) -> Result<(), ApiError> {
         let order = VmActionRequest::for_vm(self.patch.vm, OperationKind::Reboot);
-        self.item.run_vm_action(self.item.record.id, order).await?;
         let is_new = |boot_id: &String| !boot_id.is_empty() && *boot_id != self.patch.progress.boot_id;
+        let mut id = self.item.record.id;
+        while let Err(error) = self.item.run_vm_action(id, order.clone()).await {
+            if !matches!(&error, ApiError::Failed(error) if error.reason == "SERVER_RESTARTED") {
+                return Err(error);
+            }
+            // The host does not know whether the guest got the request. An earlier attempt may have repeated it.
+            let is_idle = |view: &ClusterView| view.open_operations(self.patch.vm).is_empty().then_some(());
+            self.item.backend.wait_for(is_idle).await?;
+            if is_new(&self.item.poll_until(BOOT_TIMEOUT, || self.check_health()).await?) {
+                break;
+            }
+            id = new_operation_id();
+        }
         let check = || async {
             Ok(self
                 .check_health()
