@@ -6,8 +6,8 @@ use plasmavmc_types::{
 };
 
 use super::context::PlacedVm;
-use super::report::finish_start_operations;
-use super::{HostAction, WriteKind};
+use super::report::advance_start_operations;
+use super::{HostAction, WriteKind, disk_space};
 use crate::code::Code;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
@@ -31,7 +31,7 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     // The guest has powered off, so the desired power becomes off, whoever requested it.
     let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, Some(exit)))?;
     let change = placed.with_desired_power(placed.transaction(), DesiredPower::Off);
-    let change = finish_start_operations(
+    let change = advance_start_operations(
         placed,
         change,
         OperationState::Done,
@@ -98,7 +98,12 @@ pub(super) fn record_start_blocked(placed: &PlacedVm<'_>, why: &str, text: &str)
         fields.since_ms = now_ms;
         conditions::set(&mut fields.conditions, why, text);
     })?;
-    Some(placed.report_status(placed.transaction(), next))
+    let mut change = placed.transaction();
+    // Only the user can end this wait, so the operation shows it.
+    if disk_space::pool_shortage(placed).is_some() {
+        change = advance_start_operations(placed, change, OperationState::Pending, text);
+    }
+    Some(placed.report_status(change, next))
 }
 
 fn record_failure(
@@ -122,7 +127,7 @@ fn record_failure(
     let message = failure_message(&reason, &placed.record.value.spec().name);
     let error = Code::FailedPrecondition.error("VM_FAILED", message);
     let state = OperationState::Failed(error);
-    let change = finish_start_operations(placed, placed.transaction(), state, "the VM failed to start");
+    let change = advance_start_operations(placed, placed.transaction(), state, "the VM failed to start");
     Some(placed.report_status(change, next))
 }
 

@@ -146,7 +146,7 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
             ObservedState::Paused { .. } => "paused",
             _ => "running",
         };
-        change = finish_start_operations(placed, change, OperationState::Done, step);
+        change = advance_start_operations(placed, change, OperationState::Done, step);
         change = migrate::finish_operation(placed, change);
     }
     Some(placed.report_status(change, next))
@@ -173,8 +173,8 @@ fn report_unadopted(placed: &PlacedVm<'_>, status: &VmStatus, why: &str) -> Opti
     Some(placed.report_status(placed.transaction(), next))
 }
 
-/// Ends the operations that wait for the VM to start.
-pub(super) fn finish_start_operations(
+/// Updates or ends the operations that wait for the VM to start.
+pub(super) fn advance_start_operations(
     placed: &PlacedVm<'_>,
     change: Transaction,
     state: OperationState,

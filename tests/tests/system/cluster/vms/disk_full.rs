@@ -108,6 +108,8 @@ fn a_guest_that_fills_its_pool_waits_and_goes_on_when_there_is_room() {
         client
             .until_vm(&late.id, "it to wait with its start", SOON, waits)
             .await?;
+        let step = client.operation(&late.operation).await?.step;
+        ensure!(step.contains(SHORT), "{step}");
         let counts = start_ledger_reader(&cluster, "elsewhere")?;
         let seen = until_ledger_entry(&counts, "it to count", |_| true).await?.count;
         until_ledger_entry(&counts, "it to go on", |entry| entry.count > seen + 10).await?;
