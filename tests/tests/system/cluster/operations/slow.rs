@@ -1,6 +1,8 @@
 //! Kills the client and the server after each write of an operation, for every kind that the engine runs.
 //! `torture failpoints` does the same for the actions on one VM, and `prose/upgrade.rs` for an upgrade.
 
+mod interactions;
+
 use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::ListOperationsRequest;
 use plasmavmc_proto::api::operation::State;
@@ -103,24 +105,23 @@ const POWER: &[OperationCase] = &[
     },
 ];
 
-const PATCHES: &[OperationCase] = &[
-    OperationCase {
-        kind: "patch",
-        prepare: r#"soon guest guest true; guest guest "$(<apt.sh); touch /run/reboot-required""#,
-        command: "plasmavmc patch guest --reboot if-needed",
-        resumes: true,
-        when_done: "guest guest 'test ! -e /run/reboot-required'",
-        undo: r#"guest guest "$(<apt.sh)""#,
-    },
-    OperationCase {
-        kind: "patch",
-        prepare: "soon guest guest 'echo bash >/updates'",
-        command: "plasmavmc patch guest --snapshot",
-        resumes: true,
-        when_done: "guest guest 'test ! -s /updates'",
-        undo: "plasmavmc vm snapshot delete guest $(plasmavmc vm snapshot list guest | grep -o 'patch-[0-9-]*')",
-    },
-];
+const PATCH_REBOOTS: &[OperationCase] = &[OperationCase {
+    kind: "patch",
+    prepare: r#"soon guest guest true; guest guest "$(<apt.sh); touch /run/reboot-required""#,
+    command: "plasmavmc patch guest --reboot if-needed",
+    resumes: true,
+    when_done: "guest guest 'test ! -e /run/reboot-required'",
+    undo: r#"guest guest "$(<apt.sh)""#,
+}];
+
+const PATCHES: &[OperationCase] = &[OperationCase {
+    kind: "patch",
+    prepare: "soon guest guest 'echo bash >/updates'",
+    command: "plasmavmc patch guest --snapshot",
+    resumes: true,
+    when_done: "guest guest 'test ! -s /updates'",
+    undo: "plasmavmc vm snapshot delete guest $(plasmavmc vm snapshot list guest | grep -o 'patch-[0-9-]*')",
+}];
 
 const DISKS: &[OperationCase] = &[
     OperationCase {
@@ -346,6 +347,14 @@ fn patches() {
 }
 
 #[test]
+fn patch_reboots() {
+    with_hosts(1, async |cluster| {
+        boot_guest(&cluster, "guest").await?;
+        crash_at_each_step(&cluster, "", PATCH_REBOOTS).await
+    });
+}
+
+#[test]
 fn disks() {
     let setup = "create a --disk pool=default,size=8M; plasmavmc vm snapshot create a first";
     with_hosts(1, async |cluster| crash_at_each_step(&cluster, setup, DISKS).await);
@@ -393,95 +402,5 @@ fn another_host_continues_a_workflow_whose_host_dies() {
         let check = "soon says 'restart +2 VMs +done +h[23]' plasmavmc op list --all
             is running a b; [[ $(plasmavmc op list --all | grep -cE 'restart +[ab] ') == 2 ]]";
         run(&cluster, 1, check).await.map(drop)
-    });
-}
-
-#[test]
-fn errors_and_lists_lead_to_the_operation() {
-    with_hosts(1, async |cluster| {
-        let steps = r#"
-            rm publisher/tiny.qcow2
-            refuses 'image pull tiny --url' create gone --disk pool=default,image=tiny
-            says 'create +gone +failed' plasmavmc op list --all --vm gone
-            refuses VM_NOT_FOUND plasmavmc op list --all --vm never
-
-            id=$(create new --disk pool=default,image=slow --no-wait 2>&1 | sed -n 's/.*op wait //p')
-            refuses "op cancel $id" create new
-            refuses "op cancel $id" plasmavmc vm delete new --force
-            soon says pull plasmavmc op list
-            plasmavmc op cancel $id; soon says 'left to its own operation' plasmavmc op get $id
-
-            create a; create b; plasmavmc vm pause b
-            refuses 'stop a: not started' plasmavmc vm stop a b
-
-            # The first VM ignores its power button, which holds up the others.
-            create c; plasmavmc vm stop a --force; id=$(plasmavmc vm stop a b c --no-wait)
-            plasmavmc vm start a; delete b; plasmavmc vm stop c --force
-            soon says 'stop a: in progress' plasmavmc op get $id; says 'stop b: skipped' plasmavmc op get $id"#;
-        run(&cluster, 0, steps).await.map(drop)
-    });
-}
-
-#[test]
-fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
-    with_hosts(3, async |cluster| {
-        let steps = "create off --host h3 --disk pool=default,size=8M; plasmavmc vm stop off --force
-            says 'no replica' plasmavmc vm clone off kept --stopped
-            create web --prefer-host h2; soon says 'restarts within' plasmavmc whatif --lose h2";
-        run(&cluster, 0, steps).await?;
-        cluster.lab()[2].power_cut()?;
-        let steps = "soon says 'until quorum' plasmavmc whatif --lose h2
-            refuses 'host h3 of VM off is offline' plasmavmc vm clone off twin
-            delete web; soon refuses 'the clone kept' plasmavmc cluster remove h2";
-        run(&cluster, 0, steps).await.map(drop)
-    });
-}
-
-#[test]
-fn a_replica_stays_connected_after_a_cold_migration() {
-    with_hosts(3, async |cluster| {
-        boot_guest(&cluster, "guest").await?;
-        let steps = "plasmavmc vm update guest --replicas 2; soon says 'in sync on' plasmavmc vm get guest
-            create db --stopped; plasmavmc vm update guest --depends-on db:running
-            refuses 'depends on VM db' plasmavmc vm migrate guest --cold; plasmavmc vm start db
-
-            plasmavmc vm migrate guest --cold; soon guest guest true
-            guest guest 'micro poweroff' || true; soon is stopped guest
-            says 'in sync on' plasmavmc vm get guest";
-        run(&cluster, 0, steps).await.map(drop)
-    });
-}
-
-#[test]
-fn operations_of_different_users_do_not_undermine_each_other() {
-    with_hosts(1, async |cluster| {
-        let stallable = r#"mkdir bin; printf '#!/bin/sh\n[ ! -e %s/stall ] || sleep 60\nexec %s "$@"\n' $LAB $(which qemu-img) |
-            install -m 755 /dev/stdin bin/qemu-img; echo -n $LAB/bin:$PATH"#;
-restart(&cluster, &[("PATH", &run(&cluster, 0, stallable).await?)]).await?;
-let steps = r#"
-            as() { HOME=$LAB/$1 XDG_CONFIG_HOME=$LAB/$1 env -u PLASMAVMC_SERVER plasmavmc "${@:2}"; }
-            add() { mkdir $1; as $1 login $(plasmavmc user add "$@" 2>&1 | grep -om1 "$1\.[^ ']*"); }
-            add adam --role admin; add bob --role operator --only owner=bob
-            create off --label owner=bob --disk pool=default,size=8M; plasmavmc vm stop off --force
-            plasmavmc backup target add nas $LAB/nas; plasmavmc backup create off
-
-            pull=$(as bob image pull slow --no-wait)
-            id=$(create new --disk pool=default,image=slow --no-wait 2>&1 | sed -n 's/.*op wait //p')
-            soon says downloading plasmavmc op get $id
-            refuses 'new is still being created' plasmavmc backup restore off --as new
-            echo '{environment: shop, images: {slow: {}}, vms: {shop: {vcpus: 1, memory_mb: 64}}}' >shop.yaml
-            as adam apply --yes -f shop.yaml &
-            soon says 'apply.*running' plasmavmc op list; plasmavmc user remove adam
-            soon says 'apply.*USER_CHANGED' plasmavmc op list --all
-            as bob op cancel $pull; soon says 'another user cancelled' plasmavmc op get $id
-            refuses '' says '^state +(cancelled|failed)' plasmavmc op get $id
-
-            create other --disk pool=default,size=8M; plasmavmc vm stop other --force
-            touch stall
-            backup=$(plasmavmc backup create other --no-wait); refuses "op wait $backup" plasmavmc vm delete other
-            as bob vm clone off one --no-wait; soon says copy-op plasmavmc op list
-            refuses 'another clone' as bob vm clone off two
-            refuses 'is being copied' plasmavmc vm delete off"#;
-        run(&cluster, 0, steps).await.map(drop)
     });
 }
