@@ -4,6 +4,7 @@
 use std::num::NonZeroU64;
 
 use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::cancel;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
@@ -173,10 +174,9 @@ pub fn action_transaction(
         check_restartable(view, id, &record.spec().name)?;
     }
     let backup = || snapshots::disk_jobs(view, id).find(|(_, work)| matches!(work, DiskTask::Backup { .. }));
-    if order.kind == OperationKind::Delete
-        && !order.force_delete
-        && let Some(copy) = snapshots::active_image_job(view, id).or_else(|| Some(backup()?.0))
-    {
+    let reader = || snapshots::active_image_job(view, id).or_else(|| Some(backup()?.0));
+    let reader = (order.kind == OperationKind::Delete).then(reader).flatten();
+    if let Some(copy) = reader.filter(|_| !order.force_delete) {
         let message = format!("a disk of VM {} is being copied or backed up", record.spec().name);
         return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
             .blocked_by(copy.id)
@@ -197,6 +197,9 @@ pub fn action_transaction(
         operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
     }
     let mut write = admission.into_transaction(operation);
+    if let Some(copy) = reader {
+        write = write.merge(cancel::cancel(&view.operations[&copy.id], None, now_ms)?);
+    }
     if let Some(migration) = migration {
         write = migration::begin(write, id, migration);
     }

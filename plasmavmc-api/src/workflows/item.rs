@@ -317,11 +317,11 @@ impl<'a> ItemContext<'a> {
                 .backend
                 .read_view(|view| view.operations.get(&operation)?.value.requester.clone());
             match self.follow_operation(operation).await {
-                // Another user has cancelled the pull that this one had joined. The retry begins a new one.
+                // The pull of another user was cancelled. The retry begins a new one.
                 Err(ApiError::Failed(error))
                     if error == operations::cancelled_error() && by != self.backend.requester =>
                 {
-                    Err(precondition_error("CONTENDED", "another user cancelled the pull"))
+                    Err(precondition_error("CONTENDED", "the shared pull was cancelled"))
                 }
                 outcome => outcome.map(drop),
             }

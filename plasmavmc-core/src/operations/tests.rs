@@ -281,3 +281,15 @@ fn a_vm_has_one_cold_migration_at_a_time() {
         assert_eq!(admitted.is_ok(), is_admitted, "{admitted:?}");
     }
 }
+
+#[test]
+fn two_servers_do_not_both_admit_a_clone() {
+    let mut view = shop().view;
+    view.edit_settings(|_| ());
+    let clone = planned(|items, _| items.build(plasmavmc_types::WorkflowKind::Clone, "vm1", 1));
+    let [first, second] = [1, 2]
+        .map(|id| super::admit_operation(&view, operation_id(id), clone.task.clone(), host_id(id), NOW_MS).unwrap());
+    assert!(second.preconditions_hold(&view));
+    first.apply_to(&mut view, 1000);
+    assert!(!second.preconditions_hold(&view));
+}

@@ -257,6 +257,7 @@ pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> 
         WorkflowKind::Upgrade
             | WorkflowKind::Balance
             | WorkflowKind::Patch
+            | WorkflowKind::Clone
             | WorkflowKind::Lifecycle(OperationKind::Migrate)
     );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {

@@ -79,12 +79,13 @@ fn operations_of_different_users_do_not_undermine_each_other() {
             as adam apply --yes -f shop.yaml &
             soon says 'apply.*running' plasmavmc op list; plasmavmc user remove adam
             soon says 'apply.*USER_CHANGED' plasmavmc op list --all
-            as bob op cancel $pull; soon says 'another user cancelled' plasmavmc op get $id
+            as bob op cancel $pull; soon says 'shared pull was cancelled' plasmavmc op get $id
             refuses '' says '^state +(cancelled|failed)' plasmavmc op get $id
 
             create other --disk pool=default,size=8M; plasmavmc vm stop other --force
             touch stall
             backup=$(plasmavmc backup create other --no-wait); refuses "op wait $backup" plasmavmc vm delete other
+            delete other; soon says '^state +cancelled' plasmavmc op get $backup
             as bob vm clone off one --no-wait; soon says copy-op plasmavmc op list
             refuses 'another clone' as bob vm clone off two
             refuses 'is being copied' plasmavmc vm delete off"#;
