@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU32;
 
-use plasmavmc_core::failover::protection::{FailoverOutcome, simulate_failure};
+use plasmavmc_core::failover::protection::{FailoverOutcome, has_quorum, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
@@ -20,12 +20,11 @@ use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator};
 use tonic::{Request, Response, Status};
 
-use crate::Member;
 use crate::backend::Backend;
 use crate::error::{ApiError, ClusterError, RpcResult, to_rpc_result};
 use crate::upgrade::peer_statuses;
 use crate::workflow_call::WorkflowCall;
-use crate::{Api, LocalHost, find_host, show};
+use crate::{Api, LocalHost, Member, find_host, show};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
     backend.catch_up_unless_stale(stale).await?;
@@ -78,7 +77,13 @@ async fn predict_host_loss(
             });
         let mut vms: Vec<_> = predictions.collect();
         vms.sort_by(|one, other| one.vm.cmp(&other.vm));
-        Ok(api::PredictHostLossResponse { vms })
+        let warning = if has_quorum(voters.len(), online) {
+            ""
+        } else {
+            "Quorum would be lost: no changes and no failover. Running VMs that are not listed keep running."
+        }
+        .to_owned();
+        Ok(api::PredictHostLossResponse { vms, warning })
     })
 }
 

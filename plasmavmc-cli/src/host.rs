@@ -77,8 +77,11 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
 
 pub async fn simulate_host_failure(context: &Context, host: String) -> Result<(), Failure> {
     let action = format!("simulate the failure of host {host}");
-    let fates = context.call(&action, PredictHostLossRequest { id: host }).await?.vms;
-    context.print_table(&fates, host_loss_table)
+    let loss = context.call(&action, PredictHostLossRequest { id: host }).await?;
+    if !loss.warning.is_empty() {
+        context.print_note(&loss.warning);
+    }
+    context.print_table(&loss.vms, host_loss_table)
 }
 
 pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {

@@ -51,6 +51,15 @@ pub enum KvError {
 }
 
 impl KvError {
+    /// Words an error of the leader as the reason of a [`Self::NoLeader`].
+    pub(crate) fn into_leader_problem(self) -> String {
+        match self {
+            Self::NoLeader { reason } => reason,
+            Self::Unavailable { reason } => format!("the leader is unavailable: {reason}"),
+            other => other.to_string(),
+        }
+    }
+
     /// Whether the write exceeds a limit, so that no retry can succeed.
     pub fn is_too_large(&self) -> bool {
         matches!(

@@ -317,7 +317,7 @@ impl Proposer {
             Ok(reply) => ProposalOutcome::Final(reply.answers.into_iter().map(result_from_proto).collect()),
             Err(status) => match wire::error_from_status(&status, CallKind::Write) {
                 error @ (KvError::NoLeader { .. } | KvError::Unavailable { .. }) => {
-                    ProposalOutcome::NotAccepted(error.to_string())
+                    ProposalOutcome::NotAccepted(error.into_leader_problem())
                 }
                 error => ProposalOutcome::Final(Err(error)),
             },

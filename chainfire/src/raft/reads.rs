@@ -150,14 +150,16 @@ impl ReadIndexWorker {
         };
         match leader {
             None => Err("no leader elected".to_owned()),
-            Some((id, _)) if id == self.id => leader_read_index(&self.raft).await.map_err(|error| error.to_string()),
+            Some((id, _)) if id == self.id => leader_read_index(&self.raft)
+                .await
+                .map_err(KvError::into_leader_problem),
             Some((id, address)) => {
                 // A leader that has just crashed must not block the reads until their deadline.
                 let attempt = deadline.min(Instant::now() + Duration::from_millis(500));
                 self.peers
                     .read_index(id, &address, attempt)
                     .await
-                    .map_err(|status| wire::error_from_status(&status, CallKind::Read).to_string())
+                    .map_err(|status| wire::error_from_status(&status, CallKind::Read).into_leader_problem())
             }
         }
     }

@@ -150,7 +150,7 @@ pub fn simulate_failure(
         waits.then(|| (*id, FailoverOutcome::Waits(why())))
     });
     let mut outcomes: BTreeMap<_, _> = moved.chain(others).collect();
-    if online_without_it * 2 <= voters {
+    if !has_quorum(voters, online_without_it) {
         let leased = view
             .vms
             .iter()
@@ -181,6 +181,10 @@ fn failover_targets(
     vms.iter().map(place).collect()
 }
 
+pub fn has_quorum(voters: usize, online: usize) -> bool {
+    online * 2 > voters
+}
+
 /// A member of the store that votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Voter {
@@ -209,7 +213,7 @@ pub fn fault_tolerance(
         .filter(|voter| !voter.is_online)
         .map(|voter| voter.name.clone())
         .collect();
-    if (voters.len() - offline.len()).saturating_sub(1) * 2 <= voters.len() {
+    if !has_quorum(voters.len(), (voters.len() - offline.len()).saturating_sub(1)) {
         return if offline.is_empty() {
             FaultTolerance::TooFewVoters
         } else {

@@ -109,7 +109,10 @@ function Invitation({ line }: { line: string }) {
 function HostView({ host }: { host: Host }) {
   const { id, name } = host;
   const runsVms = host.state !== Host_State.WITNESS;
-  const fates = useLoaded(async () => (runsVms ? (await api.hosts.predictHostLoss({ id })).vms : []), [host.vms]);
+  const fates = useLoaded(
+    async () => (runsVms ? await api.hosts.predictHostLoss({ id }) : { vms: [], warning: '' }),
+    [host.vms],
+  );
   const drain = () =>
     confirm(
       `Drain ${name}?`,
@@ -161,9 +164,10 @@ function HostView({ host }: { host: Host }) {
         <section>
           <h2>If this host fails</h2>
           <Waiting {...fates} />
+          {fates.data?.warning && <p class="banner warn">{fates.data.warning}</p>}
           <Table
             label="If this host fails"
-            items={fates.data}
+            items={fates.data && [...fates.data.vms]}
             empty="No VMs would be affected."
             columns={{
               VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
