@@ -180,14 +180,11 @@ async fn the_second_guard_of_a_directory_refuses() {
 #[tokio::test]
 async fn no_process_escapes_however_often_the_guard_is_killed() {
     let mut place = GuardFixture::with_guard();
-    let mut adopted = 0;
+    let (mut adopted, mut window_us) = (0, 8_000);
     for round in 0..50 {
         let client = place.client();
         let children: Vec<_> = (0..4).map(|_| place.obedient()).collect();
-        let orders: Vec<_> = children
-            .iter()
-            .map(|child| (child.key(), child.order.clone()))
-            .collect();
+        let orders: Vec<_> = children.iter().map(|it| (it.key(), it.order.clone())).collect();
         let stream = tokio::spawn({
             let client = client.clone();
             async move {
@@ -201,7 +198,7 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
                 said_to_run
             }
         });
-        let random_delay = || Duration::from_micros(rand::rng().random_range(0..8_000));
+        let random_delay = || Duration::from_micros(rand::rng().random_range(0..window_us));
         tokio::time::sleep(random_delay()).await;
         // Every other time while it may be replacing its program.
         if round % 2 == 1 {
@@ -210,6 +207,8 @@ async fn no_process_escapes_however_often_the_guard_is_killed() {
         }
         place.kill_guard();
         let said_to_run: BTreeSet<_> = stream.await.expect("it ends").into_iter().collect();
+        // Keeps the kills among the starts, which take longer on a busy machine.
+        window_us = (window_us * if said_to_run.is_empty() { 5 } else { 3 } / 4).clamp(8_000, 500_000);
         place.start_guard(&[]);
         let client = place.client();
         let mut events = client.subscribe().await.expect("a subscription");
