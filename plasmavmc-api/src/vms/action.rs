@@ -8,6 +8,7 @@ use plasmavmc_core::operations::cancel;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
+use plasmavmc_core::transaction::MAX_OPERATIONS_PER_TXN;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::lifecycle::{Rejection, admit_delete, admit_operation, rejection};
 use plasmavmc_core::vms::visible;
@@ -15,7 +16,7 @@ use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Transaction, failpoint, new_operation_id};
-use plasmavmc_types::{DiskTask, OperationId, OperationKind, Task, VmId, VmName, VmRecord};
+use plasmavmc_types::{DiskTask, Operation, OperationId, OperationKind, Task, VmId, VmName, VmRecord, WorkAction};
 use uuid::Uuid;
 
 use crate::backend::Backend;
@@ -173,11 +174,10 @@ pub fn action_transaction(
     if matches!(order.kind, OperationKind::Restart { .. }) {
         check_restartable(view, id, &record.spec().name)?;
     }
-    let backup = || snapshots::disk_jobs(view, id).find(|(_, work)| matches!(work, DiskTask::Backup { .. }));
-    let reader = || snapshots::active_image_job(view, id).or_else(|| Some(backup()?.0));
-    let reader = (order.kind == OperationKind::Delete).then(reader).flatten();
-    if let Some(copy) = reader.filter(|_| !order.force_delete) {
-        let message = format!("a disk of VM {} is being copied or backed up", record.spec().name);
+    let is_disrupted = |other: &&Operation| order.kind == OperationKind::Delete && copies_from(&other.task, id);
+    let copies: Vec<_> = view.unfinished_operations().filter(is_disrupted).collect();
+    if let Some(copy) = copies.first().filter(|_| !order.force_delete) {
+        let message = format!("VM {} is being copied, cloned or backed up", record.spec().name);
         return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message)
             .blocked_by(copy.id)
             .into());
@@ -197,13 +197,25 @@ pub fn action_transaction(
         operation.deadline_ms = now_ms.saturating_add(u64::from(order.timeout_s) * 1000);
     }
     let mut write = admission.into_transaction(operation);
-    if let Some(copy) = reader {
+    for copy in copies.iter().take(MAX_OPERATIONS_PER_TXN) {
         write = write.merge(cancel::cancel(&view.operations[&copy.id], None, now_ms)?);
     }
     if let Some(migration) = migration {
         write = migration::begin(write, id, migration);
     }
     Ok(snapshots::track_stopped_by(view, id, (order.kind, order.job), write)?)
+}
+
+/// Whether a task still needs this VM as the source of a backup, an image or a clone.
+fn copies_from(task: &Task, id: VmId) -> bool {
+    match task {
+        Task::Disks { vm, work, .. } => *vm == id && matches!(work, DiskTask::Backup { .. }),
+        Task::CreateImage { vm, .. } => *vm == id,
+        Task::Workflow(workflow) => workflow.items.iter().any(|item| {
+            !item.state.is_finished() && matches!(item.action, WorkAction::CloneVm { source, .. } if source == id)
+        }),
+        _ => false,
+    }
 }
 
 /// Refuses to restart a VM that could not start again. Only its host can check the files of its disks.

@@ -17,6 +17,11 @@ fn errors_and_lists_lead_to_the_operation() {
             soon says pull plasmavmc op list
             plasmavmc op cancel $id; soon says 'left to its own operation' plasmavmc op get $id
 
+            # The source has no disk to copy, but each clone reads its settings.
+            create source --stopped; id=$(plasmavmc vm clone source many --count 100 --stopped --no-wait)
+            refuses "op wait $id" plasmavmc vm delete source
+            delete source; soon says '^state +(cancelled|done)' plasmavmc op get $id
+
             create a; create b; plasmavmc vm pause b
             refuses 'stop a: not started' plasmavmc vm stop a b
 
@@ -86,8 +91,9 @@ fn operations_of_different_users_do_not_undermine_each_other() {
             create other --disk pool=default,size=8M; plasmavmc vm stop other --force
             touch stall
             backup=$(plasmavmc backup create other --no-wait); refuses "op wait $backup" plasmavmc vm delete other
-            delete other; soon says '^state +cancelled' plasmavmc op get $backup
-            as bob vm clone off one --no-wait; soon says copy-op plasmavmc op list
+            clone=$(plasmavmc vm clone other twin --no-wait); soon says copy-op plasmavmc op list
+            delete other; for id in $backup $clone; do soon says '^state +cancelled' plasmavmc op get $id; done
+            as bob vm clone off one --no-wait
             refuses 'another clone' as bob vm clone off two
             refuses 'is being copied' plasmavmc vm delete off"#;
         run(&cluster, 0, steps).await.map(drop)
