@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::migration;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
-use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table};
+use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table, print_warning};
 use crate::vms::snapshots;
 
 /// Extra time for killed VMs to exit and for the cluster to record it.
@@ -79,7 +79,7 @@ pub async fn simulate_host_failure(context: &Context, host: String) -> Result<()
     let action = format!("simulate the failure of host {host}");
     let loss = context.call(&action, PredictHostLossRequest { id: host }).await?;
     if !loss.warning.is_empty() {
-        context.print_note(&loss.warning);
+        print_warning(&loss.warning);
     }
     context.print_table(&loss.vms, host_loss_table)
 }

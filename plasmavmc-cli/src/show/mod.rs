@@ -111,8 +111,7 @@ impl Printer {
     /// Prints additional information for people. Programs and `--quiet` get none.
     pub fn print_note(&self, text: &str) {
         if self.shows_notes() {
-            // If standard error is closed, nobody can be informed about it.
-            let _ = writeln!(io::stderr(), "{text}");
+            print_warning(text);
         }
     }
 
@@ -138,6 +137,12 @@ fn serialize(form: OutputFormat, value: &impl Serialize) -> String {
             ('\u{7f}'..='\u{9f}').fold(json, |json, c| json.replace(c, &format!("\\u{:04x}", u32::from(c))))
         }
     }
+}
+
+/// Prints to standard error in every output format, also with `--quiet`.
+pub fn print_warning(text: &str) {
+    // If standard error is closed, nobody can be informed about it.
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Prints a text and a newline. If the reader has closed the output, the command ends silently.

@@ -42,7 +42,7 @@ fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
         run(&cluster, 0, steps).await?;
         cluster.lab()[2].power_cut()?;
         let steps = "soon says 'until quorum' plasmavmc whatif --lose h2
-            says 'Quorum would be lost' plasmavmc whatif --lose h1
+            for format in '' -q -ojson; do says 'Quorum would be lost' plasmavmc whatif --lose h1 $format; done
             refuses 'host h3 of VM off is offline' plasmavmc vm clone off twin
             delete web; soon refuses 'the clone kept' plasmavmc cluster remove h2";
         run(&cluster, 0, steps).await.map(drop)
