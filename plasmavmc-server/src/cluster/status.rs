@@ -35,7 +35,10 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     };
     let store = raft_status(local_member).await?;
     let witnesses = backend.cache.read(reachability::witness_addresses);
-    let answering = reachability::reachable_members(&local_member.node, &witnesses).await;
+    // Witnesses send no heartbeats, and without a quorum no heartbeat is committed.
+    let mut probed: Vec<_> = store.members.iter().map(|member| member.address.clone()).collect();
+    probed.retain(|address| !has_quorum || witnesses.contains(address));
+    let answering = reachability::reachable_members(&local_member.node, &probed).await;
     let commit_latency_ms = local_member.commits.average_ms();
     let mut status = backend.read_with_heartbeats(|view, heartbeat_ages| {
         let mut status = status_from_view(view, heartbeat_ages);

@@ -50,6 +50,19 @@ fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
 }
 
 #[test]
+fn status_without_a_quorum_shows_the_surviving_members() {
+    with_hosts(4, async |cluster| {
+        run(&cluster, 0, "soon refuses '' says learner plasmavmc cluster status").await?;
+        cluster.lab()[2].power_cut()?;
+        cluster.lab()[3].power_cut()?;
+        let steps = r#"status() { plasmavmc cluster status || true; }
+            for dead in h3 h4; do soon says "$dead +(voter|leader) +no" status; done
+            says "h2 +(voter|leader) +yes" status"#;
+        run(&cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
 fn a_replica_stays_connected_after_a_cold_migration() {
     with_hosts(3, async |cluster| {
         boot_guest(&cluster, "guest").await?;
