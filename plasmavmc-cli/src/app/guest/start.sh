@@ -6,6 +6,8 @@ else
     compose=/usr/bin/docker-compose
 fi
 compose="$compose -p $name -f compose.yaml"
+# Compose 1 waits only 60 s for Docker, which can take longer to create a container on a busy host.
+export COMPOSE_HTTP_TIMEOUT=600
 
 if [ -n "$daemon" ] && [ "$(cat /etc/docker/daemon.json 2>/dev/null)" != "$daemon" ]; then
     mkdir -p /etc/docker
@@ -33,6 +35,7 @@ After=docker.service network-online.target
 Type=oneshot
 RemainAfterExit=yes
 WorkingDirectory=$folder
+Environment=COMPOSE_HTTP_TIMEOUT=$COMPOSE_HTTP_TIMEOUT
 ExecStartPre=/usr/sbin/iptables -t mangle -A $clamp
 ExecStart=$compose up -d --remove-orphans
 
