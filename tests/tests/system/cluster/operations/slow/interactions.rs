@@ -104,11 +104,12 @@ fn operations_of_different_users_do_not_undermine_each_other() {
             create other --disk pool=default,size=8M; plasmavmc vm stop other --force
             touch stall
             backup=$(plasmavmc backup create other --no-wait); refuses "op wait $backup" plasmavmc vm delete other
-            clone=$(plasmavmc vm clone other twin --no-wait); soon says copy-op plasmavmc op list
-            delete other; for id in $backup $clone; do soon says '^state +cancelled' plasmavmc op get $id; done
-            as bob vm clone off one --no-wait
+            delete other; soon says '^state +cancelled' plasmavmc op get $backup
+            one=$(as bob vm clone off one --no-wait); soon says copy-op plasmavmc op list
             refuses 'another clone' as bob vm clone off two
-            refuses 'is being copied' plasmavmc vm delete off"#;
+            refuses 'is being copied' plasmavmc vm delete off
+            two=$(plasmavmc vm clone off two --no-wait)
+            delete off; for id in $one $two; do soon says '^state +cancelled' plasmavmc op get $id; done"#;
         run(&cluster, 0, steps).await.map(drop)
     });
 }
