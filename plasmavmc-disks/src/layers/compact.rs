@@ -17,7 +17,7 @@ use plasmavmc_kvm::layers::{LayerChain, blocking_io};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
-use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, Task, VmId, VmSpec};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use uuid::Uuid;
@@ -55,7 +55,7 @@ impl DiskManager {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // One VM whose agent or pool hangs must not hold up the others.
         let (mut tasks, mut busy) = (JoinSet::new(), BTreeSet::new());
-        let mut kept_at_sweep = BTreeSet::new();
+        let mut last_inputs = None;
         loop {
             ticks.tick().await;
             while let Some(ended) = tasks.try_join_next() {
@@ -72,12 +72,9 @@ impl DiskManager {
                     tasks.spawn(task::boxed(self.clone().finish_interrupted_work(vm)));
                 }
             }
-            let kept = self.with_view(needed_tags);
-            kept_at_sweep.extend(kept.iter().cloned());
-            if (swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) || !kept.is_superset(&kept_at_sweep))
-                && busy.insert(None)
-            {
-                kept_at_sweep = kept;
+            let inputs = Some(self.with_view(sweep_inputs));
+            if (swept.is_none_or(|at| at.elapsed() > SWEEP_INTERVAL) || inputs != last_inputs) && busy.insert(None) {
+                last_inputs = inputs;
                 let disks = self.clone();
                 swept = Some(Instant::now());
                 tasks.spawn(task::boxed(async move {
@@ -244,6 +241,13 @@ impl DiskManager {
     }
 }
 
+/// Changes whenever files may have become stale. The revision reveals an operation whose tag no poll has seen.
+fn sweep_inputs(view: &ClusterView) -> (BTreeSet<String>, Option<u64>) {
+    let finished = view.operations.values().filter(|it| it.value.is_finished());
+    let on_disks = finished.filter(|it| matches!(it.value.task, Task::Disks { .. }));
+    (needed_tags(view), on_disks.map(|it| it.revision).max())
+}
+
 fn layered_disks(spec: &VmSpec) -> Vec<&Disk> {
     own_disks(spec)
         .filter(|disk| disk.format == DiskFormat::Qcow2)
@@ -352,5 +356,29 @@ impl ChainCompactor<'_> {
         let shortened = shortened.await;
         served.stop().await;
         shortened
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_core::view::Stored;
+    use plasmavmc_types::{Operation, OperationState};
+
+    use super::*;
+
+    #[test]
+    fn an_operation_that_begins_and_ends_between_two_polls_causes_a_sweep() {
+        let mut view = ClusterView::default();
+        let before = sweep_inputs(&view);
+        let task = Task::Disks {
+            vm: VmId::from_uuid(Uuid::new_v4()),
+            name: "web".parse().unwrap(),
+            work: DiskTask::Import,
+        };
+        let mut value = Operation::new(OperationId::from_uuid(Uuid::new_v4()), task, 0, 1000);
+        value.state = OperationState::Done;
+        view.operations.insert(value.id, Stored { value, revision: 7 });
+        assert!(needed_tags(&view).is_empty());
+        assert_ne!(sweep_inputs(&view), before);
     }
 }
