@@ -72,7 +72,7 @@ pub struct LayerChain {
 pub struct PreparedSeal(Value);
 
 impl LayerChain {
-    async fn run_volume_io<T: Send + 'static>(
+    pub async fn run_volume_io<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
@@ -314,10 +315,10 @@ impl ChainCompactor<'_> {
     }
 
     async fn compact_chain(&self, chain: &LayerChain) -> Result<bool, DisksError> {
-        let volume = chain.volume.clone();
-        let sealed = blocking_io(move || layers::list_sibling_files(&volume, layers::LAYER_INFIX)).await?;
+        let list_sealed = |volume: &Path| layers::list_sibling_files(volume, layers::LAYER_INFIX);
         // Also true of a QEMU of an older version, which could not settle.
-        if sealed.is_empty() {
+        if chain.run_volume_io(list_sealed).await?.is_empty() {
+            chain.run_volume_io(layers::remove_unused).await?;
             return Ok(true);
         }
         while !self.should_yield() {

@@ -15,8 +15,9 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use super::backing_name;
+use super::{backing_name, make};
 use crate::argv::VolumeLayer;
 
 pub const LAYER_INFIX: &str = ".layer-";
@@ -115,6 +116,8 @@ pub fn remove_unused(volume: &Path) -> io::Result<()> {
     list_sibling_files(volume, OVERLAY_INFIX)?
         .iter()
         .try_for_each(|file| remove_if_exists(file))?;
+    let partial = format!(".{}{OVERLAY_INFIX}", volume.file_name().unwrap_or_default().display());
+    make::remove_stale_partials(volume.parent().unwrap_or(volume), partial.as_ref(), Duration::ZERO);
     let (all, used) = (list_sibling_files(volume, LAYER_INFIX)?, read_chain(volume)?);
     let mut unused = all.iter().filter(|file| !used.iter().any(|layer| layer.path == **file));
     unused.try_for_each(|file| remove_if_exists(file))
@@ -147,4 +150,21 @@ pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result
     rename()?;
     sync_parent(to)?;
     layers.iter().try_for_each(|layer| remove_if_exists(layer))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_partial_overlay_is_removed_only_with_the_unused_files_of_its_own_volume() {
+        let pool = tempfile::tempdir().unwrap();
+        let partial = |volume| format!(".{volume}{OVERLAY_INFIX}{}.partial.0", "a".repeat(32));
+        let files = ["web".to_owned(), partial("web"), partial("web2")].map(|name| pool.path().join(name));
+        for file in &files {
+            fs::write(file, [0; 512]).unwrap();
+        }
+        remove_unused(&files[0]).unwrap();
+        assert_eq!(files.map(|file| file.exists()), [true, false, true]);
+    }
 }

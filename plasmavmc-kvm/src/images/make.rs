@@ -271,7 +271,7 @@ impl PartialImage {
         let mut prefix = OsString::from(".");
         prefix.push(name);
         prefix.push(".partial.");
-        remove_stale_partials(directory, &prefix);
+        remove_stale_partials(directory, &prefix, PARTIAL_IMAGE_MAX_AGE);
         let mut options = OpenOptions::new();
         options.write(true).create_new(true).mode(0o600);
         let read_only = |error: io::Error| {
@@ -324,14 +324,14 @@ impl Drop for PartialImage {
 }
 
 /// Removes partial images that old crashes left behind. A younger one may be under construction on another host.
-fn remove_stale_partials(directory: &Path, prefix: &OsStr) {
+pub(super) fn remove_stale_partials(directory: &Path, prefix: &OsStr, max_age: Duration) {
     let is_stale = |entry: &DirEntry| {
         let is_ours = entry
             .file_name()
             .as_encoded_bytes()
             .starts_with(prefix.as_encoded_bytes());
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
-        is_ours && age().is_some_and(|age| age > PARTIAL_IMAGE_MAX_AGE)
+        is_ours && age().is_some_and(|age| age > max_age)
     };
     let Ok(entries) = std::fs::read_dir(directory) else {
         return;
