@@ -15,10 +15,6 @@ impl QgaClient {
         self.execute(&qga::guest_info {}, timeout).await
     }
 
-    pub async fn network_interfaces(&self, timeout: Duration) -> Result<Vec<qga::GuestNetworkInterface>, QgaError> {
-        self.execute(&qga::guest_network_get_interfaces {}, timeout).await
-    }
-
     /// Stops all writes to the guest's file systems, and returns the number of frozen file systems. Thaw them soon: a
     /// frozen guest cannot do useful work.
     pub async fn freeze_filesystems(&self, timeout: Duration) -> Result<u64, QgaError> {

@@ -99,9 +99,12 @@ async fn a_real_agent_does_all_that_is_asked_of_it() {
             .any(|command| command.name == "guest-exec"),
         "{info:?}"
     );
-    let interfaces = agent.network_interfaces(SOON).await.unwrap();
+    let interfaces = agent
+        .execute_raw("guest-network-get-interfaces", serde_json::Value::Null, SOON)
+        .await
+        .unwrap();
     assert!(
-        interfaces.iter().any(|interface| interface.name == "lo"),
+        interfaces.as_array().unwrap().iter().any(|it| it["name"] == "lo"),
         "{interfaces:?}"
     );
 

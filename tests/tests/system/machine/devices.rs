@@ -85,10 +85,12 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
         })
         .await?;
     let has_card = async || {
-        let interfaces = machine.agent().network_interfaces(SOON).await.unwrap();
-        interfaces
-            .iter()
-            .any(|card| card.hardware_address.as_deref() == Some("52:54:00:01:02:03"))
+        let interfaces = machine
+            .agent()
+            .execute_raw("guest-network-get-interfaces", serde_json::Value::Null, SOON)
+            .await
+            .unwrap();
+        interfaces.to_string().contains("52:54:00:01:02:03")
     };
     let deadline = std::time::Instant::now() + SOON;
     while !has_card().await {
