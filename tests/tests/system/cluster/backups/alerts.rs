@@ -27,7 +27,8 @@ mod slow {
         ),
         (
             "second",
-            "plasmavmc backup plan set a-$vm --target $vm --vm $vm --no-test; soon says a-$vm plasmavmc backup list $vm --target $vm
+            "plasmavmc backup plan set a-$vm --target $vm --vm $vm --parallel 4 --no-test
+             soon says a-$vm plasmavmc backup list $vm --target $vm
              backs_up_again $vm; mv $vm $vm.away",
             "The last backup of plan second was",
         ),
@@ -37,8 +38,16 @@ mod slow {
             "VM new-name to renamed is overdue",
         ),
         ("full", "! cat /dev/zero >$vm/filler", "VM full to full is overdue"),
-        ("read-only", "soon mount -o remount,ro $vm", "VM read-only to read-only is overdue"),
-        ("hangs", "mkfifo $vm/index/$(printf %064d 0); rm $vm/config; mkfifo $vm/config", "VM hangs to hangs is overdue"),
+        (
+            "read-only",
+            "soon mount -o remount,ro $vm",
+            "VM read-only to read-only is overdue",
+        ),
+        (
+            "hangs",
+            "mkfifo $vm/index/$(printf %064d 0); rm $vm/config; mkfifo $vm/config",
+            "VM hangs to hangs is overdue",
+        ),
         ("key", "rm $vm/keys/*", "VM key to key is overdue"),
         ("volume", "rm $POOL/$vm-*", "VM volume to volume is overdue"),
         (
@@ -46,7 +55,11 @@ mod slow {
             "plasmavmc vm update $vm --disk pool=default,size=8M,format=raw,name=more; plasmavmc vm start $vm",
             "VM raw to raw is overdue",
         ),
-        ("label", "plasmavmc vm update $vm --label plan=none", "backup plan label matches no VM"),
+        (
+            "label",
+            "plasmavmc vm update $vm --label plan=none",
+            "backup plan label matches no VM",
+        ),
         ("dead", "", "VM dead to dead is overdue"),
     ];
 
