@@ -70,7 +70,7 @@ pub(super) fn next_status_update(placed: &PlacedVm<'_>) -> Option<HostAction> {
 /// Whether a write failed because a replica is being detached. The guest resumes shortly, and no disk needs repair. If
 /// the local disk failed, the VM fails over to the replica, unless its HA policy forbids that.
 fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
-    let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError) || !machine.conditions.is_empty();
+    let has_failed = machine.observed == MachinePhase::Paused(PauseCause::IoError);
     let may_move = placed.record.value.spec().ha != HaPolicy::Off;
     let leaves = |copy: &Replica| match copy.state {
         ReplicaState::InSync => may_move,

@@ -96,6 +96,7 @@ impl DiskIoError {
         (status != "ok").then(|| Self {
             device: node.unwrap_or_default().to_owned(),
             is_full: status == "nospace",
+            is_retried: true,
             reason: status.to_owned(),
         })
     }

@@ -97,6 +97,8 @@ pub struct DiskIoError {
     /// The name of the device or node in QEMU.
     pub device: String,
     pub is_full: bool,
+    /// QEMU repeats the request when the guest resumes. Other errors are reported to the guest.
+    pub is_retried: bool,
     pub reason: String,
 }
 
@@ -107,6 +109,7 @@ impl DiskIoError {
         Self {
             device: if node.is_empty() { text("device") } else { node },
             is_full: event.data.get("nospace").and_then(Value::as_bool).unwrap_or(false),
+            is_retried: text("action") == "stop",
             reason: text("reason"),
         }
     }

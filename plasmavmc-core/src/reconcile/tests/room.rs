@@ -159,22 +159,7 @@ fn it_goes_on_to_power_off_when_its_host_does() {
 
 #[test]
 fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
-    let stalled = ReconcileFixture::running()
-        .seen(HALTED)
-        .written("report paused")
-        .cluster(|mut cluster| {
-            let record = ReplicaRecord {
-                epoch: ReplicaEpoch::FIRST,
-                live: true,
-                clean: false,
-                moving: None,
-                replicas: [].into(),
-            };
-            cluster
-                .view
-                .put(crate::stored::Entry::Replicas(vm_id(1), record), cluster.view.revision);
-            cluster
-        });
+    let stalled = with_replicas(ReconcileFixture::running().seen(HALTED).written("report paused"), &[]);
     for state in [OperationState::Pending, OperationState::Running] {
         let pausing = stalled.clone().cluster(|cluster| {
             cluster.with_custom_operation(1, 1, OperationKind::Pause, |operation| {
@@ -183,5 +168,39 @@ fn a_guest_that_waits_for_a_replica_does_not_count_as_paused() {
             })
         });
         assert_eq!(pausing.written("fail").operation(1), "NOT_POSSIBLE_NOW");
+    }
+}
+
+fn with_replicas(fixture: ReconcileFixture, in_sync_hosts: &[u32]) -> ReconcileFixture {
+    let replica = plasmavmc_types::Replica {
+        id: ReplicaEpoch::FIRST,
+        state: plasmavmc_types::ReplicaState::InSync,
+        boot: None,
+        export: ReplicaEpoch::FIRST,
+        needs_full_sync: false,
+        is_surplus: false,
+        left_at_ms: 0,
+    };
+    let record = ReplicaRecord {
+        epoch: ReplicaEpoch::FIRST,
+        live: true,
+        clean: false,
+        moving: None,
+        replicas: in_sync_hosts.iter().map(|host| (host_id(*host), replica)).collect(),
+    };
+    fixture.cluster(|mut cluster| {
+        cluster
+            .view
+            .put(crate::stored::Entry::Replicas(vm_id(1), record), cluster.view.revision);
+        cluster
+    })
+}
+
+#[test]
+fn a_disk_error_that_has_not_paused_the_guest_does_not_block_reports() {
+    for (phase, report) in [(ASKED, "report paused"), (MachinePhase::Running, "report running")] {
+        halted(with_replicas(ReconcileFixture::running(), &[1, 2]))
+            .local(|local| local.machine.as_mut().unwrap().observed = phase)
+            .check(report);
     }
 }

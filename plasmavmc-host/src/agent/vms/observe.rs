@@ -6,7 +6,9 @@ use plasmavmc_core::reconcile::{MachinePhase, ObservedMachine as Seen};
 use plasmavmc_core::vms::conditions::DISK_FULL;
 use plasmavmc_guard::wire::ExitReason;
 use plasmavmc_kvm::machine::{DiskIoError, Machine, QemuPhase};
-use plasmavmc_types::{AgentHealth, Condition, PauseCause, QemuExit, QemuProcess, ReportedGuestInfo, ShortName};
+use plasmavmc_types::{
+    AgentHealth, Condition, PauseCause, QemuExit, QemuProcess, QemuRunState, ReportedGuestInfo, ShortName,
+};
 
 use super::guest::ObservedGuest;
 
@@ -29,6 +31,10 @@ pub fn observe_machine(
         QemuPhase::Prepared if starts_paused => MachinePhase::Paused(PauseCause::Requested),
         phase => convert_phase(phase),
     };
+    // A write that failed while a user paused the guest may still succeed.
+    let disk_error = state
+        .disk_error
+        .filter(|error| !error.is_retried || state.qemu == QemuRunState::IoError);
     let is_gone = matches!(observed, MachinePhase::Exited(_));
     let guest = if is_gone {
         ObservedGuest::default()
@@ -44,7 +50,7 @@ pub fn observe_machine(
         agent: guest.agent,
         guest: guest.facts,
         ready: None,
-        conditions: state.disk_error.iter().filter_map(disk_condition).collect(),
+        conditions: disk_error.iter().filter_map(disk_condition).collect(),
         log_tail: text_tail(&state.log_tail),
         spec: (!is_gone).then_some(state.spec),
     }

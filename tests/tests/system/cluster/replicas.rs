@@ -126,6 +126,12 @@ fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
             let pause = PauseVmRequest { id, wait, request_id };
             // It fails if the failed write has just paused the guest.
             let paused = client.vms().pause_vm(pause.clone()).await;
+            ensure!(
+                !paused
+                    .as_ref()
+                    .is_err_and(|it| it.code() == tonic::Code::DeadlineExceeded),
+                "{paused:?}"
+            );
             let vm = client.get_vm(&pause.id).await?;
             if paused.is_ok_and(|it| it.get_ref().step == "done") {
                 ensure!(vm.state() == State::Paused, "after {after_ms} ms: {vm:?}");
