@@ -11,7 +11,8 @@ here() {
         grep -lsF -f - /proc/[0-9]*/cmdline <<<"$DIRECTORY"
     } | cut -d/ -f3 | sort -u | while read -r pid; do
         read -r name 2>/dev/null <"/proc/$pid/comm" || continue
-        case $name in plasmavmc* | qemu-* | libvirtd) echo "$pid" ;; esac
+        # The launcher of the guard is called exe until it has become QEMU.
+        case $name in plasmavmc* | exe | qemu-* | libvirtd) echo "$pid" ;; esac
     done
 }
 

@@ -157,10 +157,7 @@ fn run_steps(checkout: &Checkout, servers: &mut Servers, interrupt: &Interrupt) 
     println!("\n4. {} has power again.\n", vm.host);
     let started = servers.power_on(&vm.host)?;
     servers.await_alive(3)?;
-    print_event(
-        started,
-        "it is back in the cluster, and the VM stays on the source host",
-    );
+    print_event(started, "it is back in the cluster, and the VM stays on its new host");
     await_guest(&cli, interrupt)?;
     print_event(started, "two hosts have all data of the VM again");
     println!("\n{}\n", cli.0.call(&["vm", "list"])?);

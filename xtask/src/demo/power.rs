@@ -25,7 +25,7 @@ pub fn cut(directory: &Path) -> usize {
 fn runs_in_directory(pid: i32, directory: &Path) -> bool {
     let process = Path::new("/proc").join(pid.to_string());
     let name = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
-    if !name.starts_with("plasmavmc") && !name.starts_with("qemu-") {
+    if !name.starts_with("plasmavmc") && !name.starts_with("qemu-") && name.trim() != "exe" {
         return false;
     }
     let line = std::fs::read(process.join("cmdline")).unwrap_or_default();
