@@ -12,7 +12,7 @@ use plasmavmc_storage::backups::BackupError;
 use plasmavmc_types::Repository;
 use rustic_backend::LocalBackend;
 use rustic_core::{BytesList, FileType, Id, ReadBackend, RusticResult, WriteBackend};
-use tempfile::NamedTempFile;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 use crate::error::{backend_error, error_message, from_rustic};
 use crate::lock::LockStore;
@@ -188,13 +188,13 @@ impl RcloneRemote {
 /// rclone as a REST server for this process, as restic itself uses it.
 struct Rclone {
     child: Child,
-    _known_hosts: NamedTempFile,
 }
 
 impl Rclone {
     /// Also returns its address.
     fn start(remote: RcloneRemote, credentials: &BTreeMap<String, String>) -> Result<(Self, String), BackupError> {
-        let mut known_hosts = NamedTempFile::new()?;
+        let mut known_hosts =
+            File::from(memfd_create("known_hosts", MemfdFlags::CLOEXEC).map_err(std::io::Error::from)?);
         let given = |name: &str| credentials.get(name).cloned().unwrap_or_default();
         known_hosts.write_all(given("known_hosts").as_bytes())?;
         let mut settings = remote.settings;
@@ -203,7 +203,7 @@ impl Rclone {
             ("SECRET_ACCESS_KEY", given("secret_access_key")),
             ("REGION", given("region")),
             ("KEY_PEM", given("ssh_key").replace('\n', "\\n")),
-            ("KNOWN_HOSTS_FILE", known_hosts.path().display().to_string()),
+            ("KNOWN_HOSTS_FILE", "/dev/stdin".to_owned()),
         ]);
         let password = Id::random().to_hex().to_string();
         let mut command = Command::new("setpriv");
@@ -218,16 +218,13 @@ impl Rclone {
         }
         command.envs([("RCLONE_USER", "plasmavmc"), ("RCLONE_PASS", &password)]);
         let mut child = command
-            .stdin(Stdio::null())
+            .stdin(known_hosts)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
         let stderr = child.stderr.take().into_iter();
         let mut lines = stderr.flat_map(|output| BufReader::new(output).lines().map_while(Result::ok));
-        let rclone = Self {
-            child,
-            _known_hosts: known_hosts,
-        };
+        let rclone = Self { child };
         let mut output = String::new();
         for line in lines.by_ref() {
             if let Some((_, address)) = line.split_once("REST API on ")

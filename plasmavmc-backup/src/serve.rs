@@ -27,24 +27,29 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Carries out the request on standard input.
 pub fn serve() -> ExitCode {
+    let last = supervise_request().unwrap_or_else(WorkerFrame::Failed);
+    last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+fn supervise_request() -> Result<WorkerFrame, BackupError> {
+    let (repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
+        WorkerFrame::Request(repository, request) => (repository, request),
+        other => return Err(other.unexpected_error()),
+    };
+    crate::confine::enter(&repository, request == WorkerRequest::Create)?;
     let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
     let watched = Arc::clone(&watch);
     // The work may hang with its target for ever. It ends with the process.
-    let working = std::thread::Builder::new().spawn(move || drop(done.send(handle_request(&watched))));
-    let last = loop {
+    std::thread::Builder::new().spawn(move || drop(done.send(handle_request(repository, request, &watched))))?;
+    loop {
         match outcome.recv_timeout(KEEPALIVE_INTERVAL) {
-            Ok(Ok(last)) => break last,
-            Ok(Err(error)) => break WorkerFrame::Failed(watch.attribute_error(error)),
-            Err(RecvTimeoutError::Timeout) if working.is_ok() => match watch.fatal_error() {
-                Some(problem) => break WorkerFrame::Failed(problem),
-                None if WorkerFrame::Alive.send(&[]).is_err() => return ExitCode::FAILURE,
-                None => {}
-            },
-            Err(_) => break WorkerFrame::Failed(BackupError::Worker("the process crashed".to_owned())),
+            Ok(outcome) => return outcome.map_err(|error| watch.attribute_error(error)),
+            Err(RecvTimeoutError::Timeout) => watch.fatal_error().map_or(Ok(()), Err)?,
+            Err(RecvTimeoutError::Disconnected) => return Err(BackupError::Worker("the process crashed".to_owned())),
         }
-    };
-    last.send(&[]).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+        WorkerFrame::Alive.send(&[])?;
+    }
 }
 
 pub fn open_repository(
@@ -78,11 +83,11 @@ fn repository_config() -> ConfigOptions {
 }
 
 /// Returns the last frame of the answer.
-fn handle_request(watch: &Arc<TargetWatchdog>) -> Result<WorkerFrame, BackupError> {
-    let (repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
-        WorkerFrame::Request(repository, request) => (repository, request),
-        other => return Err(other.unexpected_error()),
-    };
+fn handle_request(
+    repository: Repository,
+    request: WorkerRequest,
+    watch: &Arc<TargetWatchdog>,
+) -> Result<WorkerFrame, BackupError> {
     let (opened, locks, backend) = open_repository(&repository, watch, request == WorkerRequest::Create)?;
     match request {
         WorkerRequest::Create => {}

@@ -10,7 +10,6 @@ use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_storage::replicas::StorageDaemon;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{DiskLocation, VmId, VmSpec, Volume};
 
@@ -72,17 +71,6 @@ pub fn tpm_state_name(vm: VmId) -> String {
 impl DiskContext {
     pub fn pools(&self) -> &Pools {
         &self.pools
-    }
-
-    /// The user and group that QEMU and the storage daemons run as.
-    pub(crate) fn qemu_uid_gid(&self) -> Option<(u32, u32)> {
-        self.kvm.run_as.as_ref().map(|user| (user.uid, user.gid))
-    }
-
-    pub(crate) fn storage_daemon(&self) -> StorageDaemon {
-        StorageDaemon {
-            user: self.qemu_uid_gid(),
-        }
     }
 
     /// Fails unless all storage of a VM answers.

@@ -1,5 +1,9 @@
 //! The names of the files in a QEMU's runtime directory.
 
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 /// QEMU listens; we are its client.
 pub const QMP_SOCKET: &str = "qmp.sock";
 /// The second monitor of a QEMU whose disks can have replicas.
@@ -28,3 +32,17 @@ pub const FROZEN_MARKER: &str = "frozen";
 pub const HALTED_MARKER: &str = "halted";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
 pub const QUIESCED_MARKER: &str = "quiesced";
+
+/// Returns the mode for a new file that QEMU has to open. The group gets its part of `mode` only if the directory passes
+/// QEMU's group on to its files.
+pub(crate) fn mode_for_qemu(file: &Path, mode: u32) -> io::Result<u32> {
+    let directory = file.with_file_name(".").metadata()?;
+    Ok(if directory.mode() & SHARED_DIRECTORY_MODE == SHARED_DIRECTORY_MODE {
+        mode
+    } else {
+        mode & 0o700
+    })
+}
+
+/// New files get QEMU's group (setgid). QEMU can create its sockets, but cannot replace the server's files (sticky).
+pub(crate) const SHARED_DIRECTORY_MODE: u32 = 0o3730;

@@ -121,7 +121,7 @@ impl LayerChain {
         };
         let overlay = create_overlay(qemu_img, &self.volume, tag).await?;
         for node in layer_nodes(&self.disk, &overlay)? {
-            self.qmp.execute_io("blockdev-add", node).await?;
+            self.qmp.add_block_node(node).await?;
         }
         let nodes = json!({ "node": self.node_name(written), "overlay": self.node_name(&overlay) });
         install_overlay(&self.volume, tag).await?;
@@ -261,5 +261,5 @@ pub(crate) async fn cancel_merge(qmp: &Qmp, disk: &ShortName) -> Result<(), Laye
         };
         qmp.execute_io("blockdev-del", json!({ "node-name": unused })).await?;
     }
-    Ok(())
+    Ok(qmp.release_files().await?)
 }

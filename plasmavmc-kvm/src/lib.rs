@@ -13,6 +13,7 @@
 pub mod accel;
 pub mod adopt;
 pub mod argv;
+pub mod cgroups;
 pub mod channel;
 pub mod file;
 pub mod guard_client;
@@ -31,5 +32,6 @@ pub mod replicas;
 pub mod runtime;
 pub mod tap;
 pub mod telemetry;
+pub mod tool;
 pub mod tpm;
 mod version;

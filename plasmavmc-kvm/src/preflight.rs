@@ -9,7 +9,7 @@ use plasmavmc_types::{Firmware, NicNetwork, VmSpec};
 
 use crate::argv::{ImageMedium, QemuCapabilities, ResolvedImage, VmResources};
 use crate::images::{QemuImg, check_readable};
-use crate::qemu::TestQemu;
+use crate::qemu::InstalledQemu;
 use crate::refused::{PreflightError, PreflightReason};
 
 const KIB_PER_MIB: u64 = 1024;
@@ -35,7 +35,7 @@ impl HostFiles<'static> {
 /// The programs that a VM needs.
 #[derive(Debug, Clone, Copy)]
 pub struct QemuPrograms<'a> {
-    pub qemu: &'a TestQemu,
+    pub qemu: &'a InstalledQemu,
     pub qemu_img: &'a QemuImg,
 }
 
@@ -186,7 +186,10 @@ mod tests {
             cmdline: String::new(),
         });
         let spec = VmSpec::new(fields).unwrap();
-        let (qemu, qemu_img) = (TestQemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
+        let (qemu, qemu_img) = (
+            InstalledQemu::find(None).await.unwrap(),
+            QemuImg::find(None).await.unwrap(),
+        );
         let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,
@@ -225,7 +228,10 @@ mod tests {
     #[tokio::test]
     async fn a_vm_that_needs_nothing_special_starts_on_this_host() {
         let spec = VmSpec::new(VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64)).unwrap();
-        let (qemu, qemu_img) = (TestQemu::find(None).await.unwrap(), QemuImg::find(None).await.unwrap());
+        let (qemu, qemu_img) = (
+            InstalledQemu::find(None).await.unwrap(),
+            QemuImg::find(None).await.unwrap(),
+        );
         let host = QemuCapabilities {
             qemu: qemu.version(),
             accelerator: Accelerator::Tcg,

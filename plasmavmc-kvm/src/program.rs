@@ -9,12 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use rustix::process::Resource;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 use crate::launcher::LaunchCommandExt;
 use crate::refused::{PreflightError, PreflightReason};
+use crate::tool::Tool;
 
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
 /// Enough of an error message to understand it.
@@ -66,29 +67,37 @@ impl ProgramError {
 
 /// Runs a program and returns what it wrote to its standard output.
 pub(crate) async fn run(
-    program: &Path,
+    tool: Tool,
     arguments: impl IntoIterator<Item = impl Into<OsString>>,
     limits: ProcessLimits,
 ) -> Result<Vec<u8>, ProgramError> {
+    let program = &tool.program().to_owned();
     let start_error = |source: io::Error| {
         let program = program.to_owned();
         match source.kind() {
             io::ErrorKind::NotFound => ProgramError::Missing { program },
+            io::ErrorKind::TimedOut => ProgramError::TimedOut {
+                program,
+                timeout: limits.timeout,
+            },
             _ => ProgramError::Start { program, source },
         }
     };
-    let mut child = Command::new(program)
+    let tool = tool
+        .limit(Resource::Cpu, limits.cpu_s)
+        .limit(Resource::As, limits.memory_bytes);
+    let mut child = tool
+        .command()
+        .await
+        .map_err(start_error)?
         .args(arguments.into_iter().map(Into::into))
-        // The error messages are parsed, and only in English.
-        .env("LC_ALL", "C")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        .kill_on_drop(true)
         .launch()
         .await
         .map_err(start_error)?;
-    apply_limits(&child, limits).map_err(start_error)?;
+
     // When the deadline passes, dropping the child kills it, and the runtime reaps it.
     match tokio::time::timeout(limits.timeout, collect_output(&mut child)).await {
         Err(_) => Err(ProgramError::TimedOut {
@@ -104,21 +113,6 @@ pub(crate) async fn run(
             message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         }),
     }
-}
-
-/// The limits take effect a moment after the program started, which is early enough for limits of this size.
-fn apply_limits(child: &Child, limits: ProcessLimits) -> io::Result<()> {
-    let Some(pid) = child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) else {
-        return Ok(());
-    };
-    let both = |value| Rlimit {
-        current: Some(value),
-        maximum: Some(value),
-    };
-    prlimit(Some(pid), Resource::Cpu, both(limits.cpu_s))?;
-    prlimit(Some(pid), Resource::As, both(limits.memory_bytes))?;
-    prlimit(Some(pid), Resource::Core, both(0))?;
-    Ok(())
 }
 
 async fn collect_output(child: &mut Child) -> io::Result<Output> {
@@ -151,7 +145,7 @@ mod tests {
     use super::*;
 
     async fn shell(script: &str, limits: ProcessLimits) -> Result<Vec<u8>, ProgramError> {
-        run(Path::new("/bin/sh"), ["-c", script], limits).await
+        run(Tool::job("/bin/sh"), ["-c", script], limits).await
     }
 
     #[tokio::test]
@@ -162,7 +156,7 @@ mod tests {
         );
         let failed = shell("echo a; echo b >&2; exit 3", ProcessLimits::SHORT_RUN).await;
         assert!(matches!(failed, Err(ProgramError::Failed { message }) if message == "b"));
-        let missing = run(Path::new("/nonexistent/qemu-img"), ["info"], ProcessLimits::SHORT_RUN).await;
+        let missing = run(Tool::job("/nonexistent/qemu-img"), ["info"], ProcessLimits::SHORT_RUN).await;
         assert!(matches!(missing, Err(ProgramError::Missing { .. })));
     }
 
@@ -170,7 +164,7 @@ mod tests {
     async fn a_program_that_runs_or_talks_for_too_long_is_ended() {
         let timeout = Duration::from_millis(200);
         let slow = shell(
-            "sleep 60",
+            "exec sleep 60",
             ProcessLimits {
                 timeout,
                 ..ProcessLimits::SHORT_RUN

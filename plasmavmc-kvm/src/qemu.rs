@@ -2,6 +2,7 @@
 //!
 //! Must never start a VM: it only queries the program about itself.
 
+use crate::tool::{Tool, resolve_program};
 use std::path::{Path, PathBuf};
 
 use plasmavmc_types::{MachineFamily, MachineType};
@@ -17,13 +18,13 @@ const QEMU_BINARY_CANDIDATES: &[&str] = &["qemu-system-x86_64", "/usr/libexec/qe
 
 /// An installed QEMU that is new enough.
 #[derive(Debug)]
-pub struct TestQemu {
+pub struct InstalledQemu {
     program: PathBuf,
     version: QemuVersion,
     machines: OnceCell<Vec<String>>,
 }
 
-impl TestQemu {
+impl InstalledQemu {
     /// Uses the QEMU at this path, or else the installed one.
     pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let candidates: Vec<PathBuf> = match program {
@@ -33,7 +34,7 @@ impl TestQemu {
         for program in &candidates {
             // The absolute path, because the process that starts it later may have another `PATH`, or none.
             let program = &resolve_program(program);
-            match run(program, ["--version"], ProcessLimits::SHORT_RUN).await {
+            match run(Tool::job(program), ["--version"], ProcessLimits::SHORT_RUN).await {
                 Ok(output) => return Self::from_version_output(program.clone(), &output),
                 Err(ProgramError::Missing { .. }) => {}
                 Err(error) => return Err(program_failed_error(program, error.to_string())),
@@ -82,22 +83,12 @@ impl TestQemu {
     }
 
     async fn query_machine_types(&self) -> Result<Vec<String>, PreflightError> {
-        let output = run(&self.program, ["-machine", "help"], ProcessLimits::SHORT_RUN).await;
+        let output = run(Tool::job(&self.program), ["-machine", "help"], ProcessLimits::SHORT_RUN).await;
         let output = output.map_err(|error| program_failed_error(&self.program, error.to_string()))?;
         let text = String::from_utf8_lossy(&output);
         let names = text.lines().skip(1).filter_map(|line| line.split_whitespace().next());
         Ok(names.map(str::to_owned).collect())
     }
-}
-
-/// Resolves a program name without a directory through `PATH`. Returns it unchanged if it is not found.
-fn resolve_program(program: &Path) -> PathBuf {
-    if program.components().count() > 1 {
-        return std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
-    }
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut found = std::env::split_paths(&path).map(|directory| directory.join(program));
-    found.find(|path| path.is_file()).unwrap_or_else(|| program.to_owned())
 }
 
 fn newest_machine_type(known: &[String], family: MachineFamily) -> Option<String> {
@@ -146,7 +137,7 @@ mod tests {
             let program = directory.path().join("qemu");
             std::fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
             std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-            let refused = TestQemu::find(Some(&program)).await.unwrap_err();
+            let refused = InstalledQemu::find(Some(&program)).await.unwrap_err();
             assert_eq!(refused.field, "qemu");
             assert!(refused.to_string().contains(expected), "{refused}");
         };
@@ -157,7 +148,9 @@ mod tests {
         .await;
         check("true", "did not report its version").await;
         check("echo broken >&2; exit 1", "broken").await;
-        let missing = TestQemu::find(Some(&directory.path().join("none"))).await.unwrap_err();
+        let missing = InstalledQemu::find(Some(&directory.path().join("none")))
+            .await
+            .unwrap_err();
         assert!(
             matches!(missing.reason, PreflightReason::ProgramMissing { .. }),
             "{missing}"
@@ -166,7 +159,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_installed_qemu_knows_its_boards() {
-        let qemu = TestQemu::find(None).await.unwrap();
+        let qemu = InstalledQemu::find(None).await.unwrap();
         for good in ["q35", "pc", "pc-q35-7.2"] {
             qemu.check_machine_type(&MachineType::new(good).unwrap()).await.unwrap();
         }

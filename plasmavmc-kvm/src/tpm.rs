@@ -10,12 +10,16 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Stdio;
 
-use tokio::process::{Child, Command};
+use plasmavmc_sandbox::Access;
+use tokio::process::Child;
 
 use crate::launcher::LaunchCommandExt;
 use crate::program::{ProcessLimits, ProgramError, run};
 use crate::refused::PreflightError;
+use crate::tool::Tool;
 
+/// Backups read the state into memory. It has some 100 KiB.
+const MAX_STATE_FILE_BYTES: u64 = 4 << 20;
 const SWTPM_PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
 const NO_AUTO_SHUTDOWN_FLAG: &str = "disable-auto-shutdown";
@@ -32,7 +36,7 @@ impl Tpm {
     pub async fn start(state: &Path) -> Result<Self, PreflightError> {
         let path = Path::new(SWTPM_PROGRAM);
         let features = run(
-            path,
+            Tool::job(path),
             ["socket", "--tpm2", "--print-capabilities"],
             ProcessLimits::SHORT_RUN,
         )
@@ -43,7 +47,16 @@ impl Tpm {
             ProgramError::Start { program, source }.to_preflight_error("tpm", path)
         };
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
-        let mut command = Command::new(SWTPM_PROGRAM);
+        let mut tool = Tool::service(path)
+            .limit(rustix::process::Resource::Fsize, MAX_STATE_FILE_BYTES)
+            .own_file(state.to_owned(), Access::Write);
+        let mut files = tokio::fs::read_dir(state).await.map_err(failed)?;
+        while let Some(file) = files.next_entry().await.map_err(failed)? {
+            if file.file_type().await.map_err(failed)?.is_file() {
+                tool = tool.own_file(file.path(), Access::Write);
+            }
+        }
+        let mut command = tool.command().await.map_err(failed)?;
         // Relative, because a comma in the path would end the option.
         command.args(["socket", "--tpm2", "--terminate", "--tpmstate", "dir=."]);
         command.args(["--ctrl", "type=unixio,clientfd=0"]);

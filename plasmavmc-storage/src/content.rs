@@ -5,14 +5,16 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::process::Stdio;
 
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
-use tokio::process::Command;
 
 use crate::map::Extent;
-use crate::replicas::{LocalExport, ReplicaError, StorageDaemon};
+use crate::replicas::{LocalExport, ReplicaError};
 use crate::{map, replicas};
 
 /// Disks are read in blocks of this size, which begin at its multiples.
@@ -29,7 +31,6 @@ pub fn is_zero(data: &[u8]) -> bool {
 #[derive(Debug, Clone)]
 pub struct DiskTools {
     pub qemu_img: QemuImg,
-    pub daemon: StorageDaemon,
 }
 
 /// A disk whose files do not change.
@@ -50,6 +51,15 @@ pub struct DiskWriter {
 }
 
 impl DiskTools {
+    /// Returns a `qemu-img` that may read a disk, and its name for the disk.
+    async fn reader_for(&self, disk: &Disk, placed: &VmResources) -> Result<(Tool, String), ReplicaError> {
+        let verified = VerifiedDisk::verify(disk, placed).await?;
+        Ok((
+            self.qemu_img.tool().files(verified.files()?, Access::Read),
+            verified.qemu_img_name()?,
+        ))
+    }
+
     /// Also returns the offsets of the blocks that have data; with `newest`, of those allocated in that many top
     /// layers.
     async fn export_and_map(
@@ -60,11 +70,11 @@ impl DiskTools {
     ) -> Result<(LocalExport, PathBuf, BTreeSet<u64>), ReplicaError> {
         let field = format!("disks[{}]", disk.name);
         let path = placed.resolve_image(&field, &disk.location)?.0.to_owned();
-        let name = VerifiedDisk::verify(disk, placed).await?.qemu_img_name()?;
+        let (qemu_img, name) = self.reader_for(disk, placed).await?;
         let passes = |extent: &Extent| newest.map_or(!extent.zero, |newest| extent.depth < newest);
-        let mapped = map::matching_blocks(Command::new(self.qemu_img.program()), &name, BLOCK_BYTES, passes).await;
+        let mapped = map::matching_blocks(qemu_img, Stdio::null(), &name, BLOCK_BYTES, passes).await;
         let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
-        let export = self.daemon.export_locally(disk, placed, !disk.read_only).await?;
+        let export = replicas::export_locally(disk, placed, !disk.read_only).await?;
         match export.nbd.size_bytes == size_bytes {
             true => Ok((export, path, blocks)),
             false => Err(ReplicaError::io("read", &path)(io::Error::other(
@@ -101,9 +111,10 @@ impl DiskTools {
         };
         let clusters = async |layer: &VolumeLayer| {
             let placed = placed.with_image_files(&disk.location, &layer.path, std::slice::from_ref(layer));
-            let name = VerifiedDisk::verify(alone, &placed).await?.qemu_img_name()?;
-            let qemu_img = Command::new(self.qemu_img.program());
-            let mapped = map::matching_blocks(qemu_img, &name, QCOW2_CLUSTER_BYTES as u64, |extent| !extent.zero);
+            let (qemu_img, name) = self.reader_for(alone, &placed).await?;
+            let mapped = map::matching_blocks(qemu_img, Stdio::null(), &name, QCOW2_CLUSTER_BYTES as u64, |extent| {
+                !extent.zero
+            });
             mapped
                 .await
                 .map(|(_, clusters)| clusters)

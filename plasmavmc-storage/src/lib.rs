@@ -19,4 +19,3 @@ pub mod import;
 mod map;
 mod nbd;
 pub mod replicas;
-mod sandbox;

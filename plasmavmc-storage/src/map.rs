@@ -6,9 +6,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::tool::Tool;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::import::read_stderr;
@@ -28,16 +28,17 @@ pub struct Extent {
 
 /// The size of a disk, and the offsets of its blocks of `block_bytes` that overlap a matching extent.
 pub async fn matching_blocks(
-    mut qemu_img: Command,
+    qemu_img: Tool,
+    input: Stdio,
     name: &str,
     block_bytes: u64,
     matches: impl Fn(&Extent) -> bool,
 ) -> io::Result<(u64, BTreeSet<u64>)> {
-    qemu_img
-        .args(["map", "--output=json", "--force-share", name])
-        .kill_on_drop(true);
     let mut child = qemu_img
-        .stdin(Stdio::null())
+        .command()
+        .await?
+        .args(["map", "--output=json", "--force-share", name])
+        .stdin(input)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .launch()

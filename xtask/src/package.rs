@@ -108,15 +108,24 @@ fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()
         command_output(Command::new("strip").arg("--strip-debug").arg(&target))?;
     }
     let packaging = checkout.root.join("packaging");
+    for unit in [
+        "plasmavmc-server.service",
+        "plasmavmc-guests.service",
+        "plasmavmc-vms.service",
+        "plasmavmc.slice",
+    ] {
+        copy_file(
+            &packaging.join("systemd").join(unit),
+            &files.join("lib/systemd/system").join(unit),
+            0o644,
+        )?;
+    }
+    copy_file(
+        &packaging.join("systemd/move-processes"),
+        &files.join("usr/lib/plasmavmc/move-processes"),
+        0o755,
+    )?;
     for (from, to) in [
-        (
-            "systemd/plasmavmc-server.service",
-            "lib/systemd/system/plasmavmc-server.service",
-        ),
-        (
-            "systemd/plasmavmc-guests.service",
-            "lib/systemd/system/plasmavmc-guests.service",
-        ),
         ("grafana.json", "usr/share/plasmavmc/grafana.json"),
         ("server.toml", "etc/plasmavmc/server.toml"),
         ("default", "etc/default/plasmavmc-server"),

@@ -344,12 +344,7 @@ impl ChainCompactor<'_> {
             blocking_io(move || layers::remove_unused(&volume)).await?;
             return Ok(true);
         }
-        let served = self
-            .disks
-            .context
-            .storage_daemon()
-            .export_locally(disk, &self.paths.0, false)
-            .await?;
+        let served = plasmavmc_storage::replicas::export_locally(disk, &self.paths.0, false).await?;
         let shortened = async {
             let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
             self.compact_chain(&LayerChain { qmp, disk, volume }).await

@@ -167,7 +167,6 @@ impl DiskManager {
     fn disk_tools(&self) -> DiskTools {
         DiskTools {
             qemu_img: self.context.qemu_img.clone(),
-            daemon: self.context.storage_daemon(),
         }
     }
 

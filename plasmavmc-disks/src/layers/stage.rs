@@ -31,6 +31,8 @@ use crate::context::{StorageError, tpm_state_name};
 pub const UEFI_VARS: &str = "uefi-vars";
 /// What the names of the files of its TPM begin with.
 const TPM_PREFIX: &str = "tpm-";
+/// swtpm has four, unless a guest has taken it over.
+const MAX_TPM_FILES: usize = 16;
 /// The free space of the pools is looked at after so many bytes.
 const SPACE_CHECK_BYTES: usize = 32 << 20;
 
@@ -67,7 +69,7 @@ impl DiskManager {
                 files.insert(UEFI_VARS.to_owned(), fs::read(vars)?);
             }
             let tpm_state = find(tpm_state_name(vm)).map(fs::read_dir).transpose()?;
-            for entry in tpm_state.into_iter().flatten() {
+            for entry in tpm_state.into_iter().flatten().take(MAX_TPM_FILES) {
                 let entry = entry?;
                 let name = entry.file_name().to_string_lossy().into_owned();
                 if entry.file_type()?.is_file() && !name.starts_with('.') {

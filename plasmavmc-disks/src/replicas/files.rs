@@ -267,8 +267,6 @@ impl ReplicaFiles {
     ) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.check_space(request).await?;
-        let user = self.deps.context.qemu_uid_gid();
-        let daemon = self.deps.context.storage_daemon();
         let gone = || KeeperError::Peer("the VM's host cancelled the request for the replica".to_owned());
         let answer = async |message| request.responses.send(Ok(message)).await.map_err(|_| gone());
         let disks = request.disks(&self.spec);
@@ -277,7 +275,7 @@ impl ReplicaFiles {
         }
         for disk in disks.iter().filter(|_| request.compare) {
             let digests = tokio::select! {
-                digests = daemon.digests(disk, &self.placed) => digests?,
+                digests = replicas::file_digests(disk, &self.placed) => digests?,
                 () = request.responses.closed() => return Err(gone()),
             };
             for parts in digests.chunks.chunks(DIGESTS_PER_MESSAGE) {
@@ -290,8 +288,7 @@ impl ReplicaFiles {
             }
         }
         let key = request.key;
-        self.run_blocking(move |files| Ok(key.write(&files.meta_dir, user)?))
-            .await?;
+        self.run_blocking(move |files| Ok(key.write(&files.meta_dir)?)).await?;
         let mut last = OpenReplicaResponse::default();
         for disk in &disks {
             let opening = ReplicaExportParams {
@@ -301,7 +298,7 @@ impl ReplicaFiles {
                 address: SocketAddr::new(address, 0),
                 keys: &self.meta_dir,
             };
-            let address = daemon.export_replica(opening).await?;
+            let address = replicas::export_replica(opening).await?;
             last.addresses.insert(disk.name.to_string(), address.to_string());
         }
         answer(last).await

@@ -327,8 +327,7 @@ impl Keepers {
             others.map(|(_, replica)| replica.id).collect()
         });
         let track = async |replica: ReplicaEpoch| {
-            let replication =
-                Replication::connect(&self.deps.runtime_dir(vm), spec, self.deps.context.qemu_uid_gid()).await?;
+            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec).await?;
             let tracked = replication.start_dirty_tracking(&replica.to_string()).await;
             replication.close().await;
             tracked

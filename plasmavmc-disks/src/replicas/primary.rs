@@ -132,7 +132,7 @@ impl PrimaryReplicator {
     ) -> Result<Self, KeeperError> {
         let directory = deps.runtime_dir(replica_set.vm);
         let spec = Arc::clone(&machine.state().borrow().spec);
-        let replication = Replication::connect(&directory, &spec, deps.context.qemu_uid_gid()).await?;
+        let replication = Replication::connect(&directory, &spec).await?;
         let has_failed_disk = Arc::<AtomicBool>::default();
         let (theirs, wakes) = (Arc::clone(&has_failed_disk), Arc::clone(shared));
         let follows_disk = replication.watch_local_disk(move |has_failed| {

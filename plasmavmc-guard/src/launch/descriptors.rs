@@ -26,15 +26,20 @@ pub fn renumber(passed: Vec<OwnedFd>, numbers: &[i32]) -> io::Result<Vec<OwnedFd
         .map(|descriptor| fcntl_dupfd_cloexec(&descriptor, MIN_LAUNCHER_FD))
         .collect::<Result<_, _>>()?;
     crate::sys::close_on_exec_from(3)?;
-    let mut placed = Vec::with_capacity(moved.len());
-    for (descriptor, number) in moved.iter().zip(numbers) {
-        let copy = fcntl_dupfd_cloexec(descriptor, *number)?;
-        if copy.as_raw_fd() != *number {
-            let problem = format!("cannot pass file descriptor {number}: the number is already in use");
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
-        }
-        fcntl_setfd(&copy, FdFlags::empty())?;
-        placed.push(copy);
+    moved
+        .iter()
+        .zip(numbers)
+        .map(|(descriptor, number)| inherit_as(descriptor, *number))
+        .collect()
+}
+
+/// Returns a copy with this number that stays open across exec.
+pub fn inherit_as(descriptor: &OwnedFd, number: i32) -> io::Result<OwnedFd> {
+    let copy = fcntl_dupfd_cloexec(descriptor, number)?;
+    if copy.as_raw_fd() != number {
+        let problem = format!("cannot pass file descriptor {number}: the number is already in use");
+        return Err(io::Error::new(io::ErrorKind::AlreadyExists, problem));
     }
-    Ok(placed)
+    fcntl_setfd(&copy, FdFlags::empty())?;
+    Ok(copy)
 }

@@ -5,9 +5,11 @@ use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
+use plasmavmc_sandbox::Sandbox;
+
 use super::{FromLauncher, LaunchAssignment, LauncherFailure, Prepared, ToLauncher, descriptors, steps};
 use crate::wire::socket::{self, ReceiveOutcome};
-use crate::wire::{self, LaunchStep, SpawnRequest};
+use crate::wire::{self, InheritedFile, LaunchStep, SpawnRequest};
 
 type LaunchResult<T> = Result<T, LauncherFailure>;
 
@@ -83,12 +85,17 @@ fn prepare_process(assignment: &LaunchAssignment, passed: Vec<OwnedFd>) -> Launc
     )?;
     let mut passed = passed.into_iter();
     let output = map_step_error(LaunchStep::Output, steps::open_output(order, &mut passed))?;
-    let placed = map_step_error(
+    let mut placed = map_step_error(
         LaunchStep::Descriptors,
         descriptors::renumber(passed.collect(), &order.descriptors),
     )?;
     map_step_error(LaunchStep::Descriptors, steps::redirect_stdio(&output))?;
-    map_step_error(LaunchStep::Owner, steps::drop_privileges(order.owner.as_ref()))?;
+    for (number, file) in (InheritedFile::FIRST_FD..).zip(&order.files) {
+        let opened = file.open().and_then(|file| descriptors::inherit_as(&file, number));
+        placed.push(map_step_error(LaunchStep::Descriptors, opened)?);
+    }
+    let sandbox = Sandbox::new(order.owner.as_ref(), order.sandbox.as_ref());
+    map_step_error(LaunchStep::Owner, sandbox.and_then(|sandbox| sandbox.enter()))?;
     Ok((placed, found))
 }
 

@@ -7,7 +7,7 @@
 //! ```text
 //!   guard                                 launcher (stdin is a socket to the guard)
 //!     | order, descriptors ------------------> |  session, limits, cgroup, directory, log, descriptors,
-//!     |                                        |  user, death signal
+//!     |                                        |  files, sandbox, death signal
 //!     | <------------------------- prepared    |  (or: failed at this step, errno)
 //!     |  writes the record                     |  waits
 //!     | go ----------------------------------> |

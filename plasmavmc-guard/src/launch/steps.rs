@@ -8,12 +8,11 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
-use rustix::thread::{set_no_new_privs, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 
 use super::OriginalLimits;
 use crate::cgroup;
 use crate::records::CgroupBaseline;
-use crate::wire::{Cgroup, DeathSignal, OutputTarget, ProcessOwner, SpawnRequest};
+use crate::wire::{Cgroup, DeathSignal, OutputTarget, SpawnRequest};
 
 /// From linux/magic.h: the type that statfs reports for a cgroup v2 directory.
 const CGROUP2_MAGIC: rustix::fs::FsWord = 0x6367_7270;
@@ -113,21 +112,6 @@ pub fn redirect_stdio(output: &OwnedFd) -> io::Result<()> {
     rustix::stdio::dup2_stdin(&dev_null)?;
     rustix::stdio::dup2_stdout(output)?;
     rustix::stdio::dup2_stderr(output)?;
-    Ok(())
-}
-
-/// This call applies to a thread, and a launcher has only one.
-pub fn drop_privileges(owner: Option<&ProcessOwner>) -> io::Result<()> {
-    use rustix::process::{Gid, Uid};
-    if let Some(owner) = owner {
-        let groups: Vec<Gid> = owner.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
-        let (uid, gid) = (Uid::from_raw(owner.uid), Gid::from_raw(owner.gid));
-        set_thread_groups(&groups)?;
-        set_thread_res_gid(gid, gid, gid)?;
-        set_thread_res_uid(uid, uid, uid)?;
-    }
-    // With this flag, no setuid program can regain the privileges that were dropped.
-    set_no_new_privs(true)?;
     Ok(())
 }
 

@@ -1,8 +1,15 @@
 //! A spawn order describes the new process completely. The process inherits nothing from the guard by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::PathBuf;
 
+use plasmavmc_sandbox::{Policy, User};
 use plasmavmc_types::Incarnation;
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::{ChildKey, MAX_DESCRIPTORS};
@@ -35,7 +42,12 @@ pub struct SpawnRequest {
     /// The numbers that the descriptors in the packet get in the child, in the same order. If the output is passed, its
     /// descriptor comes first in the packet and has no number here.
     pub descriptors: Vec<i32>,
-    pub owner: Option<ProcessOwner>,
+    /// They get the descriptors from [`InheritedFile::FIRST_FD`] on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub files: Vec<InheritedFile>,
+    pub owner: Option<User>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sandbox: Option<Policy>,
     /// The limit on open descriptors. If absent, the limit that the guard was started with applies.
     pub open_files: Option<u64>,
     pub cgroup: Option<Cgroup>,
@@ -96,12 +108,48 @@ pub enum OutputTarget {
     Passed,
 }
 
+/// A file that the launcher opens before it gives up its privileges.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProcessOwner {
-    pub uid: u32,
-    pub gid: u32,
-    /// All supplementary groups, for example the one that may open /dev/kvm.
-    pub groups: Vec<u32>,
+pub struct InheritedFile(pub PathBuf, pub OpenMode);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OpenMode {
+    Disk {
+        write: bool,
+        direct: bool,
+    },
+    /// For reading through /proc/self/fd, where the kernel checks permissions again. A private file is copied.
+    Reopen,
+}
+
+impl InheritedFile {
+    /// The descriptor of the first file. It is above those that the launcher uses itself.
+    pub const FIRST_FD: i32 = 512;
+
+    /// May hang with the file's storage.
+    pub fn open(&self) -> io::Result<OwnedFd> {
+        let Self(path, mode) = self;
+        let open = || -> io::Result<OwnedFd> {
+            if let OpenMode::Disk { write, direct } = *mode {
+                let flags = if direct { libc::O_DIRECT } else { 0 };
+                return Ok(File::options()
+                    .read(true)
+                    .write(write)
+                    .custom_flags(flags)
+                    .open(path)?
+                    .into());
+            }
+            let mut file = File::open(path)?;
+            if file.metadata()?.mode() & libc::S_IROTH != 0 {
+                return Ok(file.into());
+            }
+            let mut copy = File::from(memfd_create("copy", MemfdFlags::CLOEXEC)?);
+            io::copy(&mut file, &mut copy)?;
+            Ok(copy.into())
+        };
+        open().map_err(|error| io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display())))
+    }
 }
 
 /// A cgroup v2 directory. It is created if it is missing and removed when the child is collected.
@@ -135,7 +183,9 @@ impl SpawnRequest {
             working_directory: working_directory.into(),
             output: OutputTarget::Discard,
             descriptors: Vec::new(),
+            files: Vec::new(),
             owner: None,
+            sandbox: None,
             open_files: None,
             cgroup: None,
             oom_score_adj: 0,

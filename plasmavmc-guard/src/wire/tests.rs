@@ -191,7 +191,7 @@ fn everything_wrong_with_an_order_is_named() {
         ),
         (
             |order| {
-                order.owner = Some(ProcessOwner {
+                order.owner = Some(plasmavmc_sandbox::User {
                     uid: 1,
                     gid: 1,
                     groups: vec![u32::MAX],

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 
 use plasmavmc_guard::client::CallError;
 use plasmavmc_guard::wire::{
-    Cgroup, ChildPhase, DeathSignal, ExitReason, GuardRefusal, LaunchStep, OutputTarget, ProcessOwner, SpawnRequest,
+    Cgroup, ChildPhase, DeathSignal, ExitReason, GuardRefusal, LaunchStep, OutputTarget, SpawnRequest,
 };
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
@@ -178,7 +178,7 @@ async fn an_unprivileged_child_is_stopped_when_its_guard_dies() {
     let child = place.obedient();
     let mut order = child.order.clone();
     order.working_directory = "/".to_owned();
-    order.owner = Some(ProcessOwner {
+    order.owner = Some(plasmavmc_sandbox::User {
         uid: 65534,
         gid: 65534,
         groups: vec![],

@@ -95,7 +95,8 @@ fn move_state(from: &Path, to: &Path, pool: &Path) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let copy = partial.join(entry.file_name());
-        fs::copy(entry.path(), &copy)?;
+        // Without the mode, which swtpm has chosen.
+        fs::write(&copy, fs::read(entry.path())?)?;
         File::open(&copy)?.sync_all()?;
     }
     File::open(&partial)?.sync_all()?;

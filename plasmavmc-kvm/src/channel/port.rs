@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 
 use super::inbox::{ChannelEvent, Inbox};
 use super::outbox::SendOutcome;
-use super::socket::{Listener, SocketError, SocketOwner};
+use super::socket::{Listener, SocketError};
 use super::task::{ChannelCommand, ChannelTask};
 
 /// The number of commands that may be queued for the task.
@@ -22,15 +22,12 @@ const MAX_FRAME_BYTES: usize = 8 * 1024 * 1024;
 pub struct ChannelOptions {
     /// The maximum size of data that waits for the consumer; the rest is dropped and counted.
     pub inbox_bytes: usize,
-    /// The user that QEMU runs as, if it is not this process' user.
-    pub owner: Option<SocketOwner>,
 }
 
 impl Default for ChannelOptions {
     fn default() -> Self {
         Self {
             inbox_bytes: 4 * 1024 * 1024,
-            owner: None,
         }
     }
 }
@@ -92,7 +89,7 @@ pub struct Channel {
 impl Channel {
     /// Listens at `path`, replacing an older socket. Needs a tokio runtime.
     pub fn listen(path: &Path, options: ChannelOptions) -> Result<Self, SocketError> {
-        let listener = Listener::bind(path, options.owner)?;
+        let listener = Listener::bind(path)?;
         let inbox = Arc::new(Inbox::new(options.inbox_bytes));
         let (commands, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let (publish, state) = watch::channel(ChannelState::default());

@@ -4,7 +4,7 @@
 //! path is reached through a descriptor of its directory: `/proc/self/fd/N/name`.
 //!
 //! Must never: leave a moment in which a listener's path does not exist (a QEMU that connects just then would have to
-//! wait another second), or let a client connect before mode and owner are set.
+//! wait another second), or let a client connect before the mode is set.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -42,13 +42,6 @@ pub enum SocketError {
         #[source]
         source: io::Error,
     },
-}
-
-/// Who may connect to a listener, besides root.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SocketOwner {
-    pub uid: u32,
-    pub gid: u32,
 }
 
 /// A path that fits into a socket address, as long as this value exists.
@@ -104,9 +97,12 @@ fn new_socket(path: &Path, action: &'static str) -> Result<OwnedFd, SocketError>
 }
 
 /// Connects without waiting: if the peer's queue is full, the error is `NotAccepting`.
-pub(crate) fn connect(path: &Path) -> Result<UnixStream, SocketError> {
+/// Follows no link, which a QEMU could point at the socket of another VM.
+pub fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     const ERROR_VERB: &str = "connect to";
-    let reachable = short_address(path, ERROR_VERB)?;
+    let file = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
+        .map_err(socket_error(path, ERROR_VERB))?;
+    let reachable = short_address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref(), ERROR_VERB)?;
     let socket = new_socket(path, ERROR_VERB)?;
     rustix::net::connect(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;
     UnixStream::from_std(socket.into()).map_err(socket_error(path, ERROR_VERB))
@@ -123,7 +119,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Listens at `path`, and atomically replaces an old socket there.
-    pub fn bind(path: &Path, owner: Option<SocketOwner>) -> Result<Self, SocketError> {
+    pub fn bind(path: &Path) -> Result<Self, SocketError> {
         const ERROR_VERB: &str = "listen on";
         let name = path
             .file_name()
@@ -147,7 +143,7 @@ impl Listener {
         let reachable = short_address(&new_path, ERROR_VERB)?;
         let socket = new_socket(path, ERROR_VERB)?;
         rustix::net::bind(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;
-        let offered = listen_and_rename(socket, &new_path, path, owner);
+        let offered = listen_and_rename(socket, &new_path, path);
         if offered.is_err() {
             // The first error is the one to report.
             let _ = std::fs::remove_file(&new_path);
@@ -165,16 +161,11 @@ impl Listener {
 }
 
 /// Turns a bound socket into a listener at its final path. No client can connect before `listen`.
-fn listen_and_rename(
-    socket: OwnedFd,
-    new_path: &Path,
-    path: &Path,
-    owner: Option<SocketOwner>,
-) -> io::Result<Listener> {
-    std::fs::set_permissions(new_path, std::fs::Permissions::from_mode(0o600))?;
-    if let Some(SocketOwner { uid, gid }) = owner {
-        std::os::unix::fs::chown(new_path, Some(uid), Some(gid))?;
-    }
+fn listen_and_rename(socket: OwnedFd, new_path: &Path, path: &Path) -> io::Result<Listener> {
+    std::fs::set_permissions(
+        new_path,
+        std::fs::Permissions::from_mode(crate::file::mode_for_qemu(path, 0o660)?),
+    )?;
     let metadata = std::fs::symlink_metadata(new_path)?;
     rustix::net::listen(&socket, BACKLOG)?;
     let socket = UnixListener::from_std(socket.into())?;

@@ -1,6 +1,6 @@
 //! The guest-visible content of a disk, including its backing chain.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use plasmavmc_types::Disk;
 
@@ -15,6 +15,7 @@ use crate::refused::PreflightError;
 pub struct DiskContent {
     /// Names all its images and their formats.
     pub node: String,
+    pub files: Vec<PathBuf>,
     /// The size that the guest sees.
     pub size_bytes: u64,
 }
@@ -40,8 +41,12 @@ impl QemuImg {
             images,
             ..VmResources::default()
         };
-        let node = VerifiedDisk::verify(disk, &checked).await?.qemu_img_name()?;
-        Ok(DiskContent { node, size_bytes })
+        let verified = VerifiedDisk::verify(disk, &checked).await?;
+        Ok(DiskContent {
+            node: verified.qemu_img_name()?,
+            files: verified.files()?,
+            size_bytes,
+        })
     }
 
     pub fn program(&self) -> &Path {

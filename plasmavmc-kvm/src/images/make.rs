@@ -16,6 +16,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use plasmavmc_sandbox::Access;
 use plasmavmc_types::DiskFormat;
 use rustix::fs::{CWD, RenameFlags};
 
@@ -119,7 +120,12 @@ impl QemuImg {
         if requested_bytes > found.bytes {
             let node = node_without_backing(field, path, format, found.medium)?;
             let arguments = ["resize", "-q", &node, &requested_bytes.to_string()];
-            let resized = run(&self.program, arguments, ProcessLimits::SHORT_RUN).await;
+            let resized = run(
+                self.tool().files([path], Access::Write),
+                arguments,
+                ProcessLimits::SHORT_RUN,
+            )
+            .await;
             resized.map_err(|error| self.to_image_error(field, path, requested_bytes, error))?;
         }
         Ok(self.inspect(field, path, format, found.medium).await?)
@@ -140,7 +146,12 @@ impl QemuImg {
         let partial = begun.map_err(refuse)?;
         let mut all: Vec<OsString> = ["create", "-q"].iter().chain(arguments).map(Into::into).collect();
         all.extend([partial.path.as_os_str().to_owned(), size_bytes.to_string().into()]);
-        let made = run(&self.program, all, ProcessLimits::SHORT_RUN).await;
+        let made = run(
+            self.tool().own_file(partial.path.clone(), Access::Write),
+            all,
+            ProcessLimits::SHORT_RUN,
+        )
+        .await;
         made.map_err(|error| self.to_image_error(field, path, size_bytes, error))?;
         match with_io_timeout(path, move || partial.commit()).await.map_err(refuse)? {
             Ok(()) => Ok(()),

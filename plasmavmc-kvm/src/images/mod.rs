@@ -15,6 +15,8 @@ mod make;
 mod probe;
 mod verified;
 
+use crate::tool::Tool;
+use plasmavmc_sandbox::Access;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_types::DiskFormat;
@@ -51,7 +53,7 @@ impl QemuImg {
     /// Uses the program at this path, or else the installed one.
     pub async fn find(program: Option<&Path>) -> Result<Self, PreflightError> {
         let program = program.unwrap_or(Path::new("qemu-img")).to_owned();
-        match run(&program, ["--version"], ProcessLimits::SHORT_RUN).await {
+        match run(Tool::job(&program), ["--version"], ProcessLimits::SHORT_RUN).await {
             Ok(_) => Ok(Self { program }),
             Err(error) => Err(error.to_preflight_error("qemu-img", &program)),
         }
@@ -69,7 +71,7 @@ impl QemuImg {
         let refuse = |reason| PreflightError::new(field, reason);
         let node = node_without_backing(field, path, format, medium)?;
         let output = run(
-            &self.program,
+            self.tool().files([path], Access::Read),
             ["info", "--output=json", &node],
             ProcessLimits::SHORT_RUN,
         )
@@ -79,6 +81,10 @@ impl QemuImg {
             let (program, problem) = (self.program.display().to_string(), error.to_string());
             refuse(PreflightReason::ProgramFailed { program, problem })
         })
+    }
+
+    pub fn tool(&self) -> Tool {
+        Tool::job(&self.program)
     }
 
     /// Translates a failure of `qemu-img` with this image into a refusal.

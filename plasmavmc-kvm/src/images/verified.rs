@@ -2,7 +2,7 @@
 //!
 //! Guests, users and other hosts write these files, so a header is checked at every open, not once.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use plasmavmc_types::{Disk, DiskFormat};
 use serde_json::Value;
@@ -53,6 +53,16 @@ impl VerifiedDisk {
     /// The file that the guest writes, then the sealed layers, newest first. Empty unless the disk is a qcow2 volume.
     pub fn layers(&self) -> &[VolumeLayer] {
         self.resources.layers(&self.disk.location)
+    }
+
+    /// All files of the disk.
+    pub fn files(&self) -> Result<Vec<PathBuf>, PreflightError> {
+        Ok(self
+            .block_nodes()?
+            .iter()
+            .filter_map(|node| node["filename"].as_str())
+            .map(PathBuf::from)
+            .collect())
     }
 
     /// The arguments of `--blockdev`. The last node, [`crate::argv::disk_node`], has the disk's content.

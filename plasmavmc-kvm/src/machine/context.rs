@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, watch};
 
 use super::error::MachineError;
 use super::{Hypervisor, MachineAction, MachineState, PhaseError, QemuPhase};
-use crate::channel::{Channel, ChannelOptions, Console, HistoryLoader, SocketOwner};
+use crate::channel::{Channel, ChannelOptions, Console, HistoryLoader};
 use crate::guard_client::ProcessHandle;
 use crate::qga::{AgentOptions, QgaClient};
 use crate::qmp::Qmp;
@@ -40,20 +40,12 @@ pub struct GuestChannels {
 
 impl GuestChannels {
     /// For a QEMU that is about to be started.
-    pub(super) fn listen(
-        directory: &RuntimeDirectory,
-        vm: &str,
-        owner: Option<SocketOwner>,
-    ) -> Result<Self, MachineError> {
-        Self::listen_with_history(directory, vm, owner, Box::new(Vec::new))
+    pub(super) fn listen(directory: &RuntimeDirectory, vm: &str) -> Result<Self, MachineError> {
+        Self::listen_with_history(directory, vm, Box::new(Vec::new))
     }
 
     /// For a QEMU that ran under another server. QEMU has logged the console's output to a file meanwhile.
-    pub(super) fn reattach(
-        directory: &Arc<RuntimeDirectory>,
-        vm: &str,
-        owner: Option<SocketOwner>,
-    ) -> Result<Self, MachineError> {
+    pub(super) fn reattach(directory: &Arc<RuntimeDirectory>, vm: &str) -> Result<Self, MachineError> {
         let log = Arc::clone(directory);
         let history = move || {
             let end = log.log_tail(file::CONSOLE_LOG, SCROLLBACK_BYTES);
@@ -62,24 +54,19 @@ impl GuestChannels {
                 Vec::new()
             })
         };
-        Self::listen_with_history(directory, vm, owner, Box::new(history))
+        Self::listen_with_history(directory, vm, Box::new(history))
     }
 
     fn listen_with_history(
         directory: &RuntimeDirectory,
         vm: &str,
-        owner: Option<SocketOwner>,
         history: HistoryLoader,
     ) -> Result<Self, MachineError> {
-        let options = ChannelOptions {
-            owner,
-            ..ChannelOptions::default()
-        };
-        let listen = |name: &str| Channel::listen(&directory.path().join(name), options);
+        let listen = |name: &str| Channel::listen(&directory.path().join(name), ChannelOptions::default());
         Ok(Self {
             agent: QgaClient::attach(listen(file::AGENT_SOCKET)?, vm, AgentOptions::default()),
             console: Console::reattach(listen(file::CONSOLE_SOCKET)?, SCROLLBACK_BYTES, history),
-            telemetry: Telemetry::listen(&directory.path().join(file::PLASMA_AGENT_SOCKET), vm, owner)?,
+            telemetry: Telemetry::listen(&directory.path().join(file::PLASMA_AGENT_SOCKET), vm)?,
             vnc_socket: directory.path().join(file::VNC_SOCKET),
             exit_lock: Arc::default(),
             pause_lock: Arc::default(),

@@ -83,9 +83,10 @@ async fn try_add_disk(
     record.placed.images.extend(images);
     let plug = plug_disk(&record.spec.machine, &mut record.slots, has_scsi, &disk, &record.placed)?;
     editor.update_spec(|fields| fields.disks.push(disk.clone()))?;
+    crate::cgroups::update_limit(editor.record.id, &editor.record.spec);
     let added = async {
         for node in &plug.nodes {
-            qmp.execute_io("blockdev-add", node.clone()).await?;
+            qmp.add_block_node(node.clone()).await?;
         }
         qmp.execute("device_add", plug.device.clone()).await
     };

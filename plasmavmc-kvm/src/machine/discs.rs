@@ -29,11 +29,12 @@ pub async fn change_disc(
         // QEMU refuses this if the drive was empty, which is fine.
         let _ = qmp.execute_io("blockdev-del", json!({ "node-name": node })).await;
     }
+    qmp.release_files().await?;
     record_cdrom(editor, &Cdrom::empty(cdrom.name.clone()))?;
     if cdrom.image.is_some() {
         editor.record.placed.images.extend(images);
         for node in cdrom_medium_nodes(&cdrom, &editor.record.placed)? {
-            qmp.execute_io("blockdev-add", node).await?;
+            qmp.add_block_node(node).await?;
         }
         let disc = json!({ "id": drive, "node-name": disk_node(&cdrom.name) });
         qmp.execute_io("blockdev-insert-medium", disc).await?;

@@ -14,6 +14,7 @@
 //! (unless the VM's policy is to have no agent).
 
 mod actions;
+mod confine;
 mod context;
 mod devices;
 mod discs;
@@ -33,10 +34,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_types::{QemuRunState, VmSpec};
 use serde_json::Value;
 
+pub use confine::{SharedUser, qemu_user};
 pub use context::{GuestChannels, log_tail};
 pub use error::{MachineError, is_permanent_error};
 pub use handle::{HotplugCommand, Machine};
@@ -46,7 +47,7 @@ pub use quiesce::HaltedGuest;
 pub use start::{SeedDisk, StartPlan, launch, reattach};
 
 use crate::guard_client::GuardClient;
-use crate::qemu::TestQemu;
+use crate::qemu::InstalledQemu;
 use crate::qmp::QmpEvent;
 
 /// What all machines of a host share.
@@ -55,11 +56,7 @@ pub struct Hypervisor {
     /// The parent of all runtime directories.
     pub vms: PathBuf,
     pub guard_client: GuardClient,
-    pub qemu: TestQemu,
-    /// The user that QEMU runs as; this process' own user if `None`.
-    pub run_as: Option<ProcessOwner>,
-    /// The parent of the VMs' cgroups, if the host allows creating them.
-    pub cgroup: Option<PathBuf>,
+    pub qemu: InstalledQemu,
 }
 
 /// A host shared by its machines.

@@ -11,10 +11,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_guard::wire::{Cgroup, ChildInfo, ChildKey, DeathSignal, Lease, OutputTarget, SpawnRequest};
+use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, Lease, OutputTarget, SpawnRequest};
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
+use super::confine::{confine, qemu_user};
 use super::context::{GuestChannels, log_tail, query_status};
 use super::devices::{RecordEditor, prune_missing_devices};
 use super::error::MachineError;
@@ -22,8 +23,9 @@ use super::events::is_agent_port_open;
 use super::limits::limit_disks;
 use super::task::MachineTask;
 use super::{DiskIoError, Hypervisor, Machine, timeouts};
+use crate::accel::Accelerator;
 use crate::argv::{QemuCapabilities, VmResources, command_line};
-use crate::channel::SocketOwner;
+use crate::cgroups;
 use crate::guard_client::ProcessHandle;
 use crate::qmp::{self, ConnectError, QmpConnection};
 use crate::runtime::{DirectoryLock, RuntimeDirectory, StartRecord, file};
@@ -118,15 +120,19 @@ async fn prepare_and_spawn(
     let mut resources = plan.resources;
     let descriptors = assign_inherited_fds(lock, &plan.taps, tpm, &mut resources);
     if let Some(seed) = plan.seed {
-        let owner = host.run_as.as_ref().map(|owner| (owner.uid, owner.gid));
-        directory.write_seed(&seed.image, owner)?;
+        directory.write_seed(&seed.image)?;
         resources.seed = Some(seed.serial);
     }
     let line = command_line(&spec, id, &plan.capabilities, &resources)?;
-    if let Some(owner) = &host.run_as {
-        directory.chown(owner.uid, owner.gid)?;
-    }
-    let channels = GuestChannels::listen(directory, spec.name.as_str(), socket_owner(host))?;
+    // `doctor` reports a host that has no users for VMs.
+    let user = qemu_user(
+        id,
+        host.qemu.program(),
+        plan.capabilities.accelerator == Accelerator::Kvm,
+    )
+    .ok();
+    directory.share_with_qemu(user.as_ref())?;
+    let channels = GuestChannels::listen(directory, spec.name.as_str())?;
     let record = StartRecord {
         id,
         attempt,
@@ -143,17 +149,14 @@ async fn prepare_and_spawn(
     order.environment.insert("LC_ALL".to_owned(), "C.UTF-8".to_owned());
     order.output = OutputTarget::File(file::QEMU_LOG.to_owned());
     order.descriptors = (LOCK_FD..).take(descriptors.len()).collect();
-    order.owner = host.run_as.clone();
+    order.owner = user;
     order.open_files = Some(MAX_OPEN_FILES);
     order.oom_score_adj = OOM_SCORE;
     // A VM that may be started elsewhere must not run without a guard.
     order.death_signal = plan.lease.is_some().then_some(DeathSignal::Stop);
     order.lease = plan.lease;
-    order.cgroup = host.cgroup.as_ref().map(|parent| Cgroup {
-        directory: parent.join(format!("vm-{id}")).to_string_lossy().into_owned(),
-        cpu_weight: None,
-        memory_max: None,
-    });
+    order.cgroup = cgroups::for_vm(id, &record.spec);
+    confine(&mut order, &record);
     let supervised = host.guard_client.spawn(&order, &descriptors).await?;
     Ok((record, channels, supervised))
 }
@@ -177,13 +180,6 @@ fn assign_inherited_fds<'a>(
         descriptors.push(tpm.as_fd());
     }
     descriptors
-}
-
-fn socket_owner(host: &Hypervisor) -> Option<SocketOwner> {
-    host.run_as.as_ref().map(|owner| SocketOwner {
-        uid: owner.uid,
-        gid: owner.gid,
-    })
 }
 
 /// Waits for the monitor of a process that has just been started.
@@ -342,7 +338,7 @@ pub async fn reattach(
 ) -> Result<Machine, MachineError> {
     let directory = Arc::new(directory);
     // This comes first, because QEMU connects to these channels by itself within a second.
-    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str(), socket_owner(host))?;
+    let channels = GuestChannels::reattach(&directory, record.spec.name.as_str())?;
     let process = host.guard_client.watch_process(&supervised).await?;
     let path = directory.path().join(file::QMP_SOCKET);
     let is_held = supervised.lease.is_some_and(|lease| lease.frozen);

@@ -25,6 +25,8 @@ pub enum CloseReason {
 /// Why a command has no result.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum QmpError {
+    #[error("cannot pass a file to QEMU: {0}")]
+    File(String),
     /// Certainly not executed.
     #[error("QEMU refused {command}: {refusal}")]
     Refused { command: String, refusal: ErrorReply },

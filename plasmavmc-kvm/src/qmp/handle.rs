@@ -78,7 +78,7 @@ impl Qmp {
             .map(drop)
     }
 
-    async fn send_and_await_reply(
+    pub(super) async fn send_and_await_reply(
         &self,
         command: &str,
         arguments: Value,

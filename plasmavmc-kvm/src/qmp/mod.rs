@@ -30,6 +30,7 @@
 mod connect;
 mod error;
 mod event;
+pub(crate) mod files;
 mod handle;
 mod message;
 mod refusal;

@@ -7,7 +7,7 @@
 use std::fmt::{self, Write as _};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt, fchown};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// QEMU's names for the files, and for the only user.
@@ -31,9 +31,11 @@ impl ReplicaKey {
         Self(rand::random())
     }
 
-    /// Writes it into a directory, as the programs of QEMU's read it. `owner`: the user and group that they run as, if
-    /// they are not our own. Nobody else can read it.
-    pub fn write(&self, directory: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+    /// The names of the files that [`Self::write`] creates.
+    pub const FILES: [&str; 2] = [PSK_FILE, DH_PARAMS_FILE];
+
+    /// Writes it into a directory, in QEMU's format.
+    pub fn write(&self, directory: &Path) -> io::Result<()> {
         let mut line = format!("{PSK_USERNAME}:");
         for byte in self.0 {
             let _ = write!(line, "{byte:02x}");
@@ -42,9 +44,10 @@ impl ReplicaKey {
         for (name, text) in [(PSK_FILE, line.as_str()), (DH_PARAMS_FILE, DH_GROUP)] {
             let mut file = replace_file(&directory.join(name))?;
             file.write_all(text.as_bytes())?;
-            if let Some((user, group)) = owner {
-                fchown(&file, Some(user), Some(group))?;
-            }
+            file.set_permissions(PermissionsExt::from_mode(crate::file::mode_for_qemu(
+                &directory.join(name),
+                0o640,
+            )?))?;
         }
         Ok(())
     }

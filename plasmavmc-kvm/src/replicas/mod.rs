@@ -97,8 +97,6 @@ pub struct AttachedReplicas {
 #[derive(Debug, Clone)]
 pub struct Replication {
     directory: PathBuf,
-    /// The user and group that QEMU runs as, if they are not our own.
-    user: Option<(u32, u32)>,
     qmp: Qmp,
     disks: Vec<Disk>,
 }
@@ -110,11 +108,10 @@ impl Replication {
     }
 
     /// `directory` is the VM's runtime directory. The VM was started with [`crate::argv::VmResources::replicated`].
-    pub async fn connect(directory: &Path, spec: &VmSpec, user: Option<(u32, u32)>) -> Result<Self, ReplicationError> {
+    pub async fn connect(directory: &Path, spec: &VmSpec) -> Result<Self, ReplicationError> {
         let connection = connect_oob(&directory.join(file::REPLICATION_SOCKET), COMMAND_TIMEOUT).await?;
         Ok(Self {
             directory: directory.to_owned(),
-            user,
             qmp: connection.qmp,
             disks: spec.disks.iter().filter(|disk| is_replicable(disk)).cloned().collect(),
         })

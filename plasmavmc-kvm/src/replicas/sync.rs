@@ -134,7 +134,7 @@ impl Replication {
     }
 
     async fn try_attach_replica(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
-        replica.key.write(&self.directory, self.user)?;
+        replica.key.write(&self.directory)?;
         let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.tls_creds_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
         self.execute_qmp("object-add", key).await?;
         let nodes = self.query_block_nodes().await?;

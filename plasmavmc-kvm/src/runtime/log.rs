@@ -31,7 +31,7 @@ impl RuntimeDirectory {
         if found.len() <= MAX_LOG_BYTES {
             return Ok(0);
         }
-        // The directory may belong to the user that QEMU runs as, who must not be able to have other files cut.
+        // QEMU can create files in the directory, and must not be able to have other files cut.
         if !found.is_file() || found.nlink() != 1 {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,

@@ -2,7 +2,7 @@
 //! a later server what was started.
 //!
 //! ```text
-//!   <vms>/<id>/            0700, on a tmpfs
+//!   <vms>/<id>/            on a tmpfs; only the server and this QEMU have access
 //!     lock                 flock'd as long as the QEMU or its starter lives
 //!     machine.json         what is started, written before it is
 //!     frozen               exists while the guest is paused because the lease expired; a thaw resumes it
@@ -19,21 +19,22 @@
 //! ```
 //!
 //! Must never happen: a directory is removed while its QEMU runs (removing needs the lock, which the QEMU inherited);
-//! two servers both believe that they may start a VM; a name in the directory leads out of it (the directory may belong
-//! to the user that QEMU runs as, and a guest may have taken control of its QEMU).
+//! two servers both believe that they may start a VM; a name in the directory leads out of it (QEMU can create
+//! files in it, and a guest may have taken control of its QEMU).
 //!
 //! The calls are blocking, which is fine because a tmpfs does not hang.
 
 mod log;
 mod record;
 
+use plasmavmc_sandbox::User;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use plasmavmc_types::VmId;
-use rustix::fs::{AtFlags, FlockOperation, Gid, Mode, OFlags, Uid};
+use rustix::fs::{AtFlags, FlockOperation, Gid, Mode, OFlags};
 
 pub use crate::file;
 pub use log::MAX_LOG_BYTES;
@@ -50,6 +51,9 @@ pub enum RuntimeError {
         path: PathBuf,
         source: io::Error,
     },
+    /// One pair of VMs in 134 million.
+    #[error("this VM would run as the same user as VM {other}: run it on another host, or clone it")]
+    SameUser { other: VmId },
     /// A file that we did not create is in the way.
     #[error("{} is not a directory: remove it", path.display())]
     NotADirectory { path: PathBuf },
@@ -107,7 +111,13 @@ impl RuntimeDirectory {
             Err(errno) => return Err(io_error("create", &path)(errno.into())),
         }
         let found = Self::open(vms, id)?.ok_or(RuntimeError::Gone { path: path.clone() })?;
-        rustix::fs::fchmod(&found.directory, Mode::RWXU)
+        // The directory of a QEMU that is running keeps its mode.
+        let restrict = |stat: rustix::fs::Stat| match stat.st_mode & 0o7777 {
+            file::SHARED_DIRECTORY_MODE => Ok(()),
+            _ => rustix::fs::fchmod(&found.directory, Mode::RWXU),
+        };
+        rustix::fs::fstat(&found.directory)
+            .and_then(restrict)
             .map_err(|errno| io_error("restrict access to", &path)(errno.into()))?;
         Ok(found)
     }
@@ -139,11 +149,37 @@ impl RuntimeDirectory {
         PathBuf::from(format!("/proc/self/fd/{}/{name}", self.directory.as_raw_fd()))
     }
 
-    /// Makes the user that QEMU runs as the owner of the directory, because QEMU has to create its sockets in it.
-    pub fn chown(&self, user: u32, group: u32) -> Result<(), RuntimeError> {
-        let (user, group) = (Uid::from_raw(user), Gid::from_raw(group));
-        let given = rustix::fs::fchown(&self.directory, Some(user), Some(group));
-        given.map_err(|errno| io_error("change the owner of", &self.path())(errno.into()))
+    /// Creates the console log, and lets QEMU's user use it and create sockets.
+    pub fn share_with_qemu(&self, user: Option<&User>) -> Result<(), RuntimeError> {
+        let shares_user = |other: &VmId| {
+            *other != self.id
+                && User::for_qemu(*other)
+                    .zip(user)
+                    .is_some_and(|(theirs, ours)| theirs.uid == ours.uid)
+        };
+        let entries = std::fs::read_dir(&self.vms)
+            .map_err(io_error("list", &self.vms))?
+            .flatten();
+        if let Some(other) = entries
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .find(shares_user)
+        {
+            return Err(RuntimeError::SameUser { other });
+        }
+        let share = || -> io::Result<()> {
+            self.unlink(file::CONSOLE_LOG)?;
+            let log = self.open_file(file::CONSOLE_LOG, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+            let Some(user) = user else { return Ok(()) };
+            for (file, mode) in [
+                (log.as_fd(), 0o620),
+                (self.directory.as_fd(), file::SHARED_DIRECTORY_MODE),
+            ] {
+                rustix::fs::fchown(file, None, Some(Gid::from_raw(user.gid)))?;
+                rustix::fs::fchmod(file, Mode::from_raw_mode(mode))?;
+            }
+            Ok(())
+        };
+        share().map_err(io_error("give QEMU access to", &self.path()))
     }
 
     /// Records for later servers that we paused the guest, and that no user requested it.
@@ -208,18 +244,14 @@ impl RuntimeDirectory {
         Ok(())
     }
 
-    /// Writes the seed disk, for the user that QEMU runs as. It contains the hash of the guest's password.
-    pub fn write_seed(&self, image: &[u8], owner: Option<(u32, u32)>) -> Result<(), RuntimeError> {
+    /// Writes the seed disk. It contains the hash of the guest's password.
+    pub fn write_seed(&self, image: &[u8]) -> Result<(), RuntimeError> {
         use std::io::Write;
         let path = self.path().join(file::SEED_ISO);
         let write = || -> io::Result<()> {
             self.unlink(file::SEED_ISO)?;
             let mut seed = self.open_file(file::SEED_ISO, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
-            seed.write_all(image)?;
-            if let Some((user, group)) = owner {
-                rustix::fs::fchown(&seed, Some(Uid::from_raw(user)), Some(Gid::from_raw(group)))?;
-            }
-            Ok(())
+            seed.write_all(image)
         };
         write().map_err(io_error("write", &path))
     }

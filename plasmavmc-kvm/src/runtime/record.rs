@@ -73,7 +73,7 @@ impl RuntimeDirectory {
             }
             Err(error) => return Err(io_error("open", &path)(error)),
         };
-        // The directory may belong to the user that QEMU runs as, who must not be able to forge the record.
+        // QEMU can create files in the directory, and must not be able to forge the record.
         let metadata = open.metadata().map_err(io_error("access", &path))?;
         let own = rustix::process::geteuid().as_raw();
         if !metadata.is_file() || metadata.nlink() != 1 || metadata.uid() != own {

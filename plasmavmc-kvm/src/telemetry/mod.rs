@@ -21,7 +21,7 @@ use plasmavmc_agent::frame::Decoder;
 use plasmavmc_agent::message::{self, Report};
 use tokio::sync::oneshot;
 
-use crate::channel::{Channel, ChannelEvent, ChannelOptions, ChannelSender, SocketError, SocketOwner};
+use crate::channel::{Channel, ChannelEvent, ChannelOptions, ChannelSender, SocketError};
 use history::{UsageHistory, UsageSample, to_period, usage_from_process, usage_from_report};
 pub use process::ProcessCounters;
 use process::ProcessUsage;
@@ -57,9 +57,9 @@ struct TelemetryState {
 
 impl Telemetry {
     /// Listens where QEMU connects the guest's port. Needs a tokio runtime.
-    pub fn listen(path: &Path, vm: &str, owner: Option<SocketOwner>) -> Result<Self, SocketError> {
+    pub fn listen(path: &Path, vm: &str) -> Result<Self, SocketError> {
         let inbox_bytes = INBOX_BYTES;
-        let channel = Channel::listen(path, ChannelOptions { inbox_bytes, owner })?;
+        let channel = Channel::listen(path, ChannelOptions { inbox_bytes })?;
         let state = Arc::new(Mutex::new(TelemetryState {
             since: Instant::now(),
             version: String::new(),

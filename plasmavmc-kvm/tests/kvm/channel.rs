@@ -18,10 +18,7 @@ struct ChannelFixture {
 
 fn scene_with(inbox_bytes: usize) -> ChannelFixture {
     let directory = tempfile::tempdir().unwrap();
-    let options = ChannelOptions {
-        inbox_bytes,
-        owner: None,
-    };
+    let options = ChannelOptions { inbox_bytes };
     let channel = Channel::listen(&directory.path().join("port.sock"), options).unwrap();
     ChannelFixture { directory, channel }
 }

@@ -10,7 +10,7 @@ use plasmavmc_guard::wire::{ChildKey, ExitReason};
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares, VmResources};
 use plasmavmc_kvm::guard_client::{GuardClient, GuardClientError};
 use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, launch};
-use plasmavmc_kvm::qemu::TestQemu;
+use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_types::{AttemptId, VmId, VmName, VmSpec, VmSpecFields};
 use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
@@ -74,9 +74,7 @@ async fn host(directory: &Path) -> Arc<Hypervisor> {
     Arc::new(Hypervisor {
         vms: directory.join("vms"),
         guard_client: GuardClient::new(directory.to_owned(), program(directory, "echo no guard >&2; exit 1")),
-        qemu: TestQemu::find(None).await.unwrap(),
-        run_as: None,
-        cgroup: None,
+        qemu: InstalledQemu::find(None).await.unwrap(),
     })
 }
 

@@ -22,7 +22,7 @@ struct TelemetryFixture {
 impl TelemetryFixture {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let telemetry = Telemetry::listen(&directory.path().join("agent.sock"), "web", None).unwrap();
+        let telemetry = Telemetry::listen(&directory.path().join("agent.sock"), "web").unwrap();
         Self { directory, telemetry }
     }
 

@@ -10,7 +10,6 @@
 //! Must never: start with a setting it does not understand.
 
 mod name;
-mod run_as;
 mod settings;
 mod sources;
 

@@ -11,13 +11,11 @@ use std::path::PathBuf;
 use chainfire::transport::Address as Listen;
 use clap::builder::ValueParser;
 use clap::{Arg, CommandFactory, Subcommand, ValueHint, value_parser};
-use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_identity::Invitation;
 use plasmavmc_kvm::accel::AccelSetting;
 use plasmavmc_types::{Address, HostName, InstanceNonce, InterfaceName, PoolName};
 
 use super::name::ServerAlias;
-use super::run_as;
 
 /// Runs virtual machines on this host as part of a PlasmaVMC cluster.
 #[derive(Debug, clap::Parser)]
@@ -134,11 +132,7 @@ pub struct VmSettings {
     /// Percentage of unreserved memory that can be allocated to VMs
     #[arg(long, value_name = "PERCENT", default_value = "100", value_parser = value_parser!(u32).range(1..=10_000))]
     pub memory_percent: u32,
-    /// User to run QEMU as, if the server runs as root. With this option, VMs with disks or images
-    /// cannot start
-    #[arg(long, value_name = "USER", value_parser = run_as::find_user)]
-    pub run_as: Option<ProcessOwner>,
-    /// Parent cgroup (v2) for the per-VM cgroups
+    /// Delegated cgroup (v2) for VMs and their helper processes. The systemd unit sets this
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,
 }

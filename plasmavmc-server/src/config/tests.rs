@@ -246,11 +246,6 @@ fn what_does_not_go_together_is_refused() {
     check("", &["--accel", "xen"], &["--accel: invalid accel = \"xen\""]);
     check("", &["--name", "Ä"], &["--name: invalid host name"]);
     check("", &["--log", "a=b=c"], &["--log: "]);
-    check(
-        "",
-        &["--run-as", "no-such-user"],
-        &["--run-as: user \"no-such-user\" not found"],
-    );
 }
 
 #[test]

@@ -35,7 +35,7 @@ use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
-use plasmavmc_kvm::qemu::TestQemu;
+use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::local_socket_name;
 use tokio::net::{TcpListener, UnixListener};
@@ -224,7 +224,10 @@ fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime
 }
 
 async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {
-    let qemu = TestQemu::find(config.vms.qemu.as_deref())
+    if let Some(root) = &config.vms.cgroup {
+        plasmavmc_kvm::cgroups::init(root);
+    }
+    let qemu = InstalledQemu::find(config.vms.qemu.as_deref())
         .await
         .map_err(ServeError::Qemu)?;
     let guard = config.vms.guard.clone().unwrap_or_else(default_guard_path);
@@ -235,8 +238,6 @@ async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {
         vms: config.directories.vms.clone(),
         guard_client: GuardClient::new(config.directories.guard.clone(), guard),
         qemu,
-        run_as: config.vms.run_as.clone(),
-        cgroup: config.vms.cgroup.clone(),
     })
 }
 

@@ -5,7 +5,9 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_sandbox::ChildSetup;
 use plasmavmc_types::Repository;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -32,11 +34,16 @@ impl BackupWorker {
         if !program.is_file() {
             return Err(BackupError::Worker(format!("{} is not installed", program.display())));
         }
-        let mut child = Command::new("nice")
+        let mut command = Command::new("nice");
+        // It enters its sandbox itself, because that needs access to a target that may hang.
+        let setup = ChildSetup {
+            cgroup: cgroups::membership_file(true)?,
+            is_job: true,
+            ..ChildSetup::default()
+        };
+        setup.apply_to(command.as_std_mut());
+        let mut child = command
             .args(["-n", "10"])
-            // If memory runs out, the kernel ends this program first, and no VM.
-            .args(["choom", "-n", "1000", "--"])
-            .args(["setpriv", "--pdeathsig=KILL", "--"])
             .arg(program)
             .arg("worker")
             // With it, rustic puts a backtrace into each of its messages.

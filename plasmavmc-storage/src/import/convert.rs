@@ -2,15 +2,19 @@
 //!
 //! A flaw in `qemu-img` must not become a flaw of this host. So it runs as a user without any rights, without network,
 //! and with limits for time, memory and the size of its file. It gets the source as its standard input, and the image
-//! in a directory of its own. Beyond that, it can read only what every user of the host may read.
+//! in a directory of its own. It can open no other data.
 
 use std::io;
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
+use rustix::process::Resource;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
@@ -18,7 +22,6 @@ use tokio::process::Command;
 use super::check::{UntrustedFile, refusal_error};
 use super::partial::{IMAGE_FILE, PartialImage};
 use super::{ImportError, SourceFormat};
-use crate::sandbox::sandboxed_command;
 
 const MAX_MEMORY_BYTES: u64 = 4 << 30;
 /// Enough of an error message to understand it.
@@ -62,7 +65,7 @@ impl Conversion {
             "file": { "driver": "file", "filename": "/proc/self/fd/0" },
         });
         let node = format!("json:{node}");
-        let mut command = self.qemu_img_command(qemu_img).await;
+        let mut command = self.qemu_img_command(qemu_img).await.map_err(failed)?;
         command.stdin(self.source.file.try_clone().map_err(failed)?);
         let stderr = convert(command, &node, result, &self.partial, percent)
             .await
@@ -92,14 +95,17 @@ impl Conversion {
     }
 
     /// The command that starts `qemu-img`. Its arguments are missing.
-    async fn qemu_img_command(&self, qemu_img: &Path) -> Command {
+    async fn qemu_img_command(&self, qemu_img: &Path) -> io::Result<Command> {
         let file_bytes = self.max_output_bytes().min(self.available_bytes);
-        let limits = [
-            format!("--cpu={}", conversion_timeout(self.source.bytes).as_secs()),
-            format!("--as={MAX_MEMORY_BYTES}"),
-            format!("--fsize={file_bytes}"),
-        ];
-        sandboxed_command(qemu_img, self.user.map(|user| (user, user)), &limits).await
+        Tool::job(qemu_img)
+            .uid(self.user)
+            .allow(format!("/proc/self/fd/{}", self.source.file.as_raw_fd()), Access::Read)
+            .allow(self.partial.directory.join(IMAGE_FILE), Access::Write)
+            .limit(Resource::Cpu, conversion_timeout(self.source.bytes).as_secs())
+            .limit(Resource::As, MAX_MEMORY_BYTES)
+            .limit(Resource::Fsize, file_bytes)
+            .command()
+            .await
     }
 }
 

@@ -1,7 +1,4 @@
 //! Creates an image from the disk of a VM, including the data of its backing images.
-//!
-//! The host has made these files, and `kvm::image` has checked them. Only the data in them comes from a guest, so
-//! `qemu-img` may read them with the rights of this process.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -9,11 +6,12 @@ use std::process::Stdio;
 use std::sync::atomic::AtomicU64;
 
 use plasmavmc_kvm::images::DiskContent;
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
 use plasmavmc_types::Progress;
-use tokio::process::Command;
 
 use super::convert::convert;
-use super::partial::PartialImage;
+use super::partial::{IMAGE_FILE, PartialImage};
 use super::{
     ConvertedImage, ImportError, SourceFormat, TargetPool, acquire_import_slot, blocking_with_timeout,
     supervise_conversion, sync_and_hash, watch_free_space,
@@ -47,9 +45,11 @@ async fn write_flat_image(
     pool: TargetPool<'_>,
     percent: &AtomicU64,
 ) -> Result<(), ImportError> {
-    let mut command = Command::new(qemu_img);
-    // The error messages are parsed, and only in English.
-    command.env("LC_ALL", "C").stdin(Stdio::null());
+    let tool = Tool::job(qemu_img)
+        .files(&disk.files, Access::Read)
+        .own_file(partial.directory.join(IMAGE_FILE), Access::Write);
+    let mut command = tool.command().await.map_err(|source| ImportError::Program { source })?;
+    command.stdin(Stdio::null());
     let converted = convert(command, &disk.node, "qcow2", partial, percent).await;
     match converted.map_err(|source| ImportError::io("run qemu-img in", pool.directory, source))? {
         None => Ok(()),

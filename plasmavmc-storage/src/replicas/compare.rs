@@ -5,17 +5,16 @@
 
 use std::io;
 use std::ops::Range;
-use std::os::fd::AsRawFd;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use plasmavmc_kvm::argv::VmResources;
+use plasmavmc_kvm::tool::Tool;
 use plasmavmc_types::Disk;
 use serde_json::json;
-use tokio::net::UnixStream;
-use tokio::process::Command;
 
-use super::daemon::LOCAL_EXPORT_NAME;
-use super::{ReplicaError, StorageDaemon, close_replica};
+use super::daemon::{LOCAL_EXPORT_NAME, export_locally};
+use super::{ReplicaError, close_replica};
 use crate::map;
 use crate::nbd::NbdClient;
 
@@ -49,18 +48,19 @@ impl ChunkDigests {
 
 /// Hashes the NBD export of this name at a Unix socket. Chunks without data are not read.
 pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
-    // The whole path may be too long for the address of a socket.
-    let directory = socket.parent().unwrap_or(socket);
-    let name = socket.file_name().unwrap_or_default().to_string_lossy();
-    let mut qemu_img = Command::new("qemu-img");
-    qemu_img.current_dir(directory);
-    let server = json!({ "type": "unix", "path": name });
+    let connect = || plasmavmc_kvm::channel::connect(socket).map_err(io::Error::other);
+    let input = OwnedFd::from(connect()?.into_std()?);
+    let server = json!({ "type": "fd", "str": "0" });
     let node = json!({ "driver": "raw", "file": { "driver": "nbd", "server": server, "export": export } });
-    let (_, with_data) =
-        map::matching_blocks(qemu_img, &format!("json:{node}"), CHUNK_BYTES, |extent| !extent.zero).await?;
-    let directory = tokio::fs::File::open(directory).await?;
-    let stream = UnixStream::connect(format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())).await?;
-    let mut disk = NbdClient::open(stream, export).await?;
+    let (_, with_data) = map::matching_blocks(
+        Tool::job("qemu-img"),
+        input.into(),
+        &format!("json:{node}"),
+        CHUNK_BYTES,
+        |extent| !extent.zero,
+    )
+    .await?;
+    let mut disk = NbdClient::open(connect()?, export).await?;
     let size_bytes = disk.size_bytes;
     let mut chunks = Vec::new();
     let mut buffer = vec![0; CHUNK_BYTES as usize];
@@ -78,20 +78,18 @@ pub async fn digests(socket: &Path, export: &str) -> io::Result<ChunkDigests> {
     Ok(ChunkDigests { size_bytes, chunks })
 }
 
-impl StorageDaemon {
-    /// Reads the file of a replica that is not open.
-    pub async fn digests(&self, disk: &Disk, placed: &VmResources) -> Result<ChunkDigests, ReplicaError> {
-        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-        close_replica(path).await?;
-        let disk = Disk {
-            read_only: true,
-            ..disk.clone()
-        };
-        let served = self.export_locally(&disk, placed, false).await?;
-        let read = digests(&served.socket(), LOCAL_EXPORT_NAME).await;
-        served.stop().await;
-        read.map_err(ReplicaError::io("read", path))
-    }
+/// Reads the file of a replica that is not open.
+pub async fn file_digests(disk: &Disk, placed: &VmResources) -> Result<ChunkDigests, ReplicaError> {
+    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    close_replica(path).await?;
+    let disk = Disk {
+        read_only: true,
+        ..disk.clone()
+    };
+    let served = export_locally(&disk, placed, false).await?;
+    let read = digests(&served.socket(), LOCAL_EXPORT_NAME).await;
+    served.stop().await;
+    read.map_err(ReplicaError::io("read", path))
 }
 
 #[cfg(test)]
@@ -133,12 +131,12 @@ mod tests {
             .await
             .unwrap();
         let read = async || {
-            let (daemon, placed) = (StorageDaemon::default(), VmResources::default());
-            let digests = tokio::time::timeout(std::time::Duration::from_secs(60), daemon.digests(&disk, &placed));
+            let placed = VmResources::default();
+            let digests = tokio::time::timeout(std::time::Duration::from_secs(60), file_digests(&disk, &placed));
             digests.await.expect("reading it all takes minutes").unwrap()
         };
         let empty = read().await;
-        let written = Command::new("qemu-io")
+        let written = tokio::process::Command::new("qemu-io")
             .args(["-c", "write -q 400G 4k"])
             .arg(&path)
             .status()

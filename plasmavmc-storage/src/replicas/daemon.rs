@@ -16,7 +16,9 @@ use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::qmp;
 use plasmavmc_kvm::qmp::{ConnectError, Qmp};
-use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_kvm::replicas::{ReplicaKey, ReplicaName};
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
 use plasmavmc_types::Disk;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
@@ -30,7 +32,6 @@ use super::ReplicaError;
 use super::stall::is_process_busy;
 use crate::import::read_stderr;
 use crate::nbd::NbdClient;
-use crate::sandbox::sandboxed_command;
 
 const DAEMON_PROGRAM: &str = "qemu-storage-daemon";
 pub(super) const LOCAL_EXPORT_NAME: &str = "content";
@@ -46,13 +47,6 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// One for QEMU, and one for each liveness probe. Unauthenticated connections count too: a port scanner must not make a
 /// replica look unresponsive.
 const MAX_CONNECTIONS: u32 = 256;
-
-/// How the programs run on this host.
-#[derive(Debug, Clone, Default)]
-pub struct StorageDaemon {
-    /// The user and group of the files of disks; `None`: those of this process.
-    pub user: Option<(u32, u32)>,
-}
 
 /// What to open, and for whom.
 #[derive(Debug, Clone, Copy)]
@@ -104,115 +98,132 @@ impl LocalExport {
     }
 }
 
-impl StorageDaemon {
-    /// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
-    pub async fn export_replica(&self, params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
-        let ReplicaExportParams { disk, placed, keys, .. } = params;
-        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-        close_replica(path).await?;
-        let (socket, address) = listen_tcp(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
-        let export = json!({
-            "type": "nbd",
-            "id": "replica",
-            "node-name": disk_node(&disk.name),
-            "name": params.name.export_name(&disk.name),
-            "writable": true,
-        });
-        // Without it the replica works as well, but gets no snapshots.
-        let monitor = listen_unix(keys, &monitor_socket_name(disk)).ok();
-        let sockets = DaemonSockets { nbd: socket, monitor };
-        let mut child = self.start(disk, placed, sockets, &export, Some(keys)).await?;
-        let greeted = timeout(START_TIMEOUT, wait_for_nbd_greeting(address));
-        let problem = tokio::select! {
-            greeted = greeted => match greeted {
-                Ok(Ok(())) => return Ok(address),
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no response within {} s", START_TIMEOUT.as_secs()),
-            },
-            status = child.wait() => status.map_or_else(|error| error.to_string(), |status| status.to_string()),
-        };
-        Err(start_error(&mut child, path, problem).await)
-    }
+/// Stops older daemons of the same file, and exports it to the primary. Returns the listening address.
+pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
+    let ReplicaExportParams { disk, placed, keys, .. } = params;
+    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    close_replica(path).await?;
+    let (socket, address) = listen_tcp(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
+    let export = json!({
+        "type": "nbd",
+        "id": "replica",
+        "node-name": disk_node(&disk.name),
+        "name": params.name.export_name(&disk.name),
+        "writable": true,
+    });
+    // Without it the replica works as well, but gets no snapshots.
+    let monitor = listen_unix(keys, &monitor_socket_name(disk)).ok();
+    let sockets = DaemonSockets { nbd: socket, monitor };
+    let mut child = start(disk, placed, sockets, &export, Some(keys)).await?;
+    let greeted = timeout(START_TIMEOUT, wait_for_nbd_greeting(address));
+    let problem = tokio::select! {
+        greeted = greeted => match greeted {
+            Ok(Ok(())) => return Ok(address),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {} s", START_TIMEOUT.as_secs()),
+        },
+        status = child.wait() => status.map_or_else(|error| error.to_string(), |status| status.to_string()),
+    };
+    Err(start_error(&mut child, path, problem).await)
+}
 
-    /// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`].
-    pub async fn export_locally(
-        &self,
-        disk: &Disk,
-        placed: &VmResources,
-        is_written: bool,
-    ) -> Result<LocalExport, ReplicaError> {
-        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-        let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
-        // Nobody else can enter it.
-        let directory = tempfile::tempdir().map_err(unreachable)?;
-        let sockets = DaemonSockets {
-            nbd: listen_unix(directory.path(), LOCAL_EXPORT_NAME).map_err(unreachable)?,
-            monitor: Some(listen_unix(directory.path(), &monitor_socket_name(disk)).map_err(unreachable)?),
-        };
-        let node = disk_node(&disk.name);
-        let export = json!({ "type": "nbd", "id": LOCAL_EXPORT_NAME, "node-name": node, "name": LOCAL_EXPORT_NAME, "writable": is_written });
-        let mut child = self.start(disk, placed, sockets, &export, None).await?;
-        let opened = async {
-            let stream = UnixStream::connect(directory.path().join(LOCAL_EXPORT_NAME)).await?;
-            NbdClient::open(stream, LOCAL_EXPORT_NAME).await
-        };
-        match opened.await {
-            Ok(nbd) => Ok(LocalExport { child, directory, nbd }),
-            Err(error) => Err(start_error(&mut child, path, error.to_string()).await),
-        }
+/// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`].
+pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool) -> Result<LocalExport, ReplicaError> {
+    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
+    // Nobody else can enter it.
+    let directory = tempfile::tempdir().map_err(unreachable)?;
+    let sockets = DaemonSockets {
+        nbd: listen_unix(directory.path(), LOCAL_EXPORT_NAME).map_err(unreachable)?,
+        monitor: Some(listen_unix(directory.path(), &monitor_socket_name(disk)).map_err(unreachable)?),
+    };
+    let node = disk_node(&disk.name);
+    let export = json!({ "type": "nbd", "id": LOCAL_EXPORT_NAME, "node-name": node, "name": LOCAL_EXPORT_NAME, "writable": is_written });
+    let mut child = start(disk, placed, sockets, &export, None).await?;
+    let opened = async {
+        let stream = UnixStream::connect(directory.path().join(LOCAL_EXPORT_NAME)).await?;
+        NbdClient::open(stream, LOCAL_EXPORT_NAME).await
+    };
+    match opened.await {
+        Ok(nbd) => Ok(LocalExport { child, directory, nbd }),
+        Err(error) => Err(start_error(&mut child, path, error.to_string()).await),
     }
+}
 
-    /// Starts the program. It is ready some milliseconds later.
-    async fn start(
-        &self,
-        disk: &Disk,
-        placed: &VmResources,
-        sockets: DaemonSockets,
-        export: &Value,
-        keys: Option<&Path>,
-    ) -> Result<Child, ReplicaError> {
-        let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-        let nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
-        // One that serves this server cannot be found by the next, and its locks would keep the VM from starting.
-        let is_ours = keys.is_none();
-        let program = if is_ours { "setpriv" } else { DAEMON_PROGRAM };
-        let mut command = sandboxed_command(Path::new(program), self.user, &[]).await;
-        if is_ours {
-            command.args(["--pdeathsig=KILL", "--", DAEMON_PROGRAM]);
-        }
-        if sockets.monitor.is_some() {
-            command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
-            command.args(["--monitor", "chardev=monitor"]);
-        }
-        for mut node in nodes {
-            // QEMU sends the free space of a disk as zeros if the disk has a replica already.
-            if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
-                node["detect-zeroes"] = "unmap".into();
-            }
-            command.arg("--blockdev").arg(node.to_string());
-        }
-        let mut server = json!({ "addr": { "type": "fd", "str": "0" }, "max-connections": MAX_CONNECTIONS });
-        if let Some(keys) = keys {
-            let key = json!({ "qom-type": "tls-creds-psk", "id": "key", "dir": keys, "endpoint": "server" });
-            command.arg("--object").arg(key.to_string());
-            server["tls-creds"] = "key".into();
-        }
-        command.arg("--nbd-server").arg(server.to_string());
-        command.arg("--export").arg(export.to_string());
-        command
-            // So that people and scripts see which pool it belongs to.
-            .current_dir(path.parent().unwrap_or(path))
-            .stdin(sockets.nbd)
-            .stdout(sockets.monitor.map_or_else(Stdio::null, Stdio::from))
-            .stderr(Stdio::piped())
-            // A signal from this server's terminal is not for it.
-            .process_group(0)
-            .kill_on_drop(is_ours);
-        command
-            .launch()
-            .await
-            .map_err(ReplicaError::io("start the storage daemon for", path))
+/// Starts the program. It is ready some milliseconds later.
+async fn start(
+    disk: &Disk,
+    placed: &VmResources,
+    sockets: DaemonSockets,
+    export: &Value,
+    keys: Option<&Path>,
+) -> Result<Child, ReplicaError> {
+    let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
+    let nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
+    let mut command = daemon_tool(path, &nodes, keys)
+        .command()
+        .await
+        .map_err(ReplicaError::io("start the storage daemon for", path))?;
+    if sockets.monitor.is_some() {
+        command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
+        command.args(["--monitor", "chardev=monitor"]);
     }
+    for mut node in nodes {
+        // QEMU sends the free space of a disk as zeros if the disk has a replica already.
+        if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
+            node["detect-zeroes"] = "unmap".into();
+        }
+        if node["aio"] == "io_uring" {
+            // Its sandbox does not allow that.
+            node["aio"] = "threads".into();
+        }
+        command.arg("--blockdev").arg(node.to_string());
+    }
+    let mut server = json!({ "addr": { "type": "fd", "str": "0" }, "max-connections": MAX_CONNECTIONS });
+    if let Some(keys) = keys {
+        let key = json!({ "qom-type": "tls-creds-psk", "id": "key", "dir": keys, "endpoint": "server" });
+        command.arg("--object").arg(key.to_string());
+        server["tls-creds"] = "key".into();
+    }
+    command.arg("--nbd-server").arg(server.to_string());
+    command.arg("--export").arg(export.to_string());
+    command
+        // So that people and scripts see which pool it belongs to.
+        .current_dir(path.parent().unwrap_or(path))
+        .stdin(sockets.nbd)
+        .stdout(sockets.monitor.map_or_else(Stdio::null, Stdio::from))
+        .stderr(Stdio::piped())
+        // A signal from this server's terminal is not for it.
+        .process_group(0);
+    command
+        .launch()
+        .await
+        .map_err(ReplicaError::io("start the storage daemon for", path))
+}
+
+/// `keys` is set for a replica.
+fn daemon_tool(volume: &Path, nodes: &[Value], keys: Option<&Path>) -> Tool {
+    let mut tool = match keys {
+        // The next server could not find it, and its locks would keep the VM from starting.
+        None => Tool::job(DAEMON_PROGRAM),
+        Some(keys) => ReplicaKey::FILES
+            .iter()
+            .fold(Tool::service(DAEMON_PROGRAM), |tool, name| {
+                tool.own_file(keys.join(name), Access::Read)
+            }),
+    };
+    if nodes.iter().any(|node| node["read-only"] == false) {
+        // It opens the layers of later snapshots, so only its user keeps it from the other files of the pool.
+        tool = tool.allow(volume.with_file_name(""), Access::Modify);
+    }
+    nodes.iter().rev().fold(tool, |tool, node| {
+        let access = if node["read-only"] == true {
+            Access::Read
+        } else {
+            Access::Write
+        };
+        tool.files(node["filename"].as_str(), access)
+    })
 }
 
 /// Listens at a socket in a directory, however long the path of that is.

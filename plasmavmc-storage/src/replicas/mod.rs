@@ -27,9 +27,10 @@ use plasmavmc_types::Disk;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
-pub use compare::{ChunkDigests, digests};
+pub use compare::{ChunkDigests, digests, file_digests};
 pub use daemon::{
-    LocalExport, ReplicaExport, ReplicaExportParams, StorageDaemon, close_replica, list_exports, monitor,
+    LocalExport, ReplicaExport, ReplicaExportParams, close_replica, export_locally, export_replica, list_exports,
+    monitor,
 };
 pub use stall::StallWatch;
 

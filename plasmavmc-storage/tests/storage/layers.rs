@@ -7,7 +7,6 @@ use std::process::Command;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::{QemuImg, layers};
 use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
-use plasmavmc_storage::replicas::StorageDaemon;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
 
 fn tag(number: u8) -> String {
@@ -57,8 +56,7 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
         }],
         ..VmResources::default()
     };
-    let served = StorageDaemon::default()
-        .export_locally(&disk, &placed, false)
+    let served = plasmavmc_storage::replicas::export_locally(&disk, &placed, false)
         .await
         .unwrap();
     let (qmp, volume) = (served.monitor(&disk).await.unwrap(), volume.clone());

@@ -7,6 +7,7 @@
 //! ```
 
 mod callers;
+pub mod confinement;
 mod faults;
 mod outages;
 mod renewals;

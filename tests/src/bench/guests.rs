@@ -134,7 +134,7 @@ pub async fn run(options: &Options) -> Result<Figures> {
 
 async fn measure_agent(directory: &Path, span: Duration, figures: &mut Figures) -> Result<()> {
     let port = directory.join("agent.sock");
-    let telemetry = Telemetry::listen(&port, "measured", None)?;
+    let telemetry = Telemetry::listen(&port, "measured")?;
     let begun = Instant::now();
     let agent = AgentProcess::start(&port)?;
     until_reported(&telemetry, begun).await?;
@@ -153,10 +153,7 @@ async fn measure_host(directory: &Path, span: Duration, figures: &mut Figures) -
     let ports: Vec<PathBuf> = (0..GUESTS)
         .map(|guest| directory.join(format!("{guest}.sock")))
         .collect();
-    let hosts: Result<Vec<Telemetry>, _> = ports
-        .iter()
-        .map(|port| Telemetry::listen(port, "played", None))
-        .collect();
+    let hosts: Result<Vec<Telemetry>, _> = ports.iter().map(|port| Telemetry::listen(port, "played")).collect();
     let hosts = hosts?;
     let playing = tokio::task::spawn_blocking(move || simulate_guests(&ports, span));
     let begun = Instant::now();

@@ -15,7 +15,7 @@ use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_kvm::qmp::connect_oob;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, StorageDaemon};
+use plasmavmc_storage::replicas::ReplicaExportParams;
 use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
 use serde::Serialize;
 use serde_json::json;
@@ -99,7 +99,7 @@ impl BenchQemu {
         fields.disks = vec![disk.clone()];
         let spec = VmSpec::new(fields)?;
         let copies = until("QEMU", QMP_TIMEOUT, async || {
-            Replication::connect(&directory, &spec, None).await
+            Replication::connect(&directory, &spec).await
         })
         .await?;
         let mut pids = vec![qemu.id().context("QEMU has ended")?];
@@ -156,7 +156,7 @@ async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
         ReplicaKey::generate(),
     );
     let keys = file.parent().context("a file in no directory")?;
-    key.write(keys, None)?;
+    key.write(keys)?;
     let opening = ReplicaExportParams {
         disk: &disk,
         placed: &VmResources::default(),
@@ -166,7 +166,7 @@ async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
     };
     let disks = [(
         disk.name.clone(),
-        StorageDaemon::default().export_replica(opening).await?,
+        plasmavmc_storage::replicas::export_replica(opening).await?,
     )]
     .into();
     let replica = ReplicaEndpoint { name, disks, key };

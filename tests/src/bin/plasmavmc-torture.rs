@@ -64,6 +64,8 @@ enum Command {
     Examples(environments::examples::Options),
     /// The key of the cluster is replaced again and again, while hosts fail and everybody calls.
     Tls(access::Options),
+    /// A program in place of QEMU attacks its host and another VM.
+    Confinement,
     #[command(hide = true)]
     VmOwner(adopt::ChildArgs),
     #[command(hide = true)]
@@ -126,6 +128,7 @@ fn main() -> ExitCode {
             environments::examples::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Tls(options) => access::run(&options).and_then(|report| print_figures(&report, report.is_success())),
+        Command::Confinement => access::confinement::run().and_then(|it| print_figures(&it, it.succeeded == 0)),
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),
         Command::VmHeir(at) => block_on(adopt::run_heir(&at)).map(|()| true),
         Command::Lab { hosts, disk_mib } => hold_lab(hosts, disk_mib).map(|()| true),

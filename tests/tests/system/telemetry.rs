@@ -10,7 +10,7 @@ use plasmavmc_tests::bench::guests::{AgentProcess, until_reported};
 async fn agent_and_server_find_each_other_in_every_order() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let port = directory.path().join("agent.sock");
-    let listen = || Telemetry::listen(&port, "web", None);
+    let listen = || Telemetry::listen(&port, "web");
 
     // The agent is first.
     let begun = Instant::now();

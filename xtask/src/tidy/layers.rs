@@ -24,6 +24,7 @@ struct Layer {
 }
 
 const TYPES: &str = "plasmavmc-types";
+const SANDBOX: &str = "plasmavmc-sandbox";
 const EVERYTHING_BELOW_SERVER: &[&str] = &[
     TYPES,
     "plasmavmc-core",
@@ -61,17 +62,23 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: "plasmavmc-kvm",
         // Starts and stops its VMs through the guard's client, and understands the agent in the guest.
-        workspace: &[TYPES, "plasmavmc-guard", "plasmavmc-agent"],
+        workspace: &[TYPES, SANDBOX, "plasmavmc-guard", "plasmavmc-agent"],
         external: None,
         never: STORES,
     },
     Layer {
         name: "plasmavmc-guard",
-        workspace: &[TYPES],
+        workspace: &[TYPES, SANDBOX],
         external: None,
         // Single-threaded, synchronous, no network. Its client library may use tokio; a test in the crate checks that
         // the guard itself does not.
         never: STORES_AND_SERVERS,
+    },
+    Layer {
+        name: SANDBOX,
+        workspace: &[TYPES],
+        external: None,
+        never: RUNTIMES_AND_STORES,
     },
     Layer {
         name: "plasmavmc-net",
@@ -82,14 +89,14 @@ const LAYERS: &[Layer] = &[
     Layer {
         name: "plasmavmc-storage",
         // Reads the headers of images, and runs qemu-img.
-        workspace: &[TYPES, "plasmavmc-kvm"],
+        workspace: &[TYPES, SANDBOX, "plasmavmc-kvm"],
         external: None,
         never: STORES,
     },
     Layer {
         name: "plasmavmc-backup",
         // Shares its protocol with the client there, and speaks HTTPS as the downloads of images do.
-        workspace: &[TYPES, "plasmavmc-storage"],
+        workspace: &[TYPES, SANDBOX, "plasmavmc-storage"],
         external: None,
         never: STORES,
     },
@@ -175,6 +182,7 @@ const LAYERS: &[Layer] = &[
         name: "plasmavmc-host",
         workspace: &[
             TYPES,
+            SANDBOX,
             "chainfire",
             "plasmavmc-core",
             "plasmavmc-proto",

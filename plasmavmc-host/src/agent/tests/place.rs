@@ -16,7 +16,7 @@ use plasmavmc_identity::{Authority, pinned_client_config};
 use plasmavmc_kvm::accel::AccelSetting;
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
-use plasmavmc_kvm::qemu::TestQemu;
+use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_storage::catalogue::Catalogue;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Cache, Entry, Key, Transaction, commit};
@@ -158,9 +158,7 @@ impl TestHost {
         let kvm = Arc::new(Hypervisor {
             vms: self.vms(),
             guard_client: GuardClient::new(self.directory.join("guard"), guard_binary()),
-            qemu: TestQemu::find(None).await.unwrap(),
-            run_as: None,
-            cgroup: None,
+            qemu: InstalledQemu::find(None).await.unwrap(),
         });
         let pool = LocalPool {
             directory: self.pool(),

@@ -17,7 +17,7 @@ async fn assert_connects(listener: &Listener) {
 async fn a_path_of_any_length_can_be_offered_and_reached() {
     let root = tempfile::tempdir().unwrap();
     for directory in [root.path().to_owned(), long_directory(root.path())] {
-        let listener = Listener::bind(&directory.join("qga.sock"), None).unwrap();
+        let listener = Listener::bind(&directory.join("qga.sock")).unwrap();
         let mode = std::fs::metadata(listener.path()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{directory:?}");
         assert_connects(&listener).await;
@@ -31,7 +31,7 @@ async fn a_listener_replaces_a_stale_socket_and_leaves_nothing_behind() {
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     assert!(matches!(connect(&path), Err(SocketError::Refused { .. })));
 
-    let listener = Listener::bind(&path, None).unwrap();
+    let listener = Listener::bind(&path).unwrap();
     assert_connects(&listener).await;
     drop(listener);
     assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 0);
@@ -42,8 +42,8 @@ async fn a_listener_replaces_a_stale_socket_and_leaves_nothing_behind() {
 async fn an_older_listener_does_not_remove_the_file_of_a_newer_one() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("qga.sock");
-    let older = Listener::bind(&path, None).unwrap();
-    let newer = Listener::bind(&path, None).unwrap();
+    let older = Listener::bind(&path).unwrap();
+    let newer = Listener::bind(&path).unwrap();
     drop(older);
     assert_connects(&newer).await;
 }
@@ -53,10 +53,7 @@ async fn what_is_no_socket_is_not_removed() {
     let root = tempfile::tempdir().unwrap();
     let path = root.path().join("precious");
     std::fs::write(&path, "data").unwrap();
-    assert!(matches!(
-        Listener::bind(&path, None),
-        Err(SocketError::NotASocket { .. })
-    ));
+    assert!(matches!(Listener::bind(&path), Err(SocketError::NotASocket { .. })));
     assert_eq!(std::fs::read(&path).unwrap(), b"data");
 }
 
@@ -64,7 +61,7 @@ async fn what_is_no_socket_is_not_removed() {
 async fn a_name_that_can_never_fit_is_refused_with_the_limit() {
     let root = tempfile::tempdir().unwrap();
     let path = long_directory(root.path()).join("n".repeat(120));
-    let refused = Listener::bind(&path, None).unwrap_err();
+    let refused = Listener::bind(&path).unwrap_err();
     assert!(
         matches!(refused, SocketError::NameTooLong { limit: 80..=95, .. }),
         "{refused}"
@@ -74,7 +71,7 @@ async fn a_name_that_can_never_fit_is_refused_with_the_limit() {
 #[tokio::test]
 async fn a_peer_that_accepts_nobody_is_told_from_one_that_is_gone() {
     let root = tempfile::tempdir().unwrap();
-    let listener = Listener::bind(&root.path().join("busy.sock"), None).unwrap();
+    let listener = Listener::bind(&root.path().join("busy.sock")).unwrap();
     let mut held = Vec::new();
     let refused = loop {
         match connect(listener.path()) {

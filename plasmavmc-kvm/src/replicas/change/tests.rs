@@ -48,7 +48,7 @@ async fn start(disk: &Disk) -> (ReplicationTestQemu, Replication) {
     let spec = VmSpec::new(fields).unwrap();
     let begun = Instant::now();
     loop {
-        match Replication::connect(qemu.directory.path(), &spec, None).await {
+        match Replication::connect(qemu.directory.path(), &spec).await {
             Ok(copies) => return (qemu, copies),
             Err(error) => assert!(begun.elapsed() < DISK_COMMAND_TIMEOUT, "{error}"),
         }

@@ -9,7 +9,7 @@ use plasmavmc_kvm::argv::{
     Accelerator, HotplugKind, ImageMedium, ResolvedImage, VmResources, command_line, drive_node, file_node, netdev_id,
     plug_disk, plug_nic,
 };
-use plasmavmc_kvm::qemu::{QemuVersion, TestQemu};
+use plasmavmc_kvm::qemu::{InstalledQemu, QemuVersion};
 use plasmavmc_kvm::runtime::RuntimeDirectory;
 use plasmavmc_types::{
     Disk, DiskFormat, DiskLocation, MacAddress, Nic, NicNetwork, ShortName, VmName, VmSpec, VmSpecFields,
@@ -94,7 +94,7 @@ fn open_taps(case: &mut ArgvCase) -> Vec<OwnedFd> {
 
 #[tokio::test]
 async fn qemu_takes_every_case_and_opens_what_was_meant() {
-    let version = TestQemu::find(None).await.unwrap().version();
+    let version = InstalledQemu::find(None).await.unwrap().version();
     let mut taken = 0;
     for name in all("/images").into_iter().map(|case| case.name) {
         let root = tempfile::tempdir().unwrap();
@@ -109,7 +109,7 @@ async fn qemu_takes_every_case_and_opens_what_was_meant() {
         let vms = deep_vms(root.path());
         if case.placed.seed.is_some() {
             let directory = RuntimeDirectory::create(&vms, id()).unwrap();
-            directory.write_seed(&[0; 2048], None).unwrap();
+            directory.write_seed(&[0; 2048]).unwrap();
         }
         let mut running = RunningQemu::start(&case.command_line(), &vms).await;
         drop(taps);

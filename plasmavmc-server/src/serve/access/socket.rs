@@ -166,8 +166,8 @@ fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
     Some(format!("{}:{:04X}", words.collect::<String>(), address.port()))
 }
 
-/// Whether somebody has added this user to the group. A main group does not count: the package makes a system user of
-/// the same name, which QEMUs run as, and a guest that breaks out of its QEMU must not control the cluster.
+/// Whether somebody has added this user to the group. A main group does not count: earlier packages created a system
+/// user of the same name for QEMU.
 fn is_in_admin_group(user: u32, users: &str, groups: &str) -> bool {
     let is_member = |name: &str| {
         groups.lines().any(|line| {

@@ -152,10 +152,7 @@ impl Guest {
 
     /// Listens on a port of the guest.
     pub fn listen(&self, port: &str, inbox_bytes: usize) -> Result<Channel> {
-        let options = ChannelOptions {
-            inbox_bytes,
-            owner: None,
-        };
+        let options = ChannelOptions { inbox_bytes };
         Ok(Channel::listen(&self.socket(port), options)?)
     }
 

@@ -97,7 +97,7 @@ impl TwoAgentGuest {
     }
 
     fn listen(guest: Guest) -> Result<Self> {
-        let telemetry = Telemetry::listen(&guest.socket(TELEMETRY_PORT), "the tortured guest", None)?;
+        let telemetry = Telemetry::listen(&guest.socket(TELEMETRY_PORT), "the tortured guest")?;
         Ok(Self { guest, telemetry })
     }
 

@@ -1,15 +1,13 @@
 //! The directory of a test's VMs. No QEMU and no guard of the test ever outlives it, even if the test is killed.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_kvm::argv::{Accelerator, QemuCapabilities, UefiFirmwares};
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::{Hypervisor, Machine, StartPlan, launch};
-use plasmavmc_kvm::qemu::TestQemu;
+use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_types::{AttemptId, VmId, VmSpec};
 use rustix::process::Pid;
 use uuid::Uuid;
@@ -81,23 +79,12 @@ impl TestHost {
         })
     }
 
-    /// A host whose QEMUs run as this user. They can traverse its directory but not list it.
-    pub async fn with_user(owner: ProcessOwner) -> Result<Self> {
-        let mut test_host = Self::new().await?;
-        std::fs::set_permissions(&test_host.directory, PermissionsExt::from_mode(0o711))?;
-        let host = Arc::get_mut(&mut test_host.hypervisor).context("the host is shared already")?;
-        host.run_as = Some(owner);
-        Ok(test_host)
-    }
-
     /// Uses a directory that another process created and will clean up.
     pub async fn in_directory(directory: &Path) -> Result<Self> {
         let host = Hypervisor {
             vms: directory.join("vms"),
             guard_client: GuardClient::new(directory.join("guard"), guard_binary()?),
-            qemu: TestQemu::find(None).await?,
-            run_as: None,
-            cgroup: None,
+            qemu: InstalledQemu::find(None).await?,
         };
         Ok(Self {
             directory: directory.to_owned(),

@@ -51,6 +51,9 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
         let journal = Journal::follow(cluster, &id);
         let vm = until_protected(&cluster.client(0)?, &id).await?;
         let (owner, replica) = primary_and_replica(cluster, &vm)?;
+        plasmavmc_tests::access::confinement::confined_uid(
+            plasmavmc_tests::replicas::replica_daemons(cluster, replica)[0],
+        )?;
         let (third, before) = (3 - owner - replica, journal.until_more_writes().await?.newest);
         let taken =
             "plasmavmc vm snapshot create db one; says 'one .* [a-z0-9-]+,[a-z0-9-]+' plasmavmc vm snapshot list db";

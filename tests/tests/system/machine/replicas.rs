@@ -11,7 +11,7 @@ use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, StorageDaemon, digests, list_exports};
+use plasmavmc_storage::replicas::{ReplicaExportParams, digests, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
@@ -35,7 +35,6 @@ struct ReplicaFixture {
     disks: Vec<Disk>,
     /// Where the other host has the files.
     there: VmResources,
-    daemon: StorageDaemon,
     keys: PathBuf,
     exports: u64,
 }
@@ -70,7 +69,7 @@ impl ReplicaFixture {
         plan.resources.copies = true;
         let runtime = place.hypervisor().vms.join(plan.id.to_string());
         let machine = launch(place.hypervisor(), plan).await?;
-        let copies = Replication::connect(&runtime, &spec, None).await?;
+        let copies = Replication::connect(&runtime, &spec).await?;
         machine.cont().await?;
         wait_for_boot(&machine).await?;
         for device in ["vda", "vdb"] {
@@ -86,7 +85,6 @@ impl ReplicaFixture {
             copies,
             disks,
             there,
-            daemon: StorageDaemon::default(),
             keys: path("there"),
             exports: 0,
         })
@@ -97,7 +95,7 @@ impl ReplicaFixture {
         self.exports += 1;
         let name = ReplicaName::new(COPY, self.exports, "boot-1");
         let key = ReplicaKey::generate();
-        key.write(&self.keys, None)?;
+        key.write(&self.keys)?;
         let mut disks = BTreeMap::new();
         for disk in &self.disks {
             let opening = ReplicaExportParams {
@@ -107,7 +105,10 @@ impl ReplicaFixture {
                 address: "127.0.0.1:0".parse()?,
                 keys: &self.keys,
             };
-            disks.insert(disk.name.clone(), self.daemon.export_replica(opening).await?);
+            disks.insert(
+                disk.name.clone(),
+                plasmavmc_storage::replicas::export_replica(opening).await?,
+            );
         }
         Ok(ReplicaEndpoint { name, disks, key })
     }
@@ -196,7 +197,7 @@ impl ReplicaFixture {
         self.copies.start_export().await?;
         for disk in &self.disks {
             let here = digests(&self.copies.export_socket(), disk.name.as_str()).await?;
-            let there = self.daemon.digests(disk, &self.there).await?;
+            let there = plasmavmc_storage::replicas::file_digests(disk, &self.there).await?;
             let differences = here.differing_ranges(&there);
             for damaged in [3 << 20, 40 << 20, 41 << 20] {
                 ensure!(
@@ -218,7 +219,7 @@ impl ReplicaFixture {
     async fn restart(self, replica: &ReplicaEndpoint) -> Result<Self> {
         let spec = self.machine.state().borrow().spec.clone();
         self.copies.close().await;
-        let copies = Replication::connect(&self.runtime, &spec, None).await?;
+        let copies = Replication::connect(&self.runtime, &spec).await?;
         let old = ReplicaName::new(COPY, self.exports - 1, "boot-1");
         let found = copies.attached_replicas(&[old, replica.name.clone()]).await?;
         ensure!(

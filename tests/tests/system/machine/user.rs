@@ -1,10 +1,9 @@
 //! A QEMU that does not run as root, although its server does.
 
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_guard::wire::ProcessOwner;
 use plasmavmc_kvm::adopt::adopt_all;
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_tests::lab::machine::{TestHost, boot_id, disk, micro_spec, wait_for_agent, wait_for_boot};
@@ -12,25 +11,23 @@ use plasmavmc_types::{DiskFormat, QemuExit, VmSpec};
 
 use super::{SOON, STOP, at_this_place, cause, exec, in_runtime};
 
-/// The user `nobody` on every Linux.
-const USER: u32 = 65534;
 const DISK_MB: u64 = 8;
 
-/// The micro guest from world-readable files, with a disk that belongs to the user.
+/// The micro guest from files that only root can read.
 fn spec(place: &TestHost) -> Result<VmSpec> {
     let image = place.directory().join("data.raw");
     std::fs::File::create(&image)?.set_len(DISK_MB * 1024 * 1024)?;
-    chown(&image, Some(USER), Some(USER))?;
+    std::fs::set_permissions(place.directory(), PermissionsExt::from_mode(0o700))?;
     let spec = micro_spec("unprivileged", "", |_| {})?;
     let mut boot = spec.direct_boot.clone().context("it is booted directly")?;
-    let readable = |from: &Path, name: &str| -> Result<_> {
+    let private = |from: &Path, name: &str| -> Result<_> {
         let to = place.directory().join(name);
         std::fs::copy(from, &to)?;
-        std::fs::set_permissions(&to, PermissionsExt::from_mode(0o644))?;
+        std::fs::set_permissions(&to, PermissionsExt::from_mode(0o600))?;
         Ok(to)
     };
-    boot.kernel = readable(&boot.kernel, "kernel")?;
-    boot.initrd = boot.initrd.map(|initrd| readable(&initrd, "initrd")).transpose()?;
+    boot.kernel = private(&boot.kernel, "kernel")?;
+    boot.initrd = boot.initrd.map(|initrd| private(&initrd, "initrd")).transpose()?;
     let data = disk("data", &image, DiskFormat::Raw, DISK_MB)?;
     Ok(spec.edit(|fields| {
         fields.direct_boot = Some(boot);
@@ -49,24 +46,21 @@ fn ids(machine: &Machine, what: &str) -> Result<Vec<u32>> {
 #[test]
 fn a_qemu_of_another_user_works_is_adopted_and_stops() {
     in_runtime(async {
-        let owner = ProcessOwner {
-            uid: USER,
-            gid: USER,
-            groups: Vec::new(),
-        };
-        let place = TestHost::with_user(owner).await.unwrap();
+        let place = TestHost::new().await.unwrap();
         at_this_place(place, async |place| {
             let machine = place.launch(spec(&place)?).await?;
             machine.cont().await?;
             wait_for_boot(&machine).await?;
+            let user = ids(&machine, "Uid:")?[0];
+            assert!(user > 1 << 30);
             for what in ["Uid:", "Gid:"] {
-                assert_eq!(ids(&machine, what)?, [USER; 4], "{what}");
+                assert_eq!(ids(&machine, what)?, [user; 4], "{what}");
             }
             assert_eq!(ids(&machine, "Groups:")?, Vec::<u32>::new());
             assert_eq!(ids(&machine, "NoNewPrivs:")?, [1]);
             assert_eq!(ids(&machine, "CapEff:")?, [0]);
             let directory = place.hypervisor().vms.join(machine.key().vm.to_string());
-            assert_eq!(directory.metadata()?.uid(), USER);
+            assert_eq!(directory.metadata()?.gid(), user);
             assert_eq!(
                 directory.join("machine.json").metadata()?.uid(),
                 0,

@@ -1,0 +1,143 @@
+//! The cgroups of VMs and of the programs that work for them. The server itself is outside of this tree.
+//!
+//! ```text
+//! ROOT/host            the guard and the name servers, once the server that started them has stopped
+//! ROOT/vms/vm-ID       one QEMU. It is frozen as a whole
+//! ROOT/vms/services    swtpm and the storage daemons of replicas, which guests wait for
+//! ROOT/vms/jobs        backups, imports, qemu-img
+//! ROOT/vms/adopted     QEMUs that were started without a cgroup
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+use plasmavmc_guard::wire::Cgroup;
+use plasmavmc_types::{VmId, VmSpec};
+
+const CONTROLLERS: [&str; 3] = ["cpu", "memory", "io"];
+/// The kernel's default is 100.
+const WEIGHTS: [(&str, u16); 5] = [
+    ("host", 1000),
+    ("vms", 100),
+    ("vms/services", 400),
+    ("vms/jobs", 25),
+    ("vms/adopted", 400),
+];
+const WEIGHT_PER_VCPU: u32 = 100;
+/// For QEMU itself, and for the code that it translates without KVM.
+const BASE_OVERHEAD_MB: u64 = 1536;
+/// For the metadata caches of a disk's layers.
+const DISK_OVERHEAD_MB: u64 = 512;
+
+/// The tree of this process, or why it has none.
+static ROOT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+
+/// Creates the tree below a delegated cgroup. If that fails, everything runs without cgroups.
+pub fn init(root: &Path) {
+    ROOT.get_or_init(|| {
+        create_tree(root)
+            .map(|()| root.to_owned())
+            .map_err(|error| error.to_string())
+    });
+}
+
+/// Returns the root of the tree, or the reason why there is none.
+pub fn root() -> Result<&'static Path, &'static str> {
+    ROOT.get()
+        .ok_or("the setting cgroup is not set")?
+        .as_deref()
+        .map_err(String::as_str)
+}
+
+fn create_tree(root: &Path) -> io::Result<()> {
+    let available = fs::read_to_string(root.join("cgroup.controllers"))
+        .map_err(|_| io::Error::other(format!("{} is not a cgroup v2 directory", root.display())))?;
+    if let Some(missing) = CONTROLLERS
+        .iter()
+        .find(|name| !available.split_whitespace().any(|it| it == **name))
+    {
+        return Err(io::Error::other(format!(
+            "{} lacks the {missing} controller",
+            root.display()
+        )));
+    }
+    WEIGHTS
+        .iter()
+        .try_for_each(|(group, _)| fs::create_dir_all(root.join(group)))?;
+    // A cgroup that distributes resources cannot have processes of its own.
+    move_processes(root, &root.join("host"), "")?;
+    move_processes(&root.join("host"), &root.join("vms/adopted"), "qemu-")?;
+    for parent in [root, &root.join("vms")] {
+        write(
+            parent,
+            "cgroup.subtree_control",
+            &format!("+{}", CONTROLLERS.join(" +")),
+        )?;
+    }
+    for (group, weight) in WEIGHTS {
+        write(&root.join(group), "cpu.weight", &weight.to_string())?;
+        // Not every kernel has this file.
+        let _ = write(&root.join(group), "io.weight", &weight.to_string());
+    }
+    Ok(())
+}
+
+fn move_processes(from: &Path, to: &Path, name_prefix: &str) -> io::Result<()> {
+    for pid in fs::read_to_string(from.join("cgroup.procs"))?.lines() {
+        if fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.starts_with(name_prefix)) {
+            // It may have exited.
+            let _ = write(to, "cgroup.procs", pid);
+        }
+    }
+    Ok(())
+}
+
+fn write(group: &Path, name: &str, value: &str) -> io::Result<()> {
+    let path = group.join(name);
+    let written = File::options()
+        .write(true)
+        .open(&path)
+        .and_then(|mut file| file.write_all(value.as_bytes()));
+    written.map_err(|error| io::Error::other(format!("cannot write {}: {error}", path.display())))
+}
+
+/// The file with which a job or a service joins its cgroup.
+pub fn membership_file(is_job: bool) -> io::Result<Option<File>> {
+    let group = if is_job { "vms/jobs" } else { "vms/services" };
+    root()
+        .ok()
+        .map(|root| File::options().write(true).open(root.join(group).join("cgroup.procs")))
+        .transpose()
+}
+
+pub(crate) fn for_vm(id: VmId, spec: &VmSpec) -> Option<Cgroup> {
+    Some(Cgroup {
+        directory: format!("{}/vms/vm-{id}", root().ok()?.display()),
+        cpu_weight: (spec.vcpus * WEIGHT_PER_VCPU).min(10_000).try_into().ok(),
+        memory_max: Some(memory_limit_bytes(spec)),
+    })
+}
+
+/// Raises the memory limit of a running VM that gets another disk.
+pub(crate) fn update_limit(id: VmId, spec: &VmSpec) {
+    if let Some(cgroup) = for_vm(id, spec) {
+        // A QEMU of an older version has neither a cgroup nor a limit.
+        let _ = write(
+            cgroup.directory.as_ref(),
+            "memory.max",
+            &memory_limit_bytes(spec).to_string(),
+        );
+    }
+}
+
+/// The limit is for a QEMU that leaks or was taken over. It is generous, because exceeding it kills the VM.
+fn memory_limit_bytes(spec: &VmSpec) -> u64 {
+    let disks_mb: u64 = spec
+        .disks
+        .iter()
+        .map(|disk| DISK_OVERHEAD_MB + disk.size_mb / 1024)
+        .sum();
+    (spec.memory_mb + spec.memory_mb / 16 + BASE_OVERHEAD_MB + disks_mb) << 20
+}

@@ -1,0 +1,105 @@
+//! The sandbox of a QEMU. It gets every disk as a descriptor, so it needs no access to a pool, and no file changes its
+//! owner for it.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use plasmavmc_guard::wire::{InheritedFile, OpenMode, SpawnRequest};
+use plasmavmc_sandbox::{Access, Policy, User};
+use plasmavmc_types::{NicNetwork, VmId};
+use serde_json::Value;
+
+use crate::accel::Accelerator;
+use crate::images::layers::LAYER_INFIX;
+use crate::qmp::files::node_file;
+use crate::runtime::StartRecord;
+use crate::{file, tool};
+
+const KVM_DEVICE: &str = "/dev/kvm";
+const RESOLVER_CONFIG: &str = "/etc/resolv.conf";
+
+/// Why QEMU runs as the server's user.
+#[derive(Debug, thiserror::Error)]
+pub enum SharedUser {
+    #[error("the server does not run as root, or runs in an unprivileged container")]
+    Unprivileged,
+    #[error("only root may open {KVM_DEVICE} (chgrp kvm {KVM_DEVICE}; chmod 660 {KVM_DEVICE})")]
+    KvmDevice,
+    #[error("only root may run the QEMU executable")]
+    Executable,
+}
+
+/// Returns the user for the QEMU of a VM.
+pub fn qemu_user(vm: VmId, program: &Path, uses_kvm: bool) -> Result<User, SharedUser> {
+    let mut user = User::for_qemu(vm).ok_or(SharedUser::Unprivileged)?;
+    if uses_kvm {
+        user.groups.extend(
+            std::fs::metadata(KVM_DEVICE)
+                .ok()
+                .map(|device| device.gid())
+                .filter(|gid| *gid != 0),
+        );
+        if !user.passes(|| tool::can_open(KVM_DEVICE.as_ref(), Access::Write)) {
+            return Err(SharedUser::KvmDevice);
+        }
+    }
+    user.passes(|| tool::can_open(program, Access::Read))
+        .then_some(user)
+        .ok_or(SharedUser::Executable)
+}
+
+/// Adds the sandbox to a request, and replaces the paths in its arguments with descriptors.
+pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
+    let mut policy = Policy {
+        has_network: true,
+        ..Policy::default()
+    };
+    policy
+        .allow(".", Access::Sockets)
+        .allow(file::CONSOLE_LOG, Access::Write)
+        .allow(tool::installation(request.program.as_ref()), Access::Read)
+        // After an upgrade, Debian keeps the modules of running QEMUs here.
+        .allow("/run/qemu", Access::Read)
+        .allow(RESOLVER_CONFIG, Access::Read);
+    if record.host.accelerator == Accelerator::Kvm {
+        policy.allow(KVM_DEVICE, Access::Write);
+    }
+    // User-mode networking has to see a new version of the file. Its directory may have secrets that root can read.
+    if request.owner.is_some()
+        && record.spec.nics.iter().any(|nic| nic.network == NicNetwork::User)
+        && let Ok(config) = std::fs::canonicalize(RESOLVER_CONFIG)
+    {
+        policy.allow(config.with_file_name(""), Access::Read);
+    }
+    let mut fd_sets = Vec::new();
+    let mut arguments = request.arguments.iter_mut();
+    while let Some(option) = arguments.next() {
+        let fd = InheritedFile::FIRST_FD + request.files.len() as i32;
+        if matches!(option.as_str(), "-kernel" | "-initrd")
+            && let Some(path) = arguments.next()
+        {
+            policy.allow(&*path, Access::Read);
+            request
+                .files
+                .push(InheritedFile(path.as_str().into(), OpenMode::Reopen));
+            *path = format!("/proc/self/fd/{fd}");
+        } else if option == "-append" {
+            // Free text, which may look like an option.
+            arguments.next();
+        } else if option == "-blockdev"
+            && let Some(text) = arguments.next()
+            && let Ok(mut node) = serde_json::from_str::<Value>(text)
+            && let Some(file) = node_file(&node)
+        {
+            node["filename"] = format!("/dev/fdset/{fd}").into();
+            *text = node.to_string();
+            // For people who read the command line. Layers would make it too long.
+            let path = file.0.to_string_lossy().replace(',', ",,");
+            let label = if path.contains(LAYER_INFIX) { "layer" } else { &path };
+            fd_sets.extend(["-add-fd".to_owned(), format!("fd={fd},set={fd},opaque={label}")]);
+            request.files.push(file);
+        }
+    }
+    request.arguments.extend(fd_sets);
+    request.sandbox = Some(policy);
+}

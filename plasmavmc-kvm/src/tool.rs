@@ -1,0 +1,216 @@
+//! Runs qemu-img, storage daemons and swtpm in a sandbox.
+//!
+//! Unlike QEMU, they cannot take their files as descriptors. So the files of a VM, which have its id in their names, get
+//! the group of that VM's tools, and images get a group that all tools have. Owners do not change, and other files do not
+//! change at all. A tool that still could not open its files, as on NFS with root squash, keeps the server's user.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, Policy, Sandbox, User};
+use plasmavmc_types::VmId;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use rustix::process::Resource;
+use tokio::process::Command;
+
+use crate::cgroups;
+
+const STORAGE_TIMEOUT: Duration = Duration::from_secs(30);
+const IMAGE_PREFIX: &str = "image-";
+
+/// A program, and the files that it may open.
+#[derive(Debug, Default)]
+#[must_use]
+pub struct Tool {
+    program: PathBuf,
+    files: Vec<(PathBuf, Access)>,
+    /// Those of `files` that were made for this tool.
+    own_files: Vec<PathBuf>,
+    policy: Policy,
+    setup: ChildSetup,
+    uid: Option<u32>,
+}
+
+impl Tool {
+    /// A program that ends with the server.
+    pub fn job(program: impl AsRef<Path>) -> Self {
+        let mut tool = Self::service(program);
+        tool.setup.is_job = true;
+        tool
+    }
+
+    /// A program that a running VM depends on. It outlives the server.
+    pub fn service(program: impl AsRef<Path>) -> Self {
+        Self {
+            program: resolve_program(program.as_ref()),
+            ..Self::default()
+        }
+    }
+
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
+    pub fn files<P: Into<PathBuf>>(mut self, paths: impl IntoIterator<Item = P>, access: Access) -> Self {
+        self.files.extend(paths.into_iter().map(|path| (path.into(), access)));
+        self
+    }
+
+    /// Adds a file that gets the tool's group whatever its name is.
+    pub fn own_file(mut self, path: PathBuf, access: Access) -> Self {
+        self.own_files.push(path.clone());
+        self.files([path], access)
+    }
+
+    /// Allows a path as far as its permissions do.
+    pub fn allow(mut self, path: impl Into<PathBuf>, access: Access) -> Self {
+        self.policy.allow(path, access);
+        self
+    }
+
+    pub fn limit(mut self, resource: Resource, value: u64) -> Self {
+        self.setup.limits.push((resource, value));
+        self
+    }
+
+    /// Chooses the user. By default, it follows from the names of the files.
+    pub fn uid(self, uid: Option<u32>) -> Self {
+        Self { uid, ..self }
+    }
+
+    /// Returns the command, without arguments.
+    pub async fn command(self) -> io::Result<Command> {
+        tokio::time::timeout(STORAGE_TIMEOUT, tokio::task::spawn_blocking(|| self.prepare())).await??
+    }
+
+    fn prepare(mut self) -> io::Result<Command> {
+        let user = self.grant_files();
+        self.policy.paths.extend(self.files);
+        self.policy.allow(installation(&self.program), Access::Read);
+        self.setup.sandbox = Some(Sandbox::new(user.as_ref(), Some(&self.policy))?);
+        self.setup.cgroup = cgroups::membership_file(self.setup.is_job)?;
+        let mut command = Command::new(self.program);
+        // Error messages are parsed, so they must be in English.
+        command.env_clear().env("LC_ALL", "C").kill_on_drop(self.setup.is_job);
+        self.setup.apply_to(command.as_std_mut());
+        Ok(command)
+    }
+
+    /// Returns the tool's user, if it can open all files.
+    fn grant_files(&self) -> Option<User> {
+        let vm = self.files.iter().find_map(|(path, _)| vm_of_file(path));
+        let user = self.uid.map_or_else(|| User::for_tools(vm), User::with_id)?;
+        for (path, _) in &self.files {
+            // The trial below shows whether it has worked.
+            if self.own_files.contains(path) || vm.is_some() && vm_of_file(path) == vm {
+                let _ = share_with_group(path, user.gid);
+            } else if is_pool_image(path) {
+                let _ = share_with_group(path, IMAGES_GID);
+            }
+        }
+        let can_open_all =
+            || can_open(&self.program, Access::Read) && self.files.iter().all(|(path, access)| can_open(path, *access));
+        user.passes(can_open_all).then_some(user)
+    }
+}
+
+/// Whether tools can run as unprivileged users in a pool. May hang with its storage.
+pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
+    let probe = tempfile::Builder::new().prefix(".probe-").tempfile_in(pool)?;
+    Ok(Tool::job("qemu-img")
+        .own_file(probe.path().to_owned(), Access::Write)
+        .grant_files()
+        .is_some())
+}
+
+fn vm_of_file(path: &Path) -> Option<VmId> {
+    path.file_name()?
+        .to_str()?
+        .split('.')
+        .skip(1)
+        .filter_map(|part| part.parse().ok())
+        .last()
+}
+
+fn is_pool_image(path: &Path) -> bool {
+    let digest = path
+        .file_name()
+        .and_then(|name| name.to_str()?.strip_prefix(IMAGE_PREFIX));
+    digest.is_some_and(|digest| digest.len() >= 16 && digest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+/// Gives a group the permissions of the owner. Follows no link, because swtpm can create files.
+fn share_with_group(path: &Path, gid: u32) -> io::Result<()> {
+    let file = File::from(rustix::fs::open(
+        path,
+        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
+    let found = file.metadata()?;
+    let mode = (found.mode() & 0o707) | ((found.mode() & 0o700) >> 3);
+    if (found.is_file() || found.is_dir()) && (found.gid(), found.mode() & 0o777) != (gid, mode) {
+        let opened = format!("/proc/self/fd/{}", file.as_raw_fd());
+        chown(&opened, None, Some(gid))?;
+        fs::set_permissions(opened, Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
+
+/// Only a denial counts. The tool reports any other problem itself.
+pub(crate) fn can_open(path: &Path, access: Access) -> bool {
+    let mut needed = rustix::fs::Access::READ_OK;
+    needed.set(rustix::fs::Access::WRITE_OK, access == Access::Write);
+    rustix::fs::accessat(CWD, path, needed, AtFlags::EACCESS) != Err(rustix::io::Errno::ACCESS)
+}
+
+/// The prefix with the libraries and firmware of a QEMU program, or else the program alone.
+pub(crate) fn installation(program: &Path) -> PathBuf {
+    let program = program.canonicalize().unwrap_or_else(|_| program.to_owned());
+    let prefix = program
+        .ancestors()
+        .nth(2)
+        .filter(|prefix| prefix.join("share/qemu").is_dir());
+    prefix.unwrap_or(&program).to_owned()
+}
+
+/// Resolves a program name without a directory through `PATH`. Returns it unchanged if it is not found.
+pub(crate) fn resolve_program(program: &Path) -> PathBuf {
+    if program.components().count() > 1 {
+        return std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
+    }
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut found = std::env::split_paths(&path).map(|directory| directory.join(program));
+    found.find(|path| path.is_file()).unwrap_or_else(|| program.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_tool_gets_its_own_file_and_nothing_else_also_as_the_servers_user() {
+        let script = r#"open my $own, '+<', $ARGV[0] or die "own: $!"; chmod 04777, $own;
+            die 'other' if open my $other, '<', $ARGV[1]; die 'socket' if socket my $socket, 2, 1, 0; die 'fork' if defined fork; print $<"#;
+        for (mode, has_own_user) in [(0o711, plasmavmc_sandbox::can_switch_users()), (0o700, false)] {
+            let pool = tempfile::tempdir().unwrap();
+            fs::set_permissions(&pool, Permissions::from_mode(mode)).unwrap();
+            let [own, other] = [1, 2].map(|vm| pool.path().join(format!("disk.{}", uuid::Uuid::from_u128(vm))));
+            File::create(&own).unwrap();
+            if plasmavmc_sandbox::has_landlock() {
+                File::create(&other).unwrap();
+            }
+            let mut perl = Tool::job("perl").files([&own], Access::Write).command().await.unwrap();
+            let output = perl.args(["-e", script]).args([&own, &other]).output().await.unwrap();
+            assert!(output.status.success(), "{output:?}");
+            assert_eq!(
+                output.stdout != rustix::process::getuid().as_raw().to_string().as_bytes(),
+                has_own_user
+            );
+            assert_eq!(own.metadata().unwrap().mode() & 0o4002, 0);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Confines a process that handles data of guests, images or repositories.
+//!
+//! There are three independent layers: an unprivileged user without capabilities, Landlock rules that list every file
+//! that the process may open, and a seccomp filter for what these two do not cover. A kernel without Landlock gets the
+//! other two; [`has_landlock`] and [`can_switch_users`] tell the operator.
+//!
+//! `cargo xtask prove confinement` attacks it from the inside.
+
+mod sys;
+mod syscalls;
+mod users;
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
+
+use landlock::{
+    ABI, Access as _, AccessFs, BitFlags, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, Scope,
+    path_beneath_rules,
+};
+use rustix::process::{Gid, Uid};
+use rustix::thread::{self, CapabilitySet};
+use serde::{Deserialize, Serialize};
+pub use sys::ChildSetup;
+pub use users::{IMAGES_GID, User, can_switch_users};
+
+/// Older kernels enforce as much of it as they can.
+const LANDLOCK_ABI: ABI = ABI::V9;
+/// Programs, libraries and their configuration, which every sandbox may read.
+const SYSTEM_PATHS: &[&str] = &[
+    "/usr",
+    "/lib",
+    "/lib64",
+    "/bin",
+    "/nix/store",
+    "/etc/ld.so.cache",
+    "/etc/localtime",
+    "/etc/gnutls",
+    "/etc/gcrypt",
+    "/etc/ssl/openssl.cnf",
+    "/proc/sys/crypto",
+    "/proc/sys/vm",
+    "/proc/cpuinfo",
+    "/proc/meminfo",
+    "/sys/devices",
+    "/sys/kernel/mm",
+    "/sys/module",
+    "/dev/urandom",
+    "/dev/random",
+];
+
+/// What a process may do with a file, or below a directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Access {
+    /// Read and execute.
+    Read,
+    /// Read and write existing files.
+    Modify,
+    /// Read, write, create and remove regular files and directories.
+    Write,
+    /// Read files; create, remove and connect to Unix sockets.
+    Sockets,
+}
+
+impl Access {
+    fn rights(self) -> BitFlags<AccessFs> {
+        use AccessFs::*;
+        match self {
+            Self::Read => ReadFile | ReadDir | Execute,
+            Self::Write => {
+                ReadFile
+                    | ReadDir
+                    | WriteFile
+                    | Truncate
+                    | IoctlDev
+                    | MakeReg
+                    | MakeDir
+                    | RemoveFile
+                    | RemoveDir
+                    | Refer
+            }
+            Self::Modify => ReadFile | WriteFile | Truncate,
+            Self::Sockets => ReadFile | MakeSock | RemoveFile | ResolveUnix,
+        }
+    }
+}
+
+/// What a process may use, besides the descriptors that it gets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Policy {
+    /// Paths that do not exist are skipped.
+    pub paths: Vec<(PathBuf, Access)>,
+    /// Whether it may open sockets, and use io_uring, which can open them too. Otherwise it cannot fork either.
+    pub has_network: bool,
+}
+
+impl Policy {
+    pub fn allow(&mut self, path: impl Into<PathBuf>, access: Access) -> &mut Self {
+        self.paths.push((path.into(), access));
+        self
+    }
+
+    /// `None` if the kernel has no Landlock.
+    fn ruleset(&self) -> Result<Option<OwnedFd>, RulesetError> {
+        let rules = self
+            .paths
+            .iter()
+            .flat_map(|(path, access)| path_beneath_rules([path], access.rights()));
+        Ruleset::default()
+            .handle_access(AccessFs::from_all(LANDLOCK_ABI))?
+            .scope(Scope::from_all(LANDLOCK_ABI))?
+            .create()?
+            .add_rules(path_beneath_rules(SYSTEM_PATHS, Access::Read.rights()))?
+            .add_rules(path_beneath_rules(["/dev/null"], Access::Write.rights()))?
+            .add_rules(rules)
+            .map(Into::into)
+    }
+}
+
+pub fn has_landlock() -> bool {
+    matches!(Policy::default().ruleset(), Ok(Some(_)))
+}
+
+/// Restrictions that are ready to be applied.
+#[derive(Debug)]
+pub struct Sandbox {
+    user: Option<(Uid, Gid, Vec<Gid>)>,
+    ruleset: Option<OwnedFd>,
+    filters: Vec<seccompiler::BpfProgram>,
+}
+
+impl Sandbox {
+    /// Opens the paths of the policy, so it may hang with their storage.
+    ///
+    /// Without `user`, the process keeps the current one. Of root's capabilities, it then keeps only the one that
+    /// overrides file permissions, which does not override Landlock.
+    pub fn new(user: Option<&User>, policy: Option<&Policy>) -> io::Result<Self> {
+        Ok(Self {
+            user: user.map(User::ids),
+            ruleset: policy
+                .map(Policy::ruleset)
+                .transpose()
+                .map_err(io::Error::other)?
+                .flatten(),
+            filters: policy
+                .map_or(Ok(Vec::new()), |it| syscalls::filters(it.has_network))
+                .map_err(io::Error::other)?,
+        })
+    }
+
+    /// Confines the calling thread, which has to be the only one, and clears its parent-death signal.
+    ///
+    /// Only makes system calls, because it also runs between fork and exec.
+    pub fn enter(&self) -> io::Result<()> {
+        let kept = if self.user.is_some() {
+            CapabilitySet::empty()
+        } else {
+            CapabilitySet::DAC_OVERRIDE
+        };
+        for (_, capability) in kept.complement().iter_names() {
+            // Only root may do this. With no_new_privs, nobody can gain a capability in any case.
+            let _ = thread::remove_capability_from_bounding_set(capability);
+        }
+        if let Some((uid, gid, groups)) = &self.user {
+            thread::set_thread_groups(groups)?;
+            thread::set_thread_res_gid(*gid, *gid, *gid)?;
+            thread::set_thread_res_uid(*uid, *uid, *uid)?;
+        }
+        let permitted = thread::capabilities(None)?.permitted & kept;
+        let sets = thread::CapabilitySets {
+            permitted,
+            effective: permitted,
+            inheritable: CapabilitySet::empty(),
+        };
+        thread::set_capabilities(None, sets)?;
+        thread::set_no_new_privs(true)?;
+        if let Some(ruleset) = &self.ruleset {
+            sys::enforce_ruleset(ruleset)?;
+        }
+        for filter in &self.filters {
+            seccompiler::apply_filter(filter).map_err(|_| io::Error::last_os_error())?;
+        }
+        Ok(())
+    }
+}

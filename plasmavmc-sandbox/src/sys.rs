@@ -1,0 +1,68 @@
+//! What runs between fork and exec. The only unsafe code of this crate.
+#![expect(unsafe_code, reason = "each block states why it is sound")]
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::process::{self, Resource, Rlimit, Signal};
+
+use crate::Sandbox;
+
+/// What happens in a new process before it executes its program.
+#[derive(Debug, Default)]
+pub struct ChildSetup {
+    /// The file `cgroup.procs` of the cgroup to join.
+    pub cgroup: Option<File>,
+    pub limits: Vec<(Resource, u64)>,
+    /// No VM depends on it: it is the first choice of the OOM killer, and it ends with the thread that starts it.
+    pub is_job: bool,
+    pub sandbox: Option<Sandbox>,
+}
+
+impl ChildSetup {
+    pub fn apply_to(self, command: &mut Command) {
+        // SAFETY: `run` only makes system calls, with data that existed before the fork. It neither allocates nor locks,
+        // and its errors are plain error numbers.
+        unsafe { command.pre_exec(move || self.run()) };
+    }
+
+    fn run(&self) -> io::Result<()> {
+        if let Some(cgroup) = &self.cgroup {
+            rustix::io::write(cgroup, b"0")?;
+        }
+        let score = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty());
+        // Without privileges it cannot be lowered, and the inherited score is good enough.
+        let _ = score.and_then(|file| rustix::io::write(file, if self.is_job { "1000" } else { "300" }.as_bytes()));
+        for &(resource, limit) in self.limits.iter().chain(&[(Resource::Core, 0)]) {
+            let limit = Some(
+                process::getrlimit(resource)
+                    .maximum
+                    .map_or(limit, |inherited| inherited.min(limit)),
+            );
+            process::setrlimit(
+                resource,
+                Rlimit {
+                    current: limit,
+                    maximum: limit,
+                },
+            )?;
+        }
+        self.sandbox.as_ref().map_or(Ok(()), Sandbox::enter)?;
+        Ok(process::set_parent_process_death_signal(
+            self.is_job.then_some(Signal::KILL),
+        )?)
+    }
+}
+
+/// The landlock crate does not promise that its version of this call allocates nothing.
+pub fn enforce_ruleset(ruleset: &OwnedFd) -> io::Result<()> {
+    // SAFETY: the arguments are an open descriptor and flags. No memory is passed.
+    match unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}

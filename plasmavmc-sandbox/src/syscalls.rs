@@ -1,0 +1,89 @@
+//! The system calls that no confined process needs. QEMU and swtpm add filters of their own.
+
+use std::collections::BTreeMap;
+
+use libc::*;
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule,
+};
+
+/// Landlock does not cover metadata. Links and pipes could mislead the server, also on a kernel without Landlock.
+const FILE_CALLS: &[c_long] = &[
+    SYS_fchmodat,
+    SYS_fchownat,
+    SYS_setxattr,
+    SYS_lsetxattr,
+    SYS_fsetxattr,
+    SYS_removexattr,
+    SYS_lremovexattr,
+    SYS_fremovexattr,
+    SYS_symlinkat,
+    SYS_linkat,
+    SYS_mknodat,
+];
+/// Other processes, and large parts of the kernel that unprivileged users can reach.
+const KERNEL_CALLS: &[c_long] = &[
+    SYS_ptrace,
+    SYS_process_vm_readv,
+    SYS_process_vm_writev,
+    SYS_pidfd_getfd,
+    SYS_unshare,
+    SYS_setns,
+    SYS_clone3,
+    SYS_bpf,
+    SYS_perf_event_open,
+    SYS_userfaultfd,
+    SYS_keyctl,
+    SYS_add_key,
+    SYS_request_key,
+    SYS_syslog,
+];
+/// fchmodat2, setxattrat, removexattrat and file_setattr, which have these numbers on all architectures.
+const NEW_FILE_CALLS: &[c_long] = &[452, 463, 466, 469];
+/// They also work on a file that is open for reading. swtpm gives up if they fail, so they succeed and do nothing.
+const IGNORED_CALLS: [c_long; 2] = [SYS_fchmod, SYS_fchown];
+const NOT_FOR_TOOLS: &[c_long] = &[
+    SYS_socket,
+    SYS_io_uring_setup,
+    #[cfg(target_arch = "x86_64")]
+    SYS_fork,
+    #[cfg(target_arch = "x86_64")]
+    SYS_vfork,
+];
+#[cfg(target_arch = "x86_64")]
+const ALIASES: &[c_long] = &[SYS_chmod, SYS_chown, SYS_lchown, SYS_symlink, SYS_link, SYS_mknod];
+#[cfg(not(target_arch = "x86_64"))]
+const ALIASES: &[c_long] = &[];
+
+/// Denied calls fail with ENOSYS. Libraries then fall back, for example from clone3 to clone, whose flags a filter can
+/// read.
+pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
+    let clone_flag = |flag: c_int, value: c_int| {
+        let condition = SeccompCondition::new(
+            0,
+            SeccompCmpArgLen::Dword,
+            SeccompCmpOp::MaskedEq(flag as u64),
+            value as u64,
+        )?;
+        SeccompRule::new(vec![condition])
+    };
+    let mut denied = [FILE_CALLS, NEW_FILE_CALLS, KERNEL_CALLS, ALIASES].concat();
+    let mut clones = vec![clone_flag(CLONE_NEWUSER, CLONE_NEWUSER)?];
+    if !has_network {
+        denied.extend(NOT_FOR_TOOLS);
+        // A child would keep an image open for writing after the tool has exited.
+        clones.push(clone_flag(CLONE_THREAD, 0)?);
+    }
+    let always = |call| (call, Vec::new());
+    let denied = denied.into_iter().map(always).chain([(SYS_clone, clones)]);
+    Ok(vec![
+        compile(denied.collect(), ENOSYS)?,
+        compile(IGNORED_CALLS.map(always).into(), 0)?,
+    ])
+}
+
+fn compile(rules: BTreeMap<c_long, Vec<SeccompRule>>, errno: c_int) -> Result<BpfProgram, BackendError> {
+    let action = SeccompAction::Errno(errno.cast_unsigned());
+    SeccompFilter::new(rules, SeccompAction::Allow, action, std::env::consts::ARCH.try_into()?)?.try_into()
+}
