@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 
 use plasmavmc_core::failover::protection::{FailoverOutcome, has_quorum, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
-use plasmavmc_core::operations::plans;
+use plasmavmc_core::operations::{plans, shutdown};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_core::vms::visible;
@@ -17,14 +17,14 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
-use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator};
+use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator, WorkflowKind};
 use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
 use crate::error::{ApiError, ClusterError, RpcResult, to_rpc_result};
-use crate::upgrade::peer_statuses;
+use crate::upgrade::{PeerStatus, peer_statuses};
 use crate::workflow_call::WorkflowCall;
-use crate::{Api, LocalHost, Member, find_host, show};
+use crate::{Api, LocalHost, Member, find_host, power, show};
 
 pub async fn list(backend: &Backend, stale: bool) -> Result<ListHostsResponse, ApiError> {
     backend.catch_up_unless_stale(stale).await?;
@@ -112,6 +112,13 @@ fn host_for_caller(
             api::LeavingVm { vm, state, text }
         });
     host.leaving = leaving.collect();
+    if view
+        .hosts
+        .get(&id)
+        .is_some_and(|it| it.is_witness() || it.departure().is_some())
+    {
+        host.needed_by = shutdown::blocking_vms(view);
+    }
     Some(host)
 }
 
@@ -161,7 +168,7 @@ pub(super) async fn set_mode(
     mode: HostMode,
     migrations: u8,
 ) -> Result<api::Host, ApiError> {
-    update_record(backend, host, |record, _| {
+    update_record(backend, host, |record, _, _| {
         let next = record.with_mode(mode).with_parallel_migrations(migrations);
         let host = record.name().to_string();
         match mode {
@@ -183,8 +190,8 @@ const MAX_MOVES_PER_HOUR: u32 = 60;
 const MIN_SHUTDOWN_TIMEOUT_MS: u64 = 1000;
 const MAX_SHUTDOWN_TIMEOUT_MS: u64 = 24 * 3600 * 1000;
 
-fn parse_timeout_ms(request: &PrepareHostShutdownRequest, checks: &mut Validator) -> u64 {
-    let timeout_ms = match request.timeout_ms {
+fn parse_timeout_ms(requested_ms: u64, checks: &mut Validator) -> u64 {
+    let timeout_ms = match requested_ms {
         0 => DEFAULT_SHUTDOWN_TIMEOUT_MS,
         given => given,
     };
@@ -196,10 +203,26 @@ fn parse_timeout_ms(request: &PrepareHostShutdownRequest, checks: &mut Validator
     timeout_ms
 }
 
+fn power_options(
+    kind: WorkflowKind,
+    host: Option<&str>,
+    force: bool,
+    timeout_ms: u64,
+) -> Result<power::PowerOptions<'_>, ApiError> {
+    let mut checks = Validator::new("shutdown request");
+    let guest_timeout_ms = parse_timeout_ms(timeout_ms, &mut checks);
+    Ok(checks.into_result(power::PowerOptions {
+        kind,
+        host,
+        force,
+        guest_timeout_ms,
+    })?)
+}
+
 /// Makes the guests of this host power off, without the store.
 async fn shut_down_locally(host: &dyn LocalHost, request: &PrepareHostShutdownRequest) -> Result<api::Host, Status> {
     let mut checks = Validator::new("shutdown request");
-    let timeout_ms = parse_timeout_ms(request, &mut checks);
+    let timeout_ms = parse_timeout_ms(request.timeout_ms, &mut checks);
     checks.require(request.id.is_empty(), "id", || "must be empty with `local`".to_owned());
     checks.into_result(()).map_err(ApiError::from)?;
     let executing = host.power_off_guests(wall_ms() + timeout_ms).await;
@@ -213,6 +236,7 @@ async fn shut_down_locally(host: &dyn LocalHost, request: &PrepareHostShutdownRe
 /// Makes the VMs of a host migrate or power off. They move to other hosts or wait for this one, until it boots again.
 pub(super) async fn prepare_shutdown(
     backend: &Backend,
+    peers: &[PeerStatus],
     request: PrepareHostShutdownRequest,
 ) -> Result<api::Host, ApiError> {
     let leaving = match request.vms() {
@@ -220,7 +244,7 @@ pub(super) async fn prepare_shutdown(
         Vms::Stay => DeparturePolicy::Stay,
     };
     let mut checks = Validator::new("shutdown request");
-    let timeout_ms = parse_timeout_ms(&request, &mut checks);
+    let timeout_ms = parse_timeout_ms(request.timeout_ms, &mut checks);
     let migrate_ms = request.migrate_ms.unwrap_or(DEFAULT_MIGRATION_TIMEOUT_MS);
     checks.require_range("migrate_ms", migrate_ms, 0..=MAX_SHUTDOWN_TIMEOUT_MS);
     checks.into_result(())?;
@@ -229,7 +253,7 @@ pub(super) async fn prepare_shutdown(
         named => named.to_owned(),
     };
     let now_ms = wall_ms();
-    update_record(backend, &host, |record, session| {
+    update_record(backend, &host, |record, session, view| {
         let session = session.filter(|session| session.value.is_open());
         // A witness runs no VMs, and may shut down at any time.
         if record.is_witness() {
@@ -239,6 +263,13 @@ pub(super) async fn prepare_shutdown(
         let session = session.ok_or(ClusterError::HostOffline { host })?;
         let instance = session.value.instance;
         let earlier = record.departure().filter(|it| it.instance == instance);
+        // The shutdown of the operating system asks again, with its own settings.
+        if earlier.is_some_and(|it| it.stage_ms > 0) {
+            return Ok(record.clone());
+        }
+        let voters = || peers.iter().filter(|peer| peer.is_voter);
+        let staying =
+            voters().filter(|peer| peer.is_online && peer.host != record.id() && view.departure(peer.host).is_none());
         let migrate_until_ms = match earlier {
             _ if leaving == DeparturePolicy::Stay || migrate_ms == 0 => 0,
             // Guests that were already asked to power off must not get a new migration window.
@@ -250,6 +281,8 @@ pub(super) async fn prepare_shutdown(
             leaving,
             until_ms: now_ms.max(migrate_until_ms) + timeout_ms,
             migrate_until_ms,
+            stage_ms: 0,
+            ends_quorum: voters().count() > 1 && !has_quorum(voters().count(), staying.count()),
         };
         Ok(record.clone().with_departure(Some(departure)))
     })
@@ -257,10 +290,10 @@ pub(super) async fn prepare_shutdown(
 }
 
 /// Writes a new record of a host, decided on its stored data.
-async fn update_record(
+pub(super) async fn update_record(
     backend: &Backend,
     host: &str,
-    next: impl Fn(&HostRecord, Option<&Stored<Session>>) -> Result<HostRecord, ApiError> + Send + Sync,
+    next: impl Fn(&HostRecord, Option<&Stored<Session>>, &ClusterView) -> Result<HostRecord, ApiError> + Send + Sync,
 ) -> Result<api::Host, ApiError> {
     backend
         .change(|view| {
@@ -269,8 +302,15 @@ async fn update_record(
             let record = current.and_then(|host| host.record.as_ref());
             let record = record.ok_or_else(|| ApiError::HostNotFound(host.to_owned()))?;
             let session = current.and_then(|host| host.session.as_ref());
-            let next = next(&record.value, session)?;
-            let write = Transaction::new()
+            let next = next(&record.value, session, view)?;
+            // Of two hosts that leave at the same time, the second has to see the first: it may end the quorum.
+            let serialized = match view.get(&Key::CONFIG).filter(|_| next.departure().is_some()) {
+                Some(config) => Transaction::new()
+                    .expect(Key::CONFIG, config.revision)
+                    .put(config.value),
+                None => Transaction::new(),
+            };
+            let write = serialized
                 .expect(Key::HostRecord(id), record.revision)
                 .expect_unchanged(Key::Session(id), session);
             // A new revision makes the controller try the migrations again that have failed.
@@ -321,8 +361,43 @@ impl HostService for Api {
         let (backend, asked) = (self.backend(&request)?, request.into_inner());
         Ok(Response::new(match asked.local {
             true => shut_down_locally(&*self.member()?.local, &asked).await?,
-            false => prepare_shutdown(&backend, asked).await?,
+            false => prepare_shutdown(&backend, &peer_statuses(&*self.member()?).await?, asked).await?,
         }))
+    }
+
+    async fn power_host(&self, request: Request<api::PowerHostRequest>) -> RpcResult<api::Operation> {
+        let call = WorkflowCall::new(self, "PowerHost", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let request = &call.request;
+        let kind = if request.power_off {
+            WorkflowKind::HostPowerOff
+        } else {
+            WorkflowKind::HostReboot
+        };
+        power::submit(
+            &*self.member()?,
+            &call,
+            power_options(kind, Some(&request.id), request.force, request.guest_timeout_ms)?,
+        )
+        .await
+    }
+
+    async fn reboot_cluster(&self, request: Request<api::RebootClusterRequest>) -> RpcResult<api::Operation> {
+        let call = WorkflowCall::new(self, "RebootCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
+        let options = power_options(
+            WorkflowKind::HostReboot,
+            None,
+            call.request.force,
+            call.request.guest_timeout_ms,
+        )?;
+        power::submit(&*self.member()?, &call, options).await
+    }
+
+    async fn shut_down_cluster(&self, request: Request<api::ShutDownClusterRequest>) -> RpcResult<api::Operation> {
+        let call = WorkflowCall::new(self, "ShutDownCluster", request, |it| {
+            (&mut it.request_id, &mut it.wait)
+        })?;
+        let options = power_options(WorkflowKind::ClusterShutdown, None, true, call.request.guest_timeout_ms)?;
+        power::submit(&*self.member()?, &call, options).await
     }
 
     async fn activate_host(&self, request: Request<ActivateHostRequest>) -> RpcResult<api::Host> {

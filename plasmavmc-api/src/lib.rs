@@ -44,6 +44,7 @@ pub mod networks;
 pub mod one_line;
 pub mod operations;
 pub mod permits;
+mod power;
 pub mod requests;
 pub mod show;
 #[cfg(any(test, feature = "testing"))]

@@ -14,7 +14,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{failpoint, task};
-use plasmavmc_types::{Operation, OperationId, OperationState, Role, VmId, WorkflowKind};
+use plasmavmc_types::{Operation, OperationId, OperationState, Role, VmId};
 use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -135,12 +135,9 @@ pub(super) async fn cancel(backend: &Backend, id: &str) -> Result<api::Operation
         if operation.value.vm().is_none() && !backend.scope.can_list_operation(view, &operation.value) {
             return Err(Rejection::needs_all_vm_access("cancel other users' operations").into());
         }
-        let is_upgrade = operation
-            .value
-            .workflow()
-            .is_some_and(|it| it.kind == WorkflowKind::Upgrade);
-        if is_upgrade && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
-            return Err(Rejection::needs_admin("cancel an upgrade".to_owned()).into());
+        let affects_hosts = operation.value.workflow().is_some_and(|it| it.kind.affects_hosts());
+        if affects_hosts && backend.requester.as_ref().is_some_and(|by| by.role < Role::Admin) {
+            return Err(Rejection::needs_admin("cancel an upgrade, reboot or shutdown of hosts".to_owned()).into());
         }
         let vm = operation.value.vm().and_then(|vm| view.vms.get(&vm));
         Ok(Some(cancel::cancel(operation, vm, wall_ms())?))

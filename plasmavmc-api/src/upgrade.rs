@@ -7,7 +7,7 @@ use std::time::Duration;
 use chainfire::proto::cluster_server::Cluster as _;
 use futures::future::join_all;
 use futures::{Stream, StreamExt, stream};
-use plasmavmc_core::view::HostView;
+use plasmavmc_core::view::{ClusterView, HostView};
 use plasmavmc_proto::api::upgrade_service_server::UpgradeService;
 use plasmavmc_proto::api::{HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest};
 use plasmavmc_proto::node::ListeningRequest;
@@ -91,14 +91,7 @@ impl UpgradeService for Api {
                 .iter()
                 .filter(|peer| named.is_empty() || named.contains(&peer.host))
                 .collect();
-            // Witnesses first, because nothing runs there. The leader last, so that there is only one election.
-            hosts.sort_by_key(|peer| {
-                (
-                    !view.hosts.get(&peer.host).is_some_and(HostView::is_witness),
-                    peer.is_leader,
-                    view.host_name(peer.host),
-                )
-            });
+            hosts.sort_by_key(|peer| peer.restart_order(view));
             for peer in hosts {
                 items.add_next_stage(
                     view.host_name(peer.host),
@@ -145,6 +138,24 @@ pub struct PeerStatus {
     pub is_online: bool,
     pub is_leader: bool,
     pub is_voter: bool,
+}
+
+impl PeerStatus {
+    /// Witnesses come first, because nothing runs there. The leader comes last, so that there is only one election.
+    pub fn restart_order(&self, view: &ClusterView) -> (bool, bool, String) {
+        (
+            !view.hosts.get(&self.host).is_some_and(HostView::is_witness),
+            self.is_leader,
+            view.host_name(self.host),
+        )
+    }
+}
+
+/// What would break if this host went down now.
+pub fn host_loss_risk(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Option<String> {
+    let voters = || peers.iter().filter(|peer| peer.is_voter);
+    let others = voters().filter(|peer| peer.is_online && peer.host != host).count();
+    plasmavmc_core::operations::upgrade::host_loss_risk(view, voters().count(), others)
 }
 
 pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError> {

@@ -60,6 +60,15 @@ impl<T: Message> WorkflowCall<T> {
                 return Ok((None, first));
             }
             let workflow = plan(WorkflowBuilder::new(&mut new_operation_id), view, heartbeat_ages)?;
+            // A UPS may ask on every host.
+            let is_shutdown = |it: &Workflow| it.kind == plasmavmc_types::WorkflowKind::ClusterShutdown;
+            if is_shutdown(&workflow)
+                && let Some(open) = view
+                    .unfinished_operations()
+                    .find(|it| it.workflow().is_some_and(is_shutdown))
+            {
+                return Ok((None, open.id));
+            }
             let write = backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?;
             Ok((Some(self.idempotency_key.record(write, None, Some(id))), id))
         });

@@ -12,14 +12,17 @@ use tokio::time::{sleep, timeout};
 use crate::args::{HostCommand, PoolCommand, ShutdownVmPolicy};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::migration;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
 use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table, print_warning};
 use crate::vms::snapshots;
+use crate::{migration, power};
 
 /// Extra time for killed VMs to exit and for the cluster to record it.
 const VM_EXIT_GRACE: Duration = Duration::from_secs(30);
+
+/// If all machines shut down at once, the witness has to see that the hosts still need its vote.
+const WITNESS_DELAY: Duration = Duration::from_secs(5);
 
 pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure> {
     let client = &context.client;
@@ -68,6 +71,8 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             guest_timeout,
             no_wait,
         } => prepare_shutdown(context, host, vms, [migrate_for, guest_timeout], no_wait).await,
+        HostCommand::Reboot(args) => power::switch_host(context, args, false).await,
+        HostCommand::Poweroff(args) => power::switch_host(context, args, true).await,
         HostCommand::Activate { host } => {
             let action = format!("activate host {host}");
             print_host(context, &client.call(&action, ActivateHostRequest { id: host }).await?)
@@ -163,12 +168,16 @@ async fn prepare_shutdown(
         }
         answer => answer?,
     };
-    if !no_wait && host.mode() == host::Mode::ShuttingDown {
+    let is_witness = host.state() == host::State::Witness;
+    if !no_wait && is_witness {
+        sleep(WITNESS_DELAY).await;
+    }
+    if !no_wait && (is_witness || host.mode() == host::Mode::ShuttingDown) {
         let remains = format!(
             "the host's VMs are still being moved or stopped. To cancel: plasmavmc host activate {}",
             host.name
         );
-        let evacuation = wait_for_evacuation(context, host, migrate_for + within);
+        let evacuation = wait_for_evacuation(context, host, request, migrate_for + within);
         host = run_until_ctrl_c(context, &remains, evacuation).await?;
     }
     print_host(context, &host)
@@ -202,7 +211,12 @@ async fn power_off_locally(
 
 /// The host evacuates on its own, even without a quorum, so this keeps waiting while no server answers. The shutdown
 /// kills any VM that still runs when this command exits.
-async fn wait_for_evacuation(context: &Context, host: Host, within: Duration) -> Result<Host, Failure> {
+async fn wait_for_evacuation(
+    context: &Context,
+    host: Host,
+    request: PrepareHostShutdownRequest,
+    within: Duration,
+) -> Result<Host, Failure> {
     let started = Instant::now();
     loop {
         let follows = timeout(
@@ -212,7 +226,22 @@ async fn wait_for_evacuation(context: &Context, host: Host, within: Duration) ->
         // The wait below reports the outcome.
         let _ = follows.await;
         match wait_until_empty(context, host.clone(), within.saturating_sub(started.elapsed())).await {
-            Err(Failure::NoServerAvailable { .. }) if started.elapsed() < within => sleep(POLL_INTERVAL).await,
+            Err(Failure::NoServerAvailable { .. }) if started.elapsed() < within => {
+                // The other hosts may have gone down a moment before this one. Nothing can migrate then.
+                let local = PrepareHostShutdownRequest {
+                    local: true,
+                    ..request.clone()
+                };
+                if request.id.is_empty()
+                    && context
+                        .call("shut down the guests", local)
+                        .await
+                        .is_ok_and(|host| host.vms == 0)
+                {
+                    return Ok(host);
+                }
+                sleep(POLL_INTERVAL).await;
+            }
             ended => return ended,
         }
     }
@@ -264,6 +293,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
         let left = active_vms_on_host(context, &host.name).await?.into_iter();
         let left: Vec<String> = left.map(|vm| vm.name).collect();
         host = context.call(&action, GetHostRequest { id: host.id.clone() }).await?;
+        let left = if left.is_empty() { host.needed_by.clone() } else { left };
         if left.is_empty() && (host.vms == 0 || host.state() == host::State::Fenced) {
             return Ok(host);
         }
@@ -275,7 +305,7 @@ async fn wait_until_empty(context: &Context, mut host: Host, within: Duration) -
             });
         }
         if !left.is_empty() {
-            line.set_message(format!("waiting for VMs to leave {}: {}", host.name, left.join(", ")));
+            line.set_message(format!("waiting for VMs that need {}: {}", host.name, left.join(", ")));
         }
         sleep(POLL_INTERVAL).await;
     }

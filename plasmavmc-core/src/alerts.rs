@@ -34,6 +34,11 @@ pub fn current_problems(
             let text = format!("host {name} is offline");
             add(format!("host {name}"), SHORT_DELAY_MS, text);
         }
+        if status.state == HostState::Alive && host.departure().is_some_and(|it| it.until_ms < now_ms) {
+            let text =
+                format!("host {name} was to shut down, but is still on and runs no VMs: power it off, or activate it");
+            add(format!("shutdown of {name}"), LONG_DELAY_MS, text);
+        }
         if let Some(skew_ms) = clocks.get(id).filter(|skew_ms| **skew_ms > MAX_CLOCK_SKEW_MS) {
             let text = format!(
                 "the clock of host {name} differs from the leader's by {} s",

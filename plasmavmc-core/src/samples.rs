@@ -127,6 +127,8 @@ impl Cluster {
         let revision = self.next_revision();
         let known = self.view.hosts.get_mut(&host_id(host)).unwrap();
         let departure = Departure {
+            stage_ms: 0,
+            ends_quorum: false,
             instance: known.session.as_ref().unwrap().value.instance,
             leaving,
             until_ms,

@@ -169,6 +169,29 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// Whether a host that is still online is shutting down, and takes the quorum with it.
+    pub fn is_quorum_ending(&self) -> bool {
+        let online = || {
+            self.hosts
+                .keys()
+                .filter(|host| self.open_session_epoch(**host).is_some())
+                .map(|host| self.departure(*host))
+        };
+        // Other hosts may have returned since. It is not stored who votes, but a single absence never ends a quorum of three or more.
+        let hosts = self.host_records().count();
+        let have_returned = hosts > 2 && online().filter(Option::is_none).count() + 1 == hosts;
+        !have_returned && online().flatten().any(|it| it.ends_quorum)
+    }
+
+    /// Whether the VMs of this host are about to run on without a quorum.
+    pub fn outlives_quorum(&self, host: HostId) -> bool {
+        self.departure(host).is_none() && self.is_quorum_ending()
+    }
+
+    pub fn departure(&self, host: HostId) -> Option<&Departure> {
+        self.hosts.get(&host)?.departure()
+    }
+
     /// The settings of the cluster, or the defaults if none are stored.
     pub fn settings(&self) -> ClusterConfig {
         self.config

@@ -51,6 +51,12 @@ pub struct Departure {
     /// left.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub migrate_until_ms: u64,
+    /// Set if the whole cluster shuts down: the time that each level of dependencies gets to power off.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub stage_ms: u64,
+    /// The hosts that stay are no quorum. Their VMs give up HA, which would otherwise freeze them.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub ends_quorum: bool,
 }
 
 fn is_zero<T: Default + PartialEq>(number: &T) -> bool {

@@ -52,9 +52,9 @@ pub use migration::{Migration, MigrationReceiver, MigrationSide};
 pub use name::{HostName, LabelKey, LabelValue, PoolName, RequestId, ShortName, TokenId, UserName, VmName};
 pub use networks::{Lan, Network, NetworkAddress, NetworkKind, PrivateNetwork, is_unmanaged_bridge};
 pub use operations::{
-    Decision, DiskTask, GuestPatch, HostUpgrade, Operation, OperationError, OperationKind, OperationState,
-    OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask, Requester, Task,
-    UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
+    Decision, DiskTask, GuestPatch, HostBoot, HostPower, HostUpgrade, Operation, OperationError, OperationKind,
+    OperationState, OperationStep, PatchPhase, PatchProgress, Progress, ReadinessProbe, RebootPolicy, RepositoryTask,
+    Requester, Task, UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};

@@ -323,7 +323,7 @@ async fn a_shutdown_is_prepared_of_a_host_that_is_here_and_taken_back() {
             vms: vms.into(),
             ..Default::default()
         };
-        hosts::prepare_shutdown(&cluster.backend, request).await
+        hosts::prepare_shutdown(&cluster.backend, &[], request).await
     };
     for wrong in [1, 999, u64::MAX] {
         check_fields(prepare("h1", wrong, Vms::Unspecified).await, &["timeout_ms"]);

@@ -67,7 +67,7 @@ pub struct ItemContext<'a> {
     /// Limited to the requester's scope.
     pub backend: Backend,
     pub record: WorkItem,
-    running: &'a RunningOperation,
+    pub running: &'a RunningOperation,
     role: Role,
 }
 
@@ -156,6 +156,11 @@ impl<'a> ItemContext<'a> {
             }
             WorkAction::Patch(guest) => self.run_interruptible(patch::run(self, guest.clone())).await,
             WorkAction::Upgrade(host) => self.run_interruptible(upgrade::run(self, host.clone())).await,
+            WorkAction::HostPower(host) => super::power::switch_host(self, host.clone()).await,
+            WorkAction::ShutDownCluster {
+                hosts,
+                guest_timeout_ms,
+            } => super::power::shut_down_cluster(self, hosts, *guest_timeout_ms).await,
         }
     }
 
@@ -196,7 +201,7 @@ impl<'a> ItemContext<'a> {
     }
 
     /// Drops the work as soon as the item must not continue.
-    async fn run_interruptible<T>(
+    pub async fn run_interruptible<T>(
         &self,
         work: impl Future<Output = Result<T, ApiError>> + Send,
     ) -> Result<T, ApiError> {

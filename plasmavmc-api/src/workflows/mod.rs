@@ -6,6 +6,7 @@
 mod guests;
 mod item;
 mod patch;
+mod power;
 mod upgrade;
 
 use std::collections::BTreeSet;

@@ -11,10 +11,10 @@ use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, new_operation_id, peers};
-use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, UpgradePhase, VmState, WorkAction};
+use plasmavmc_types::{HostId, HostMode, HostUpgrade, Operation, UpgradePhase, VmId, VmState, WorkAction};
 
 use super::item::{ItemContext, PollResult, precondition_error};
-use crate::upgrade::{call_host, peer_statuses};
+use crate::upgrade::{call_host, host_loss_risk, peer_statuses};
 use crate::{ApiError, hosts};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,7 +23,7 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(900);
 /// For a server to start, and for the cluster to notice that.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A drain copies whole disks.
-const DISK_COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+pub(super) const DISK_COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String, ApiError> {
     loop {
@@ -40,7 +40,10 @@ pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String
             },
             UpgradePhase::Drain => drain_host(item, host.host).await?,
             UpgradePhase::Install => install_package(item, &host).await?,
-            UpgradePhase::Return => migrate_vms_back(item, &host).await?,
+            UpgradePhase::Return => {
+                hosts::set_mode(&item.backend, &host.host.to_string(), HostMode::Active, 0).await?;
+                migrate_vms_back(item, host.host, host.progress.evacuated.as_deref().unwrap_or_default()).await?;
+            }
             UpgradePhase::Resync => {
                 let timeout = if host.progress.evacuated.is_some() {
                     DISK_COPY_TIMEOUT
@@ -79,7 +82,7 @@ fn handle_already_upgraded(item: &ItemContext<'_>, host: &HostUpgrade) -> Result
     Ok("already upgraded".to_owned())
 }
 
-async fn wait_until_unblocked(
+pub(super) async fn wait_until_unblocked(
     item: &ItemContext<'_>,
     timeout: Duration,
     blocker: impl Fn(&ClusterView, &HeartbeatAges) -> Option<String> + Sync,
@@ -110,8 +113,6 @@ async fn package_status(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<Ho
 
 async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> PollResult<()> {
     let peers = peer_statuses(item.member).await?;
-    let voters = || peers.iter().filter(|peer| peer.is_voter);
-    let others = voters().filter(|peer| peer.is_online && peer.host != host.host).count();
     let blocker = item.backend.read_view(|view| {
         let items = view
             .unfinished_operations()
@@ -122,7 +123,7 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
             _ => None,
         });
         let offline = upgraded.find(|host| peers.iter().any(|peer| peer.host == *host && !peer.is_online));
-        let risk = upgrade::host_loss_risk(view, voters().count(), others).filter(|_| !host.force);
+        let risk = host_loss_risk(view, &peers, host.host).filter(|_| !host.force);
         offline
             .map(|host| format!("host {} is offline", view.host_name(host)))
             .or(risk.map(|risk| format!("{risk} (force the upgrade to accept this risk)")))
@@ -184,19 +185,18 @@ async fn install_package(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(
     .await
 }
 
-async fn migrate_vms_back(item: &ItemContext<'_>, host: &HostUpgrade) -> Result<(), ApiError> {
-    hosts::set_mode(&item.backend, &host.host.to_string(), HostMode::Active, 0).await?;
-    for vm in host.progress.evacuated.iter().flatten() {
+pub(super) async fn migrate_vms_back(item: &ItemContext<'_>, host: HostId, vms: &[VmId]) -> Result<(), ApiError> {
+    for vm in vms {
         // An earlier attempt may have begun the migration.
         item.backend
             .wait_for(|view| view.open_operations(*vm).is_empty().then_some(()))
             .await?;
         let is_away = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
             visible::vm(view, heartbeat_ages, *vm).state == VmState::Running
-                && upgrade::running_attempt(view, *vm).is_some_and(|(at, _)| at != host.host)
+                && upgrade::running_attempt(view, *vm).is_some_and(|(at, _)| at != host)
         });
         if is_away {
-            item.migrate(new_operation_id(), *vm, Some(host.host), false).await?;
+            item.migrate(new_operation_id(), *vm, Some(host), false).await?;
         }
     }
     Ok(())

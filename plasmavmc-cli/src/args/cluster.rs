@@ -78,6 +78,19 @@ pub enum HostCommand {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Reboot a host, and return its VMs afterwards
+    ///
+    /// VMs whose disks are available on another host are live migrated. The others are shut down
+    /// until the host is back; drain the host first to keep them running. The operation continues if
+    /// this command is interrupted.
+    #[command(after_help = "Example:\n  plasmavmc host reboot h1")]
+    Reboot(HostPowerArgs),
+    /// Evacuate a host and power it off
+    ///
+    /// VMs whose disks are available on another host are live migrated. The others are shut down
+    /// until the host is powered on again.
+    #[command(after_help = "Example:\n  plasmavmc host poweroff h1")]
+    Poweroff(HostPowerArgs),
     /// Return a host to service after a drain, maintenance or prepare-shutdown
     #[command(after_help = "Example:\n  plasmavmc host activate h1")]
     Activate {
@@ -227,6 +240,27 @@ pub enum ClusterCommand {
         after_help = "Examples:\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes"
     )]
     Upgrade(UpgradeArgs),
+    /// Reboot all hosts, one at a time, for example for a new kernel
+    ///
+    /// Each host is rebooted as with `plasmavmc host reboot`. The next one follows once the VMs are
+    /// back and their replicas are in sync. The operation stops if a host does not come back within
+    /// 15 minutes.
+    #[command(after_help = "Example:\n  plasmavmc cluster reboot")]
+    Reboot {
+        /// Proceed even if a replica is out of sync, or if the cluster loses its quorum
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: ShutdownArgs,
+    },
+    /// Shut down all VMs, and then power off all hosts
+    ///
+    /// Guests shut down in reverse order of their dependencies. Nothing migrates or fails over. The
+    /// VMs that were running start again when you power the hosts on.
+    #[command(
+        after_help = "Examples:\n  plasmavmc cluster shutdown\n  plasmavmc cluster shutdown --yes --guest-timeout 45s"
+    )]
+    Shutdown(ShutdownArgs),
     /// Remove an empty host from the cluster
     #[command(
         after_help = "Examples:\n  plasmavmc cluster remove h3\n  plasmavmc cluster remove h3 --dead\n  plasmavmc cluster remove h3 --stolen"
@@ -267,6 +301,30 @@ pub enum ClusterCommand {
         /// Output file; an existing file is replaced only once the backup is complete
         file: PathBuf,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct HostPowerArgs {
+    /// Host name or ID
+    #[arg(value_parser = parse_host)]
+    pub host: String,
+    /// Proceed even if a replica is out of sync, or if the cluster loses its quorum
+    #[arg(long)]
+    pub force: bool,
+    #[command(flatten)]
+    pub options: ShutdownArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ShutdownArgs {
+    /// Timeout for guests to shut down, after which their VMs are killed
+    #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
+    pub guest_timeout: Duration,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub wait: super::WaitArgs,
 }
 
 #[derive(Debug, Args)]

@@ -34,8 +34,8 @@ pub use backups::{
     RepositoryAccessArgs, RestoreArgs, SnapshotCommand, TargetCommand,
 };
 pub use cluster::{
-    ClusterCommand, HostCommand, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs, ShutdownVmPolicy,
-    SshKeysArgs, TimingsArgs, UpgradeArgs,
+    ClusterCommand, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs,
+    ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
 pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};

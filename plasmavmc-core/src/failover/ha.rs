@@ -49,6 +49,10 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
     if replicas.is_some_and(|replicas| !replicas.has_standby(host)) {
         return LeaseDecision::Ineligible("no other host has an in-sync replica".to_owned());
     }
+    // A replicated VM drops its replicas first.
+    if replicas.is_none() && view.outlives_quorum(host) {
+        return LeaseDecision::Ineligible("a host shutdown is about to end the quorum".to_owned());
+    }
     let opened: Vec<RequiredFile<'_>> = unreplicated_files(spec, replicas.is_some()).collect();
     let blocker = check_storage(view, spec, &opened, host)
         .or_else(|| check_networks(view, spec, host))

@@ -12,6 +12,7 @@ pub mod cancel;
 pub mod environments;
 pub mod patch;
 pub mod plans;
+pub mod shutdown;
 pub mod upgrade;
 pub mod workflow;
 

@@ -113,8 +113,12 @@ fn conflicts(one: &Workflow, other: &Workflow) -> bool {
         let items = workflow.items.iter().filter(locks_vm);
         items.filter_map(|item| item.action.vm()).collect()
     };
-    let is_exclusive = matches!(one.kind, WorkflowKind::Upgrade | WorkflowKind::Balance);
-    is_exclusive && one.kind == other.kind || !locked(one).is_disjoint(&locked(other))
+    let is_exclusive = match one.kind {
+        // A UPS cannot wait for an upgrade.
+        WorkflowKind::Balance | WorkflowKind::ClusterShutdown => one.kind == other.kind,
+        kind => kind.affects_hosts() && other.kind.affects_hosts(),
+    };
+    is_exclusive || !locked(one).is_disjoint(&locked(other))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -252,14 +256,14 @@ pub(crate) fn child_operations(view: &ClusterView) -> BTreeSet<OperationId> {
 
 /// Rewrites the settings unchanged for kinds that can conflict, so that two servers do not both admit one.
 pub(super) fn conflict_precondition(view: &ClusterView, workflow: &Workflow) -> Transaction {
-    let can_conflict = matches!(
-        workflow.kind,
-        WorkflowKind::Upgrade
-            | WorkflowKind::Balance
-            | WorkflowKind::Patch
-            | WorkflowKind::Clone
-            | WorkflowKind::Lifecycle(OperationKind::Migrate)
-    );
+    let can_conflict = workflow.kind.affects_hosts()
+        || matches!(
+            workflow.kind,
+            WorkflowKind::Balance
+                | WorkflowKind::Patch
+                | WorkflowKind::Clone
+                | WorkflowKind::Lifecycle(OperationKind::Migrate)
+        );
     match view.get(&Key::CONFIG).filter(|_| can_conflict) {
         Some(config) => Transaction::new().put_if_revision(config.revision, config.value),
         None => Transaction::new(),

@@ -22,7 +22,7 @@ use crate::view::{Stored, VmView};
 use crate::vms::boot;
 use crate::vms::conditions::{NO_DISKS, WAITING_FOR_RESOURCE, has, text_of};
 use crate::vms::ready::host_name_and_info;
-use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_host_removed};
+use crate::vms::visible::{HostState, host, is_confirmed_stopped, is_fenced, is_host_removed};
 
 /// How many VMs one plan may move.
 const MAX_MOVES_PER_PLAN: usize = 64;
@@ -72,7 +72,13 @@ impl ControlPlanner<'_> {
         let owner = placement.value.host;
         let name = self.view.host_name(owner);
         let host_view = self.view.hosts.get(&owner)?;
-        match host_view.departure().map(|departure| departure.leaving) {
+        // The VMs of a host that does not return after a cluster shutdown start elsewhere.
+        let is_missing = is_fenced(self.view, owner);
+        match host_view
+            .departure()
+            .filter(|it| it.stage_ms == 0 || !is_missing)
+            .map(|departure| departure.leaving)
+        {
             Some(DeparturePolicy::Stay) => return None,
             Some(DeparturePolicy::Move) => return starts.then(|| format!("host {name} is shutting down")),
             None => {}

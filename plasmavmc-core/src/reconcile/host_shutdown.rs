@@ -17,7 +17,7 @@ use super::{HostAction, disk_space};
 /// Asks an executing guest to power off.
 pub(super) fn power_off_guest(placed: &PlacedVm<'_>) -> Option<HostAction> {
     let until_ms = placed.context.snapshot.shutdown_deadline_ms?;
-    let machine = placed.live_machine()?;
+    let machine = placed.live_machine().filter(|_| !placed.context.vm.is_still_needed)?;
     (machine.observed.is_executing() && !placed.has_running_command()).then_some(HostAction::StopForShutdown {
         vm: placed.context.id,
         attempt: machine.attempt,

@@ -231,6 +231,8 @@ pub struct HostVm {
     pub restart_failed_at_ms: Option<u64>,
     /// The unmet dependencies of the VM, for display.
     pub waits_for: Option<String>,
+    /// The cluster is shutting down, and VMs that depend on this one are still running.
+    pub is_still_needed: bool,
     /// Whether a claim of this host would be leased.
     pub lease_decision: LeaseDecision,
     pub local: LocalVmState,
@@ -349,6 +351,7 @@ impl HostSnapshot {
             own.is_some_and(|own| own.value.is_open() && own.value.epoch == session.epoch)
                 && session.revision == revision_of(own)
         });
+        let still_needed = crate::operations::shutdown::still_needed(view, host, now_ms);
         let vms = ids.into_iter().map(|id| {
             let stored = view.vms.get(&id).cloned().unwrap_or_default();
             let lease_decision = match &stored.record {
@@ -361,6 +364,7 @@ impl HostSnapshot {
                 operations: Vec::new(),
                 restart_failed_at_ms: None,
                 waits_for: boot::unmet_dependencies(view, id, now_ms),
+                is_still_needed: still_needed.contains(&id),
                 local: local(id),
             };
             (id, host_vm)

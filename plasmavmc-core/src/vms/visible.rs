@@ -125,7 +125,10 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> V
     VisibleHost {
         state,
         mode,
-        is_shutdown_planned: host_view.is_some_and(|host| host.departure().is_some()),
+        // After a shutdown of the cluster, every host is expected back.
+        is_shutdown_planned: view
+            .departure(id)
+            .is_some_and(|it| it.stage_ms == 0 || state != HostState::Fenced),
         reason,
         heartbeat_age_ms,
     }

@@ -5,6 +5,7 @@ mod connect;
 mod console;
 mod guests;
 mod images;
+mod power;
 mod service;
 mod telemetry;
 mod upgrade;
@@ -51,6 +52,7 @@ pub struct LocalNodeInner {
     /// `None` on a witness.
     pub disks: Option<plasmavmc_disks::layers::DiskManager>,
     pub packages: crate::package::PackageInstaller,
+    pub power_command: Option<std::path::PathBuf>,
 }
 
 impl LocalNode {

@@ -23,7 +23,7 @@ use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
     FetchImageResponse, FindCopyRequest, FindCopyResponse, LayerPiece, LayersRequest, ListLayersResponse,
     ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
-    SealReplicaRequest, SealReplicaResponse,
+    SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse,
 };
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -63,6 +63,10 @@ impl Node for NodeService {
         // The forwarding server has checked the caller's access.
         let vm = backend.cache.read(|view| backend.find_vm(view, &first.id))?;
         Ok(Response::new(attach(&self.local, permit, vm, first, input)?))
+    }
+
+    async fn switch_power(&self, request: Request<SwitchPowerRequest>) -> RpcResult<SwitchPowerResponse> {
+        to_rpc_result(super::power::switch(&self.local, request.into_inner()).await)
     }
 
     type ConnectStream = Messages<plasmavmc_proto::api::ConnectResponse>;

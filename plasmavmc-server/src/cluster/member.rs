@@ -292,6 +292,7 @@ impl MemberStarter {
             installer: agent.map(HostAgent::installer).unwrap_or_default(),
             disks: agent.map(HostAgent::disks),
             packages: self.package_installer(),
+            power_command: self.config.server.power_command.clone(),
         }))
     }
 

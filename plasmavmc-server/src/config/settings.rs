@@ -94,6 +94,10 @@ pub struct ServerSettings {
     /// this host
     #[arg(long)]
     pub no_remote_upgrade: bool,
+    /// Program that reboots or powers off this host, called with `reboot` or `poweroff`. Without it,
+    /// `plasmavmc host reboot` and `cluster shutdown` are refused. The systemd unit sets systemctl
+    #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]
+    pub power_command: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]

@@ -465,6 +465,8 @@ prop_compose! {
         migrations in any::<u8>(),
     ) -> HostRecord {
         let departure = departure.map(|(instance, stays, until_ms, migrate_until_ms)| Departure {
+            stage_ms: 0,
+            ends_quorum: false,
             instance: InstanceNonce::from_uuid(instance),
             leaving: if stays { DeparturePolicy::Stay } else { DeparturePolicy::Move },
             until_ms,

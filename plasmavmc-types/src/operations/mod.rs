@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::task::{DiskTask, Progress, RepositoryTask, Task};
 pub use self::workflow::{
-    GuestPatch, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy, UpgradePhase, UpgradeProgress,
-    WorkAction, WorkItem, Workflow, WorkflowKind,
+    GuestPatch, HostBoot, HostPower, HostUpgrade, PatchPhase, PatchProgress, ReadinessProbe, RebootPolicy,
+    UpgradePhase, UpgradeProgress, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 use crate::{Epoch, HostId, OperationId, Role, VmId};
 

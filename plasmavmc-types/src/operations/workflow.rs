@@ -26,6 +26,10 @@ pub enum WorkflowKind {
     Balance,
     Patch,
     Upgrade,
+    /// Of one host, or of all in turn.
+    HostReboot,
+    HostPowerOff,
+    ClusterShutdown,
 }
 
 impl WorkflowKind {
@@ -36,7 +40,17 @@ impl WorkflowKind {
             Self::Balance => "balance",
             Self::Patch => "patch",
             Self::Upgrade => "upgrade",
+            Self::HostReboot => "reboot",
+            Self::HostPowerOff | Self::ClusterShutdown => "shutdown",
         }
+    }
+
+    /// Whether it takes hosts down. Only admins may cancel it.
+    pub const fn affects_hosts(self) -> bool {
+        matches!(
+            self,
+            Self::Upgrade | Self::HostReboot | Self::HostPowerOff | Self::ClusterShutdown
+        )
     }
 }
 
@@ -101,6 +115,11 @@ pub enum WorkAction {
     },
     Patch(GuestPatch),
     Upgrade(HostUpgrade),
+    HostPower(HostPower),
+    ShutDownCluster {
+        hosts: Vec<HostBoot>,
+        guest_timeout_ms: u64,
+    },
 }
 
 impl WorkAction {
@@ -115,6 +134,8 @@ impl WorkAction {
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
             Self::Upgrade(_) => "upgrade",
+            Self::HostPower(HostPower { is_reboot: true, .. }) => "reboot",
+            Self::HostPower(_) | Self::ShutDownCluster { .. } => "shutdown",
         }
     }
 
@@ -127,7 +148,11 @@ impl WorkAction {
             | Self::CloneVm { vm, .. }
             | Self::Probe { vm, .. }
             | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),
-            Self::PullImage { .. } | Self::Await { .. } | Self::Upgrade(_) => None,
+            Self::PullImage { .. }
+            | Self::Await { .. }
+            | Self::Upgrade(_)
+            | Self::HostPower(_)
+            | Self::ShutDownCluster { .. } => None,
         }
     }
 }
@@ -215,4 +240,24 @@ pub enum UpgradePhase {
     Return,
     Resync,
     Done,
+}
+
+/// One boot of a host. An item that is repeated after the next boot leaves the host alone.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostBoot {
+    pub host: HostId,
+    pub boot_id: String,
+}
+
+/// The reboot or power-off of one host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostPower {
+    pub boot: HostBoot,
+    pub is_reboot: bool,
+    /// Proceeds even if the cluster cannot tolerate losing the host.
+    pub force: bool,
+    pub guest_timeout_ms: u64,
+    /// The VMs that ran on the host. `None` until the cluster was found ready.
+    pub guests: Option<Vec<VmId>>,
+    pub is_evacuated: bool,
 }

@@ -60,6 +60,8 @@ export function Hosts() {
   return (
     <>
       <Heading title="Hosts">
+        {isAdmin.value && <button onClick={rebootAll}>Reboot all…</button>}
+        {isAdmin.value && <button onClick={shutDownAll}>Shut down the cluster…</button>}
         {isAdmin.value && (
           <button class="primary" onClick={invite}>
             Add a host
@@ -84,6 +86,20 @@ export function Hosts() {
     </>
   );
 }
+
+const EVACUATION =
+  'VMs whose disks are available on another host are live-migrated. The others are shut down until their host is back.';
+
+const rebootAll = () =>
+  confirm('Reboot all hosts, one at a time?', EVACUATION, 'Reboot', () => api.hosts.rebootCluster({}));
+
+const shutDownAll = () =>
+  confirm(
+    'Shut down the cluster?',
+    'All VMs are shut down, and all hosts power off. You cannot power them on from this page.',
+    'Shut down',
+    () => api.hosts.shutDownCluster({}),
+  );
 
 const invite = () =>
   attempt('invite a host', async () => open(<Invitation line={(await api.cluster.createToken({})).invitation} />));
@@ -120,6 +136,9 @@ function HostView({ host }: { host: Host }) {
       'Drain',
       () => api.hosts.drainHost({ id }),
     );
+  const power = (action: string, powerOff: boolean) =>
+    confirm(`${action} ${name}?`, EVACUATION, action, () => api.hosts.powerHost({ id, powerOff }));
+  const isOn = host.state === Host_State.ALIVE || !runsVms;
   return (
     <>
       <Heading title={name} beside={<State of={hostState(host)} />}>
@@ -127,6 +146,8 @@ function HostView({ host }: { host: Host }) {
         {isAdmin.value && host.mode !== Host_Mode.ACTIVE && (
           <button onClick={() => attempt(`activate ${name}`, () => api.hosts.activateHost({ id }))}>Activate</button>
         )}
+        {isAdmin.value && isOn && <button onClick={() => power('Reboot', false)}>Reboot…</button>}
+        {isAdmin.value && isOn && <button onClick={() => power('Power off', true)}>Power off…</button>}
         {isAdmin.value && <button onClick={() => open(<Remove host={host} />)}>Remove…</button>}
       </Heading>
       {host.warnings.map((text) => (

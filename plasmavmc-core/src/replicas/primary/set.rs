@@ -16,7 +16,8 @@ pub(super) fn evict_stale_replica(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) 
             .replicas
             .get(host)
             .is_some_and(|it| it.has_all_disks && it.is_healthy);
-        is_written && set.boot_id(*host) == entry.boot
+        // Without a quorum, a lost replica could not be recorded, and the guest would stay paused.
+        is_written && set.boot_id(*host) == entry.boot && !set.view.outlives_quorum(input.host)
     };
     let (host, entry) = set
         .set_members_except(input.host)
@@ -84,6 +85,7 @@ pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
     {
         Some(ResyncPhase::Converged) => Some(PrimaryAction::FinishResync(host)),
         Some(_) => None,
+        None if input.set.view.outlives_quorum(input.host) => None,
         None => start_resync(input, host, entry),
     }
 }

@@ -33,11 +33,8 @@ impl VmManager {
                         self.dirty.extend(operations.filter_map(|operation| operation.vm()));
                     }
                 }
-                Key::Session(host) if *host == self.deps.host => self.mark_all_dirty(),
-                // The replicas on that host may have been lost, or can be resynced.
-                Key::Session(_) => self.dirty.extend(self.deps.keepers.vms()),
-                // The records of other hosts matter too: whether VMs are leased depends on which hosts could run them.
-                Key::HostRecord(_) => self.mark_all_dirty(),
+                // Other hosts matter too: they have the replicas, and decide whether VMs are leased.
+                Key::Session(_) | Key::HostRecord(_) => self.mark_all_dirty(),
                 Key::Heartbeat(_) if storage_access_changed(change) => self.mark_all_dirty(),
                 _ => {}
             }

@@ -250,7 +250,7 @@ impl VmManager {
             self.update_agent_probe(vm, record.map(|record| record.value.spec().agent));
             self.update_readiness_probe(vm, record.and_then(|record| record.value.spec().ready_when.as_ref()));
         }
-        if host_vm.waits_for.is_some() {
+        if host_vm.waits_for.is_some() || host_vm.is_still_needed {
             self.waiting.insert(vm);
             self.requeue_at(vm, now + DEPENDENCY_POLL_INTERVAL);
         }

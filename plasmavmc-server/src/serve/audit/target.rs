@@ -220,7 +220,7 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 16] = [
+    const WHOLE: [&str; 18] = [
         "CreateLoginLink",
         "LogOut",
         "PatchGuests",
@@ -236,6 +236,8 @@ mod tests {
         "SetSshKeys",
         "Backup",
         "BalanceHosts",
+        "RebootCluster",
+        "ShutDownCluster",
         "RotateAuthority",
     ];
 

@@ -297,6 +297,8 @@ impl World {
             let id = record.value.id();
             let change = Transaction::new().expect(Key::HostRecord(id), record.revision);
             let departure = Departure {
+                stage_ms: 0,
+                ends_quorum: false,
                 instance: session.value.instance,
                 leaving,
                 until_ms: now_ms.max(migrate_until_ms) + DEPARTURE_TIMEOUT_MS,

@@ -99,6 +99,25 @@ impl NamespaceCluster {
         Ok(cluster)
     }
 
+    /// Lets the servers reboot and power off their hosts: see [`Self::obey_power_command`].
+    pub fn with_power_command(mut self) -> Result<Self> {
+        for (node, host) in self.nodes.iter_mut().zip(self.lab.hosts()) {
+            let script = host.disk().join("power");
+            std::fs::write(&script, "#!/bin/sh\ntouch \"$0.$1\"\n")?;
+            std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+            node.config += &format!("[server]\npower_command = {script:?}\n");
+        }
+        Ok(self)
+    }
+
+    /// Waits until a server asks for `reboot` or `poweroff`, and cuts the power of its host, which has to be empty.
+    pub async fn obey_power_command(&self, host: usize, verb: &str) -> Result<()> {
+        let request = self.lab[host].disk().join(format!("power.{verb}"));
+        until(verb, 3 * FORMATION_TIMEOUT, async || std::fs::remove_file(&request)).await?;
+        anyhow::ensure!(self.qemus(host).is_empty(), "host {host} goes down with running VMs");
+        Ok(self.lab[host].power_cut()?)
+    }
+
     /// The directory of the shared pool as the test sees it.
     pub fn shared_pool(&self) -> Result<&Path> {
         self.shared.as_deref().context("the hosts share no pool")

@@ -5,6 +5,7 @@ pub mod departure;
 pub mod hung_storage;
 pub mod one_way;
 pub mod partition;
+mod power;
 pub mod shared_disk;
 pub mod timings;
 pub mod witness;

@@ -1,0 +1,138 @@
+//! Reboots and shutdowns of hosts and of the cluster. `cargo xtask prove hosts` repeats them with systemd.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use futures::future::try_join_all;
+use plasmavmc_proto::api::DiskFormat;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::replicas::{Journal, journal_guest, primary_and_replica, until_protected};
+use plasmavmc_tests::snapshots::run_script;
+
+use crate::cluster::snapshots::with;
+use crate::cluster::{BOOT, SOON};
+
+fn three_hosts() -> Result<NamespaceCluster> {
+    NamespaceCluster::build_rebootable(3)?.with_power_command()
+}
+
+#[test]
+fn a_cluster_shuts_down_in_reverse_order_and_its_vms_start_again() {
+    with(three_hosts(), async |cluster| {
+        // They ignore the power button, so db is asked when the time of web is over.
+        let vms = r#"create() { plasmavmc vm create --vcpus 1 --memory 16M --agent none "$@"; }
+            create db --host h1; create web --host h2 --depends-on db; create off --stopped"#;
+        run_script(cluster, 0, vms).await?;
+        let order = async {
+            let client = cluster.client(0)?;
+            client.until_vm_state("web", State::Stopping, SOON).await?;
+            let begun = Instant::now();
+            client.until_vm_state("db", State::Stopping, SOON).await?;
+            ensure!(begun.elapsed() > Duration::from_secs(1), "db did not wait for web");
+            try_join_all((0..3).map(|host| cluster.obey_power_command(host, "poweroff"))).await
+        };
+        tokio::try_join!(
+            run_script(cluster, 2, "plasmavmc cluster shutdown --guest-timeout 6s --no-wait"),
+            order
+        )?;
+        (0..3).try_for_each(|host| cluster.boot_host(host))?;
+        let client = cluster.client(0)?;
+        client.until_vm_state("web", State::Running, BOOT).await?;
+        ensure!(client.get_vm("off").await?.state() == State::Stopped);
+        run_script(cluster, 0, "says 'shutdown .* done' plasmavmc op list --all")
+            .await
+            .map(drop)
+    });
+}
+
+#[test]
+fn a_server_without_a_power_command_refuses_before_it_touches_a_vm() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let script = "refuses power_command plasmavmc cluster shutdown; refuses power_command plasmavmc host reboot h1
+            says active plasmavmc host list";
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn all_hosts_reboot_in_turn_and_the_vm_returns_without_a_restart() {
+        with(three_hosts(), async |cluster| {
+            let id = cluster
+                .client(0)?
+                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
+                .await?
+                .id;
+            let before = until_protected(&cluster.client(0)?, &id).await?;
+            run_script(
+                cluster,
+                0,
+                "soon guest db 'touch /same-boot'; plasmavmc cluster reboot --no-wait",
+            )
+            .await?;
+            let reboot = async |host| {
+                cluster.obey_power_command(host, "reboot").await?;
+                cluster.boot_host(host)
+            };
+            try_join_all((0..3).map(reboot)).await?;
+            run_script(
+                cluster,
+                0,
+                "soon says 'reboot .* done' plasmavmc op list --all; guest db 'ls /same-boot'",
+            )
+            .await?;
+            ensure!(until_protected(&cluster.client(0)?, &id).await?.host == before.host);
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn guests_keep_running_when_a_shutdown_ends_the_quorum() {
+        with(three_hosts(), async |cluster| {
+            let id = cluster
+                .client(0)?
+                .create_running(journal_guest("db", DiskFormat::Raw)?)
+                .await?
+                .id;
+            let journal = Journal::follow(cluster, &id);
+            let (last, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
+            let (third, client) = (3 - last - replica, cluster.client(last)?);
+            create_leased_on(cluster, last, ha_vm_request("diskless")).await?;
+            for (host, script) in [
+                (third, "plasmavmc host poweroff $H"),
+                (
+                    replica,
+                    "refuses quorum plasmavmc host poweroff $H; plasmavmc host poweroff $H --force",
+                ),
+            ] {
+                run_script(cluster, last, &format!("H={}; {script}", cluster.host_name(host))).await?;
+                ensure!(client.get_vm("diskless").await?.leased == (host == third));
+                cluster.obey_power_command(host, "poweroff").await?;
+            }
+            // Much longer than a lease.
+            let begun = Instant::now();
+            while begun.elapsed() < Duration::from_secs(10) {
+                journal.until_more_writes().await?;
+            }
+            cluster.boot_host(replica)?;
+            until_protected(&client, &id).await?;
+            client.until_vm("diskless", "HA", SOON, |vm| vm.leased).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_cancelled_shutdown_returns_the_hosts_to_service() {
+        with(three_hosts(), async |cluster| {
+            let script = "plasmavmc vm create deaf --vcpus 1 --memory 16M --agent none
+                id=$(plasmavmc cluster shutdown --no-wait -q); soon says stopping plasmavmc vm list
+                [[ $(plasmavmc cluster shutdown --no-wait -q) == $id ]]
+                refuses 'in progress' plasmavmc cluster reboot; plasmavmc op cancel $id
+                soon says cancelled plasmavmc op get $id; [[ $(plasmavmc host list) != *shutting* ]]";
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
+}
