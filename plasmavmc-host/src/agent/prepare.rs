@@ -24,9 +24,11 @@ use plasmavmc_disks::pools::Pools;
 use plasmavmc_disks::pools::identity::PoolError;
 use plasmavmc_disks::pools::storage::{StorageMonitor, StorageUnresponsive};
 use plasmavmc_guard::wire::Lease;
-use plasmavmc_kvm::argv::{IncomingLayout, QemuCapabilities, ResolvedImage, UefiFirmwares, VmResources, cpu_model};
+use plasmavmc_kvm::argv::{
+    IncomingLayout, QemuCapabilities, ResolvedImage, UefiFirmwares, VirtioFeatures, VmResources, cpu_model,
+};
 use plasmavmc_kvm::images::{ImageError, QemuImg};
-use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, is_permanent_error};
+use plasmavmc_kvm::machine::{Hypervisor, MachineError, StartPlan, check_vhost_net, is_permanent_error};
 use plasmavmc_kvm::preflight::{HostFiles, QemuPrograms};
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tap::TapError;
@@ -374,6 +376,14 @@ impl Provisioner {
         lease: Option<Lease>,
     ) -> Result<StartPlan, StartError> {
         let StartAttempt { id, spec, .. } = start;
+        let best = VirtioFeatures {
+            free_page_reporting: true,
+            vhost_net: true,
+        };
+        resources.features = resources.incoming.as_ref().map_or(best, |incoming| incoming.features);
+        // QEMU's own implementation has all features of the kernel's, so a guest can migrate to it.
+        resources.features.vhost_net &=
+            capabilities.accelerator == accel::Accelerator::Kvm && check_vhost_net().is_ok();
         // So that it can get a replica later, without a restart.
         resources.copies = spec.can_be_replicated() && self.pools.writable_shared_dirs(spec).is_empty();
         self.networks.wait_until_ready(*id, spec).await?;

@@ -236,7 +236,7 @@ fn reconnect_option(qemu: QemuVersion) -> (&'static str, &'static str) {
     }
 }
 
-pub(super) fn write_singleton_devices(spec: &VmSpec, arguments: &mut ArgvBuilder) {
+pub(super) fn write_singleton_devices(spec: &VmSpec, resources: &VmResources, arguments: &mut ArgvBuilder) {
     let family = spec.machine.family();
     let mut device = |addr: &str, device: QemuObject| {
         arguments.push_json("-device", &PciAddress::fixed(family, addr).apply_to_device(device));
@@ -251,7 +251,10 @@ pub(super) fn write_singleton_devices(spec: &VmSpec, arguments: &mut ArgvBuilder
         );
     }
     if spec.balloon {
-        let balloon = QemuObject::device("virtio-balloon-pci", "balloon");
+        let balloon = QemuObject::device("virtio-balloon-pci", "balloon").with_optional(
+            "free-page-reporting",
+            resources.features.free_page_reporting.then_some(true),
+        );
         device("0x05", balloon.with("deflate-on-oom", true));
     }
     if spec.watchdog == GuestWatchdog::I6300esb {

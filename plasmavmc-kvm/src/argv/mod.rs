@@ -96,6 +96,8 @@ pub struct VmResources {
     /// Set if QEMU waits for the memory of a VM that migrates here.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incoming: Option<IncomingLayout>,
+    #[serde(default)]
+    pub features: VirtioFeatures,
 }
 
 /// Properties of a running QEMU that its specification does not determine. The migration destination must match them.
@@ -109,6 +111,19 @@ pub struct IncomingLayout {
     /// After hotplug, the addresses differ from those that a fresh start assigns.
     pub slots: PciSlots,
     pub scsi_ids: BTreeMap<ShortName, usize>,
+    #[serde(default)]
+    pub features: VirtioFeatures,
+}
+
+/// Optimizations that a guest can see, so they stay the same until it stops. A VM that an older version has started has
+/// none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VirtioFeatures {
+    /// The guest returns the memory that it frees to the host.
+    pub free_page_reporting: bool,
+    /// The host's kernel moves the frames of virtio cards, instead of QEMU's main loop.
+    pub vhost_net: bool,
 }
 
 /// Where an image is on this host.
@@ -216,7 +231,7 @@ pub fn command_line(
         board::write_replication_monitor(&mut arguments);
     }
     board::write_rng_backend(spec, &mut arguments);
-    board::write_singleton_devices(spec, &mut arguments);
+    board::write_singleton_devices(spec, resources, &mut arguments);
     write_controllers(spec, &mut arguments);
     write_disks(spec, resources, &slots, &mut arguments)?;
     write_nics(spec, resources, &slots, &mut arguments)?;

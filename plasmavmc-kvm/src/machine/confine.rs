@@ -83,6 +83,18 @@ pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
                 .files
                 .push(InheritedFile(path.as_str().into(), OpenMode::Reopen));
             *path = format!("/proc/self/fd/{fd}");
+        } else if option == "-netdev"
+            && let Some(text) = arguments.next()
+            && let Ok(mut netdev) = serde_json::from_str::<Value>(text)
+            && let Some(nic) = record
+                .spec
+                .nics
+                .iter()
+                .find(|nic| netdev["id"] == crate::argv::netdev_id(&nic.name))
+        {
+            let devices = super::vhost::enable(&mut netdev, nic, record, |queue| (fd + i32::from(queue)).to_string());
+            request.files.extend(devices.into_iter().map(|(_, device)| device));
+            *text = netdev.to_string();
         } else if option == "-append" {
             // Free text, which may look like an option.
             arguments.next();

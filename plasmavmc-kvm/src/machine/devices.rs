@@ -136,13 +136,28 @@ pub async fn add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<O
     editor.revert_on_error(before, added)
 }
 
-async fn try_add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {
+async fn try_add_nic(
+    qmp: &Qmp,
+    editor: &mut RecordEditor,
+    nic: Nic,
+    mut taps: Vec<OwnedFd>,
+) -> Result<(), MachineError> {
     check_name_unused(&editor.record.spec, &nic.name)?;
-    let names: Vec<String> = (0..taps.len())
+    let mut names: Vec<String> = (0..taps.len())
         .map(|queue| format!("tap{queue}-{}", nic.name))
         .collect();
     let record = &mut editor.record;
-    let plug = plug_nic(&record.spec.machine, &mut record.slots, &nic, &names)?;
+    let mut plug = plug_nic(&record.spec.machine, &mut record.slots, &nic, &names)?;
+    for (name, device) in super::vhost::enable(&mut plug.netdev, &nic, record, |queue| {
+        format!("vhost{queue}-{}", nic.name)
+    }) {
+        taps.push(
+            device
+                .open()
+                .map_err(|error| crate::qmp::QmpError::File(error.to_string()))?,
+        );
+        names.push(name);
+    }
     editor.update_spec(|fields| fields.nics.push(nic.clone()))?;
     let added = async {
         for (name, tap) in names.iter().zip(taps) {

@@ -29,6 +29,7 @@ pub mod phase;
 mod quiesce;
 mod start;
 mod task;
+mod vhost;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ pub use migration::{MachineDescription, MigrationStats, OutgoingMigration};
 pub use phase::{MachineAction, PhaseError, PoweredOffBy, QemuPhase};
 pub use quiesce::HaltedGuest;
 pub use start::{SeedDisk, StartPlan, launch, reattach};
+pub use vhost::check_vhost_net;
 
 use crate::guard_client::GuardClient;
 use crate::qemu::InstalledQemu;

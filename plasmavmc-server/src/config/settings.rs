@@ -136,6 +136,10 @@ pub struct VmSettings {
     /// Percentage of unreserved memory that can be allocated to VMs
     #[arg(long, value_name = "PERCENT", default_value = "100", value_parser = value_parser!(u32).range(1..=10_000))]
     pub memory_percent: u32,
+    /// Start kernel same-page merging (KSM), which shares equal memory pages between VMs. Guests can
+    /// then detect by timing what other guests have in memory
+    #[arg(long)]
+    pub ksm: bool,
     /// Delegated cgroup (v2) for VMs and their helper processes. The systemd unit sets this
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,

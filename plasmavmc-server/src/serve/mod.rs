@@ -65,6 +65,8 @@ pub enum ServeError {
     Qemu(#[source] PreflightError),
     #[error("guard not found at {0}: install it next to plasmavmc-server, or specify its path with --guard")]
     NoGuard(PathBuf),
+    #[error("cannot start KSM, which requires root and kernel support: remove the setting ksm")]
+    Ksm(#[source] std::io::Error),
     #[error(transparent)]
     Bind(#[from] BindError),
     #[error(
@@ -224,6 +226,9 @@ fn dedicated_runtime(name: &str, count: usize) -> std::io::Result<tokio::runtime
 }
 
 async fn init_hypervisor(config: &Config) -> Result<Hypervisor, ServeError> {
+    if config.vms.ksm {
+        std::fs::write("/sys/kernel/mm/ksm/run", "1").map_err(ServeError::Ksm)?;
+    }
     if let Some(root) = &config.vms.cgroup {
         plasmavmc_kvm::cgroups::init(root);
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_kvm::argv::{
-    Accelerator, CommandLine, QemuCapabilities, ResolvedImage, UefiFirmware, UefiFirmwares, VmResources,
+    Accelerator, CommandLine, QemuCapabilities, ResolvedImage, UefiFirmware, UefiFirmwares, VmResources, command_line,
+    parse_vm_id,
 };
-use plasmavmc_kvm::argv::{command_line, parse_vm_id};
 use plasmavmc_kvm::qemu::QemuVersion;
 use plasmavmc_types::{ShortName, VmId, VmSpec};
 use serde::Deserialize;
@@ -99,6 +99,7 @@ fn read(path: &Path, images: &str) -> ArgvCase {
     let text = text.replace("\"/images/", &format!("\"{images}/"));
     let file: CaseFile = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = VmResources {
+        features: Default::default(),
         incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,
