@@ -97,6 +97,7 @@ fn host_for_caller(
     let mut host = show::host(view, heartbeat_ages, id)?;
     if backend.scope.is_limited() {
         host.warnings.clear();
+        host.limitations.clear();
         host.fence_reason.clear();
         return Some(host);
     }

@@ -326,6 +326,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         host.cpu_model = model.map(ToString::to_string).unwrap_or_default();
         host.version = facts.version.clone();
         host.warnings = facts.warnings.clone();
+        host.limitations = facts.limitations.clone();
     }
     Some(with_last_fence(view, id, host))
 }

@@ -308,6 +308,9 @@ pub struct HostInfo {
     pub version: String,
     /// Problems that an operator should look at, such as unknown QEMU processes.
     pub warnings: Vec<String>,
+    /// Isolation and optimizations that this host cannot provide.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub limitations: Vec<String>,
 }
 
 impl HostInfo {
@@ -330,6 +333,7 @@ impl HostInfo {
         checks.require_max_entries("facts.absent_pools", self.absent_pools.len(), MAX_INFO_ENTRIES);
         checks.require_max_entries("facts.files", self.files.len(), MAX_INFO_ENTRIES);
         checks.require_max_entries("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
+        checks.require_max_entries("facts.limitations", self.limitations.len(), MAX_INFO_ENTRIES);
         let models = self.processor.as_ref().map_or(0, |it| it.models.len());
         checks.require_max_entries("facts.processor.models", models, MAX_INFO_ENTRIES);
         let mut require_short = |field: &str, text: &str| checks.require_max_bytes(field, text, MAX_INFO_TEXT_BYTES);

@@ -1,4 +1,4 @@
-//! Checks QEMU and its devices: what exists, and what this user may open.
+//! Checks QEMU and its devices: what exists. The server reports what it may open.
 
 use std::fs::OpenOptions;
 use std::io::ErrorKind;
@@ -8,7 +8,6 @@ use super::Finding;
 
 pub fn findings() -> Vec<Finding> {
     let mut findings = vec![
-        check_user(),
         check_program("qemu-system-x86_64", "qemu-system-x86"),
         check_program("qemu-img", "qemu-utils"),
     ];
@@ -17,24 +16,13 @@ pub fn findings() -> Vec<Finding> {
         "VMs are emulated (TCG) and much slower",
         "enable hardware virtualization in the firmware, or nested virtualization if this is a \
          VM; then modprobe kvm_intel or kvm_amd",
-        "usermod -aG kvm USER, or run the server as root",
     ));
     findings.push(check_device(
         "/dev/net/tun",
         "only `--nic user` works, no bridges",
         "modprobe tun",
-        "run the server as root, or create tap devices for its user",
     ));
     findings
-}
-
-fn check_user() -> Finding {
-    if rustix::process::geteuid().is_root() {
-        return Finding::good("user", "root");
-    }
-    let message = "not root: tap devices, bridges, cgroups, and the guard's real-time priority and locked \
-         memory are unavailable; VMs run as this user";
-    Finding::note("user", message)
 }
 
 fn check_program(name: &str, package: &str) -> Finding {
@@ -56,12 +44,10 @@ fn is_executable(file: &Path) -> bool {
     std::fs::metadata(file).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0)
 }
 
-fn check_device(path: &str, consequence: &str, if_missing: &str, if_forbidden: &str) -> Finding {
+fn check_device(path: &str, consequence: &str, if_missing: &str) -> Finding {
     match OpenOptions::new().read(true).write(true).open(path) {
         Ok(_) => Finding::good(path, "opens"),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-            Finding::warning(path, format!("permission denied: {consequence}")).with_remedy(if_forbidden)
-        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Finding::good(path, "exists"),
         Err(error) => {
             Finding::warning(path, format!("cannot be opened ({error}): {consequence}")).with_remedy(if_missing)
         }
@@ -81,11 +67,11 @@ mod tests {
             (CheckStatus::Bad, "apt-get install some-package")
         );
         assert_eq!(check_program("sh", "dash").verdict, CheckStatus::Good);
-        let finding = check_device("/dev/no-such-device", "nothing works", "make it", "open it");
+        let finding = check_device("/dev/no-such-device", "nothing works", "make it");
         assert_eq!(
             (finding.verdict, finding.remedy.as_str()),
             (CheckStatus::Warning, "make it")
         );
-        assert_eq!(check_device("/dev/null", "", "", "").verdict, CheckStatus::Good);
+        assert_eq!(check_device("/dev/null", "", "").verdict, CheckStatus::Good);
     }
 }

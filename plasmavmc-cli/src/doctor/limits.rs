@@ -1,6 +1,6 @@
-//! Resource limits of this process, which also apply to a server that is started the same way.
+//! Resource limits of the server on this machine.
 
-use rustix::process::{Resource, Rlimit, getrlimit};
+use rustix::process::Rlimit;
 
 use super::Finding;
 
@@ -9,21 +9,28 @@ const MIN_OPEN_FILES: u64 = 8192;
 /// Each QEMU has several threads.
 const MIN_PROCESSES: u64 = 4096;
 
-pub fn findings() -> Vec<Finding> {
+pub async fn findings() -> Vec<Finding> {
+    // The kernel keeps 15 bytes of a program's name.
+    let pid = super::program_output("pgrep", &["--oldest", "--exact", "plasmavmc-serve"]).await;
+    let Some(limits) = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/limits")).ok()) else {
+        return vec![Finding::note(
+            "limits",
+            "not checked: no server is running on this machine",
+        )];
+    };
     vec![
         check_limit(
             "open files",
-            getrlimit(Resource::Nofile),
+            parse_limit(&limits, "Max open files"),
             MIN_OPEN_FILES,
             "LimitNOFILE=1048576 in the unit; ulimit -Hn",
         ),
         check_limit(
             "processes",
-            getrlimit(Resource::Nproc),
+            parse_limit(&limits, "Max processes"),
             MIN_PROCESSES,
             "TasksMax=infinity in the unit; ulimit -Hu",
         ),
-        check_core_dump_limit(getrlimit(Resource::Core)),
     ]
 }
 
@@ -39,12 +46,15 @@ fn check_limit(check: &str, limit: Rlimit, needed: u64, remedy: &str) -> Finding
     }
 }
 
-/// A core dump of QEMU is as large as the memory of its guest.
-fn check_core_dump_limit(limit: Rlimit) -> Finding {
-    let check = "core dumps";
-    match limit.current {
-        Some(0) => Finding::good(check, "off"),
-        _ => Finding::note(check, "on: a QEMU core dump can be as large as the guest's memory"),
+fn parse_limit(limits: &str, name: &str) -> Rlimit {
+    let line = limits
+        .lines()
+        .find_map(|line| line.strip_prefix(name))
+        .unwrap_or_default();
+    let mut values = line.split_whitespace().map(|value| value.parse().ok());
+    Rlimit {
+        current: values.next().flatten(),
+        maximum: values.next().flatten(),
     }
 }
 

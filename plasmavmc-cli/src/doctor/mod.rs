@@ -79,9 +79,9 @@ impl Finding {
 pub async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     let mut findings = devices::findings();
     findings.extend(clock::findings().await);
-    findings.extend(limits::findings());
+    findings.extend(limits::findings().await);
     findings.push(disk::check_fsync_latency(&args.dir).await);
-    findings.extend(network::findings());
+    findings.extend(network::findings().await);
     if !args.local {
         findings.extend(servers::findings(context).await);
     }

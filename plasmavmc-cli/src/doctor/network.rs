@@ -1,4 +1,4 @@
-//! Bridges that VMs could connect to.
+//! The bridges and addresses of this machine.
 
 use std::path::Path;
 
@@ -6,8 +6,23 @@ use plasmavmc_types::{BridgeName, is_unmanaged_bridge};
 
 use super::Finding;
 
-pub fn findings() -> Vec<Finding> {
-    vec![check_bridges(Path::new("/sys/class/net"))]
+pub async fn findings() -> Vec<Finding> {
+    let leased = super::program_output("ip", &["-4", "-oneline", "address", "show", "dynamic"])
+        .await
+        .unwrap_or_default();
+    let addresses = leased
+        .lines()
+        .filter_map(|line| line.split_whitespace().nth(3))
+        .map(|address| {
+            Finding::warning(
+                "address",
+                format!(
+                    "{address} is from DHCP: after a power cut, this host needs the DHCP server to find the cluster"
+                ),
+            )
+            .with_remedy("give every host a static address, especially if your router is a VM of this cluster")
+        });
+    addresses.chain([check_bridges(Path::new("/sys/class/net"))]).collect()
 }
 
 fn check_bridges(devices: &Path) -> Finding {

@@ -78,7 +78,7 @@ async fn check_hosts(context: &Context) -> Vec<Finding> {
 fn host_findings(host: &Host) -> Vec<Finding> {
     let check = format!("host {}", host.name);
     let mut findings = Vec::new();
-    if host.state() != host::State::Alive {
+    if !matches!(host.state(), host::State::Alive | host::State::Witness) {
         let message = "no heartbeats received: the server is down or unreachable from the other hosts";
         findings.push(Finding::bad(&check, message));
     }
@@ -91,7 +91,12 @@ fn host_findings(host: &Host) -> Vec<Finding> {
         );
         findings.push(Finding::warning(&check, message));
     }
-    findings.extend(host.warnings.iter().map(|warning| Finding::warning(&check, warning)));
+    findings.extend(
+        host.warnings
+            .iter()
+            .chain(&host.limitations)
+            .map(|warning| Finding::warning(&check, warning)),
+    );
     findings
 }
 

@@ -166,6 +166,7 @@ pub fn host_text(host: &Host) -> String {
     });
     detail.lines("remaining", leaving);
     detail.lines("warnings", host.warnings.iter());
+    detail.lines("limitations", host.limitations.iter());
     detail.render()
 }
 

@@ -23,6 +23,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::HeartbeatPayload;
+use super::limitations::Limitations;
 use super::prepare::Provisioner;
 use super::probe;
 use super::probe::SharedPoolProbes;
@@ -95,6 +96,7 @@ pub struct InventoryCollector {
     provisioner: Arc<Provisioner>,
     probes: SharedPoolProbes,
     files: ReferencedFiles,
+    limitations: Limitations,
     usage: watch::Receiver<HostUsage>,
 }
 
@@ -104,6 +106,7 @@ impl InventoryCollector {
             provisioner,
             probes,
             files: ReferencedFiles::new(),
+            limitations: Limitations::default(),
             usage,
         }
     }
@@ -225,7 +228,7 @@ impl InventoryCollector {
     }
 
     /// Collects all facts. The state of shared pools comes from the probes. `warnings` are further warnings for people.
-    async fn collect(&self, warnings: &[String]) -> HostInfo {
+    async fn collect(&mut self, warnings: &[String]) -> HostInfo {
         let present = self.scan_pools().await;
         let mut all_warnings = present.warnings;
         all_warnings.extend(self.probes.warnings());
@@ -238,7 +241,7 @@ impl InventoryCollector {
         let HostInfo { bridges, uplink, .. } = detect_links();
         let config = &self.provisioner.config;
         let absent = config.pools.keys().filter(|pool| !is_present(pool));
-        HostInfo {
+        let mut facts = HostInfo {
             absent_pools: absent.take(MAX_LIST_LEN).cloned().collect(),
             shared_pools: shared_by_all.take(MAX_LIST_LEN).cloned().collect(),
             pool_ids: present.ids.into_iter().take(MAX_LIST_LEN).collect(),
@@ -250,7 +253,17 @@ impl InventoryCollector {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             warnings: all_warnings.iter().map(|text| truncate_text(text)).collect(),
             ..processor_facts
-        }
+        };
+        let limitations = self
+            .limitations
+            .collect(self.provisioner.kvm.qemu.program(), &facts)
+            .await;
+        facts.limitations = limitations
+            .iter()
+            .take(MAX_LIST_LEN)
+            .map(|text| truncate_text(text))
+            .collect();
+        facts
     }
 }
 

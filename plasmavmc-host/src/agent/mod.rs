@@ -31,6 +31,7 @@ mod installer;
 pub mod instance;
 pub mod inventory;
 mod lease;
+mod limitations;
 pub mod migration;
 mod networks;
 pub mod pool_volumes;

@@ -74,6 +74,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             memory_mb: 1024,
         },
         facts: HostInfo {
+            limitations: Vec::new(),
             processor: None,
             pools: vec![PoolName::new("default").unwrap(), PoolName::new("nfs").unwrap()],
             shared_pools: vec![PoolName::new("nfs").unwrap()],

@@ -517,6 +517,7 @@ prop_compose! {
             capacity: HostCapacity { vcpus, memory_mb },
             usage: Usage { vms, vcpus: vcpus_used, memory_mb: memory_used_mb },
             facts: HostInfo {
+                limitations: Vec::new(),
                 processor: None,
                 pool_ids: pools.iter().map(|pool| (pool.clone(), PoolId::from_uuid(session.boot_id.as_uuid()))).collect(),
                 pool_places: pools.iter().map(|pool| (pool.clone(), place.clone())).collect(),

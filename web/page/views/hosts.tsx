@@ -178,6 +178,7 @@ function HostView({ host }: { host: Host }) {
               Accelerator: host.accelerator,
               'CPU model': host.cpuModel,
               Version: host.version,
+              Limitations: host.limitations.map(sentence).join('\n'),
               'Last fenced': host.fencedAtMs > 0 && `${time(host.fencedAtMs)}: ${host.fenceReason}`,
             }}
           />

@@ -1,0 +1,53 @@
+//! Isolation and optimizations that this host cannot provide. VMs run all the same, and `doctor` shows the reasons.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
+use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
+use plasmavmc_kvm::{cgroups, tool};
+use plasmavmc_sandbox::{can_switch_users, has_landlock};
+use plasmavmc_types::{HostInfo, PoolName, VmId};
+
+#[derive(Debug, Default)]
+pub struct Limitations {
+    /// Whether a pool supports unprivileged tools. The test writes to the pool, so it is made once.
+    pools: BTreeMap<PoolName, bool>,
+}
+
+impl Limitations {
+    pub async fn collect(&mut self, qemu: &Path, facts: &HostInfo) -> Vec<String> {
+        let mut found = Vec::new();
+        if let Err(why) = qemu_user(VmId::from_uuid(uuid::Uuid::nil()), qemu, facts.has_kvm()) {
+            found.push(format!(
+                "VMs run as the server's user, not as users of their own: {why}"
+            ));
+        }
+        if !has_landlock() {
+            found.push("the kernel has no Landlock, so VMs can open the files that their user may: add landlock to the boot parameter lsm".to_owned());
+        }
+        if let Err(why) = cgroups::root() {
+            found.push(format!("VMs have no CPU weights and memory limits: {why}"));
+        }
+        if facts.has_kvm()
+            && let Err(why) = check_vhost_net()
+        {
+            found.push(format!(
+                "network cards are slower without vhost-net (modprobe vhost_net): {why}"
+            ));
+        }
+        for (pool, info) in facts.pool_places.iter().filter(|_| can_switch_users()) {
+            if !self.pools.contains_key(pool) {
+                let directory = info.directory.clone();
+                let probe = tokio::task::spawn_blocking(move || tool::supports_unprivileged_tools(&directory));
+                if let Ok(Ok(Ok(is_supported))) = tokio::time::timeout(PROBE_TIMEOUT, probe).await {
+                    self.pools.insert(pool.clone(), is_supported);
+                }
+            }
+            if self.pools.get(pool) == Some(&false) {
+                found.push(format!("swtpm and disk tools run as root in pool {pool}: files there cannot change their group (root squash), or other users cannot enter {}", info.directory.display()));
+            }
+        }
+        found
+    }
+}
