@@ -15,9 +15,10 @@ use crate::vms::visible::HostState;
 
 /// Hysteresis: a pool is low on space below the first percentage free, until it reaches the second.
 const LOW_SPACE_PERCENT: [u64; 2] = [15, 18];
+const WITNESS_DELAY_MS: u64 = 130_000;
 const MAX_CLOCK_SKEW_MS: u64 = 30_000;
 
-/// All current problems. `clocks` has the clock skew of the other hosts relative to this one.
+/// All current problems. `clocks` has the clock skew of each member that answers.
 pub fn current_problems(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
@@ -38,6 +39,14 @@ pub fn current_problems(
             let text =
                 format!("host {name} was to shut down, but is still on and runs no VMs: power it off, or activate it");
             add(format!("shutdown of {name}"), LONG_DELAY_MS, text);
+        }
+        // It sends no heartbeats. The delay covers two checks, so that a reboot raises no alert.
+        if status.state == HostState::Witness && !clocks.contains_key(id) {
+            add(
+                format!("host {name}"),
+                WITNESS_DELAY_MS,
+                format!("witness {name} is offline: the loss of another member may end the quorum"),
+            );
         }
         if let Some(skew_ms) = clocks.get(id).filter(|skew_ms| **skew_ms > MAX_CLOCK_SKEW_MS) {
             let text = format!(
@@ -226,6 +235,21 @@ mod tests {
         assert!(
             matches!(found[..], [text] if text.ends_with("no /dev/kvm")),
             "{found:?}"
+        );
+    }
+
+    #[test]
+    fn a_witness_that_does_not_answer_is_a_problem() {
+        let mut cluster = Cluster::with_hosts(3);
+        let id = crate::samples::host_id(3);
+        let record = cluster.view.hosts.get_mut(&id).unwrap().record.as_mut().unwrap();
+        record.value = record.value.clone().with_witness(true);
+        let problems = |answers| current_problems(&cluster.view, &cluster.heard, &answers, &BySubject::new(), 0);
+        assert!(problems([(id, 0)].into()).is_empty());
+        assert!(
+            problems([].into())
+                .values()
+                .any(|problem| problem.text.starts_with("witness"))
         );
     }
 }
