@@ -36,6 +36,8 @@ struct PoolIdFile {
 pub enum PoolError {
     #[error("pool {pool} is not configured on this host")]
     Unknown { pool: PoolName },
+    #[error("pool {pool} is unavailable: {reason}")]
+    NotMounted { pool: PoolName, reason: String },
     #[error("pool {pool} is unavailable: {} does not exist", directory.display())]
     NoDirectory { pool: PoolName, directory: PathBuf },
     #[error(
@@ -97,6 +99,10 @@ impl ExpectedPoolIds {
             let (pool, directory) = (pool.clone(), directory.to_owned());
             return Err(PoolError::NoDirectory { pool, directory });
         }
+        check_mounted(directory).map_err(|source| PoolError::NotMounted {
+            pool: pool.clone(),
+            reason: source.to_string(),
+        })?;
         let found = read_pool_id(directory).map_err(io_error(pool, directory))?;
         match self.get(pool) {
             Some(expected) if found != Some(expected) => Err(PoolError::IdMismatch {
@@ -119,6 +125,32 @@ impl ExpectedPoolIds {
         self.record(pool, id).map_err(io_error(pool, &self.directory))?;
         Ok(id)
     }
+}
+
+/// Fails if /etc/fstab has a file system for this directory that is not mounted yet. The server does not wait for a NAS
+/// at boot, and must not write into its empty mount point.
+pub fn check_mounted(directory: &Path) -> io::Result<()> {
+    let mount_points = |table: &str| -> Vec<PathBuf> {
+        let text = fs::read_to_string(table).unwrap_or_default();
+        let entries = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with('#') && !line.contains("noauto"));
+        entries
+            .filter_map(|line| Some(line.split_whitespace().nth(1)?.replace("\\040", " ").into()))
+            .collect()
+    };
+    for point in mount_points("/etc/fstab")
+        .into_iter()
+        .filter(|point| point.parent().is_some() && directory.starts_with(point))
+    {
+        if !mount_points("/proc/self/mounts").contains(&point.canonicalize()?) {
+            return Err(io::Error::other(format!(
+                "{} is in /etc/fstab, but is not mounted",
+                point.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces a file durably, or not at all.

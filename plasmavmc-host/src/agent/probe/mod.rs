@@ -51,6 +51,7 @@ pub struct SharedPoolProbes {
 #[derive(Debug)]
 struct SharedPoolProbe {
     name: PoolName,
+    directory: std::path::PathBuf,
     task: ProbeTask,
     history: SharingVerifier,
     verdict: SharingStatus,
@@ -72,6 +73,7 @@ impl SharedPoolProbes {
     pub fn new(host: HostId, instance: InstanceNonce, pools: &Pools) -> Self {
         let probe = |(name, directory): (&PoolName, &std::path::Path)| SharedPoolProbe {
             name: name.clone(),
+            directory: directory.to_owned(),
             task: ProbeTask::Idle(ProbeFile::new(host, instance, directory)),
             history: SharingVerifier::default(),
             verdict: SharingStatus::default(),
@@ -188,8 +190,10 @@ impl SharedPoolProbe {
         let expected = alive.iter().filter(|(_, other)| other.has_pool);
         let expected: BTreeSet<HostId> = expected.map(|(host, _)| *host).collect();
         let is_proven = self.history.is_proven;
+        let directory = self.directory.clone();
         tokio::task::spawn_blocking(move || {
-            let observation = presence.probe(&others, &expected, is_proven);
+            let observation = plasmavmc_disks::pools::identity::check_mounted(&directory)
+                .and_then(|()| presence.probe(&others, &expected, is_proven));
             (presence, observation)
         })
     }
