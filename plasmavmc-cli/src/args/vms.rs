@@ -440,7 +440,7 @@ pub struct ConsoleArgs {
     #[arg(long)]
     pub no_history: bool,
     /// If standard input is not a terminal: after the input ends, exit once there is no output for
-    /// this long
+    /// this long. With empty input, exit after this time
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "2s")]
     pub linger: Duration,
 }

@@ -41,7 +41,9 @@ pub struct ConsoleSession {
 /// Input that is still to be sent.
 struct InputQueue {
     keys: mpsc::Receiver<InputEvent>,
-    is_eof: bool,
+    /// When the input ended.
+    eof_at: Option<Instant>,
+    is_empty: bool,
     /// Sent when the server accepts it. Until then no more input is read, but the guest's output is still shown.
     pending: Option<Vec<u8>>,
 }
@@ -81,7 +83,8 @@ impl ConsoleSession {
     ) -> Result<ConsoleExit, Failure> {
         let mut input = InputQueue {
             keys,
-            is_eof: false,
+            eof_at: None,
+            is_empty: true,
             pending: None,
         };
         loop {
@@ -100,14 +103,24 @@ impl ConsoleSession {
         linger: Option<Duration>,
     ) -> Result<Option<ConsoleExit>, Failure> {
         loop {
-            let silence = if input.is_eof { linger } else { None };
+            // Without a command whose output could end, a guest that keeps printing must not keep a script waiting.
+            let silence = input.eof_at.zip(linger).map(|(at, linger)| {
+                if input.is_empty {
+                    linger.saturating_sub(at.elapsed())
+                } else {
+                    linger
+                }
+            });
+            if silence == Some(Duration::ZERO) {
+                return Ok(Some(ConsoleExit::Detached));
+            }
             tokio::select! {
-                key = input.keys.recv(), if !input.is_eof && input.pending.is_none() => {
+                key = input.keys.recv(), if input.eof_at.is_none() && input.pending.is_none() => {
                     match key.unwrap_or(InputEvent::Eof) {
                         InputEvent::Detach => return Ok(Some(ConsoleExit::Detached)),
                         InputEvent::Eof if linger.is_none() => return Ok(Some(ConsoleExit::Detached)),
-                        InputEvent::Eof => input.is_eof = true,
-                        InputEvent::Bytes(data) => input.pending = Some(data),
+                        InputEvent::Eof => input.eof_at = Some(Instant::now()),
+                        InputEvent::Bytes(data) => (input.pending, input.is_empty) = (Some(data), false),
                     }
                 }
                 permit = self.to_guest.reserve(), if input.pending.is_some() => match permit {
