@@ -8,6 +8,7 @@ pub mod bench;
 pub mod environments;
 pub mod failover;
 pub mod guests;
+pub mod hosts;
 pub mod lab;
 pub mod migration;
 pub mod networks;

@@ -33,6 +33,11 @@ pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+pub fn build_for_users(checkout: &Checkout) -> Result<()> {
+    build_release(checkout)?;
+    pack(checkout, Profile::Release, Audience::Users).map(drop)
+}
+
 /// Packs the programs of the tests as they are, and returns the Debian package.
 pub fn build_test_package(checkout: &Checkout, profile: Profile) -> Result<PathBuf> {
     let [package, _tarball] = pack(checkout, profile, Audience::Tests)?;

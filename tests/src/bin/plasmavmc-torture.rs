@@ -12,7 +12,7 @@ use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, Program};
 use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, environments, failover, networks};
+use plasmavmc_tests::{access, environments, failover, hosts, networks};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -66,6 +66,8 @@ enum Command {
     Tls(access::Options),
     /// A program in place of QEMU attacks its host and another VM.
     Confinement,
+    /// The package on emulated machines with systemd and KVM: the guides, shutdowns, upgrades and overload.
+    Hosts(hosts::Options),
     #[command(hide = true)]
     VmOwner(adopt::ChildArgs),
     #[command(hide = true)]
@@ -129,6 +131,7 @@ fn main() -> ExitCode {
         }
         Command::Tls(options) => access::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Confinement => access::confinement::run().and_then(|it| print_figures(&it, it.succeeded == 0)),
+        Command::Hosts(options) => hosts::run(&options).and_then(|it| print_figures(&it, it.failed == 0)),
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),
         Command::VmHeir(at) => block_on(adopt::run_heir(&at)).map(|()| true),
         Command::Lab { hosts, disk_mib } => hold_lab(hosts, disk_mib).map(|()| true),

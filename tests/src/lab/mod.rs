@@ -5,6 +5,7 @@ pub mod history;
 pub mod hosts;
 pub mod libvirt;
 pub mod machine;
+pub mod metal;
 pub mod prose;
 pub mod sandbox;
 pub mod stacks;

@@ -13,6 +13,7 @@
 mod cpio;
 mod debian;
 mod kernel;
+mod machine;
 mod micro;
 mod mirror;
 mod modules;
@@ -44,6 +45,10 @@ pub enum GuestKind {
     Debian,
     /// The packages that the examples of the documentation install in the debian guest
     Mirror,
+    /// A host for `prove hosts`, with Debian 13 (needs root to build)
+    Host13,
+    /// The same with Debian 12
+    Host12,
 }
 
 impl GuestKind {
@@ -52,6 +57,8 @@ impl GuestKind {
             GuestKind::Micro => "micro",
             GuestKind::Debian => "debian",
             GuestKind::Mirror => "mirror",
+            GuestKind::Host13 => "host13",
+            GuestKind::Host12 => "host12",
         }
     }
 
@@ -60,6 +67,7 @@ impl GuestKind {
             GuestKind::Micro => micro::recipe(),
             GuestKind::Debian => debian::recipe(),
             GuestKind::Mirror => mirror::recipe(),
+            GuestKind::Host13 | GuestKind::Host12 => machine::recipe(),
         }
         .cache_key()
     }
@@ -69,6 +77,7 @@ impl GuestKind {
             GuestKind::Micro => &["kernel", "bzimage", "initrd", "cmdline"],
             GuestKind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2", debian::PACKAGE_LIST_FILE],
             GuestKind::Mirror => &["debian/Packages", "busybox"],
+            GuestKind::Host13 | GuestKind::Host12 => &["kernel", "initrd", "disk.raw", "key"],
         }
     }
 
@@ -76,6 +85,8 @@ impl GuestKind {
         match self {
             GuestKind::Micro => micro::build(scratch, output),
             GuestKind::Debian => debian::build(scratch, output),
+            GuestKind::Host13 => machine::build("trixie", scratch, output),
+            GuestKind::Host12 => machine::build("bookworm", scratch, output),
             GuestKind::Mirror => mirror::build(scratch, output, &guests.join(GuestKind::Debian.name())),
         }
     }
@@ -94,6 +105,11 @@ pub fn ensure_debian(checkout: &Checkout) -> Result<()> {
 /// Builds the debian guest and the packages that it can install, unless they are cached.
 pub fn ensure_mirror(checkout: &Checkout) -> Result<()> {
     ensure_built(checkout, GuestKind::Mirror).map(drop)
+}
+
+pub fn ensure_hosts(checkout: &Checkout) -> Result<()> {
+    ensure_built(checkout, GuestKind::Host13)?;
+    ensure_built(checkout, GuestKind::Host12).map(drop)
 }
 
 /// Builds the guest unless it is cached; the last line, on stdout, is its directory.
@@ -121,12 +137,14 @@ fn ensure_built(checkout: &Checkout, kind: GuestKind) -> Result<PathBuf> {
     }
     std::fs::create_dir_all(guests).with_context(|| format!("cannot make {}", guests.display()))?;
     // debootstrap works in a chroot.
-    if kind == GuestKind::Debian && RootAccess::require()? == RootAccess::Sudo {
+    if matches!(kind, GuestKind::Debian | GuestKind::Host13 | GuestKind::Host12)
+        && RootAccess::require()? == RootAccess::Sudo
+    {
         let mut xtask = Command::new(checkout.binary(Profile::Dev, "xtask"));
         xtask.args(["guest-image", kind.name()]);
         let mut xtask = RootAccess::Sudo.wrap_command(xtask);
         xtask.stdin(Stdio::null()).stdout(std::io::stderr());
-        let build = |_: &_| step::run("build the debian guest as root", &mut xtask);
+        let build = |_: &_| step::run("build the guest as root", &mut xtask);
         return RootAccess::Sudo
             .with_ownership_restored(std::slice::from_ref(guests), build)
             .map(|()| directory);

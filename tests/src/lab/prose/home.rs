@@ -160,12 +160,7 @@ impl DocsLab {
 
     /// Runs a block where it belongs, and returns its output. `CurrentHost` is the first host.
     pub fn run_block(&self, block: &CommandBlock) -> Result<String> {
-        let hosts: Vec<usize> = match &block.target {
-            BlockTarget::CurrentHost => vec![0],
-            BlockTarget::EveryHost => (0..self.lab.hosts().len()).collect(),
-            BlockTarget::Hosts(names) => names.iter().map(|name| host_index(name)).collect::<Result<_>>()?,
-            BlockTarget::SeparateTerminal => bail!("line {}: needs a terminal of its own", block.line),
-        };
+        let hosts = block.hosts(self.lab.hosts().len())?;
         // Named hosts may have to wait for each other, as those do that join a cluster.
         let at_once = if block.target == BlockTarget::EveryHost {
             hosts.len()
@@ -181,13 +176,7 @@ impl DocsLab {
                 printed.push_str(&self.wait_for_block(*host, &process, block, begun)?);
             }
         }
-        for expected in &block.expected_output {
-            ensure!(
-                printed.contains(expected.as_str()),
-                "line {}: {expected:?} is not shown:\n{printed}",
-                block.line
-            );
-        }
+        block.check_output(&printed)?;
         Ok(printed)
     }
 
@@ -336,4 +325,28 @@ fn host_index(name: &str) -> Result<usize> {
         .iter()
         .position(|known| *known == name)
         .with_context(|| format!("no host is called {name:?}"))
+}
+
+impl CommandBlock {
+    /// The hosts that it runs on, out of so many.
+    pub fn hosts(&self, count: usize) -> Result<Vec<usize>> {
+        let hosts: Vec<usize> = match &self.target {
+            BlockTarget::CurrentHost => vec![0],
+            BlockTarget::EveryHost => (0..count).collect(),
+            BlockTarget::Hosts(names) => names.iter().map(|name| host_index(name)).collect::<Result<_>>()?,
+            BlockTarget::SeparateTerminal => bail!("line {}: needs a terminal of its own", self.line),
+        };
+        Ok(hosts)
+    }
+
+    pub fn check_output(&self, printed: &str) -> Result<()> {
+        for expected in &self.expected_output {
+            ensure!(
+                printed.contains(expected.as_str()),
+                "line {}: {expected:?} is not shown:\n{printed}",
+                self.line
+            );
+        }
+        Ok(())
+    }
 }
