@@ -18,7 +18,7 @@ pub mod message;
 mod port;
 mod session;
 pub mod supervisor;
-mod telemetry;
+pub mod telemetry;
 
 /// The name of the port in the guest.
 pub const VIRTIO_PORT_PATH: &str = "/dev/virtio-ports/org.plasmavmc.agent.0";

@@ -338,6 +338,15 @@ impl HostService for Api {
         to_rpc_result(predict_host_loss(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
     }
 
+    async fn get_host_telemetry(
+        &self,
+        request: Request<api::GetHostTelemetryRequest>,
+    ) -> RpcResult<api::agent::Telemetry> {
+        to_rpc_result(
+            crate::telemetry::fetch_for_host(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await,
+        )
+    }
+
     async fn drain_host(&self, request: Request<DrainHostRequest>) -> RpcResult<api::Host> {
         let backend = self.backend(&request)?;
         let DrainHostRequest {

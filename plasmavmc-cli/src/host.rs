@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
-    ActivateHostRequest, DrainHostRequest, GetHostRequest, Host, ListHostsRequest, ListVmsRequest, Pool,
-    PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
+    ActivateHostRequest, DrainHostRequest, GetHostRequest, GetHostTelemetryRequest, Host, ListHostsRequest,
+    ListVmsRequest, Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
 };
 use tokio::time::{sleep, timeout};
 
@@ -14,7 +14,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
-use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table, print_warning};
+use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table, print_warning, usage_text};
 use crate::vms::snapshots;
 use crate::{migration, power};
 
@@ -71,6 +71,15 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
             guest_timeout,
             no_wait,
         } => prepare_shutdown(context, host, vms, [migrate_for, guest_timeout], no_wait).await,
+        HostCommand::Usage { host } => {
+            let usage = client
+                .call(
+                    &format!("get the usage of host {host}"),
+                    GetHostTelemetryRequest { id: host },
+                )
+                .await?;
+            context.print(&usage, || usage_text("host", &usage, context.screen.colours))
+        }
         HostCommand::Reboot(args) => power::switch_host(context, args, false).await,
         HostCommand::Poweroff(args) => power::switch_host(context, args, true).await,
         HostCommand::Activate { host } => {

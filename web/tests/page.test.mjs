@@ -504,8 +504,9 @@ step('a guest with the agent has more charts', async () => {
   await page.follows('Overview');
   await page.follows('web');
   await page.sees('Reported by the guest.');
+  // The chart of the load appears only once the guest has had some.
   await page.waitForFunction(
-    () => [...document.querySelectorAll('.chart path.line0')].filter((it) => it.getAttribute('d')).length === 5,
+    () => [...document.querySelectorAll('.chart path.line0')].filter((it) => it.getAttribute('d')).length >= 5,
   );
   await audit(page, 'vm');
 });

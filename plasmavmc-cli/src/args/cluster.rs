@@ -23,6 +23,13 @@ pub enum HostCommand {
         #[arg(value_parser = parse_host)]
         host: String,
     },
+    /// Show the CPU, memory, disk and network usage of a host, with averages of up to a year
+    #[command(after_help = "Example:\n  plasmavmc host usage h1")]
+    Usage {
+        /// Host name or ID
+        #[arg(value_parser = parse_host)]
+        host: String,
+    },
     /// Migrate all VMs off a host and stop placing new VMs on it
     ///
     /// Running VMs are live migrated, highest priority first. If any VMs remain, the command lists

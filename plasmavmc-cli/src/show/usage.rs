@@ -9,11 +9,12 @@ use super::{age, format_duration_ms};
 
 /// Reports come every 10 s. An older one is shown with its age.
 const STALE_AFTER_MS: u64 = 60_000;
-const TIME_WINDOWS: [(&str, u64); 4] = [
+const TIME_WINDOWS: [(&str, u64); 5] = [
     ("10 minutes", 600),
     ("hour", 3600),
     ("day", 24 * 3600),
     ("month", 30 * 24 * 3600),
+    ("year", 365 * 24 * 3600),
 ];
 
 /// The latest report, one line for each resource.
@@ -41,6 +42,12 @@ pub fn usage_lines(telemetry: &Telemetry) -> Vec<String> {
     for disk in &report.file_systems {
         add_usage(&disk.path, disk.used_kb, disk.size_kb);
     }
+    lines.extend(
+        telemetry
+            .current
+            .filter(|it| it.temperature_c > 0)
+            .map(|it| format!("temperature {} °C", it.temperature_c)),
+    );
     lines.extend(report.failed_units.iter().map(|unit| format!("{unit} has failed")));
     lines
 }
@@ -56,9 +63,10 @@ fn cpu_line(report: &Report) -> String {
     )
 }
 
-pub fn usage_text(telemetry: &Telemetry, colours: bool) -> String {
+pub fn usage_text(subject: &str, telemetry: &Telemetry, colours: bool) -> String {
     let mut detail = DetailView::default();
-    detail.lines("guest", usage_lines(telemetry));
+    detail.lines(subject, usage_lines(telemetry));
+    detail.add_line("warning", &telemetry.history_error);
     // The sum of a value over a time window, weighted by the length of each period.
     let sum = |span_s: u64, value: fn(&Period) -> u64| -> u64 {
         let periods = telemetry.history.iter().filter(|period| period.age_s < span_s);
@@ -131,6 +139,8 @@ mod tests {
         let period = |age_s, cpu_permille| Period {
             read_bytes_per_s: 0,
             written_bytes_per_s: 0,
+            load_percent: 0,
+            temperature_c: 0,
             age_s,
             cpu_permille,
             seconds: 10,
@@ -155,8 +165,9 @@ LAST        CPU  MEMORY  FULLEST DISK  RECEIVED/S  SENT/S
 hour        20%     25%           20%         20K      7B
 day         20%     25%           20%         20K      7B
 month       20%     25%           20%         20K      7B
+year        20%     25%           20%         20K      7B
 ";
-        assert_eq!(usage_text(&telemetry, false), expected.trim_matches('\n'));
+        assert_eq!(usage_text("guest", &telemetry, false), expected.trim_matches('\n'));
         let silent = Telemetry {
             age_ms: 300_000,
             ..telemetry

@@ -89,5 +89,5 @@ pub async fn print_resource_usage(context: &Context, args: VmArg) -> Result<(), 
     };
     let telemetry = context.call(&action, request).await?;
     let screen = &context.screen;
-    screen.print_message(&telemetry, || usage_text(&telemetry, screen.colours))
+    screen.print_message(&telemetry, || usage_text("guest", &telemetry, screen.colours))
 }

@@ -4,6 +4,7 @@ mod authority;
 mod connect;
 mod console;
 mod guests;
+mod history;
 mod images;
 mod power;
 mod service;
@@ -29,6 +30,7 @@ use plasmavmc_api::images::ExpectedImage;
 use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;
 
+pub use history::UsageRecorder;
 pub use service::NodeService;
 
 /// The parts are behind a trait object, which halves the time to compile the calls: see [`plasmavmc_api::Member`].
@@ -52,6 +54,7 @@ pub struct LocalNodeInner {
     /// `None` on a witness.
     pub disks: Option<plasmavmc_disks::layers::DiskManager>,
     pub packages: crate::package::PackageInstaller,
+    pub recorder: UsageRecorder,
     pub power_command: Option<std::path::PathBuf>,
 }
 

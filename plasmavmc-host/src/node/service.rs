@@ -21,9 +21,9 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
-    FetchImageResponse, FindCopyRequest, FindCopyResponse, LayerPiece, LayersRequest, ListLayersResponse,
-    ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
-    SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, GetHistoryRequest, LayerPiece, LayersRequest,
+    ListLayersResponse, ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest,
+    OpenReplicaResponse, SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse,
 };
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -229,6 +229,13 @@ impl Node for NodeService {
             vm,
             request.get_ref(),
         )?))
+    }
+
+    async fn get_history(
+        &self,
+        request: Request<GetHistoryRequest>,
+    ) -> RpcResult<plasmavmc_proto::api::agent::Telemetry> {
+        Ok(Response::new(self.local.recorder.read(request.into_inner()).await?))
     }
 
     async fn list_usage(&self, _: Request<ListUsageRequest>) -> RpcResult<VmUsages> {

@@ -14,7 +14,7 @@ use super::LocalNode;
 pub fn get_vm_telemetry(local: &LocalNode, vm: VmId, request: &GetVmTelemetryRequest) -> Result<Telemetry, ApiError> {
     let report = local
         .consoles
-        .telemetry(vm, |telemetry| Some(telemetry.usage_with_history()));
+        .telemetry(vm, |telemetry| Some(telemetry.current_usage()));
     let report = report.filter(|report| request.from_host || report.latest.is_some());
     report
         .map(|report| to_api(&report))
@@ -55,6 +55,6 @@ pub fn list(local: &LocalNode) -> Vec<(String, Telemetry)> {
 }
 
 /// The agent and the API have separate types, generated from the same proto file.
-fn to_api(report: &impl Message) -> Telemetry {
+pub(super) fn to_api(report: &impl Message) -> Telemetry {
     Telemetry::decode(report.encode_to_vec().as_slice()).unwrap_or_default()
 }

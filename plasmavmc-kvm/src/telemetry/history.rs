@@ -1,106 +1,108 @@
-//! Averages of what a guest used, in steps that grow with their age. Pure; times are in seconds since the beginning.
+//! Averages of what a VM or a host has used, in steps that grow with their age. Times are Unix seconds.
+//!
+//! Each has a file of at most 60 KiB, with a ring of slots for each length of step. The time selects the slot, and the
+//! slot names its time, so the file needs no header and no sync: a crash loses only the last samples.
 
-use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::Duration;
 
 use plasmavmc_agent::message::{NetworkCard, Period, Report};
 
 use super::process::ProcessUsage;
 
-/// The length of a step, and how many are kept: an hour, a day, and a month.
-const RETENTION_TIERS: [(u32, usize); 3] = [(10, 360), (300, 288), (7200, 360)];
+/// The length of a step, and how many are kept: an hour, a day, a month and a year.
+const TIERS: [(u32, u32); 4] = [(10, 361), (300, 289), (7200, 373), (86_400, 367)];
+const VALUES: usize = 9;
+/// The start of the step, the number of samples, and the sum of each value as a float.
+type Slot = [[u8; 4]; 2 + VALUES];
 
-/// Permille of processors, memory and the fullest disk; bytes per second received, sent, read and written.
-pub type UsageSample = [u32; 7];
+/// Permille of processors, memory and the fullest disk; bytes per second received, sent, read and written; the load in
+/// percent; the temperature.
+pub type UsageSample = [u32; VALUES];
 
-#[derive(Debug)]
-pub struct UsageHistory {
-    rings: [UsageRing; RETENTION_TIERS.len()],
+fn slot_offset(tier: usize, began_s: u32) -> usize {
+    let (step_s, slots) = TIERS[tier];
+    let first: u32 = TIERS[..tier].iter().map(|(_, slots)| slots).sum();
+    (first + began_s / step_s % slots) as usize * size_of::<Slot>()
 }
 
-#[derive(Debug)]
-struct UsageRing {
-    step_s: u32,
-    capacity: usize,
-    /// When each step began, and its average.
-    steps: VecDeque<(u32, UsageSample)>,
-    current: Option<StepAccumulator>,
-}
-
-/// The step that has not ended yet.
-#[derive(Debug)]
-struct StepAccumulator {
-    began_s: u32,
-    sums: [u64; 7],
-    count: u64,
-}
-
-impl Default for UsageHistory {
-    fn default() -> Self {
-        let ring = |(step_s, capacity)| UsageRing {
-            step_s,
-            capacity,
-            steps: VecDeque::new(),
-            current: None,
-        };
-        Self {
-            rings: RETENTION_TIERS.map(ring),
+/// Returns the number of samples and their sums, which are zero if the slot belongs to another time.
+fn decode_slot(bytes: &[u8], began_s: u32) -> (u32, [f32; VALUES]) {
+    let slot: Option<&Slot> = bytes.as_chunks().0.first_chunk();
+    match slot {
+        Some([time, count, sums @ ..]) if *time == began_s.to_le_bytes() => {
+            (u32::from_le_bytes(*count), sums.map(f32::from_le_bytes))
         }
+        _ => Default::default(),
     }
 }
 
-impl UsageHistory {
-    pub fn record(&mut self, now_s: u64, usage: UsageSample) {
-        let now_s = u32::try_from(now_s).unwrap_or(u32::MAX);
-        for ring in &mut self.rings {
-            ring.record(now_s, usage);
-        }
+pub fn record(path: &Path, now_s: u32, usage: UsageSample) -> io::Result<()> {
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    for (tier, (step_s, _)) in TIERS.into_iter().enumerate() {
+        let began_s = now_s - now_s % step_s;
+        let offset = slot_offset(tier, began_s) as u64;
+        let mut old = [0; size_of::<Slot>()];
+        let length = file.read_at(&mut old, offset)?;
+        let (count, sums) = decode_slot(&old[..length], began_s);
+        let sums = sums
+            .into_iter()
+            .zip(usage)
+            .map(|(sum, value)| (sum + value as f32).to_bits());
+        let slot = [began_s, count.saturating_add(1)].into_iter().chain(sums);
+        file.write_all_at(&slot.flat_map(u32::to_le_bytes).collect::<Vec<_>>(), offset)?;
     }
-
-    /// Oldest first. Of each time, only the shortest steps that are kept.
-    pub fn periods(&self, now_s: u64) -> Vec<Period> {
-        let mut periods = Vec::new();
-        let mut covered_from = u32::MAX;
-        for ring in &self.rings {
-            let newest_first = ring.steps.iter().rev();
-            let missing = newest_first.filter(|(began_s, _)| began_s.saturating_add(ring.step_s) <= covered_from);
-            periods.extend(missing.map(|(began_s, usage)| to_period(*began_s, ring.step_s, usage, now_s)));
-            covered_from = ring
-                .steps
-                .front()
-                .map_or(covered_from, |(first, _)| covered_from.min(*first));
-        }
-        periods.reverse();
-        periods
-    }
+    Ok(())
 }
 
-impl UsageRing {
-    fn record(&mut self, now_s: u32, usage: UsageSample) {
-        let began_s = now_s - now_s % self.step_s;
-        if let Some(ended) = self.current.take_if(|current| current.began_s != began_s) {
-            if self.steps.len() == self.capacity {
-                self.steps.pop_front();
+/// Returns the steps that have ended, oldest first. Which length covers a time depends only on `now_s`.
+pub fn read(path: &Path, now_s: u32) -> io::Result<Vec<Period>> {
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        bytes => bytes?,
+    };
+    let mut periods = Vec::new();
+    let mut end_s = now_s - now_s % TIERS[0].0;
+    for (tier, (step_s, slots)) in TIERS.into_iter().enumerate() {
+        let next_step_s = TIERS.get(tier + 1).map_or(step_s, |(step_s, _)| *step_s);
+        let start_s = now_s.saturating_sub(step_s * (slots - 1)).next_multiple_of(next_step_s);
+        for began_s in (start_s..end_s).step_by(step_s as usize).rev() {
+            let (count, sums) = decode_slot(bytes.get(slot_offset(tier, began_s)..).unwrap_or_default(), began_s);
+            if count > 0 {
+                periods.push(to_period(
+                    began_s,
+                    step_s,
+                    &sums.map(|sum| (sum / count as f32).round() as u32),
+                    now_s.into(),
+                ));
             }
-            let average = ended
-                .sums
-                .map(|sum| u32::try_from(sum / ended.count).unwrap_or(u32::MAX));
-            self.steps.push_back((ended.began_s, average));
         }
-        let current = self.current.get_or_insert(StepAccumulator {
-            began_s,
-            sums: [0; 7],
-            count: 0,
-        });
-        current.count += 1;
-        for (sum, value) in current.sums.iter_mut().zip(usage) {
-            *sum += u64::from(value);
-        }
+        end_s = start_s;
     }
+    periods.reverse();
+    Ok(periods)
 }
 
 pub fn to_period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) -> Period {
-    let [cpu, memory, disk, received, sent, read, written] = *usage;
+    let [
+        cpu,
+        memory,
+        disk,
+        received,
+        sent,
+        read,
+        written,
+        load_percent,
+        temperature_c,
+    ] = *usage;
     Period {
         age_s: now_s.saturating_sub(u64::from(began_s) + u64::from(seconds)),
         seconds,
@@ -111,6 +113,8 @@ pub fn to_period(began_s: u32, seconds: u32, usage: &UsageSample, now_s: u64) ->
         sent_bytes_per_s: sent.into(),
         read_bytes_per_s: read.into(),
         written_bytes_per_s: written.into(),
+        load_percent,
+        temperature_c,
     }
 }
 
@@ -141,6 +145,8 @@ pub fn usage_from_report(report: &Report, before: Option<(&Report, Duration)>, p
         per_second(|card| card.sent_bytes),
         process.read_bytes_per_s,
         process.written_bytes_per_s,
+        report.load_percent,
+        0,
     ]
 }
 
@@ -154,6 +160,8 @@ pub fn usage_from_process(process: ProcessUsage) -> UsageSample {
         0,
         process.read_bytes_per_s,
         process.written_bytes_per_s,
+        0,
+        0,
     ]
 }
 
@@ -164,36 +172,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_month_is_kept_in_steps_that_grow_and_do_not_overlap() {
-        const MONTH_S: u64 = 31 * 24 * 3600;
-        let mut history = UsageHistory::default();
-        for now_s in (0..=MONTH_S).step_by(10) {
-            history.record(now_s, [100, 200, 300, 4, 5, 6, 7]);
+    fn a_year_is_kept_in_a_bounded_file_without_gaps_or_overlaps() {
+        const NOW_S: u32 = 1_800_001_234;
+        const DAY_S: u32 = 86_400;
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (from_days, to_days, step_s) in [(500, 2, 7200), (2, 0, 10)] {
+            for now_s in (NOW_S - from_days * DAY_S..=NOW_S - to_days * DAY_S).step_by(step_s) {
+                record(file.path(), now_s, [7; VALUES]).unwrap();
+            }
         }
-        let periods = history.periods(MONTH_S);
-        assert!(periods.len() <= RETENTION_TIERS.iter().map(|(_, capacity)| capacity).sum::<usize>());
+        let periods = read(file.path(), NOW_S).unwrap();
         assert!(
             periods
                 .iter()
-                .all(|period| period.cpu_permille == 100 && period.sent_bytes_per_s == 5)
+                .all(|period| period.cpu_permille == 7 && period.temperature_c == 7)
         );
         for two in periods.windows(2) {
-            assert!(two[0].age_s >= two[1].age_s + u64::from(two[1].seconds), "{two:?}");
+            assert_eq!(two[0].age_s, two[1].age_s + u64::from(two[1].seconds), "{two:?}");
         }
-        let (oldest, newest) = (&periods[0], &periods[periods.len() - 1]);
-        assert_eq!((oldest.seconds, newest.seconds, newest.age_s), (7200, 10, 0));
-        assert!(oldest.age_s >= 29 * 24 * 3600, "{oldest:?}");
+        assert_eq!(
+            (periods[0].age_s / u64::from(DAY_S), periods.last().unwrap().age_s),
+            (364, 4)
+        );
+        assert!(file.path().metadata().unwrap().len() <= 60 << 10);
+        assert_eq!(read(file.path(), NOW_S + 400 * DAY_S).unwrap(), []);
     }
 
     #[test]
-    fn a_step_is_the_average_of_its_reports() {
-        let mut history = UsageHistory::default();
+    fn a_step_is_the_average_of_its_samples_also_in_a_damaged_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, [0xff; 999]).unwrap();
         for (now_s, cpu) in [(10, 100), (19, 300), (20, 900)] {
-            history.record(now_s, [cpu, 0, 0, 0, 0, 0, 0]);
+            record(file.path(), now_s, [cpu; VALUES]).unwrap();
         }
-        let periods = history.periods(25);
-        assert_eq!(periods.len(), 1);
-        assert_eq!((periods[0].cpu_permille, periods[0].age_s), (200, 5));
+        assert_eq!(read(file.path(), 25).unwrap(), [to_period(10, 10, &[200; VALUES], 25)]);
     }
 
     #[test]
@@ -220,7 +232,7 @@ mod tests {
             let before = before.as_ref().map(|before| (before, Duration::from_secs(10)));
             assert_eq!(
                 usage_from_report(&report(5000), before, ProcessUsage::default()),
-                [1000, 250, 900, expected, 0, 0, 0]
+                [1000, 250, 900, expected, 0, 0, 0, 0, 0]
             );
         };
         check(None, 0);

@@ -1,6 +1,5 @@
-//! What plasmavmc-agent reports from a guest: the latest report, and averages of the last month. One task owns the
-//! channel. While a guest reports nothing, the history has what its QEMU uses.
-//! All of it is in memory, at most 64 KiB for each VM, and begins anew with each server.
+//! What plasmavmc-agent reports from a guest: the latest report. One task owns the channel. While a guest reports nothing,
+//! its usage is that of its QEMU.
 //!
 //! ```text
 //!   QEMU connects --> ping, session n --> hello, session n --> reports count
@@ -8,7 +7,8 @@
 //! ```
 //! Must never: trust the size or the rate of what a guest sends, or count a report from before the ping.
 
-mod history;
+pub mod history;
+mod host;
 mod process;
 mod session;
 
@@ -22,7 +22,8 @@ use plasmavmc_agent::message::{self, Report};
 use tokio::sync::oneshot;
 
 use crate::channel::{Channel, ChannelEvent, ChannelOptions, ChannelSender, SocketError};
-use history::{UsageHistory, UsageSample, to_period, usage_from_process, usage_from_report};
+use history::{UsageSample, to_period, usage_from_process, usage_from_report};
+pub use host::HostSampler;
 pub use process::ProcessCounters;
 use process::ProcessUsage;
 use session::{GuestMessage, TelemetrySession};
@@ -46,10 +47,8 @@ pub struct Telemetry {
 
 #[derive(Debug)]
 struct TelemetryState {
-    since: Instant,
     version: String,
     latest: Option<(Instant, Report)>,
-    history: UsageHistory,
     counters: Option<(Instant, ProcessCounters)>,
     process: ProcessUsage,
     current: Option<UsageSample>,
@@ -61,10 +60,8 @@ impl Telemetry {
         let inbox_bytes = INBOX_BYTES;
         let channel = Channel::listen(path, ChannelOptions { inbox_bytes })?;
         let state = Arc::new(Mutex::new(TelemetryState {
-            since: Instant::now(),
             version: String::new(),
             latest: None,
-            history: UsageHistory::default(),
             counters: None,
             process: ProcessUsage::default(),
             current: None,
@@ -93,7 +90,7 @@ impl Telemetry {
         state.process = counters.usage_since(before, now - at, vcpus, memory_mb);
         if state.latest.as_ref().is_none_or(|(at, _)| now - *at > REPORT_TIMEOUT) {
             let used = usage_from_process(state.process);
-            state.record_usage(used);
+            state.current = Some(used);
         }
     }
 
@@ -107,13 +104,8 @@ impl Telemetry {
         self.state.lock().to_message()
     }
 
-    /// The same, with the averages of the last month.
-    pub fn usage_with_history(&self) -> message::Telemetry {
-        let state = self.state.lock();
-        message::Telemetry {
-            history: state.history.periods(state.since.elapsed().as_secs()),
-            ..state.to_message()
-        }
+    pub fn current_sample(&self) -> Option<UsageSample> {
+        self.state.lock().current
     }
 }
 
@@ -125,20 +117,16 @@ impl TelemetryState {
             age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
             agent_version: self.version.clone(),
             history: Vec::new(),
+            history_error: String::new(),
             current: self.current.map(|used| to_period(0, 0, &used, 0)),
         }
-    }
-
-    fn record_usage(&mut self, used: UsageSample) {
-        self.history.record(self.since.elapsed().as_secs(), used);
-        self.current = Some(used);
     }
 
     fn record_report(&mut self, report: Report) {
         let report = message::truncate_report(report);
         let now = Instant::now();
         let before = self.latest.as_ref().map(|(at, report)| (report, now - *at));
-        self.record_usage(usage_from_report(&report, before, self.process));
+        self.current = Some(usage_from_report(&report, before, self.process));
         self.latest = Some((now, report));
     }
 }

@@ -280,7 +280,8 @@ impl MemberStarter {
         keys: &Arc<Keyring>,
         agent: Option<&HostAgent>,
     ) -> Arc<node::LocalNode> {
-        Arc::new(node::LocalNode::from(LocalNodeInner {
+        let local = Arc::new(node::LocalNode::from(LocalNodeInner {
+            recorder: node::UsageRecorder::new(&self.config.directories.state),
             backend: backend.clone(),
             node: node.clone(),
             keys: Arc::clone(keys),
@@ -293,7 +294,9 @@ impl MemberStarter {
             disks: agent.map(HostAgent::disks),
             packages: self.package_installer(),
             power_command: self.config.server.power_command.clone(),
-        }))
+        }));
+        backend.engine.spawn(node::UsageRecorder::run(Arc::clone(&local)));
+        local
     }
 
     fn package_installer(&self) -> PackageInstaller {

@@ -76,6 +76,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.HostService", "ListHosts" | "GetHost" | "PredictHostLoss" | "PlanBalance") => VIEWER,
         ("plasmavmc.HostService", "DrainHost" | "ActivateHost" | "PrepareHostShutdown" | "SetBalancing") => ADMIN,
         ("plasmavmc.HostService", "PowerHost" | "RebootCluster" | "ShutDownCluster") => ADMIN,
+        ("plasmavmc.HostService", "GetHostTelemetry") => VIEWER,
         ("plasmavmc.NetworkService", "ListNetworks") => VIEWER,
         ("plasmavmc.NetworkService", "CreateNetwork" | "UpdateNetwork" | "DeleteNetwork") => ADMIN,
         ("plasmavmc.ImageService", "ListImages" | "ListOffers") => VIEWER,

@@ -1,12 +1,12 @@
-// What a VM has used in the last hour, day or month.
+// What a VM or a host has used in the last hour, day, month or year.
 import { signal } from '@preact/signals';
-import { api } from '../../api';
-import { bytes, percent, time } from '../../format';
-import type { Period } from '../../gen/agent_pb';
-import type { Vm } from '../../gen/vm_pb';
-import { Waiting, useLoaded } from '../../parts/load';
+import { api, sentence } from '../api';
+import { bytes, percent, time } from '../format';
+import type { Period } from '../gen/agent_pb';
+import type { Vm } from '../gen/vm_pb';
+import { Waiting, useLoaded } from './load';
 
-const SPANS = { Hour: 3600, Day: 86_400, Month: 30 * 86_400 };
+const SPANS = { Hour: 3600, Day: 86_400, Month: 30 * 86_400, Year: 365 * 86_400 };
 const spanS = signal(SPANS.Hour);
 
 interface Kind {
@@ -14,6 +14,8 @@ interface Kind {
   lines: Record<string, (period: Period) => number | bigint>;
   isRate?: boolean;
   needsAgent?: boolean;
+  /** For values that are neither rates nor shares. Such a chart is hidden while all are 0. */
+  format?: (value: number) => string;
 }
 
 const KINDS: Kind[] = [
@@ -27,6 +29,8 @@ const KINDS: Kind[] = [
     needsAgent: true,
   },
   { title: 'Fullest file system', lines: { used: (it) => it.diskPermille }, needsAgent: true },
+  { title: 'Load', lines: { average: (it) => it.loadPercent }, format: (value) => (value / 100).toFixed(2) },
+  { title: 'Temperature', lines: { CPU: (it) => it.temperatureC }, format: (value) => `${value} °C` },
 ];
 
 /** Steps in a box of 1000 by 100, with gaps where nothing was measured. */
@@ -44,9 +48,11 @@ function Chart({ kind, periods, current }: { kind: Kind; periods: Period[]; curr
   const lines = Object.entries(kind.lines);
   // A short history gets the whole width.
   const shownS = Math.min(spanS.value, Math.max(60, ...periods.map(({ ageS, seconds }) => Number(ageS) + seconds)));
-  const text = (value: number | bigint) => (kind.isRate ? `${bytes(value)}/s` : percent(value));
+  const text = (value: number | bigint) =>
+    kind.format?.(Number(value)) ?? (kind.isRate ? `${bytes(value)}/s` : percent(value));
   const peak = Math.max(0, ...lines.flatMap(([, value]) => periods.map((period) => Number(value(period)))));
-  const top = kind.isRate ? 2 ** Math.ceil(Math.log2(Math.max(peak, 1024))) : 1000;
+  const top = kind.isRate ? 2 ** Math.ceil(Math.log2(Math.max(peak, 1024))) : kind.format ? Math.max(100, peak) : 1000;
+  if (kind.format && peak === 0) return null;
   return (
     <figure class="chart card">
       <figcaption>
@@ -78,8 +84,10 @@ function Chart({ kind, periods, current }: { kind: Kind; periods: Period[]; curr
   );
 }
 
-export function Charts({ vm }: { vm: Vm }) {
-  const loaded = useLoaded(() => api.vms.getVmTelemetry({ id: vm.id, fromHost: true }), [vm.pid], 5000);
+export function Charts({ vm, host }: { vm?: Vm; host?: string }) {
+  const load = () =>
+    vm ? api.vms.getVmTelemetry({ id: vm.id, fromHost: true }) : api.hosts.getHostTelemetry({ id: host });
+  const loaded = useLoaded(load, [vm?.pid], 5000);
   const { history = [], current, latest } = loaded.data ?? {};
   // The history lacks the step that has not ended yet.
   const unfinished = current ? [{ ...current, seconds: Math.min(10, Number(history.at(-1)?.ageS ?? 10)) }] : [];
@@ -94,7 +102,7 @@ export function Charts({ vm }: { vm: Vm }) {
             </button>
           ))}
         </div>
-        {loaded.data && (
+        {vm && loaded.data && (
           <span class="muted">
             {latest ? (
               'Reported by the guest.'
@@ -107,6 +115,7 @@ export function Charts({ vm }: { vm: Vm }) {
         )}
       </div>
       <Waiting {...loaded} />
+      {loaded.data?.historyError && <p class="banner warn">{sentence(loaded.data.historyError)}</p>}
       <div class="charts">
         {KINDS.filter((kind) => latest || !kind.needsAgent).map((kind) => (
           <Chart key={kind.title} kind={kind} periods={periods} current={current} />

@@ -5,6 +5,7 @@ import { hosts, status } from '../cluster';
 import { count, hostState, mebibytes, time } from '../format';
 import { type Host, Host_Mode, Host_State, LeavingVm_State } from '../gen/host_pb';
 import { attempt } from '../notices';
+import { Charts } from '../parts/charts';
 import { Dialog, FormDialog, close, confirm, open } from '../parts/dialog';
 import { Check, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
@@ -199,6 +200,7 @@ function HostView({ host }: { host: Host }) {
           />
         </section>
       </div>
+      {isOn && <Charts host={id} />}
     </>
   );
 }

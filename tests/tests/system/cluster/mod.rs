@@ -16,6 +16,7 @@ mod page;
 mod recover;
 mod replicas;
 mod snapshots;
+mod usage;
 pub mod vms;
 
 use std::time::Duration;

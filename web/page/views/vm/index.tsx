@@ -12,7 +12,7 @@ import { Activity } from '../activity';
 import { Events } from '../log';
 import { VmActions } from './actions';
 import { Backups } from './backups';
-import { Charts } from './charts';
+import { Charts } from '../../parts/charts';
 import { Console } from './console';
 import { Edit } from './edit';
 import { Snapshots } from './snapshots';
