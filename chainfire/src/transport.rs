@@ -264,7 +264,8 @@ pub struct PeerInfo {
     pub certificate: Option<CertificateDer<'static>>,
     /// Whether the program trusts its peer even without a certificate. It finds that out once for each connection: a
     /// later connection may come from the same address and belong to somebody else.
-    pub is_trusted: Arc<OnceCell<bool>>,
+    /// If so, this is its user id.
+    pub trusted_uid: Arc<OnceCell<Option<u32>>>,
     /// Whether it came through a Unix socket. Its addresses are those of the loopback interface then.
     pub is_unix: bool,
     /// On a port that accepts [`AcceptMode::Both`], the program sets this once the peer has shown a valid login.
@@ -316,7 +317,7 @@ impl AcceptMode {
             local: stream.local_addr().ok(),
             is_encrypted: false,
             certificate: None,
-            is_trusted: Arc::default(),
+            trusted_uid: Arc::default(),
             is_unix: false,
             authenticated,
         };

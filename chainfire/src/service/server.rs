@@ -160,7 +160,12 @@ pub async fn serve_local_connections(
         (TaskTracker::new(), Connections::new(max_clients), AuthQueue::new());
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     while let Some((stream, _)) = accept(|| listener.accept(), &stop).await {
-        let is_trusted = stream.peer_cred().is_ok_and(is_trusted);
+        let trusted_uid = stream
+            .peer_cred()
+            .ok()
+            .filter(|peer| is_trusted(*peer))
+            .map(|peer| peer.uid());
+        let is_trusted = trusted_uid.is_some();
         let ticket = if is_trusted {
             None
         } else {
@@ -183,7 +188,7 @@ pub async fn serve_local_connections(
             local: Some(address),
             is_encrypted: false,
             certificate: None,
-            is_trusted: Arc::new(is_trusted.into()),
+            trusted_uid: Arc::new(trusted_uid.into()),
             is_unix: true,
             authenticated: connection.authenticated.clone(),
         };

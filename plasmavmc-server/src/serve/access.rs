@@ -188,12 +188,16 @@ async fn authenticate(
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
     // A web page that reaches this machine by DNS rebinding must not get the rights of the browser's user.
     let is_program = remote.is_unix || is_native_grpc(headers);
-    if !remote.is_encrypted && !is_proxied && is_program && socket::is_trusted(remote).await {
+    if !remote.is_encrypted
+        && !is_proxied
+        && is_program
+        && let Some(user) = socket::trusted_user(remote).await
+    {
         let name = current_member(membership).map(|member| {
             let backend = &member.backend;
             backend.cache.read(|view| view.host_name(backend.host))
         });
-        return Ok(admin(format!("root on {}", name.as_deref().unwrap_or("this host"))));
+        return Ok(admin(format!("{user} on {}", name.as_deref().unwrap_or("this host"))));
     }
     Err(ApiError::NotLoggedIn)
 }

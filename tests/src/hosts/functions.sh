@@ -43,6 +43,8 @@ check_qemu() {
     [[ $(plasmavmc host get $HOSTNAME) != *limitations* ]]
     useradd --groups plasmavmc member
     [[ ! $(runuser -u member -- plasmavmc doctor) =~ TCG|not.root ]]
+    runuser -u member -- plasmavmc guest exec db -- true
+    soon says "member on $HOSTNAME" plasmavmc events
     systemctl restart plasmavmc-server
     is_protected
     [[ $(qemu_of db) == $pid && -z $(journalctl -b | grep -E 'left-over|remains running' || true) ]]

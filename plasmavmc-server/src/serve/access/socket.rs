@@ -34,15 +34,18 @@ struct ProcSocket {
     inode: u64,
 }
 
-/// Checked once per connection, then cached.
-pub async fn is_trusted(remote: &PeerInfo) -> bool {
+/// The name of the peer's user, if it needs no login. That is checked once per connection.
+pub async fn trusted_user(remote: &PeerInfo) -> Option<String> {
     let (client, server) = (remote.address, remote.local);
     let first = || async move {
-        let checked =
-            tokio::task::spawn_blocking(move || server.is_some_and(|server| is_trusted_tcp_peer(client, server)));
-        checked.await.unwrap_or(false)
+        let checked = tokio::task::spawn_blocking(move || trusted_tcp_uid(client, server?));
+        checked.await.ok()?
     };
-    *remote.is_trusted.get_or_init(first).await
+    let uid = (*remote.trusted_uid.get_or_init(first).await)?;
+    if has_server_rights(uid) {
+        return Some("root".to_owned());
+    }
+    admin_group_member(uid)
 }
 
 /// For the Unix socket. A process in a pid namespace above the server's has no number here.
@@ -51,13 +54,9 @@ pub fn is_trusted_peer(peer: UCred) -> bool {
     is_trusted_user(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
 }
 
-fn is_trusted_tcp_peer(client: SocketAddr, server: SocketAddr) -> bool {
-    let Some(socket) = find_client_socket(client, server).filter(|socket| is_trusted_user(socket.uid)) else {
-        return false;
-    };
-    let Ok(processes) = fs::read_dir("/proc") else {
-        return false;
-    };
+fn trusted_tcp_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    let socket = find_client_socket(client, server).filter(|socket| is_trusted_user(socket.uid))?;
+    let processes = fs::read_dir("/proc").ok()?;
     let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
     let processes = processes.flatten().filter(is_process).map(|process| process.path());
     let holders: Vec<PathBuf> = processes.filter(|process| may_hold_socket(process, socket)).collect();
@@ -70,16 +69,23 @@ fn is_trusted_tcp_peer(client: SocketAddr, server: SocketAddr) -> bool {
         !is_guest_proxy(process) && !forwards(process) && (socket.uid != 0 || has_our_capabilities(process))
     };
     // Root has to be found, to see its capabilities.
-    (socket.uid != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
+    let is_trusted = (socket.uid != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
         // Otherwise a QEMU could have closed it before its descriptors were read.
-        && find_client_socket(client, server) == Some(socket)
+        && find_client_socket(client, server) == Some(socket);
+    is_trusted.then_some(socket.uid)
 }
 
 fn is_trusted_user(user: u32) -> bool {
+    has_server_rights(user) || admin_group_member(user).is_some()
+}
+
+fn has_server_rights(user: u32) -> bool {
+    user == 0 || user == rustix::process::geteuid().as_raw()
+}
+
+fn admin_group_member(user: u32) -> Option<String> {
     let text = |path| fs::read_to_string(path).unwrap_or_default();
-    user == 0
-        || user == rustix::process::geteuid().as_raw()
-        || is_in_admin_group(user, &text("/etc/passwd"), &text("/etc/group"))
+    name_in_admin_group(user, &text("/etc/passwd"), &text("/etc/group"))
 }
 
 fn has_our_capabilities(process: &Path) -> bool {
@@ -166,9 +172,9 @@ fn proc_net_address(address: SocketAddr, is_ipv6: bool) -> Option<String> {
     Some(format!("{}:{:04X}", words.collect::<String>(), address.port()))
 }
 
-/// Whether somebody has added this user to the group. A main group does not count: earlier packages created a system
+/// The user's name, if somebody added it to the group. A main group does not count: earlier packages created a system
 /// user of the same name for QEMU.
-fn is_in_admin_group(user: u32, users: &str, groups: &str) -> bool {
+fn name_in_admin_group(user: u32, users: &str, groups: &str) -> Option<String> {
     let is_member = |name: &str| {
         groups.lines().any(|line| {
             let fields: Vec<&str> = line.split(':').collect();
@@ -178,12 +184,12 @@ fn is_in_admin_group(user: u32, users: &str, groups: &str) -> bool {
             members.split(',').any(|member| member == name)
         })
     };
-    users.lines().any(|line| {
+    users.lines().find_map(|line| {
         let fields: Vec<&str> = line.split(':').collect();
         let [name, _, id, ..] = fields[..] else {
-            return false;
+            return None;
         };
-        id.parse() == Ok(user) && is_member(name)
+        (id.parse() == Ok(user) && is_member(name)).then(|| name.to_owned())
     })
 }
 
@@ -250,10 +256,10 @@ mod tests {
                 Some(own),
                 "{listen}"
             );
-            assert!(is_trusted_tcp_peer(address, server), "{listen}");
+            assert!(trusted_tcp_uid(address, server).is_some(), "{listen}");
             drop(client);
             assert_eq!(find_client_socket(address, server), None, "{listen}");
-            assert!(!is_trusted_tcp_peer(address, server), "{listen}");
+            assert!(trusted_tcp_uid(address, server).is_none(), "{listen}");
         }
     }
 
@@ -277,8 +283,8 @@ mod tests {
                      plasmavmc:x:990:990::/nonexistent:/usr/sbin/nologin\neve:x:1002:1002::/:/bin/sh\n";
         let groups = "root:x:0:\nadm:x:4:eve\nplasmavmc:x:990:ann,anna\n";
         for (user, expected) in [(1000, true), (990, false), (1002, false), (1003, false), (0, false)] {
-            assert_eq!(is_in_admin_group(user, users, groups), expected, "{user}");
+            assert_eq!(name_in_admin_group(user, users, groups).is_some(), expected, "{user}");
         }
-        assert!(!is_in_admin_group(1000, users, "root:x:0:ann\n"));
+        assert_eq!(name_in_admin_group(1000, users, "root:x:0:ann\n"), None);
     }
 }
