@@ -12,6 +12,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use plasmavmc_identity::{Authority, HostTls, IdentityError, Keyring, remove_inactive_authorities};
 use plasmavmc_types::{Address, ValidationError};
@@ -99,6 +100,22 @@ pub async fn ip_to_advertise(saved: Option<IpAddr>) -> IpAddr {
     // Without any network, the known address may still come back.
     let found = resolve_source_ip(&DEFAULT_ROUTE_PROBES[..]).await;
     found.unwrap_or_else(|_| saved.unwrap_or(Ipv4Addr::LOCALHOST.into()))
+}
+
+/// For a server that started before its network: returns the machine's address if it turns out not to be `advertised`.
+pub async fn late_address_change(advertised: IpAddr) -> Option<IpAddr> {
+    /// Another network card may be up first.
+    const SETTLE_CHECKS: u32 = 10;
+    let mut differences = 0;
+    while UdpSocket::bind((advertised, 0)).await.is_err() {
+        let found = ip_to_advertise(Some(advertised)).await;
+        differences += u32::from(found != advertised);
+        if differences == SETTLE_CHECKS {
+            return Some(found);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    None
 }
 
 /// The address of this machine from which it reaches a server. Nothing is sent.

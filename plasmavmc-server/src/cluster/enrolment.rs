@@ -112,8 +112,8 @@ impl Enrolment {
         Ok(joined)
     }
 
-    /// Continues as the member that this host already is.
-    pub async fn resume_membership(self: &Arc<Self>) -> Result<(), MemberError> {
+    /// Continues as the member that this host already is. Returns its address, unless that is configured.
+    pub async fn resume_membership(self: &Arc<Self>) -> Result<Option<IpAddr>, MemberError> {
         let mut running = self.running.lock().await;
         let directory = &self.starter.config.directories.tls;
         let authority = Authority::load(directory)?.ok_or_else(|| MemberError::NoAuthority(directory.clone()))?;
@@ -142,7 +142,7 @@ impl Enrolment {
                 () = this.refresh_host_record(&place, &addresses, leadership) => {}
             }
         });
-        Ok(())
+        Ok(self.starter.config.cluster_advertise.is_none().then_some(ip))
     }
 
     /// Bootstraps a new cluster on this host.

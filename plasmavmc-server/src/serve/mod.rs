@@ -24,6 +24,8 @@ mod page;
 mod ports;
 mod websocket;
 
+use crate::cluster::late_address_change;
+use std::net::IpAddr;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -84,6 +86,8 @@ pub enum ServeError {
     Enrolment(ApiError),
     #[error("this server's store member has stopped; see the previous log messages for the cause")]
     StoreStopped,
+    #[error("the network came up with the new address {0}: the server has to be restarted, which systemd does")]
+    AddressChanged(IpAddr),
 }
 
 /// Runs a server until `stop`.
@@ -171,10 +175,11 @@ fn serve_clients(
     })
 }
 
-/// Resumes, bootstraps or joins as configured, then returns only if the store stops by itself.
+/// Resumes, bootstraps or joins as configured, then returns only if the server cannot continue.
 async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Result<(), ServeError> {
+    let mut advertised = None;
     if enrolment.is_member() {
-        enrolment.resume_membership().await?;
+        advertised = enrolment.resume_membership().await?;
     } else {
         match startup_mode {
             StartupMode::Wait => tracing::info!(
@@ -192,9 +197,11 @@ async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Re
         return Err(ServeError::StoreStopped);
     };
     let mut phase = member.node.phase();
-    // An error means the same: the node is gone.
-    let _ = phase.wait_for(|phase| matches!(phase, NodePhase::Stopped)).await;
-    Err(ServeError::StoreStopped)
+    tokio::select! {
+        // An error means the same: the node is gone.
+        _ = phase.wait_for(|phase| matches!(phase, NodePhase::Stopped)) => Err(ServeError::StoreStopped),
+        Some(ip) = async { late_address_change(advertised?).await } => Err(ServeError::AddressChanged(ip)),
+    }
 }
 
 /// Loads the identity of this host, or creates one.
