@@ -89,11 +89,15 @@ pub fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &A
     names.map(|name| name.trim_matches(['[', ']']).to_owned()).collect()
 }
 
+/// A loopback address does not count: a host that had no network when it founded its cluster is known by one.
+pub async fn is_own_address(ip: IpAddr) -> bool {
+    !ip.is_loopback() && UdpSocket::bind((ip, 0)).await.is_ok()
+}
+
 /// The local IP address to advertise: the saved one if this machine still has it, else that of the default route.
 pub async fn ip_to_advertise(saved: Option<IpAddr>) -> IpAddr {
-    // A host that had no network when it founded its cluster is known by a loopback address.
-    if let Some(saved) = saved.filter(|saved| !saved.is_loopback())
-        && UdpSocket::bind((saved, 0)).await.is_ok()
+    if let Some(saved) = saved
+        && is_own_address(saved).await
     {
         return saved;
     }

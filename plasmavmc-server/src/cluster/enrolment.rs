@@ -33,7 +33,8 @@ use tokio::sync::{Mutex, watch};
 use tonic::{Code, Request, Status};
 
 use super::endpoint::{
-    AdvertisedAddresses, MemberEndpoint, certificate_names, ip_to_advertise, replace_authority, resolve_source_ip,
+    AdvertisedAddresses, MemberEndpoint, certificate_names, ip_to_advertise, is_own_address, replace_authority,
+    resolve_source_ip,
 };
 use super::member::{MemberError, MemberStarter, RunningMember, StartedStore};
 use super::records;
@@ -117,8 +118,13 @@ impl Enrolment {
         let mut running = self.running.lock().await;
         let directory = &self.starter.config.directories.tls;
         let authority = Authority::load(directory)?.ok_or_else(|| MemberError::NoAuthority(directory.clone()))?;
-        let known = self.starter.identity.address;
-        let ip = ip_to_advertise(known).await;
+        let identity = &self.starter.identity;
+        let known = identity.fallback_address.or(identity.address);
+        let ip = match identity.address {
+            Some(original) if is_own_address(original).await => original,
+            _ => ip_to_advertise(known).await,
+        };
+        identity.save_current_address(&self.starter.config.directories.state, ip)?;
         if let Some(known) = known.filter(|known| *known != ip && self.starter.config.cluster_advertise.is_none()) {
             tracing::warn!(
                 "the address of this host changed from {known} to {ip}. The other hosts are updated as soon as a \

@@ -40,6 +40,9 @@ pub struct HostIdentity {
     /// configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
+    /// The address that it has used instead since its last start, because the machine no longer had that one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback_address: Option<IpAddr>,
 }
 
 /// What the settings say about this host's identity.
@@ -76,6 +79,7 @@ impl HostIdentity {
             name,
             witness,
             address: stored.as_ref().and_then(|stored| stored.address),
+            fallback_address: stored.as_ref().and_then(|stored| stored.fallback_address),
         };
         if stored.as_ref() != Some(&identity) {
             write(&path, &identity).map_err(|source| IdentityError::Io { path, source })?;
@@ -85,15 +89,34 @@ impl HostIdentity {
 
     /// Stores the address with which this host becomes a member.
     pub fn save_address(&self, state: &Path, address: IpAddr) -> Result<(), IdentityError> {
-        if self.address == Some(address) {
+        self.replace(
+            state,
+            &Self {
+                address: Some(address),
+                fallback_address: None,
+                ..self.clone()
+            },
+        )
+    }
+
+    /// Stores the address with which a member has started, for a later start without a network.
+    pub fn save_current_address(&self, state: &Path, current: IpAddr) -> Result<(), IdentityError> {
+        let fallback_address = Some(current).filter(|current| self.address != Some(*current));
+        self.replace(
+            state,
+            &Self {
+                fallback_address,
+                ..self.clone()
+            },
+        )
+    }
+
+    fn replace(&self, state: &Path, new: &Self) -> Result<(), IdentityError> {
+        if self == new {
             return Ok(());
         }
         let path = state.join("host.json");
-        let identity = Self {
-            address: Some(address),
-            ..self.clone()
-        };
-        write(&path, &identity).map_err(|source| IdentityError::Io { path, source })
+        write(&path, new).map_err(|source| IdentityError::Io { path, source })
     }
 }
 
@@ -157,6 +180,13 @@ mod tests {
         renamed.save_address(directory.path(), address).unwrap();
         let kept = load(directory.path(), Some("gamma"), "x").unwrap();
         assert_eq!((kept.host_id, kept.address), (first.host_id, Some(address)));
+
+        let moved = "10.0.0.2".parse().unwrap();
+        let reload = || load(directory.path(), None, "x").unwrap();
+        for (current, fallback) in [(moved, Some(moved)), (address, None)] {
+            reload().save_current_address(directory.path(), current).unwrap();
+            assert_eq!((reload().address, reload().fallback_address), (Some(address), fallback));
+        }
     }
 
     #[test]
