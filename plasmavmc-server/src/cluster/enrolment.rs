@@ -293,12 +293,19 @@ impl Enrolment {
         let mut reasons = Vec::new();
         for server in &invitation.servers {
             let attempt = async {
-                match self.request_admission_from(server, invitation, &tls).await {
-                    // A server that replaces its key closes its connections. Asking twice admits this host only once.
-                    Err(status) if status.source().is_some() => {
-                        self.request_admission_from(server, invitation, &tls).await
+                let ask = || self.request_admission_from(server, invitation, &tls);
+                let begun = tokio::time::Instant::now();
+                // Asking twice admits this host only once.
+                loop {
+                    match ask().await {
+                        // A server that replaces its key closes its connections.
+                        Err(status) if status.source().is_some() => break ask().await,
+                        // Its member restarts after a change of the timings.
+                        Err(status) if status.code() == Code::Unavailable && begun.elapsed() < ADMIT_TIMEOUT / 3 => {
+                            tokio::time::sleep(RETRY_INTERVAL).await;
+                        }
+                        answer => break answer,
                     }
-                    answer => answer,
                 }
             };
             let answer = tokio::time::timeout(ADMIT_TIMEOUT, attempt).await;
