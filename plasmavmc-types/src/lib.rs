@@ -62,11 +62,11 @@ pub use snapshots::{
     BackupFailure, BackupState, BootTestedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
 };
 pub use spec::{
-    Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuModel, Dependency,
-    DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation,
-    DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, InterfaceName, MacAddress, MachineFamily,
-    MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy, SshKey, VmDefaults, VmSpec,
-    VmSpecFields, Volume,
+    Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,
+    Dependency, DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
+    DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, InterfaceName, MacAddress,
+    MachineFamily, MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy, SshKey,
+    VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};

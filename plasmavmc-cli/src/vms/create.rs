@@ -329,9 +329,10 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: HardwareArgs) {
     }
     request.tpm |= args.tpm;
     set_if_given(&mut request.machine, args.machine);
-    if args.cpu.is_some() || args.sockets.is_some() {
+    if args.cpu.is_some() || args.sockets.is_some() || !args.cpu_flags.is_empty() {
         let cpu = request.cpu.get_or_insert_with(Cpu::default);
         set_if_given(&mut cpu.model, args.cpu);
+        replace_if_given(&mut cpu.flags, args.cpu_flags);
         set_if_given(&mut cpu.sockets, args.sockets);
     }
     replace_if_given(&mut request.boot_order, args.boot_order);
@@ -411,6 +412,14 @@ mod tests {
         }
     }
 
+    fn expected_cpu() -> Cpu {
+        Cpu {
+            flags: Vec::new(),
+            sockets: 2,
+            model: "max".to_owned(),
+        }
+    }
+
     #[test]
     fn flags_become_a_request() {
         assert_eq!(made("web --vcpus 2 --memory 4G"), Ok(minimal()));
@@ -456,10 +465,7 @@ mod tests {
             firmware: Firmware::Uefi.into(),
             tpm: true,
             machine: "q35".to_owned(),
-            cpu: Some(Cpu {
-                sockets: 2,
-                model: "max".to_owned(),
-            }),
+            cpu: Some(expected_cpu()),
             agent: AgentPolicy::Optional.into(),
             ha: HaPolicy::On.into(),
             priority: Some(200),

@@ -1,6 +1,6 @@
 //! The parts that a VM has only one of: its identity, processors, memory, firmware, channels and single devices.
 
-use plasmavmc_types::{CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
+use plasmavmc_types::{CpuFlag, CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
 
 use super::disk::SCSI_CONTROLLER_ID;
 use super::option::{ArgvBuilder, QemuObject, path_text};
@@ -44,6 +44,18 @@ pub fn cpu_model<'a>(spec: &'a VmSpec, default: Option<&'a CpuModel>, accelerato
         (None, Accelerator::Kvm) => "host",
         (None, Accelerator::Tcg) => "max",
     }
+}
+
+fn cpu_option(spec: &VmSpec, host: &QemuCapabilities) -> String {
+    let mut option = cpu_model(spec, host.cpu_model.as_ref(), host.accelerator).to_owned();
+    for flag in &spec.cpu.flags {
+        option.extend([",", flag.feature(), if flag.is_enabled() { "=on" } else { "=off" }]);
+    }
+    // Otherwise QEMU only logs a warning, and starts the guest without the feature.
+    if spec.cpu.flags.iter().any(CpuFlag::is_enabled) {
+        option.push_str(",enforce=on");
+    }
+    option
 }
 
 pub(super) fn write_identity(spec: &VmSpec, id: VmId, arguments: &mut ArgvBuilder) {
@@ -91,7 +103,7 @@ pub(super) fn write_machine(
         Accelerator::Kvm => arguments.push_option("-accel", "kvm"),
         Accelerator::Tcg => arguments.push_option("-accel", "tcg,thread=multi"),
     }
-    arguments.push_option("-cpu", cpu_model(spec, host.cpu_model.as_ref(), host.accelerator));
+    arguments.push_option("-cpu", cpu_option(spec, host));
     let (cpus, sockets) = (spec.vcpus.to_string(), spec.cpu.sockets.to_string());
     let cores = (spec.vcpus / spec.cpu.sockets.max(1)).to_string();
     arguments.push_key_values(

@@ -85,6 +85,8 @@ pub enum MachineError {
 /// QEMU's messages about a command line that it would refuse again. Any other error may be temporary.
 const PERMANENT_ERRORS: &[&str] = &[
     "CPU model",
+    "can't apply global",
+    "support requested features",
     "unsupported machine type",
     "Invalid SMP CPUs",
     "invalid kernel header",

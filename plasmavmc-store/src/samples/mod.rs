@@ -330,6 +330,7 @@ pub fn full_vm_record() -> VmRecord {
     };
     let spec = VmSpec::new(VmSpecFields {
         cpu: Cpu {
+            flags: Vec::new(),
             sockets: 2,
             model: Some(CpuModel::new("max").unwrap()),
         },

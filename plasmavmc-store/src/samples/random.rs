@@ -213,7 +213,7 @@ prop_compose! {
             name: VmName::new(name).unwrap(),
             vcpus: vcpus * sockets,
             memory_mb,
-            cpu: Cpu { sockets, model: model.map(|text| CpuModel::new(text).unwrap()) },
+            cpu: Cpu { sockets, flags: Vec::new(), model: model.map(|text| CpuModel::new(text).unwrap()) },
             machine: MachineType::new(machine).unwrap(),
             firmware,
             direct_boot: direct_boot.map(boot),

@@ -11,6 +11,13 @@ fn check_cpu_model(text: &str) -> Option<String> {
     })
 }
 
+fn check_cpu_flag(text: &str) -> Option<String> {
+    match text.strip_prefix(['+', '-']) {
+        Some(name) => check_identifier(name, 32),
+        None => Some(format!("{text:?} must begin with + or -, as in +aes or -svm")),
+    }
+}
+
 fn check_machine_type(text: &str) -> Option<String> {
     check_identifier(text, 64).or_else(|| {
         let is_version = |version: &str| {
@@ -31,6 +38,12 @@ checked_text!(
     CpuModel,
     "CPU model",
     check_cpu_model
+);
+checked_text!(
+    /// A CPU feature that is added to the model or removed from it: `+aes`, `-svm`.
+    CpuFlag,
+    "CPU flag",
+    check_cpu_flag
 );
 checked_text!(
     /// The machine type of a VM: `q35`, `pc`, or one of their versions, which keeps the guest's hardware the same when
@@ -67,6 +80,16 @@ pub enum MachineFamily {
     Pc,
 }
 
+impl CpuFlag {
+    pub fn feature(&self) -> &str {
+        &self.0[1..]
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.0.starts_with('+')
+    }
+}
+
 impl MachineType {
     pub fn family(&self) -> MachineFamily {
         if self.0.contains("q35") {
@@ -97,6 +120,14 @@ mod tests {
         }
         assert!(DiskSerial::new("x".repeat(21)).is_err());
         assert!(BridgeName::new("a/b").is_err() && BridgeName::new("x".repeat(16)).is_err());
+    }
+
+    #[test]
+    fn a_cpu_flag_cannot_add_options() {
+        assert_eq!(CpuFlag::new("-sse4.2").unwrap().feature(), "sse4.2");
+        for bad in ["aes", "+", "+aes,vendor=x", "+level=1", "+a b"] {
+            assert!(CpuFlag::new(bad).is_err(), "{bad}");
+        }
     }
 
     #[test]

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::disk::check_path;
-use super::{CpuModel, MachineFamily, VmSpecFields};
+use super::{CpuFlag, CpuModel, MachineFamily, VmSpecFields};
 use crate::invalid::Validator;
 
 /// The limit of the Linux kernel, which silently cuts off anything longer.
 const MAX_CMDLINE_BYTES: usize = 2047;
+const MAX_CPU_FLAGS: usize = 64;
 
 /// How the guest sees its vcpus.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +20,8 @@ pub struct Cpu {
     pub sockets: u32,
     /// Default: all features of the host, or if the hosts differ, the best model that all of them have.
     pub model: Option<CpuModel>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub flags: Vec<CpuFlag>,
 }
 
 impl Default for Cpu {
@@ -26,12 +29,17 @@ impl Default for Cpu {
         Self {
             sockets: 1,
             model: None,
+            flags: Vec::new(),
         }
     }
 }
 
 impl Cpu {
     pub(crate) fn validate(&self, vcpus: u32, checks: &mut Validator) {
+        checks.require_max_entries("cpu.flags", self.flags.len(), MAX_CPU_FLAGS);
+        checks.require_unique(self.flags.iter().map(CpuFlag::feature), |index| {
+            format!("cpu.flags[{index}]")
+        });
         let divides = self.sockets > 0 && vcpus.is_multiple_of(self.sockets);
         checks.require(divides, "cpu.sockets", || {
             format!("is {}, which does not divide the {vcpus} vCPUs evenly", self.sockets)

@@ -44,6 +44,7 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         "cpu.sockets" | "nics.queues" | "replicas" => "2",
         "machine" => "pc-q35-7.2",
         "cpu.model" => "max",
+        "cpu.flags" => "+aes",
         "nics.mac" => "52:54:00:12:34:56",
         "nics.named" => "green",
         "nics.address" => "10.90.1.200",

@@ -1,6 +1,6 @@
 //! Processors, memory, firmware, boot order and screen.
 
-use plasmavmc_types::CpuModel;
+use plasmavmc_types::{CpuFlag, CpuModel};
 
 use super::super::ConvertError;
 use super::super::environment::ConvertedVm;
@@ -40,6 +40,17 @@ pub fn convert_cpu(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) -> Result<(
             vm.report_unsupported(&format!("cpu: {model}"), CPU_FALLBACK_NOTE)
         }
         _ => vm.add_to_group("cpu", "model", model),
+    }
+    if let Some(flags) = cpu.take_value("flags") {
+        let list: Vec<&str> = flags.split(';').collect();
+        // Proxmox adds the Hyper-V features that these depend on.
+        match list
+            .iter()
+            .all(|flag| CpuFlag::new(*flag).is_ok_and(|flag| !flag.feature().starts_with("hv")))
+        {
+            true => vm.add_to_group("cpu", "flags", list),
+            false => vm.report_unsupported(&format!("cpu: flags={flags}"), "set cpu.flags by hand"),
+        }
     }
     cpu.report_unconverted(vm, "cpu", "not supported");
     Ok(())

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    Affinity, AgentPolicy, AllowedPorts, CloudInit, Cpu, CpuModel, Dependency, DependencyCondition, DirectBoot,
-    Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue, MacAddress, MachineType,
-    PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError, Validator, VmId, VmName,
-    VmSpec, VmSpecFields,
+    Affinity, AgentPolicy, AllowedPorts, CloudInit, Cpu, CpuFlag, CpuModel, Dependency, DependencyCondition,
+    DirectBoot, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue, MacAddress,
+    MachineType, PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError, Validator,
+    VmId, VmName, VmSpec, VmSpecFields,
 };
 use uuid::Uuid;
 
@@ -221,6 +221,9 @@ impl SpecReader<'_> {
         let model = (!cpu.model.is_empty()).then_some(cpu.model);
         Cpu {
             sockets: cpu.sockets.max(1),
+            flags: self.read_list("cpu.flags", cpu.flags, |reader, field, flag| {
+                reader.checks.ok_or_record(field, CpuFlag::new(flag))
+            }),
             model: model.and_then(|model| self.checks.ok_or_record("cpu.model", CpuModel::new(model))),
         }
     }

@@ -296,7 +296,15 @@ fn texts_that_are_no_names_are_refused_where_they_are() {
     check(|spec| spec.name.clear(), &["name"]);
     check(|spec| spec.machine = "vax".to_owned(), &["machine"]);
     let model = "max,+vmx".to_owned();
-    check(|spec| spec.cpu = Some(api::Cpu { sockets: 1, model }), &["cpu.model"]);
+    check(
+        |spec| {
+            spec.cpu = Some(api::Cpu {
+                model,
+                ..Default::default()
+            })
+        },
+        &["cpu.model"],
+    );
     let serial = "x".repeat(21);
     check(
         |spec| spec.disks = vec![api::Disk { serial, ..disk("a") }],

@@ -18,6 +18,7 @@ impl From<&VmSpec> for api::VmSpec {
             vcpus: spec.vcpus,
             memory_mb: spec.memory_mb,
             cpu: Some(api::Cpu {
+                flags: spec.cpu.flags.iter().map(ToString::to_string).collect(),
                 sockets: spec.cpu.sockets,
                 model: spec.cpu.model.as_ref().map(ToString::to_string).unwrap_or_default(),
             }),
