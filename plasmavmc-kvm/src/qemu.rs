@@ -3,9 +3,10 @@
 //! Must never start a VM: it only queries the program about itself.
 
 use crate::tool::{Tool, resolve_program};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{MachineFamily, MachineType};
+use plasmavmc_types::{MachineType, MachineVersion};
 use tokio::sync::OnceCell;
 
 use crate::program::{ProcessLimits, ProgramError, run};
@@ -71,13 +72,18 @@ impl InstalledQemu {
         self.version
     }
 
-    /// Refuses a machine type that this QEMU does not have. QEMU is queried only once.
+    /// Refuses a machine type that this QEMU does not have. Before that, QEMU is asked again: it may have been upgraded.
     pub async fn check_machine_type(&self, machine: &MachineType) -> Result<(), PreflightError> {
         let known = self.machines.get_or_try_init(|| self.query_machine_types()).await?;
         if known.iter().any(|name| name == machine.as_str()) {
             return Ok(());
         }
-        let newest = newest_machine_type(known, machine.family());
+        let known = self.query_machine_types().await?;
+        if known.contains(&machine.to_string()) {
+            return Ok(());
+        }
+        let newest = machine_versions(known.iter().map(String::as_str))
+            .map(|known| machine.with_version(Some(*known.end())).to_string());
         let machine = machine.clone();
         Err(PreflightReason::UnknownMachine { machine, newest }.for_field("machine"))
     }
@@ -91,17 +97,12 @@ impl InstalledQemu {
     }
 }
 
-fn newest_machine_type(known: &[String], family: MachineFamily) -> Option<String> {
-    let prefix = match family {
-        MachineFamily::Q35 => "pc-q35-",
-        MachineFamily::Pc => "pc-i440fx-",
-    };
-    let version_of = |name: &String| -> Option<(u32, u32)> {
-        let (major, minor) = name.strip_prefix(prefix)?.split_once('.')?;
-        Some((major.parse().ok()?, minor.parse().ok()?))
-    };
-    let newest = known.iter().filter(|name| version_of(name).is_some());
-    newest.max_by_key(|name| version_of(name)).cloned()
+/// The oldest and the newest version among these machine types.
+pub(crate) fn machine_versions<'a>(
+    names: impl Iterator<Item = &'a str> + Clone,
+) -> Option<RangeInclusive<MachineVersion>> {
+    let versions = names.filter_map(|name| MachineType::new(name).ok()?.version());
+    Some(versions.clone().min()?..=versions.max()?)
 }
 
 fn program_failed_error(program: &Path, problem: String) -> PreflightError {

@@ -1,6 +1,7 @@
 //! What the cluster stores of a host: its record, its session and its heartbeat.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -9,8 +10,8 @@ use crate::address::Address;
 use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 use crate::{
-    BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, PoolId, PoolName, Timings,
-    ValidationError,
+    BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, MachineType, MachineVersion,
+    PoolId, PoolName, Timings, ValidationError,
 };
 
 const MAX_ADDRESSES: usize = 8;
@@ -305,6 +306,9 @@ pub struct HostInfo {
     pub kvm_problem: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub processor: Option<CpuCapabilities>,
+    /// `None` for an older server, and for a QEMU whose distribution names its machine types differently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_versions: Option<RangeInclusive<MachineVersion>>,
     pub version: String,
     /// Problems that an operator should look at, such as unknown QEMU processes.
     pub warnings: Vec<String>,
@@ -314,6 +318,12 @@ pub struct HostInfo {
 }
 
 impl HostInfo {
+    /// The newest type of the same family, if this host is known to lack `machine`.
+    pub fn substitute_for(&self, machine: &MachineType) -> Option<MachineType> {
+        let known = self.machine_versions.as_ref()?;
+        (!known.contains(&machine.version()?)).then(|| machine.with_version(Some(*known.end())))
+    }
+
     pub fn has_kvm(&self) -> bool {
         self.accelerator.starts_with("kvm")
     }

@@ -65,8 +65,8 @@ pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,
     Dependency, DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
     DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, InterfaceName, MacAddress,
-    MachineFamily, MachineType, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy, SshKey,
-    VmDefaults, VmSpec, VmSpecFields, Volume,
+    MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy,
+    SshKey, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};

@@ -14,6 +14,7 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
+use super::hardware::complete_hardware;
 use super::images::{resolve_images, set_default_resources};
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
@@ -170,6 +171,7 @@ pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec
 /// Converts a request. Validation errors are collected, so that admission reports them together with its own.
 pub(crate) fn parse_new_vm(view: &ClusterView, request: &api::CreateVmRequest) -> Result<NewVm, ValidationError> {
     let mut spec = request_spec(request)?;
+    complete_hardware(view, &mut spec, None);
     let mut checks = plasmavmc_types::Validator::new("VM");
     for (field, problem) in resolve_images(view, &mut spec) {
         checks.reject(field, problem);

@@ -16,6 +16,7 @@ pub mod action;
 pub mod auto_pull;
 pub mod clone;
 pub mod create;
+mod hardware;
 mod images;
 pub mod read;
 mod recover;

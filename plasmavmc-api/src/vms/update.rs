@@ -10,6 +10,7 @@ use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
 use plasmavmc_store::{Key, Transaction, failpoint};
 use plasmavmc_types::{Role, Validator, VmId, VmRecord, VmSpec};
 
+use super::hardware::complete_hardware;
 use super::images::resolve_images;
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
@@ -199,6 +200,7 @@ pub(crate) fn parse_update(
     request: &api::UpdateVmRequest,
 ) -> Result<VmSpec, AdmissionError> {
     let mut merged = merge_masked_fields(old, request)?;
+    complete_hardware(view, &mut merged, Some(old));
     if let Some((field, problem)) = resolve_images(view, &mut merged).into_iter().next() {
         return Err(AdmissionError::Field { field, problem });
     }

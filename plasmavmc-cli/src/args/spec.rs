@@ -157,7 +157,7 @@ pub struct HardwareArgs {
     /// Add a TPM 2.0 (required by Windows 11)
     #[arg(long)]
     pub tpm: bool,
-    /// Machine type: q35, pc, or a specific version such as pc-q35-7.2
+    /// Machine type: q35, pc, or a specific version such as pc-q35-7.2 [default: the newest q35 that all hosts have]
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<String>,
     /// QEMU CPU model [default: all host CPU features, or the best model that all hosts support]

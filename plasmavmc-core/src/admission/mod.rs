@@ -29,6 +29,7 @@ use crate::placement::check_size;
 use crate::replicas::record;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
+use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -231,6 +232,12 @@ fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmS
     problems.extend(unknown_resources(view, requested, before));
     problems.extend(exposed::check_ports(view, requested, before));
     problems.extend(check_size(view, requested, before));
+    if before.is_none_or(|before| before.machine != requested.machine)
+        && let Some(substitute) = substitute_machine_type(view, &requested.machine)
+    {
+        let problem = format!("is {}, which no host's QEMU has; use {substitute}", requested.machine);
+        problems.push(("machine".to_owned(), problem));
+    }
     problems
 }
 

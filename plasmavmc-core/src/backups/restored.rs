@@ -21,6 +21,7 @@ use crate::snapshots;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
+use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, rejection};
 
 /// Where the numbers of new VMs begin.
@@ -68,6 +69,13 @@ pub fn adapt_spec(
             RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
+        if let Some(substitute) = substitute_machine_type(view, &fields.machine) {
+            notes.push(format!(
+                "no host has machine type {}: {substitute} is used instead",
+                fields.machine
+            ));
+            fields.machine = substitute;
+        }
         let disks = fields.disks.iter().map(|disk| &disk.name);
         let devices = disks.chain(fields.cdroms.iter().map(|drive| &drive.name));
         let devices: Vec<_> = devices

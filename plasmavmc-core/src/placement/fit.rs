@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use plasmavmc_types::{Heartbeat, HostId, HostMode, HostName, HostRecord, NicNetwork, PoolName, VmId, VmRecord};
+use plasmavmc_types::{
+    Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork, PoolName, VmId, VmRecord,
+};
 
 use super::ClusterLoad;
 use super::load::LoadExcludingVm;
@@ -84,6 +86,7 @@ pub(super) enum UnfitReason<'a> {
     KeptDisksElsewhere(String),
     CapacityUnknown,
     NoKvm,
+    MachineType { needs: &'a MachineType, has: MachineType },
     Memory { needs: u64, free: u64, of: u64 },
     Vcpus { needs: u32, free: u64, of: u32 },
     MissingPool(&'a PoolName),
@@ -109,6 +112,10 @@ impl fmt::Display for UnfitReason<'_> {
             Self::NoKvm => f.write_str(
                 "has no hardware virtualization, unlike the current host; to allow emulation, \
                      make it a preferred host of the VM",
+            ),
+            Self::MachineType { needs, has } => write!(
+                f,
+                "its QEMU lacks machine type {needs}; upgrade QEMU, or set machine to {has}"
             ),
             Self::CapacityUnknown => f.write_str("has not reported its capacity yet"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MiB, {free} of {of} free"),
@@ -237,6 +244,7 @@ impl<'a> VmConstraints<'a> {
                     | UnfitReason::MissingPool(_)
                     | UnfitReason::MissingNetwork(_)
                     | UnfitReason::NoKvm
+                    | UnfitReason::MachineType { .. }
             );
         });
         may
@@ -259,6 +267,10 @@ impl<'a> VmConstraints<'a> {
                 self.check_pools_and_networks(host.name(), heartbeat, report);
                 if !heartbeat.facts.has_kvm() && self.needs_kvm_on(host.name()) {
                     report(UnfitReason::NoKvm);
+                }
+                let needs = &self.record.spec().machine;
+                if let Some(has) = heartbeat.facts.substitute_for(needs) {
+                    report(UnfitReason::MachineType { needs, has });
                 }
             }
             // The capacity of a host is known only from its heartbeats.

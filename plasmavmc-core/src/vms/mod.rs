@@ -4,6 +4,7 @@ pub mod boot;
 pub mod conditions;
 pub mod devices;
 pub mod files;
+pub mod hardware;
 pub mod lifecycle;
 pub mod ready;
 pub mod restart;

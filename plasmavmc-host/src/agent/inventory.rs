@@ -209,8 +209,11 @@ impl InventoryCollector {
                         verdict.reason
                     ))
                 });
-                match self.provisioner.detect_processor(verdict.accelerator).await {
-                    Ok(processor) => facts.processor = Some(processor),
+                match self.provisioner.detect_features(verdict.accelerator).await {
+                    Ok(features) => {
+                        facts.processor = Some(features.processor);
+                        facts.machine_versions = features.machine_versions;
+                    }
                     Err(error) => warnings.push(format!(
                         "cannot detect the supported CPU models, so live migration might fail: {error}"
                     )),

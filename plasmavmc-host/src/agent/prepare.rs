@@ -36,8 +36,7 @@ use plasmavmc_kvm::{accel, preflight};
 use plasmavmc_net::NetError;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{
-    AttemptId, Cdrom, CpuCapabilities, Disk, Firmware, Generation, Incarnation, InterfaceName, ShortName, VmId, VmSpec,
-    Volume,
+    AttemptId, Cdrom, Disk, Firmware, Generation, Incarnation, InterfaceName, ShortName, VmId, VmSpec, Volume,
 };
 
 use super::claims::{ClaimError, Claimant};
@@ -307,9 +306,11 @@ impl Provisioner {
     /// The accelerator that this host has for such a VM, with the reason.
     pub async fn choose_accelerator(&self, spec: &VmSpec) -> Result<accel::AccelProbe, StartError> {
         let kvm = plasmavmc_kvm::argv::Accelerator::Kvm;
+        // One trial serves all versions, so that a failover does not wait for another.
+        let machine = spec.machine.with_version(None);
         let question = accel::ProbeTarget {
             program: self.kvm.qemu.program(),
-            machine: spec.machine.as_str(),
+            machine: machine.as_str(),
             cpu: cpu_model(spec, None, kvm),
         };
         let cache_file = self.config.state_dir.join("accelerator.json");
@@ -321,9 +322,9 @@ impl Provisioner {
         }
     }
 
-    pub async fn detect_processor(&self, accelerator: accel::Accelerator) -> std::io::Result<CpuCapabilities> {
+    pub async fn detect_features(&self, accelerator: accel::Accelerator) -> std::io::Result<accel::QemuFeatures> {
         let cache_file = self.config.state_dir.join("processor.json");
-        accel::detect_processor(self.kvm.qemu.program(), accelerator, &cache_file).await
+        accel::detect_features(self.kvm.qemu.program(), accelerator, &cache_file).await
     }
 
     /// Prepares everything for a start of a VM whose volumes were created before. Starts nothing yet.
@@ -427,10 +428,11 @@ impl Provisioner {
 
     pub(super) async fn host_capabilities(&self, spec: &VmSpec) -> Result<QemuCapabilities, StartError> {
         let accelerator = self.choose_accelerator(spec).await?.accelerator;
-        let own = self.detect_processor(accelerator).await.ok();
-        let common = |view: &ClusterView| common_model(view, self.claimant.host, own.as_ref()?).cloned();
+        let own = self.detect_features(accelerator).await.ok();
+        let common = |view: &ClusterView| common_model(view, self.claimant.host, &own.as_ref()?.processor).cloned();
         Ok(QemuCapabilities {
-            qemu: self.kvm.qemu.version(),
+            // QEMU may have been upgraded since the server started.
+            qemu: own.as_ref().map_or(self.kvm.qemu.version(), |it| it.version),
             accelerator,
             cpu_model: self.cache.read(common),
             uefi: self.uefi.clone(),

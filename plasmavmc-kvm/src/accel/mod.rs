@@ -17,8 +17,8 @@
 
 mod cache;
 mod decision;
+mod features;
 mod firmware;
-mod processor;
 mod trial;
 
 use std::fs::OpenOptions;
@@ -29,7 +29,7 @@ pub use decision::{
     AccelDecision, AccelSelectionError, AccelSetting, Accelerator, KvmProbeOutcome, check_architecture,
     choose_accelerator,
 };
-pub use processor::detect_processor;
+pub use features::{QemuFeatures, detect_features};
 pub use trial::{TRIAL_TIMEOUT, TrialError, run_trial};
 
 const KVM_DEVICE: &str = "/dev/kvm";

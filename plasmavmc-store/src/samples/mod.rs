@@ -76,6 +76,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
         facts: HostInfo {
             limitations: Vec::new(),
             processor: None,
+            machine_versions: None,
             pools: vec![PoolName::new("default").unwrap(), PoolName::new("nfs").unwrap()],
             shared_pools: vec![PoolName::new("nfs").unwrap()],
             pool_ids: BTreeMap::new(),

@@ -519,6 +519,7 @@ prop_compose! {
             facts: HostInfo {
                 limitations: Vec::new(),
                 processor: None,
+                machine_versions: None,
                 pool_ids: pools.iter().map(|pool| (pool.clone(), PoolId::from_uuid(session.boot_id.as_uuid()))).collect(),
                 pool_places: pools.iter().map(|pool| (pool.clone(), place.clone())).collect(),
                 shared_pools: pools.iter().take(1).cloned().collect(),

@@ -80,6 +80,9 @@ pub enum MachineFamily {
     Pc,
 }
 
+/// The major and minor version of a machine type.
+pub type MachineVersion = (u32, u32);
+
 impl CpuFlag {
     pub fn feature(&self) -> &str {
         &self.0[1..]
@@ -91,6 +94,24 @@ impl CpuFlag {
 }
 
 impl MachineType {
+    /// `None` for `q35` and `pc`, which mean the newest version of a QEMU.
+    pub fn version(&self) -> Option<MachineVersion> {
+        let (major, minor) = self.0.rsplit('-').next()?.split_once('.')?;
+        Some((major.parse().ok()?, minor.parse().ok()?))
+    }
+
+    /// Another type of the same family.
+    #[must_use]
+    pub fn with_version(&self, version: Option<MachineVersion>) -> Self {
+        let (alias, chipset) = match self.family() {
+            MachineFamily::Q35 => ("q35", "q35"),
+            MachineFamily::Pc => ("pc", "i440fx"),
+        };
+        Self(version.map_or(alias.to_owned(), |(major, minor)| {
+            format!("pc-{chipset}-{major}.{minor}")
+        }))
+    }
+
     pub fn family(&self) -> MachineFamily {
         if self.0.contains("q35") {
             MachineFamily::Q35

@@ -22,7 +22,9 @@ use crate::{LabelKey, LabelValue, PoolName, ShortName, ValidationError, VmId, Vm
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
 pub use disk::{BackingImage, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume};
 pub use exposed::ExposedPort;
-pub use identifiers::{BridgeName, CpuFlag, CpuModel, DiskSerial, InterfaceName, MachineFamily, MachineType};
+pub use identifiers::{
+    BridgeName, CpuFlag, CpuModel, DiskSerial, InterfaceName, MachineFamily, MachineType, MachineVersion,
+};
 pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestWatchdog};
 pub use nic::{MacAddress, Nic, NicModel, NicNetwork};
 pub use policy::{Affinity, AgentPolicy, Dependency, DependencyCondition, HaPolicy, RestartPolicy};

@@ -159,8 +159,8 @@ async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_chan
             "nics" => without.nics.clear(),
             _ => {}
         }
-        // The cluster may have chosen the number of copies, so it stays.
-        let is_same = without == vm || *field == "replicas";
+        // The cluster may have chosen the number of replicas and the machine version, so they stay.
+        let is_same = without == vm || ["replicas", "machine"].contains(field);
         let expected = if is_same { Vec::new() } else { vec![*field] };
         let without = plan(backend, &shop([without])).await.unwrap();
         let found: Vec<&str> = without.changes.iter().flat_map(differences).collect();

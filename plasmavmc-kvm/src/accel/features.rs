@@ -1,11 +1,13 @@
-//! Queries QEMU for the CPU models and features that this host can offer to guests.
+//! Queries QEMU for what this host can offer to guests.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_types::{CpuCapabilities, CpuModel};
+use plasmavmc_types::{CpuCapabilities, CpuModel, MachineVersion};
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use tokio::io::AsyncWriteExt;
@@ -14,6 +16,7 @@ use tokio::time::timeout;
 
 use super::{Accelerator, cache};
 use crate::launcher::LaunchCommandExt;
+use crate::qemu::{QemuVersion, machine_versions};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The models that hosts agree on, the best one first. Those with protection against Spectre come before those without.
@@ -38,15 +41,20 @@ const BASELINE_CPU_MODELS: [&str; 16] = [
 const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "query-cpu-definitions", "id": "models"}
 {"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": "max"}}, "id": "features"}
+{"execute": "query-machines", "id": "machines"}
+{"execute": "query-version", "id": "version"}
 {"execute": "quit"}
 "#;
 
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QemuFeatures {
+    pub version: QemuVersion,
+    pub processor: CpuCapabilities,
+    pub machine_versions: Option<RangeInclusive<MachineVersion>>,
+}
+
 /// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
-pub async fn detect_processor(
-    program: &Path,
-    accelerator: Accelerator,
-    cache_file: &Path,
-) -> io::Result<CpuCapabilities> {
+pub async fn detect_features(program: &Path, accelerator: Accelerator, cache_file: &Path) -> io::Result<QemuFeatures> {
     let machine = format!("none,accel={accelerator}");
     let boot_and_key = cache::boot_id().zip(cache::ProbeCacheKey::new(program, &machine, "max"));
     if let Some(cached) = boot_and_key
@@ -56,13 +64,13 @@ pub async fn detect_processor(
         return Ok(cached);
     }
     let answers = timeout(QUERY_TIMEOUT, query_qemu(program, &machine)).await??;
-    let processor =
+    let features =
         parse_replies(&answers, accelerator).ok_or_else(|| io::Error::other("QEMU did not report its CPU models"))?;
     if let Some((boot, key)) = boot_and_key {
         // Otherwise QEMU is asked again at the next start of the server.
-        let _ = cache::insert(cache_file, &boot, key, processor.clone());
+        let _ = cache::insert(cache_file, &boot, key, features.clone());
     }
-    Ok(processor)
+    Ok(features)
 }
 
 async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
@@ -82,7 +90,7 @@ async fn query_qemu(program: &Path, machine: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<CpuCapabilities> {
+fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures> {
     let answers: Vec<Value> = answers.lines().flat_map(serde_json::from_str).collect();
     let answer = |id: &str| answers.iter().find(|it| it["id"] == id).map(|it| &it["return"]);
     let defined = answer("models")?.as_array()?;
@@ -96,7 +104,7 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<CpuCapabilit
         .collect();
     features.sort_unstable();
     let digest = Sha256::digest(features.join(","));
-    Some(CpuCapabilities {
+    let processor = CpuCapabilities {
         kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
         features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
         models: BASELINE_CPU_MODELS
@@ -104,5 +112,15 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<CpuCapabilit
             .filter(is_offered)
             .flat_map(CpuModel::new)
             .collect(),
+    };
+    Some(QemuFeatures {
+        version: QemuVersion::deserialize(&answer("version")?["qemu"]).ok()?,
+        processor,
+        machine_versions: machine_versions(
+            answer("machines")?
+                .as_array()?
+                .iter()
+                .filter_map(|it| it["name"].as_str()),
+        ),
     })
 }

@@ -1,0 +1,33 @@
+//! Fills in the hardware that a request leaves to the cluster.
+
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::hardware::{choose_machine_type, default_queues};
+use plasmavmc_proto::api;
+use plasmavmc_types::{MachineType, VmSpec};
+
+/// A VM keeps what was chosen before. Invalid values stay, for the validation to report.
+pub fn complete_hardware(view: &ClusterView, spec: &mut api::VmSpec, current: Option<&VmSpec>) {
+    let requested = match spec.machine.as_str() {
+        "" => Ok(MachineType::default()),
+        text => MachineType::new(text),
+    };
+    if let Ok(requested) = requested {
+        spec.machine = choose_machine_type(view, &requested, current.map(|it| &it.machine)).to_string();
+    }
+    let is_multiqueue = |nic: &api::Nic| {
+        nic.model() == api::NicModel::Virtio && !matches!(nic.network, Some(api::nic::Network::User(_)))
+    };
+    for existing in current.iter().flat_map(|it| &it.nics) {
+        let queues = u32::from(existing.queues);
+        let is_unchanged =
+            |nic: &&mut api::Nic| nic.name == existing.name.as_str() && [0, queues].contains(&nic.queues);
+        if let Some(nic) = spec.nics.iter_mut().find(is_unchanged) {
+            nic.queues = if is_multiqueue(nic) { queues } else { 1 };
+        }
+    }
+    let mut used = spec.nics.iter().map(|nic| nic.queues).fold(0, u32::saturating_add);
+    for nic in spec.nics.iter_mut().filter(|nic| nic.queues == 0 && is_multiqueue(nic)) {
+        nic.queues = default_queues(spec.vcpus, used);
+        used = used.saturating_add(nic.queues);
+    }
+}
