@@ -134,7 +134,7 @@ impl DiskTools {
             } else {
                 DiskCache::Writeback
             },
-            aio: DiskAio::Threads,
+            aio: Some(DiskAio::Threads),
             discard: DiskDiscard::Unmap,
             ..disk.clone()
         };

@@ -44,7 +44,7 @@ network private. With --image, log in with `vm ssh`. With --iso, install the ope
   iops=N                  maximum I/O operations per second
   bandwidth=SIZE          maximum bytes per second: 50M is 50 MiB/s
   name= format=qcow2|raw bus=virtio-blk|virtio-scsi|sata readonly serial=
-  cache=none|writeback|writethrough|directsync|unsafe aio=threads|native|io-uring
+  cache=none|writeback|writethrough|directsync|unsafe aio=auto|threads|native|io-uring
   discard=unmap|ignore
 
 --nic options (comma-separated):

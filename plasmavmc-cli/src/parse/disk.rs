@@ -44,6 +44,7 @@ const CACHE_MODES: &[(&str, DiskCache)] = &[
     ("unsafe", DiskCache::Unsafe),
 ];
 const AIO_MODES: &[(&str, DiskAio)] = &[
+    ("auto", DiskAio::Auto),
     ("threads", DiskAio::Threads),
     ("native", DiskAio::Native),
     ("io-uring", DiskAio::IoUring),

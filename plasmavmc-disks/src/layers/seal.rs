@@ -191,7 +191,8 @@ impl DiskManager {
             let disk = own_disks(&runs).find(|disk| (&disk.name, &disk.location) == (&desired.name, &desired.location));
             let disk = disk
                 .ok_or_else(|| LayerError::ChainMismatch(desired.name.clone()))?
-                .clone();
+                .clone()
+                .with_default_aio(machine.state().borrow().default_aio);
             let (qmp, volume) = (qmp.clone(), paths.volume(desired)?);
             Ok(LayerChain { qmp, disk, volume })
         };

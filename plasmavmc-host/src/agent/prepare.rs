@@ -387,6 +387,10 @@ impl Provisioner {
             capabilities.accelerator == accel::Accelerator::Kvm && check_vhost_net().is_ok();
         // So that it can get a replica later, without a restart.
         resources.copies = spec.can_be_replicated() && self.pools.writable_shared_dirs(spec).is_empty();
+        // Replicas join and leave by changes of the block graph that are proven only in the main loop.
+        resources.iothread = !resources.copies && !spec.disks.is_empty();
+        let features = self.detect_features(capabilities.accelerator).await;
+        resources.default_aio = features.map(|it| it.default_aio()).unwrap_or_default();
         self.networks.wait_until_ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;
         let tpm = self.start_tpm(start).await?;

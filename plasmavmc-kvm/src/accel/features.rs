@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_types::{CpuCapabilities, CpuModel, MachineVersion};
+use plasmavmc_types::{CpuCapabilities, CpuModel, DiskAio, MachineVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -43,6 +43,8 @@ const QMP_QUERIES: &str = r#"{"execute": "qmp_capabilities"}
 {"execute": "query-cpu-model-expansion", "arguments": {"type": "static", "model": {"name": "max"}}, "id": "features"}
 {"execute": "query-machines", "id": "machines"}
 {"execute": "query-version", "id": "version"}
+{"execute": "blockdev-add", "id": "io_uring", "arguments":
+  {"driver": "file", "node-name": "probe", "filename": "/proc/self/exe", "read-only": true, "locking": "off", "aio": "io_uring"}}
 {"execute": "quit"}
 "#;
 
@@ -51,6 +53,20 @@ pub struct QemuFeatures {
     pub version: QemuVersion,
     pub processor: CpuCapabilities,
     pub machine_versions: Option<RangeInclusive<MachineVersion>>,
+    has_io_uring: bool,
+}
+
+impl QemuFeatures {
+    /// For disks that do not choose. Not Linux AIO, whose submissions can block QEMU while a file grows or a NAS hangs.
+    pub fn default_aio(&self) -> DiskAio {
+        // The query ran as the server's user, who may be exempt from this setting.
+        let is_disabled =
+            std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it.trim() != "0");
+        match self.has_io_uring && !is_disabled {
+            true => DiskAio::IoUring,
+            false => DiskAio::Threads,
+        }
+    }
 }
 
 /// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
@@ -114,6 +130,7 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures
             .collect(),
     };
     Some(QemuFeatures {
+        has_io_uring: answer("io_uring").is_some_and(Value::is_object),
         version: QemuVersion::deserialize(&answer("version")?["qemu"]).ok()?,
         processor,
         machine_versions: machine_versions(

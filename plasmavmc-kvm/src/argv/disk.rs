@@ -18,6 +18,7 @@ const PORTS_PER_SATA: usize = 6;
 /// With the default, the first write to a cluster also writes a whole table of 64 KiB.
 const L2_ENTRY_BYTES: u64 = 4096;
 pub(super) const SCSI_CONTROLLER_ID: &str = "scsi";
+pub(super) const IOTHREAD_ID: &str = "disks";
 
 /// How an image is opened.
 struct ImageOpenOptions {
@@ -32,7 +33,7 @@ impl ImageOpenOptions {
         Self {
             read_only: disk.read_only,
             cache: disk.cache,
-            aio: disk.aio,
+            aio: disk.aio.unwrap_or_default(),
             discard: disk.discard,
         }
     }
@@ -209,7 +210,7 @@ pub(super) fn drive_nodes(
     field: &str,
     resources: &VmResources,
 ) -> Result<Vec<QemuObject>, PreflightError> {
-    let mut nodes = disk_nodes(disk, field, resources)?;
+    let mut nodes = disk_nodes(&disk.clone().with_default_aio(resources.default_aio), field, resources)?;
     if resources.copies && is_replicable(disk) {
         // Under a SCSI controller with a thread of its own, QEMU 7.2 aborts when a replica joins.
         if disk.bus != DiskBus::VirtioBlk {
@@ -289,6 +290,10 @@ pub(super) fn disk_device(
         // pause it forever, so read errors are reported to the guest.
         .with("werror", "stop")
         .with("rerror", "report")
+        .with_optional(
+            "iothread",
+            (resources.iothread && disk.bus == DiskBus::VirtioBlk).then_some(IOTHREAD_ID),
+        )
         .with_optional("serial", disk_serial(disk))
         .with_optional("bootindex", boot_index);
     attachment.apply_to_device(device)

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{CpuModel, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
+use plasmavmc_types::{CpuModel, DiskAio, DiskBus, DiskLocation, NicModel, ShortName, VmId, VmSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::refused::{PreflightError, PreflightReason};
@@ -98,6 +98,12 @@ pub struct VmResources {
     pub incoming: Option<IncomingLayout>,
     #[serde(default)]
     pub features: VirtioFeatures,
+    /// For disks that do not choose.
+    #[serde(default)]
+    pub default_aio: DiskAio,
+    /// Whether virtio-blk disks share a thread of their own, instead of using QEMU's main loop.
+    #[serde(default)]
+    pub iothread: bool,
 }
 
 /// Properties of a running QEMU that its specification does not determine. The migration destination must match them.
@@ -305,6 +311,10 @@ fn write_disks(
     slots: &PciSlots,
     arguments: &mut ArgvBuilder,
 ) -> Result<(), PreflightError> {
+    if resources.iothread {
+        let thread = option::QemuObject::new("qom-type", "iothread").with("id", disk::IOTHREAD_ID);
+        arguments.push_json("-object", &thread);
+    }
     let (mut scsi, mut sata) = (0.., 0..);
     for (index, disk) in spec.disks.iter().enumerate() {
         let field = format!("disks[{index}]");

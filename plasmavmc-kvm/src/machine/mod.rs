@@ -35,7 +35,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_types::{QemuRunState, VmSpec};
+use plasmavmc_types::{DiskAio, QemuRunState, VmSpec};
 use serde_json::Value;
 
 pub use confine::{SharedUser, qemu_user};
@@ -88,6 +88,8 @@ pub struct MachineState {
     pub log_tail: String,
     /// The current specification: as started, plus all devices added and removed since.
     pub spec: Arc<VmSpec>,
+    /// See [`crate::argv::VmResources::default_aio`].
+    pub default_aio: DiskAio,
 }
 
 /// A disk that reported an error.

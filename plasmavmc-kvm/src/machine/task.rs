@@ -88,6 +88,7 @@ impl MachineTask {
             action: None,
             log_tail: String::new(),
             spec: Arc::new(record.spec.clone()),
+            default_aio: record.placed.default_aio,
         });
         let mut heartbeat = tokio::time::interval(timeouts::STATUS_POLL_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -301,12 +301,13 @@ fn full_disks() -> Vec<Disk> {
         }],
         bus: DiskBus::VirtioScsi,
         cache: DiskCache::Directsync,
-        aio: DiskAio::Native,
+        aio: Some(DiskAio::Native),
         discard: DiskDiscard::Ignore,
         serial: Some(DiskSerial::new("S1").unwrap()),
         ..Disk::new(short_name("root"), volume("root"), 10_240)
     };
     let raw = Disk {
+        aio: Some(DiskAio::Threads),
         format: DiskFormat::Raw,
         ..Disk::new(
             short_name("data"),
@@ -330,11 +331,7 @@ pub fn full_vm_record() -> VmRecord {
         )
     };
     let spec = VmSpec::new(VmSpecFields {
-        cpu: Cpu {
-            flags: Vec::new(),
-            sockets: 2,
-            model: Some(CpuModel::new("max").unwrap()),
-        },
+        cpu: full_cpu(),
         machine: MachineType::new("pc-q35-7.2").unwrap(),
         firmware: Firmware::Uefi { secure_boot: true },
         direct_boot: Some(DirectBoot {
@@ -545,5 +542,13 @@ fn alerts() -> super::Alerts {
         mail: Some(mail),
         open: [("host h1".to_owned(), "host h1 is dead".to_owned())].into(),
         problem: "late".to_owned(),
+    }
+}
+
+fn full_cpu() -> Cpu {
+    Cpu {
+        flags: Vec::new(),
+        sockets: 2,
+        model: Some(CpuModel::new("max").unwrap()),
     }
 }

@@ -60,7 +60,7 @@ prop_compose! {
             any::<u32>(), 0u64..=16_384,
         ),
     ) -> Disk {
-        let aio = if aio == DiskAio::Native && !cache.is_direct() { DiskAio::IoUring } else { aio };
+        let aio = (aio != DiskAio::Native || cache.is_direct()).then_some(aio);
         let format = if is_clone { DiskFormat::Qcow2 } else { format };
         let base = BackingImage { location: backing, format: DiskFormat::Raw };
         Disk {

@@ -42,8 +42,9 @@ pub struct Disk {
     pub image: Option<ImageName>,
     #[serde(default)]
     pub cache: DiskCache,
-    #[serde(default)]
-    pub aio: DiskAio,
+    /// `None`: io_uring on hosts that have it, otherwise threads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub aio: Option<DiskAio>,
     #[serde(default)]
     pub discard: DiskDiscard,
     /// Default: the disk's name, if it is short enough to be a serial number.
@@ -161,6 +162,14 @@ pub enum DiskDiscard {
 }
 
 impl Disk {
+    #[must_use]
+    pub fn with_default_aio(self, default: DiskAio) -> Self {
+        Self {
+            aio: self.aio.or(Some(default)),
+            ..self
+        }
+    }
+
     /// A disk with default values for all other fields.
     pub fn new(name: ShortName, location: DiskLocation, size_mb: u64) -> Self {
         Self {
@@ -173,7 +182,7 @@ impl Disk {
             backing: Vec::new(),
             image: None,
             cache: DiskCache::default(),
-            aio: DiskAio::default(),
+            aio: None,
             discard: DiskDiscard::default(),
             serial: None,
             kept_from: None,
@@ -223,7 +232,7 @@ impl Disk {
         checks.require(is_disk, format!("{field}.location.volume"), || {
             format!("is {UEFI_VARS}, which is reserved for the UEFI variables: choose another name")
         });
-        let is_async_cached = self.aio == DiskAio::Native && !self.cache.is_direct();
+        let is_async_cached = self.aio == Some(DiskAio::Native) && !self.cache.is_direct();
         checks.require(!is_async_cached, format!("{field}.aio"), || {
             "is native, which needs cache none or directsync".to_owned()
         });

@@ -233,7 +233,7 @@ fn what_a_device_cannot_do_is_refused() {
         &["disks[0].read_only"],
     );
     check(of(disk("uefi-vars")), &["disks[0].location.volume"]);
-    let (aio, cache) = (DiskAio::Native, DiskCache::Writeback);
+    let (aio, cache) = (Some(DiskAio::Native), DiskCache::Writeback);
     check(
         of(Disk {
             aio,

@@ -39,6 +39,7 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         // The hosts of this test have no bridges, and only two voters.
         "nics.bridge" => return None,
         "ha" => return Some(Value::EnumNumber(api::HaPolicy::Off.into())),
+        "disks.aio" => return Some(Value::EnumNumber(api::DiskAio::IoUring.into())),
         "memory_mb" | "disks.size_mb" => "640",
         "vcpus" | "cpu.sockets" | "replicas" if now.as_u32() == Some(2) => "4",
         "cpu.sockets" | "replicas" => "2",

@@ -100,6 +100,8 @@ fn read(path: &Path, images: &str) -> ArgvCase {
     let file: CaseFile = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = VmResources {
         features: Default::default(),
+        default_aio: Default::default(),
+        iothread: false,
         incoming: None,
         images: file.placed.images,
         taps: file.placed.taps,

@@ -136,12 +136,12 @@ impl SpecReader<'_> {
         }
     }
 
-    fn read_aio(&mut self, field: &str, number: i32) -> DiskAio {
-        match read_enum(&mut self.checks, &format!("{field}.aio"), number) {
-            None | Some(api::DiskAio::Unspecified) => DiskAio::default(),
-            Some(api::DiskAio::Threads) => DiskAio::Threads,
-            Some(api::DiskAio::Native) => DiskAio::Native,
-            Some(api::DiskAio::IoUring) => DiskAio::IoUring,
+    fn read_aio(&mut self, field: &str, number: i32) -> Option<DiskAio> {
+        match read_enum(&mut self.checks, &format!("{field}.aio"), number)? {
+            api::DiskAio::Unspecified | api::DiskAio::Auto => None,
+            api::DiskAio::Threads => Some(DiskAio::Threads),
+            api::DiskAio::Native => Some(DiskAio::Native),
+            api::DiskAio::IoUring => Some(DiskAio::IoUring),
         }
     }
 

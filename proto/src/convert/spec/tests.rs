@@ -1,8 +1,8 @@
 use std::cell::Cell;
 
 use plasmavmc_types::{
-    AgentPolicy, DiskAio, DiskDiscard, DiskLocation, HaPolicy, MacAddress, NicNetwork, PasswordHash, RestartPolicy,
-    ShortName, ValidationError, VmId, VmName, VmRef, VmSpec, VmSpecFields,
+    AgentPolicy, DiskDiscard, DiskLocation, HaPolicy, MacAddress, NicNetwork, PasswordHash, RestartPolicy, ShortName,
+    ValidationError, VmId, VmName, VmRef, VmSpec, VmSpecFields,
 };
 use prost::Message;
 use uuid::Uuid;
@@ -118,7 +118,7 @@ fn empty_parts_get_their_defaults_too() {
     let root = &spec.disks[0];
     assert_eq!(
         (root.aio, root.discard, root.serial.clone()),
-        (DiskAio::Threads, DiskDiscard::Unmap, None)
+        (None, DiskDiscard::Unmap, None)
     );
     assert_eq!(spec.cdroms[0].image, None);
     assert_eq!((spec.nics[0].queues, spec.nics[0].mac.bytes()), (1, MAC));
@@ -279,7 +279,7 @@ fn numbers_that_mean_nothing_are_refused_by_name() {
     check(disk_with(|disk| disk.format = 2), &["disks[0].format"]);
     check(disk_with(|disk| disk.bus = 3), &["disks[0].bus"]);
     check(disk_with(|disk| disk.cache = 5), &["disks[0].cache"]);
-    check(disk_with(|disk| disk.aio = 4), &["disks[0].aio"]);
+    check(disk_with(|disk| disk.aio = 5), &["disks[0].aio"]);
     check(disk_with(|disk| disk.discard = 3), &["disks[0].discard"]);
     check(
         |spec| spec.nics = vec![api::Nic { model: 2, ..nic("a") }],

@@ -178,9 +178,10 @@ fn disk_to_api(disk: &Disk) -> api::Disk {
         }
         .into(),
         aio: match disk.aio {
-            DiskAio::Threads => api::DiskAio::Threads,
-            DiskAio::Native => api::DiskAio::Native,
-            DiskAio::IoUring => api::DiskAio::IoUring,
+            None => api::DiskAio::Auto,
+            Some(DiskAio::Threads) => api::DiskAio::Threads,
+            Some(DiskAio::Native) => api::DiskAio::Native,
+            Some(DiskAio::IoUring) => api::DiskAio::IoUring,
         }
         .into(),
         discard: match disk.discard {

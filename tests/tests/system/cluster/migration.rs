@@ -118,6 +118,47 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
 }
 
 #[test]
+fn a_new_vm_is_tuned_and_keeps_its_hardware_when_it_changes_and_migrates() {
+    on_three(async |cluster| {
+        let line = "vm create tuned --vcpus 2 --memory 128M --agent none --prefer-host h1 --cpu-flags -avx2,+aes \
+                    --nic network=private --disk pool=shared,size=8M";
+        typed(cluster, line, true, "").await?;
+        typed(cluster, "vm snapshot create tuned one", true, "").await?;
+        typed(cluster, "vm migrate tuned h2", true, "").await?;
+        let vm = cluster.client(1)?.get_vm("tuned").await?;
+        let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", vm_qemus(cluster, 1, &vm.id)[0]))?;
+        for expected in ["avx2=off,aes=on", r#""mq":true"#, r#""iothread":"disks""#] {
+            ensure!(arguments.contains(expected), "no {expected} in {arguments}");
+        }
+        if std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it == "0\n")
+            && std::fs::read_to_string("/proc/self/status")?.contains("Seccomp:\t0")
+        {
+            ensure!(arguments.contains(r#""aio":"io_uring""#), "{arguments}");
+        }
+
+        typed(cluster, "vm update tuned --vcpus 1 --set machine=q35", true, "").await?;
+        let spec = cluster.client(0)?.get_vm("tuned").await?.spec.unwrap_or_default();
+        ensure!(
+            spec.machine.starts_with("pc-q35-") && spec.nics[0].queues == 2,
+            "{spec:?}"
+        );
+        typed(
+            cluster,
+            "vm update tuned --set machine=pc-q35-99.0",
+            false,
+            &format!("use {}", spec.machine),
+        )
+        .await?;
+        for (flag, error) in [("avx512f", "support requested features"), ("misspelt", "not found")] {
+            let line =
+                format!("vm create {flag} --vcpus 1 --memory 128M --agent none --cpu qemu64 --cpu-flags +{flag},+xop");
+            typed(cluster, &line, false, error).await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn a_connection_between_guests_of_a_private_network_follows_the_one_that_moves() {
     on_three(async |cluster| {
         let client = cluster.client(0)?;
