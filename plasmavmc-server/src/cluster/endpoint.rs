@@ -90,7 +90,7 @@ pub fn certificate_names(config: &Config, identity: &HostIdentity, addresses: &A
 }
 
 /// A loopback address does not count: a host that had no network when it founded its cluster is known by one.
-pub async fn is_own_address(ip: IpAddr) -> bool {
+async fn is_own_address(ip: IpAddr) -> bool {
     !ip.is_loopback() && UdpSocket::bind((ip, 0)).await.is_ok()
 }
 
@@ -106,20 +106,33 @@ pub async fn ip_to_advertise(saved: Option<IpAddr>) -> IpAddr {
     found.unwrap_or_else(|_| saved.unwrap_or(Ipv4Addr::LOCALHOST.into()))
 }
 
-/// For a server that started before its network: returns the machine's address if it turns out not to be `advertised`.
-pub async fn late_address_change(advertised: IpAddr) -> Option<IpAddr> {
-    /// Another network card may be up first.
+/// The address of a member: that with which it joined, or else that of its last start, or else a new one.
+pub async fn member_ip(identity: &HostIdentity) -> IpAddr {
+    match identity.address {
+        Some(original) if is_own_address(original).await => original,
+        _ => ip_to_advertise(identity.current_address()).await,
+    }
+}
+
+/// Waits until a restart would give a running member another address. `None`: it does not follow the machine's address.
+pub async fn address_change(config: &Config) -> Option<IpAddr> {
+    /// Another network card may be up first, or the address may be on its way to a bridge.
     const SETTLE_CHECKS: u32 = 10;
+    let is_restarted = std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid == std::process::id().to_string());
+    if !is_restarted || config.cluster_advertise.is_some() {
+        return None;
+    }
+    let identity = HostIdentity::load(&config.directories.state).ok()??;
+    let advertised = identity.current_address()?;
     let mut differences = 0;
-    while UdpSocket::bind((advertised, 0)).await.is_err() {
-        let found = ip_to_advertise(Some(advertised)).await;
-        differences += u32::from(found != advertised);
+    loop {
+        let found = member_ip(&identity).await;
+        differences = if found == advertised { 0 } else { differences + 1 };
         if differences == SETTLE_CHECKS {
             return Some(found);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    None
 }
 
 /// The address of this machine from which it reaches a server. Nothing is sent.

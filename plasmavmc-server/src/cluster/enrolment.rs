@@ -33,8 +33,8 @@ use tokio::sync::{Mutex, watch};
 use tonic::{Code, Request, Status};
 
 use super::endpoint::{
-    AdvertisedAddresses, MemberEndpoint, certificate_names, ip_to_advertise, is_own_address, replace_authority,
-    resolve_source_ip,
+    AdvertisedAddresses, MemberEndpoint, address_change, certificate_names, ip_to_advertise, member_ip,
+    replace_authority, resolve_source_ip,
 };
 use super::member::{MemberError, MemberStarter, RunningMember, StartedStore};
 use super::records;
@@ -113,17 +113,13 @@ impl Enrolment {
         Ok(joined)
     }
 
-    /// Continues as the member that this host already is. Returns its address, unless that is configured.
-    pub async fn resume_membership(self: &Arc<Self>) -> Result<Option<IpAddr>, MemberError> {
+    /// Continues as the member that this host already is.
+    pub async fn resume_membership(self: &Arc<Self>) -> Result<(), MemberError> {
         let mut running = self.running.lock().await;
         let directory = &self.starter.config.directories.tls;
         let authority = Authority::load(directory)?.ok_or_else(|| MemberError::NoAuthority(directory.clone()))?;
         let identity = &self.starter.identity;
-        let known = identity.fallback_address.or(identity.address);
-        let ip = match identity.address {
-            Some(original) if is_own_address(original).await => original,
-            _ => ip_to_advertise(known).await,
-        };
+        let (known, ip) = (identity.current_address(), member_ip(identity).await);
         identity.save_current_address(&self.starter.config.directories.state, ip)?;
         if let Some(known) = known.filter(|known| *known != ip && self.starter.config.cluster_advertise.is_none()) {
             tracing::warn!(
@@ -148,7 +144,12 @@ impl Enrolment {
                 () = this.refresh_host_record(&place, &addresses, leadership) => {}
             }
         });
-        Ok(self.starter.config.cluster_advertise.is_none().then_some(ip))
+        Ok(())
+    }
+
+    /// See [`address_change`].
+    pub async fn address_change(&self) -> Option<IpAddr> {
+        address_change(&self.starter.config).await
     }
 
     /// Bootstraps a new cluster on this host.

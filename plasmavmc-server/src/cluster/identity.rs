@@ -57,10 +57,18 @@ pub struct IdentityOptions<'a> {
 }
 
 impl HostIdentity {
+    pub fn load(state: &Path) -> Result<Option<Self>, IdentityError> {
+        read(&state.join("host.json"))
+    }
+
+    pub fn current_address(&self) -> Option<IpAddr> {
+        self.fallback_address.or(self.address)
+    }
+
     /// Loads the identity from this directory and applies the given name. Creates an identity if there is none.
     pub fn load_or_create(state: &Path, options: IdentityOptions<'_>) -> Result<Self, IdentityError> {
         let path = state.join("host.json");
-        let stored = read(&path)?;
+        let stored = Self::load(state)?;
         let name = match (options.name, &stored) {
             (Some(name), _) => name.clone(),
             (None, Some(stored)) => stored.name.clone(),

@@ -34,7 +34,7 @@ mod tests;
 mod timings;
 mod tokens;
 
-pub use endpoint::{AdvertisedAddresses, ip_to_advertise, late_address_change, load_or_generate_authority};
+pub use endpoint::{AdvertisedAddresses, ip_to_advertise, load_or_generate_authority};
 pub use enrolment::Enrolment;
 pub use identity::{HostIdentity, IdentityError};
 pub use member::{MemberError, MemberStarter};

@@ -24,9 +24,7 @@ mod page;
 mod ports;
 mod websocket;
 
-use crate::cluster::late_address_change;
-use std::net::IpAddr;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,7 +84,7 @@ pub enum ServeError {
     Enrolment(ApiError),
     #[error("this server's store member has stopped; see the previous log messages for the cause")]
     StoreStopped,
-    #[error("the network came up with the new address {0}: the server has to be restarted, which systemd does")]
+    #[error("this host has the new address {0}: the server has to be restarted, which systemd does")]
     AddressChanged(IpAddr),
 }
 
@@ -177,9 +175,8 @@ fn serve_clients(
 
 /// Resumes, bootstraps or joins as configured, then returns only if the server cannot continue.
 async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Result<(), ServeError> {
-    let mut advertised = None;
     if enrolment.is_member() {
-        advertised = enrolment.resume_membership().await?;
+        enrolment.resume_membership().await?;
     } else {
         match startup_mode {
             StartupMode::Wait => tracing::info!(
@@ -200,7 +197,7 @@ async fn run_member(enrolment: &Arc<Enrolment>, startup_mode: StartupMode) -> Re
     tokio::select! {
         // An error means the same: the node is gone.
         _ = phase.wait_for(|phase| matches!(phase, NodePhase::Stopped)) => Err(ServeError::StoreStopped),
-        Some(ip) = async { late_address_change(advertised?).await } => Err(ServeError::AddressChanged(ip)),
+        Some(ip) = enrolment.address_change() => Err(ServeError::AddressChanged(ip)),
     }
 }
 
