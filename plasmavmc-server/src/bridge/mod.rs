@@ -5,6 +5,7 @@
 //! (`connectivity`). Only then is the persistent network configuration updated.
 
 mod connectivity;
+mod dhcpcd;
 mod rollback;
 
 use std::io;
@@ -22,6 +23,7 @@ use crate::config::Config;
 use connectivity::{ConnectivityCheck, peer_addresses};
 use rollback::NetworkRollback;
 
+use dhcpcd::Dhcpcd;
 pub use rollback::run_rollback_watcher;
 
 #[derive(Debug, thiserror::Error)]
@@ -64,6 +66,8 @@ pub enum BridgeError {
     RollbackFailed(PathBuf),
     #[error("no bridge was created by 'setup-bridge' on this host: {0} does not exist")]
     NotManaged(PathBuf),
+    #[error("the network was changed, but its DHCP client was not: reboot this host before the lease expires")]
+    Dhcpcd(#[source] io::Error),
 }
 
 impl BridgeError {
@@ -149,7 +153,11 @@ pub async fn set_up(config: &Config, named: Option<&InterfaceName>, dry_run: boo
         );
         println!("ip -batch - <<END\n{}END", change.commands);
     }
-    print_dhcp_hint(&link_state, configurator, LAN_BRIDGE);
+    match Dhcpcd::find(&made.card) {
+        Some(_) if dry_run => println!("\ndhcpcd would be restarted on {LAN_BRIDGE}."),
+        Some(client) => client.move_to(LAN_BRIDGE).await?,
+        None => print_dhcp_hint(&link_state, configurator, LAN_BRIDGE),
+    }
     Ok(())
 }
 
@@ -173,6 +181,7 @@ pub async fn remove(config: &Config, dry_run: bool) -> Result<(), BridgeError> {
         return Ok(());
     }
     let peers = peer_addresses(config).await?;
+    let dhcpcd = Dhcpcd::find(LAN_BRIDGE);
     apply_with_rollback(config, card, &change, &ConnectivityCheck { gateway, peers }, card).await?;
     for file in &made.files {
         if !file.revert()? {
@@ -184,7 +193,10 @@ pub async fn remove(config: &Config, dry_run: bool) -> Result<(), BridgeError> {
     }
     std::fs::remove_file(&path).map_err(BridgeError::file(&path))?;
     println!("restored the addresses of {card}; connectivity check passed");
-    print_dhcp_hint(&link_state, made.keeper, card);
+    match dhcpcd {
+        Some(client) => client.move_to(card).await?,
+        None => print_dhcp_hint(&link_state, made.keeper, card),
+    }
     Ok(())
 }
 
