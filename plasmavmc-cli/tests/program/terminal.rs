@@ -98,6 +98,25 @@ async fn status_of(mut console: Child) -> Option<i32> {
 }
 
 #[tokio::test]
+async fn a_console_without_input_ends_although_the_guest_keeps_printing() {
+    let fake = FakeServer::with_stream_handler(|_| {
+        let line = ConsoleOutput {
+            data: b"tick\n".to_vec(),
+            ..ConsoleOutput::default()
+        };
+        Ok(stream::repeat(Ok(line.encode_to_vec())).boxed())
+    })
+    .await;
+    let console = Command::new(env!("CARGO_BIN_EXE_plasmavmc"))
+        .args(["--server", &fake.address, "vm", "console", "web"])
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .kill_on_drop(true)
+        .spawn();
+    assert_eq!(status_of(console.unwrap()).await, Some(0));
+}
+
+#[tokio::test]
 async fn ctrl_bracket_gives_the_terminal_back() {
     let (fake, terminal) = (silent_guest().await, Terminal::new());
     let console = terminal.console(&fake.address);
