@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 
 use super::{Case, Cluster, Report, read_document};
-use crate::lab::machine::guest_dir;
+
 use crate::lab::metal::ALL;
 use crate::lab::prose::HOST_NAMES;
 
@@ -18,6 +18,7 @@ pub const THREE_HOSTS: &[Case] = &[
     ("last-host", last_host),
     ("freeze", freeze),
     ("reboot", reboot),
+    ("dhcp", dhcp),
     ("file-systems", |cluster, _| {
         cluster.run(0, "use_other_file_systems").map(drop)
     }),
@@ -26,7 +27,9 @@ pub const THREE_HOSTS: &[Case] = &[
     ("firewalls", |cluster, _| {
         cluster.run(cluster.db_host()?, "add_firewalls").map(drop)
     }),
-    ("debian-guest", debian_guest),
+    ("debian-guest", |cluster, _| {
+        cluster.run(0, "log_in_to_debian").map(drop)
+    }),
     ("guide-end", |cluster, _| cluster.type_guide(&guide()?.1)),
 ];
 
@@ -236,11 +239,19 @@ fn vlan(cluster: &Cluster, _: &mut Report) -> Result<()> {
         .map(drop)
 }
 
-fn debian_guest(cluster: &Cluster, _: &mut Report) -> Result<()> {
-    cluster
-        .metal
-        .upload(&[0], &guest_dir("debian")?.join("disk.qcow2"), "debian.qcow2")?;
-    cluster.run(0, "log_in_to_debian").map(drop)
+/// Gamma gets another address from DHCP while it runs, and then a bridge.
+fn dhcp(cluster: &Cluster, _: &mut Report) -> Result<()> {
+    cluster.metal.on_client(
+        "dnsmasq --conf-file=/dev/null --pid-file= --leasefile-ro --port=0 --no-ping \
+         --dhcp-range=10.77.0.52,10.77.0.52,12h --dhcp-option=option:router,10.77.0.1",
+    )?;
+    cluster.run(2, "switch_to_dhcp")?;
+    cluster.metal.on_client("sed -i 's/10.77.0.[14]2/10.77.0.52/' ssh")?;
+    cluster.run(
+        0,
+        "soon says 'gamma +online.*10.77.0.52' plasmavmc host list; is_protected",
+    )?;
+    cluster.run(2, "bridge_with_dhcpcd").map(drop)
 }
 
 fn package_upgrade(cluster: &Cluster, report: &mut Report) -> Result<()> {

@@ -26,7 +26,7 @@ is_protected() { soon says 'replicas +protected' plasmavmc vm get db; soon guest
 
 # It has a file system on vda, and writes its journal to vdb.
 create_db() {
-    micro db --replicas 2 --nic network=private --disk pool=default,size=16M --disk pool=default,size=8M
+    micro db --replicas 2 --nic network=private,queues=2 --disk pool=default,size=16M --disk pool=default,size=8M
     mkfs.ext4 -qF data.img 4M
     guest db "echo $(gzip <data.img | base64 -w0) | base64 -d | gunzip >/dev/vda; micro mount; touch /data/file; sync"
     is_protected
@@ -140,17 +140,33 @@ switch_to_networkd() {
     soon says configured networkctl
 }
 
+switch_to_dhcp() {
+    printf 'allow-hotplug enp0s12\niface enp0s12 inet dhcp\n' >interfaces
+    # Later, so that this connection ends first.
+    systemd-run --on-active=3 --timer-property=AccuracySec=1 --remain-after-exit \
+        sh -c 'ifdown enp0s12; cp /root/interfaces /etc/network; ifup enp0s12'
+}
+
+bridge_with_dhcpcd() {
+    says 'is from DHCP' plasmavmc doctor
+    plasmavmc-server setup-bridge
+    soon says 'br0: leased 10.77.0.52' journalctl -b -t dhcpcd
+    [[ $(ip -4 address) != *enp* && $(pgrep -a dhcpcd) != *enp* ]]
+    is_protected
+}
+
 reach_guest_in_vlan() {
     ip link add link $(basename /sys/class/net/enp*) name tagged up type vlan id 30
     ip address add 192.168.30.1/24 dev tagged
     plasmavmc network create iot --vlan 30
-    plasmavmc vm update db --nic network=iot
+    plasmavmc vm update db --nic network=iot,queues=2
     soon guest db 'ifconfig eth1 192.168.30.2 up && ping -c 1 -W 10 192.168.30.1'
     ip link delete tagged
 }
 
 log_in_to_debian() {
     ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
+    dd if=/dev/vdb of=debian.qcow2 bs=4M iflag=direct oflag=direct
     plasmavmc image import debian.qcow2 --name debian
     plasmavmc vm create real --image debian --user debian --size 4G --vcpus 1 --memory 512M --replicas 1 --host $HOSTNAME
     soon says bookworm plasmavmc vm ssh real --timeout 20min -- cat /etc/os-release

@@ -65,9 +65,8 @@ pub fn run(options: &Options) -> Result<Report> {
             if let Err(error) = outcome {
                 eprintln!("{error:#}");
                 report.failed_cases.push(name);
-                cluster.metal.power_on(&ALL)?;
-                eprintln!("{}", cluster.run_on(&ALL, "journalctl -n 25 -u 'plasmavmc*'")?);
-                if cluster.run(0, "is_protected").is_err() {
+                if let Err(error) = cluster.recover() {
+                    eprintln!("the remaining cases of this cluster are skipped: {error:#}");
                     break;
                 }
             }
@@ -90,6 +89,16 @@ impl Cluster {
             metal.upload(&ALL, &guest.join(file), &format!("guest-{file}"))?;
         }
         Ok(Self { metal, package })
+    }
+
+    /// Prints what may explain a failed case, and prepares the next one.
+    fn recover(&self) -> Result<()> {
+        for host in ALL {
+            eprintln!("console of {}: {}", HOST_NAMES[host], self.metal.console(host));
+        }
+        self.metal.power_on(&ALL)?;
+        eprintln!("{}", self.run_on(&ALL, "journalctl -n 40 -u 'plasmavmc*'")?);
+        self.run(0, "is_protected").map(drop)
     }
 
     fn spawn(&self, host: usize, script: &str) -> Result<Process> {

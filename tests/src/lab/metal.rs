@@ -63,6 +63,7 @@ impl MetalLab {
                 .args(["-c", include_str!("metal.sh")])
                 .env("IMAGE", &self.image)
                 .env("EMULATOR", guest_dir("host13")?)
+                .env("GUEST", guest_dir("debian")?)
                 .env("DISK", self.lab[host].disk())
                 .env("INDEX", host.to_string())
                 .env("NAME", HOST_NAMES[host])
@@ -84,8 +85,8 @@ impl MetalLab {
         self.machines.lock()[host].clone()
     }
 
-    fn console(&self, host: usize) -> String {
-        self.machine(host).map(|it| it.log_tail(20)).unwrap_or_default()
+    pub fn console(&self, host: usize) -> String {
+        self.machine(host).map(|it| it.log_tail(40)).unwrap_or_default()
     }
 
     pub fn is_on(&self, host: usize) -> bool {

@@ -1,5 +1,6 @@
 # Starts one emulated machine in a host of the lab, and gives it that host's place on the switch.
-# Environment: IMAGE, EMULATOR (directories), DISK (directory of the machine), INDEX, NAME
+# Environment: IMAGE, EMULATOR, GUEST (directories), DISK (directory of the machine), INDEX, NAME
+# The image of a guest is its second disk, because an upload by SSH takes minutes.
 set -eu
 cd "$DISK"
 if [ ! -e disk.qcow2 ]; then
@@ -22,4 +23,5 @@ QEMU_MODULE_DIR=$libraries/qemu exec "$libraries/ld-linux-x86-64.so.2" --library
     -netdev tap,id=net,ifname=cable,script=no,downscript=no \
     -device "virtio-net-pci,netdev=net,addr=$(printf %x "1$INDEX"),romfile=,mac=52:54:00:77:00:0$INDEX" \
     -drive if=none,id=disk,format=qcow2,cache=unsafe,discard=unmap,file=disk.qcow2 \
-    -device virtio-blk-pci,drive=disk,addr=3 -device virtio-rng-pci,addr=4
+    -device virtio-blk-pci,drive=disk,addr=3 -device virtio-rng-pci,addr=4 \
+    -drive "if=none,id=image,format=raw,readonly=on,file=$GUEST/disk.qcow2" -device virtio-blk-pci,drive=image,addr=5

@@ -23,7 +23,7 @@ if [[ $suite == bookworm ]]; then
     install_packages --download-only -t "$suite-backports" qemu-system-x86 qemu-utils
     mv "$root"/var/cache/apt/archives/*.deb "$root/srv/qemu"
 else
-    install_packages stress-ng ufw docker.io xfsprogs btrfs-progs nut-server nut-client
+    install_packages stress-ng ufw docker.io xfsprogs btrfs-progs nut-server nut-client dhcpcd-base
     inside systemctl -q --root / disable docker.service docker.socket containerd.service ufw.service nut.target
     rm -f "$root"/etc/systemd/system/multi-user.target.wants/{nut,xfs}*
 fi
