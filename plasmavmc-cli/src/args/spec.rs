@@ -163,7 +163,7 @@ pub struct HardwareArgs {
     /// QEMU CPU model [default: all host CPU features, or the best model that all hosts support]
     #[arg(long, value_name = "MODEL")]
     pub cpu: Option<String>,
-    /// CPU features to add to the model or to remove from it, such as +aes,-svm
+    /// CPU features to add to the model or to remove from it, such as +aes,-svm,-vmx. Replaces the whole list
     #[arg(long, value_name = "FLAGS", value_delimiter = ',', allow_hyphen_values = true)]
     pub cpu_flags: Vec<String>,
     /// Number of CPU sockets that the vCPUs are divided among

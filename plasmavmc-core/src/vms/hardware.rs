@@ -1,6 +1,6 @@
 //! Hardware that the cluster chooses once and stores, so that a guest finds the same machine at every boot.
 
-use plasmavmc_types::{HostInfo, MachineType};
+use plasmavmc_types::{CpuFlag, HostInfo, MachineType};
 
 use crate::view::ClusterView;
 
@@ -38,6 +38,13 @@ pub fn choose_machine_type(view: &ClusterView, requested: &MachineType, current:
         Some(current) if current.family() == requested.family() => current.clone(),
         _ => common_machine_type(view, requested),
     }
+}
+
+/// Whether QEMU 7.2 or 10.0 has this CPU feature or Hyper-V enlightenment. Other properties of a CPU are not for users.
+pub fn is_known_cpu_flag(flag: &CpuFlag) -> bool {
+    include_str!("cpu_features.txt")
+        .split_whitespace()
+        .any(|name| name == flag.feature())
 }
 
 /// The queues of a new virtio card, if the VM's other cards have `used` together.

@@ -149,7 +149,10 @@ fn a_new_vm_is_tuned_and_keeps_its_hardware_when_it_changes_and_migrates() {
             &format!("use {}", spec.machine),
         )
         .await?;
-        for (flag, error) in [("avx512f", "support requested features"), ("misspelt", "not found")] {
+        for (flag, error) in [
+            ("avx512f", "support requested features"),
+            ("realized", "unknown CPU feature"),
+        ] {
             let line =
                 format!("vm create {flag} --vcpus 1 --memory 128M --agent none --cpu qemu64 --cpu-flags +{flag},+xop");
             typed(cluster, &line, false, error).await?;
