@@ -123,6 +123,7 @@ pub fn have_same_files(old: &VmSpec, new: &VmSpec) -> bool {
         changed.is_some_and(|changed| {
             Disk {
                 size_mb: disk.size_mb,
+                aio: disk.aio,
                 ..changed.clone().with_limits_of(disk)
             } == *disk
         })
@@ -149,7 +150,7 @@ pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<S
     let name = &old.name;
     if old.is_replicated() && known.status.is_some() {
         return Some(format!(
-            "are replicated and can only be grown: set the copies of VM {name} to 1, make this \
+            "are replicated and can only be grown: set the replicas of VM {name} to 1, make this \
              change, then set them to 2 again. The VM keeps running"
         ));
     }

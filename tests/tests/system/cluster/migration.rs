@@ -149,6 +149,8 @@ fn a_new_vm_is_tuned_and_keeps_its_hardware_when_it_changes_and_migrates() {
             &format!("use {}", spec.machine),
         )
         .await?;
+        create(cluster, "older", "--replicas 2 --disk pool=default,size=8M,aio=threads").await?;
+        typed(cluster, "vm update older --set disks[disk0].aio=auto", true, "").await?;
         for (flag, error) in [
             ("avx512f", "support requested features"),
             ("realized", "unknown CPU feature"),

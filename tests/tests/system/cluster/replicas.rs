@@ -361,7 +361,7 @@ mod slow {
             // Other changes of its disks wait until it has one copy.
             let add = "vm update db --disk pool=default,size=8M";
             let (is_done, said) = typed(cluster, owner, add).await?;
-            ensure!(!is_done && said.contains("set the copies of VM"), "{said}");
+            ensure!(!is_done && said.contains("set the replicas of VM"), "{said}");
             ensure!(typed(cluster, owner, "vm update db --ha auto --replicas 1").await?.0);
             let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
             client
