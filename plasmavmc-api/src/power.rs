@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::code::Code;
+use plasmavmc_core::operations::shutdown;
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::SwitchPowerRequest;
@@ -109,10 +111,8 @@ pub async fn submit<T: Message>(
         }
         for boot in hosts {
             let name = view.host_name(boot.host);
-            if let Some(risk) = host_loss_risk(view, &peers, boot.host).filter(|_| !force) {
-                return Err(refusal(format!(
-                    "host {name} is needed: {risk}. Use force to accept this"
-                )));
+            if !force {
+                check_dispensable(view, &peers, boot.host)?;
             }
             let is_reboot = kind == WorkflowKind::HostReboot;
             items.add_next_stage(
@@ -130,4 +130,20 @@ pub async fn submit<T: Message>(
         Ok(items.build(kind, subject, 1))
     })
     .await
+}
+
+fn check_dispensable(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Result<(), ApiError> {
+    let name = view.host_name(host);
+    if let Some(risk) = host_loss_risk(view, peers, host) {
+        return Err(refusal(format!(
+            "host {name} is needed: {risk}. Use force to accept this"
+        )));
+    }
+    if let Some(vm) = shutdown::paused_vm(view, host) {
+        return Err(refusal(format!(
+            "VM {} is paused, and would be killed and started again: resume or stop it, or use force",
+            view.vm_name(vm)
+        )));
+    }
+    Ok(())
 }

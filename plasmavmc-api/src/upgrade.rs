@@ -154,7 +154,9 @@ impl PeerStatus {
 /// What would break if this host went down now.
 pub fn host_loss_risk(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Option<String> {
     let voters = || peers.iter().filter(|peer| peer.is_voter);
-    let others = voters().filter(|peer| peer.is_online && peer.host != host).count();
+    let others = voters()
+        .filter(|peer| peer.is_online && peer.host != host && view.departure(peer.host).is_none())
+        .count();
     plasmavmc_core::operations::upgrade::host_loss_risk(view, voters().count(), others)
 }
 

@@ -5,17 +5,16 @@
 //! cluster   all guests power off --> the operation ends --> all hosts power off
 //! ```
 
-use plasmavmc_core::view::ClusterView;
 use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::operations::{self, shutdown, upgrade};
-use plasmavmc_core::view::VmView;
+use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_core::vms::visible::{self, HostState};
 use plasmavmc_proto::api::PrepareHostShutdownRequest;
 use plasmavmc_proto::node::SwitchPowerRequest;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, VmId, WorkAction};
+use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, VmId, VmState, WorkAction};
 
 use super::item::{ItemContext, precondition_error};
 use super::upgrade::{DISK_COPY_TIMEOUT, migrate_vms_back, wait_until_unblocked};
@@ -36,7 +35,8 @@ const EXIT_TIMEOUT_MS: u64 = 30_000;
 pub async fn switch_host(item: &ItemContext<'_>, mut power: HostPower) -> Result<String, ApiError> {
     let outcome = item.run_interruptible(evacuate_and_switch(item, &mut power)).await;
     // A host that is still on returns to service. One that stays away raises an alert.
-    if power.guests.is_some() && outcome.as_ref().is_err_and(is_final) {
+    let is_rebooting = power.is_reboot && power.is_evacuated && is_cancelled(&outcome);
+    if power.guests.is_some() && !is_rebooting && outcome.as_ref().is_err_and(is_final) {
         cancel_departure(item, power.boot.host, false).await?;
     }
     outcome
@@ -75,8 +75,8 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
         }
     };
     item.poll_until(BOOT_TIMEOUT, reboot).await?;
-    await_return(item, power).await?;
-    Ok("rebooted".to_owned())
+    let remarks = await_return(item, power).await?;
+    Ok(format!("rebooted{remarks}"))
 }
 
 /// Whether nobody will repeat or continue the item after this error.
@@ -147,7 +147,8 @@ async fn await_guests(item: &ItemContext<'_>, hosts: &[HostId], timeout_ms: u64)
         .await
 }
 
-async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<(), ApiError> {
+/// Returns remarks about the VMs that are not back. They do not keep the others away.
+async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<String, ApiError> {
     let (host, guests) = (power.boot.host, power.guests.as_deref().unwrap_or_default());
     let is_back = || async {
         let has_joined = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
@@ -166,11 +167,13 @@ async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<(), A
         view.host_record(host)
             .is_none_or(|record| record.mode() != HostMode::Active)
     }) {
-        return Ok(());
+        return Ok(String::new());
     }
     wait_until_unblocked(item, BOOT_TIMEOUT, |view, heartbeat_ages| {
         let is_down = |vm: &&VmId| {
-            view.vms.get(vm).is_some_and(VmView::is_desired_on) && upgrade::running_attempt(view, **vm).is_none()
+            view.vms.get(vm).is_some_and(VmView::is_desired_on)
+                && upgrade::running_attempt(view, **vm).is_none()
+                && visible::vm(view, heartbeat_ages, **vm).state != VmState::Failed
         };
         let vm = *guests.iter().find(is_down)?;
         Some(format!(
@@ -180,13 +183,33 @@ async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<(), A
         ))
     })
     .await?;
+    let (failed, guests): (Vec<VmId>, Vec<VmId>) = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
+        guests
+            .iter()
+            .partition(|vm| visible::vm(view, heartbeat_ages, **vm).state == VmState::Failed)
+    });
     if !power.force {
         wait_until_unblocked(item, DISK_COPY_TIMEOUT, |view, _| {
             upgrade::missing_replica(view, guests.iter().copied())
         })
         .await?;
     }
-    migrate_vms_back(item, host, guests).await
+    let name = |vm| item.backend.read_view(|view| view.vm_name(vm));
+    let mut remarks = String::new();
+    for vm in guests {
+        match migrate_vms_back(item, host, &[vm]).await {
+            Err(error) if is_final(&error) => remarks += &format!("; VM {} has not returned: {error}", name(vm)),
+            outcome => outcome?,
+        }
+    }
+    // The new kernel may be the cause, so no further host is rebooted.
+    match failed.first() {
+        Some(vm) => Err(precondition_error(
+            "HOST_POWER",
+            format!("rebooted, but VM {} has failed{remarks}", name(*vm)),
+        )),
+        None => Ok(remarks),
+    }
 }
 
 pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_ms: u64) -> Result<String, ApiError> {
@@ -284,7 +307,7 @@ async fn power_off(item: &ItemContext<'_>, boot: &HostBoot) -> Result<Option<Str
     switch(item.member, boot.host, request).await
 }
 
-fn is_cancelled(outcome: &Result<(), ApiError>) -> bool {
+fn is_cancelled<T>(outcome: &Result<T, ApiError>) -> bool {
     matches!(outcome, Err(ApiError::Failed(error)) if *error == operations::cancelled_error())
 }
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{HostId, VmId};
+use plasmavmc_types::{HostId, ObservedState, VmId};
 
 use super::plans::in_dependency_order;
 use crate::replicas::ReplicaSet;
@@ -56,4 +56,17 @@ pub fn blocking_vms(view: &ClusterView) -> Vec<String> {
         })
         .map(|(id, ..)| view.vm_name(id))
         .collect()
+}
+
+/// A VM that can neither migrate from this host nor shut down.
+pub fn paused_vm(view: &ClusterView, host: HostId) -> Option<VmId> {
+    let is_paused = |vm: &VmView| {
+        vm.status
+            .as_ref()
+            .is_some_and(|it| matches!(it.value.state, ObservedState::Paused { .. }))
+    };
+    view.vms
+        .iter()
+        .find(|(_, vm)| vm.host() == Some(host) && is_paused(vm))
+        .map(|(id, _)| *id)
 }

@@ -125,12 +125,75 @@ mod slow {
     }
 
     #[test]
+    fn a_reboot_meets_paused_pinned_and_failed_vms_and_a_late_cancel() {
+        with(three_hosts(), async |cluster| {
+            let script = r#"create() { plasmavmc vm create --vcpus 1 --memory 16M --agent none --prefer-host h2 "$@"; }
+                create pinned; create free; create broken --host h2; plasmavmc vm update broken --cpu Nonsense
+                plasmavmc vm pause free; refuses 'free is paused' plasmavmc host reboot h2; plasmavmc vm resume free
+                plasmavmc host reboot h2 --guest-timeout 1s --no-wait"#;
+            run_script(cluster, 0, script).await?;
+            cluster.obey_power_command(1, "reboot").await?;
+            let script = "plasmavmc vm update pinned --host h1 --host h3 --prefer-host h1";
+            run_script(cluster, 0, script).await?;
+            cluster.boot_host(1)?;
+            let script = r#"id=$(plasmavmc op list --all | awk '/reboot/ { print $1 }')
+                soon says 'broken has failed; VM pinned has not returned' plasmavmc op get $id
+                says 'free .* h2' plasmavmc vm list
+                soon says 'state  *failed' plasmavmc op get $id
+                id=$(plasmavmc host reboot h3 --no-wait -q); soon says 'is shutting down' plasmavmc op get $id
+                plasmavmc op cancel $id; soon says 'state  *cancelled' plasmavmc op get $id
+                says 'h3 .*shutting' plasmavmc host list; refuses quorum plasmavmc host reboot h2"#;
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_vm_starts_from_its_replica_if_its_host_misses_the_cold_start() {
+        with(three_hosts(), async |cluster| {
+            let id = cluster
+                .client(0)?
+                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
+                .await?
+                .id;
+            let (primary, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
+            let third = 3 - primary - replica;
+            run_script(
+                cluster,
+                primary,
+                &format!(
+                    "soon guest db true; plasmavmc host poweroff {}",
+                    cluster.host_name(third)
+                ),
+            )
+            .await?;
+            cluster.obey_power_command(third, "poweroff").await?;
+            run_script(cluster, primary, "plasmavmc cluster shutdown --no-wait").await?;
+            try_join_all([primary, replica].map(|host| cluster.obey_power_command(host, "poweroff"))).await?;
+            [replica, third]
+                .into_iter()
+                .try_for_each(|host| cluster.boot_host(host))?;
+            let client = cluster.client(replica)?;
+            client
+                .until_vm_state("db", State::Running, Duration::from_secs(240))
+                .await?;
+            run_script(
+                cluster,
+                replica,
+                &format!("says '{} *online' plasmavmc host list", cluster.host_name(third)),
+            )
+            .await?;
+            cluster.boot_host(primary)?;
+            until_protected(&client, &id).await.map(drop)
+        });
+    }
+
+    #[test]
     fn a_cancelled_shutdown_returns_the_hosts_to_service() {
         with(three_hosts(), async |cluster| {
             let script = "plasmavmc vm create deaf --vcpus 1 --memory 16M --agent none
                 id=$(plasmavmc cluster shutdown --no-wait -q); soon says stopping plasmavmc vm list
                 [[ $(plasmavmc cluster shutdown --no-wait -q) == $id ]]
-                refuses 'in progress' plasmavmc cluster reboot; plasmavmc op cancel $id
+                refuses 'in progress' plasmavmc cluster reboot --force; plasmavmc op cancel $id
                 soon says cancelled plasmavmc op get $id; [[ $(plasmavmc host list) != *shutting* ]]";
             run_script(cluster, 0, script).await.map(drop)
         });
