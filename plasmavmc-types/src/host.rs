@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::Address;
 use crate::conversions::checked_fields;
+use crate::cpu_features::CpuFeatureSet;
 use crate::invalid::Validator;
 use crate::{
     BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, MachineType, MachineVersion,
@@ -274,6 +275,9 @@ pub struct CpuCapabilities {
     pub features: String,
     /// Well-known models that it can offer in full, the best one first.
     pub models: Vec<CpuModel>,
+    /// The features of the CPU model `max`. `None` for an older server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flags: Option<CpuFeatureSet>,
 }
 
 /// What a host reports about itself in its heartbeats.
@@ -322,6 +326,10 @@ impl HostInfo {
     pub fn substitute_for(&self, machine: &MachineType) -> Option<MachineType> {
         let known = self.machine_versions.as_ref()?;
         (!known.contains(&machine.version()?)).then(|| machine.with_version(Some(*known.end())))
+    }
+
+    pub fn cpu_features(&self) -> Option<&CpuFeatureSet> {
+        self.processor.as_ref()?.flags.as_ref()
     }
 
     pub fn has_kvm(&self) -> bool {

@@ -12,6 +12,7 @@ mod access;
 mod address;
 mod backups;
 mod conversions;
+mod cpu_features;
 mod environments;
 mod guests;
 mod host;
@@ -36,6 +37,7 @@ mod vms;
 pub use access::Role;
 pub use address::{Address, local_socket_name};
 pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
+pub use cpu_features::CpuFeatureSet;
 pub use environments::{CompletedScript, Environment, EnvironmentObject};
 pub use guests::ReportedGuestInfo;
 pub use host::{

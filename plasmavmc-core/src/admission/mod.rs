@@ -29,7 +29,7 @@ use crate::placement::check_size;
 use crate::replicas::record;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
-use crate::vms::hardware::{is_known_cpu_flag, substitute_machine_type};
+use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 
 #[derive(Debug, PartialEq, thiserror::Error)]
@@ -233,7 +233,7 @@ fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmS
     problems.extend(exposed::check_ports(view, requested, before));
     problems.extend(check_size(view, requested, before));
     for (index, flag) in requested.cpu.flags.iter().enumerate() {
-        if !is_known_cpu_flag(flag) && before.is_none_or(|before| !before.cpu.flags.contains(flag)) {
+        if !flag.is_known() && before.is_none_or(|before| !before.cpu.flags.contains(flag)) {
             let problem = format!("is {flag}, an unknown CPU feature; 'qemu-system-x86_64 -cpu help' lists them");
             problems.push((format!("cpu.flags[{index}]"), problem));
         }

@@ -69,6 +69,9 @@ pub fn adapt_spec(
             RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
+        for flag in fields.cpu.flags.extract_if(.., |flag| !flag.is_known()) {
+            notes.push(format!("the unknown CPU flag {flag} was removed"));
+        }
         if let Some(substitute) = substitute_machine_type(view, &fields.machine) {
             notes.push(format!(
                 "no host has machine type {}: {substitute} is used instead",

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use plasmavmc_types::{
-    Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork, PoolName, VmId, VmRecord,
+    CpuFeatureSet, CpuFlag, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork, PoolName, VmId,
+    VmRecord,
 };
 
 use super::ClusterLoad;
@@ -16,6 +17,7 @@ use super::load::LoadExcludingVm;
 use crate::replicas::{ReplicaSet, leader};
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
+use crate::vms::hardware::required_cpu_features;
 use crate::vms::visible::{HostState, host, is_host_removed};
 use crate::vms::volumes::kept_volume_host;
 
@@ -86,6 +88,7 @@ pub(super) enum UnfitReason<'a> {
     KeptDisksElsewhere(String),
     CapacityUnknown,
     NoKvm,
+    MissingCpuFeature(&'a CpuFlag),
     MachineType { needs: &'a MachineType, has: MachineType },
     Memory { needs: u64, free: u64, of: u64 },
     Vcpus { needs: u32, free: u64, of: u32 },
@@ -117,6 +120,7 @@ impl fmt::Display for UnfitReason<'_> {
                 f,
                 "its QEMU lacks machine type {needs}; upgrade QEMU, or set machine to {has}"
             ),
+            Self::MissingCpuFeature(flag) => write!(f, "its CPU lacks {}, which cpu.flags requires", flag.feature()),
             Self::CapacityUnknown => f.write_str("has not reported its capacity yet"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MiB, {free} of {of} free"),
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
@@ -138,6 +142,7 @@ pub(super) struct VmConstraints<'a> {
     prefer_apart: Vec<(VmId, HostId)>,
     prefer_together: Vec<(VmId, HostId)>,
     pools: BTreeSet<&'a PoolName>,
+    cpu_features: Vec<(&'a CpuFlag, CpuFeatureSet)>,
     data_locality: Option<DataLocality>,
     /// The host of the kept disks that a new VM takes over.
     kept_disks_host: Option<HostId>,
@@ -183,6 +188,7 @@ impl<'a> VmConstraints<'a> {
             prefer_apart: prefer_apart.into_iter().chain(off).collect(),
             prefer_together: all(&affinity.prefer_together_with),
             pools: record.spec().pools(),
+            cpu_features: required_cpu_features(view, record.spec()),
             data_locality: data_locality(view, heartbeat_ages, record),
             kept_disks_host: host_of_kept_disks(view, record),
         }
@@ -244,6 +250,7 @@ impl<'a> VmConstraints<'a> {
                     | UnfitReason::MissingPool(_)
                     | UnfitReason::MissingNetwork(_)
                     | UnfitReason::NoKvm
+                    | UnfitReason::MissingCpuFeature(_)
                     | UnfitReason::MachineType { .. }
             );
         });
@@ -267,6 +274,11 @@ impl<'a> VmConstraints<'a> {
                 self.check_pools_and_networks(host.name(), heartbeat, report);
                 if !heartbeat.facts.has_kvm() && self.needs_kvm_on(host.name()) {
                     report(UnfitReason::NoKvm);
+                }
+                for (flag, feature) in &self.cpu_features {
+                    if heartbeat.facts.cpu_features().is_some_and(|it| !it.includes(feature)) {
+                        report(UnfitReason::MissingCpuFeature(flag));
+                    }
                 }
                 let needs = &self.record.spec().machine;
                 if let Some(has) = heartbeat.facts.substitute_for(needs) {

@@ -419,3 +419,13 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_vm_avoids_a_host_whose_qemu_lacks_its_machine_type() {
+    let cluster = Cluster::default()
+        .with_host(1, |it| it.facts.machine_versions = Some((2, 4)..=(7, 2)))
+        .with_host(2, |it| it.facts.machine_versions = Some((2, 4)..=(10, 0)))
+        .with_custom_vm(1, |it| it.machine = "pc-q35-10.0".parse().unwrap());
+    check(&cluster, 2);
+    refused(&cluster.with_silent_host(2, 60_000), "set machine to pc-q35-7.2");
+}

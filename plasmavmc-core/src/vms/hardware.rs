@@ -1,6 +1,6 @@
 //! Hardware that the cluster chooses once and stores, so that a guest finds the same machine at every boot.
 
-use plasmavmc_types::{CpuFlag, HostInfo, MachineType};
+use plasmavmc_types::{CpuFeatureSet, CpuFlag, HostInfo, MachineType, VmSpec};
 
 use crate::view::ClusterView;
 
@@ -26,8 +26,10 @@ pub fn common_machine_type(view: &ClusterView, family: &MachineType) -> MachineT
 /// The type to use instead of `machine`, if no host has it.
 pub fn substitute_machine_type(view: &ClusterView, machine: &MachineType) -> Option<MachineType> {
     hypervisors(view).next()?;
+    // Hosts report only a range. Since 3.0, QEMU has at most three releases a year.
+    let is_gap = matches!(machine.version(), Some((3.., 3..) | (3, 2)));
     hypervisors(view)
-        .all(|host| host.substitute_for(machine).is_some())
+        .all(|host| is_gap || host.substitute_for(machine).is_some())
         .then(|| common_machine_type(view, machine))
 }
 
@@ -40,11 +42,18 @@ pub fn choose_machine_type(view: &ClusterView, requested: &MachineType, current:
     }
 }
 
-/// Whether QEMU 7.2 or 10.0 has this CPU feature or Hyper-V enlightenment. Other properties of a CPU are not for users.
-pub fn is_known_cpu_flag(flag: &CpuFlag) -> bool {
-    include_str!("cpu_features.txt")
-        .split_whitespace()
-        .any(|name| name == flag.feature())
+/// The added CPU flags that restrict the placement of a VM. One that no host reports does not: QEMU enables some, such
+/// as `invtsc` and those for Hyper-V, only on request.
+pub fn required_cpu_features<'a>(view: &ClusterView, spec: &'a VmSpec) -> Vec<(&'a CpuFlag, CpuFeatureSet)> {
+    let added = spec.cpu.flags.iter().filter(|flag| flag.is_enabled());
+    added
+        .map(|flag| (flag, CpuFeatureSet::from_names([flag.feature()])))
+        .filter(|(_, feature)| {
+            hypervisors(view)
+                .filter_map(HostInfo::cpu_features)
+                .any(|it| it.includes(feature))
+        })
+        .collect()
 }
 
 /// The queues of a new virtio card, if the VM's other cards have `used` together.
@@ -77,6 +86,7 @@ mod tests {
         }
         let substitute = |text| substitute_machine_type(&cluster.view, &machine(text));
         assert_eq!(substitute("pc-q35-10.0"), None);
+        assert_eq!(substitute("pc-q35-5.7"), Some(machine("pc-q35-7.2")));
         assert_eq!(substitute("pc-q35-11.0"), Some(machine("pc-q35-7.2")));
 
         let with_older_server = cluster.with_host(3, |_| {});

@@ -17,7 +17,7 @@ pub struct Limitations {
 
 impl Limitations {
     pub async fn collect(&mut self, qemu: &Path, facts: &HostInfo) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut found = facts.limitations.clone();
         if let Err(why) = qemu_user(VmId::from_uuid(uuid::Uuid::nil()), qemu, facts.has_kvm()) {
             found.push(format!(
                 "VMs run as the server's user, not as users of their own: {why}"

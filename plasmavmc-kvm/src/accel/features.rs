@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use plasmavmc_types::{CpuCapabilities, CpuModel, DiskAio, MachineVersion};
+use plasmavmc_types::{CpuCapabilities, CpuFeatureSet, CpuModel, DiskAio, MachineVersion};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -60,13 +60,20 @@ impl QemuFeatures {
     /// For disks that do not choose. Not Linux AIO, whose submissions can block QEMU while a file grows or a NAS hangs.
     pub fn default_aio(&self) -> DiskAio {
         // The query ran as the server's user, who may be exempt from this setting.
-        let is_disabled =
-            std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it.trim() != "0");
-        match self.has_io_uring && !is_disabled {
+        match self.has_io_uring && !is_io_uring_disabled() {
             true => DiskAio::IoUring,
             false => DiskAio::Threads,
         }
     }
+
+    /// Whether io_uring is missing although the administrator has not disabled it.
+    pub fn lacks_io_uring(&self) -> bool {
+        !self.has_io_uring && !is_io_uring_disabled()
+    }
+}
+
+fn is_io_uring_disabled() -> bool {
+    std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").is_ok_and(|it| it.trim() != "0")
 }
 
 /// The result is cached in `cache_file` until the host reboots, or QEMU is replaced.
@@ -123,6 +130,7 @@ fn parse_replies(answers: &str, accelerator: Accelerator) -> Option<QemuFeatures
     let processor = CpuCapabilities {
         kind: format!("{accelerator} {}", properties.get("vendor")?.as_str()?),
         features: digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect(),
+        flags: Some(CpuFeatureSet::from_names(features)),
         models: BASELINE_CPU_MODELS
             .into_iter()
             .filter(is_offered)

@@ -136,3 +136,24 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
         [9, 9, 9, 2].map(vm_id)
     );
 }
+
+#[test]
+fn hardware_that_this_cluster_does_not_know_is_replaced_with_a_note() {
+    let view = Cluster::default()
+        .with_host(1, |it| it.facts.machine_versions = Some((2, 4)..=(7, 2)))
+        .view;
+    let mut fields = VmSpecFields::new(VmName::new("web").unwrap(), 1, 64);
+    fields.machine = "pc-q35-10.0".parse().unwrap();
+    fields.cpu.flags = vec!["+aes".parse().unwrap(), "+realized".parse().unwrap()];
+    let old = VmSpec::new(fields).unwrap();
+    let new = adapt_spec(
+        &view,
+        (&old, &BTreeSet::new()),
+        (vm_id(9), &old.name),
+        RestoreMode::Copy,
+    )
+    .unwrap();
+    assert_eq!(new.spec.machine.as_str(), "pc-q35-7.2");
+    assert_eq!(new.spec.cpu.flags, old.cpu.flags[..1]);
+    assert_eq!(new.notes.len(), 2, "{:?}", new.notes);
+}

@@ -105,6 +105,10 @@ fn hosts_with_different_processors_exchange_vms_and_balance_themselves() {
         let arguments = std::fs::read_to_string(format!("/proc/{}/cmdline", there[0]))?;
         ensure!(arguments.contains("-cpu\0Westmere"), "{arguments}");
 
+        let line = "vm create avx --vcpus 1 --memory 32M --agent none --prefer-host h3 --cpu-flags +avx2";
+        typed(cluster, line, true, "").await?;
+        typed(cluster, "vm explain avx", true, "its CPU lacks avx2").await?;
+
         create(cluster, "all-features", "--cpu max").await?;
         typed(
             cluster,
