@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::operations::shutdown;
+use plasmavmc_core::operations::{shutdown, upgrade};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api;
@@ -111,8 +111,9 @@ pub async fn submit<T: Message>(
         }
         for boot in hosts {
             let name = view.host_name(boot.host);
-            if !force {
-                check_dispensable(view, &peers, boot.host)?;
+            if let Some(why) = shutdown_blocker(view, &peers, boot.host).filter(|_| !force && !has_host_operation(view))
+            {
+                return Err(refusal(format!("{why}. Use force to accept this")));
             }
             let is_reboot = kind == WorkflowKind::HostReboot;
             items.add_next_stage(
@@ -132,18 +133,20 @@ pub async fn submit<T: Message>(
     .await
 }
 
-fn check_dispensable(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Result<(), ApiError> {
-    let name = view.host_name(host);
-    if let Some(risk) = host_loss_risk(view, peers, host) {
-        return Err(refusal(format!(
-            "host {name} is needed: {risk}. Use force to accept this"
-        )));
+/// Why a host may go down only with force.
+pub fn shutdown_blocker(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Option<String> {
+    if let Some(risk) = host_loss_risk(view, peers, host, upgrade::dependent_vms(view, host)) {
+        return Some(format!("host {} is needed: {risk}", view.host_name(host)));
     }
-    if let Some(vm) = shutdown::paused_vm(view, host) {
-        return Err(refusal(format!(
-            "VM {} is paused, and would be killed and started again: resume or stop it, or use force",
-            view.vm_name(vm)
-        )));
-    }
-    Ok(())
+    let vm = view.vm_name(shutdown::paused_vm(view, host)?);
+    Some(format!(
+        "VM {vm} is paused, and would be killed and started again unless you resume or stop it"
+    ))
+}
+
+/// Admission then refuses a further operation, and names the one in progress.
+fn has_host_operation(view: &ClusterView) -> bool {
+    view.unfinished_operations()
+        .filter_map(|it| it.workflow())
+        .any(|it| it.kind.affects_hosts())
 }

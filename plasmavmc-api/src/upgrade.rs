@@ -12,7 +12,7 @@ use plasmavmc_proto::api::upgrade_service_server::UpgradeService;
 use plasmavmc_proto::api::{HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest};
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_store::peers;
-use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, WorkAction, WorkflowKind};
+use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, VmId, WorkAction, WorkflowKind};
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Streaming};
 
@@ -151,13 +151,18 @@ impl PeerStatus {
     }
 }
 
-/// What would break if this host went down now.
-pub fn host_loss_risk(view: &ClusterView, peers: &[PeerStatus], host: HostId) -> Option<String> {
+/// What would break for the quorum or for these VMs if this host went down now.
+pub fn host_loss_risk(
+    view: &ClusterView,
+    peers: &[PeerStatus],
+    host: HostId,
+    vms: impl Iterator<Item = VmId>,
+) -> Option<String> {
     let voters = || peers.iter().filter(|peer| peer.is_voter);
     let others = voters()
         .filter(|peer| peer.is_online && peer.host != host && view.departure(peer.host).is_none())
         .count();
-    plasmavmc_core::operations::upgrade::host_loss_risk(view, voters().count(), others)
+    plasmavmc_core::operations::upgrade::host_loss_risk(view, voters().count(), others, vms)
 }
 
 pub async fn peer_statuses(member: &Member) -> Result<Vec<PeerStatus>, ApiError> {

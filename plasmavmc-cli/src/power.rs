@@ -52,5 +52,13 @@ async fn run(
     if !options.yes {
         confirm(&format!("Do you want to {action}?"))?;
     }
-    progress::wait_or_detach(context, begin.await?, options.wait, |_| "done".to_owned()).await
+    let operation = begin.await?;
+    if !options.wait.no_wait {
+        // This command may run on a host that goes down.
+        context.print_note(&format!(
+            "if this connection ends, see: plasmavmc op get {}",
+            operation.id
+        ));
+    }
+    progress::wait_or_detach(context, operation, options.wait, |_| "done".to_owned()).await
 }

@@ -23,6 +23,7 @@ use crate::vms::{action, auto_pull, clone};
 use crate::{ApiError, Backend, Member, images};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const REASON_NOT_READY: &str = "NOT_READY";
 /// How often an item is repeated after a transient error.
 const MAX_RETRIES: u32 = 60;
 
@@ -53,6 +54,11 @@ async fn edit_item(running: &RunningOperation, id: OperationId, edit: impl Fn(&m
     running
         .update_record(|operation| workflow::item_mut(operation, id).into_iter().for_each(&edit))
         .await;
+}
+
+/// Whether [`ItemContext::poll_until`] has given up.
+pub fn is_timeout(error: &ApiError) -> bool {
+    matches!(error, ApiError::Failed(error) if error.reason == REASON_NOT_READY)
 }
 
 pub fn precondition_error(reason: &str, message: impl Into<String>) -> ApiError {
@@ -382,7 +388,7 @@ impl<'a> ItemContext<'a> {
             };
             if Instant::now() >= deadline {
                 return Err(precondition_error(
-                    "NOT_READY",
+                    REASON_NOT_READY,
                     format!("timed out after {} s: {blocker}", timeout.as_secs()),
                 ));
             }

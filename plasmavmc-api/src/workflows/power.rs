@@ -16,11 +16,11 @@ use plasmavmc_proto::node::SwitchPowerRequest;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, VmId, VmState, WorkAction};
 
-use super::item::{ItemContext, precondition_error};
+use super::item::{ItemContext, is_timeout, precondition_error};
 use super::upgrade::{DISK_COPY_TIMEOUT, migrate_vms_back, wait_until_unblocked};
 use crate::error::ApiError;
 use crate::hosts;
-use crate::power::{current_boot, switch};
+use crate::power::{current_boot, shutdown_blocker, switch};
 use crate::upgrade::{host_loss_risk, peer_statuses};
 
 /// Servers with much memory take minutes to reach their boot loader.
@@ -28,6 +28,7 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const NOT_BACK: &str = "the host has not come back from its reboot yet";
 /// For a server that is restarting.
 const REACH_TIMEOUT: Duration = Duration::from_secs(10);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 const MIGRATION_TIMEOUT_MS: u64 = 1_800_000;
 /// For a QEMU that was killed at the deadline to be reported.
 const EXIT_TIMEOUT_MS: u64 = 30_000;
@@ -88,17 +89,11 @@ fn is_final(error: &ApiError) -> bool {
 }
 
 async fn evacuate(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(), ApiError> {
-    let (host, force) = (power.boot.host, power.force);
+    let host = power.boot.host;
     if power.guests.is_none() {
-        let is_safe = || async {
-            let peers = peer_statuses(item.member).await?;
-            Ok(item
-                .backend
-                .read_view(|view| host_loss_risk(view, &peers, host))
-                .filter(|_| !force)
-                .map_or(Ok(()), Err))
-        };
-        item.poll_until(DISK_COPY_TIMEOUT, is_safe).await?;
+        if !power.force {
+            await_dispensable(item, host).await?;
+        }
         power.guests = Some(item.backend.read_view(|view| {
             shutdown::live_vms(view)
                 .filter(|(.., on)| *on == host)
@@ -120,8 +115,34 @@ async fn evacuate(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(), A
         hosts::prepare_shutdown(&item.backend, &peer_statuses(item.member).await?, request).await?;
         await_guests(item, &[host], MIGRATION_TIMEOUT_MS + power.guest_timeout_ms).await?;
     }
+    // Until this is stored, a cancellation returns the host to service.
+    let evacuated = HostPower {
+        is_evacuated: true,
+        ..power.clone()
+    };
+    item.checkpoint(WorkAction::HostPower(evacuated)).await?;
     power.is_evacuated = true;
-    item.checkpoint(WorkAction::HostPower(power.clone())).await
+    Ok(())
+}
+
+/// A resync takes long but ends by itself. A pause may never end.
+async fn await_dispensable(item: &ItemContext<'_>, host: HostId) -> Result<(), ApiError> {
+    let is_safe = || async {
+        let peers = peer_statuses(item.member).await?;
+        Ok(item
+            .backend
+            .read_view(|view| host_loss_risk(view, &peers, host, upgrade::dependent_vms(view, host)))
+            .map_or(Ok(()), Err))
+    };
+    item.poll_until(DISK_COPY_TIMEOUT, is_safe).await?;
+    let is_unblocked = || async {
+        let peers = peer_statuses(item.member).await?;
+        Ok(item
+            .backend
+            .read_view(|view| shutdown_blocker(view, &peers, host))
+            .map_or(Ok(()), Err))
+    };
+    item.poll_until(RESUME_TIMEOUT, is_unblocked).await
 }
 
 /// Waits until no VM needs these hosts. Activating one of them cancels the operation.
@@ -169,46 +190,62 @@ async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<Strin
     }) {
         return Ok(String::new());
     }
-    wait_until_unblocked(item, BOOT_TIMEOUT, |view, heartbeat_ages| {
-        let is_down = |vm: &&VmId| {
-            view.vms.get(vm).is_some_and(VmView::is_desired_on)
-                && upgrade::running_attempt(view, **vm).is_none()
-                && visible::vm(view, heartbeat_ages, **vm).state != VmState::Failed
-        };
-        let vm = *guests.iter().find(is_down)?;
-        Some(format!(
-            "VM {} is not running yet: {}",
-            view.vm_name(vm),
-            visible::vm(view, heartbeat_ages, vm).reason
-        ))
-    })
-    .await?;
-    let (failed, guests): (Vec<VmId>, Vec<VmId>) = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
+    let (running, starting): (Vec<VmId>, Vec<VmId>) = item.backend.read_view(|view| {
         guests
             .iter()
-            .partition(|vm| visible::vm(view, heartbeat_ages, **vm).state == VmState::Failed)
+            .partition(|vm| upgrade::running_attempt(view, **vm).is_some())
     });
+    let mut remarks = return_vms(item, power, &running).await?;
+    let (down, started) = await_starts(item, &starting).await?;
+    remarks += &return_vms(item, power, &started).await?;
+    let name = |vm| item.backend.read_view(|view| view.vm_name(vm));
+    // The new kernel may be the cause, so no further host is rebooted.
+    match down.first() {
+        Some(vm) => Err(precondition_error(
+            "HOST_POWER",
+            format!("rebooted, but VM {} has not started{remarks}", name(*vm)),
+        )),
+        None => Ok(remarks),
+    }
+}
+
+async fn return_vms(item: &ItemContext<'_>, power: &HostPower, vms: &[VmId]) -> Result<String, ApiError> {
     if !power.force {
         wait_until_unblocked(item, DISK_COPY_TIMEOUT, |view, _| {
-            upgrade::missing_replica(view, guests.iter().copied())
+            upgrade::missing_replica(view, vms.iter().copied())
         })
         .await?;
     }
-    let name = |vm| item.backend.read_view(|view| view.vm_name(vm));
     let mut remarks = String::new();
-    for vm in guests {
-        match migrate_vms_back(item, host, &[vm]).await {
-            Err(error) if is_final(&error) => remarks += &format!("; VM {} has not returned: {error}", name(vm)),
+    for vm in vms {
+        match migrate_vms_back(item, power.boot.host, &[*vm]).await {
+            Err(error) if is_final(&error) => {
+                let name = item.backend.read_view(|view| view.vm_name(*vm));
+                remarks += &format!("; VM {name} has not returned: {error}");
+            }
             outcome => outcome?,
         }
     }
-    // The new kernel may be the cause, so no further host is rebooted.
-    match failed.first() {
-        Some(vm) => Err(precondition_error(
-            "HOST_POWER",
-            format!("rebooted, but VM {} has failed{remarks}", name(*vm)),
-        )),
-        None => Ok(remarks),
+    Ok(remarks)
+}
+
+/// Returns the VMs that did not start, and the others.
+async fn await_starts(item: &ItemContext<'_>, guests: &[VmId]) -> Result<(Vec<VmId>, Vec<VmId>), ApiError> {
+    let is_down = |view: &ClusterView, vm: VmId| {
+        view.vms.get(&vm).is_some_and(VmView::is_desired_on) && upgrade::running_attempt(view, vm).is_none()
+    };
+    let started = wait_until_unblocked(item, BOOT_TIMEOUT, |view, heartbeat_ages| {
+        let is_starting =
+            |vm: &VmId| is_down(view, *vm) && visible::vm(view, heartbeat_ages, *vm).state != VmState::Failed;
+        let vm = guests.iter().copied().find(is_starting)?;
+        let reason = visible::vm(view, heartbeat_ages, vm).reason;
+        Some(format!("VM {} is not running yet: {reason}", view.vm_name(vm)))
+    });
+    match started.await {
+        Err(error) if !is_timeout(&error) => Err(error),
+        _ => Ok(item
+            .backend
+            .read_view(|view| guests.iter().partition(|vm| is_down(view, **vm)))),
     }
 }
 
@@ -255,13 +292,18 @@ pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_m
             .filter(|host| view.departure(*host).is_some())
             .collect()
     });
-    let stopped = item.run_interruptible(await_guests(item, &departing, timeout_ms)).await;
-    if is_cancelled(&stopped) {
-        for host in hosts {
-            cancel_departure(item, host, true).await?;
+    let stopped = match item.run_interruptible(await_guests(item, &departing, timeout_ms)).await {
+        // Cancelled, or its user was removed, or another host continues. Guests still have time to shut down.
+        Err(error) if !is_timeout(&error) => {
+            if is_final(&error) {
+                for host in hosts {
+                    cancel_departure(item, host, true).await?;
+                }
+            }
+            return Err(error);
         }
-        return Err(operations::cancelled_error().into());
-    }
+        outcome => outcome,
+    };
     // Even if a QEMU hangs, because a battery may be running out.
     let answers = join_all(hosts.iter().map(|host| power_off_when_reachable(item, *host))).await;
     stopped?;

@@ -123,7 +123,7 @@ async fn check_safe_to_restart(item: &ItemContext<'_>, host: &HostUpgrade) -> Po
             _ => None,
         });
         let offline = upgraded.find(|host| peers.iter().any(|peer| peer.host == *host && !peer.is_online));
-        let risk = host_loss_risk(view, &peers, host.host).filter(|_| !host.force);
+        let risk = host_loss_risk(view, &peers, host.host, view.vms.keys().copied()).filter(|_| !host.force);
         offline
             .map(|host| format!("host {} is offline", view.host_name(host)))
             .or(risk.map(|risk| format!("{risk} (force the upgrade to accept this risk)")))

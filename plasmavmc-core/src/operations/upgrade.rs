@@ -42,12 +42,25 @@ pub fn missing_replica(view: &ClusterView, vms: impl IntoIterator<Item = VmId>) 
 
 /// What would break if the host did not come back. `others` of the `voters` are online without it. Two hosts without a
 /// witness can never tolerate a failure, so their quorum is ignored.
-pub fn host_loss_risk(view: &ClusterView, voters: usize, others: usize) -> Option<String> {
+pub fn host_loss_risk(
+    view: &ClusterView,
+    voters: usize,
+    others: usize,
+    vms: impl Iterator<Item = VmId>,
+) -> Option<String> {
     if others * 2 <= voters && voters > 2 {
         return Some("the cluster would have no quorum without this host".to_owned());
     }
-    let running = view.vms.keys().filter(|vm| running_attempt(view, **vm).is_some());
-    missing_replica(view, running.copied())
+    missing_replica(view, vms.filter(|vm| running_attempt(view, *vm).is_some()))
+}
+
+/// The VMs that are on this host, or have an in-sync replica there.
+pub fn dependent_vms(view: &ClusterView, host: HostId) -> impl Iterator<Item = VmId> {
+    let has_replica = move |vm| ReplicaSet::for_vm(view, vm).is_some_and(|it| it.is_in_sync(host));
+    view.vms
+        .iter()
+        .filter(move |(id, vm)| vm.host() == Some(host) || has_replica(**id))
+        .map(|(id, _)| *id)
 }
 
 /// Describes a guest that did not keep running during the installation.

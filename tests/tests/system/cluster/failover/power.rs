@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use futures::future::try_join_all;
+use futures::future::{select_all, try_join_all};
 use plasmavmc_proto::api::DiskFormat;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
@@ -137,7 +137,7 @@ mod slow {
             run_script(cluster, 0, script).await?;
             cluster.boot_host(1)?;
             let script = r#"id=$(plasmavmc op list --all | awk '/reboot/ { print $1 }')
-                soon says 'broken has failed; VM pinned has not returned' plasmavmc op get $id
+                soon says 'broken has not started; VM pinned has not returned' plasmavmc op get $id
                 says 'free .* h2' plasmavmc vm list
                 soon says 'state  *failed' plasmavmc op get $id
                 id=$(plasmavmc host reboot h3 --no-wait -q); soon says 'is shutting down' plasmavmc op get $id
@@ -193,8 +193,75 @@ mod slow {
             let script = "plasmavmc vm create deaf --vcpus 1 --memory 16M --agent none
                 id=$(plasmavmc cluster shutdown --no-wait -q); soon says stopping plasmavmc vm list
                 [[ $(plasmavmc cluster shutdown --no-wait -q) == $id ]]
-                refuses 'in progress' plasmavmc cluster reboot --force; plasmavmc op cancel $id
+                refuses 'in progress' plasmavmc cluster reboot; plasmavmc op cancel $id
                 soon says cancelled plasmavmc op get $id; [[ $(plasmavmc host list) != *shutting* ]]";
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_cluster_reboot_stops_at_a_vm_that_is_paused_meanwhile() {
+        with(three_hosts(), async |cluster| {
+            let script = r#"for host in h1 h2 h3; do plasmavmc vm create on-$host --vcpus 1 --memory 16M --agent none --host $host; done
+                plasmavmc cluster reboot --guest-timeout 1s --no-wait"#;
+            run_script(cluster, 0, script).await?;
+            let requests = (0..3).map(|host| Box::pin(cluster.obey_power_command(host, "reboot")));
+            let (obeyed, first, _) = select_all(requests).await;
+            obeyed?;
+            let others = [(first + 1) % 3, (first + 2) % 3];
+            for host in others {
+                run_script(
+                    cluster,
+                    host,
+                    &format!("soon plasmavmc vm pause on-{}", cluster.host_name(host)),
+                )
+                .await?;
+            }
+            cluster.boot_host(first)?;
+            let script = "soon says 'timed out.*is paused' plasmavmc op get $(plasmavmc op list --all | awk '/reboot/ { print $1 }')";
+            run_script(cluster, others[0], script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_shutdown_whose_user_is_removed_leaves_the_hosts_on() {
+        with(three_hosts(), async |cluster| {
+            let script = r#"plasmavmc vm create deaf --vcpus 1 --memory 16M --agent none
+                as_ups() { HOME=$LAB XDG_CONFIG_HOME=$LAB/ups env -u PLASMAVMC_SERVER plasmavmc "$@"; }
+                as_ups login $(plasmavmc user add ups --role admin 2>&1 | grep -om1 "ups\.[^ ']*")
+                id=$(as_ups cluster shutdown --no-wait -q); soon says stopping plasmavmc vm list
+                plasmavmc user remove ups; soon says 'state +failed' plasmavmc op get $id
+                [[ $(plasmavmc host list) != *shutting* ]]"#;
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn degraded_and_waiting_vms_do_not_hold_up_the_others() {
+        with(three_hosts(), async |cluster| {
+            let script = r#"create() { plasmavmc vm create --vcpus 1 --memory 16M --agent none "$@"; }
+                create free --prefer-host h2; create base --host h2; create waiting --host h2 --depends-on base
+                plasmavmc vm update base --cpu Nonsense
+                create degraded --host h1 --host h3 --prefer-host h1 --replicas 2 --disk pool=default,size=8M
+                soon says 'replicas +protected' plasmavmc vm get degraded
+                says 'op get' plasmavmc host poweroff h3"#;
+            run_script(cluster, 0, script).await?;
+            cluster.obey_power_command(2, "poweroff").await?;
+            run_script(
+                cluster,
+                0,
+                "plasmavmc host drain h3; soon refuses '' says 'replicas +protected' plasmavmc vm get degraded",
+            )
+            .await?;
+            cluster.boot_host(2)?;
+            let script = "soon says '3 of 3 online' plasmavmc cluster status
+                soon refuses 'degraded is not in sync' plasmavmc host reboot h1 --no-wait
+                plasmavmc host reboot h2 --guest-timeout 1s --no-wait";
+            run_script(cluster, 0, script).await?;
+            cluster.obey_power_command(1, "reboot").await?;
+            cluster.boot_host(1)?;
+            let script = "soon says 'waiting is not running yet' plasmavmc op get $(plasmavmc op list | awk '/reboot/ { print $1 }')
+                says 'free .* h2' plasmavmc vm list";
             run_script(cluster, 0, script).await.map(drop)
         });
     }
