@@ -46,7 +46,7 @@ pub fn init(root: &Path) {
 /// Returns the root of the tree, or the reason why there is none.
 pub fn root() -> Result<&'static Path, &'static str> {
     ROOT.get()
-        .ok_or("the setting cgroup is not set")?
+        .ok_or("the server has no delegated cgroup; start it with its systemd unit, or set cgroup under [vms]")?
         .as_deref()
         .map_err(String::as_str)
 }
