@@ -80,7 +80,7 @@ fn a_replica_stays_connected_after_a_cold_migration() {
 #[test]
 fn operations_of_different_users_do_not_undermine_each_other() {
     with_hosts(1, async |cluster| {
-        let stallable = r#"mkdir bin; printf '#!/bin/sh\n[ ! -e %s/stall ] || sleep 60\nexec %s "$@"\n' $LAB $(which qemu-img) |
+        let stallable = r#"mkdir bin; printf '#!/bin/sh\n[ ! -e %s/stall ] || exec sleep 60\nexec %s "$@"\n' $LAB $(which qemu-img) |
             install -m 755 /dev/stdin bin/qemu-img; echo -n $LAB/bin:$PATH"#;
         restart(&cluster, &[("PATH", &run(&cluster, 0, stallable).await?)]).await?;
         let steps = r#"
