@@ -164,6 +164,9 @@ bridge_with_dhcpcd() {
     plasmavmc-server setup-bridge
     soon says 'br0: leased 10.77.0.52' journalctl -b -t dhcpcd
     [[ $(ip -4 address) != *enp* && $(pgrep -a dhcpcd) != *enp* ]]
+    plasmavmc-server remove-bridge
+    soon says 'br0: leased.*enp0s12: leased 10.77.0.52' journalctl -b -t dhcpcd
+    [[ $(pgrep -a dhcpcd) != *br0* ]]
     is_protected
 }
 
