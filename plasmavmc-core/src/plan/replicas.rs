@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{HaPolicy, HostId, VmId, VmRecord};
+use plasmavmc_types::{HaPolicy, HostId, ObservedState, VmId, VmRecord};
 
 use super::place::HostSearchResult;
 use super::{ControlActionKind, ControlPlanner, should_run};
@@ -15,6 +15,7 @@ use crate::replicas::{ReplicaSet, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
+use crate::vms::conditions::{CRASHED, has, is_waiting};
 use crate::vms::visible::is_fenced;
 
 impl ControlPlanner<'_> {
@@ -49,7 +50,7 @@ impl ControlPlanner<'_> {
         } else {
             return;
         };
-        if !should_run(&record.value) {
+        if !should_run(&record.value) || is_primary_rejoining(replicas, vm) {
             return;
         }
         if let HostSearchResult::Found(choice) = self.find_host(replicas.vm, |host| host != primary) {
@@ -93,6 +94,16 @@ impl ControlPlanner<'_> {
             change.with_decision(decision),
         );
     }
+}
+
+/// After a clean shutdown a reboot loses nothing, and the primary records that once it has checked its pool. It keeps
+/// the VM unless a start fails first.
+fn is_primary_rejoining(replicas: &ReplicaSet<'_>, vm: &VmView) -> bool {
+    let has_failed = vm.current_status().is_some_and(|status| {
+        let status = &status.value;
+        is_waiting(status) || has(status, CRASHED) || matches!(status.state, ObservedState::Failed { .. })
+    });
+    replicas.has_open_session(replicas.primary()) && replicas.was_closed_cleanly(replicas.primary()) && !has_failed
 }
 
 /// The hosts that should have a replica after this change.

@@ -125,6 +125,12 @@ impl<'a> ReplicaSet<'a> {
         self.has_open_session(host) && self.replica(host).is_some_and(is_in)
     }
 
+    /// Whether the VM is off and all of its writes are flushed on this host, so that a reboot loses nothing.
+    pub fn was_closed_cleanly(&self, host: HostId) -> bool {
+        let record = &self.replicas.value;
+        record.clean && !record.live && self.replica(host).is_some_and(|it| it.state == ReplicaState::InSync)
+    }
+
     /// The hosts with in-sync replicas, except `host`.
     fn in_sync_except(&self, host: HostId) -> impl Iterator<Item = HostId> {
         self.set_members_except(host)

@@ -111,11 +111,8 @@ fn is_exported(input: &ReplicaInput<'_>, local: &Replica) -> bool {
     is_reached && !local.is_surplus && !input.set.is_deleted()
 }
 
-/// A clean shutdown flushes everything, so a later reboot loses nothing.
 fn was_clean_before_reboot(input: &ReplicaInput<'_>, local: &Replica) -> bool {
-    let replicas = &input.set.replicas.value;
-    let is_clean = replicas.clean && !replicas.live && !input.set.is_deleted();
-    is_clean && local.state == ReplicaState::InSync && local.boot != Some(input.boot)
+    input.set.was_closed_cleanly(input.host) && !input.set.is_deleted() && local.boot != Some(input.boot)
 }
 
 fn rejoin_after_reboot(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {

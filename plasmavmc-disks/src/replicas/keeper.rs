@@ -74,9 +74,14 @@ impl Keeper {
 
     /// Runs until the request channel is closed.
     pub async fn run(mut self, mut requests: mpsc::Receiver<KeeperRequest>) {
-        let mut failures = 0;
+        let (mut failures, mut lacks_session) = (0, false);
         loop {
             let stepped = self.reconcile_once().await;
+            let lacked_session = std::mem::replace(&mut lacks_session, matches!(stepped, Err(KeeperError::NoSession)));
+            // The wait for a session after a boot must not use up the retries of the first start.
+            if lacked_session && !lacks_session {
+                failures = 0;
+            }
             failures = if stepped.is_ok() { 0 } else { failures + 1 };
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),

@@ -138,6 +138,27 @@ fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
 }
 
 #[test]
+fn after_a_clean_shutdown_a_rebooted_host_keeps_its_vm_unless_the_start_fails() {
+    let failed = ObservedState::Failed {
+        reason: "no pool".to_owned(),
+    };
+    for (is_clean, state, expected) in [
+        (true, ObservedState::Stopped, 1),
+        (true, ObservedState::Starting, 1),
+        (true, failed, 3),
+        (false, ObservedState::Stopped, 3),
+    ] {
+        let mut cluster = with_replica(ReplicaState::InSync)
+            .with_vm_state(1, state.clone())
+            .with_rebooted_host(1);
+        let record = copies(&mut cluster);
+        (record.live, record.clean) = (false, is_clean);
+        let host = after(&cluster, &plan_of(&cluster)).view.vms[&vm_id(1)].host();
+        assert_eq!(host, Some(host_id(expected)), "{is_clean} {state:?}");
+    }
+}
+
+#[test]
 fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
     let cluster = with_replica(ReplicaState::InSync)
         .with_host_mode(3, HostMode::Draining)

@@ -188,6 +188,50 @@ mod slow {
     }
 
     #[test]
+    fn a_vm_stays_on_a_host_that_boots_last_unless_its_disks_are_missing() {
+        with(three_hosts(), async |cluster| {
+            let id = cluster
+                .client(0)?
+                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
+                .await?
+                .id;
+            let (primary, replica) = primary_and_replica(cluster, &until_protected(&cluster.client(0)?, &id).await?)?;
+            for has_disks in [true, false] {
+                let epoch = format!("plasmavmc host get {} | grep ^epoch", cluster.host_name(replica));
+                run_script(
+                    cluster,
+                    0,
+                    &format!("soon guest db true; {epoch} >epoch; plasmavmc cluster shutdown --no-wait"),
+                )
+                .await?;
+                try_join_all((0..3).map(|host| cluster.obey_power_command(host, "poweroff"))).await?;
+                (0..3)
+                    .filter(|host| *host != primary)
+                    .try_for_each(|host| cluster.boot_host(host))?;
+                let script = format!("is_back() {{ {epoch} | grep -vxFf epoch; }}; soon is_back");
+                run_script(cluster, replica, &script).await?;
+                if !has_disks {
+                    std::fs::remove_dir_all(cluster.server_dir(primary).join("pools/default"))?;
+                }
+                cluster.boot_host(primary)?;
+                let client = cluster.client(replica)?;
+                client.until_vm_state("db", State::Running, BOOT).await?;
+                let expected = if has_disks { primary } else { replica };
+                run_script(
+                    cluster,
+                    replica,
+                    &format!("says '^host +{}' plasmavmc vm get db", cluster.host_name(expected)),
+                )
+                .await?;
+                if has_disks {
+                    until_protected(&client, &id).await?;
+                }
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
     fn a_cancelled_shutdown_returns_the_hosts_to_service() {
         with(three_hosts(), async |cluster| {
             let script = "plasmavmc vm create deaf --vcpus 1 --memory 16M --agent none
