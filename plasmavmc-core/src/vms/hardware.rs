@@ -26,10 +26,8 @@ pub fn common_machine_type(view: &ClusterView, family: &MachineType) -> MachineT
 /// The type to use instead of `machine`, if no host has it.
 pub fn substitute_machine_type(view: &ClusterView, machine: &MachineType) -> Option<MachineType> {
     hypervisors(view).next()?;
-    // Hosts report only a range. Since 3.0, QEMU has at most three releases a year.
-    let is_gap = matches!(machine.version(), Some((3.., 3..) | (3, 2)));
     hypervisors(view)
-        .all(|host| is_gap || host.substitute_for(machine).is_some())
+        .all(|host| host.substitute_for(machine).is_some())
         .then(|| common_machine_type(view, machine))
 }
 
@@ -86,7 +84,6 @@ mod tests {
         }
         let substitute = |text| substitute_machine_type(&cluster.view, &machine(text));
         assert_eq!(substitute("pc-q35-10.0"), None);
-        assert_eq!(substitute("pc-q35-5.7"), Some(machine("pc-q35-7.2")));
         assert_eq!(substitute("pc-q35-11.0"), Some(machine("pc-q35-7.2")));
 
         let with_older_server = cluster.with_host(3, |_| {});
