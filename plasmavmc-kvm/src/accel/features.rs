@@ -82,7 +82,9 @@ pub async fn detect_features(program: &Path, accelerator: Accelerator, cache_fil
     let boot_and_key = cache::boot_id().zip(cache::ProbeCacheKey::new(program, &machine, "max"));
     if let Some(cached) = boot_and_key
         .as_ref()
-        .and_then(|(boot, key)| cache::lookup(cache_file, boot, key))
+        .and_then(|(boot, key)| cache::lookup::<QemuFeatures>(cache_file, boot, key))
+        // An earlier version cached no flags.
+        .filter(|cached| cached.processor.flags.is_some())
     {
         return Ok(cached);
     }

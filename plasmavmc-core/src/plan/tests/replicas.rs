@@ -1,8 +1,8 @@
 //! VMs with replicated disks.
 
 use plasmavmc_types::{
-    Disk, DiskLocation, Firmware, HaPolicy, PoolInfo, PoolName, Replica, ReplicaRecord, ReplicaState, ShortName,
-    VmSpecFields,
+    CpuCapabilities, CpuFeatureSet, Disk, DiskLocation, Firmware, HaPolicy, PoolInfo, PoolName, Replica, ReplicaRecord,
+    ReplicaState, ShortName, VmSpecFields,
 };
 
 use super::failover::{fenced, leased};
@@ -233,4 +233,30 @@ fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
         assert!(matches!(fate(&cluster, 1)[..], [(_, FailoverOutcome::Waits(_))]));
         assert_eq!(unprotected_vms(&cluster.view, 3).len(), 1);
     }
+}
+
+#[test]
+fn a_replica_is_kept_only_on_a_host_with_the_cpu_flags_of_its_vm() {
+    let with_avx2_except_on = |lacking, mut cluster: Cluster| {
+        for host in 1..=3 {
+            cluster = cluster.with_host(host, |fields| {
+                fields.facts.pools = vec![PoolName::new("default").unwrap()];
+                fields.facts.processor = Some(CpuCapabilities {
+                    kind: "kvm GenuineIntel".to_owned(),
+                    features: String::new(),
+                    models: Vec::new(),
+                    flags: Some(CpuFeatureSet::from_names((host != lacking).then_some("avx2"))),
+                });
+            });
+        }
+        hosts_after_plan(&cluster.change_vm(1, |record| {
+            let spec = record.spec().edit(|it| it.cpu.flags = vec!["+avx2".parse().unwrap()]);
+            record.with_spec(spec.unwrap()).unwrap()
+        }))
+    };
+    assert_eq!(with_avx2_except_on(2, alone()), [1, 3].map(host_id));
+    assert_eq!(
+        with_avx2_except_on(3, with_replica(ReplicaState::InSync)),
+        [1, 2, 3].map(host_id)
+    );
 }
