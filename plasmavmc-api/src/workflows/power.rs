@@ -5,19 +5,20 @@
 //! cluster   all guests power off --> the operation ends --> all hosts power off
 //! ```
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use plasmavmc_core::operations::shutdown::ReturnStep;
 use plasmavmc_core::operations::{self, shutdown, upgrade};
-use plasmavmc_core::view::{ClusterView, VmView};
+use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::{self, HostState};
 use plasmavmc_proto::api::PrepareHostShutdownRequest;
 use plasmavmc_proto::node::SwitchPowerRequest;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, VmId, VmState, WorkAction};
+use plasmavmc_types::{Departure, DeparturePolicy, HostBoot, HostId, HostMode, HostPower, WorkAction};
 
 use super::item::{ItemContext, is_timeout, precondition_error};
-use super::upgrade::{DISK_COPY_TIMEOUT, migrate_vms_back, wait_until_unblocked};
+use super::upgrade::{DISK_COPY_TIMEOUT, migrate_vms_back};
 use crate::error::ApiError;
 use crate::hosts;
 use crate::power::{current_boot, shutdown_blocker, switch};
@@ -54,6 +55,7 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
     {
         return Err(precondition_error("HOST_POWER", "the whole cluster is shutting down"));
     }
+    let killed = killed_remark(item, &[host]);
     if !power.is_reboot {
         if power_off(item, &power.boot).await?.is_none() && !is_repeated {
             return Err(precondition_error(
@@ -61,7 +63,7 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
                 "the host went offline before it could be powered off",
             ));
         }
-        return Ok("powering off".to_owned());
+        return Ok(format!("powering off{killed}"));
     }
     let reboot = || async {
         let request = SwitchPowerRequest {
@@ -77,7 +79,7 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
     };
     item.poll_until(BOOT_TIMEOUT, reboot).await?;
     let remarks = await_return(item, power).await?;
-    Ok(format!("rebooted{remarks}"))
+    Ok(format!("rebooted{remarks}{killed}"))
 }
 
 /// Whether nobody will repeat or continue the item after this error.
@@ -170,7 +172,7 @@ async fn await_guests(item: &ItemContext<'_>, hosts: &[HostId], timeout_ms: u64)
 
 /// Returns remarks about the VMs that are not back. They do not keep the others away.
 async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<String, ApiError> {
-    let (host, guests) = (power.boot.host, power.guests.as_deref().unwrap_or_default());
+    let host = power.boot.host;
     let is_back = || async {
         let has_joined = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
             let status = visible::host(view, heartbeat_ages, host);
@@ -190,62 +192,44 @@ async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<Strin
     }) {
         return Ok(String::new());
     }
-    let (running, starting): (Vec<VmId>, Vec<VmId>) = item.backend.read_view(|view| {
-        guests
-            .iter()
-            .partition(|vm| upgrade::running_attempt(view, **vm).is_some())
-    });
-    let mut remarks = return_vms(item, power, &running).await?;
-    let (down, started) = await_starts(item, &starting).await?;
-    remarks += &return_vms(item, power, &started).await?;
+    return_vms(item, power).await
+}
+
+async fn return_vms(item: &ItemContext<'_>, power: &HostPower) -> Result<String, ApiError> {
     let name = |vm| item.backend.read_view(|view| view.vm_name(vm));
+    let mut pending = power.guests.clone().unwrap_or_default();
+    let (begun, mut remarks, mut not_started) = (Instant::now(), String::new(), None);
+    while !pending.is_empty() {
+        let next = || async {
+            let elapsed_ms = begun.elapsed().as_millis() as u64;
+            Ok(item.backend.read_with_heartbeats(|view, heartbeat_ages| {
+                shutdown::next_return_step(view, heartbeat_ages, &pending, power.force, elapsed_ms)
+            }))
+        };
+        let vm = match item.poll_until(DISK_COPY_TIMEOUT, next).await? {
+            ReturnStep::ReportNotStarted(vm) => {
+                not_started.get_or_insert(vm);
+                vm
+            }
+            ReturnStep::Return(vm) => {
+                match migrate_vms_back(item, power.boot.host, &[vm]).await {
+                    Err(error) if is_final(&error) => {
+                        remarks += &format!("; VM {} has not returned: {error}", name(vm))
+                    }
+                    outcome => outcome?,
+                }
+                vm
+            }
+        };
+        pending.retain(|other| *other != vm);
+    }
     // The new kernel may be the cause, so no further host is rebooted.
-    match down.first() {
+    match not_started {
         Some(vm) => Err(precondition_error(
             "HOST_POWER",
-            format!("rebooted, but VM {} has not started{remarks}", name(*vm)),
+            format!("rebooted, but VM {} has not started{remarks}", name(vm)),
         )),
         None => Ok(remarks),
-    }
-}
-
-async fn return_vms(item: &ItemContext<'_>, power: &HostPower, vms: &[VmId]) -> Result<String, ApiError> {
-    if !power.force {
-        wait_until_unblocked(item, DISK_COPY_TIMEOUT, |view, _| {
-            upgrade::missing_replica(view, vms.iter().copied())
-        })
-        .await?;
-    }
-    let mut remarks = String::new();
-    for vm in vms {
-        match migrate_vms_back(item, power.boot.host, &[*vm]).await {
-            Err(error) if is_final(&error) => {
-                let name = item.backend.read_view(|view| view.vm_name(*vm));
-                remarks += &format!("; VM {name} has not returned: {error}");
-            }
-            outcome => outcome?,
-        }
-    }
-    Ok(remarks)
-}
-
-/// Returns the VMs that did not start, and the others.
-async fn await_starts(item: &ItemContext<'_>, guests: &[VmId]) -> Result<(Vec<VmId>, Vec<VmId>), ApiError> {
-    let is_down = |view: &ClusterView, vm: VmId| {
-        view.vms.get(&vm).is_some_and(VmView::is_desired_on) && upgrade::running_attempt(view, vm).is_none()
-    };
-    let started = wait_until_unblocked(item, BOOT_TIMEOUT, |view, heartbeat_ages| {
-        let is_starting =
-            |vm: &VmId| is_down(view, *vm) && visible::vm(view, heartbeat_ages, *vm).state != VmState::Failed;
-        let vm = guests.iter().copied().find(is_starting)?;
-        let reason = visible::vm(view, heartbeat_ages, vm).reason;
-        Some(format!("VM {} is not running yet: {reason}", view.vm_name(vm)))
-    });
-    match started.await {
-        Err(error) if !is_timeout(&error) => Err(error),
-        _ => Ok(item
-            .backend
-            .read_view(|view| guests.iter().partition(|vm| is_down(view, **vm)))),
     }
 }
 
@@ -312,7 +296,18 @@ pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_m
         .zip(answers)
         .filter_map(|(host, answer)| answer.ok().map(|_| host))
         .collect();
-    Ok(item.backend.read_view(|view| shutdown_result(view, &reached)))
+    Ok(item.backend.read_view(|view| shutdown_result(view, &reached)) + &killed_remark(item, &departing))
+}
+
+fn killed_remark(item: &ItemContext<'_>, hosts: &[HostId]) -> String {
+    match item
+        .backend
+        .read_view(|view| shutdown::killed_vms(view, hosts))
+        .as_slice()
+    {
+        [] => String::new(),
+        vms => format!("; killed because they did not shut down: {}", vms.join(", ")),
+    }
 }
 
 fn shutdown_result(view: &ClusterView, reached: &[HostId]) -> String {

@@ -82,7 +82,7 @@ fn handle_already_upgraded(item: &ItemContext<'_>, host: &HostUpgrade) -> Result
     Ok("already upgraded".to_owned())
 }
 
-pub(super) async fn wait_until_unblocked(
+async fn wait_until_unblocked(
     item: &ItemContext<'_>,
     timeout: Duration,
     blocker: impl Fn(&ClusterView, &HeartbeatAges) -> Option<String> + Sync,

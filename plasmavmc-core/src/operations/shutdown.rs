@@ -4,11 +4,16 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{HostId, ObservedState, VmId};
+use plasmavmc_types::{HostId, ObservedState, QemuExit, VmId, VmState};
 
 use super::plans::in_dependency_order;
+use super::upgrade::{missing_replica, running_attempt};
 use crate::replicas::ReplicaSet;
-use crate::view::{ClusterView, VmView};
+use crate::view::{ClusterView, HeartbeatAges, VmView};
+use crate::vms::visible;
+
+/// How long a VM may take to start after its host is back.
+const START_TIMEOUT_MS: u64 = 900_000;
 
 /// The VMs that have a QEMU on a host that is not fenced.
 pub fn live_vms(view: &ClusterView) -> impl Iterator<Item = (VmId, &VmView, HostId)> {
@@ -58,6 +63,19 @@ pub fn blocking_vms(view: &ClusterView) -> Vec<String> {
         .collect()
 }
 
+/// The VMs that were killed on these departing hosts, because they were paused or did not shut down in time.
+pub fn killed_vms(view: &ClusterView, hosts: &[HostId]) -> Vec<String> {
+    let was_killed = |vm: &VmView| {
+        vm.current_status()
+            .is_some_and(|it| it.value.state == ObservedState::Stopped && it.value.last_exit == Some(QemuExit::Killed))
+    };
+    view.vms
+        .iter()
+        .filter(|(_, vm)| vm.is_desired_on() && was_killed(vm) && vm.host().is_some_and(|host| hosts.contains(&host)))
+        .map(|(id, _)| view.vm_name(*id))
+        .collect()
+}
+
 /// A VM that can neither migrate from this host nor shut down.
 pub fn paused_vm(view: &ClusterView, host: HostId) -> Option<VmId> {
     let is_paused = |vm: &VmView| {
@@ -69,4 +87,75 @@ pub fn paused_vm(view: &ClusterView, host: HostId) -> Option<VmId> {
         .iter()
         .find(|(_, vm)| vm.host() == Some(host) && is_paused(vm))
         .map(|(id, _)| *id)
+}
+
+/// What to do next about the VMs that a host had before its reboot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReturnStep {
+    /// Migrate it back, if it is running elsewhere.
+    Return(VmId),
+    ReportNotStarted(VmId),
+}
+
+/// Picks the first VM that needs no more waiting, so that none holds up the others. The error says what they wait for.
+pub fn next_return_step(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    vms: &[VmId],
+    force: bool,
+    elapsed_ms: u64,
+) -> Result<ReturnStep, String> {
+    let step = |&vm: &VmId| {
+        if !view.vms.get(&vm).is_some_and(VmView::is_desired_on) || running_attempt(view, vm).is_some() {
+            return missing_replica(view, [vm])
+                .filter(|_| !force)
+                .map_or(Ok(ReturnStep::Return(vm)), Err);
+        }
+        let status = visible::vm(view, heartbeat_ages, vm);
+        if status.state == VmState::Failed || elapsed_ms >= START_TIMEOUT_MS {
+            return Ok(ReturnStep::ReportNotStarted(vm));
+        }
+        Err(format!("VM {} is not running yet: {}", view.vm_name(vm), status.reason))
+    };
+    vms.iter()
+        .map(step)
+        .min_by_key(Result::is_err)
+        .unwrap_or(Err(String::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::{Cluster, vm_id};
+
+    #[test]
+    fn a_vm_that_lacks_its_replica_or_does_not_start_holds_up_only_itself() {
+        let [degraded, starting, healthy] = [1, 2, 3].map(vm_id);
+        let mut cluster = Cluster::with_hosts(2);
+        for (vm, replicas, state) in [
+            (1, 2, ObservedState::Running),
+            (2, 1, ObservedState::Stopped),
+            (3, 1, ObservedState::Running),
+        ] {
+            cluster = cluster
+                .with_custom_vm(vm, |it| it.replicas = replicas)
+                .with_placement(vm, 1)
+                .with_vm_state(vm, state);
+        }
+        let next = |vms: &[VmId], force, ms| next_return_step(&cluster.view, &cluster.heard, vms, force, ms);
+        assert_eq!(
+            next(&[degraded, starting, healthy], false, 0),
+            Ok(ReturnStep::Return(healthy))
+        );
+        assert!(
+            next(&[degraded, starting], false, 0)
+                .unwrap_err()
+                .contains("not in sync")
+        );
+        assert_eq!(next(&[starting, degraded], true, 0), Ok(ReturnStep::Return(degraded)));
+        assert_eq!(
+            next(&[degraded, starting], false, START_TIMEOUT_MS),
+            Ok(ReturnStep::ReportNotStarted(starting))
+        );
+    }
 }

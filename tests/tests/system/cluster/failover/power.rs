@@ -41,9 +41,9 @@ fn a_cluster_shuts_down_in_reverse_order_and_its_vms_start_again() {
         let client = cluster.client(0)?;
         client.until_vm_state("web", State::Running, BOOT).await?;
         ensure!(client.get_vm("off").await?.state() == State::Stopped);
-        run_script(cluster, 0, "says 'shutdown .* done' plasmavmc op list --all")
-            .await
-            .map(drop)
+        let script = "id=$(plasmavmc op list --all | awk '/shutdown .* done/ { print $1 }')
+            says 'did not shut down: (db, web|web, db)$' plasmavmc op get $id";
+        run_script(cluster, 0, script).await.map(drop)
     });
 }
 
