@@ -125,6 +125,7 @@ pub async fn submit<T: Message>(
                     guest_timeout_ms,
                     guests: None,
                     is_evacuated: false,
+                    remarks: String::new(),
                 }),
             );
         }

@@ -41,7 +41,13 @@ pub async fn switch_host(item: &ItemContext<'_>, mut power: HostPower) -> Result
     if power.guests.is_some() && !is_rebooting && outcome.as_ref().is_err_and(is_final) {
         cancel_departure(item, power.boot.host, false).await?;
     }
-    outcome
+    match outcome {
+        Err(ApiError::Failed(mut error)) if error != operations::cancelled_error() => {
+            error.message += &power.remarks;
+            Err(error.into())
+        }
+        outcome => outcome.map(|result| result + &power.remarks),
+    }
 }
 
 async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> Result<String, ApiError> {
@@ -55,7 +61,6 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
     {
         return Err(precondition_error("HOST_POWER", "the whole cluster is shutting down"));
     }
-    let killed = killed_remark(item, &[host]);
     if !power.is_reboot {
         if power_off(item, &power.boot).await?.is_none() && !is_repeated {
             return Err(precondition_error(
@@ -63,7 +68,7 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
                 "the host went offline before it could be powered off",
             ));
         }
-        return Ok(format!("powering off{killed}"));
+        return Ok("powering off".to_owned());
     }
     let reboot = || async {
         let request = SwitchPowerRequest {
@@ -78,8 +83,8 @@ async fn evacuate_and_switch(item: &ItemContext<'_>, power: &mut HostPower) -> R
         }
     };
     item.poll_until(BOOT_TIMEOUT, reboot).await?;
-    let remarks = await_return(item, power).await?;
-    Ok(format!("rebooted{remarks}{killed}"))
+    await_return(item, power).await?;
+    Ok("rebooted".to_owned())
 }
 
 /// Whether nobody will repeat or continue the item after this error.
@@ -117,6 +122,7 @@ async fn evacuate(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(), A
         hosts::prepare_shutdown(&item.backend, &peer_statuses(item.member).await?, request).await?;
         await_guests(item, &[host], MIGRATION_TIMEOUT_MS + power.guest_timeout_ms).await?;
     }
+    power.remarks = killed_remark(item, &[host]);
     // Until this is stored, a cancellation returns the host to service.
     let evacuated = HostPower {
         is_evacuated: true,
@@ -170,8 +176,7 @@ async fn await_guests(item: &ItemContext<'_>, hosts: &[HostId], timeout_ms: u64)
         .await
 }
 
-/// Returns remarks about the VMs that are not back. They do not keep the others away.
-async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<String, ApiError> {
+async fn await_return(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(), ApiError> {
     let host = power.boot.host;
     let is_back = || async {
         let has_joined = item.backend.read_with_heartbeats(|view, heartbeat_ages| {
@@ -190,15 +195,15 @@ async fn await_return(item: &ItemContext<'_>, power: &HostPower) -> Result<Strin
         view.host_record(host)
             .is_none_or(|record| record.mode() != HostMode::Active)
     }) {
-        return Ok(String::new());
+        return Ok(());
     }
     return_vms(item, power).await
 }
 
-async fn return_vms(item: &ItemContext<'_>, power: &HostPower) -> Result<String, ApiError> {
+async fn return_vms(item: &ItemContext<'_>, power: &mut HostPower) -> Result<(), ApiError> {
     let name = |vm| item.backend.read_view(|view| view.vm_name(vm));
     let mut pending = power.guests.clone().unwrap_or_default();
-    let (begun, mut remarks, mut not_started) = (Instant::now(), String::new(), None);
+    let (begun, mut have_all_started) = (Instant::now(), true);
     while !pending.is_empty() {
         let next = || async {
             let elapsed_ms = begun.elapsed().as_millis() as u64;
@@ -208,13 +213,14 @@ async fn return_vms(item: &ItemContext<'_>, power: &HostPower) -> Result<String,
         };
         let vm = match item.poll_until(DISK_COPY_TIMEOUT, next).await? {
             ReturnStep::ReportNotStarted(vm) => {
-                not_started.get_or_insert(vm);
+                have_all_started = false;
+                power.remarks += &format!("; VM {} has not started", name(vm));
                 vm
             }
             ReturnStep::Return(vm) => {
                 match migrate_vms_back(item, power.boot.host, &[vm]).await {
                     Err(error) if is_final(&error) => {
-                        remarks += &format!("; VM {} has not returned: {error}", name(vm))
+                        power.remarks += &format!("; VM {} has not returned: {error}", name(vm));
                     }
                     outcome => outcome?,
                 }
@@ -224,13 +230,13 @@ async fn return_vms(item: &ItemContext<'_>, power: &HostPower) -> Result<String,
         pending.retain(|other| *other != vm);
     }
     // The new kernel may be the cause, so no further host is rebooted.
-    match not_started {
-        Some(vm) => Err(precondition_error(
+    if !have_all_started {
+        return Err(precondition_error(
             "HOST_POWER",
-            format!("rebooted, but VM {} has not started{remarks}", name(vm)),
-        )),
-        None => Ok(remarks),
+            "rebooted, but not all VMs are running",
+        ));
     }
+    Ok(())
 }
 
 pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_ms: u64) -> Result<String, ApiError> {
@@ -300,14 +306,15 @@ pub async fn shut_down_cluster(item: &ItemContext<'_>, all: &[HostBoot], stage_m
 }
 
 fn killed_remark(item: &ItemContext<'_>, hosts: &[HostId]) -> String {
-    match item
-        .backend
-        .read_view(|view| shutdown::killed_vms(view, hosts))
-        .as_slice()
-    {
-        [] => String::new(),
-        vms => format!("; killed because they did not shut down: {}", vms.join(", ")),
-    }
+    // A result has little room, and other remarks may follow.
+    const MAX_NAMES: usize = 4;
+    let vms = item.backend.read_view(|view| shutdown::killed_vms(view, hosts));
+    let names = match vms.len() {
+        0 => return String::new(),
+        1..=MAX_NAMES => vms.join(", "),
+        count => format!("{} and {} more", vms[..MAX_NAMES].join(", "), count - MAX_NAMES),
+    };
+    format!("; killed because they did not shut down: {names}")
 }
 
 fn shutdown_result(view: &ClusterView, reached: &[HostId]) -> String {

@@ -260,4 +260,7 @@ pub struct HostPower {
     /// The VMs that ran on the host. `None` until the cluster was found ready.
     pub guests: Option<Vec<VmId>>,
     pub is_evacuated: bool,
+    /// What went wrong for single VMs. It is appended to the result, or to the error.
+    #[serde(default)]
+    pub remarks: String,
 }

@@ -137,7 +137,8 @@ mod slow {
             run_script(cluster, 0, script).await?;
             cluster.boot_host(1)?;
             let script = r#"id=$(plasmavmc op list --all | awk '/reboot/ { print $1 }')
-                soon says 'broken has not started; VM pinned has not returned' plasmavmc op get $id
+                soon says 'did not shut down: broken.*broken has not started' plasmavmc op get $id
+                says 'pinned has not returned' plasmavmc op get $id
                 says 'free .* h2' plasmavmc vm list
                 soon says 'state  *failed' plasmavmc op get $id
                 id=$(plasmavmc host reboot h3 --no-wait -q); soon says 'is shutting down' plasmavmc op get $id
