@@ -5,8 +5,35 @@ pub mod hostile_disks;
 pub mod identity;
 pub mod rotate;
 
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::snapshots::run_script;
+
+use crate::cluster::snapshots::with;
+
 #[test]
 fn a_program_in_place_of_qemu_reaches_nothing() {
     let report = plasmavmc_tests::access::confinement::run().unwrap();
     assert!(report.attempts >= 25 && report.succeeded == 0, "{report:?}");
+}
+
+#[test]
+fn vms_run_without_root_or_in_a_private_pool_and_the_host_says_what_is_missing() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        // Other users might not reach the directories of the build and of the lab.
+        let script = r#"cd $(dirname $SERVER); mount -t tmpfs work /srv; mkdir /srv/bin; mount -c --bind . /srv/bin; cd /srv
+            unset ${!PLASMAVMC_*} TMPDIR; PATH=/srv/bin:$PATH
+            check() {
+                as_user="setpriv --reuid $1 --regid $1 --clear-groups env HOME=/srv/$1 PLASMAVMC_SERVER=127.0.0.1:${2}1"
+                install -d -o $1 -m 700 $1.pool; install -d -o $1 $1
+                printf '[[pool]]\nname = "private"\npath = "/srv/%s.pool"\n' $1 >$1/server.toml
+                $as_user plasmavmc-server --dir /srv/$1 --name own --init --accel tcg --listen 127.0.0.1:${2}1 --cluster-listen 127.0.0.1:${2}2 &
+                soon says "$3" $as_user plasmavmc host get own
+                $as_user plasmavmc vm create vm --vcpus 1 --memory 16M --agent none --disk pool=private,size=8M
+                says "^ *$4 +qemu-system" ps -eo uid:10,comm
+                $as_user plasmavmc vm delete vm --force; kill $!
+            }
+            check 65534 2001 'the server does not run as root' 65534
+            check 0 2002 'run as root in pool private' '[12][0-9]{9}'"#;
+        run_script(cluster, 0, script).await.map(drop)
+    });
 }
