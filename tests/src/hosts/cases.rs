@@ -14,6 +14,7 @@ pub const THREE_HOSTS: &[Case] = &[
     ("migration", migration),
     ("power-cut", power_cut),
     ("ups", ups),
+    ("overload", overload),
     ("power-buttons", power_buttons),
     ("last-host", last_host),
     ("freeze", freeze),
@@ -22,7 +23,6 @@ pub const THREE_HOSTS: &[Case] = &[
     ("file-systems", |cluster, _| {
         cluster.run(0, "use_other_file_systems").map(drop)
     }),
-    ("overload", overload),
     ("vlan", vlan),
     ("firewalls", |cluster, _| {
         cluster.run(cluster.db_host()?, "add_firewalls").map(drop)
@@ -41,7 +41,7 @@ pub const WITNESS: &[Case] = &[
     ("witness-sandbox", sandbox),
     ("witness-freeze", freeze),
     ("qemu-upgrade", qemu_upgrade),
-    ("witness-power-buttons", power_buttons),
+    ("limited-kernel", limited_kernel),
 ];
 
 /// The second part removes a host for good.
@@ -217,18 +217,19 @@ fn reboot(cluster: &Cluster, _: &mut Report) -> Result<()> {
         .map(drop)
 }
 
-/// The disk is limited, so that the emulated processor can saturate it.
+/// One host after the other. Its disk is limited, so that the emulated processor can saturate it.
 fn overload(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    let host = cluster.db_host()?;
-    cluster
-        .metal
-        .monitor(host, "block_set_io_throttle disk 30000000 0 0 500 0 0")?;
-    let output = cluster.run(host, "overload");
-    cluster.metal.monitor(host, "block_set_io_throttle disk 0 0 0 0 0 0")?;
-    let output = output?;
-    let fences = last_number(&output, "fenced after:")? - last_number(&output, "fenced before:")?;
-    report.false_fences += fences;
-    ensure!(fences == 0, "{output}");
+    for host in ALL {
+        cluster
+            .metal
+            .monitor(host, "block_set_io_throttle disk 30000000 0 0 500 0 0")?;
+        let output = cluster.run(host, "overload");
+        cluster.metal.monitor(host, "block_set_io_throttle disk 0 0 0 0 0 0")?;
+        let output = output?;
+        let fences = last_number(&output, "fenced after:")? - last_number(&output, "fenced before:")?;
+        report.false_fences += fences;
+        ensure!(fences == 0, "{output}");
+    }
     Ok(())
 }
 
@@ -265,5 +266,19 @@ fn qemu_upgrade(cluster: &Cluster, report: &mut Report) -> Result<()> {
     without_restart(cluster, || {
         cluster.run_on(&[0, 1], "apt-get install --yes --no-install-recommends /srv/qemu/*.deb")
     })?;
+    migration(cluster, report)
+}
+
+/// All power buttons are pressed, and the hosts boot without Landlock, cgroup v2 and vhost-net.
+fn limited_kernel(cluster: &Cluster, report: &mut Report) -> Result<()> {
+    let arguments = "lsm=yama systemd.unified_cgroup_hierarchy=0 module_blacklist=vhost_net";
+    for host in ALL {
+        cluster.metal.set_kernel_arguments(host, arguments)?;
+    }
+    power_buttons(cluster, report)?;
+    cluster.run(
+        0,
+        "soon says 'no Landlock.*no CPU weights.*without vhost-net' plasmavmc doctor",
+    )?;
     migration(cluster, report)
 }

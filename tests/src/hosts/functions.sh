@@ -100,14 +100,21 @@ simulate_empty_battery() {
 }
 
 overload() {
-    guest db 'for job in "dd if=/dev/zero of=/dev/null count=99999" "dd if=/dev/zero of=/dev/vda bs=64k seek=64 oflag=direct"; do
+    all_fences() { echo $(($(fences alpha) + $(fences beta) + $(fences gamma))); }
+    local vm=db
+    if [[ $(field db host) != $HOSTNAME ]]; then
+        vm=hog
+        micro hog --host $HOSTNAME --replicas 1 --disk pool=default,size=16M
+    fi
+    guest $vm 'for job in "dd if=/dev/zero of=/dev/null count=99999" "dd if=/dev/zero of=/dev/vda bs=64k seek=64 oflag=direct"; do
         setsid timeout 300 sh -c "while :; do $job; done" </dev/null >/dev/null 2>&1 &
     done'
-    echo "fenced before: $(fences $HOSTNAME)."
+    echo "fenced before: $(all_fences)."
     systemd-run --wait --quiet -p OOMPolicy=continue stress-ng --timeout 300 --temp-path /var/tmp \
         --cpu 16 --vm 2 --vm-bytes 98% --vm-keep --hdd 2 --hdd-bytes 512M --hdd-opts fsync || true
     is_protected
-    echo "fenced after: $(fences $HOSTNAME)."
+    echo "fenced after: $(all_fences)."
+    [[ $vm == db ]] || plasmavmc vm delete $vm --force
 }
 
 use_other_file_systems() {

@@ -81,6 +81,14 @@ impl MetalLab {
         Ok(())
     }
 
+    /// Takes effect when the machine is next switched on.
+    pub fn set_kernel_arguments(&self, host: usize, arguments: &str) -> Result<()> {
+        Ok(std::fs::write(
+            self.lab[host].disk().join("kernel-arguments"),
+            arguments,
+        )?)
+    }
+
     fn machine(&self, host: usize) -> Option<Process> {
         self.machines.lock()[host].clone()
     }

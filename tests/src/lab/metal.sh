@@ -6,7 +6,7 @@ cd "$DISK"
 if [ ! -e disk.qcow2 ]; then
     qemu-img create -q -f qcow2 -F raw -b "$IMAGE/disk.raw" disk.qcow2
     mkfifo monitor.in
-    touch monitor.out
+    touch monitor.out kernel-arguments
     ip address flush dev eth0
     ip tuntap add cable mode tap
     ip link add wire up type bridge
@@ -19,7 +19,7 @@ QEMU_MODULE_DIR=$libraries/qemu exec "$libraries/ld-linux-x86-64.so.2" --library
     -nodefaults -display none -serial stdio -monitor pipe:monitor -uuid "00000000-1ab0-4000-8000-00000000000$INDEX" \
     -machine q35,sata=off,smbus=off,i8042=off -accel tcg,tb-size=512 -cpu max -m 2048 \
     -kernel "$IMAGE/kernel" -initrd "$IMAGE/initrd" \
-    -append "root=/dev/vda ro console=ttyS0 quiet mitigations=off nokaslr norandmaps no5lvl cryptomgr.notests systemd.hostname=$NAME" \
+    -append "root=/dev/vda ro console=ttyS0 quiet mitigations=off nokaslr norandmaps no5lvl cryptomgr.notests systemd.hostname=$NAME $(cat kernel-arguments)" \
     -netdev tap,id=net,ifname=cable,script=no,downscript=no \
     -device "virtio-net-pci,netdev=net,addr=$(printf %x "1$INDEX"),romfile=,mac=52:54:00:77:00:0$INDEX" \
     -drive if=none,id=disk,format=qcow2,cache=unsafe,discard=unmap,file=disk.qcow2 \
