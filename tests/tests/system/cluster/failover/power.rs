@@ -298,6 +298,9 @@ mod slow {
                 "plasmavmc host drain h3; soon refuses '' says 'replicas +protected' plasmavmc vm get degraded",
             )
             .await?;
+            // Without its pool, the replica stays out of sync.
+            cluster.lab()[2].power_on()?;
+            cluster.lab()[2].hide_directory(&cluster.server_dir(2).join("pools/default"))?;
             cluster.boot_host(2)?;
             let script = "soon says '3 of 3 online' plasmavmc cluster status
                 soon refuses 'degraded is not in sync' plasmavmc host reboot h1 --no-wait
@@ -306,7 +309,7 @@ mod slow {
             cluster.obey_power_command(1, "reboot").await?;
             cluster.boot_host(1)?;
             let script = "soon says 'waiting is not running yet' plasmavmc op get $(plasmavmc op list | awk '/reboot/ { print $1 }')
-                says 'free .* h2' plasmavmc vm list";
+                says 'free .* h2' plasmavmc vm list; refuses '' says 'replicas +protected' plasmavmc vm get degraded";
             run_script(cluster, 0, script).await.map(drop)
         });
     }
