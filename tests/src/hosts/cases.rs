@@ -209,6 +209,10 @@ fn reboot(cluster: &Cluster, _: &mut Report) -> Result<()> {
         "{} did not get its VM back",
         HOST_NAMES[host]
     );
+    cluster.run_on(
+        &ALL,
+        "says 'kvm_amd.*Started plasmavmc-server' journalctl -b --grep 'kvm_amd|Started plasmavmc'",
+    )?;
     cluster
         .run_on(
             &[0, 1],
