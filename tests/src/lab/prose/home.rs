@@ -131,16 +131,24 @@ impl DocsLab {
         self.run_script(host, &format!("install -m 755 '{}' '{path}'", file.display()))
     }
 
-    /// Waits until only PID 1 runs on a host.
+    /// Waits until all processes of a host but PID 1 have ended or were killed.
     #[expect(clippy::disallowed_methods, reason = "polled, up to a deadline")]
     pub fn until_no_processes(&self, host: usize, timeout: Duration) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let found = self.processes(host);
+            let mut found = self.processes(host);
+            found.retain(|pid, _| !was_killed(*pid));
             if found.len() <= 1 {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < timeout, "these still run: {found:?}");
+            let describe = |pid| {
+                ["stat", "wchan", "cmdline"].map(|file| std::fs::read_to_string(format!("/proc/{pid}/{file}")).ok())
+            };
+            ensure!(
+                begun.elapsed() < timeout,
+                "these still run: {:?}",
+                Vec::from_iter(found.keys().map(describe))
+            );
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -349,4 +357,14 @@ impl CommandBlock {
         }
         Ok(())
     }
+}
+
+/// Where nested virtualization is broken, the kernel may hold the killed QEMU of the KVM test for a long time.
+fn was_killed(pid: u32) -> bool {
+    const SIGKILL_MASK: u64 = 1 << 8;
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:\t")?, 16).ok());
+    status.contains("State:\tZ") || pending.is_none_or(|signals| signals & SIGKILL_MASK != 0)
 }
