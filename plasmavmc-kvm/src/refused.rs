@@ -124,8 +124,6 @@ pub enum PreflightReason {
     UnsafeText { text: String, problem: &'static str },
     #[error("does not fit: machine type {machine} supports at most {capacity}")]
     NoSlot { machine: MachineType, capacity: u8 },
-    #[error("is a bus that does not support replicas")]
-    BusNotReplicable,
     #[error("cannot be plugged into a running VM: {problem}")]
     NotHotPluggable { problem: &'static str },
 }
@@ -231,7 +229,7 @@ impl PreflightReason {
             Self::TapCountMismatch { .. } => "Create one descriptor for each queue.".to_owned(),
             Self::UnsafeText { .. } => "Rename it.".to_owned(),
             Self::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
-            Self::BusNotReplicable => "Use virtio_blk.".to_owned(),
+
             Self::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
         }
     }

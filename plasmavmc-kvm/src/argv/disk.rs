@@ -11,7 +11,7 @@ use super::names::{backing_nodes, disk_device_id, disk_node, file_node, layer_no
 use super::option::{QemuObject, path_text};
 use super::slots::PciAddress;
 use super::{ImageMedium, VmResources, VolumeLayer};
-use crate::refused::{FormatName, PreflightError, PreflightReason};
+use crate::refused::{FormatName, PreflightError};
 
 /// The number of drives that one SATA controller supports.
 const PORTS_PER_SATA: usize = 6;
@@ -212,10 +212,6 @@ pub(super) fn drive_nodes(
 ) -> Result<Vec<QemuObject>, PreflightError> {
     let mut nodes = disk_nodes(&disk.clone().with_default_aio(resources.default_aio), field, resources)?;
     if resources.copies && is_replicable(disk) {
-        // Under a SCSI controller with a thread of its own, QEMU 7.2 aborts when a replica joins.
-        if disk.bus != DiskBus::VirtioBlk {
-            return Err(PreflightReason::BusNotReplicable.for_field(format!("{field}.bus")));
-        }
         nodes.push(top_node_object(disk, &disk_node(&disk.name)));
     }
     Ok(nodes)

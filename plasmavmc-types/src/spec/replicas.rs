@@ -1,6 +1,6 @@
 //! Which VMs can have replicas of their disks.
 
-use super::{DiskBus, DiskCache, VmSpecFields};
+use super::{DiskCache, VmSpecFields};
 use crate::invalid::Validator;
 
 pub(super) const MAX_REPLICAS: u32 = 2;
@@ -25,9 +25,6 @@ pub(super) fn validate_replicas(fields: &VmSpecFields, checks: &mut Validator) {
         let field = |name: &str| format!("disks[{index}].{name}");
         checks.require(disk.own_volume().is_some(), field("location"), || {
             "is a host file, but only volumes in pools are replicated".to_owned()
-        });
-        checks.require(disk.bus == DiskBus::VirtioBlk, field("bus"), || {
-            "must be virtio_blk for a replicated VM".to_owned()
         });
         checks.require(disk.cache != DiskCache::Unsafe, field("cache"), || {
             "is unsafe, which never flushes: a replicated VM requires another cache mode".to_owned()

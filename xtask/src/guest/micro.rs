@@ -32,6 +32,7 @@ const LATE_MODULES: &[&str] = &[
     "virtio_blk",
     "virtio_net",
     "virtio_scsi",
+    "ahci",
     "sd_mod",
     "virtio_rng",
     "virtio_balloon",

@@ -157,25 +157,18 @@ fn a_path_that_means_something_else_to_qemu_is_refused() {
 }
 
 #[test]
-fn a_disk_that_can_have_replicas_is_on_virtio_blk() {
-    let check = |bus: DiskBus, copies: bool, is_accepted: bool| {
+fn a_disk_on_any_bus_can_have_replicas() {
+    for bus in [DiskBus::VirtioBlk, DiskBus::VirtioScsi, DiskBus::Sata] {
         let mut fields = VmSpecFields::new(VmName::new("vm").unwrap(), 1, 64);
         let mut disk = Disk::new(label("root"), file("/a"), 8);
         disk.bus = bus;
         fields.disks = vec![disk];
         let placed = VmResources {
-            copies,
+            copies: true,
             ..VmResources::default()
         };
         let host = host(QemuVersion::MIN_SUPPORTED, Accelerator::Tcg);
         let line = command_line(&VmSpec::new(fields).unwrap(), id(), &host, &placed);
-        assert_eq!(line.is_ok(), is_accepted, "{bus:?}");
-        if let Err(refused) = line {
-            assert_eq!(refused.field, "disks[0].bus");
-        }
-    };
-    for bus in [DiskBus::VirtioBlk, DiskBus::VirtioScsi, DiskBus::Sata] {
-        check(bus, false, true);
-        check(bus, true, bus == DiskBus::VirtioBlk);
+        assert!(line.is_ok(), "{bus:?}");
     }
 }
