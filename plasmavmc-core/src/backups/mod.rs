@@ -422,7 +422,7 @@ pub fn incremental_base(
     size_bytes: u64,
     saved_bytes: Option<u64>,
 ) -> Option<OperationId> {
-    let is_same = *last.volumes.get(disk.name.as_str())? == disk.own_volume()? && saved_bytes == Some(size_bytes);
+    let is_same = *last.volumes.get(disk.name.as_str())? == disk.own_volume()? && saved_bytes? <= size_bytes;
     is_same.then_some(last.job)
 }
 

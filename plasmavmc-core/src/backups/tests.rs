@@ -143,8 +143,8 @@ fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
     let (root, mut last) = (disk("root"), backed_up(0).last.unwrap());
     assert_eq!(incremental_base(&last, &root, 8, Some(8)), None);
     last.volumes.insert("root".to_owned(), root.own_volume().unwrap());
-    let since = [Some(8), Some(4), None].map(|saved_bytes| incremental_base(&last, &root, 8, saved_bytes));
-    assert_eq!(since, [Some(last.job), None, None]);
+    let since = [Some(8), Some(4), Some(9), None].map(|saved_bytes| incremental_base(&last, &root, 8, saved_bytes));
+    assert_eq!(since, [Some(last.job), Some(last.job), None, None]);
     let swapped = Disk {
         name: root.name,
         ..disk("other")
