@@ -34,7 +34,7 @@ pub struct DiskContext {
     pub qemu_img: QemuImg,
     pub images: ImageManager,
     pub cache: Cache,
-    pub vm_locks: VmDiskLocks,
+    pub vm_locks: Arc<VmDiskLocks>,
     /// The settings of the server with these names.
     pub storage_address: Option<IpAddr>,
     pub resync_mb: Option<NonZeroU64>,

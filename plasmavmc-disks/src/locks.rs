@@ -10,32 +10,54 @@ use plasmavmc_types::VmId;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 #[derive(Debug, Default)]
-pub struct VmDiskLocks(parking_lot::Mutex<BTreeMap<VmId, Weak<Mutex<()>>>>);
+pub struct VmDiskLocks {
+    locks: PerVm<Mutex<()>>,
+    merge_inhibitors: PerVm<()>,
+}
+
+/// A value for each VM, which exists as long as somebody holds it.
+#[derive(Debug, Default)]
+struct PerVm<T>(parking_lot::Mutex<BTreeMap<VmId, Weak<T>>>);
 
 #[derive(Debug)]
 pub struct VmDiskLock(OwnedMutexGuard<()>);
 
-impl VmDiskLocks {
-    fn mutex(&self, vm: VmId) -> Arc<Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(vm, Arc::downgrade(&lock));
-        lock
+impl<T: Default> PerVm<T> {
+    fn get(&self, vm: VmId) -> Arc<T> {
+        let mut values = self.0.lock();
+        values.retain(|_, value| value.strong_count() > 0);
+        let value = values.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+        values.insert(vm, Arc::downgrade(&value));
+        value
     }
 
+    fn is_held(&self, vm: VmId) -> bool {
+        self.0.lock().get(&vm).is_some_and(|value| value.strong_count() > 0)
+    }
+}
+
+impl VmDiskLocks {
     /// Does not wait long: long-running holders poll [`VmDiskLock::has_waiters`], and all steps have deadlines.
     pub async fn lock(&self, vm: VmId) -> VmDiskLock {
-        VmDiskLock(self.mutex(vm).lock_owned().await)
+        VmDiskLock(self.locks.get(vm).lock_owned().await)
     }
 
     /// For work that can be done later.
     pub fn try_lock(&self, vm: VmId) -> Option<VmDiskLock> {
-        self.mutex(vm).try_lock_owned().ok().map(VmDiskLock)
+        self.locks.get(vm).try_lock_owned().ok().map(VmDiskLock)
     }
 
     pub fn is_locked(&self, vm: VmId) -> bool {
-        self.0.lock().get(&vm).is_some_and(|lock| lock.strong_count() > 0)
+        self.locks.is_held(vm)
+    }
+
+    /// Keeps merges from starting until the result is dropped. [`Self::lock`] then cancels one that is running.
+    pub fn inhibit_merges(&self, vm: VmId) -> Arc<()> {
+        self.merge_inhibitors.get(vm)
+    }
+
+    pub fn are_merges_inhibited(&self, vm: VmId) -> bool {
+        self.merge_inhibitors.is_held(vm)
     }
 }
 

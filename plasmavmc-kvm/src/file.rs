@@ -8,8 +8,6 @@ use std::path::Path;
 pub const QMP_SOCKET: &str = "qmp.sock";
 /// The second monitor of a QEMU whose disks can have replicas.
 pub const REPLICATION_SOCKET: &str = "copies.sock";
-/// QEMU offers the content of its disks here while it is compared with that of a replica.
-pub const NBD_EXPORT_SOCKET: &str = "content.sock";
 /// We listen; QEMU is the client.
 pub const AGENT_SOCKET: &str = "qga.sock";
 /// We listen; QEMU is the client.

@@ -109,7 +109,7 @@ impl LayerChain {
         if !layers.iter().map(|layer| self.node_name(layer)).eq(open) {
             return Err(LayerError::ChainMismatch(self.disk.name.clone()));
         }
-        self.run_volume_io(files::remove_unused).await?;
+        self.run_volume_io(files::remove_unfinished_seal).await?;
         Ok(layers)
     }
 
@@ -178,7 +178,12 @@ pub async fn commit_seals(qmp: &Qmp, prepared: Vec<PreparedSeal>) -> Result<(), 
 /// Seals a volume that nobody has open.
 pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, tag: &str) -> Result<(), LayerError> {
     let path = volume.to_owned();
-    if blocking_io(move || files::read_chain(&path)).await?.len() >= MAX_LAYERS {
+    let flush = move || {
+        files::remove_unfinished_seal(&path)?;
+        std::fs::File::open(&path)?.sync_all()?;
+        files::read_chain(&path)
+    };
+    if blocking_io(flush).await?.len() >= MAX_LAYERS {
         return Err(LayerError::TooManyLayers(disk.clone()));
     }
     let unused = crate::images::check_unused(volume).await;

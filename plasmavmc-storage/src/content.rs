@@ -5,11 +5,9 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
-use std::process::Stdio;
 
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
-use plasmavmc_kvm::tool::Tool;
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 
@@ -51,50 +49,80 @@ pub struct DiskWriter {
 }
 
 impl DiskTools {
-    /// Returns a `qemu-img` that may read a disk, and its name for the disk.
-    async fn reader_for(&self, disk: &Disk, placed: &VmResources) -> Result<(Tool, String), ReplicaError> {
+    /// Calls `visit` for all extents of a disk, and returns its size.
+    pub(crate) async fn map(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        visit: impl FnMut(&Extent),
+    ) -> Result<u64, ReplicaError> {
         let verified = VerifiedDisk::verify(disk, placed).await?;
-        Ok((
-            self.qemu_img.tool().files(verified.files()?, Access::Read),
-            verified.qemu_img_name()?,
-        ))
+        let (path, _) = placed.resolve_image("disk", &disk.location)?;
+        let qemu_img = self.qemu_img.tool().files(verified.files()?, Access::Read);
+        map::extents(qemu_img, &verified.qemu_img_name()?, visit)
+            .await
+            .map_err(ReplicaError::io("read", path))
     }
 
-    /// Also returns the offsets of the blocks that have data; with `newest`, of those allocated in that many top
-    /// layers.
+    /// The offsets of the blocks that overlap a matching extent.
+    async fn matching_blocks(
+        &self,
+        (disk, placed): &(Disk, VmResources),
+        block_bytes: u64,
+        matches: fn(&Extent) -> bool,
+    ) -> Result<BTreeSet<u64>, ReplicaError> {
+        let mut blocks = BTreeSet::new();
+        self.map(disk, placed, |extent| {
+            if matches(extent) {
+                blocks.extend(extent.blocks(block_bytes));
+            }
+        })
+        .await?;
+        Ok(blocks)
+    }
+
+    /// Also returns the offsets of the blocks that have data; with `changed`, of those that one of these layers has.
     async fn export_and_map(
         &self,
         disk: &Disk,
         placed: &VmResources,
-        newest: Option<usize>,
+        changed: Option<&[VolumeLayer]>,
     ) -> Result<(LocalExport, PathBuf, BTreeSet<u64>), ReplicaError> {
-        let field = format!("disks[{}]", disk.name);
-        let path = placed.resolve_image(&field, &disk.location)?.0.to_owned();
-        let (qemu_img, name) = self.reader_for(disk, placed).await?;
-        let passes = |extent: &Extent| newest.map_or(!extent.zero, |newest| extent.depth < newest);
-        let mapped = map::matching_blocks(qemu_img, Stdio::null(), &name, BLOCK_BYTES, passes).await;
-        let (size_bytes, blocks) = mapped.map_err(ReplicaError::io("read", &path))?;
-        let export = replicas::export_locally(disk, placed, !disk.read_only).await?;
-        match export.nbd.size_bytes == size_bytes {
-            true => Ok((export, path, blocks)),
-            false => Err(ReplicaError::io("read", &path)(io::Error::other(
-                "the file size changed",
-            ))),
+        let path = placed
+            .resolve_image(&format!("disks[{}]", disk.name), &disk.location)?
+            .0
+            .to_owned();
+        let mut blocks = match changed {
+            None => {
+                self.matching_blocks(&(disk.clone(), placed.clone()), BLOCK_BYTES, |extent| !extent.zero)
+                    .await?
+            }
+            Some(_) => BTreeSet::new(),
+        };
+        for layer in changed.unwrap_or_default().chunks(1) {
+            let alone = without_backing(disk, placed, layer);
+            blocks.extend(
+                self.matching_blocks(&alone, BLOCK_BYTES, |extent| extent.present)
+                    .await?,
+            );
         }
+        let export = replicas::export_locally(disk, placed, !disk.read_only).await?;
+        blocks.retain(|start| *start < export.nbd.size_bytes);
+        Ok((export, path, blocks))
     }
 
-    /// Opens sealed layers. `newest`: read only the changes in that many top layers.
+    /// Opens sealed layers. `changed`: read only the blocks that one of these layers has.
     pub async fn open_reader(
         &self,
         disk: &Disk,
         placed: &VmResources,
-        newest: Option<usize>,
+        changed: Option<&[VolumeLayer]>,
     ) -> Result<DiskReader, ReplicaError> {
         let disk = Disk {
             read_only: true,
             ..disk.clone()
         };
-        let (export, path, blocks) = self.export_and_map(&disk, placed, newest).await?;
+        let (export, path, blocks) = self.export_and_map(&disk, placed, changed).await?;
         Ok(DiskReader { export, path, blocks })
     }
 
@@ -105,20 +133,10 @@ impl DiskTools {
         placed: &VmResources,
         [upper, lower]: [&VolumeLayer; 2],
     ) -> Result<u64, ReplicaError> {
-        let alone = &Disk {
-            backing: Vec::new(),
-            ..disk.clone()
-        };
         let clusters = async |layer: &VolumeLayer| {
-            let placed = placed.with_image_files(&disk.location, &layer.path, std::slice::from_ref(layer));
-            let (qemu_img, name) = self.reader_for(alone, &placed).await?;
-            let mapped = map::matching_blocks(qemu_img, Stdio::null(), &name, QCOW2_CLUSTER_BYTES as u64, |extent| {
-                !extent.zero
-            });
-            mapped
+            let alone = without_backing(disk, placed, std::slice::from_ref(layer));
+            self.matching_blocks(&alone, QCOW2_CLUSTER_BYTES as u64, |extent| !extent.zero)
                 .await
-                .map(|(_, clusters)| clusters)
-                .map_err(ReplicaError::io("read", &layer.path))
         };
         let (upper, lower) = (clusters(upper).await?, clusters(lower).await?);
         Ok((upper.difference(&lower).count() * QCOW2_CLUSTER_BYTES) as u64)
@@ -127,23 +145,40 @@ impl DiskTools {
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
     pub async fn create_writer(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
         replicas::create(&self.qemu_img, disk, placed).await?;
-        let disk = Disk {
-            // With the guest's own mode, a flush may do nothing, or every write may wait for one.
-            cache: if disk.cache.is_direct() {
-                DiskCache::None
-            } else {
-                DiskCache::Writeback
-            },
-            aio: Some(DiskAio::Threads),
-            discard: DiskDiscard::Unmap,
-            ..disk.clone()
-        };
+        let disk = for_bulk_writes(disk);
         let (export, path, inherited) = self.export_and_map(&disk, placed, None).await?;
         Ok(DiskWriter {
             export,
             path,
             inherited,
         })
+    }
+}
+
+pub(crate) fn for_bulk_writes(disk: &Disk) -> Disk {
+    Disk {
+        // With the guest's own mode, a flush may do nothing, or every write may wait for one.
+        cache: if disk.cache.is_direct() {
+            DiskCache::None
+        } else {
+            DiskCache::Writeback
+        },
+        aio: Some(DiskAio::Threads),
+        discard: DiskDiscard::Unmap,
+        ..disk.clone()
+    }
+}
+
+/// A read-only disk that consists only of these layers.
+pub(crate) fn without_backing(disk: &Disk, placed: &VmResources, layers: &[VolumeLayer]) -> (Disk, VmResources) {
+    let alone = Disk {
+        read_only: true,
+        backing: Vec::new(),
+        ..disk.clone()
+    };
+    match layers.first() {
+        Some(newest) => (alone, placed.with_image_files(&disk.location, &newest.path, layers)),
+        None => (alone, placed.clone()),
     }
 }
 

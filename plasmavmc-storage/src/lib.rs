@@ -14,6 +14,7 @@
 pub mod backups;
 pub mod catalogue;
 pub mod content;
+pub mod delta;
 pub mod fetch;
 pub mod import;
 mod map;

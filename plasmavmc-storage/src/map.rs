@@ -1,6 +1,5 @@
 //! Asks `qemu-img` where a disk has data.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::process::Stdio;
 use std::time::Duration;
@@ -19,46 +18,45 @@ const MAP_TIMEOUT: Duration = Duration::from_secs(1800);
 /// One line of `qemu-img map`.
 #[derive(Debug, Deserialize)]
 pub struct Extent {
-    start: u64,
-    length: u64,
-    /// Which layer has it; 0 is the newest.
-    pub depth: usize,
+    pub start: u64,
+    pub length: u64,
+    /// Whether a layer has it, as data or as zeros.
+    pub present: bool,
     pub zero: bool,
 }
 
-/// The size of a disk, and the offsets of its blocks of `block_bytes` that overlap a matching extent.
-pub async fn matching_blocks(
-    qemu_img: Tool,
-    input: Stdio,
-    name: &str,
-    block_bytes: u64,
-    matches: impl Fn(&Extent) -> bool,
-) -> io::Result<(u64, BTreeSet<u64>)> {
+impl Extent {
+    /// The offsets of the blocks that it overlaps.
+    pub fn blocks(&self, block_bytes: u64) -> impl Iterator<Item = u64> {
+        (self.start - self.start % block_bytes..self.start + self.length).step_by(block_bytes as usize)
+    }
+}
+
+/// Calls `visit` for all extents of a disk, in order, and returns its size.
+pub async fn extents(qemu_img: Tool, name: &str, mut visit: impl FnMut(&Extent)) -> io::Result<u64> {
     let mut child = qemu_img
         .command()
         .await?
         .args(["map", "--output=json", "--force-share", name])
-        .stdin(input)
+        .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .launch()
         .await?;
     let mut lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?).lines();
     let mapped = async {
-        let (mut end, mut blocks) = (0, BTreeSet::new());
+        let mut end = 0;
         while let Some(line) = lines.next_line().await? {
             let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
             if extent.start != end {
                 return Err(io::Error::other("the qemu-img map does not cover the whole disk"));
             }
             end += extent.length;
-            if matches(&extent) {
-                blocks.extend((extent.start - extent.start % block_bytes..end).step_by(block_bytes as usize));
-            }
+            visit(&extent);
         }
         let stderr = read_stderr(child.stderr.take()).await?;
         match child.wait().await?.success() {
-            true => Ok((end, blocks)),
+            true => Ok(end),
             false => Err(io::Error::other(stderr)),
         }
     };

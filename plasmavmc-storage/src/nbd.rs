@@ -22,6 +22,7 @@ const REPLY_MAGIC: u32 = 0x6744_6698;
 const CMD_READ: u32 = 0;
 const CMD_WRITE: u32 = 1;
 const CMD_FLUSH: u32 = 3;
+const CMD_WRITE_ZEROES: u32 = 6;
 
 #[derive(Debug)]
 pub struct NbdClient {
@@ -64,6 +65,14 @@ impl NbdClient {
 
     pub async fn write(&mut self, start: u64, part: &[u8]) -> io::Result<()> {
         with_timeout(REQUEST_TIMEOUT, self.request(CMD_WRITE, start, part.len(), part)).await
+    }
+
+    pub async fn write_zeros(&mut self, start: u64, length: u32) -> io::Result<()> {
+        with_timeout(
+            REQUEST_TIMEOUT,
+            self.request(CMD_WRITE_ZEROES, start, length as usize, &[]),
+        )
+        .await
     }
 
     pub async fn flush(&mut self) -> io::Result<()> {

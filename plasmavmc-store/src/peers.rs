@@ -47,14 +47,24 @@ pub async fn call<T, F>(
 where
     F: Future<Output = Result<Response<T>, Status>> + Send,
 {
+    await_response(call_timeout, call(connect(tls, address, ConnectOptions::default())?)).await
+}
+
+/// A client for streams that may fill a slow link. Its keepalive pings queue behind megabytes of data.
+pub fn bulk_client(tls: &Arc<ClientConfig>, address: &Address) -> Result<NodeRpcClient, Status> {
     let options = ConnectOptions {
-        tls: Some(Arc::clone(tls)),
+        keepalive_timeout: Duration::from_secs(120),
         ..ConnectOptions::default()
     };
+    connect(tls, address, options)
+}
+
+fn connect(tls: &Arc<ClientConfig>, address: &Address, mut options: ConnectOptions) -> Result<NodeRpcClient, Status> {
+    options.tls = Some(Arc::clone(tls));
     let channel = transport::connect(address.as_str(), &options);
     let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
     let service = channel.map_err(|error| Status::from_error(Box::new(error)));
-    await_response(call_timeout, call(NodeClient::new(BoxCloneSyncService::new(service)))).await
+    Ok(NodeClient::new(BoxCloneSyncService::new(service)))
 }
 
 /// Calls the service Node of this server without the network, so it also works on a host that is cut off. The limits of
@@ -85,7 +95,7 @@ where
     .await
 }
 
-async fn await_response<T>(
+pub async fn await_response<T>(
     call_timeout: Duration,
     call: impl Future<Output = Result<Response<T>, Status>> + Send,
 ) -> Result<T, Status> {

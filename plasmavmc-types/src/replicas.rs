@@ -33,9 +33,9 @@ pub struct Replica {
     pub boot: Option<BootId>,
     /// The epoch that opened its current export. A number is never used again, so a late write finds no export.
     pub export: ReplicaEpoch,
-    /// Whether it needs a full comparison to be in sync again, because the differences are unknown.
+    /// While it is syncing: it has no older data that a guest could use.
     #[serde(rename = "full")]
-    pub needs_full_sync: bool,
+    pub is_incomplete: bool,
     /// Whether its host deletes it as soon as two other replicas are in sync.
     #[serde(rename = "drop")]
     pub is_surplus: bool,
@@ -45,6 +45,11 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Whether it lacks writes, but is consistent as of an earlier time.
+    pub fn is_stale(&self) -> bool {
+        self.state == ReplicaState::OutOfSync || self.state == ReplicaState::Syncing && !self.is_incomplete
+    }
+
     /// A replica that is in sync during this boot of its host.
     pub fn in_sync(id: ReplicaEpoch, boot: BootId, export: ReplicaEpoch) -> Self {
         Self {
@@ -52,7 +57,7 @@ impl Replica {
             state: ReplicaState::InSync,
             boot: Some(boot),
             export,
-            needs_full_sync: false,
+            is_incomplete: false,
             is_surplus: false,
             left_at_ms: 0,
         }
@@ -68,7 +73,7 @@ pub enum ReplicaState {
     /// Stale: it lacks writes, but is consistent as of an earlier time.
     #[serde(rename = "out")]
     OutOfSync,
-    /// Syncing or still empty: inconsistent, so no guest may read it.
+    /// Receiving what it lacks. Its older data, if it has any, stays unchanged until that is complete.
     #[serde(rename = "copying")]
     Syncing,
     /// It may have data that the VM lacks, because an operator accepted an older replica or recovered the cluster. Its

@@ -29,6 +29,12 @@ pub struct RestorePoints {
     /// Why hosts cannot merge unreferenced layers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub merge_problems: BTreeMap<HostId, String>,
+    /// The seals that all hosts keep for the resync of each replica, oldest first.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub checkpoints: BTreeMap<HostId, Vec<OperationId>>,
+    /// The seals that the replicas made at the same moment as the primary.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub replica_seals: BTreeSet<OperationId>,
 }
 
 /// The disks of a VM as they were before a restore or a revert. Users see them as a snapshot.

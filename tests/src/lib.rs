@@ -15,6 +15,7 @@ pub mod networks;
 pub mod operations;
 pub mod page;
 pub mod replicas;
+pub mod resync;
 pub mod snapshots;
 pub mod store;
 pub mod vms;

@@ -322,16 +322,16 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   }
   await audit(page);
   await page.presses('Revert to one');
-  await page.sees('and all later snapshots: two.');
+  await page.sees('Later snapshots are kept.');
   await page.presses('Revert');
-  await page.row('two').waitFor({ state: 'detached' });
-  await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
-  await page.presses('Delete one');
-  await page.presses('Delete');
-  await page.getByRole('button', { name: 'Delete one' }).waitFor({ state: 'detached' });
-  await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
-  await page.presses('Delete undo');
-  await page.presses('Delete');
+  for (const name of ['undo', 'two', 'one']) {
+    const button = page.getByRole('button', { name: `Delete ${name}` });
+    await button.waitFor();
+    await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
+    await page.presses(`Delete ${name}`);
+    await page.presses('Delete');
+    await button.waitFor({ state: 'detached' });
+  }
   await page.sees('No snapshots.');
 
   await page.follows('Backups');

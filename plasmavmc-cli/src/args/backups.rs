@@ -36,7 +36,7 @@ pub enum SnapshotCommand {
         #[arg(value_parser = parse_vm)]
         vm: String,
     },
-    /// Revert the disks to a snapshot and delete all later snapshots. A running VM is powered off
+    /// Revert the disks to a snapshot. Later snapshots are kept. A running VM is powered off
     /// and restarted
     ///
     /// The replaced disks are kept as the snapshot 'undo' for one day, or until the next revert or

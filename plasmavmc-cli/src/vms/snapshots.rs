@@ -81,16 +81,15 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             screen.print_list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
         }
         SnapshotCommand::Revert { vm, name, yes } => {
-            let mut snapshots = fetch_all(context, &vm).await?;
+            let snapshots = fetch_all(context, &vm).await?;
             if name != UNDO_SNAPSHOT {
                 warn_undo_replaced(context, &vm, &snapshots);
-                snapshots.retain(|snapshot| snapshot.name != UNDO_SNAPSHOT);
             }
-            let mut from = snapshots.iter().skip_while(|snapshot| snapshot.name != name);
-            if let Some(snapshot) = from.next().filter(|_| !yes) {
-                let later: String = from.map(|later| format!(", and snapshot {}", later.name)).collect();
+            if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.name == name && !yes) {
                 let age = age(now_ms(), snapshot.created_at_ms);
-                confirm(&format!("Discard what {vm} has written in the last {age}{later}?"))?;
+                confirm(&format!(
+                    "Revert {vm} to a snapshot from {age} ago? Data that is in no snapshot is discarded."
+                ))?;
             }
             let request = RevertSnapshotRequest {
                 id: vm.clone(),

@@ -333,7 +333,7 @@ impl<'a> MigrationContext<'a> {
             .get_mut(&self.context.snapshot.host)
             .filter(|_| !placed.record.value.spec().is_replicated())
         {
-            (own.is_surplus, own.needs_full_sync) = (true, true);
+            own.is_surplus = true;
         }
         Some(next)
     }

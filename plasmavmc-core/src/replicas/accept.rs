@@ -42,10 +42,10 @@ pub fn accept_stale_replica(
     let boot = set.boot_id(host).filter(|_| set.has_open_session(host));
     let boot = boot.ok_or_else(|| AcceptReplicaError::HostOffline(name(host)))?;
     let id = match (set.replica(host), files) {
-        (Some(replica), _) if replica.state == ReplicaState::Syncing => {
+        (Some(replica), _) if replica.state == ReplicaState::Syncing && replica.is_incomplete => {
             return Err(AcceptReplicaError::Incomplete(name(host)));
         }
-        (Some(replica), Some(id)) if replica.state == ReplicaState::OutOfSync && replica.id == id => id,
+        (Some(replica), Some(id)) if replica.is_stale() && replica.id == id => id,
         (None, Some(id)) => id,
         _ => return Err(AcceptReplicaError::NoReplica(name(host))),
     };
@@ -53,7 +53,7 @@ pub fn accept_stale_replica(
     let mut newer = Vec::new();
     for (at, replica) in &mut next.replicas {
         // A stale replica may still be newer than files restored from a backup.
-        if is_in(replica) || replica.state == ReplicaState::OutOfSync && set.replica(host).is_none() {
+        if is_in(replica) || replica.is_stale() && set.replica(host).is_none() {
             replica.state = ReplicaState::Diverged;
             newer.push(*at);
         }

@@ -132,7 +132,7 @@ fn add_replica(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
         state: ReplicaState::Syncing,
         boot: None,
         export: next.epoch,
-        needs_full_sync: true,
+        is_incomplete: true,
         is_surplus: false,
         left_at_ms: 0,
     };
@@ -163,17 +163,16 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     })?;
     let mut next = set.next_record()?;
     let mut dropped = match replica.state {
-        ReplicaState::InSync => mark_out_of_sync(replica, true, input.now_ms),
+        ReplicaState::InSync => mark_out_of_sync(replica, input.now_ms),
         _ => *replica,
     };
-    dropped.needs_full_sync = true;
+
     dropped.is_surplus = true;
     next.replicas.insert(*host, dropped);
     Some(set.expect_sessions(set.write_record(next), set.in_sync_except(*host)))
 }
 
-/// Whether dropping this host's replica would lose a snapshot. A snapshot taken while a replica was out of sync never
-/// reaches it.
+/// Whether dropping this host's replica would lose a snapshot. The others may have lost its layers.
 fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
     let points = set.view.vms.get(&set.vm).and_then(|vm| vm.restore_points.as_ref());
     let mut snapshots = points.iter().flat_map(|points| &points.value.snapshots);

@@ -54,9 +54,7 @@ impl<'a> ReplicaSet<'a> {
 pub(crate) fn record_after_migration(mut replicas: ReplicaRecord, to: HostId, now_ms: u64) -> ReplicaRecord {
     for (_, replica) in replicas.replicas.iter_mut().filter(|(host, _)| **host != to) {
         if replica.state == ReplicaState::InSync {
-            *replica = mark_out_of_sync(replica, false, now_ms);
-        } else {
-            replica.needs_full_sync = true;
+            *replica = mark_out_of_sync(replica, now_ms);
         }
     }
     replicas

@@ -138,6 +138,16 @@ impl<'a> ReplicaSet<'a> {
             .filter(|at| self.is_in_sync(*at))
     }
 
+    /// The other replicas that equal the primary's while its guest is paused or off, with the epochs of their exports.
+    pub fn identical_replicas(&self, primary: HostId, is_off: bool) -> Vec<(HostId, ReplicaEpoch)> {
+        let record = &self.replicas.value;
+        let are_identical = self.primary() == primary && if is_off { record.clean } else { record.live };
+        let others = self
+            .set_members_except(primary)
+            .filter(|(host, _)| are_identical && self.is_in_sync(*host));
+        others.map(|(host, replica)| (host, replica.export)).collect()
+    }
+
     /// Whether another host is in sync, or is about to be.
     pub fn has_standby(&self, host: HostId) -> bool {
         self.replicas.value.replicas.iter().any(|(at, replica)| {
@@ -199,6 +209,18 @@ impl<'a> ReplicaSet<'a> {
         })
     }
 
+    /// Whether the cluster was recovered since the replica's last export. It may then be newer than the record says.
+    fn predates_recovery(&self, replica: &Replica) -> bool {
+        replica.export < ReplicaEpoch::generation_floor(self.recovery_generation())
+    }
+
+    /// Invalidates a resync in progress, because the primary's disks change without it.
+    fn restart_resync(&self, replica: &mut Replica, epoch: ReplicaEpoch) {
+        if replica.state == ReplicaState::Syncing && !self.predates_recovery(replica) {
+            replica.export = epoch;
+        }
+    }
+
     fn next_epoch(&self) -> Option<ReplicaEpoch> {
         self.replicas.value.epoch.next_in_generation(self.recovery_generation())
     }
@@ -241,10 +263,10 @@ impl<'a> ReplicaSet<'a> {
 }
 
 /// Returns the replica's entry after it has left the set.
-fn mark_out_of_sync(replica: &Replica, needs_full_sync: bool, now_ms: u64) -> Replica {
+fn mark_out_of_sync(replica: &Replica, now_ms: u64) -> Replica {
     Replica {
         state: ReplicaState::OutOfSync,
-        needs_full_sync,
+        is_incomplete: false,
         left_at_ms: now_ms,
         ..*replica
     }

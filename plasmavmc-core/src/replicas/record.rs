@@ -10,9 +10,10 @@ use super::ReplicaSet;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
+use crate::vms::visible::is_off;
 
 /// The first record of a VM on this host, and the id of its only replica. `live`: its QEMU is running; otherwise it is
-/// about to start. `None`: the VM is deleted, is not placed here, or has a record.
+/// off or about to start. `None`: the VM is deleted, is not placed here, or has a record.
 pub fn create(
     view: &ClusterView,
     vm: VmId,
@@ -63,22 +64,59 @@ pub fn remove(known: &ReplicaSet<'_>) -> Option<Transaction> {
     Some(write.delete(Key::Replicas(known.vm)))
 }
 
-/// Prepares for the primary to replace its files while the VM is off. All other replicas leave the set and get a full
-/// resync at the next start. `None`: the primary's replica is not in the set, or its QEMU's exit is not recorded yet.
+/// Prepares for the primary to replace its files while the VM is off. All other replicas leave the set and
+/// resync. `None`: the primary's replica is not in the set, or its QEMU's exit is not recorded yet.
 pub fn prepare_disk_replacement(known: &ReplicaSet<'_>, write: Transaction, now_ms: u64) -> Option<Transaction> {
     let own = known
         .replica(known.primary())
         .filter(|replica| replica.state == ReplicaState::InSync);
     own.filter(|_| !known.replicas.value.live)?;
-    let mut next = known.next_record()?;
+    let mut next = with_resync(known, |_, _| true, now_ms)?;
     next.clean = false;
-    for (_, replica) in next.replicas.iter_mut().filter(|(host, _)| **host != known.primary()) {
+    Some(known.write_record_with(write, next))
+}
+
+/// Makes the selected replicas resync. Those in the set leave it, and a resync in progress starts again.
+pub(crate) fn request_resync(
+    set: &ReplicaSet<'_>,
+    write: Transaction,
+    is_selected: impl Fn(HostId, ReplicaState) -> bool,
+    now_ms: u64,
+) -> Option<Transaction> {
+    let next = with_resync(set, is_selected, now_ms)?;
+    if next.replicas == set.replicas.value.replicas {
+        return Some(write.expect(Key::Replicas(set.vm), set.replicas.revision));
+    }
+    set.has_open_session(set.primary())
+        .then(|| set.expect_sessions(set.write_record_with(write, next), [set.primary()]))
+}
+
+fn with_resync(
+    set: &ReplicaSet<'_>,
+    is_selected: impl Fn(HostId, ReplicaState) -> bool,
+    now_ms: u64,
+) -> Option<ReplicaRecord> {
+    let mut next = set.next_record()?;
+    next.moving = None;
+    for (host, replica) in &mut next.replicas {
         match replica.state {
-            ReplicaState::InSync => *replica = super::mark_out_of_sync(replica, true, now_ms),
-            _ => replica.needs_full_sync = true,
+            state if *host == set.primary() || !is_selected(*host, state) => {}
+            ReplicaState::InSync => *replica = super::mark_out_of_sync(replica, now_ms),
+            _ => set.restart_resync(replica, next.epoch),
         }
     }
-    Some(known.write_record_with(write, next))
+    Some(next)
+}
+
+/// Whether the VM is off and has all of its disks, so that they can be sent without QEMU.
+pub fn is_at_rest(vm: &VmView) -> bool {
+    let has_disks = vm
+        .record
+        .as_ref()
+        .zip(vm.status.as_ref())
+        .is_some_and(|(record, status)| record.value.spec().own_volumes().is_subset(&status.value.volumes));
+    let points = vm.restore_points.as_ref().map(|points| &points.value);
+    is_off(vm) && has_disks && points.is_none_or(|points| points.replacing.or(points.stopped_by).is_none())
 }
 
 /// Whether a VM is to have a record: for a replica, or because a migration copies its disks.

@@ -32,7 +32,7 @@ impl PoolDiskState {
 
 /// Whether the record relies on content of this replica that a restored disk would not have.
 pub fn is_trusted(replica: &Replica) -> bool {
-    !(replica.state == ReplicaState::Syncing && replica.needs_full_sync)
+    !(replica.state == ReplicaState::Syncing && replica.is_incomplete)
 }
 
 /// The input of a replica host's decisions.
@@ -147,7 +147,8 @@ fn delete_unneeded_replica(input: &ReplicaInput<'_>, local: &Replica) -> Option<
             _ if input.files != Some(local.id) => remove_from_record(input),
             _ if set.deletes_disks() => Some(ReplicaAction::Delete),
             ReplicaState::InSync => keep_as_only_replica(input),
-            ReplicaState::OutOfSync
+            ReplicaState::Syncing if local.is_incomplete => Some(ReplicaAction::Delete),
+            ReplicaState::OutOfSync | ReplicaState::Syncing
                 if set
                     .set_members_except(input.host)
                     .any(|(host, _)| set.has_open_session(host)) =>
@@ -155,8 +156,7 @@ fn delete_unneeded_replica(input: &ReplicaInput<'_>, local: &Replica) -> Option<
                 None
             }
             // No other VM may reuse these files, but a stale replica may be the last one that exists.
-            ReplicaState::OutOfSync | ReplicaState::Diverged => Some(ReplicaAction::Quarantine),
-            ReplicaState::Syncing => Some(ReplicaAction::Delete),
+            _ => Some(ReplicaAction::Quarantine),
         };
     }
     let others = set
@@ -189,7 +189,7 @@ fn keep_as_only_replica(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
         .values_mut()
         .filter(|replica| replica.state != ReplicaState::Diverged)
     {
-        (replica.state, replica.needs_full_sync) = (ReplicaState::Syncing, true);
+        (replica.state, replica.is_incomplete) = (ReplicaState::Syncing, true);
     }
     let write = set.expect_sessions(set.write_record(next), [input.host]);
     let write = match set.primary() == input.host {
@@ -208,8 +208,8 @@ fn open_export(input: &ReplicaInput<'_>, local: &Replica, number: ReplicaEpoch) 
         (true, _) => Some(ReplicaAction::Export(number)),
         // The files will come back, or the pool is not mounted.
         (false, ReplicaState::InSync) => None,
-        // The primary would copy only what the old files lacked.
-        (false, _) if !local.needs_full_sync => remove_from_record(input),
+        // The record must not offer data that is gone.
+        (false, _) if !local.is_incomplete => remove_from_record(input),
         (false, _) if input.files.is_some() => Some(ReplicaAction::Quarantine),
         (false, _) => Some(ReplicaAction::Create(local.id)),
     }

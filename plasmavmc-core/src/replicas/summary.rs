@@ -62,10 +62,13 @@ fn describe_replica(host: &str, replica: &Replica, clock: &impl Fn(u64) -> Strin
             "replica on {host} is out of sync since {}",
             clock(replica.left_at_ms)
         )),
-        ReplicaState::Syncing if replica.boot.is_none() => {
-            Some(format!("replica on {host} will sync while the VM is running"))
+        ReplicaState::Syncing if replica.is_incomplete => {
+            Some(format!("replica on {host} is incomplete until its first sync ends"))
         }
-        ReplicaState::Syncing => Some(format!("replica on {host} is incomplete and cannot be used")),
+        ReplicaState::Syncing => Some(format!(
+            "replica on {host} is out of sync since {}, and a resync has started",
+            clock(replica.left_at_ms)
+        )),
         ReplicaState::Diverged => Some(format!("replica on {host} might have newer data and is preserved")),
     }
 }

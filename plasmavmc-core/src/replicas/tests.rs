@@ -27,7 +27,7 @@ fn cluster(third: Option<ReplicaState>) -> Cluster {
         state,
         boot: boot_of(&cluster, host),
         export: NUMBER,
-        needs_full_sync: false,
+        is_incomplete: false,
         is_surplus: false,
         left_at_ms: 0,
     };
@@ -190,19 +190,15 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
     check(GuestRunState::Running, ResyncPhase::Copying, None);
     check(
         GuestRunState::Running,
-        ResyncPhase::Converged,
-        Some(PrimaryAction::FinishResync(host_id(3))),
+        ResyncPhase::Prepared,
+        Some(PrimaryAction::SealAndAttach(host_id(3))),
     );
     check(
         GuestRunState::Paused,
         ResyncPhase::Mirroring,
         Some(PrimaryAction::Continue),
     );
-    check(
-        GuestRunState::Running,
-        ResyncPhase::Mirroring,
-        Some(PrimaryAction::Flush(host_id(3))),
-    );
+    check(GuestRunState::Running, ResyncPhase::Mirroring, None);
     let resync = Some(Resync {
         to: host_id(3),
         export: NUMBER,
@@ -217,21 +213,26 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
 }
 
 #[test]
-fn what_a_reboot_interrupted_is_compared_in_full_through_a_new_export() {
+fn a_resync_uses_a_new_export_and_leaves_a_stale_replica_usable() {
     let all_but_one = qemu(GuestRunState::Running, &[(2, replica(true, true))]);
     let check = |cluster: &Cluster, expected: bool| {
         let action = owner_step(cluster, Some(&all_but_one), 0);
-        let Some(PrimaryAction::StartResync { export, full, .. }) = &action else {
+        let Some(PrimaryAction::StartResync { export, .. }) = &action else {
             panic!("{action:?}")
         };
-        assert_eq!(*full, expected);
         let (copies, _) = commit_of(cluster, action.clone());
+        assert_eq!(copies.replicas[&host_id(3)].is_incomplete, expected);
         assert_eq!((copies.replicas[&host_id(3)].export, copies.epoch), (*export, *export));
     };
     check(&cluster(Some(ReplicaState::OutOfSync)), false);
     check(&cluster(Some(ReplicaState::OutOfSync)).with_rebooted_host(3), false);
     check(&cluster(Some(ReplicaState::Syncing)), false);
-    check(&cluster(Some(ReplicaState::Syncing)).with_rebooted_host(3), true);
+    check(
+        &with_copy(cluster(Some(ReplicaState::Syncing)), 3, |copy| {
+            copy.is_incomplete = true
+        }),
+        true,
+    );
 }
 
 #[test]
@@ -279,7 +280,7 @@ fn after_a_clean_end_the_others_are_attached_without_copying() {
         let tried = qemu(GuestRunState::Running, &[(2, replica(true, is_well))]);
         let (copies, _) = commit_of(&stopped, owner_step(&stopped, Some(&tried), 0));
         assert_eq!((state(&copies, 2), copies.live, copies.clean), (expected, true, false));
-        assert!(!copies.replicas[&host_id(2)].needs_full_sync);
+        assert!(!copies.replicas[&host_id(2)].is_incomplete);
     }
 }
 
@@ -315,7 +316,7 @@ fn an_export_opens_only_after_older_ones_were_killed_and_under_the_boot_of_the_r
     check(&copying, &[4], Some(1), Some(KillExport(ReplicaEpoch::from_raw(4))));
     check(&copying, &[], Some(1), Some(Export(NUMBER)));
     check(&copying, &[5], Some(1), None);
-    let new = with_copy(copying.clone(), 3, |copy| copy.needs_full_sync = true);
+    let new = with_copy(copying.clone(), 3, |copy| copy.is_incomplete = true);
     check(&new, &[], Some(2), Some(Quarantine));
     check(&new, &[], None, Some(Create(ReplicaEpoch::FIRST)));
     check(&cluster(Some(ReplicaState::InSync)), &[], None, None);
@@ -357,7 +358,13 @@ fn a_vm_that_keeps_its_disks_keeps_the_best_copy_that_is_in_reach() {
         ReplicaState::Syncing,
     ];
     let with_owner = states.map(|state| step(&deleted(state)));
-    assert_eq!(with_owner, [None, None, Some(Quarantine), Some(Delete)]);
+    assert_eq!(with_owner, [None, None, Some(Quarantine), None]);
+    assert_eq!(
+        step(&with_copy(deleted(ReplicaState::Syncing), 3, |copy| copy
+            .is_incomplete =
+            true)),
+        Some(Delete)
+    );
     assert_eq!(
         step(&fenced(fenced(deleted(ReplicaState::OutOfSync), 1), 2)),
         Some(Quarantine)
@@ -455,7 +462,7 @@ fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
     let (copies, _) = leader_step(&two, &[1, 4], 0).unwrap();
     let added = &copies.replicas[&host_id(4)];
     assert_eq!(
-        (added.state, added.needs_full_sync, added.id),
+        (added.state, added.is_incomplete, added.id),
         (ReplicaState::Syncing, true, copies.epoch)
     );
     // The new copy stays while it is being made, and the owner's stays even on a drained host.
@@ -497,7 +504,11 @@ fn a_loss_is_accepted_only_for_an_older_copy_that_is_whole() {
     };
     let better = check(&cluster(Some(ReplicaState::OutOfSync)), true);
     assert_eq!(better, Err(AcceptReplicaError::InSyncReplicaOnline("h1".to_owned())));
-    let mixture = check(&lost(ReplicaState::Syncing), true);
+    assert!(check(&lost(ReplicaState::Syncing), true).is_ok());
+    let mixture = check(
+        &with_copy(lost(ReplicaState::Syncing), 3, |copy| copy.is_incomplete = true),
+        true,
+    );
     assert_eq!(mixture, Err(AcceptReplicaError::Incomplete("h3".to_owned())));
     let out = lost(ReplicaState::OutOfSync);
     assert_eq!(check(&out, false), Err(AcceptReplicaError::NoReplica("h3".to_owned())));
@@ -552,8 +563,8 @@ fn people_are_told_what_a_failure_would_cost() {
     );
     let copying = with_copy(cluster(None), 2, |copy| copy.state = ReplicaState::Syncing);
     check(
-        &fenced(copying, 1),
-        "waiting for h1; replica on h2 is incomplete and cannot be used",
+        &fenced(with_copy(copying, 2, |copy| copy.is_incomplete = true), 1),
+        "waiting for h1; replica on h2 is incomplete until its first sync ends",
     );
     check(
         &fenced(cluster(None), 1).with_rebooted_host(2),
@@ -591,4 +602,21 @@ fn a_retry_of_the_first_commit_keeps_the_replica_id() {
     let (id_on_disk, _) = record::create(&cluster.view, vm_id(1), host_id(1), boot, false).unwrap();
     assert!(late_commit.preconditions_hold(&cluster.view));
     assert_eq!(first_id, id_on_disk);
+}
+
+#[test]
+fn a_resync_keeps_the_seal_that_it_sends_but_never_pins_a_released_one() {
+    use crate::samples::operation_id;
+    use crate::snapshots::{edit_restore_points, seals, tests::snapshot};
+    let mut cluster = cluster(Some(ReplicaState::Syncing));
+    let set_snapshots = |cluster: &mut Cluster, revision, snapshots| {
+        let write = edit_restore_points(&cluster.view, vm_id(1), |points| points.snapshots = snapshots);
+        assert!(write.unwrap().apply_to(&mut cluster.view, revision));
+    };
+    set_snapshots(&mut cluster, 900, vec![snapshot(7, false)]);
+    let pin = seals::pin_for_resync(&known(&cluster), host_id(3), &[6, 7].map(operation_id));
+    assert!(pin.unwrap().apply_to(&mut cluster.view, 901));
+    set_snapshots(&mut cluster, 902, Vec::new());
+    let trusted = seals::TrustedSeals::for_vm(&cluster.view, vm_id(1));
+    assert_eq!(Vec::from_iter(trusted.tags.into_values()), [operation_id(7)]);
 }

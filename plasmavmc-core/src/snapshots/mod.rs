@@ -28,6 +28,9 @@ use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
+pub mod seals;
+pub mod tree;
+
 /// Every layer makes some reads slower.
 pub const MAX_SNAPSHOTS: usize = 16;
 /// The active layer is merged into an unreferenced layer below it once it has this size...
@@ -43,12 +46,6 @@ pub fn tag(job: OperationId) -> String {
 /// The same on replicas. It differs, because a replica may seal too late, and then its layers must not count.
 pub fn replica_tag(job: OperationId) -> String {
     format!("{}r", tag(job))
-}
-
-/// The tags under which a host may have a snapshot.
-pub fn snapshot_tags(snapshot: &Snapshot) -> Vec<String> {
-    let on_replicas = snapshot.on_replicas.then(|| replica_tag(snapshot.job));
-    [tag(snapshot.job)].into_iter().chain(on_replicas).collect()
 }
 
 /// The restore points of a VM; none if nothing is stored.
@@ -75,13 +72,8 @@ pub fn restorable_snapshots(points: &RestorePoints) -> impl Iterator<Item = &Sna
 /// The tags whose layers must not be merged away. A half-merged layer still has its tag, so a released tag must never
 /// be kept again.
 pub fn kept_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
-    let points = restore_points(view, vm);
-    let mut kept: BTreeSet<String> = restorable_snapshots(&points).flat_map(snapshot_tags).collect();
-    let backups = points.backups.iter();
-    let backups = backups.filter(|(target, _)| view.backup_targets.contains_key(*target));
-    kept.extend(backups.filter_map(|(_, state)| Some(tag(state.last.as_ref()?.job))));
-    kept.extend(disk_jobs(view, vm).flat_map(|(job, _)| [tag(job.id), replica_tag(job.id)]));
-    kept
+    let kept = seals::TrustedSeals::for_vm(view, vm).tags.into_values();
+    kept.flat_map(|seal| [tag(seal), replica_tag(seal)]).collect()
 }
 
 /// One file of a disk.
@@ -247,6 +239,16 @@ impl<'a> VmDisks<'a> {
         self.record.value.spec().disks.iter().filter(is_made).cloned().collect()
     }
 
+    /// Whether the destination of a migration may have the files open, or they are being replaced.
+    pub fn are_changing_hands(&self) -> bool {
+        let is_moving = self
+            .vm
+            .replicas
+            .as_ref()
+            .is_some_and(|record| record.value.moving.is_some());
+        is_moving || self.vm.is_arriving() || restore_points(self.view, self.id()).replacing.is_some()
+    }
+
     /// Fails while another operation changes the disks' files, or needs them unchanged.
     pub fn check_not_busy(&self) -> Result<(), Rejection> {
         let points = self.vm.restore_points.as_ref();
@@ -360,8 +362,8 @@ pub fn edit_restore_points(
     Some(write.put(Entry::Snapshots(id, points)))
 }
 
-/// Stores a host's report: whether it has the snapshots of these jobs, and why it cannot merge. `None`: nothing has
-/// changed.
+/// Stores a host's report: whether it has the snapshots of these jobs, and why it cannot merge. Also releases the
+/// checkpoints of replicas that no longer exist. `None`: nothing has changed.
 pub fn record_host_report(
     view: &ClusterView,
     vm: VmId,
@@ -377,6 +379,7 @@ pub fn record_host_report(
             None => {}
         }
     }
+    seals::release_checkpoints(view, vm, &mut next);
     next.merge_problems.remove(&host);
     next.merge_problems
         .extend(merge_problem.map(|problem| (host, problem.to_owned())));
@@ -396,7 +399,8 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
         let hosts: Vec<HostId> = view.hosts.keys().copied().filter(|host| has_disks(*host)).collect();
         for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {
             let text = format!(
-                "host {} cannot free the space of deleted snapshots of VM {name}: {why}",
+                "host {} cannot seal or merge the disk layers of VM {name}, so deleted snapshots keep their space and a \
+                 resync takes longer: {why}",
                 view.host_name(*host)
             );
             add(format!("merge {vm} {host}"), text);

@@ -95,7 +95,12 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
             },
         );
     });
-    let stored = BTreeSet::from([tag(operation_id(7)), replica_tag(operation_id(7)), tag(operation_id(8))]);
+    let stored = BTreeSet::from([
+        tag(operation_id(7)),
+        replica_tag(operation_id(7)),
+        tag(operation_id(8)),
+        replica_tag(operation_id(8)),
+    ]);
     assert_eq!(kept_tags(&cluster.view, vm_id(1)), stored);
     for (state, more) in [(OperationState::Running, 2), (OperationState::Cancelled, 0)] {
         let cluster = with_work(cluster.clone(), state, DiskTask::Export);
@@ -165,7 +170,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     let known = ReplicaSet::for_vm(&off.view, vm_id(1)).unwrap();
     let other = known.replica(host_id(2)).unwrap();
     assert_eq!(
-        (other.state, other.needs_full_sync, known.replicas.value.clean),
+        (other.state, other.is_stale(), known.replicas.value.clean),
         (ReplicaState::OutOfSync, true, false)
     );
     assert!(start_blocker(&off.view, vm_id(1)).is_some());

@@ -49,6 +49,8 @@ impl ImageManager {
         };
         let field = format!("disk {}", original.disk.name);
         let qemu_img = QemuImg::find(Some(&self.deps.qemu_img)).await?;
+        // A seal or a merge renames files. None begins while this operation is stored, but one may be under way.
+        drop(self.vm_locks.lock(original.vm).await);
         let content = qemu_img.disk_content(&field, &original.disk, &placed).await?;
         let pool = TargetPool {
             directory: &directory,

@@ -47,6 +47,7 @@ pub struct ImageManager {
     /// Held while an image gets its name in a pool and its record, and while dropped ones are removed: an image that is
     /// pulled again must not be removed at the same time.
     publish_lock: Arc<Mutex<()>>,
+    pub vm_locks: Arc<crate::locks::VmDiskLocks>,
     tasks: TaskTracker,
 }
 
@@ -73,6 +74,7 @@ impl ImageManager {
             transfers: Arc::default(),
             pulling: Default::default(),
             publish_lock: Arc::default(),
+            vm_locks: Arc::default(),
             tasks: TaskTracker::new(),
         };
         images.tasks.spawn(task::boxed(images.clone().run_cleaner()));

@@ -18,14 +18,14 @@ use plasmavmc_kvm::layers::{LayerChain, blocking_io};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
-use plasmavmc_types::{Disk, DiskFormat, DiskTask, OperationId, Snapshot, Task, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskTask, OperationId, Snapshot, Task, VmId};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use uuid::Uuid;
 
+use super::checkpoint::WriteMonitor;
 use super::seal::seal_chain;
 use super::stage::needed_tags;
-use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks};
+use super::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id};
 use crate::locks::VmDiskLock;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -102,21 +102,26 @@ impl DiskManager {
     async fn compaction_loop(&self) {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut monitors = BTreeMap::<VmId, WriteMonitor>::new();
         let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
         loop {
             ticks.tick().await;
             let vms: BTreeMap<VmId, CompactionInputs> = self.with_view(|view| {
-                let layered = view.vms.iter().filter(|(_, vm)| vm.restore_points.is_some());
+                let layered = view
+                    .vms
+                    .iter()
+                    .filter(|(_, vm)| vm.restore_points.is_some() || vm.replicas.is_some());
                 layered
                     .filter_map(|(vm, _)| Some((*vm, (self.disk_role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
                     .collect()
             });
+            monitors.retain(|vm, _| vms.get(vm).is_some_and(|(role, _)| *role == DiskRole::Running));
             checked.retain(|vm, (inputs, next)| vms.get(vm) == Some(inputs) && *next > Instant::now());
             for (vm, inputs) in vms {
                 if checked.contains_key(&vm) {
                     continue;
                 }
-                let (mut pause, problem) = match &self.compact(vm, inputs.0).await {
+                let (mut pause, problem) = match &self.maintain(vm, inputs.0, monitors.entry(vm).or_default()).await {
                     Ok(true) => (CHECK_INTERVAL, None),
                     Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, None),
                     Err(error) => (CHECK_INTERVAL, Some(error_chain(error))),
@@ -169,8 +174,23 @@ impl DiskManager {
     }
 
     /// Returns whether nothing is left to do.
+    async fn maintain(&self, vm: VmId, role: DiskRole, monitor: &mut WriteMonitor) -> Result<bool, DisksError> {
+        let may_merge = if role == DiskRole::Running {
+            self.checkpoint_if_due(vm, monitor).await
+        } else {
+            Ok(true)
+        };
+        if matches!(may_merge, Ok(false)) {
+            return may_merge;
+        }
+        // A merge may free the space that a checkpoint needs.
+        let is_done = self.compact(vm, role).await?;
+        may_merge.map(|_| is_done)
+    }
+
     async fn compact(&self, vm: VmId, role: DiskRole) -> Result<bool, DisksError> {
-        let Some(lock) = self.context.vm_locks.try_lock(vm) else {
+        let locks = &self.context.vm_locks;
+        let Some(lock) = locks.try_lock(vm).filter(|_| !locks.are_merges_inhibited(vm)) else {
             return Ok(false);
         };
         self.sync_cache().await?;
@@ -196,13 +216,20 @@ impl DiskManager {
             if work.should_yield() {
                 return Ok(false);
             }
+            if !tokio::fs::try_exists(&volume).await? {
+                continue;
+            }
+            paths.remove_unused(disk, &self.trusted_seals(vm)).await?;
+            paths
+                .run_io(disk, |volume| layers::remove_siblings(volume, &[layers::PART_INFIX]))
+                .await?;
             let is_done = if let Some(machine) = &work.machine {
                 let ((qmp, _devices), disk) = (machine.borrow_monitor().await?, disk.clone());
                 work.compact_chain(&LayerChain { qmp, disk, volume }).await?
             } else if let Some(chain) = self.replica_chain(vm, &spec, &paths, disk).await? {
                 work.compact_chain(&chain).await?
             } else {
-                !tokio::fs::try_exists(&volume).await? || work.compact_offline(disk).await?
+                work.compact_offline(disk).await?
             };
             if !is_done {
                 return Ok(false);
@@ -249,12 +276,6 @@ fn sweep_inputs(view: &ClusterView) -> (BTreeSet<String>, Option<u64>) {
     (needed_tags(view), on_disks.map(|it| it.revision).max())
 }
 
-fn layered_disks(spec: &VmSpec) -> Vec<&Disk> {
-    own_disks(spec)
-        .filter(|disk| disk.format == DiskFormat::Qcow2)
-        .collect()
-}
-
 struct ChainCompactor<'a> {
     disks: &'a DiskManager,
     paths: &'a VmPaths,
@@ -278,6 +299,10 @@ impl ChainCompactor<'_> {
     async fn next_step(&self, disk: &Disk, files: &[VolumeLayer]) -> Result<Option<CompactionStep>, DisksError> {
         let all = files.to_vec();
         let mut kept = self.disks.with_view(|view| snapshots::kept_tags(view, self.vm));
+        kept.extend(self.paths.tree(disk).await?.branch_points());
+        let is_replicated = self
+            .disks
+            .with_view(|view| !snapshots::restore_points(view, self.vm).checkpoints.is_empty());
         let (layers, step, free_bytes) = blocking_io(move || {
             let mut layers = Vec::new();
             for file in &all {
@@ -292,6 +317,8 @@ impl ChainCompactor<'_> {
             Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
         })
         .await?;
+        // Replicas are sealed together, by checkpoints.
+        let step = step.filter(|step| !is_replicated || *step != CompactionStep::Seal);
         let (Some(step), Some(volume)) = (step, disk.own_volume()) else {
             return Ok(None);
         };
@@ -318,7 +345,6 @@ impl ChainCompactor<'_> {
         let list_sealed = |volume: &Path| layers::list_sibling_files(volume, layers::LAYER_INFIX);
         // Also true of a QEMU of an older version, which could not settle.
         if chain.run_volume_io(list_sealed).await?.is_empty() {
-            chain.run_volume_io(layers::remove_unused).await?;
             return Ok(true);
         }
         while !self.should_yield() {
@@ -327,7 +353,7 @@ impl ChainCompactor<'_> {
                 Some(CompactionStep::Merge(index)) => drop(chain.merge(&layers, index, || self.should_yield()).await?),
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
-                    let tag = snapshots::tag(OperationId::from_uuid(Uuid::new_v4()));
+                    let tag = snapshots::tag(new_seal_id());
                     seal_chain(chain, &self.disks.context.qemu_img, &tag).await?;
                 }
                 Some(CompactionStep::Seal) | None => return Ok(true),
@@ -341,7 +367,6 @@ impl ChainCompactor<'_> {
         let volume = self.paths.volume(disk)?;
         let step = self.next_step(disk, &self.paths.layers(disk).await?).await?;
         if !matches!(step, Some(CompactionStep::Merge(_))) {
-            blocking_io(move || layers::remove_unused(&volume)).await?;
             return Ok(true);
         }
         let served = plasmavmc_storage::replicas::export_locally(disk, &self.paths.0, false).await?;
@@ -359,6 +384,8 @@ impl ChainCompactor<'_> {
 mod tests {
     use plasmavmc_core::view::Stored;
     use plasmavmc_types::{Operation, OperationState};
+
+    use uuid::Uuid;
 
     use super::*;
 

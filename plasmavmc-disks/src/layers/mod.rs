@@ -5,27 +5,30 @@
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
 //!   replaced  keeps the files that were replaced
 //!   compact   merges layers that nobody keeps, and finishes what a server has left
-//!   replicate  gives a new replica the sealed layers
+//!   replica_seal  the replicas' part of a seal
+//!   checkpoint    automatic seals, which keep resyncs short
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
+mod checkpoint;
 mod compact;
+pub(crate) mod peer;
 mod replaced;
-pub(super) mod replicate;
+mod replica_seal;
 mod seal;
 mod stage;
 
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::snapshots::{restore_points, snapshot_tags};
+use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::LayerTree};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
-use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroU32;
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use plasmavmc_core::view::ClusterView;
@@ -39,10 +42,11 @@ use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_kvm::telemetry::ProcessCounters;
 use plasmavmc_storage::content::DiskTools;
 use plasmavmc_storage::replicas::ReplicaError;
-use plasmavmc_types::{Disk, HostId, PoolName, Snapshot, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, PoolName, Snapshot, VmId, VmSpec};
 use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
+pub(crate) use seal::{open_chains, prepare_seals, seal_chain, undo_seals};
 pub use stage::{StagedDisks, UEFI_VARS};
 
 use crate::context::{DiskContext, Machines, StorageError};
@@ -108,16 +112,62 @@ pub struct DiskManager {
 
 /// Where the files of one VM are on this host.
 #[derive(Debug, Clone)]
-struct VmPaths(VmResources);
+pub(crate) struct VmPaths(pub VmResources);
 
 impl VmPaths {
-    fn volume(&self, disk: &Disk) -> Result<PathBuf, PreflightError> {
+    pub fn volume(&self, disk: &Disk) -> Result<PathBuf, PreflightError> {
         Ok(self.0.resolve_image("disk", &disk.location)?.0.to_owned())
     }
 
-    async fn layers(&self, disk: &Disk) -> Result<Vec<VolumeLayer>, DisksError> {
+    /// Runs blocking I/O on the volume of a disk.
+    pub async fn run_io<T: Send + 'static>(
+        &self,
+        disk: &Disk,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, DisksError> {
         let volume = self.volume(disk)?;
-        Ok(blocking_io(move || layers::read_chain(&volume)).await?)
+        Ok(blocking_io(move || work(&volume)).await?)
+    }
+
+    pub async fn layers(&self, disk: &Disk) -> Result<Vec<VolumeLayer>, DisksError> {
+        self.run_io(disk, layers::read_chain).await
+    }
+
+    pub async fn tree(&self, disk: &Disk) -> Result<LayerTree, DisksError> {
+        self.run_io(disk, layers::read_tree).await.map(LayerTree)
+    }
+
+    /// Returns the layers with these tags, and flushes them or a raw volume. A QEMU that died may not have.
+    pub async fn flush_layers(&self, disk: &Disk, tags: Vec<String>) -> Result<Vec<VolumeLayer>, DisksError> {
+        let is_raw = disk.format == DiskFormat::Raw;
+        self.run_io(disk, move |volume| {
+            let flush = |path: PathBuf| {
+                std::fs::File::open(&path)?.sync_all()?;
+                io::Result::Ok(VolumeLayer {
+                    inode: path.metadata()?.ino(),
+                    path,
+                })
+            };
+            if is_raw {
+                flush(volume.to_owned())?;
+            }
+            tags.iter()
+                .map(|tag| flush(layers::sibling_path(volume, layers::LAYER_INFIX, tag)))
+                .collect()
+        })
+        .await
+    }
+
+    /// Removes the branches that nobody keeps.
+    pub async fn remove_unused(&self, disk: &Disk, trusted: &TrustedSeals) -> Result<(), DisksError> {
+        let trusted = trusted.clone();
+        self.run_io(disk, move |volume| {
+            layers::remove_unfinished_seal(volume)?;
+            let tree = LayerTree(layers::read_tree(volume)?);
+            let remove = |tag| layers::remove_if_exists(&layers::sibling_path(volume, layers::LAYER_INFIX, tag));
+            tree.unused(&trusted).into_iter().try_for_each(remove)
+        })
+        .await
     }
 }
 
@@ -128,6 +178,17 @@ fn layer_tag(layer: &VolumeLayer) -> &str {
 /// The disks that a VM writes, and that are volumes.
 fn own_disks(spec: &VmSpec) -> impl Iterator<Item = &Disk> {
     spec.disks.iter().filter(|disk| disk.own_volume().is_some())
+}
+
+pub(crate) fn layered_disks(spec: &VmSpec) -> Vec<&Disk> {
+    own_disks(spec)
+        .filter(|disk| disk.format == DiskFormat::Qcow2)
+        .collect()
+}
+
+/// The id of a seal that belongs to no operation.
+pub(crate) fn new_seal_id() -> OperationId {
+    OperationId::from_uuid(uuid::Uuid::new_v4())
 }
 
 fn is_in_snapshot(disk: &Disk, snapshot: &Snapshot) -> bool {
@@ -141,7 +202,7 @@ fn vm_spec(view: &ClusterView, vm: VmId) -> Result<VmSpec, DisksError> {
 }
 
 impl DiskManager {
-    fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {
+    pub(crate) fn with_view<T>(&self, reader: impl FnOnce(&ClusterView) -> T) -> T {
         self.context.cache.read(reader)
     }
 
@@ -150,7 +211,7 @@ impl DiskManager {
     }
 
     /// Fails unless the pools of the VM are mounted and answer.
-    async fn vm_paths(&self, vm: VmId, spec: &VmSpec) -> Result<VmPaths, DisksError> {
+    pub(crate) async fn vm_paths(&self, vm: VmId, spec: &VmSpec) -> Result<VmPaths, DisksError> {
         self.context.check_responsive(spec).await?;
         let placed = self.context.resolve_paths(vm, spec, &spec.own_volumes()).await?;
         Ok(VmPaths(placed))
@@ -164,7 +225,7 @@ impl DiskManager {
         self.machines.lock().keys().copied().collect()
     }
 
-    fn disk_tools(&self) -> DiskTools {
+    pub(crate) fn disk_tools(&self) -> DiskTools {
         DiskTools {
             qemu_img: self.context.qemu_img.clone(),
         }
@@ -183,16 +244,55 @@ impl DiskManager {
         self.context.backup_percent
     }
 
-    async fn sync_cache(&self) -> Result<(), DisksError> {
+    pub(crate) async fn sync_cache(&self) -> Result<(), DisksError> {
         Ok(self.store.catch_up().await?)
     }
 
     /// Commits the transaction that `decide` returns for the current view, if any.
-    async fn commit_change(
+    pub(crate) async fn commit_change(
         &self,
         decide: impl Fn(&ClusterView) -> Result<Option<Transaction>, DisksError> + Sync,
     ) -> Result<(), DisksError> {
         self.store.change(|view, _| Ok((decide(view)?, ()))).await
+    }
+
+    pub(crate) fn trusted_seals(&self, vm: VmId) -> TrustedSeals {
+        self.with_view(|view| TrustedSeals::for_vm(view, vm))
+    }
+
+    /// The file that has a seal of a disk.
+    pub(crate) async fn find_layer(
+        &self,
+        vm: VmId,
+        paths: &VmPaths,
+        disk: &Disk,
+        seal: OperationId,
+    ) -> Result<PathBuf, DisksError> {
+        self.sync_cache().await?;
+        let trusted = self.trusted_seals(vm);
+        let tag = paths
+            .tree(disk)
+            .await?
+            .find(&trusted, seal)
+            .ok_or_else(|| DisksError::NoLayer {
+                here: self.with_view(|view| view.host_name(self.host)),
+                disk: disk.name.to_string(),
+            })?;
+        Ok(layers::sibling_path(&paths.volume(disk)?, layers::LAYER_INFIX, tag))
+    }
+
+    /// The layers of a disk, once no seal or merge is under way. Fails if the active chain is damaged.
+    pub(crate) async fn settled_tree(&self, vm: VmId, paths: &VmPaths, disk: &Disk) -> Result<LayerTree, DisksError> {
+        let _lock = self.context.vm_locks.lock(vm).await;
+        self.sync_cache().await?;
+        if let Some(machine) = self
+            .machine(vm)
+            .filter(|machine| !machine.state().borrow().phase.is_gone())
+        {
+            self.recover_chains(&machine).await?;
+        }
+        paths.layers(disk).await?;
+        paths.tree(disk).await
     }
 
     /// The names of the snapshots of a VM that this host has.
@@ -201,15 +301,14 @@ impl DiskManager {
         let (spec, points) = self.with_view(|view| (vm_spec(view, vm), restore_points(view, vm)));
         let (spec, mut snapshots) = (spec?, points.snapshots);
         let paths = self.vm_paths(vm, &spec).await?;
-        for disk in own_disks(&spec) {
+        let trusted = self.trusted_seals(vm);
+        for disk in layered_disks(&spec) {
             // A merge may rename a layer at this moment.
-            let layers = match paths.layers(disk).await {
-                Ok(layers) => layers,
-                Err(_) => paths.layers(disk).await.unwrap_or_default(),
+            let tree = match paths.tree(disk).await {
+                Ok(tree) => tree,
+                Err(_) => paths.tree(disk).await.unwrap_or_default(),
             };
-            let tags: BTreeSet<&str> = layers.iter().map(layer_tag).collect();
-            let has_layer = |snapshot: &Snapshot| snapshot_tags(snapshot).iter().any(|tag| tags.contains(tag.as_str()));
-            snapshots.retain(|snapshot| !is_in_snapshot(disk, snapshot) || has_layer(snapshot));
+            snapshots.retain(|snapshot| !is_in_snapshot(disk, snapshot) || tree.find(&trusted, snapshot.job).is_some());
         }
         let mut names: Vec<String> = snapshots.iter().map(|snapshot| snapshot.name.to_string()).collect();
         if let Some(replaced) = points.replaced

@@ -24,7 +24,7 @@ use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
 
 use super::replaced::REPLACED_DIR_INFIX;
-use super::{DiskManager, DisksError, is_in_snapshot, layer_tag, own_disks, replaced, vm_spec};
+use super::{DiskManager, DisksError, is_in_snapshot, layered_disks, own_disks, replaced, vm_spec};
 use crate::context::{StorageError, tpm_state_name};
 
 /// The name of the UEFI variables among the firmware state files of a VM.
@@ -82,7 +82,7 @@ impl DiskManager {
     }
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
-    pub(super) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
+    pub(crate) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
         let locations = self.context.pools().locations();
         for (pool, place) in locations.filter(|(pool, _)| pools.contains(*pool)) {
             let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
@@ -142,16 +142,12 @@ impl DiskManager {
         snapshot: &Snapshot,
     ) -> Result<Vec<String>, DisksError> {
         let _lock = self.context.vm_locks.lock(vm).await;
-        let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
-        let (spec, tags) = (spec?, snapshots::snapshot_tags(snapshot));
+        let spec = self.spec(vm)?;
         let place = self.vm_paths(vm, &spec).await?;
         let (parts, newer): (Vec<&Disk>, Vec<&Disk>) =
             own_disks(&spec).partition(|disk| is_in_snapshot(disk, snapshot));
         for disk in parts {
-            let mut layers = place.layers(disk).await?.into_iter();
-            let layer = layers.find(|layer| tags.iter().any(|tag| tag == layer_tag(layer)));
-            let (here, name) = (here.clone(), disk.name.to_string());
-            let layer = layer.ok_or(DisksError::NoLayer { here, disk: name })?.path;
+            let layer = self.find_layer(vm, &place, disk, snapshot.job).await?;
             let next = layers::sibling_path(&place.volume(disk)?, NEXT_INFIX, &snapshots::tag(job));
             let sealed = layer.clone();
             let size_bytes = blocking_io(move || size_for_display(&sealed)).await?;
@@ -203,9 +199,6 @@ impl DiskManager {
         };
         let spec = self.spec(vm)?;
         let place = self.vm_paths(vm, &spec).await?;
-        let volumes: Vec<PathBuf> = own_disks(&spec)
-            .map(|disk| place.volume(disk))
-            .collect::<Result<_, _>>()?;
         let (pools, tag) = (BTreeSet::from_iter(self.pool_directories(&spec)), snapshots::tag(job));
         blocking_io(move || {
             let suffix = format!("{NEXT_INFIX}{tag}");
@@ -216,12 +209,14 @@ impl DiskManager {
                     }
                 }
             }
-            volumes
-                .iter()
-                .filter(|volume| volume.exists())
-                .try_for_each(|volume| layers::remove_unused(volume))
+            Ok(())
         })
         .await?;
+        for disk in layered_disks(&spec) {
+            if tokio::fs::try_exists(place.volume(disk)?).await? {
+                place.remove_unused(disk, &self.trusted_seals(vm)).await?;
+            }
+        }
         let is_same = |view: &ClusterView| self.pending_replacement(view, vm) == Some(job);
         self.commit_change(|view| {
             Ok(snapshots::edit_restore_points(view, vm, |points| points.replacing = None).filter(|_| is_same(view)))

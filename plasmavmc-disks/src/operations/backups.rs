@@ -5,6 +5,7 @@ use std::time::Duration;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::service::{SHORT_ID_LEN, edit_backup_state};
 use plasmavmc_api::backups::{format_mib, rejection_error, settings, targets};
+use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_storage::backups::{BackupWorker, NewBackup, WorkerFrame, WorkerRequest as Ask};
@@ -31,7 +32,7 @@ pub async fn write_backup(
     // A scheduled backup may find a VM that is still starting. After the timeout, sealing reports the error.
     let steady = backend.wait_for(|view| snapshots::is_vm_steady(view, vm).then_some(()));
     let _ = timeout(VM_TRANSITION_TIMEOUT, steady).await;
-    let sealed = disks.seal(vm, job.id, false).await?;
+    let sealed = disks.seal(vm, job.id, SealPurpose::Backup).await?;
     let mut files = disks.firmware_state_files(vm, &sealed.spec).await?;
     files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
     let new = backup_metadata(vm, &sealed, plan, last.as_ref());

@@ -2,6 +2,7 @@
 
 use plasmavmc_api::ApiError;
 use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ShortName, Snapshot, VmId};
 
@@ -10,7 +11,7 @@ use super::{DiskJob, with_notes};
 
 pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) -> Result<String, ApiError> {
     job.report_step("taking a snapshot", 0);
-    let sealed = job.disks.seal(vm, job.id, true).await?;
+    let sealed = job.disks.seal(vm, job.id, SealPurpose::Snapshot).await?;
     let volumes = sealed.disks.values().filter_map(|sealed| sealed.disk.own_volume());
     let snapshot = Snapshot {
         name: name.clone(),
@@ -30,7 +31,7 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     job.commit(add).await?;
     let mut messages = vec![sealed.consistency.description().to_owned()];
     if sealed.spec.is_replicated() && !sealed.on_replicas {
-        messages.push("no replica was in sync, so only this host has the snapshot".to_owned());
+        messages.push("the replica gets the snapshot when it resyncs".to_owned());
     }
     messages.extend(sealed.unsealed_disk_notes(sealed.spec.writable_disks()));
     Ok(messages.join("; "))
@@ -45,12 +46,11 @@ pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String,
     let newer = job.disks.stage_revert(vm, job.id, &snapshot).await?;
     // It may be deleted at any time.
     let name = name.clone();
-    let up_to_it = move |view: &ClusterView| {
-        let mut snapshots = snapshots::restore_points(view, vm).snapshots;
-        snapshots.truncate(snapshots::find(view, vm, &name)?.0 + 1);
-        Ok(snapshots)
+    let all_snapshots = move |view: &ClusterView| {
+        snapshots::find(view, vm, &name)?;
+        Ok(snapshots::restore_points(view, vm).snapshots)
     };
-    let started = replace_disks(job, vm, up_to_it).await?;
+    let started = replace_disks(job, vm, all_snapshots).await?;
     let newer = newer
         .iter()
         .map(|disk| format!("disk {disk} is newer than the snapshot and was left unchanged"));

@@ -8,6 +8,7 @@ use plasmavmc_api::transfer::{
     IDLE_TIMEOUT, TransferStream, admit_import, client_disconnected, next_message, parse_vm_id,
 };
 use plasmavmc_api::{ApiError, Backend, operations};
+use plasmavmc_core::snapshots::seals::SealPurpose;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{DiskData, ExportVmRequest, ExportVmResponse, ImportVmRequest, ImportVmResponse};
 use plasmavmc_storage::content::is_zero;
@@ -138,7 +139,7 @@ pub async fn export_vm(
 
 async fn send_disks(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVmResponse>) -> Result<String, ApiError> {
     let disks = &job.disks;
-    let sealed = disks.seal(vm, job.id, false).await?;
+    let sealed = disks.seal(vm, job.id, SealPurpose::Export).await?;
     let readers = disks.open_sealed_disks(&sealed, |_, _| None).await?;
     let data_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
     let mut firmware = disks.firmware_state_files(vm, &sealed.spec).await?;

@@ -4,6 +4,7 @@
 //!   <pool>/<volume>.<vm id>        the same names as on the VM's host
 //!   <pool>/.copy.<vm id>/id        in the first of the pools: which copy of which host these files are
 //!   <pool>/.copy.<vm id>/keys.psk  the key of the current export
+//!   <pool>/.copy.<vm id>/switch    the tag of the resync whose files are replacing the volumes
 //! ```
 //! Must never: touch files that another host uses under the same path.
 
@@ -16,29 +17,25 @@ use std::{fs, io};
 
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::{disk_space, snapshots};
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
 use plasmavmc_storage::replicas;
 use plasmavmc_storage::replicas::{ReplicaExportParams, StallWatch};
-use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
-use crate::layers::replicate;
 use crate::pools::identity::{PoolError, replace_synced};
 use crate::pools::replica_meta_name;
 
 const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
 pub(super) const FOREIGN_ID: ReplicaEpoch = ReplicaEpoch::from_raw(0);
-/// A message has 1 MiB of them.
-const DIGESTS_PER_MESSAGE: usize = 32 * 1024;
+const SWITCH_FILE: &str = "switch";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct ReplicaIdFile {
@@ -49,10 +46,10 @@ struct ReplicaIdFile {
 /// Where the replica is, or would be.
 #[derive(Debug, Clone)]
 pub(super) struct ReplicaFiles {
-    deps: Arc<KeeperDeps>,
-    vm: VmId,
-    spec: VmSpec,
-    placed: VmResources,
+    pub deps: Arc<KeeperDeps>,
+    pub vm: VmId,
+    pub spec: VmSpec,
+    pub placed: VmResources,
     paths: Vec<PathBuf>,
     /// Where a QEMU that has run here may have left the VM's UEFI variables.
     uefi_vars: Vec<PathBuf>,
@@ -114,6 +111,7 @@ impl ReplicaFiles {
             match identity {
                 Some(identity) if others.contains(&identity.host) => Err(KeeperError::SamePool(files.pool.clone())),
                 Some(identity) if identity.host == files.deps.host && !found.contains(&false) => {
+                    files.finish_switch()?;
                     Ok(Some(identity.copy))
                 }
                 _ => Ok(found.contains(&true).then_some(FOREIGN_ID)),
@@ -172,26 +170,44 @@ impl ReplicaFiles {
             let created = replicas::create(&context.qemu_img, disk, &self.placed).await;
             created.map_err(StorageError::from)?;
         }
-        let primary = self.deps.cache.read(|view| {
-            let replica_set = ReplicaSet::for_vm(view, self.vm)
-                .filter(|_| !snapshots::restore_points(view, self.vm).snapshots.is_empty())?;
-            super::resync::host_address(view, replica_set.primary()).ok().cloned()
-        });
-        let Some(primary) = primary else { return Ok(()) };
-        self.check_space(request).await?;
-        let source = (&self.deps.tls, &primary);
-        let fetched = replicate::fetch_layers(source, &context.qemu_img, (self.vm, &disks), &self.placed);
-        fetched.await.map_err(|error| KeeperError::Peer(error_chain(&error)))
+        Ok(())
     }
 
-    /// Whether a disk has sealed layers.
-    pub async fn has_layers(&self) -> Result<bool, KeeperError> {
+    /// Replaces all volumes by the files of the resync with this tag. After a crash, [`Self::read_id`] finishes that.
+    pub async fn switch_to(&self, tag: &str) -> Result<(), KeeperError> {
+        let tag = tag.to_owned();
+        self.run_blocking(move |files| {
+            files.sync_directories()?;
+            replace_synced(&files.meta_dir.join(SWITCH_FILE), tag.as_bytes())?;
+            files.finish_switch()
+        })
+        .await
+    }
+
+    fn finish_switch(&self) -> Result<(), KeeperError> {
+        let marker = self.meta_dir.join(SWITCH_FILE);
+        let tag = match fs::read_to_string(&marker) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            read => read?,
+        };
+        for volume in self.paths.iter().filter(|_| layers::is_tag(&tag)) {
+            match fs::rename(layers::sibling_path(volume, layers::SYNC_INFIX, &tag), volume) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                renamed => renamed?,
+            }
+        }
+        self.sync_directories()?;
+        Ok(layers::remove_if_exists(&marker)?)
+    }
+
+    /// Removes the overlays of resyncs that were interrupted.
+    pub async fn remove_overlays(&self) -> Result<(), KeeperError> {
         self.run_blocking(|files| {
-            let layers = files
+            files.finish_switch()?;
+            Ok(files
                 .paths
                 .iter()
-                .map(|path| layers::list_sibling_files(path, layers::LAYER_INFIX));
-            Ok(!layers.collect::<io::Result<Vec<_>>>()?.concat().is_empty())
+                .try_for_each(|path| layers::remove_siblings(path, &[layers::SYNC_INFIX]))?)
         })
         .await
     }
@@ -204,6 +220,14 @@ impl ReplicaFiles {
                 tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");
             }
         }
+        let unfinished = [layers::PART_INFIX, layers::SYNC_INFIX];
+        self.run_blocking(move |files| {
+            Ok(files
+                .paths
+                .iter()
+                .try_for_each(|path| layers::remove_siblings(path, &unfinished))?)
+        })
+        .await?;
         self.remove_id().await
     }
 
@@ -220,88 +244,69 @@ impl ReplicaFiles {
         self.remove_id().await
     }
 
-    /// The space that the file of each disk takes.
-    pub async fn allocated_bytes(&self) -> Result<BTreeMap<String, u64>, KeeperError> {
-        self.run_blocking(|files| {
-            let mut taken = BTreeMap::new();
-            for disk in files.spec.writable_disks() {
-                let Some(volume) = disk.own_volume() else { continue };
-                let pool = files.deps.context.pools().mounted_dir(&volume.pool)?;
-                let used_bytes = layers::used_bytes(&pool.join(volume.file_name(files.vm)))?;
-                taken.insert(disk.name.to_string(), used_bytes);
-            }
-            Ok(taken)
-        })
-        .await
-    }
-
-    /// Fails if a pool would be nearly full once these files have grown to the size of the primary's.
-    async fn check_space(&self, request: &ExportRequest) -> Result<(), KeeperError> {
-        let context = &self.deps.context;
-        let taken = self.allocated_bytes().await?;
-        let mut missing = BTreeMap::<PoolName, u64>::new();
-        for disk in request.disks(&self.spec) {
-            let [local, remote] =
-                [&taken, &request.allocated_bytes].map(|all| all.get(disk.name.as_str()).map_or(0, |it| *it));
-            // A file that uses its full size already usually does not grow.
-            if let Some(volume) = disk.own_volume().filter(|_| local >> 20 < disk.size_mb) {
-                *missing.entry(volume.pool).or_default() += remote.saturating_sub(local);
-            }
-        }
-        for (pool, location) in context.pools().locations() {
-            let Some(missing) = missing.get(pool) else { continue };
-            let space = context.storage.space(&location).await.map_err(StorageError::from)?;
-            if let Some(why) = space.and_then(|space| disk_space::check_replica_space(space, *missing)) {
-                return Err(KeeperError::NoSpace(pool.clone(), why));
-            }
+    /// Fails if a pool would be nearly full after its disks have grown by so many bytes.
+    pub async fn check_space(&self, by_disk: &BTreeMap<String, u64>) -> Result<(), KeeperError> {
+        for pool in self.spec.own_pools() {
+            let disks = self
+                .spec
+                .disks
+                .iter()
+                .filter(|disk| disk.own_volume().is_some_and(|volume| volume.pool == pool));
+            let bytes = disks
+                .filter_map(|disk| by_disk.get(disk.name.as_str()).copied())
+                .fold(0, u64::saturating_add);
+            self.deps.disks.check_space(&[pool].into(), bytes).await?;
         }
         Ok(())
     }
 
-    /// Opens the files at this address of the host, and answers the request.
+    /// Exports a replica that is in sync.
     pub async fn open_export(
         &self,
         request: &ExportRequest,
         name: &ReplicaName,
-        address: IpAddr,
-    ) -> Result<(), KeeperError> {
+    ) -> Result<OpenReplicaResponse, KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
-        self.check_space(request).await?;
-        let gone = || KeeperError::Peer("the VM's host cancelled the request for the replica".to_owned());
-        let answer = async |message| request.responses.send(Ok(message)).await.map_err(|_| gone());
-        let disks = request.disks(&self.spec);
-        for disk in &disks {
+        self.check_space(&BTreeMap::new()).await?;
+        for disk in &request.disks(&self.spec) {
             replicas::grow(&self.deps.context.qemu_img, disk, &self.placed).await?;
         }
-        for disk in disks.iter().filter(|_| request.compare) {
-            let digests = tokio::select! {
-                digests = replicas::file_digests(disk, &self.placed) => digests?,
-                () = request.responses.closed() => return Err(gone()),
-            };
-            for parts in digests.chunks.chunks(DIGESTS_PER_MESSAGE) {
-                let message = OpenReplicaResponse {
-                    disk: disk.name.to_string(),
-                    digests: parts.concat(),
-                    ..OpenReplicaResponse::default()
-                };
-                answer(message).await?;
-            }
-        }
+        self.export(request, name, &self.placed).await
+    }
+
+    /// Starts the storage daemons for these files. The caller holds the VM's lock.
+    pub async fn export(
+        &self,
+        request: &ExportRequest,
+        name: &ReplicaName,
+        placed: &VmResources,
+    ) -> Result<OpenReplicaResponse, KeeperError> {
         let key = request.key;
         self.run_blocking(move |files| Ok(key.write(&files.meta_dir)?)).await?;
-        let mut last = OpenReplicaResponse::default();
-        for disk in &disks {
-            let opening = ReplicaExportParams {
+        let address = SocketAddr::new(self.listen_address().await?, 0);
+        let mut response = OpenReplicaResponse::default();
+        for disk in &request.disks(&self.spec) {
+            let address = replicas::export_replica(ReplicaExportParams {
                 disk,
-                placed: &self.placed,
+                placed,
                 name,
-                address: SocketAddr::new(address, 0),
+                address,
                 keys: &self.meta_dir,
-            };
-            let address = replicas::export_replica(opening).await?;
-            last.addresses.insert(disk.name.to_string(), address.to_string());
+            })
+            .await?;
+            response.addresses.insert(disk.name.to_string(), address.to_string());
         }
-        answer(last).await
+        Ok(response)
+    }
+
+    /// Where other hosts write to replicas on this one.
+    async fn listen_address(&self) -> Result<IpAddr, KeeperError> {
+        if let Some(address) = self.deps.context.storage_address {
+            return Ok(address);
+        }
+        let own = self.deps.disks.host_address(self.deps.host)?;
+        let found = tokio::net::lookup_host(own.as_str()).await?.next();
+        Ok(found.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?.ip())
     }
 }
 

@@ -16,15 +16,19 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::Replication;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{format_time, wall_ms};
-use plasmavmc_store::{Transaction, WriteError};
-use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, VmId, VmSpec};
+use plasmavmc_store::{Transaction, WriteError, task};
+use plasmavmc_types::{BootId, HostId, QemuRunState, ReplicaEpoch, ReplicaState, VmId, VmSpec};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::files::ReplicaFiles;
+use super::join::Joins;
 use super::primary::{PrimaryReplicator, can_pause_guest};
-use super::resync::{listen_address, ping_host, replica_name};
+use super::receive::LayerReceiver;
+use super::resync::{ResyncTarget, replica_name};
 use super::stamps::PoolStamper;
 use super::{ExportRequest, KeeperDeps, KeeperError, KeeperRequest, KeeperShared, Keepers, QemuPresence, files};
 
@@ -43,6 +47,10 @@ pub(super) struct Keeper {
     /// The numbers of the exports that may be open. `None`: not looked for yet.
     exports: Option<BTreeSet<ReplicaEpoch>>,
     primary: Option<PrimaryReplicator>,
+    /// The resyncs from this host while the VM is off.
+    offline_joins: Joins,
+    /// The resync to this host. It counts as an open export.
+    receiver: Option<(ReplicaEpoch, CancellationToken, JoinHandle<()>)>,
     /// Whether the outcome of the last commit is known.
     is_commit_known: bool,
     /// The epoch at which all replicas were flushed after the guest had powered off.
@@ -67,6 +75,8 @@ impl Keeper {
             pending_open: None,
             exports: None,
             primary: None,
+            offline_joins: Joins::default(),
+            receiver: None,
             is_commit_known: false,
             flushed_at: None,
         }
@@ -76,6 +86,7 @@ impl Keeper {
     pub async fn run(mut self, mut requests: mpsc::Receiver<KeeperRequest>) {
         let (mut failures, mut lacks_session) = (0, false);
         loop {
+            let started = Instant::now();
             let stepped = self.reconcile_once().await;
             let lacked_session = std::mem::replace(&mut lacks_session, matches!(stepped, Err(KeeperError::NoSession)));
             // The wait for a session after a boot must not use up the retries of the first start.
@@ -85,11 +96,20 @@ impl Keeper {
             failures = if stepped.is_ok() { 0 } else { failures + 1 };
             let due = match stepped {
                 Ok(true) => Some(Instant::now()),
-                Ok(false) => self.primary.as_ref().and_then(PrimaryReplicator::next_wakeup),
+                Ok(false) => {
+                    let times = self.primary.iter().flat_map(PrimaryReplicator::retry_times);
+                    times
+                        .chain(self.offline_joins.retry_times())
+                        .filter(|at| *at > started)
+                        .min()
+                }
                 Err(error) => Some(Instant::now() + self.on_failure(&error, failures).await),
             };
             if failures == 0 {
-                *self.shared.problem.lock() = self.primary.as_ref().and_then(PrimaryReplicator::failure_message);
+                *self.shared.problem.lock() = self.primary.as_ref().map_or_else(
+                    || self.offline_joins.failure_message(),
+                    PrimaryReplicator::failure_message,
+                );
             }
             let request = tokio::select! {
                 biased;
@@ -103,10 +123,21 @@ impl Keeper {
                 None => break,
             }
         }
+        self.stop_receiver().await;
         if self.exports.is_none_or(|exports| !exports.is_empty())
             && let Err(error) = files::stop_storage_daemons(&self.deps, |vm| vm == self.vm).await
         {
             tracing::warn!(vm = %self.vm, error = %error_chain(&error), "failed to stop the storage daemon of a replica");
+        }
+    }
+
+    /// Returns once the resync to this host has finished its current step.
+    async fn stop_receiver(&mut self) {
+        if let Some((_, cancel, task)) = self.receiver.take() {
+            cancel.cancel();
+            // A task that has panicked has ended, too.
+            let _ = task.await;
+            self.exports = None;
         }
     }
 
@@ -192,6 +223,10 @@ impl Keeper {
         if let Some(running) = self.primary.take_if(is_stale) {
             running.close().await;
         }
+        let is_primary = replica_set.is_some_and(|set| set.primary() == self.deps.host && !set.is_deleted());
+        if !is_primary || machine.is_some() || !view.vms.get(&self.vm).is_some_and(record::is_at_rest) {
+            self.offline_joins = Joins::default();
+        }
         let boot = self.boot_id(&view)?;
         let Some(replica_set) = replica_set else {
             return self.reconcile_without_record(&view, boot, machine).await;
@@ -276,7 +311,12 @@ impl Keeper {
             self.exports = Some(own.map(|(_, number, _)| number).collect());
         }
         let requested = self.pending_open.as_ref().map(|open| open.export);
-        let open = self.exports.iter().flatten().copied();
+        let open = self
+            .exports
+            .iter()
+            .flatten()
+            .copied()
+            .chain(self.receiver.as_ref().map(|(export, ..)| *export));
         Ok(open.filter(|number| Some(*number) != requested).collect())
     }
 
@@ -288,7 +328,7 @@ impl Keeper {
         committed
     }
 
-    /// A VM gets its record when it starts, or while it runs with the disks that it is to have.
+    /// A VM gets its record when it starts, or while it runs or is off with the disks that it is to have.
     async fn reconcile_without_record(
         &mut self,
         view: &ClusterView,
@@ -300,7 +340,7 @@ impl Keeper {
                 let state = machine.state().borrow().clone();
                 is_claimed(view, machine) && can_pause_guest(&state) && record::have_same_files(&state.spec, spec)
             }
-            None => self.pending_start.is_some(),
+            None => self.pending_start.is_some() || view.vms.get(&self.vm).is_some_and(record::is_at_rest),
         };
         let stored = view.vms.get(&self.vm).filter(|vm| record::is_required(vm));
         let spec = stored.and_then(|vm| Some(vm.record.as_ref()?.value.spec()));
@@ -340,6 +380,7 @@ impl Keeper {
                 }
             }
             (ReplicaAction::KillExport(_), _) => {
+                self.stop_receiver().await;
                 files::stop_storage_daemons(&self.deps, |vm| vm == self.vm).await?;
                 self.exports = None;
             }
@@ -349,7 +390,7 @@ impl Keeper {
                 None => return Ok(false),
             },
             (ReplicaAction::Delete, Some(files)) => files.delete().await?,
-            (ReplicaAction::Export(number), Some(files)) => return self.open_export(replica_set, number, &files).await,
+            (ReplicaAction::Export(number), Some(files)) => return self.open_export(replica_set, number, files).await,
             (ReplicaAction::WaitForQemu, _) | (_, None) => return Ok(false),
         }
         Ok(true)
@@ -357,28 +398,38 @@ impl Keeper {
 
     async fn open_export(
         &mut self,
-        replica_set: &ReplicaSet<'_>,
+        set: &ReplicaSet<'_>,
         number: ReplicaEpoch,
-        files: &ReplicaFiles,
+        files: ReplicaFiles,
     ) -> Result<bool, KeeperError> {
-        let name = replica_set.replica(self.deps.host).and_then(replica_name);
-        let open = self.pending_open.as_ref().filter(|open| open.export == number);
-        let (Some(open), Some(name), Some(spec)) = (open, name, replica_set.spec()) else {
+        let replica = set.replica(self.deps.host);
+        let is_requested = self.pending_open.as_ref().is_some_and(|open| open.export == number);
+        let Some(name) = replica.and_then(replica_name).filter(|_| is_requested) else {
             self.fail_pending_requests("this export is no longer needed");
             return Ok(false);
         };
+        self.stop_receiver().await;
         self.exports = None;
-        self.stamps.increment_all(spec).await?;
-        let opened = async {
-            files
-                .open_export(open, &name, listen_address(&self.deps, replica_set.view).await?)
-                .await
+        self.stamps.increment_all(&files.spec).await?;
+        let Some(mut open) = self.pending_open.take() else {
+            return Ok(false);
         };
-        // The VM's host tries again, with another export.
-        if let Err(error) = opened.await {
-            self.fail_pending_requests(&error_chain(&error));
-        }
-        self.pending_open = None;
+        let is_syncing = replica.is_some_and(|replica| replica.state == ReplicaState::Syncing);
+        let response = match (open.resync.take(), is_syncing) {
+            (Some(requests), true) => {
+                let cancel = self.deps.stop.child_token();
+                let receive = LayerReceiver::new(files, open, name, set.primary()).run(*requests, cancel.clone());
+                self.receiver = Some((number, cancel, task::spawn(receive)));
+                return Ok(true);
+            }
+            (None, false) => files
+                .open_export(&open, &name)
+                .await
+                .map_err(|error| error_chain(&error)),
+            _ => Err("the VM's host runs an older version: upgrade it".to_owned()),
+        };
+        // After an error, the VM's host tries again with another export.
+        let _ = open.responses.try_send(response.map_err(Status::failed_precondition));
         Ok(true)
     }
 
@@ -417,13 +468,26 @@ impl Keeper {
             return Ok(true);
         }
         let mine = replica_set.replica(self.deps.host).map(|replica| replica.id);
+        self.offline_joins.update(replica_set);
+        let failed_hosts = self.offline_joins.waiting_hosts();
         let inputs = primary::PrimaryInput {
             has_disks: found.replica_id == mine,
+            failed_hosts: &failed_hosts,
             ..self.primary_inputs(replica_set, heartbeat_ages, boot)
         };
-        match primary::next_action(&inputs) {
+        match primary::next_offline_action(&inputs, self.offline_joins.resync())
+            .or_else(|| primary::next_action(&inputs))
+        {
             Some(primary::PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
+            Some(primary::PrimaryAction::StartResync { commit, to, export }) if let Some(spec) = replica_set.spec() => {
+                self.commit(*commit).await?;
+                let target = ResyncTarget::new(&self.deps, replica_set, spec, to, export)?;
+                self.offline_joins.begin(&self.shared, replica_set, target, None);
+            }
             Some(primary::PrimaryAction::Start(write)) if self.pending_start.is_some() => {
+                if let Some(files) = &found.files {
+                    files.remove_overlays().await?;
+                }
                 self.commit(*write).await?;
                 self.allow_start(true);
             }
@@ -483,21 +547,17 @@ impl Keeper {
         };
         match primary::next_action(&inputs) {
             Some(PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
-            Some(PrimaryAction::StartResync {
-                commit,
-                to,
-                export,
-                full,
-            }) => {
+            Some(PrimaryAction::StartResync { commit, to, export }) => {
                 running.clean_up_detached().await?;
-                // After the commit the replica is inconsistent. The replica of a dead host must stay usable, even if
-                // stale.
-                if let Err(error) = ping_host(&self.deps, replica_set.view, to).await {
-                    running.postpone_join(to, &replica_set.view.host_name(to), &error_chain(&error));
+                // The commit makes the VM depend on its lease, which is pointless while the replica is unreachable.
+                if let Err(error) = self.deps.disks.ping_host(to).await {
+                    running
+                        .joins
+                        .postpone(self.vm, to, &replica_set.view.host_name(to), &error_chain(&error));
                     return Ok(true);
                 }
-                let revision = self.commit(*commit).await?;
-                running.begin_join(replica_set, to, (export, revision), full)?;
+                self.commit(*commit).await?;
+                running.begin_join(replica_set, to, export)?;
             }
             Some(PrimaryAction::Quit) => {
                 let Some(is_flushed) = running.flush_and_allow_exit().await else {
@@ -509,11 +569,14 @@ impl Keeper {
             None if qemu.is_frozen => return Ok(false),
             None if replica_set.replicas.value.moving.is_some() => return Ok(false),
             None if let Some(write) = replica_set.mark_migration_ready().filter(|_| qemu.resync.is_none()) => {
+                if !running.prepare_migration() {
+                    return Ok(false);
+                }
                 self.commit(write).await?;
             }
             None if let Some(why) = replica_set
                 .destination()
-                .and_then(|host| running.persistent_failure(host)) =>
+                .and_then(|host| running.joins.persistent_failure(host)) =>
             {
                 self.abort_migration(&why).await?;
             }
@@ -521,7 +584,7 @@ impl Keeper {
                 if running.grow_disk(replica_set).await? {
                     return Ok(true);
                 }
-                running.run_idle_maintenance().await?;
+                running.clean_up_detached().await?;
                 let Some(write) = record::remove(replica_set).filter(|_| qemu.replicas.is_empty()) else {
                     return Ok(false);
                 };

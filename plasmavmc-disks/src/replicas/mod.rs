@@ -5,7 +5,9 @@
 //!   keeper   the task: the record, requests, and commits
 //!   files    the files of the copy, and the programs that write them for another host
 //!   primary  on the VM's host: which replicas its QEMU writes to
-//!   resync   brings a replica up to date while the guest runs
+//!   join     the resync in progress, and the backoff after failures
+//!   resync   sends the layers that a replica lacks
+//!   receive  receives them
 //!   stamps   notices a pool that was restored from a backup
 //! ```
 //! The VM manager still claims, starts and stops QEMU. It asks the keeper before a start, and lets the guest run only
@@ -14,8 +16,10 @@
 //! Must never: act before the VM manager has reported whether there is a QEMU.
 
 mod files;
+mod join;
 mod keeper;
 mod primary;
+mod receive;
 mod resync;
 mod stamps;
 
@@ -34,20 +38,21 @@ use plasmavmc_core::session::HostRights;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::{Machine, MachineError};
-use plasmavmc_kvm::replicas::{ReplicaKey, Replication, ReplicationError};
-use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse};
+use plasmavmc_kvm::replicas::{ReplicaKey, ReplicationError};
+use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest, sync_replica_request::Step};
 use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, CacheError, WriteError, commit, task};
 use plasmavmc_types::{Disk, HostId, PoolName, ReplicaEpoch, VmId, VmSpec};
-use rustls::ClientConfig;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
 use crate::context::{DiskContext, StorageError};
+use crate::layers::peer::next_message;
+use crate::layers::{DiskManager, DisksError};
 use crate::pools::identity::PoolError;
 
 /// How many requests may wait for a keeper, and how many answers for the host that has asked.
@@ -82,18 +87,12 @@ enum KeeperError {
     SamePool(PoolName),
     #[error("pool {0} was restored from a backup or replaced: waiting for its replicas to be discarded")]
     Restored(PoolName),
-    #[error("pool {0} {1}")]
-    NoSpace(PoolName, String),
+    #[error(transparent)]
+    Disks(#[from] DisksError),
     #[error("the VM was started without replication support: restart the VM once")]
     NeedsRestart,
     #[error("{0}")]
     Peer(String),
-}
-
-impl From<Status> for KeeperError {
-    fn from(status: Status) -> Self {
-        Self::Peer(status.message().to_owned())
-    }
 }
 
 /// What all keepers use.
@@ -104,7 +103,8 @@ pub struct KeeperDeps {
     pub cache: Cache,
     pub context: Arc<DiskContext>,
     pub rights: watch::Receiver<HostRights>,
-    pub tls: Arc<ClientConfig>,
+    pub disks: DiskManager,
+    pub resync_budget: resync::ResyncBudget,
     pub stop: CancellationToken,
 }
 
@@ -140,10 +140,11 @@ enum KeeperRequest {
 /// A request from the primary to write to this host's replica.
 struct ExportRequest {
     export: ReplicaEpoch,
-    compare: bool,
+
     key: ReplicaKey,
     sizes_mb: BTreeMap<String, u64>,
-    allocated_bytes: BTreeMap<String, u64>,
+    /// The further requests of a resync. `None`: the replica is in sync.
+    resync: Option<Box<Streaming<SyncReplicaRequest>>>,
     responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
 }
 
@@ -316,30 +317,6 @@ impl Keepers {
         answer.map_err(StorageError::Replication)
     }
 
-    /// Enables dirty tracking in the destination QEMU of a migration. The other replicas are identical when the VM
-    /// arrives, so they need only the dirty blocks to rejoin.
-    pub async fn prepare_incoming_vm(&self, vm: VmId, spec: &VmSpec) -> Result<(), StorageError> {
-        let others: Vec<ReplicaEpoch> = self.deps.cache.read(|view| {
-            let replica_set = ReplicaSet::for_vm(view, vm);
-            let others = replica_set
-                .iter()
-                .flat_map(|replica_set| replica_set.set_members_except(self.deps.host));
-            others.map(|(_, replica)| replica.id).collect()
-        });
-        let track = async |replica: ReplicaEpoch| {
-            let replication = Replication::connect(&self.deps.runtime_dir(vm), spec).await?;
-            let tracked = replication.start_dirty_tracking(&replica.to_string()).await;
-            replication.close().await;
-            tracked
-        };
-        for replica in others {
-            track(replica)
-                .await
-                .map_err(|error| StorageError::Replication(error_chain(&error)))?;
-        }
-        Ok(())
-    }
-
     /// Returns once no storage daemon has the disks of a VM that has migrated here open.
     pub async fn wait_for_exports_closed(&self, vm: VmId) -> Result<(), StorageError> {
         if self.deps.cache.read(|view| ReplicaSet::for_vm(view, vm).is_none()) {
@@ -367,10 +344,25 @@ impl Keepers {
         Ok(found.filter(|replica| *replica != files::FOREIGN_ID))
     }
 
+    /// Lets another host resync this host's replica.
+    pub async fn sync_replica(
+        &self,
+        mut requests: Streaming<SyncReplicaRequest>,
+    ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
+        match next_message(&mut requests, CACHE_SYNC_TIMEOUT)
+            .await
+            .map(|first| first.step)
+        {
+            Ok(Some(Step::Open(open))) => self.export_replica(open, Some(requests)).await,
+            _ => Err(Status::invalid_argument("the first request must open the replica")),
+        }
+    }
+
     /// Exports this host's replica to the QEMU of another host.
     pub async fn export_replica(
         &self,
         request: OpenReplicaRequest,
+        resync: Option<Streaming<SyncReplicaRequest>>,
     ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
         let (Ok(vm), Ok(key)) = (request.vm.parse(), request.key.try_into()) else {
             return Err(Status::invalid_argument("invalid VM ID or key"));
@@ -387,10 +379,10 @@ impl Keepers {
         let (responses, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let open = ExportRequest {
             export: ReplicaEpoch::from_raw(request.export),
-            compare: request.compare,
+
             key: ReplicaKey(key),
             sizes_mb: request.sizes_mb,
-            allocated_bytes: request.taken_bytes,
+            resync: resync.map(Box::new),
             responses,
         };
         let sent = self

@@ -5,63 +5,33 @@
 //! matter how far the change got.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use plasmavmc_core::replicas::primary::{GuestRunState, PrimaryAction, ResyncPhase};
 use plasmavmc_core::replicas::{ReplicaSet, primary, record};
+use plasmavmc_core::snapshots;
+use plasmavmc_kvm::layers::commit_seals;
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError, MachineState, QemuPhase};
-use plasmavmc_kvm::qmp::QmpError;
-use plasmavmc_kvm::replicas::{ReplicaName, Replication, ReplicationError};
+use plasmavmc_kvm::replicas::{ReplicaName, Replication};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_ms;
-use plasmavmc_store::task;
 use plasmavmc_types::{Disk, HaPolicy, HostId, PauseCause, QemuRunState, ReplicaEpoch, ReplicaState, VmSpec};
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout};
-use tokio_util::task::AbortOnDropHandle;
 
-use super::resync::{ReplicaResync, ResyncMode, replica_name};
+use super::join::{BackgroundResult, Join, Joins};
+use super::resync::{AttachRequest, ResyncSource, ResyncTarget, replica_name};
 use super::{KeeperDeps, KeeperError, KeeperShared};
+use crate::layers::{prepare_seals, undo_seals};
 
 /// A replica is lost when it has been silent for so many heartbeats.
 const MAX_MISSED_HEARTBEATS: u64 = 2;
 /// A start waits this long for a replica, and goes on without it.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is flushed need not be copied again. A flush also shows that the replica of an idle guest is lost.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
 /// QEMU names the member that has failed at most once a second. Until then, the cause of a pause is unknown.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1200);
-/// The minimum and maximum of the exponential backoff after a failed join.
-const JOIN_BACKOFF: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
-
-/// The outcome of a task, which wakes the keeper. The task ends when this is dropped.
-#[derive(Debug)]
-struct BackgroundResult<T> {
-    outcome: Arc<OnceLock<T>>,
-    _task: AbortOnDropHandle<()>,
-}
-
-impl<T: Send + Sync + 'static> BackgroundResult<T> {
-    fn spawn(shared: &Arc<KeeperShared>, work: impl Future<Output = T> + Send + 'static) -> Self {
-        let outcome = Arc::new(OnceLock::new());
-        let (theirs, shared) = (Arc::clone(&outcome), Arc::clone(shared));
-        let task = task::spawn(async move {
-            // Nobody else sets it.
-            let _ = theirs.set(work.await);
-            shared.wake.notify_one();
-        });
-        Self {
-            outcome,
-            _task: AbortOnDropHandle::new(task),
-        }
-    }
-
-    fn get(&self) -> Option<&T> {
-        self.outcome.get()
-    }
-}
 
 /// A replica that is part of the disks in QEMU, or was meant to be.
 #[derive(Debug)]
@@ -69,22 +39,6 @@ struct AttachedReplica {
     name: ReplicaName,
     /// Ends with the reason when it is lost. `None`: it is not whole.
     watch: Option<BackgroundResult<String>>,
-}
-
-#[derive(Debug)]
-struct JoiningReplica {
-    join: primary::Resync,
-    name: ReplicaName,
-    host_name: String,
-    resync_result: BackgroundResult<Result<(), String>>,
-}
-
-/// Why a replica could not join, and when to retry.
-#[derive(Debug)]
-struct JoinFailure {
-    text: String,
-    backoff: Duration,
-    until: Instant,
 }
 
 #[derive(Debug)]
@@ -99,8 +53,10 @@ pub(super) struct PrimaryReplicator {
     failed_resize: Option<(Disk, String)>,
     stall_timeout: Duration,
     members: BTreeMap<HostId, AttachedReplica>,
-    joining: Option<JoiningReplica>,
-    failures: BTreeMap<HostId, JoinFailure>,
+    pub joins: Joins,
+    attach_request: Option<oneshot::Receiver<AttachRequest>>,
+    /// The checkpoint before the current migration.
+    migration_checkpoint: Option<BackgroundResult<()>>,
     /// Replicas that are no members, and of which something may be left in QEMU.
     detached: Vec<ReplicaName>,
     /// A change was not finished.
@@ -110,7 +66,7 @@ pub(super) struct PrimaryReplicator {
     /// A guest that a failed write has paused is resumed from this time on. Without replicas, only once after a change:
     /// the error is that of the own disk then.
     retry_at: Option<Instant>,
-    flush_at: Instant,
+
     exit_blocker: Option<OwnedMutexGuard<()>>,
 }
 
@@ -148,14 +104,15 @@ impl PrimaryReplicator {
             failed_resize: None,
             stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
             members: BTreeMap::new(),
-            joining: None,
-            failures: BTreeMap::new(),
+            joins: Joins::default(),
+            attach_request: None,
+            migration_checkpoint: None,
             detached: Vec::new(),
             is_change_incomplete: false,
             has_failed_disk,
             _disk_watcher: BackgroundResult::spawn(shared, follows_disk),
             retry_at: Some(Instant::now()),
-            flush_at: Instant::now() + FLUSH_INTERVAL,
+
             exit_blocker: machine.delay_exit(),
         };
         running.discover_replicas(replica_set).await?;
@@ -184,12 +141,6 @@ impl PrimaryReplicator {
         }
         // The jobs of an earlier server would block every change.
         self.replication.detach_replicas(&self.detached).await?;
-        if !replica_set.replicas.value.live {
-            // The guest has not run yet, so these replicas have missed no writes.
-            for (_, replica) in replica_set.set_members_except(self.deps.host) {
-                self.replication.start_dirty_tracking(&replica.id.to_string()).await?;
-            }
-        }
         Ok(())
     }
 
@@ -206,25 +157,14 @@ impl PrimaryReplicator {
     }
 
     /// When there may be something to do, if nothing happens before.
-    pub fn next_wakeup(&self) -> Option<Instant> {
-        let flush_at = (!self.members.is_empty()).then_some(self.flush_at);
-        let joins = self.failures.values().map(|failure| failure.until);
-        let now = Instant::now();
-        joins.chain(flush_at).chain(self.retry_at).filter(|at| *at > now).min()
+    pub fn retry_times(&self) -> impl Iterator<Item = Instant> {
+        self.joins.retry_times().chain(self.retry_at)
     }
 
     pub fn failure_message(&self) -> Option<String> {
-        let failure = self.failures.values().next().map(|failure| &failure.text);
-        failure.or(self.failed_resize.as_ref().map(|(_, why)| why)).cloned()
-    }
-
-    /// Why the replica on the given host cannot join, after four consecutive failures.
-    pub fn persistent_failure(&self, host: HostId) -> Option<String> {
-        let failure = self
-            .failures
-            .get(&host)
-            .filter(|it| it.backoff >= JOIN_BACKOFF[0] * 8)?;
-        Some(failure.text.clone())
+        self.joins
+            .failure_message()
+            .or_else(|| self.failed_resize.as_ref().map(|(_, why)| why.clone()))
     }
 
     fn replica_names(&self) -> Vec<ReplicaName> {
@@ -248,14 +188,29 @@ impl PrimaryReplicator {
 
     /// The hosts that cannot begin or finish a join now.
     pub fn ineligible_hosts(&self, replica_set: &ReplicaSet<'_>) -> BTreeSet<HostId> {
-        let can_join = can_pause_guest(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none();
-        let waits = |host: &HostId| {
-            self.failures
-                .get(host)
-                .is_some_and(|failure| failure.until > Instant::now())
+        if self.can_join(replica_set) {
+            return self.joins.waiting_hosts();
+        }
+        replica_set.replicas.value.replicas.keys().copied().collect()
+    }
+
+    fn can_join(&self, replica_set: &ReplicaSet<'_>) -> bool {
+        can_pause_guest(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none()
+    }
+
+    /// Starts the checkpoint before a migration, and returns whether it has ended.
+    pub fn prepare_migration(&mut self) -> bool {
+        let disks = self.deps.disks.clone();
+        let vm = self.machine.key().vm;
+        let checkpoint = async move {
+            if let Err(error) = disks.checkpoint_for_migration(vm).await {
+                tracing::warn!(%vm, error = %error_chain(&error), "the resync after the migration will take longer");
+            }
         };
-        let hosts = replica_set.replicas.value.replicas.keys().copied();
-        hosts.filter(|host| !can_join || waits(host)).collect()
+        self.migration_checkpoint
+            .get_or_insert_with(|| BackgroundResult::spawn(&self.shared, checkpoint))
+            .get()
+            .is_some()
     }
 
     /// The disk that is to grow now.
@@ -299,6 +254,8 @@ impl PrimaryReplicator {
 
     pub fn observe_qemu(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
         self.update_join(replica_set);
+        self.migration_checkpoint
+            .take_if(|_| replica_set.destination().is_none());
         let state = self.machine.state().borrow().clone();
         let is_stalled = state.qemu == QemuRunState::IoError;
         let has_failed_disk = is_stalled && self.has_failed_disk.load(Ordering::Relaxed);
@@ -327,55 +284,34 @@ impl PrimaryReplicator {
             is_frozen: state.frozen && !has_lease,
             has_failed_disk: has_failed_disk && replica_set.spec().is_some_and(|spec| spec.ha != HaPolicy::Off),
             replicas: self.members.iter().map(replica).collect(),
-            resync: self.joining.as_ref().map(|joining| joining.join),
+            resync: self.joins.resync(),
         }
     }
 
-    /// Notes how far the join is, and ends it if it has succeeded, has failed, or is no longer wanted.
     fn update_join(&mut self, replica_set: &ReplicaSet<'_>) {
-        self.failures.retain(|host, _| {
-            let replica = replica_set
-                .replica(*host)
-                .filter(|_| replica_set.has_open_session(*host));
-            replica.is_some_and(|replica| replica.state != ReplicaState::InSync)
-        });
-        let Some(joining) = &mut self.joining else { return };
-        if !joining.join.is_current(replica_set) {
-            return self.end_join(None);
+        if let Some(ended) = self.joins.update(replica_set) {
+            self.on_join_ended(ended);
         }
-        match (joining.join.phase, joining.resync_result.get().cloned()) {
-            (ResyncPhase::Copying, Some(Ok(()))) => joining.join.phase = ResyncPhase::Converged,
-            (_, Some(Err(why))) => self.end_join(Some(&why)),
-            _ => {}
+        if self.attach_request.as_ref().is_some_and(|request| !request.is_empty()) {
+            self.joins.set_phase(ResyncPhase::Prepared);
+            // The request holds the lock of the disks, so it must not wait.
+            if !self.can_join(replica_set) {
+                self.end_join(None);
+            }
+        }
+    }
+
+    fn on_join_ended(&mut self, join: Join) {
+        self.attach_request = None;
+        if !self.members.contains_key(&join.resync.to) {
+            self.detached.push(join.name);
         }
     }
 
     fn end_join(&mut self, failure: Option<&str>) {
-        let Some(JoiningReplica {
-            join, name, host_name, ..
-        }) = self.joining.take()
-        else {
-            return;
-        };
-        if !self.members.contains_key(&join.to) {
-            self.detached.push(name);
+        if let Some(ended) = self.joins.end(failure) {
+            self.on_join_ended(ended);
         }
-        if let Some(why) = failure {
-            self.postpone_join(join.to, &host_name, why);
-        }
-    }
-
-    /// Records that the replica on the given host could not join.
-    pub fn postpone_join(&mut self, host: HostId, host_name: &str, why: &str) {
-        let text = format!("the replica on host {host_name} cannot sync: {why}");
-        tracing::warn!(vm = %self.machine.key().vm, "replication: {text}");
-        let [first, longest] = JOIN_BACKOFF;
-        let backoff = self
-            .failures
-            .get(&host)
-            .map_or(first, |last| longest.min(last.backoff * 2));
-        let until = Instant::now() + backoff;
-        self.failures.insert(host, JoinFailure { text, backoff, until });
     }
 
     /// The record says that this export is being copied to.
@@ -383,36 +319,24 @@ impl PrimaryReplicator {
         &mut self,
         replica_set: &ReplicaSet<'_>,
         to: HostId,
-        (export, revision): (ReplicaEpoch, u64),
-        full: bool,
+        export: ReplicaEpoch,
     ) -> Result<(), KeeperError> {
-        let resync = ReplicaResync::new(
-            &self.deps,
-            (&self.replication, &self.spec),
-            replica_set,
-            to,
-            (export, revision),
-        )?;
-        let mode = match replica_set.replica(to).and_then(|replica| replica.boot) {
-            None => ResyncMode::Full,
-            Some(_) if full => ResyncMode::Compare,
-            Some(_) => ResyncMode::DirtyBitmap,
-        };
-        tracing::info!(vm = %replica_set.vm, host = %to, ?mode, "syncing a replica");
-        let (phase, name, stall_timeout) = (ResyncPhase::Copying, resync.name.clone(), self.stall_timeout);
-        let filled = async move {
-            resync
-                .run(mode, stall_timeout)
-                .await
-                .map_err(|error| error_chain(&error))
+        let target = ResyncTarget::new(&self.deps, replica_set, &self.spec, to, export)?;
+        let (sender, receiver) = oneshot::channel();
+        let shared = Arc::clone(&self.shared);
+        let source = ResyncSource {
+            machine: self.machine.clone(),
+            replication: self.replication.clone(),
+            stall_timeout: self.stall_timeout,
+            request_attach: Box::new(move |request| {
+                if sender.send(request).is_ok() {
+                    shared.wake.notify_one();
+                }
+            }),
         };
         self.end_join(None);
-        self.joining = Some(JoiningReplica {
-            join: primary::Resync { to, export, phase },
-            name,
-            host_name: replica_set.view.host_name(to),
-            resync_result: BackgroundResult::spawn(&self.shared, filled),
-        });
+        self.attach_request = Some(receiver);
+        self.joins.begin(&self.shared, replica_set, target, Some(source));
         Ok(())
     }
 
@@ -421,25 +345,8 @@ impl PrimaryReplicator {
         if !self.detached.is_empty() {
             self.replication.detach_replicas(&self.detached).await?;
             self.detached.clear();
-            // During a resync, a guest write waits for the replica, and fails if the replica fails.
-            self.retry_at = Some(Instant::now());
-            self.shared.wake.notify_one();
         }
         Ok(())
-    }
-
-    /// Does what can wait until nothing else is to be done.
-    pub async fn run_idle_maintenance(&mut self) -> Result<(), KeeperError> {
-        self.clean_up_detached().await?;
-        if self.members.is_empty() || self.flush_at > Instant::now() {
-            return Ok(());
-        }
-        self.flush_at = Instant::now() + FLUSH_INTERVAL;
-        match self.replication.flush_members(&self.replica_names()).await {
-            // QEMU has reported which member has failed.
-            Ok(()) | Err(ReplicationError::Qmp(QmpError::Refused { .. })) => Ok(()),
-            Err(error) => Err(self.on_change_failed(error.into())),
-        }
     }
 
     /// Flushes all replicas of a guest that has powered off, and lets QEMU exit. Returns whether they are identical;
@@ -459,8 +366,8 @@ impl PrimaryReplicator {
             PrimaryAction::Kill => return Ok(self.machine.kill().await?),
             PrimaryAction::Attach(host) => self.attach_replica(replica_set, host).await,
             PrimaryAction::Detach(_) => self.detach_stale_replicas(replica_set).await,
-            PrimaryAction::FinishResync(host) => self.finish_join(host).await,
-            PrimaryAction::Flush(_) => self.flush_joined().await,
+            PrimaryAction::SealAndAttach(host) => self.seal_and_attach(host).await,
+
             PrimaryAction::Continue => self.resume_guest(replica_set).await,
             _ => Err(KeeperError::Peer(format!("this version does not support {action:?}"))),
         };
@@ -488,24 +395,18 @@ impl PrimaryReplicator {
             watch: None,
         };
         self.members.insert(host, member);
-        let resync = ReplicaResync::new(
-            &self.deps,
-            (&self.replication, &self.spec),
-            replica_set,
-            host,
-            (replica.export, replica_set.view.revision),
-        )?;
-        let attached = timeout(ATTACH_TIMEOUT, resync.attach()).await;
+        let target = ResyncTarget::new(&self.deps, replica_set, &self.spec, host, replica.export)?;
+        let attached = timeout(ATTACH_TIMEOUT, target.connect(&self.replication)).await;
         attached
             .map_err(|_| KeeperError::Peer("a replica is not responding: starting the VM without it".to_owned()))??;
         self.add_member(host, name.clone());
-        Ok(self.replication.add_replica(&name, &staying).await?)
+        Ok(self.replication.add_replica(&name, &staying, async |_| Ok(())).await?)
     }
 
     /// Detaches all replicas that are not in the in-sync set.
     async fn detach_stale_replicas(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
-        let lost = self.joining.as_ref().and_then(|joining| {
-            let member = self.members.get(&joining.join.to)?;
+        let lost = self.joins.resync().and_then(|resync| {
+            let member = self.members.get(&resync.to)?;
             member.watch.as_ref()?.get().cloned()
         });
         self.end_join(lost.as_deref());
@@ -521,28 +422,42 @@ impl PrimaryReplicator {
         Ok(())
     }
 
-    async fn finish_join(&mut self, host: HostId) -> Result<(), KeeperError> {
-        let Some(name) = self.joining.as_ref().map(|joining| joining.name.clone()) else {
+    async fn seal_and_attach(&mut self, host: HostId) -> Result<(), KeeperError> {
+        let request = self
+            .attach_request
+            .take()
+            .and_then(|mut request| request.try_recv().ok());
+        let (Some(request), Some(name)) = (request, self.joins.current.as_ref().map(|join| join.name.clone())) else {
             return Ok(());
+        };
+        let seals = match prepare_seals(
+            &request.chains,
+            &self.deps.context.qemu_img,
+            &snapshots::tag(request.seal),
+        )
+        .await
+        {
+            Ok(seals) => seals,
+            // The members are unchanged, so the other replicas stay in sync.
+            Err(error) => {
+                self.end_join(Some(&error_chain(&error)));
+                return Ok(());
+            }
         };
         let staying = self.replica_names();
         // It is watched from now on, so that the paused guest does not wait for it if it falls silent.
         self.add_member(host, name.clone());
-        self.replication.add_replica(&name, &staying).await?;
-        self.set_resync_phase(ResyncPhase::Mirroring);
+        undo_seals(
+            &request.chains,
+            self.replication
+                .add_replica(&name, &staying, async move |qmp| commit_seals(&qmp, seals).await)
+                .await,
+        )
+        .await?;
+        self.joins.set_phase(ResyncPhase::Mirroring);
+        // If the resync has failed meanwhile, its result says so.
+        let _ = request.done.send(());
         Ok(())
-    }
-
-    async fn flush_joined(&mut self) -> Result<(), KeeperError> {
-        self.replication.flush_members(&self.replica_names()).await?;
-        self.set_resync_phase(ResyncPhase::Flushed);
-        Ok(())
-    }
-
-    fn set_resync_phase(&mut self, step: ResyncPhase) {
-        if let Some(joining) = &mut self.joining {
-            joining.join.phase = step;
-        }
     }
 
     async fn resume_guest(&mut self, replica_set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
@@ -550,7 +465,7 @@ impl PrimaryReplicator {
             self.detach_stale_replicas(replica_set).await?;
         }
         self.replication.resume_guest(&self.replica_names()).await?;
-        self.retry_at = (!self.members.is_empty() || self.joining.is_some()).then(|| Instant::now() + RETRY_INTERVAL);
+        self.retry_at = (!self.members.is_empty()).then(|| Instant::now() + RETRY_INTERVAL);
         Ok(())
     }
 }

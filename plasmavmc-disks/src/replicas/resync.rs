@@ -1,61 +1,92 @@
-//! Brings a replica up to date while the guest runs, until so little is left that the guest can be paused for it.
+//! The sending side of a resync. It sends the sealed layers that the replica lacks.
 //!
 //! ```text
-//!   new        its host creates the files ------------------> copy what the disks have --+
-//!   unknown    both hosts read their disks; mark what differs ---------------------------+--> copy what is marked
-//!   known      QEMU has marked what the guest has written since -------------------------+
+//!   running   [seal] -> send -> one pause: seal, and attach the replica's empty overlays -> send the rest -> activate
+//!   off        seal  -> send ---------------------------------------------------------------------------> activate
 //! ```
+//! Nothing is copied in the pause. After it, the guest's writes reach the replica directly, so the rest no longer
+//! grows. If the guest writes faster than the link, the pause comes early.
+//!
+//! A raw disk has no layers. QEMU mirrors all of it before the pause.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose};
+use plasmavmc_core::snapshots::tree::LayerTransfer;
+use plasmavmc_kvm::images::layers::MAX_LAYERS;
+use plasmavmc_kvm::layers::{LayerChain, LayerError};
+use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
-use plasmavmc_proto::node::{ListeningRequest, OpenReplicaRequest};
-use plasmavmc_storage::replicas::{ChunkDigests, digests};
-use plasmavmc_store::peers;
-use plasmavmc_types::{Address, HostId, Replica, ReplicaEpoch, ShortName, VmId, VmSpec};
-use tokio::time::timeout;
+use plasmavmc_proto::node::sync_replica_request::Step;
+use plasmavmc_proto::node::{
+    DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
+};
+use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, Replica, ReplicaEpoch, VmId, VmSpec};
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::time::{Instant, sleep_until};
 
-use super::files::ReplicaFiles;
 use super::{KeeperDeps, KeeperError};
+use crate::layers::peer::{PeerStream, next_message};
+use crate::layers::{DisksError, VmPaths, layered_disks, new_seal_id, open_chains};
+use crate::locks::VmDiskLock;
 
-/// The keeper does nothing else meanwhile.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The other host may have to fetch an image. Time to read the disks is added, at the rate below.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(600);
-const MIN_READ_MB_PER_S: u64 = 10;
+/// The other host may have to fetch an image, or flush gigabytes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(900);
+const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// If the backlog grows by this much, the guest writes faster than the link.
+const MAX_BACKLOG_GROWTH_BYTES: u64 = 16 << 20;
+/// Failing resyncs leave this many layers for snapshots and backups.
+const RESERVED_LAYERS: usize = 8;
+/// How much unused time the rate limit remembers.
+const MAX_BURST: Duration = Duration::from_millis(100);
 
-/// How to find the data that a replica is missing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResyncMode {
-    /// Its files are new.
-    Full,
-    Compare,
-    /// The blocks in QEMU's dirty bitmap.
-    DirtyBitmap,
+/// The time until which the resyncs of this host have used up their common rate limit.
+#[derive(Debug, Default)]
+pub struct ResyncBudget(parking_lot::Mutex<Option<Instant>>);
+
+impl ResyncBudget {
+    /// Returns when these bytes may be sent.
+    fn reserve(&self, bytes: u64, limit_mb: u64) -> Instant {
+        let now = Instant::now();
+        let mut used_until = self.0.lock();
+        let start = used_until.filter(|until| *until + MAX_BURST > now).unwrap_or(now);
+        *used_until = Some(start + Duration::from_secs_f64(bytes as f64 / f64::from(1 << 20) / limit_mb as f64));
+        start
+    }
 }
 
-/// The digests of the parts of each disk.
-type DigestsByDisk = BTreeMap<String, Vec<[u8; 32]>>;
-
-/// The resync of one export of a replica on another host.
+/// One export of a replica on another host.
 #[derive(Debug)]
-pub(super) struct ReplicaResync {
+pub(super) struct ResyncTarget {
     deps: Arc<KeeperDeps>,
-    replication: Replication,
     vm: VmId,
     spec: VmSpec,
-    address: Address,
-    replica: Replica,
+    pub host: HostId,
+    pub export: ReplicaEpoch,
     pub name: ReplicaName,
-    /// The record has the export at this revision.
-    revision: u64,
+    key: ReplicaKey,
+}
+
+/// The QEMU of a running VM.
+pub(super) struct ResyncSource {
+    pub machine: Machine,
+    pub replication: Replication,
+    pub stall_timeout: Duration,
+    /// Hands the pause to the keeper, which makes all changes to the members.
+    pub request_attach: Box<dyn FnOnce(AttachRequest) + Send + Sync>,
+}
+
+/// A replica that QEMU is connected to, and the disks to seal when it is attached.
+#[derive(Debug)]
+pub(super) struct AttachRequest {
+    pub seal: OperationId,
+    pub chains: Vec<LayerChain>,
+    pub done: oneshot::Sender<()>,
+    _locks: (VmDiskLock, OwnedMutexGuard<()>),
 }
 
 /// `None`: it has never had an export.
@@ -63,166 +94,307 @@ pub(super) fn replica_name(replica: &Replica) -> Option<ReplicaName> {
     Some(ReplicaName::new(replica.id, replica.export.get(), replica.boot?))
 }
 
-pub(super) fn host_address(view: &ClusterView, host: HostId) -> Result<&Address, KeeperError> {
-    let found = peers::vm_host_addresses(view).find(|(id, ..)| *id == host);
-    let (.., address) = found.ok_or_else(|| KeeperError::Peer("the host has left the cluster".to_owned()))?;
-    Ok(address)
-}
-
-/// Where other hosts write to replicas on this one.
-pub(super) async fn listen_address(deps: &KeeperDeps, view: &ClusterView) -> Result<IpAddr, KeeperError> {
-    if let Some(address) = deps.context.storage_address {
-        return Ok(address);
-    }
-    let mut found = tokio::net::lookup_host(host_address(view, deps.host)?.as_str()).await?;
-    Ok(found
-        .next()
-        .ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?
-        .ip())
-}
-
-/// Fails unless the server of a host answers at once.
-pub(super) async fn ping_host(deps: &KeeperDeps, view: &ClusterView, host: HostId) -> Result<(), KeeperError> {
-    let call = |mut server: peers::NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
-    peers::call(&deps.tls, host_address(view, host)?, PING_TIMEOUT, call).await?;
-    Ok(())
-}
-
-impl ReplicaResync {
+impl ResyncTarget {
+    /// This host's view must show the export by now.
     pub fn new(
         deps: &Arc<KeeperDeps>,
-        (replication, spec): (&Replication, &VmSpec),
-        replica_set: &ReplicaSet<'_>,
-        to: HostId,
-        (export, revision): (ReplicaEpoch, u64),
+        set: &ReplicaSet<'_>,
+        spec: &VmSpec,
+        host: HostId,
+        export: ReplicaEpoch,
     ) -> Result<Self, KeeperError> {
-        let replica = replica_set.replica(to).map(|replica| Replica {
-            export,
-            boot: replica_set.boot_id(to),
-            ..*replica
-        });
-        let (Some(replica), Some(name)) = (replica, replica.as_ref().and_then(replica_name)) else {
+        let (Some(replica), Some(boot)) = (set.replica(host), set.boot_id(host)) else {
             return Err(KeeperError::Peer("the host has no replica".to_owned()));
         };
         Ok(Self {
             deps: Arc::clone(deps),
-            replication: replication.clone(),
-            vm: replica_set.vm,
+            vm: set.vm,
             spec: spec.clone(),
-            address: host_address(replica_set.view, to)?.clone(),
-            replica,
-            name,
-            revision,
+            host,
+            export,
+            name: ReplicaName::new(replica.id, export.get(), boot),
+            key: ReplicaKey::generate(),
         })
     }
 
-    fn disks(&self) -> impl Iterator<Item = &ShortName> + Send {
-        self.spec.writable_disks().map(|disk| &disk.name)
-    }
-
-    /// Connects QEMU to a replica whose content is known.
-    pub async fn attach(&self) -> Result<(), KeeperError> {
-        let (replica, _) = self.open_remote_export(false).await?;
-        Ok(self.replication.attach_replica(&replica).await?)
-    }
-
-    async fn has_layers(&self) -> Result<bool, KeeperError> {
-        ReplicaFiles::find(&self.deps, self.vm, self.spec.clone())
-            .await?
-            .has_layers()
-            .await
-    }
-
-    pub async fn run(self, mut mode: ResyncMode, stall_timeout: Duration) -> Result<(), KeeperError> {
-        // QEMU's initial copy covers only the top layer of a disk.
-        if mode == ResyncMode::Full && self.has_layers().await? {
-            mode = ResyncMode::Compare;
+    fn open_request(&self) -> OpenReplicaRequest {
+        let disks = self.spec.writable_disks();
+        OpenReplicaRequest {
+            vm: self.vm.to_string(),
+            export: self.export.get(),
+            revision: self.deps.cache.read(|view| view.revision),
+            key: self.key.0.to_vec(),
+            sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
         }
-        if mode != ResyncMode::DirtyBitmap {
-            self.replication
-                .start_dirty_tracking(&self.replica.id.to_string())
+    }
+
+    fn endpoint(&self, response: &OpenReplicaResponse) -> ReplicaEndpoint {
+        let disks = response.addresses.iter();
+        ReplicaEndpoint {
+            name: self.name.clone(),
+            disks: disks
+                .filter_map(|(disk, address)| Some((disk.parse().ok()?, address.parse().ok()?)))
+                .collect(),
+            key: self.key,
+        }
+    }
+
+    fn raw_disks(&self) -> Vec<Disk> {
+        self.spec
+            .writable_disks()
+            .filter(|disk| disk.format == DiskFormat::Raw)
+            .cloned()
+            .collect()
+    }
+
+    /// Connects QEMU to a replica that needs no resync.
+    pub async fn connect(&self, replication: &Replication) -> Result<(), KeeperError> {
+        let request = self.open_request();
+        let opened = self.deps.disks.call_host(
+            self.host,
+            |mut client| async move { client.open_replica(request).await },
+        );
+        let response = next_message(&mut opened.await?, RESPONSE_TIMEOUT).await?;
+        Ok(replication.attach_replica(&self.endpoint(&response)).await?)
+    }
+
+    /// Waits until no merge runs, without cancelling it. A merge that stalls ends by itself.
+    pub async fn wait_for_merges(&self) {
+        let mut ticks = tokio::time::interval(BACKLOG_CHECK_INTERVAL);
+        while self.deps.context.vm_locks.is_locked(self.vm) {
+            ticks.tick().await;
+        }
+    }
+
+    /// Returns once the replica has everything on its disk. `source` is `None` if the VM is off.
+    pub async fn resync(self, source: Option<ResyncSource>) -> Result<(), KeeperError> {
+        let disks = &self.deps.disks;
+        let paths = disks.vm_paths(self.vm, &self.spec).await?;
+        for disk in layered_disks(&self.spec) {
+            // Checked without the lock, which would cancel the merges that make room.
+            if paths
+                .layers(disk)
+                .await
+                .is_ok_and(|layers| layers.len() + RESERVED_LAYERS >= MAX_LAYERS)
+            {
+                return Err(DisksError::from(LayerError::TooManyLayers(disk.name.clone())).into());
+            }
+        }
+        let step = Some(Step::Open(self.open_request()));
+        let mut stream = PeerStream::open(
+            disks,
+            self.host,
+            SyncReplicaRequest { step },
+            |mut client, requests| async move { client.sync_replica(requests).await },
+        )
+        .await?;
+        let inventory = stream.receive(RESPONSE_TIMEOUT).await?.seals.into_iter();
+        let remote = inventory.map(|(disk, seals)| (disk, seals.ids.iter().filter_map(|id| id.parse().ok()).collect()));
+        let _no_merges = disks.context.vm_locks.inhibit_merges(self.vm);
+        let mut sender = LayerSender {
+            target: &self,
+            paths,
+            stream,
+            remote: remote.collect(),
+            source,
+            last_seal: new_seal_id(),
+            sent_bytes: 0,
+        };
+        sender.run().await?;
+        tracing::info!(vm = %self.vm, host = %self.host, sent_mb = sender.sent_bytes >> 20, "resynced a replica");
+        Ok(())
+    }
+}
+
+struct LayerSender<'a> {
+    target: &'a ResyncTarget,
+    paths: VmPaths,
+    stream: PeerStream<SyncReplicaRequest, OpenReplicaResponse>,
+    /// The seals that each disk of the replica has.
+    remote: BTreeMap<String, BTreeSet<OperationId>>,
+    /// Taken when the replica is attached.
+    source: Option<ResyncSource>,
+    /// The replica misses no write after this seal.
+    last_seal: OperationId,
+    sent_bytes: u64,
+}
+
+impl LayerSender<'_> {
+    async fn run(&mut self) -> Result<(), KeeperError> {
+        let ResyncTarget { deps, vm, host, .. } = self.target;
+        let is_off = self.source.is_none();
+        // First what exists, so that a replica that keeps failing causes no further seals.
+        self.send_missing_layers().await?;
+        if is_off {
+            self.check_space(self.active_bytes().await?).await?;
+            deps.disks.seal(*vm, self.last_seal, SealPurpose::Resync(*host)).await?;
+            for disk in self.target.raw_disks() {
+                self.send_layer(&disk, None).await?;
+            }
+        } else if self.source.is_some() && deps.disks.changes_since(*vm, |_| true).await?.0 > SMALL_CHANGE_BYTES {
+            deps.disks.seal(*vm, new_seal_id(), SealPurpose::Resync(*host)).await?;
+            self.send_missing_layers().await?;
+        }
+        self.attach().await?;
+        self.send_missing_layers().await?;
+        self.call(Step::Activate(self.last_seal.to_string())).await.map(drop)
+    }
+
+    async fn call(&mut self, step: Step) -> Result<OpenReplicaResponse, KeeperError> {
+        self.stream.send(SyncReplicaRequest { step: Some(step) }).await?;
+        Ok(self.stream.receive(RESPONSE_TIMEOUT).await?)
+    }
+
+    async fn check_space(&mut self, by_disk: BTreeMap<String, u64>) -> Result<(), KeeperError> {
+        self.call(Step::CheckSpace(DiskBytes { by_disk })).await.map(drop)
+    }
+
+    /// The size of the file that the guest writes, for each disk.
+    async fn active_bytes(&self) -> Result<BTreeMap<String, u64>, DisksError> {
+        let mut by_disk = BTreeMap::new();
+        for disk in Vec::from_iter(self.target.spec.writable_disks()) {
+            let file = tokio::fs::metadata(self.paths.volume(disk)?).await?;
+            by_disk.insert(disk.name.to_string(), file.blocks() * 512);
+        }
+        Ok(by_disk)
+    }
+
+    async fn send_missing_layers(&mut self) -> Result<(), KeeperError> {
+        let ResyncTarget {
+            deps, vm, spec, host, ..
+        } = self.target;
+        let mut trees = Vec::new();
+        for disk in layered_disks(spec) {
+            trees.push((disk, deps.disks.settled_tree(*vm, &self.paths, disk).await?));
+        }
+        loop {
+            let trusted = deps.disks.trusted_seals(*vm);
+            let needed = trees
+                .iter()
+                .flat_map(|(disk, tree)| tree.resync_seals(&trusted, self.remote_seals(disk)));
+            let mut needed = Vec::from_iter(needed);
+            needed.push(self.last_seal);
+            deps.disks
+                .commit_change(|view| {
+                    Ok(ReplicaSet::for_vm(view, *vm).and_then(|set| seals::pin_for_resync(&set, *host, &needed)))
+                })
                 .await?;
+            let next = trees
+                .iter()
+                .find_map(|(disk, tree)| Some((*disk, tree.next_transfer(&trusted, self.remote_seals(disk))?)));
+            let Some((disk, transfer)) = next else { return Ok(()) };
+            self.send_layer(disk, Some(&transfer)).await?;
+            self.remote_seals(disk).insert(transfer.seal);
         }
-        match mode {
-            ResyncMode::Compare => self.compare_and_attach().await?,
-            ResyncMode::Full | ResyncMode::DirtyBitmap => self.attach().await?,
-        }
-        let limit_mb = self.deps.context.resync_mb;
-        let copied = async {
-            if mode == ResyncMode::Full {
-                self.replication.full_sync(&self.name, limit_mb).await?;
-                if self.has_layers().await? {
-                    return Err(KeeperError::Peer("a snapshot was taken during the sync".to_owned()));
+    }
+
+    fn remote_seals(&mut self, disk: &Disk) -> &mut BTreeSet<OperationId> {
+        self.remote.entry(disk.name.to_string()).or_default()
+    }
+
+    /// Without `transfer`, it sends a whole raw disk.
+    async fn send_layer(&mut self, disk: &Disk, transfer: Option<&LayerTransfer>) -> Result<(), KeeperError> {
+        let deps = &self.target.deps;
+        let tags = transfer.map(|transfer| transfer.tags.clone()).unwrap_or_default();
+        let layers = self.paths.flush_layers(disk, tags).await?;
+        let mut reader = deps.disks.disk_tools().open_delta(disk, &self.paths.0, &layers).await?;
+        let header = LayerHeader {
+            disk: disk.name.to_string(),
+            seal: transfer.map(|transfer| transfer.seal.to_string()),
+            base: transfer.and_then(|transfer| transfer.base).map(|base| base.to_string()),
+            size_bytes: reader.size_bytes(),
+        };
+        reader.skip_to(self.call(Step::BeginLayer(header)).await?.resume_offset);
+        self.check_space([(disk.name.to_string(), reader.remaining_bytes())].into())
+            .await?;
+        let mut allowed_bytes = self.active_bytes().await?.values().sum::<u64>() + MAX_BACKLOG_GROWTH_BYTES;
+        let mut checked_at = Instant::now();
+        while let Some((range, data)) = reader.next_chunk().await? {
+            let bytes = data.len() as u64;
+            if let Some(limit_mb) = deps.context.resync_mb {
+                sleep_until(deps.resync_budget.reserve(bytes, limit_mb.get())).await;
+            }
+            let extent = LayerExtent {
+                offset: range.start,
+                length: (range.end - range.start) as u32,
+                data,
+            };
+            self.stream
+                .send(SyncReplicaRequest {
+                    step: Some(Step::Extent(extent)),
+                })
+                .await?;
+            self.sent_bytes += bytes;
+            allowed_bytes += bytes;
+            if self.source.is_some() && checked_at.elapsed() > BACKLOG_CHECK_INTERVAL {
+                checked_at = Instant::now();
+                if self.active_bytes().await?.values().sum::<u64>() > allowed_bytes {
+                    self.attach().await?;
                 }
             }
-            Ok(self.replication.catch_up(&self.name, limit_mb).await?)
+        }
+        reader.close().await;
+        self.call(Step::EndLayer(true)).await.map(drop)
+    }
+
+    /// Makes the last seal, and lets the replica take part in all writes after it. Does nothing the second time.
+    async fn attach(&mut self) -> Result<(), KeeperError> {
+        let Some(source) = self.source.take() else {
+            return Ok(());
+        };
+        let ResyncTarget {
+            deps,
+            vm,
+            host,
+            name,
+            spec,
+            ..
+        } = self.target;
+        let seal = self.last_seal;
+        self.check_space(self.active_bytes().await?).await?;
+        deps.disks
+            .commit_change(|view| Ok(seals::pin(view, *vm, seal, &[*host])))
+            .await?;
+        let exported = self.call(Step::ExportOverlays(seal.to_string())).await?;
+        source
+            .replication
+            .attach_replica(&self.target.endpoint(&exported))
+            .await?;
+        let attached = async {
+            source
+                .replication
+                .mirror_disks(name, &self.target.raw_disks(), deps.context.resync_mb)
+                .await?;
+            let lock = deps.context.vm_locks.lock(*vm).await;
+            let (qmp, devices) = source.machine.borrow_monitor().await?;
+            let chains = open_chains(&source.machine, &qmp, &self.paths, layered_disks(spec))?;
+            let (done, is_done) = oneshot::channel();
+            (source.request_attach)(AttachRequest {
+                seal,
+                chains,
+                done,
+                _locks: (lock, devices),
+            });
+            is_done.await.map_err(|_| DisksError::VmInTransition.into())
         };
         tokio::select! {
-            copied = copied => copied.map(drop),
-            why = self.replication.wait_for_replica_loss(&self.name, stall_timeout) => Err(KeeperError::Peer(why)),
+            attached = attached => attached,
+            why = source.replication.wait_for_replica_loss(name, source.stall_timeout) => Err(KeeperError::Peer(why)),
         }
     }
+}
 
-    async fn compare_and_attach(&self) -> Result<(), KeeperError> {
-        let (own, (replica, mut theirs)) = tokio::try_join!(self.local_digests(), self.open_remote_export(true))?;
-        for (disk, own) in self.disks().zip(own) {
-            let theirs = ChunkDigests {
-                size_bytes: own.size_bytes,
-                chunks: theirs.remove(disk.as_str()).unwrap_or_default(),
-            };
-            let differences = own.differing_ranges(&theirs);
-            let differing_mb = differences.iter().map(|part| part.end - part.start).sum::<u64>() >> 20;
-            tracing::info!(vm = %self.vm, %disk, differing_mb, "compared the disk with its replica");
-            self.replication
-                .mark_dirty(&self.replica.id.to_string(), disk, &differences)
-                .await?;
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn resyncs_share_one_limit_and_save_up_nothing() {
+        let budget = ResyncBudget::default();
+        for _ in 0..2 {
+            let waits = [(); 3].map(|()| (budget.reserve(50 << 20, 50) - Instant::now()).as_secs());
+            assert_eq!(waits, [0, 1, 2]);
+            tokio::time::advance(Duration::from_secs(60)).await;
         }
-        Ok(self.replication.attach_replica(&replica).await?)
-    }
-
-    async fn local_digests(&self) -> Result<Vec<ChunkDigests>, KeeperError> {
-        self.replication.start_export().await?;
-        let mut all = Vec::new();
-        for disk in self.disks() {
-            all.push(digests(&self.replication.export_socket(), disk.as_str()).await?);
-        }
-        self.replication.stop_export().await?;
-        Ok(all)
-    }
-
-    /// Asks the other host to open its files.
-    async fn open_remote_export(&self, compare: bool) -> Result<(ReplicaEndpoint, DigestsByDisk), KeeperError> {
-        let key = ReplicaKey::generate();
-        let files = ReplicaFiles::find(&self.deps, self.vm, self.spec.clone()).await?;
-        let disks = self.spec.writable_disks();
-        let request = OpenReplicaRequest {
-            vm: self.vm.to_string(),
-            export: self.replica.export.get(),
-            revision: self.revision,
-            compare,
-            key: key.0.to_vec(),
-            sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
-            taken_bytes: files.allocated_bytes().await?,
-        };
-        let size_mb: u64 = request.sizes_mb.values().sum();
-        let call = |mut server: peers::NodeRpcClient| async move { server.open_replica(request).await };
-        let mut answers = peers::call(&self.deps.tls, &self.address, RESPONSE_TIMEOUT, call).await?;
-        let open_timeout = OPEN_TIMEOUT + Duration::from_secs(size_mb / MIN_READ_MB_PER_S);
-        let mut by_disk = DigestsByDisk::new();
-        let addresses = loop {
-            let answer = timeout(open_timeout, answers.message()).await.unwrap_or(Ok(None))?;
-            let answer = answer.ok_or_else(|| KeeperError::Peer("the host did not open its replica".to_owned()))?;
-            if !answer.addresses.is_empty() {
-                break answer.addresses;
-            }
-            by_disk
-                .entry(answer.disk)
-                .or_default()
-                .extend(answer.digests.as_chunks().0);
-        };
-        let disks = self.disks();
-        let disks = disks.filter_map(|disk| Some((disk.clone(), addresses.get(disk.as_str())?.parse().ok()?)));
-        let (name, disks) = (self.name.clone(), disks.collect());
-        Ok((ReplicaEndpoint { name, disks, key }, by_disk))
     }
 }

@@ -206,8 +206,8 @@ impl HostAgent {
         let instance = HostInstance::load(&deps.config.instance_file, instance::boot_id()?, HardwareIds::detect())?;
         let (rights, rights_rx) = watch::channel(HostRights::default());
         let (provisioner, networking) = open_provisioner(&deps, &instance, &stop).await?;
-        let keepers = start_keepers(&deps, &provisioner, &rights_rx, &stop);
         let (disks, consoles) = start_disk_manager(&deps, &provisioner, &stop);
+        let keepers = start_keepers(&deps, &disks, &rights_rx, &stop);
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
         let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
@@ -347,7 +347,7 @@ fn start_disk_manager(
 
 fn start_keepers(
     deps: &HostAgentDeps,
-    provisioner: &Arc<Provisioner>,
+    disks: &DiskManager,
     rights: &watch::Receiver<HostRights>,
     stop: &CancellationToken,
 ) -> Keepers {
@@ -355,9 +355,10 @@ fn start_keepers(
         host: deps.host,
         kv: Arc::clone(&deps.kv),
         cache: deps.cache.clone(),
-        context: Arc::clone(&provisioner.disks),
+        context: Arc::clone(&disks.context),
+        disks: disks.clone(),
+        resync_budget: Default::default(),
         rights: rights.clone(),
-        tls: Arc::clone(&deps.tls),
         stop: stop.clone(),
     })
 }

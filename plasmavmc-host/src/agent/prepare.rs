@@ -19,7 +19,6 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::context::{DiskContext, StorageError, join_refusals};
 use plasmavmc_disks::files::HostFilePolicy as NamedFiles;
 use plasmavmc_disks::images::{ImageCopyError, ImageManager};
-use plasmavmc_disks::locks::VmDiskLocks;
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_disks::pools::identity::PoolError;
 use plasmavmc_disks::pools::storage::{StorageMonitor, StorageUnresponsive};
@@ -288,7 +287,7 @@ impl Provisioner {
             kvm,
             qemu_img,
             cache,
-            vm_locks: VmDiskLocks::default(),
+            vm_locks: Arc::clone(&deps.images.vm_locks),
             images: deps.images,
             storage_address: config.storage_address,
             resync_mb: config.resync_mb,

@@ -21,9 +21,9 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::node::node_server::Node;
 use plasmavmc_proto::node::{
     AuthorityRequest, AuthorityResponse, DescribeMachineRequest, DescribeMachineResponse, FetchImageRequest,
-    FetchImageResponse, FindCopyRequest, FindCopyResponse, GetHistoryRequest, LayerPiece, LayersRequest,
-    ListLayersResponse, ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest,
-    OpenReplicaResponse, SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse,
+    FetchImageResponse, FindCopyRequest, FindCopyResponse, GetHistoryRequest, LayersRequest, ListLayersResponse,
+    ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
+    SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -88,7 +88,7 @@ impl Node for NodeService {
 
     async fn open_replica(&self, request: Request<OpenReplicaRequest>) -> RpcResult<Self::OpenReplicaStream> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
-        let answers = keepers.export_replica(request.into_inner()).await?;
+        let answers = keepers.export_replica(request.into_inner(), None).await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
     }
 
@@ -99,18 +99,25 @@ impl Node for NodeService {
         to_rpc_result(migration::describe_machine(&self.local.consoles, request.get_ref()).await)
     }
 
-    async fn seal_replica(&self, request: Request<SealReplicaRequest>) -> RpcResult<SealReplicaResponse> {
-        let SealReplicaRequest { vm, job } = request.get_ref();
-        let (vm, job) = (parse_vm_id(vm)?, job.parse().map_err(ApiError::from)?);
-        let sealed = require_disks(&self.local)?.seal_replica(vm, job).await;
-        to_rpc_result(sealed.map(|()| SealReplicaResponse {}).map_err(ApiError::from))
+    type SealReplicaLayersStream = Messages<SealReplicaResponse>;
+
+    async fn seal_replica_layers(
+        &self,
+        request: Request<Streaming<SealReplicaRequest>>,
+    ) -> RpcResult<Self::SealReplicaLayersStream> {
+        let responses = require_disks(&self.local)?.seal_replica(request.into_inner());
+        Ok(Response::new(ReceiverStream::new(responses).boxed()))
     }
 
-    type FetchLayersStream = BoxStream<'static, Result<LayerPiece, Status>>;
+    type SyncReplicaStream = Messages<OpenReplicaResponse>;
 
-    async fn fetch_layers(&self, request: Request<LayersRequest>) -> RpcResult<Self::FetchLayersStream> {
-        let pieces = require_disks(&self.local)?.send_layers(parse_vm_id(&request.get_ref().vm)?);
-        Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    async fn sync_replica(
+        &self,
+        request: Request<Streaming<SyncReplicaRequest>>,
+    ) -> RpcResult<Self::SyncReplicaStream> {
+        let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
+        let responses = keepers.sync_replica(request.into_inner()).await?;
+        Ok(Response::new(ReceiverStream::new(responses).boxed()))
     }
 
     async fn list_layers(&self, request: Request<LayersRequest>) -> RpcResult<ListLayersResponse> {

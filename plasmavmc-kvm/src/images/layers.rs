@@ -5,24 +5,29 @@
 //!   VOLUME.layer-TAG     a sealed layer; its header names the next one, or the image
 //!   VOLUME.overlay-TAG   about to become VOLUME, when that is sealed
 //!   VOLUME.next-TAG      about to replace VOLUME
+//!   VOLUME.part-TAG      a layer that a resync is receiving
+//!   VOLUME.sync-TAG      replaces VOLUME when a resync is complete
 //! ```
 //! The headers are the only record of the chain, so that one rename changes it. Only the tag in a header counts: it
 //! can lead to no file but a layer of the same volume.
 //!
 //! All functions here access a pool, so they may hang with its storage.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{backing_name, make};
+use super::{backing_name, make, read_header};
 use crate::argv::VolumeLayer;
 
 pub const LAYER_INFIX: &str = ".layer-";
 pub const OVERLAY_INFIX: &str = ".overlay-";
 pub const NEXT_INFIX: &str = ".next-";
+pub const PART_INFIX: &str = ".part-";
+pub const SYNC_INFIX: &str = ".sync-";
 /// Also ends a chain that has a cycle.
 pub const MAX_LAYERS: usize = 64;
 const TAG_BYTES: std::ops::RangeInclusive<usize> = 32..=33;
@@ -46,8 +51,13 @@ pub fn is_tag(text: &str) -> bool {
 
 /// The volume itself, and then its sealed layers, newest first.
 pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
+    read_chain_from(volume, volume)
+}
+
+/// Any file of a volume, and then its backing layers.
+pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLayer>> {
     let mut layers = Vec::new();
-    let mut path = volume.to_owned();
+    let mut path = first.to_owned();
     while layers.len() < MAX_LAYERS {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let found = path.symlink_metadata().map_err(named)?;
@@ -65,6 +75,34 @@ pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
     Err(io::Error::other(format!("the disk has more than {MAX_LAYERS} layers")))
 }
 
+/// Maps the tag of every layer to the tag of its backing layer. The volume itself has the empty tag. Leaves out files
+/// without a valid header, and the link of an unfinished seal.
+pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> {
+    let active = volume.metadata()?.ino();
+    let mut tree = BTreeMap::new();
+    for path in list_sibling_files(volume, LAYER_INFIX)?
+        .into_iter()
+        .chain([volume.to_owned()])
+    {
+        let found = path.symlink_metadata()?;
+        if !found.is_file() || path != volume && found.ino() == active {
+            continue;
+        }
+        let header = match read_header(&path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            header => header?,
+        };
+        if let Some(header) = header {
+            let tag = |path: &Path| parse_tag(path, LAYER_INFIX).map(str::to_owned);
+            tree.insert(
+                tag(&path).unwrap_or_default(),
+                header.backing.and_then(|name| tag(name.as_ref())),
+            );
+        }
+    }
+    Ok(tree)
+}
+
 /// The files of one kind that a volume has, whether its chain uses them or not.
 pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
@@ -80,8 +118,10 @@ pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>>
 /// The space that a volume takes, with its layers.
 pub fn used_bytes(volume: &Path) -> io::Result<u64> {
     let own = volume.metadata()?.blocks();
-    let layers = read_chain(volume).unwrap_or_default().into_iter().skip(1);
-    let blocks = layers.filter_map(|layer| Some(layer.path.metadata().ok()?.blocks()));
+    let layers = [LAYER_INFIX, PART_INFIX, SYNC_INFIX]
+        .into_iter()
+        .flat_map(|kind| list_sibling_files(volume, kind).unwrap_or_default());
+    let blocks = layers.filter_map(|layer| Some(layer.metadata().ok()?.blocks()));
     Ok((own + blocks.sum::<u64>()).saturating_mul(512))
 }
 
@@ -105,22 +145,33 @@ pub fn remove_if_exists(file: &Path) -> io::Result<()> {
 
 /// Removes the layers of a volume that is gone.
 pub fn remove_all(volume: &Path) -> io::Result<()> {
-    let all = [LAYER_INFIX, OVERLAY_INFIX, NEXT_INFIX].map(|kind| list_sibling_files(volume, kind));
-    all.into_iter()
-        .try_for_each(|files| files?.iter().try_for_each(|file| remove_if_exists(file)))
+    remove_siblings(
+        volume,
+        &[LAYER_INFIX, OVERLAY_INFIX, NEXT_INFIX, PART_INFIX, SYNC_INFIX],
+    )
 }
 
-/// Removes what a chain no longer uses, or never did.
-pub fn remove_unused(volume: &Path) -> io::Result<()> {
+/// Removes the files of these kinds.
+pub fn remove_siblings(volume: &Path, kinds: &[&str]) -> io::Result<()> {
+    kinds.iter().try_for_each(|kind| {
+        list_sibling_files(volume, kind)?
+            .iter()
+            .try_for_each(|file| remove_if_exists(file))
+    })
+}
+
+/// Removes the files of a seal that ended before its overlay became the volume.
+pub fn remove_unfinished_seal(volume: &Path) -> io::Result<()> {
     // First, so that a host that has stalled in the middle of a seal cannot put an overlay on a layer that is gone.
-    list_sibling_files(volume, OVERLAY_INFIX)?
-        .iter()
-        .try_for_each(|file| remove_if_exists(file))?;
+    remove_siblings(volume, &[OVERLAY_INFIX])?;
     let partial = format!(".{}{OVERLAY_INFIX}", volume.file_name().unwrap_or_default().display());
     make::remove_stale_partials(volume.parent().unwrap_or(volume), partial.as_ref(), Duration::ZERO);
-    let (all, used) = (list_sibling_files(volume, LAYER_INFIX)?, read_chain(volume)?);
-    let mut unused = all.iter().filter(|file| !used.iter().any(|layer| layer.path == **file));
-    unused.try_for_each(|file| remove_if_exists(file))
+    for layer in list_sibling_files(volume, LAYER_INFIX)? {
+        if layer.symlink_metadata()?.ino() == volume.metadata()?.ino() {
+            remove_if_exists(&layer)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates a hard link, unless `to` exists.
@@ -164,7 +215,7 @@ mod tests {
         for file in &files {
             fs::write(file, [0; 512]).unwrap();
         }
-        remove_unused(&files[0]).unwrap();
+        remove_unfinished_seal(&files[0]).unwrap();
         assert_eq!(files.map(|file| file.exists()), [true, false, true]);
     }
 }

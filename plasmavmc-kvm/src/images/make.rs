@@ -98,8 +98,26 @@ impl QemuImg {
 
     /// Creates an empty qcow2 image on a sealed layer in the same directory, which is not opened.
     pub async fn create_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
+        self.create_overlay_with(path, layer, size_bytes, "cluster_size=64k")
+            .await
+    }
+
+    /// Creates an overlay that can be written before its backing layer exists. It allocates single sectors, so no write
+    /// has to copy the rest of a cluster.
+    pub async fn create_sector_overlay(&self, path: &Path, layer: &Path, size_bytes: u64) -> Result<(), ImageError> {
+        self.create_overlay_with(path, layer, size_bytes, "cluster_size=16k,extended_l2=on")
+            .await
+    }
+
+    async fn create_overlay_with(
+        &self,
+        path: &Path,
+        layer: &Path,
+        size_bytes: u64,
+        options: &str,
+    ) -> Result<(), ImageError> {
         let below = layer.file_name().unwrap_or_default().to_string_lossy();
-        let arguments = ["-f", "qcow2", "-u", "-F", "qcow2", "-b", &below];
+        let arguments = ["-f", "qcow2", "-u", "-F", "qcow2", "-b", &below, "-o", options];
         self.create_with_args("overlay", path, size_bytes.div_ceil(MIB), &arguments)
             .await
     }

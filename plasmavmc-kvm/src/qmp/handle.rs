@@ -43,7 +43,7 @@ impl Qmp {
     }
 
     /// Executes a command that may have to wait for a disk.
-    pub(crate) async fn execute_io(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
+    pub async fn execute_io(&self, command: &str, arguments: Value) -> Result<Value, QmpError> {
         self.execute_raw(command, arguments, DISK_COMMAND_TIMEOUT).await
     }
 

@@ -13,7 +13,7 @@ use super::replica::{
 use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal, key};
 use crate::argv::{disk_node, top_node_options};
 use crate::file;
-use crate::qmp::QmpError;
+use crate::qmp::{Qmp, QmpError};
 
 /// After this time, QEMU's main loop counts as blocked.
 const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
@@ -21,31 +21,33 @@ const YANK_IN_BAND_TIMEOUT: Duration = Duration::from_millis(200);
 const YANK_WAKE_UP_TIMEOUT: Duration = Duration::from_millis(20);
 
 impl Replication {
-    /// Pauses the guest, copies what is left, and lets the replica take part in every write, beside those that stay.
-    ///
-    /// The pause is short if [`Replication::catch_up`] has left little. The replica counts only after [`Replication::resume_guest`] and
-    /// [`Replication::flush`] have succeeded. If this fails, [`Replication::retain_replicas`] takes out what has joined.
-    pub async fn add_replica(&self, joining: &ReplicaName, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
+    /// Pauses the guest, calls `seal`, and lets the replica take part in every later write, beside those that stay.
+    /// Nothing is copied in the pause. If this fails, [`Replication::retain_replicas`] takes out what has joined.
+    pub async fn add_replica(
+        &self,
+        joining: &ReplicaName,
+        staying: &[ReplicaName],
+        seal: impl AsyncFnOnce(Qmp) -> Result<(), QmpError>,
+    ) -> Result<(), ReplicationError> {
         self.check_quorum_driver().await?;
-        self.stop_export().await?;
+
         let plans = self
             .plan_quorum_change(&[staying, std::slice::from_ref(joining)].concat())
             .await?;
         self.halt_guest().await?;
-        self.sync_pass(joining, None).await?;
+        self.watch_writes().await?;
+        self.finish_mirrors(joining).await?;
+        seal(self.qmp.clone()).await?;
         self.execute_plans(plans).await?;
-        // A user or a thaw may have resumed the guest after the last pass.
-        match self.remaining_bytes(joining).await? {
-            0 => Ok(()),
-            _ => Err(ReplicationError::ConcurrentWrite),
-        }
+        // A user or a thaw may have resumed the guest after the seal.
+        self.check_no_writes().await
     }
 
     /// Pauses the guest, and removes all other replicas, whether they respond or not. They must already be recorded as
     /// out of sync: failed writes are retried without them. If this fails, call it again.
     pub async fn retain_replicas(&self, staying: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect_others(staying).await?;
-        self.stop_export().await?;
+
         let plans = self.plan_quorum_change(staying).await?;
         self.halt_guest().await?;
         self.execute_plans(plans).await

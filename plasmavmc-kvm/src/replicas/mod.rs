@@ -5,17 +5,12 @@
 //!   guest -> top -> set --+--> disk                          with replicas
 //!                         +--> replica --NBD--> the program of QEMU's that has the file open on another host
 //!
-//!   track -> [first_copy | compare, mark] -> attach -> catch_up -> join --go_on--> in the set --leave--> alone
+//!   attach_replica -> [mirror_disks] -> add_replica -> resume_guest ... retain_replicas -> detach_replicas
 //! ```
 //! A write or flush of the guest succeeds only when the disk and all replicas have it. If one fails, QEMU pauses the
 //! guest and keeps its requests. They are retried when the guest resumes: by then the caller has recorded that the
-//! replica is out of sync, and [`Replication::leave`] has removed it. So every acknowledged write is on every replica
+//! replica is out of sync, and [`Replication::retain_replicas`] has removed it. So every acknowledged write is on every replica
 //! that is in sync.
-//!
-//! A dirty bitmap for each replica marks the writes that it may lack, from [`Replication::track`] on. Tracking
-//! continues while the replica is a quorum member, because a failed write may be on one side only. Only
-//! [`Replication::flush`] clears bits: until then, what a replica has received may be lost with its storage daemon or
-//! its host.
 //!
 //! Must never happen: the guest resumes with half of a change, or with a replica too few or too many
 //! (resuming compares them; if somebody else sends `cont` in the middle of a change, writes fail, or the
@@ -43,13 +38,13 @@ use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
 use graph::BlockGraph;
 
 pub use key::ReplicaKey;
-pub use replica::{ReplicaEndpoint, ReplicaName};
+pub use replica::{ReplicaEndpoint, ReplicaName, failing_node};
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// If QEMU did not answer, a replica may be silent: [`Replication::leave`] takes it out all the same.
+    /// If QEMU did not answer, a replica may be silent: [`Replication::retain_replicas`] takes it out all the same.
     #[error("QEMU command failed")]
     Qmp(#[from] QmpError),
     #[error("the storage daemon of replica {replica} is unreachable at {address}: {problem}")]
@@ -62,8 +57,8 @@ pub enum ReplicationError {
     Directory(#[from] std::io::Error),
     #[error("the guest wrote to the disk while the replica was being attached")]
     ConcurrentWrite,
-    #[error("changes to disk {disk} were not tracked for the replica: a full comparison or sync is required")]
-    NotTracked { disk: ShortName },
+    #[error("the replica has no export for disk {0}")]
+    NotExported(ShortName),
     #[error("disk {disk} has {disk_bytes} bytes, but its replica has {replica_bytes}")]
     SizeMismatch {
         disk: ShortName,
@@ -93,7 +88,7 @@ pub struct AttachedReplicas {
 /// The disks of one VM that can have replicas, and the monitor to change them.
 ///
 /// One caller at a time changes them. If its server ends in the middle of a change, the next one calls
-/// [`Replication::leave`] or [`Replication::join`] again, which begin with whatever they find.
+/// [`Replication::retain_replicas`] or [`Replication::add_replica`] again, which begin with whatever they find.
 #[derive(Debug, Clone)]
 pub struct Replication {
     directory: PathBuf,

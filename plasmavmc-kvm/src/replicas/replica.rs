@@ -17,7 +17,6 @@ const SHORT_HASH_BITS: u32 = 36;
 /// made for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReplicaName {
-    replica: String,
     text: String,
 }
 
@@ -25,9 +24,8 @@ impl ReplicaName {
     /// `export` is new for every export, and `boot` for every start of the replica's host: what was written before a
     /// reboot may be lost.
     pub fn new(replica: impl fmt::Display, export: u64, boot: impl fmt::Display) -> Self {
-        let replica = replica.to_string();
         let text = format!("{replica}.{export}.{boot}");
-        Self { replica, text }
+        Self { text }
     }
 
     /// The NBD export name of a disk.
@@ -38,17 +36,6 @@ impl ReplicaName {
     /// The export number in such a name.
     pub fn parse_export_number(name: &str) -> Option<u64> {
         name.split('.').nth(1)?.parse().ok()
-    }
-
-    /// The bitmap of what the replica may lack on its disk, across exports.
-    pub(super) fn dirty_bitmap(&self) -> String {
-        bitmap_name(&self.replica)
-    }
-
-    /// The bitmap of what is still to be copied to this export. It is separate because copied data may be lost until it
-    /// is flushed.
-    pub(super) fn remaining_bitmap(&self) -> String {
-        format!("left-{}", self.text)
     }
 
     fn short_hash(&self) -> u64 {
@@ -64,10 +51,6 @@ impl ReplicaName {
     pub(super) fn node_name(&self, disk: &Disk) -> String {
         format!("r{:09x}-{}", self.short_hash(), node_key(&disk.name))
     }
-}
-
-pub(super) fn bitmap_name(replica: &str) -> String {
-    format!("copy-{replica}")
 }
 
 impl fmt::Display for ReplicaName {
@@ -117,7 +100,7 @@ pub(super) fn quorum_options(disk: &Disk, replicas: &[String]) -> Value {
 }
 
 /// A node that fails every read and write, so that the guest pauses again if it resumes too early.
-pub(super) fn failing_node(name: &str, size_bytes: u64) -> Value {
+pub fn failing_node(name: &str, size_bytes: u64) -> Value {
     let errors = ["read", "write", "write-zeroes", "discard"];
     let errors = errors.map(|kind| json!({ "event": "none", "iotype": kind, "errno": 5 }));
     json!({

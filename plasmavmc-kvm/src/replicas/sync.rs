@@ -1,31 +1,25 @@
-//! Copies to a replica while the guest runs: everything once, and then what the guest has written meanwhile.
+//! Connects QEMU to replicas, and mirrors the disks that have no layers to send.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
-use std::ops::Range;
-use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_types::{Disk, ShortName};
+use plasmavmc_types::Disk;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::replica::{ReplicaEndpoint, ReplicaName, bitmap_name};
+use super::replica::{ReplicaEndpoint, ReplicaName};
 use super::{COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
-use crate::argv::{node_key, top_node};
-use crate::file;
+use crate::argv::top_node;
 use crate::qmp::{QmpEvent, QmpEvents};
 
 const MIB: u64 = 1024 * 1024;
-/// The last pass copies this much within milliseconds, and the guest waits for it.
-const FINAL_PASS_BYTES: u64 = MIB;
-/// What one bit of a bitmap stands for.
-const BITMAP_GRANULARITY_BYTES: u64 = 64 * 1024;
-/// QEMU refuses longer writes.
-const MAX_DIRTY_RANGE_BYTES: u64 = 1 << 30;
+/// Exists only during the pause in which a replica is added. It is coarse, because any write counts.
+const WRITES_BITMAP: &str = "writes";
+const BITMAP_GRANULARITY_BYTES: u64 = 1 << 30;
 /// A sync that makes no progress for this long has failed.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Events signal state changes of jobs. Their progress is polled at this interval.
@@ -66,64 +60,46 @@ impl Replication {
         Ok(BlockNodes(named.collect()))
     }
 
-    /// Starts tracking the guest's writes for this replica. The caller knows what the replica lacks at this moment:
-    /// nothing, if disk and replica were flushed and not written since; what [`Replication::mark_dirty`] adds; or
-    /// everything, for [`Replication::full_sync`]. Until the replica has joined and is flushed, only the caller knows
-    /// that.
-    pub async fn start_dirty_tracking(&self, replica: &str) -> Result<(), ReplicationError> {
+    /// Starts to watch for writes of the guest, for [`Self::check_no_writes`].
+    pub(super) async fn watch_writes(&self) -> Result<(), ReplicationError> {
+        self.remove_bitmaps().await?;
         for disk in &self.disks {
-            self.create_bitmap(disk, &bitmap_name(replica)).await?;
+            let bitmap =
+                json!({ "node": top_node(&disk.name), "name": WRITES_BITMAP, "granularity": BITMAP_GRANULARITY_BYTES });
+            self.execute_qmp("block-dirty-bitmap-add", bitmap).await?;
         }
         Ok(())
     }
 
-    async fn create_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
-        self.remove_bitmap(disk, name).await?;
-        let bitmap = json!({ "node": top_node(&disk.name), "name": name, "granularity": BITMAP_GRANULARITY_BYTES });
-        self.execute_qmp("block-dirty-bitmap-add", bitmap).await?;
+    pub(super) async fn check_no_writes(&self) -> Result<(), ReplicationError> {
+        let nodes = self.query_block_nodes().await?;
+        self.remove_bitmaps().await?;
+        let is_clean = |disk: &Disk| nodes.dirty_bytes(&top_node(&disk.name), WRITES_BITMAP) == Some(0);
+        self.disks
+            .iter()
+            .all(is_clean)
+            .then_some(())
+            .ok_or(ReplicationError::ConcurrentWrite)
+    }
+
+    async fn remove_bitmaps(&self) -> Result<(), ReplicationError> {
+        for disk in &self.disks {
+            let bitmap = json!({ "node": top_node(&disk.name), "name": WRITES_BITMAP });
+            ignore_refusal(self.execute_qmp("block-dirty-bitmap-remove", bitmap).await)?;
+        }
         Ok(())
     }
 
-    async fn remove_bitmap(&self, disk: &Disk, name: &str) -> Result<(), ReplicationError> {
-        let bitmap = json!({ "node": top_node(&disk.name), "name": name });
-        Ok(ignore_refusal(
-            self.execute_qmp("block-dirty-bitmap-remove", bitmap).await,
-        )?)
-    }
-
-    /// Writes everything to the disks of all members, and fails if one of them cannot. A replica that has joined counts
-    /// from the first success on.
-    ///
-    /// What is flushed need not be copied again when a replica comes back, so call this regularly.
+    /// Flushes the disks of all members, and fails if one of them cannot.
     pub async fn flush_members(&self, members: &[ReplicaName]) -> Result<(), ReplicationError> {
-        const RECENT_WRITES_BITMAP: &str = "recent";
         self.check_quorum_members(members).await?;
-        for disk in &self.disks {
-            self.create_bitmap(disk, RECENT_WRITES_BITMAP).await?;
-        }
         for disk in &self.disks {
             self.flush_disk(disk, members).await?;
         }
-        // A write that has failed may be on one side only.
-        let has_failed = self.query_run_state().await? == "io-error";
-        for disk in &self.disks {
-            let node = top_node(&disk.name);
-            for member in members.iter().filter(|_| !has_failed) {
-                let clear = json!({ "node": node, "name": member.dirty_bitmap() });
-                let merge = json!({ "node": node, "target": member.dirty_bitmap(), "bitmaps": [RECENT_WRITES_BITMAP] });
-                let actions = json!([
-                    { "type": "block-dirty-bitmap-clear", "data": clear },
-                    { "type": "block-dirty-bitmap-merge", "data": merge },
-                ]);
-                self.execute_qmp("transaction", json!({ "actions": actions })).await?;
-                self.remove_bitmap(disk, &member.remaining_bitmap()).await?;
-            }
-            self.remove_bitmap(disk, RECENT_WRITES_BITMAP).await?;
-        }
         Ok(())
     }
 
-    /// Connects to a replica that is tracked.
+    /// Connects to a replica.
     pub async fn attach_replica(&self, replica: &ReplicaEndpoint) -> Result<(), ReplicationError> {
         let added = self.try_attach_replica(replica).await;
         if added.is_err() {
@@ -137,14 +113,11 @@ impl Replication {
         replica.key.write(&self.directory)?;
         let key = json!({ "qom-type": "tls-creds-psk", "id": replica.name.tls_creds_id(), "dir": ".", "endpoint": "client", "priority": CIPHERS });
         self.execute_qmp("object-add", key).await?;
-        let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
-            let name = || disk.name.clone();
-            let tracked = nodes.dirty_bytes(&top_node(&disk.name), &replica.name.dirty_bitmap());
-            let address = replica.disks.get(&disk.name);
-            let (Some(_), Some(address)) = (tracked, address) else {
-                return Err(ReplicationError::NotTracked { disk: name() });
-            };
+            let address = replica
+                .disks
+                .get(&disk.name)
+                .ok_or_else(|| ReplicationError::NotExported(disk.name.clone()))?;
             // QEMU does nothing else while it connects.
             probe_nbd(*address, COMMAND_TIMEOUT)
                 .await
@@ -158,10 +131,6 @@ impl Replication {
         }
         let nodes = self.query_block_nodes().await?;
         for disk in &self.disks {
-            let (node, left) = (top_node(&disk.name), replica.name.remaining_bitmap());
-            self.create_bitmap(disk, &left).await?;
-            let merge = json!({ "node": node, "target": left, "bitmaps": [replica.name.dirty_bitmap()] });
-            self.execute_qmp("block-dirty-bitmap-merge", merge).await?;
             let disk_bytes = nodes.virtual_size(&top_node(&disk.name));
             let replica_bytes = nodes.virtual_size(&replica.name.node_name(disk));
             if disk_bytes != replica_bytes {
@@ -180,11 +149,10 @@ impl Replication {
         self.disconnect_replicas(replicas).await?;
         for name in replicas {
             // Without a connection they end by themselves. To cancel one that waits for a replica would stop QEMU.
-            let _ = self.await_jobs(name).await;
+            let _ = self.finish_mirrors(name).await;
             for disk in &self.disks {
                 let node = json!({ "node-name": name.node_name(disk) });
                 ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
-                self.remove_bitmap(disk, &name.remaining_bitmap()).await?;
             }
             ignore_refusal(
                 self.execute_qmp("object-del", json!({ "id": name.tls_creds_id() }))
@@ -194,62 +162,39 @@ impl Replication {
         Ok(())
     }
 
-    /// Copies everything to a replica whose files are new. Space that is free in the disks stays free.
-    pub async fn full_sync(&self, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Result<(), ReplicationError> {
-        for disk in &self.disks {
-            let mut job = job_arguments(disk, to, limit_mb);
-            // Without the images that the disk is a clone of: the replica has them.
-            job["sync"] = "top".into();
-            self.execute_qmp("blockdev-mirror", job).await?;
-        }
-        self.await_jobs(to).await
-    }
-
-    /// Copies what the guest has written, until little is left or the guest writes faster. Returns how many bytes are
-    /// left.
-    pub async fn catch_up(&self, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Result<u64, ReplicationError> {
-        let mut left = self.remaining_bytes(to).await?;
-        while left > FINAL_PASS_BYTES {
-            self.sync_pass(to, limit_mb).await?;
-            let now = self.remaining_bytes(to).await?;
-            if now > left / 2 {
-                return Ok(now);
-            }
-            left = now;
-        }
-        Ok(left)
-    }
-
-    pub(super) async fn remaining_bytes(&self, replica: &ReplicaName) -> Result<u64, ReplicationError> {
-        let nodes = self.query_block_nodes().await?;
-        let mut sum = 0;
-        for disk in &self.disks {
-            let marked = nodes.dirty_bytes(&top_node(&disk.name), &replica.remaining_bitmap());
-            sum += marked.ok_or_else(|| ReplicationError::NotTracked {
-                disk: disk.name.clone(),
-            })?;
-        }
-        Ok(sum)
-    }
-
-    pub(super) async fn sync_pass(
+    /// Copies whole disks to a replica whose files are new, and keeps them equal until [`Self::add_replica`]. The guest's
+    /// writes wait for the replica, so this always converges.
+    pub async fn mirror_disks(
         &self,
         to: &ReplicaName,
+        disks: &[Disk],
         limit_mb: Option<NonZeroU64>,
     ) -> Result<(), ReplicationError> {
-        for disk in &self.disks {
-            let mut job = job_arguments(disk, to, limit_mb);
-            job["sync"] = "bitmap".into();
-            job["bitmap"] = to.remaining_bitmap().into();
-            // After a failure, everything stays marked.
-            job["bitmap-mode"] = "on-success".into();
-            self.execute_qmp("blockdev-backup", job).await?;
+        for disk in disks {
+            let job = json!({
+                "job-id": to.node_name(disk),
+                "device": top_node(&disk.name),
+                "target": to.node_name(disk),
+                "sync": "top",
+                "copy-mode": "write-blocking",
+                "buf-size": 2 * MIB,
+                "speed": limit_mb.map_or(0, NonZeroU64::get) * MIB,
+                // So that its error is not lost if an event is.
+                "auto-dismiss": false,
+            });
+            self.execute_qmp("blockdev-mirror", job).await?;
+            self.await_jobs(to, false).await?;
         }
-        self.await_jobs(to).await
+        Ok(())
     }
 
-    /// Waits for the jobs that copy to this replica, and removes them.
-    async fn await_jobs(&self, to: &ReplicaName) -> Result<(), ReplicationError> {
+    /// Ends the mirror jobs of a replica, and fails unless they have copied everything.
+    pub(super) async fn finish_mirrors(&self, to: &ReplicaName) -> Result<(), ReplicationError> {
+        self.await_jobs(to, true).await
+    }
+
+    /// Waits until the jobs that copy to this replica are ready, or with `finish`, until they are gone.
+    async fn await_jobs(&self, to: &ReplicaName, finish: bool) -> Result<(), ReplicationError> {
         let mut events = self.qmp.events();
         let (mut advanced, mut seen) = (Instant::now(), 0);
         let mut failure = None;
@@ -276,7 +221,7 @@ impl Replication {
                         self.execute_qmp("job-dismiss", json!({ "id": id })).await?;
                         continue;
                     }
-                    // A full sync is complete, and would keep mirroring the guest's writes.
+                    Some("ready") if !finish => continue,
                     Some("ready") => {
                         ignore_refusal(self.execute_qmp("block-job-cancel", json!({ "device": id })).await)?
                     }
@@ -295,90 +240,6 @@ impl Replication {
             wait_for_job_event(&mut events).await;
         }
     }
-
-    /// Marks ranges of a disk as dirty for the replica. They are copied once it is attached.
-    pub async fn mark_dirty(
-        &self,
-        replica: &str,
-        disk: &ShortName,
-        ranges: &[Range<u64>],
-    ) -> Result<(), ReplicationError> {
-        let (top, node, bitmap) = (top_node(disk), format!("mark-{}", node_key(disk)), "parts");
-        let size = self.query_block_nodes().await?.virtual_size(&top);
-        // An earlier call may have been interrupted.
-        ignore_refusal(self.execute_qmp("blockdev-del", json!({ "node-name": node })).await)?;
-        // QEMU has no command that sets bits, but it can merge the bitmap of a node that nobody reads.
-        let empty = json!({ "driver": "null-co", "node-name": node, "size": size });
-        self.execute_qmp("blockdev-add", empty).await?;
-        let marked = async {
-            let new = json!({ "node": node, "name": bitmap, "granularity": BITMAP_GRANULARITY_BYTES });
-            self.execute_qmp("block-dirty-bitmap-add", new).await?;
-            for range in ranges {
-                for start in range.clone().step_by(MAX_DIRTY_RANGE_BYTES as usize) {
-                    let length = (range.end - start).min(MAX_DIRTY_RANGE_BYTES);
-                    let line = format!("qemu-io {node} \"write -q -z {start} {length}\"");
-                    self.execute_qmp("human-monitor-command", json!({ "command-line": line }))
-                        .await?;
-                }
-            }
-            let expected: u64 = ranges.iter().map(|range| range.end - range.start).sum();
-            if self
-                .query_block_nodes()
-                .await?
-                .dirty_bytes(&node, bitmap)
-                .unwrap_or_default()
-                < expected
-            {
-                let (disk, problem) = (
-                    disk.clone(),
-                    "QEMU did not mark the differing blocks as dirty".to_owned(),
-                );
-                return Err(ReplicationError::SyncFailed { disk, problem });
-            }
-            let from = json!([{ "node": node, "name": bitmap }]);
-            let merge = json!({ "node": top, "target": bitmap_name(replica), "bitmaps": from });
-            self.execute_qmp("block-dirty-bitmap-merge", merge).await?;
-            Ok(())
-        };
-        let marked = marked.await;
-        self.execute_qmp("blockdev-del", json!({ "node-name": node })).await?;
-        marked
-    }
-
-    /// Exports the disks over NBD, each under its name, for comparison with a replica: see
-    /// [`Replication::export_socket`]. Every change of the members ends the export.
-    pub async fn start_export(&self) -> Result<(), ReplicationError> {
-        self.stop_export().await?;
-        let address = json!({ "type": "unix", "data": { "path": file::NBD_EXPORT_SOCKET } });
-        self.execute_qmp("nbd-server-start", json!({ "addr": address })).await?;
-        for disk in &self.disks {
-            let top = top_node(&disk.name);
-            let export = json!({ "type": "nbd", "id": top, "node-name": top, "name": disk.name });
-            self.execute_qmp("block-export-add", export).await?;
-        }
-        Ok(())
-    }
-
-    /// The socket of the NBD export.
-    pub fn export_socket(&self) -> PathBuf {
-        self.directory.join(file::NBD_EXPORT_SOCKET)
-    }
-
-    pub async fn stop_export(&self) -> Result<(), ReplicationError> {
-        Ok(ignore_refusal(self.execute_qmp("nbd-server-stop", json!({})).await)?)
-    }
-}
-
-fn job_arguments(disk: &Disk, to: &ReplicaName, limit_mb: Option<NonZeroU64>) -> Value {
-    let node = to.node_name(disk);
-    json!({
-        "job-id": node,
-        "device": top_node(&disk.name),
-        "target": node,
-        "speed": limit_mb.map_or(0, NonZeroU64::get) * MIB,
-        // So that its error is not lost if an event is.
-        "auto-dismiss": false,
-    })
 }
 
 /// Waits until a job may have ended, and not for long.

@@ -14,12 +14,13 @@ use plasmavmc_kvm::argv::{VmResources, disk_node};
 use plasmavmc_kvm::guard_client::ProcessHandle;
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::qmp;
 use plasmavmc_kvm::qmp::{ConnectError, Qmp};
-use plasmavmc_kvm::replicas::{ReplicaKey, ReplicaName};
+use plasmavmc_kvm::replicas::{ReplicaKey, ReplicaName, failing_node};
 use plasmavmc_kvm::tool::Tool;
 use plasmavmc_sandbox::Access;
-use plasmavmc_types::Disk;
+use plasmavmc_types::{Disk, DiskAio};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -34,7 +35,9 @@ use crate::import::read_stderr;
 use crate::nbd::NbdClient;
 
 const DAEMON_PROGRAM: &str = "qemu-storage-daemon";
-pub(super) const LOCAL_EXPORT_NAME: &str = "content";
+/// Stands in for the layers that a resync has yet to send. A read that reaches it must fail, not return zeros.
+const MISSING_LAYERS_NODE: &str = "missing";
+const LOCAL_EXPORT_NAME: &str = "content";
 /// On a busy host.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a program that was asked to end may be idle.
@@ -84,10 +87,6 @@ pub struct LocalExport {
 }
 
 impl LocalExport {
-    pub(super) fn socket(&self) -> PathBuf {
-        self.directory.path().join(LOCAL_EXPORT_NAME)
-    }
-
     pub async fn monitor(&self, disk: &Disk) -> Result<Qmp, ConnectError> {
         monitor(self.directory.path(), disk).await
     }
@@ -102,7 +101,7 @@ impl LocalExport {
 pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAddr, ReplicaError> {
     let ReplicaExportParams { disk, placed, keys, .. } = params;
     let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-    close_replica(path).await?;
+    close_replica(&volume_of(path)).await?;
     let (socket, address) = listen_tcp(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
     let export = json!({
         "type": "nbd",
@@ -150,6 +149,33 @@ pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool)
     }
 }
 
+/// The disk as a storage daemon opens it. Its sandbox does not allow io_uring.
+pub fn for_daemon(disk: &Disk) -> Disk {
+    Disk {
+        aio: disk.aio.filter(|aio| *aio != DiskAio::IoUring),
+        ..disk.clone()
+    }
+}
+
+/// The volume that the file of a resync is going to replace, or else the file itself.
+fn volume_of(file: &Path) -> PathBuf {
+    layers::parse_tag(file, layers::SYNC_INFIX).map_or_else(|| file.to_owned(), |_| file.with_extension(""))
+}
+
+/// Gives the overlay of a resync its backing layers, and flushes it. `placed` names the whole chain.
+pub async fn attach_backing_layers(qmp: &Qmp, disk: &Disk, placed: &VmResources) -> Result<(), ReplicaError> {
+    let nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
+    // Each image and each layer has two nodes. The daemon has the images open.
+    if let Some([sealed @ .., _file, overlay, _disk]) = nodes.get(2 * disk.backing.len()..) {
+        for node in sealed {
+            qmp.execute_io("blockdev-add", node.clone()).await?;
+        }
+        qmp.execute_io("blockdev-reopen", json!({ "options": [overlay] }))
+            .await?;
+    }
+    Ok(())
+}
+
 /// Starts the program. It is ready some milliseconds later.
 async fn start(
     disk: &Disk,
@@ -159,8 +185,21 @@ async fn start(
     keys: Option<&Path>,
 ) -> Result<Child, ReplicaError> {
     let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
-    let nodes = VerifiedDisk::verify(disk, placed).await?.block_nodes()?;
-    let mut command = daemon_tool(path, &nodes, keys)
+    let mut nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
+    let mut tool = daemon_tool(path, &nodes, keys);
+    let volume = volume_of(path);
+    if volume != path
+        && let Some(overlay) = nodes.iter_mut().rfind(|node| node["driver"] == "qcow2")
+    {
+        overlay["backing"] = MISSING_LAYERS_NODE.into();
+        nodes.insert(0, failing_node(MISSING_LAYERS_NODE, disk.size_mb << 20));
+        let sealed = blocking_io(move || layers::list_sibling_files(&volume, layers::LAYER_INFIX)).await;
+        tool = tool.files(
+            sealed.map_err(ReplicaError::io("list the layers of", path))?,
+            Access::Write,
+        );
+    }
+    let mut command = tool
         .command()
         .await
         .map_err(ReplicaError::io("start the storage daemon for", path))?;
@@ -172,10 +211,6 @@ async fn start(
         // QEMU sends the free space of a disk as zeros if the disk has a replica already.
         if node["node-name"] == disk_node(&disk.name) && node["discard"] == "unmap" && !disk.read_only {
             node["detect-zeroes"] = "unmap".into();
-        }
-        if node["aio"] == "io_uring" {
-            // Its sandbox does not allow that.
-            node["aio"] = "threads".into();
         }
         command.arg("--blockdev").arg(node.to_string());
     }
@@ -360,7 +395,10 @@ fn parse_cmdline(line: &[u8]) -> Option<(PathBuf, String)> {
     // Its sealed layers come before it.
     let mut nodes = values("--blockdev").into_iter().rev();
     let file = nodes.find(|node| node["filename"].is_string() && node["read-only"] == false)?;
-    Some((file["filename"].as_str()?.into(), export["name"].as_str()?.to_owned()))
+    Some((
+        volume_of(file["filename"].as_str()?.as_ref()),
+        export["name"].as_str()?.to_owned(),
+    ))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Keeps replicas of the disks of VMs that run on other hosts.
 //!
 //! ```text
-//!   create -> [compare] -> open <--NBD-- the VM's QEMU on its host
+//!   create -> [resync] --> open <--NBD-- the VM's QEMU on its host
 //!                            |
 //!                            +--> close -> the disk of a VM that starts here, or put aside
 //! ```
@@ -12,7 +12,6 @@
 //! Must never: open a file whose older daemons still exist, let anybody but the primary write it, or overwrite a file
 //! that was moved aside.
 
-mod compare;
 mod daemon;
 mod stall;
 
@@ -27,10 +26,9 @@ use plasmavmc_types::Disk;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
-pub use compare::{ChunkDigests, digests, file_digests};
 pub use daemon::{
-    LocalExport, ReplicaExport, ReplicaExportParams, close_replica, export_locally, export_replica, list_exports,
-    monitor,
+    LocalExport, ReplicaExport, ReplicaExportParams, attach_backing_layers, close_replica, export_locally,
+    export_replica, for_daemon, list_exports, monitor,
 };
 pub use stall::StallWatch;
 
@@ -43,6 +41,8 @@ pub enum ReplicaError {
     Refused(#[from] PreflightError),
     #[error(transparent)]
     Image(#[from] ImageError),
+    #[error(transparent)]
+    Qmp(#[from] plasmavmc_kvm::qmp::QmpError),
     #[error("cannot {what} {}", path.display())]
     Io {
         what: &'static str,

@@ -418,7 +418,7 @@ pub fn replica_record() -> ReplicaRecord {
         state,
         boot: Some(BootId::from_uuid(uuid(0xb2))),
         export: ReplicaEpoch::from_raw(7),
-        needs_full_sync: true,
+        is_incomplete: true,
         is_surplus: true,
         left_at_ms,
     };

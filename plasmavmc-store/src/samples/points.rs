@@ -53,6 +53,8 @@ pub fn restore_points() -> RestorePoints {
         replaced: None,
         former_ids: Vec::new(),
         merge_problems: [].into(),
+        checkpoints: [].into(),
+        replica_seals: [].into(),
     }
 }
 

@@ -74,7 +74,7 @@ breaks! {
     MigrationKeepsIncarnation = "migration-keeps-incarnation", "a migration does not raise the incarnation";
     SetBackVotes = "set-back-votes", "a member whose disk was set back to an older copy votes as if nothing had happened";
     // From here on, the rules of replicated disks.
-    NoProbes = "no-probes", "the keeper neither probes nor flushes its replicas regularly";
+    NoProbes = "no-probes", "the keeper does not probe its replicas";
     StartKeepsSet = "start-keeps-set", "a start leaves replicas in the set that QEMU does not write to";
     NotCountedUp = "not-counted-up", "after a commit without an answer, or a restart, the owner goes on at once";
     NoBoot = "no-boot", "being in the set is not bound to the boot of the host";
@@ -88,10 +88,7 @@ breaks! {
     NoSession = "no-session", "commits of a host do not compare its session";
     NoCompare = "no-compare", "commits of a host do not compare the record";
     NoFlush = "no-flush", "a replica enters the set without a flush";
-    FlushAnyBoot = "flush-any-boot", "a flush counts although the replica has rebooted since the copying";
-    NotedAnyBoot = "noted-any-boot", "a copying that a reboot of the replica interrupted goes on from the notes";
-    NotedAnyQemu = "noted-any-qemu", "a new QEMU relies on notes that it does not have";
-    MixtureUntold = "mixture-untold", "a replica that is being written counts as old but whole";
+    MixtureUntold = "mixture-untold", "a replica without a complete first sync counts as old but whole";
     QemuFirstOut = "qemu-first-out", "a replica leaves QEMU first, then the record";
     RecordFirstIn = "record-first-in", "a replica enters the record first, then QEMU";
     AnyCopy = "any-copy", "any replica takes over";
@@ -101,12 +98,18 @@ breaks! {
     DropUnchecked = "drop-unchecked", "who deletes a surplus replica does not look at the others again";
     MoveEarly = "move-early", "the destination of a move goes on before the commit";
     MoveEmpty = "move-empty", "the destination of a move does not ask whether it has the memory";
-    MoveWithoutFlush = "move-without-flush", "a VM is handed over without a flush of the replicas that stay behind";
     LateLease = "late-lease", "a VM with a replica fails over before its guard enforces the lease";
     IdleReplica = "idle-replica", "a reboot of a replica is noticed only when a write fails";
     NoIncarnation = "no-incarnation", "a change of the owner keeps the incarnation";
     ColdStartEarly = "cold-start-early", "a replica that lost its cache starts although a better one is there";
     OneDisk = "one-disk", "a replica counts as attached when one of its disks is";
+    TrustUnconfirmed = "trust-unconfirmed", "a replica's seal is the base of a resync although it may have come too late";
+    TrustReleased = "trust-released", "a seal is the base of a resync although it is no longer pinned";
+    MergeIntoCheckpoint = "merge-into-checkpoint", "layers are merged into a pinned checkpoint";
+    ResyncInPlace = "resync-in-place", "a resync overwrites the old data of a replica";
+    InBeforeLayers = "in-before-layers", "an attached replica enters the set before its layers have arrived";
+    SnapshotKeepsSet = "snapshot-keeps-set", "a replica that has missed a snapshot stays in sync";
+    SnapshotKeepsResync = "snapshot-keeps-resync", "a resync is not restarted by a snapshot";
 }
 
 impl Break {
@@ -144,7 +147,6 @@ impl Break {
                 | Break::MigrationKeepsIncarnation
                 | Break::MoveEarly
                 | Break::MoveEmpty
-                | Break::MoveWithoutFlush
                 | Break::DropUnchecked
         )
     }

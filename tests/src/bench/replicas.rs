@@ -170,9 +170,9 @@ async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
     )]
     .into();
     let replica = ReplicaEndpoint { name, disks, key };
-    copies.start_dirty_tracking("b").await?;
+
     copies.attach_replica(&replica).await?;
-    copies.add_replica(&replica.name, &[]).await?;
+    copies.add_replica(&replica.name, &[], async |_| Ok(())).await?;
     let opened = replicas::list_exports()?.into_iter().find(|opened| opened.path == file);
     Ok(opened.context("no program has the replica")?.pid.try_into()?)
 }

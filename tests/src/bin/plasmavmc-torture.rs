@@ -42,6 +42,8 @@ enum Command {
     Ha(failover::torture::Options),
     /// Guests with replicated disks, under faults of both copies. No acknowledged write may get lost.
     Disks(plasmavmc_tests::replicas::torture::Options),
+    /// Measures the resync of a large disk after a power cut, and the pauses of a guest over a slow link.
+    Resync(plasmavmc_tests::resync::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
     Layers(plasmavmc_tests::snapshots::torture::Options),
     /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
@@ -103,6 +105,9 @@ fn main() -> ExitCode {
         }
         Command::Disks(options) => plasmavmc_tests::replicas::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),
+        Command::Resync(options) => {
+            plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
+        }
         Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),
         Command::Migrate(options) => plasmavmc_tests::migration::torture::run(&options)

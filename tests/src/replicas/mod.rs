@@ -18,7 +18,7 @@ use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, PauseVmRequest
 pub use journal::{Journal, JournalSummary};
 
 use crate::failover::guests::workload_guest;
-use crate::lab::cluster::{Client, NamespaceCluster};
+use crate::lab::cluster::{Client, NamespaceCluster, until};
 
 /// As the guest writes them.
 const JOURNAL_RECORDS: u64 = 1024;
@@ -108,7 +108,9 @@ pub async fn compare_replicas(
     ensure!(paused.state() == operation::State::Done, "{paused:?}");
     let (before, acked) = (client.get_vm(&vm.id).await?, journal.summary().newest);
     let (owner, replica) = primary_and_replica(cluster, vm)?;
-    let contents = [read_replica(cluster, owner, vm)?, read_replica(cluster, replica, vm)?];
+    // A merge may rename a layer while it is opened.
+    let read = async || anyhow::Ok([read_replica(cluster, owner, vm)?, read_replica(cluster, replica, vm)?]);
+    let contents = until("both copies to open", Duration::from_secs(10), read).await?;
     let after = client.get_vm(&vm.id).await?;
     let PauseVmRequest { id, wait, request_id } = pause;
     client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;

@@ -50,7 +50,7 @@ pub struct Report {
     /// The longest time between two writes of a guest whose replica has failed.
     pub max_pause_ms: u64,
     pub max_pause_ms_by_kind: BTreeMap<Fault, u64>,
-    /// The same until the replica is in sync again, over a slow link. Nothing limits it yet, so it is only reported.
+    /// The same until the replica is in sync again, over a slow link. It includes the time that a write waits for the link.
     pub max_resync_pause_ms: u64,
     pub problems: Vec<String>,
     pub seconds: f64,

@@ -177,7 +177,7 @@ fn with_replicas(fixture: ReconcileFixture, in_sync_hosts: &[u32]) -> ReconcileF
         state: plasmavmc_types::ReplicaState::InSync,
         boot: None,
         export: ReplicaEpoch::FIRST,
-        needs_full_sync: false,
+        is_incomplete: false,
         is_surplus: false,
         left_at_ms: 0,
     };

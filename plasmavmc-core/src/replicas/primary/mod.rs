@@ -17,6 +17,8 @@ use crate::transaction::Transaction;
 mod set;
 mod start;
 
+pub use set::next_offline_action;
+
 /// The input of the primary's decisions.
 #[derive(Debug, Clone, Copy)]
 pub struct PrimaryInput<'a> {
@@ -79,12 +81,13 @@ pub struct Resync {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResyncPhase {
+    /// Sealed layers are being sent.
     Copying,
-    /// So little is left that the guest can be paused for it.
-    Converged,
-    /// QEMU writes to the replica.
+    /// The replica has empty overlays, ready for the guest's writes.
+    Prepared,
+    /// QEMU writes to the overlays, while the layers below them are sent.
     Mirroring,
-    /// The replica was flushed since. The connection ends with the boot of its host, so this is still the same boot.
+    /// The replica has everything on its disk. Its host has not rebooted, because that ends the connection.
     Flushed,
 }
 
@@ -111,19 +114,14 @@ pub enum PrimaryAction {
     Attach(HostId),
     /// Pause the guest, and take a replica out of all disks.
     Detach(HostId),
-    /// Commit this, and on success copy to the export with this number. If `full`, all data is compared. Otherwise only
-    /// the blocks dirtied since QEMU last synced or attached this replica are copied, including acknowledged writes,
-    /// which the replica may not have flushed.
+    /// Commit this, and on success send layers to the export with this number.
     StartResync {
         commit: Box<Transaction>,
         to: HostId,
         export: ReplicaEpoch,
-        full: bool,
     },
-    /// Pause the guest, copy the rest, and add the replica to all disks.
-    FinishResync(HostId),
-    /// Let the host of a replica flush its files.
-    Flush(HostId),
+    /// Pause the guest, seal its disks, and add the replica to all of them.
+    SealAndAttach(HostId),
     /// Let the guest execute, and retry what has failed.
     Continue,
     /// Flush all replicas and quit QEMU. If a flush fails, QEMU keeps running.
@@ -191,7 +189,7 @@ fn fail_over_to(input: &PrimaryInput<'_>, successor: HostId) -> Option<PrimaryAc
     let replica_set = input.set;
     let mut next = replica_set.next_record()?;
     let local = next.replicas.get_mut(&input.host)?;
-    *local = mark_out_of_sync(local, true, input.now_ms);
+    *local = mark_out_of_sync(local, input.now_ms);
     next.live = false;
     next.moving = None;
     let write = replica_set.expect_sessions(replica_set.write_record(next), [input.host, successor]);

@@ -1,11 +1,11 @@
-//! Which replicas leave and join the in-sync set while QEMU is running.
+//! Which replicas leave and join the in-sync set.
 //!
 //! Must never: keep a replica in the set that QEMU does not write to, or whose host has rebooted; admit one before it
 //! was flushed.
 
-use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
+use plasmavmc_types::{HostId, Replica, ReplicaState};
 
-use super::super::mark_out_of_sync;
+use super::super::{mark_out_of_sync, record};
 use super::{GuestRunState, PrimaryAction, PrimaryInput, PrimaryQemu, Resync, ResyncPhase};
 
 /// Marks a replica as out of sync if it may miss writes from now on.
@@ -23,7 +23,7 @@ pub(super) fn evict_stale_replica(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) 
         .set_members_except(input.host)
         .find(|(host, entry)| !is_kept(host, entry))?;
     let mut next = set.next_record()?;
-    next.replicas.insert(host, mark_out_of_sync(entry, false, input.now_ms));
+    next.replicas.insert(host, mark_out_of_sync(entry, input.now_ms));
     // This pauses and resumes the guest, which must not race with the commit of a migration.
     next.moving = None;
     input.commit_action(next)
@@ -51,8 +51,8 @@ pub(super) fn admit_or_detach(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> O
         match current {
             _ if !replica.has_all_disks => return Some(PrimaryAction::Detach(*host)),
             // Resume the guest first, to keep the pause short.
-            Some((_, ResyncPhase::Mirroring | ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
-            Some((_, ResyncPhase::Mirroring)) => return Some(PrimaryAction::Flush(*host)),
+            Some((_, ResyncPhase::Flushed)) if qemu.guest == GuestRunState::Paused => {}
+            Some((_, ResyncPhase::Mirroring)) => {}
             Some((entry, ResyncPhase::Flushed)) => return mark_in_sync(input, *host, entry),
             _ => return Some(PrimaryAction::Detach(*host)),
         }
@@ -65,11 +65,13 @@ fn mark_in_sync(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Opti
     let mut next = input.set.next_record()?;
     let entered = Replica {
         state: ReplicaState::InSync,
-        needs_full_sync: false,
+        is_incomplete: false,
         left_at_ms: 0,
         ..*entry
     };
     next.replicas.insert(host, entered);
+    // An offline resync leaves these two replicas identical and flushed.
+    next.clean |= !next.live && input.set.set_members_except(input.host).next().is_none();
     input.commit_action(next)
 }
 
@@ -83,7 +85,7 @@ pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
         .filter(|_| same_boot)
         .map(|resync| resync.phase)
     {
-        Some(ResyncPhase::Converged) => Some(PrimaryAction::FinishResync(host)),
+        Some(ResyncPhase::Prepared) => Some(PrimaryAction::SealAndAttach(host)),
         Some(_) => None,
         None if input.set.view.outlives_quorum(input.host) => None,
         None => start_resync(input, host, entry),
@@ -94,28 +96,51 @@ pub(super) fn resync_next(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Optio
 fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option<PrimaryAction> {
     let set = input.set;
     let mut next = set.next_record()?;
-    // The cluster was recovered since, perhaps from a backup: this replica may be newer than the record says.
-    if entry.export < ReplicaEpoch::generation_floor(set.recovery_generation()) {
+    if set.predates_recovery(entry) {
         next.replicas.get_mut(&to)?.state = ReplicaState::Diverged;
         return input.commit_action(next);
     }
     let boot = set.boot_id(to);
-    // Data that was copied but not flushed is lost, and its extent is unknown.
-    let has_rebooted = entry.state == ReplicaState::Syncing && entry.boot != boot;
-    let (export, needs_full_sync) = (next.epoch, entry.needs_full_sync || has_rebooted);
+    let export = next.epoch;
+    let is_incomplete = !entry.is_stale();
     let copying = Replica {
         state: ReplicaState::Syncing,
         boot,
         export,
-        needs_full_sync,
+        is_incomplete,
         ..*entry
     };
     next.replicas.insert(to, copying);
     let commit = input.record_transaction(next);
-    Some(PrimaryAction::StartResync {
-        commit,
-        to,
-        export,
-        full: needs_full_sync,
-    })
+    Some(PrimaryAction::StartResync { commit, to, export })
+}
+
+/// The next action to resync the replicas of a VM that is off.
+pub fn next_offline_action(input: &PrimaryInput<'_>, resync: Option<Resync>) -> Option<PrimaryAction> {
+    let set = input.set;
+    let local = set
+        .replica(input.host)
+        .filter(|local| local.state == ReplicaState::InSync)?;
+    if !input.has_disks || set.replicas.value.live || !record::is_at_rest(set.view.vms.get(&set.vm)?) {
+        return None;
+    }
+    if let Some(resync) = resync.filter(|resync| resync.is_current(set)) {
+        let entry = set
+            .replica(resync.to)
+            .filter(|_| resync.phase == ResyncPhase::Flushed)?;
+        return mark_in_sync(input, resync.to, entry);
+    }
+    let (host, entry) = input
+        .resync_candidates()
+        .next()
+        .filter(|_| !set.view.outlives_quorum(input.host))?;
+    if local.boot == Some(input.boot) {
+        return start_resync(input, host, entry);
+    }
+    // The reboot has lost unflushed writes. Go on without them only if no other host can have them.
+    let mut next = set
+        .next_record()
+        .filter(|_| set.set_members_except(input.host).next().is_none())?;
+    next.replicas.get_mut(&input.host)?.boot = Some(input.boot);
+    input.commit_action(next)
 }

@@ -29,8 +29,8 @@ pub(super) fn action_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAct
         (next.live, next.clean, next.moving) = (false, was_flushed, None);
         return input.commit_action(next);
     }
-    // A stopped VM still needs QEMU to resync its replicas.
-    let is_at_rest = !set.is_desired_on() && replicas.clean && input.resync_candidates().next().is_none();
+
+    let is_at_rest = !set.is_desired_on() && replicas.clean;
     if is_at_rest || !input.has_disks {
         return None;
     }
@@ -64,14 +64,13 @@ pub(super) fn next_prelaunch_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu
         if *host == input.host {
             (replica.boot, replica.export) = (Some(input.boot), next.epoch);
         } else if replica.state != ReplicaState::InSync {
-            // This QEMU has not tracked the writes from before its start.
-            replica.needs_full_sync = true;
+            set.restart_resync(replica, next.epoch);
         } else if !qemu
             .replicas
             .get(host)
             .is_some_and(|it| it.is_healthy && it.has_all_disks)
         {
-            *replica = mark_out_of_sync(replica, !was_clean, input.now_ms);
+            *replica = mark_out_of_sync(replica, input.now_ms);
         }
     }
     let mut write = input.record_transaction(next);

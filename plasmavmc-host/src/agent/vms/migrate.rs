@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, MemoryTransferState};
-use plasmavmc_disks::replicas::Keepers;
 use plasmavmc_kvm::machine::{Machine, MachineError, MigrationStats, launch};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
@@ -57,9 +56,8 @@ impl VmManager {
         entry.incoming_attempt = Some(attempt);
         (entry.size, entry.starts_paused) = (resource_usage(&start.spec), false);
         let (provisioner, permits) = (Arc::clone(&self.deps.provisioner), Arc::clone(&self.launch_permits));
-        let keepers = self.deps.keepers.clone();
         self.spawn_activity(vm, MachineActivity::Launch, async move {
-            let launched = launch_receiver(&provisioner, &keepers, &permits, &link, start.clone());
+            let launched = launch_receiver(&provisioner, &permits, &link, start.clone());
             let result = match failpoint::RECEIVE.wrap(launched).await {
                 Ok(machine) => Ok(machine),
                 Err(error) => Err(work::diagnose_start_failure(&provisioner, &start, error).await),
@@ -112,7 +110,6 @@ pub(super) async fn resume_on_source(machine: Machine) -> Result<(), MachineErro
 /// Starts a QEMU that matches the source's, and checks that the guest can resume in it.
 async fn launch_receiver(
     provisioner: &Provisioner,
-    keepers: &Keepers,
     permits: &Semaphore,
     link: &MigrationLink,
     mut start: StartAttempt,
@@ -128,7 +125,7 @@ async fn launch_receiver(
         if let Some(why) = source.incompatibility(&machine.describe().await?) {
             return Err(MigrationError::Incompatible(why).into());
         }
-        Ok(keepers.prepare_incoming_vm(start.id, &start.spec).await?)
+        Ok(())
     };
     if let Err(error) = checked.await {
         machine.kill().await?;

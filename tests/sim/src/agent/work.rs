@@ -189,7 +189,7 @@ impl World {
                 return waits("somebody else has the lock of its disk");
             }
         }
-        if !self.open_disks(site, vm, *attempt, *receives) {
+        if !self.open_disks(site, vm, *attempt) {
             return Err((LaunchFailureKind::Refused, "its disks are missing".to_owned()));
         }
         self.pids += 1;

@@ -77,8 +77,7 @@ fn disabled_rules_of_replicas_lose_writes() {
         Break::OldExport,
         Break::GateOpen,
         Break::NoFlush,
-        Break::NotedAnyQemu,
-        Break::AnyCopy,
+        Break::InBeforeLayers,
         Break::QuitWithoutFlush,
         Break::OneDisk,
     ] {
@@ -88,5 +87,12 @@ fn disabled_rules_of_replicas_lose_writes() {
             "{}",
             broken.word()
         );
+    }
+}
+
+#[test]
+fn disabled_rules_of_replicas_lose_snapshots() {
+    for broken in [Break::AnyCopy, Break::SnapshotKeepsSet] {
+        assert!(detect_break(1, 400, broken).caught, "{}", broken.word());
     }
 }

@@ -43,9 +43,13 @@ impl NamespaceCluster {
 
     /// The same, with pools that lose their page cache in a power cut, and can hang or fill up.
     pub fn build_with_volatile_pools(size: usize) -> Result<Self> {
+        Self::build_with_volatile_pools_of(size, 2 << 30)
+    }
+
+    pub fn build_with_volatile_pools_of(size: usize, pool_bytes: u64) -> Result<Self> {
         let cluster = Self::build_rebootable(size)?;
         for host in 0..size {
-            cluster.lab[host].make_volatile(&cluster.server_dir(host).join("pools/default"))?;
+            cluster.lab[host].make_volatile(&cluster.server_dir(host).join("pools/default"), pool_bytes)?;
         }
         Ok(cluster)
     }

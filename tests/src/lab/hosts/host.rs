@@ -167,8 +167,8 @@ impl LabHost {
     }
 
     /// From now on, this directory is a file system of its own that loses in a power cut what was not synced.
-    pub fn make_volatile(&self, directory: &Path) -> Result<(), LabError> {
-        let volatile = VolatileFs::create(self.logs.join("volatile.img"), directory)?;
+    pub fn make_volatile(&self, directory: &Path, size_bytes: u64) -> Result<(), LabError> {
+        let volatile = VolatileFs::create(self.logs.join("volatile.img"), directory, size_bytes)?;
         self.change_mounts(&volatile.mount_script(), directory)?;
         *self.volatile.lock() = Some(volatile);
         Ok(())

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use super::LabError;
 use super::namespace::run_with_input;
 
-const SIZE_BYTES: u64 = 2 << 30;
 /// EXT4_IOC_SHUTDOWN, without a flush of data or journal. Debian always has Perl.
 const SHUTDOWN_SCRIPT: &str =
     r#"open(my $file, "<", $ARGV[0]) or die $!; ioctl($file, 0x8004587D, my $how = pack("I", 2)) or die $!"#;
@@ -24,8 +23,8 @@ pub(super) struct VolatileFs {
 }
 
 impl VolatileFs {
-    pub fn create(image: PathBuf, directory: &Path) -> Result<Self, LabError> {
-        let made = File::create(&image).and_then(|file| file.set_len(SIZE_BYTES));
+    pub fn create(image: PathBuf, directory: &Path, size_bytes: u64) -> Result<Self, LabError> {
+        let made = File::create(&image).and_then(|file| file.set_len(size_bytes));
         made.map_err(LabError::for_path(&image))?;
         let mut mkfs = Command::new("mkfs.ext4");
         mkfs.args(["-q", "-m", "0", "-N", "4096", "-E", "lazy_journal_init=1"])

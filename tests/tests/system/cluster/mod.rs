@@ -15,6 +15,7 @@ mod operations;
 mod page;
 mod recover;
 mod replicas;
+mod resync;
 mod snapshots;
 mod usage;
 pub mod vms;

@@ -22,7 +22,7 @@ use super::snapshots::with;
 
 const WITNESS: usize = 2;
 
-fn with_a_witness(test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()> + Send) {
+pub fn with_a_witness(test: impl AsyncFnOnce(&NamespaceCluster, Client) -> Result<()> + Send) {
     with_three(&["--witness"], test);
 }
 

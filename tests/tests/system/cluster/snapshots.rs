@@ -119,9 +119,9 @@ mod slow {
             plasmavmc vm delete twin --force
 
             says 'remains stopped' plasmavmc vm snapshot revert web one; plasmavmc vm start web
-            has web one; has web '' 9; has web '' 70; layers data 1
+            has web one; has web '' 9; has web '' 70; layers data 2
             plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
-            [[ $(plasmavmc vm snapshot list web) != *four* ]]
+            plasmavmc vm snapshot revert web four; has web three; has web grown 70
             says 'permanently deletes the disks that web had' plasmavmc vm snapshot revert web one --yes; has web one
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.
@@ -153,18 +153,16 @@ mod slow {
     }
 
     #[test]
-    fn a_snapshot_that_the_replica_lacks_is_reported_and_survives_a_drain() {
+    fn a_snapshot_that_the_replica_has_missed_reaches_it_and_survives_a_drain() {
         with(NamespaceCluster::build(3), async |cluster| {
             let steps = r#"
             plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 2 --disk pool=default,size=8M
             protected() { soon says '^replicas +protected' plasmavmc vm get db; }
             protected; home=$(plasmavmc vm get db | awk '$1 == "host" {print $2}')
-            plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; plasmavmc vm start db; protected
-            soon says 'snapshot one of VM db is missing' plasmavmc cluster status
-            says 'only copy of snapshot one' plasmavmc host drain $home; soon says '^replicas +protected.*(h.*){3}' plasmavmc vm get db
-            plasmavmc vm migrate db $(printf '%s\n' h1 h2 h3 | grep -v $home | grep -v $(plasmavmc vm get db | awk '$1 == "host" {print $2}'))
-            says "one .* $home" plasmavmc vm snapshot list db
-            plasmavmc vm snapshot delete db one; soon bash -c "! plasmavmc vm get db | grep '^replicas' | grep -q $home""#;
+            plasmavmc vm stop db --force; plasmavmc vm snapshot create db one; protected
+            says 'one .* h.,h.' plasmavmc vm snapshot list db; plasmavmc vm start db; plasmavmc host drain $home
+            soon bash -c "! plasmavmc vm get db | grep '^replicas' | grep -q $home"; protected
+            says 'one .* h.,h.' plasmavmc vm snapshot list db; plasmavmc vm snapshot revert db one"#;
             run_script(cluster, 0, steps).await.map(drop)
         });
     }
@@ -183,7 +181,7 @@ mod slow {
             soon write 0 280M; plasmavmc vm start db; plasmavmc vm snapshot delete db new
             soon bash -c "(( \$(du -sm $POOL | cut -f1) < 300 ))"; plasmavmc vm stop db --force; plasmavmc vm snapshot create db new
             soon write 400M 280M; plasmavmc vm snapshot create db newest; plasmavmc vm snapshot delete db new
-            soon says 'cannot free the space of deleted snapshots of VM db: pool default needs 350 MiB' plasmavmc cluster status"#;
+            soon says 'cannot seal or merge the disk layers of VM db.*: pool default needs 350 MiB' plasmavmc cluster status"#;
             run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
         });
     }

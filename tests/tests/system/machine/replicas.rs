@@ -11,7 +11,7 @@ use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, digests, list_exports};
+use plasmavmc_storage::replicas::{ReplicaExportParams, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
@@ -62,7 +62,6 @@ impl ReplicaFixture {
                 medium: ImageMedium::File,
                 layers: Vec::new(),
             });
-            replicas::create(&images, disk, &there).await?;
         }
         let spec = micro_spec("copies", "", |fields| fields.disks = disks.clone())?;
         let mut plan = place.start_plan(VmId::from_uuid(Uuid::new_v4()), spec.clone());
@@ -90,7 +89,7 @@ impl ReplicaFixture {
         })
     }
 
-    /// Opens the files of the other host anew.
+    /// Creates and opens new files on the other host.
     async fn open(&mut self) -> Result<ReplicaEndpoint> {
         self.exports += 1;
         let name = ReplicaName::new(COPY, self.exports, "boot-1");
@@ -98,6 +97,10 @@ impl ReplicaFixture {
         key.write(&self.keys)?;
         let mut disks = BTreeMap::new();
         for disk in &self.disks {
+            let (path, _) = self.there.resolve_image("", &disk.location)?;
+            replicas::close_replica(path).await?;
+            plasmavmc_kvm::images::layers::remove_if_exists(path)?;
+            replicas::create(&QemuImg::find(None).await?, disk, &self.there).await?;
             let opening = ReplicaExportParams {
                 disk,
                 placed: &self.there,
@@ -115,9 +118,9 @@ impl ReplicaFixture {
 
     /// Joins a replica that is attached, and checks that it has everything. Returns how long the guest stood still.
     async fn join(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
-        self.copies.catch_up(&replica.name, None).await?;
+        self.copies.mirror_disks(&replica.name, &self.disks, None).await?;
         let (members, begun) = ([replica.name.clone()], Instant::now());
-        self.copies.add_replica(&replica.name, &[]).await?;
+        self.copies.add_replica(&replica.name, &[], async |_| Ok(())).await?;
         let pause = begun.elapsed();
         ensure!(self.copies.is_guest_halted());
         self.copies.flush_members(&members).await?;
@@ -178,41 +181,6 @@ impl ReplicaFixture {
         }
         let written: u64 = self.acked().iter().zip(before).map(|(now, before)| now - before).sum();
         Ok(written as f64 / 2.0 / begun.elapsed().as_secs_f64())
-    }
-
-    /// Damages a replica behind everybody's back, and joins it again after a comparison.
-    async fn repair(&mut self, replica: &ReplicaEndpoint) -> Result<ReplicaEndpoint> {
-        self.leave(replica).await?;
-        self.copies.start_dirty_tracking(COPY).await?;
-        for disk in &self.disks {
-            let (path, _) = self.there.resolve_image("", &disk.location)?;
-            replicas::close_replica(path).await?;
-            let damage = "write -q -P 9 3M 64k";
-            let written = std::process::Command::new("qemu-io")
-                .args(["-f", format_of(disk), "-c", damage, "-c", "write -q -P 7 40M 2M"])
-                .arg(path)
-                .status()?;
-            ensure!(written.success());
-        }
-        self.copies.start_export().await?;
-        for disk in &self.disks {
-            let here = digests(&self.copies.export_socket(), disk.name.as_str()).await?;
-            let there = plasmavmc_storage::replicas::file_digests(disk, &self.there).await?;
-            let differences = here.differing_ranges(&there);
-            for damaged in [3 << 20, 40 << 20, 41 << 20] {
-                ensure!(
-                    differences.iter().any(|part| part.contains(&damaged)),
-                    "{differences:?}"
-                );
-            }
-            let bytes: u64 = differences.iter().map(|part| part.end - part.start).sum();
-            ensure!(bytes < 8 << 20, "{differences:?}");
-            self.copies.mark_dirty(COPY, &disk.name, &differences).await?;
-        }
-        let replica = self.open().await?;
-        self.copies.attach_replica(&replica).await?;
-        self.join(&replica).await?;
-        Ok(replica)
     }
 
     /// Goes on as a server that was just started.
@@ -284,7 +252,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
     at_a_place(async |place| {
         let mut scene = ReplicaFixture::begin(&place).await?;
         let alone = scene.writes().await?;
-        scene.copies.start_dirty_tracking(COPY).await?;
+
         let mut replica = scene.open().await?;
         let stranger = ReplicaEndpoint {
             key: ReplicaKey::generate(),
@@ -295,7 +263,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
             "any key is accepted"
         );
         scene.copies.attach_replica(&replica).await?;
-        scene.copies.full_sync(&replica.name, None).await?;
+
         let first = scene.join(&replica).await?;
         println!(
             "alone: {alone:.0} records/s; first join: {first:?}; replicated: {:.0} records/s",
@@ -320,7 +288,7 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
             println!("{fate:?}: left in {left:?}, joined in {joined:?}");
             scene.writes().await?;
         }
-        let replica = scene.repair(&replica).await?;
+
         let scene = scene.restart(&replica).await?;
         scene.writes().await?;
         scene.machine.kill().await?;

@@ -45,7 +45,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
           ...(isOperator.value && {
             Actions: (snapshot) => (
               <>
-                <button aria-label={`Revert to ${snapshot.name}`} onClick={() => revert(vm, snapshot, snapshots ?? [])}>
+                <button aria-label={`Revert to ${snapshot.name}`} onClick={() => revert(vm, snapshot)}>
                   Revert…
                 </button>{' '}
                 <button aria-label={`Delete ${snapshot.name}`} onClick={() => remove(snapshot.name)}>
@@ -60,12 +60,10 @@ export function Snapshots({ vm }: { vm: Vm }) {
   );
 }
 
-/** `all` has the oldest first. */
-function revert(vm: Vm, snapshot: Snapshot, all: Snapshot[]) {
-  const later = all.slice(all.indexOf(snapshot) + 1).map(({ name }) => name);
+function revert(vm: Vm, snapshot: Snapshot) {
   const consequence =
-    `This discards data written since ${time(snapshot.createdAtMs)} and all later snapshots` +
-    `${later.length ? `: ${some(later)}` : ''}. A running VM is powered off and restarted. ` +
+    `The disks return to ${time(snapshot.createdAtMs)}, and data that is in no snapshot is discarded. ` +
+    'Later snapshots are kept. A running VM is powered off and restarted. ' +
     'To recover the discarded data, revert to the snapshot “undo” within 24 hours.';
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
     api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),

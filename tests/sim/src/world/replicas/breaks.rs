@@ -123,13 +123,10 @@ impl KeeperStep<'_> {
         });
         let Some(next) = replica_record_mut(change) else { return };
         for (host, replica) in &mut next.replicas {
-            let Some(old) = known.replica(*host).filter(|old| old.state == ReplicaState::OutOfSync) else {
-                continue;
-            };
-            if breaks(Break::NotedAnyQemu) {
-                replica.needs_full_sync = old.needs_full_sync;
-            }
-            if breaks(Break::RecordFirstIn) && replica.state == ReplicaState::Syncing {
+            let was_out = known
+                .replica(*host)
+                .is_some_and(|old| old.state == ReplicaState::OutOfSync);
+            if breaks(Break::RecordFirstIn) && was_out && replica.state == ReplicaState::Syncing {
                 replica.state = ReplicaState::InSync;
             }
         }

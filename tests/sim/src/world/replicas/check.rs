@@ -81,7 +81,7 @@ impl World {
         self.checker.ledgers.entry(vm).or_default()
     }
 
-    fn report_disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
+    pub(super) fn report_disk_violation(&mut self, rule: &'static str, site: usize, vm: VmId, text: &str) {
         self.report_violation(
             rule,
             format!("{} on {}: {text}", self.vm_name(vm), self.sites[site].name),
@@ -125,7 +125,7 @@ impl World {
 
     /// A guest boots, or arrives by migration, and relies from now on on what it reads.
     pub fn check_disks_at_start(&mut self, site: usize, vm: VmId) {
-        let Some(file) = self.sites[site].storage.files.get(&vm).copied() else {
+        let Some(file) = self.sites[site].storage.files.get(&vm).cloned() else {
             return;
         };
         if self.is_qemu_superseded(site, vm) {
@@ -185,7 +185,7 @@ impl World {
             self.report_disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
         }
         let boot = |record: &ReplicaRecord| record.replicas.get(&known.primary()).and_then(|replica| replica.boot);
-        let is_cold_start = next.live && boot(next) != boot(&known.replicas.value);
+        let is_cold_start = !next.clean && boot(next).is_some() && boot(next) != boot(&known.replicas.value);
         if is_cold_start && !old.iter().any(|host| known.is_in_sync(*host)) {
             self.counts.cold_starts += 1;
             self.write_ledger_mut(vm).acknowledged = [0; BLOCKS_PER_VM];
@@ -259,7 +259,7 @@ impl World {
                 .and_modify(|file| file.must_be_kept = true);
         }
         let storage = &self.sites[site].storage;
-        let Some(file) = storage.files.get(&vm).copied() else {
+        let Some(file) = storage.files.get(&vm).cloned() else {
             return;
         };
         let mut history: [Vec<u64>; BLOCKS_PER_VM] =

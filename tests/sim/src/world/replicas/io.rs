@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_types::{AttemptId, PauseCause, ReplicaEpoch, VmId};
 
 use super::{BLOCKS_PER_VM, BlockBitmap};
@@ -18,8 +17,8 @@ const REQUEST_INTERVAL_MS: (u64, u64) = (5, 700);
 pub(super) struct BlockGraph {
     /// The attached replicas, by site.
     pub links: BTreeMap<usize, NbdConnection>,
-    /// The blocks that each replica may lack, by its id.
-    pub dirty: BTreeMap<ReplicaEpoch, BlockBitmap>,
+    /// The guest has written since the keeper began to attach a replica.
+    pub has_written: bool,
     /// The keeper has paused the guest to change the graph.
     pub is_halted: bool,
     pub error: Option<IoError>,
@@ -69,24 +68,13 @@ impl World {
     }
 
     /// A new QEMU opens its local disks, if it has any. Returns false if they are missing.
-    pub fn open_disks(&mut self, site: usize, vm: VmId, attempt: AttemptId, is_incoming: bool) -> bool {
+    pub fn open_disks(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         if !self.has_local_disks(vm) {
             return true;
         }
         *self.block_graph_mut(site, vm) = BlockGraph::default();
-        let view = self.store.commit_at(self.sites[site].applied).view.clone();
-        if let Some(known) = ReplicaSet::for_vm(&view, vm).filter(|_| is_incoming) {
-            self.track_in_sync_replicas(site, &known);
-        }
         self.schedule_in(1, SimEvent::GuestIo { site, vm, attempt });
         self.sites[site].storage.files.contains_key(&vm)
-    }
-
-    pub(super) fn track_in_sync_replicas(&mut self, site: usize, known: &ReplicaSet<'_>) {
-        let replicas = known.set_members_except(self.sites[site].host);
-        self.block_graph_mut(site, known.vm)
-            .dirty
-            .extend(replicas.map(|(_, replica)| (replica.id, 0)));
     }
 
     pub fn guest_io_tick(&mut self, site: usize, vm: VmId, attempt: AttemptId) {
@@ -137,7 +125,7 @@ impl World {
             IoRequest::Write { block, .. } => 1 << block,
             IoRequest::Flush => 0,
         };
-        graph.dirty.values_mut().for_each(|dirty| *dirty |= blocks);
+        graph.has_written |= blocks != 0;
         let replicas = graph.links.iter().filter(|(_, link)| link.disks & blocks == blocks);
         let targets: Vec<usize> = replicas.map(|(to, _)| *to).chain([site]).collect();
         for &to in &targets {
@@ -219,6 +207,17 @@ impl World {
     ) -> IoResponse {
         let response = self.probe_export(site, to, key);
         if response == IoResponse::Ok {
+            if let Some(overlay) = self.sites[to]
+                .storage
+                .exports
+                .get_mut(&key)
+                .and_then(|export| export.overlay.as_mut())
+            {
+                if let IoRequest::Write { block, value } = request {
+                    overlay[block] = Some(value);
+                }
+                return response;
+            }
             return self.execute_io(to, vm, request);
         }
         if let IoRequest::Write { block, value } = request
@@ -243,6 +242,9 @@ impl World {
             IoRequest::Write { block, value } => file.cached[block] = value,
             IoRequest::Flush => file.durable = file.cached,
         }
+        if let Some(tag) = file.layers.late_seal.take() {
+            file.seal(tag);
+        }
         IoResponse::Ok
     }
 
@@ -263,9 +265,6 @@ impl World {
 
     /// QEMU flushes its disks before it completes a migration.
     pub fn flush_for_migration(&mut self, site: usize, vm: VmId) -> bool {
-        if self.has_break(Break::MoveWithoutFlush) {
-            return self.drain_io(site, vm);
-        }
         !self.has_local_disks(vm) || self.flush_all_disks(site, vm)
     }
 }

@@ -8,6 +8,7 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
 use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
 
+use super::layers::PendingSeal;
 use super::primary::{Primary, Resync};
 use super::storage::{NbdExport, ReplicaFile};
 use crate::breaks::Break;
@@ -31,6 +32,7 @@ pub(super) struct OpenReplicaRequest {
     pub export: ReplicaEpoch,
     pub key: u64,
     pub revision: u64,
+    pub is_resync: bool,
 }
 
 /// What follows a commit if it succeeds.
@@ -54,9 +56,17 @@ pub struct Keeper {
     pub(super) open_request: Option<OpenReplicaRequest>,
     pub(super) primary: Option<Primary>,
     pub(super) flushed_at: Option<ReplicaEpoch>,
+    pub(super) offline_resync: Option<Resync>,
+    pub(super) seal: Option<PendingSeal>,
     commit: Option<PendingCommit>,
     is_answered: bool,
     next_step_ms: u64,
+}
+
+impl Keeper {
+    pub(super) fn is_resyncing(&self) -> bool {
+        self.offline_resync.is_some() || self.primary.as_ref().is_some_and(|primary| primary.resync.is_some())
+    }
 }
 
 /// One step of a keeper, which is taken out of its server meanwhile.
@@ -178,6 +188,11 @@ impl KeeperStep<'_> {
         let Some(known) = known else {
             return self.create_replica_record(qemu, is_starting);
         };
+        let is_at_rest = known.primary() == self.host
+            && qemu.is_none()
+            && self.view.vms.get(&self.vm).is_some_and(record::is_at_rest);
+        self.keeper.offline_resync.take_if(|_| !is_at_rest);
+        self.maintain_layers(&known);
         if let Some(action) = self.decide_file_action(&known, qemu.is_some()) {
             return self.apply_file_action(&known, action);
         }
@@ -216,23 +231,27 @@ impl KeeperStep<'_> {
             .map(|file| file.id)
     }
 
-    pub fn commit(&mut self, mut change: Transaction, then: PostCommitAction) -> bool {
+    pub fn commit(&mut self, change: Transaction, then: PostCommitAction) -> bool {
+        self.keeper.commit = Some(PendingCommit {
+            number: self.propose(change),
+            deadline_ms: self.world.now_ms + COMMIT_TIMEOUT_MS,
+            outcome: None,
+            then,
+        });
+        true
+    }
+
+    /// Sends a transaction without waiting for it, and returns its number.
+    pub fn propose(&mut self, mut change: Transaction) -> u64 {
         self.world.check_transaction(&change);
         self.falsify_commit(&mut change);
         let world = &mut *self.world;
         let number = world.store.next_id();
-        let deadline_ms = world.now_ms + COMMIT_TIMEOUT_MS;
-        self.keeper.commit = Some(PendingCommit {
-            number,
-            deadline_ms,
-            outcome: None,
-            then,
-        });
         let is_late = !world.healed && world.rng.percent_chance(world.setup.interrupt_percent * 2);
         let delay_ms = if is_late { world.rng.in_range((1000, 9000)) } else { 0 };
         let txn = SimTxn::new(change, TxnAuthor::Keeper(self.site), "replicas");
         world.propose_txn_after(delay_ms, self.site, txn, ReplyTo::Keeper { vm: self.vm, number });
-        true
+        number
     }
 
     /// A commit has succeeded once the view shows it.
@@ -340,6 +359,7 @@ impl KeeperStep<'_> {
                         number,
                         is_stalled: false,
                         queued: None,
+                        overlay: request.is_resync.then(Default::default),
                     },
                 );
                 self.keeper.open_request = None;
@@ -356,7 +376,7 @@ impl KeeperStep<'_> {
         qemu: Option<&primary::PrimaryQemu>,
         failed_hosts: &BTreeSet<HostId>,
     ) -> Option<primary::PrimaryAction> {
-        primary::next_action(&primary::PrimaryInput {
+        let input = primary::PrimaryInput {
             set,
             host: self.host,
             boot: self.world.sites[self.site].boot,
@@ -367,14 +387,34 @@ impl KeeperStep<'_> {
             now_ms: self.world.wall_ms(self.site),
             failed_hosts,
             qemu,
-        })
+        };
+        let offline = primary::next_offline_action(&input, self.keeper.offline_resync.map(|resync| resync.join));
+        offline
+            .filter(|_| qemu.is_none())
+            .or_else(|| primary::next_action(&input))
     }
 
     fn run_without_qemu(&mut self, known: &ReplicaSet<'_>, is_starting: bool) -> bool {
         if let Some(change) = record::remove(known) {
             return self.commit(change, PostCommitAction::Start);
         }
+        if let Some(mut resync) = self
+            .keeper
+            .offline_resync
+            .take()
+            .filter(|resync| resync.join.is_current(known))
+        {
+            let progress = self.advance_resync(&mut resync, known, None);
+            self.keeper.offline_resync = progress.map(|_| resync);
+            if progress == Some(true) {
+                return true;
+            }
+        }
         match self.decide_primary_action(known, None, &BTreeSet::new()) {
+            Some(primary::PrimaryAction::StartResync { commit, to, export }) => {
+                let resync = self.new_resync(to, export);
+                self.commit(*commit, PostCommitAction::Sync(resync))
+            }
             Some(primary::PrimaryAction::Commit(change)) => self.commit(*change, PostCommitAction::Nothing),
             Some(primary::PrimaryAction::Start(change)) if is_starting => self.commit(*change, PostCommitAction::Start),
             _ => self.refuse_vm_start(),

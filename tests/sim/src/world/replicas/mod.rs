@@ -5,6 +5,7 @@
 //!   io        the guest writes and flushes; QEMU sends each request to its disk and all attached replicas
 //!   keeper    the keeper's loop, and its handshakes with the VM loop and with other hosts
 //!   primary   the keeper beside a running QEMU: attaches, syncs and detaches replicas
+//!   layers    seals, merges, and the transfers of a resync
 //!   check     which data each replica must have
 //!   breaks    disabled rules
 //! ```
@@ -14,6 +15,7 @@ mod breaks;
 mod check;
 mod io;
 mod keeper;
+mod layers;
 mod primary;
 mod storage;
 

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_core::replicas::primary::{GuestRunState, PrimaryAction, ResyncPhase};
 use plasmavmc_core::replicas::{ReplicaSet, primary, record};
-use plasmavmc_types::{AttemptId, HaPolicy, HostId, PauseCause, QemuExit, ReplicaEpoch, ReplicaState};
+use plasmavmc_core::snapshots;
+use plasmavmc_types::{AttemptId, HaPolicy, HostId, OperationId, PauseCause, QemuExit, ReplicaEpoch, ReplicaState};
 
-use super::io::{BlockGraph, IoError, IoRequest, IoResponse, NbdConnection};
+use super::io::{BlockGraph, IoError, IoResponse, NbdConnection};
 use super::keeper::{KeeperStep, OpenReplicaRequest, PostCommitAction};
-use super::{ALL_DISKS, BLOCKS_PER_VM, FIRST_DISK};
+use super::{ALL_DISKS, FIRST_DISK};
 use crate::breaks::Break;
 use crate::world::host::{SimQemu, SimRunState};
 
 const REPLICA_TIMEOUT_MS: u64 = 2000;
 const RETRY_INTERVAL_MS: u64 = 1200;
-const FLUSH_INTERVAL_MS: u64 = 30_000;
 
 /// What a keeper knows about its QEMU.
 #[derive(Debug, Clone)]
@@ -22,21 +22,20 @@ pub(super) struct Primary {
     pub attempt: AttemptId,
     /// When each attached replica last responded. `None`: it is not attached to all disks.
     members: BTreeMap<HostId, Option<u64>>,
-    resync: Option<Resync>,
+    pub resync: Option<Resync>,
     backoff_until_ms: BTreeMap<HostId, u64>,
     is_torn: bool,
     has_quit: bool,
     retry_io_at_ms: Option<u64>,
-    flush_at_ms: u64,
 }
 
 /// A replica on its way into the block graph.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Resync {
-    join: primary::Resync,
-    id: ReplicaEpoch,
-    key: u64,
-    is_full: bool,
+    pub join: primary::Resync,
+    pub key: u64,
+    /// The seal at which it is attached. `None`: it is identical already.
+    pub seal: Option<OperationId>,
     deadline_ms: u64,
     /// The keeper adds it to the graph, and does nothing else meanwhile.
     is_attaching: bool,
@@ -64,7 +63,17 @@ impl KeeperStep<'_> {
         };
         let has_acted = match primary.resync.filter(|resync| resync.is_attaching) {
             Some(resync) => self.attach_replica(&mut primary, resync, qemu),
-            None => self.advance_resync(&mut primary, known, qemu) | self.run_next_action(&mut primary, known, qemu),
+            None => {
+                primary.resync.take_if(|resync| !resync.join.is_current(known));
+                let progress = primary
+                    .resync
+                    .as_mut()
+                    .map_or(Some(false), |resync| self.advance_resync(resync, known, Some(qemu)));
+                if progress.is_none() {
+                    self.abort_resync(&mut primary);
+                }
+                self.run_next_action(&mut primary, known, qemu) || progress != Some(false)
+            }
         };
         self.keeper.primary = Some(primary);
         has_acted
@@ -86,9 +95,6 @@ impl KeeperStep<'_> {
             .filter(|_| !is_torn)
             .map(|site| (host_of(site), Some(now_ms)))
             .collect();
-        if !known.replicas.value.live {
-            self.world.track_in_sync_replicas(self.site, known);
-        }
         Primary {
             attempt: qemu.attempt,
             members,
@@ -97,7 +103,6 @@ impl KeeperStep<'_> {
             is_torn,
             has_quit: false,
             retry_io_at_ms: Some(now_ms),
-            flush_at_ms: now_ms + FLUSH_INTERVAL_MS,
         }
     }
 
@@ -170,18 +175,13 @@ impl KeeperStep<'_> {
         let is_unfit = |host: &HostId| !self.can_pause_guest(qemu) || primary.backoff_until_ms.contains_key(host);
         let unfit: BTreeSet<HostId> = known.replicas.value.replicas.keys().copied().filter(is_unfit).collect();
         let Some(action) = self.decide_primary_action(known, Some(&observed), &unfit) else {
-            return !observed.is_frozen && self.maintain(primary, known, qemu);
+            return !observed.is_frozen && self.maintain(primary, known);
         };
         match action {
             PrimaryAction::Commit(change) | PrimaryAction::Start(change) => {
                 return self.commit(*change, PostCommitAction::Nothing);
             }
-            PrimaryAction::StartResync {
-                commit,
-                to,
-                export,
-                full,
-            } => {
+            PrimaryAction::StartResync { commit, to, export } => {
                 let target = self.world.site_index(to);
                 if !self.world.sites[target].is_up() || !self.world.are_connected(self.site, target) {
                     primary
@@ -189,7 +189,7 @@ impl KeeperStep<'_> {
                         .insert(to, self.world.now_ms + RETRY_INTERVAL_MS);
                     return false;
                 }
-                let resync = self.new_resync(known, to, export, full);
+                let resync = self.new_resync(to, export);
                 return self.commit(*commit, PostCommitAction::Sync(resync));
             }
             PrimaryAction::Kill => self.world.kill_qemu(self.site, self.vm, QemuExit::Killed),
@@ -200,25 +200,27 @@ impl KeeperStep<'_> {
                     .map_or(known.replicas.value.epoch, |replica| replica.export);
                 let resync = Resync {
                     is_attaching: true,
-                    ..self.new_resync(known, host, export, false)
+                    seal: None,
+                    ..self.new_resync(host, export)
                 };
                 primary.members.insert(host, None);
                 primary.resync = Some(self.request_export(resync));
             }
-            PrimaryAction::FinishResync(host) => {
+            PrimaryAction::SealAndAttach(host) => {
                 primary.members.insert(host, None);
                 primary.resync = primary.resync.map(|resync| Resync {
                     is_attaching: true,
                     ..resync
                 });
             }
-            PrimaryAction::Flush(host) => self.flush_joined(primary, known, host),
+
             PrimaryAction::Detach(_) => self.detach_stale_replicas(primary, known),
             PrimaryAction::Continue => self.resume_guest(primary, known),
             PrimaryAction::Quit if primary.has_quit => return false,
             PrimaryAction::Quit => {
                 primary.has_quit = true;
-                let is_flushed = self.world.has_break(Break::QuitWithoutFlush) || self.flush_members(known);
+                let is_flushed =
+                    self.world.has_break(Break::QuitWithoutFlush) || self.world.flush_all_disks(self.site, self.vm);
                 self.keeper.flushed_at = is_flushed.then_some(known.replicas.value.epoch);
             }
         }
@@ -226,7 +228,7 @@ impl KeeperStep<'_> {
         true
     }
 
-    fn maintain(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
+    fn maintain(&mut self, primary: &Primary, known: &ReplicaSet<'_>) -> bool {
         if known.replicas.value.moving.is_some() {
             return false;
         }
@@ -234,40 +236,29 @@ impl KeeperStep<'_> {
         if let Some(change) = migrate.or_else(|| record::remove(known).filter(|_| primary.members.is_empty())) {
             return self.commit(change, PostCommitAction::Nothing);
         }
-        if primary.flush_at_ms <= self.world.now_ms && !qemu.stopped && !self.world.has_break(Break::NoProbes) {
-            primary.flush_at_ms = self.world.now_ms + FLUSH_INTERVAL_MS;
-            self.flush_members(known);
-        }
         false
     }
 
-    fn new_resync(&mut self, known: &ReplicaSet<'_>, to: HostId, export: ReplicaEpoch, is_full: bool) -> Resync {
-        let replica = known.replica(to);
-        let ignores_reboot =
-            self.world.has_break(Break::NotedAnyBoot) && replica.is_some_and(|replica| !replica.needs_full_sync);
+    pub fn new_resync(&mut self, to: HostId, export: ReplicaEpoch) -> Resync {
+        let key = self.world.store.next_id();
         Resync {
             join: primary::Resync {
                 to,
                 export,
                 phase: ResyncPhase::Copying,
             },
-            id: replica.map_or(export, |replica| replica.id),
-            key: self.world.store.next_id(),
-            is_full: is_full && !ignores_reboot,
+            key,
+            seal: Some(crate::ids::operation(key)),
             deadline_ms: 0,
             is_attaching: false,
         }
     }
 
     pub fn start_resync(&mut self, resync: Resync) {
-        if resync.is_full {
-            self.block_graph().dirty.insert(resync.id, ALL_DISKS);
-        } else if self.world.has_break(Break::NotedAnyQemu) {
-            self.block_graph().dirty.entry(resync.id).or_default();
-        }
-        let resync = self.request_export(resync);
-        if let Some(primary) = &mut self.keeper.primary {
-            primary.resync = Some(resync);
+        let resync = Some(self.request_export(resync));
+        match &mut self.keeper.primary {
+            Some(primary) => primary.resync = resync,
+            None => self.keeper.offline_resync = resync,
         }
     }
 
@@ -280,6 +271,7 @@ impl KeeperStep<'_> {
                 export: resync.join.export,
                 key: resync.key,
                 revision: self.view.revision,
+                is_resync: resync.seal.is_some(),
             };
             server.keepers.entry(self.vm).or_default().open_request = Some(request);
             self.world.schedule_reconcile(to, 1);
@@ -290,27 +282,21 @@ impl KeeperStep<'_> {
         }
     }
 
-    /// Copies one block in the background, or ends a resync that has failed or is obsolete.
-    fn advance_resync(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, qemu: &SimQemu) -> bool {
-        primary.resync.take_if(|resync| !resync.join.is_current(known));
-        let Some(resync) = primary
-            .resync
-            .as_mut()
-            .filter(|resync| resync.join.phase == ResyncPhase::Copying)
-        else {
-            return false;
-        };
-        match if qemu.stopped {
-            None
-        } else {
-            self.copy_blocks(resync, 1)
-        } {
-            Some(0 | 1) => resync.join.phase = ResyncPhase::Converged,
-            Some(_) => resync.deadline_ms = self.world.now_ms + REPLICA_TIMEOUT_MS,
-            None if self.world.now_ms < resync.deadline_ms => return false,
-            None => self.abort_resync(primary),
+    /// Runs one step of a resync in the background, and returns whether it did something. `None`: it has failed.
+    pub fn advance_resync(
+        &mut self,
+        resync: &mut Resync,
+        known: &ReplicaSet<'_>,
+        qemu: Option<&SimQemu>,
+    ) -> Option<bool> {
+        if matches!(resync.join.phase, ResyncPhase::Prepared | ResyncPhase::Flushed) {
+            return Some(false);
         }
-        true
+        if qemu.is_some_and(|qemu| qemu.stopped) || self.send_next_layer(known, resync, qemu.is_none()).is_none() {
+            return (self.world.now_ms < resync.deadline_ms).then_some(false);
+        }
+        resync.deadline_ms = self.world.now_ms + REPLICA_TIMEOUT_MS;
+        Some(true)
     }
 
     fn abort_resync(&mut self, primary: &mut Primary) {
@@ -321,32 +307,7 @@ impl KeeperStep<'_> {
         }
     }
 
-    /// Copies up to `limit` dirty blocks. Returns how many remain, or `None` after a failure.
-    fn copy_blocks(&mut self, resync: &Resync, limit: usize) -> Option<u32> {
-        let (site, vm) = (self.site, self.vm);
-        let to = self.world.site_index(resync.join.to);
-        let storage = &self.world.sites[site].storage;
-        let source = *storage.files.get(&vm)?;
-        if storage.is_failing || self.world.probe_export(site, to, resync.key) != IoResponse::Ok {
-            return None;
-        }
-        let dirty = *self.block_graph().dirty.get(&resync.id)?;
-        for block in (0..BLOCKS_PER_VM).filter(|block| dirty >> block & 1 == 1).take(limit) {
-            let write = IoRequest::Write {
-                block,
-                value: source.cached[block],
-            };
-            if self.world.send_to_export(site, to, vm, resync.key, write) != IoResponse::Ok {
-                return None;
-            }
-            self.world.check_file_overwrite(to, vm);
-            self.world.sites[to].storage.files.get_mut(&vm)?.is_inconsistent = true;
-            *self.block_graph().dirty.get_mut(&resync.id)? &= !(1 << block);
-        }
-        Some(self.block_graph().dirty.get(&resync.id)?.count_ones())
-    }
-
-    /// Pauses the guest, copies the rest, and adds the replica to one disk per call.
+    /// Pauses the guest, seals its disks, and adds the replica to one disk per call.
     fn attach_replica(&mut self, primary: &mut Primary, mut resync: Resync, qemu: &SimQemu) -> bool {
         let to = self.world.site_index(resync.join.to);
         let is_second_disk = self
@@ -369,10 +330,16 @@ impl KeeperStep<'_> {
             is_second_disk && self.world.has_break(Break::OneDisk)
         } else if is_second_disk {
             link.disks = ALL_DISKS;
-            self.block_graph().dirty.get(&resync.id) == Some(&0) || self.world.has_break(Break::GateOpen)
+            !self.block_graph().has_written || self.world.has_break(Break::GateOpen)
         } else {
             self.block_graph().is_halted |= qemu.run == SimRunState::Running;
-            self.world.drain_io(self.site, self.vm) && self.copy_blocks(&resync, BLOCKS_PER_VM).is_some()
+            let is_ready = self.world.drain_io(self.site, self.vm)
+                && self.world.probe_export(self.site, to, resync.key) == IoResponse::Ok;
+            self.block_graph().has_written = false;
+            if let Some((file, seal)) = self.file(self.site).zip(resync.seal) {
+                file.seal(snapshots::tag(seal));
+            }
+            is_ready
         };
         if !succeeds {
             self.mark_graph_torn(primary);
@@ -384,9 +351,6 @@ impl KeeperStep<'_> {
             resync.is_attaching = false;
             resync.join.phase = ResyncPhase::Mirroring;
             primary.resync = Some(resync);
-            if let Some(file) = self.world.sites[to].storage.files.get_mut(&self.vm) {
-                file.is_inconsistent = false;
-            }
         }
         true
     }
@@ -395,32 +359,6 @@ impl KeeperStep<'_> {
         primary.is_torn = true;
         primary.members.values_mut().for_each(|member| *member = None);
         self.abort_resync(primary);
-    }
-
-    /// Flushes all members. Only this clears the dirty bitmap of an attached replica.
-    fn flush_members(&mut self, known: &ReplicaSet<'_>) -> bool {
-        let is_flushed = self.world.flush_all_disks(self.site, self.vm);
-        for (host, replica) in known.replicas.value.replicas.iter().filter(|_| is_flushed) {
-            let site = self.world.site_index(*host);
-            if self
-                .block_graph()
-                .links
-                .get(&site)
-                .is_some_and(|link| link.disks == ALL_DISKS)
-            {
-                self.block_graph().dirty.insert(replica.id, 0);
-            }
-        }
-        is_flushed
-    }
-
-    fn flush_joined(&mut self, primary: &mut Primary, known: &ReplicaSet<'_>, host: HostId) {
-        let reboots = !self.world.sites[self.world.site_index(host)].powered;
-        let is_skipped = self.world.has_break(Break::NoFlush) || reboots && self.world.has_break(Break::FlushAnyBoot);
-        match &mut primary.resync {
-            Some(resync) if is_skipped || self.flush_members(known) => resync.join.phase = ResyncPhase::Flushed,
-            _ => self.mark_graph_torn(primary),
-        }
     }
 
     /// Takes all replicas out of the graph that the record does not list as in sync.
@@ -453,7 +391,7 @@ impl KeeperStep<'_> {
         {
             qemu.run = SimRunState::Running;
         }
-        let has_replicas = !primary.members.is_empty() || primary.resync.is_some();
+        let has_replicas = !primary.members.is_empty();
         primary.retry_io_at_ms = has_replicas.then_some(self.world.now_ms + RETRY_INTERVAL_MS);
     }
 }

@@ -8,21 +8,23 @@ use plasmavmc_types::{ReplicaEpoch, VmId};
 
 use super::BLOCKS_PER_VM;
 use super::io::BlockGraph;
+use super::layers::SealedLayers;
 use crate::breaks::Break;
 use crate::world::external::ExternalEvent;
 use crate::world::{SimEvent, World};
 
 /// The disks of one VM on one host. Each write has a value of its own.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) struct ReplicaFile {
     pub id: ReplicaEpoch,
     pub cached: [u64; BLOCKS_PER_VM],
     /// What survives a power failure.
     pub durable: [u64; BLOCKS_PER_VM],
-    /// A sync has started and not finished.
+    /// No guest has ever had this content.
     pub is_inconsistent: bool,
     /// It has writes that an admin gave up by recovering from an older replica.
     pub must_be_kept: bool,
+    pub layers: SealedLayers,
 }
 
 impl ReplicaFile {
@@ -33,6 +35,7 @@ impl ReplicaFile {
             durable: [0; BLOCKS_PER_VM],
             is_inconsistent: false,
             must_be_kept: false,
+            layers: SealedLayers::default(),
         }
     }
 }
@@ -45,6 +48,8 @@ pub(super) struct NbdExport {
     pub is_stalled: bool,
     /// The block and value of a write that arrived during the stall.
     pub queued: Option<(usize, u64)>,
+    /// Takes the writes until a resync is complete.
+    pub overlay: Option<[Option<u64>; BLOCKS_PER_VM]>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -135,7 +140,10 @@ impl World {
                     if let (Some((block, value)), Some(file)) =
                         (export.queued.take(), storage.files.get_mut(&export.vm))
                     {
-                        file.cached[block] = value;
+                        match &mut export.overlay {
+                            Some(overlay) => overlay[block] = Some(value),
+                            None => file.cached[block] = value,
+                        }
                     }
                 }
             }

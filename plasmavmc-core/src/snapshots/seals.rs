@@ -1,0 +1,232 @@
+//! Seals as replicated state. A trusted tag names the same content on every host that has it, so two replicas can
+//! differ only above the newest trusted seal that both have.
+//!
+//! ```text
+//!   pin (commit) --> the primary seals as TAG, its replicas as TAGr --> confirm (commit): TAGr is trusted, too
+//! ```
+//! A *checkpoint* is a seal that stays pinned for one replica, as the base of its next resync.
+//!
+//! Must never: trust a tag that was not pinned since before its layer existed. A merge may have changed that layer.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{HostId, OperationId, ReplicaState, RestorePoints, VmId};
+
+use super::{disk_jobs, edit_restore_points, replica_tag, restorable_snapshots, restore_points, tag};
+use crate::replicas::{ReplicaSet, record};
+use crate::stored::Key;
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+
+/// Only seals that have failed pile up, until the next one succeeds.
+const MAX_CHECKPOINTS: usize = 32;
+/// A resync sends this much within a second, so it is not worth a seal of its own.
+pub const SMALL_CHANGE_BYTES: u64 = 64 << 20;
+const IDLE_CHECKPOINT_BYTES: u64 = 256 << 20;
+const IDLE_CHECKPOINT_INTERVAL_MS: u64 = 300_000;
+const IDLE_BYTES_PER_S: u64 = 256 << 10;
+/// After a seal, the first write to each cluster copies it. So a busy guest gets few of them.
+const BUSY_CHECKPOINT_BYTES: u64 = 2 << 30;
+const BUSY_CHECKPOINT_INTERVAL_MS: u64 = 600_000;
+const CONGESTED_LATENCY_MS: u64 = 250;
+/// Half of the longest possible chain. The rest is left for resyncs, snapshots and backups.
+const LONG_CHAIN_LAYERS: usize = 32;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SealPurpose {
+    Snapshot,
+    Backup,
+    Export,
+    Checkpoint,
+    /// To be sent to this host.
+    Resync(HostId),
+}
+
+impl SealPurpose {
+    /// Whether an operation reads the seal, which therefore should be consistent.
+    pub fn is_job(self) -> bool {
+        matches!(self, Self::Snapshot | Self::Backup | Self::Export)
+    }
+
+    /// Whether the in-sync replicas seal at the same moment.
+    pub fn includes_replicas(self) -> bool {
+        matches!(self, Self::Snapshot | Self::Backup | Self::Checkpoint)
+    }
+}
+
+/// The seals of a VM that no host has merged into.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TrustedSeals {
+    pub tags: BTreeMap<String, OperationId>,
+    /// Oldest first.
+    pub snapshots: Vec<OperationId>,
+    /// The bases of the next backups.
+    pub backups: Vec<OperationId>,
+    pub checkpoints: Vec<OperationId>,
+}
+
+impl TrustedSeals {
+    pub fn for_vm(view: &ClusterView, vm: VmId) -> Self {
+        let points = restore_points(view, vm);
+        let backups = points
+            .backups
+            .iter()
+            .filter(|(target, _)| view.backup_targets.contains_key(*target));
+        let mut backups: Vec<_> = backups
+            .filter_map(|(_, state)| Some(state.last.as_ref()?.job))
+            .collect();
+        backups.extend(disk_jobs(view, vm).map(|(job, _)| job.id));
+        let checkpoints: Vec<_> = points.checkpoints.values().flatten().copied().collect();
+        let snapshots = restorable_snapshots(&points).map(|snapshot| (snapshot.job, snapshot.on_replicas));
+        let others = backups
+            .iter()
+            .chain(&checkpoints)
+            .map(|seal| (*seal, points.replica_seals.contains(seal)));
+        let mut tags = BTreeMap::new();
+        for (seal, on_replicas) in snapshots.chain(others) {
+            tags.insert(tag(seal), seal);
+            tags.extend(on_replicas.then(|| (replica_tag(seal), seal)));
+        }
+        Self {
+            tags,
+            snapshots: points.snapshots.iter().map(|snapshot| snapshot.job).collect(),
+            backups,
+            checkpoints,
+        }
+    }
+}
+
+/// Pins a seal for these replicas, before it is made.
+pub fn pin(view: &ClusterView, vm: VmId, seal: OperationId, hosts: &[HostId]) -> Option<Transaction> {
+    edit_restore_points(view, vm, |points| {
+        for host in hosts {
+            let pinned = points.checkpoints.entry(*host).or_default();
+            if !pinned.contains(&seal) {
+                pinned.truncate(MAX_CHECKPOINTS - 1);
+                pinned.push(seal);
+            }
+        }
+    })
+}
+
+/// Records the outcome of a seal by the primary `host`. `sealed` has all replicas that were asked to seal at the same
+/// moment, or none if one of them failed. `None`: the VM has moved or is deleted.
+pub fn confirm(
+    set: &ReplicaSet<'_>,
+    host: HostId,
+    (seal, purpose): (OperationId, SealPurpose),
+    sealed: &[HostId],
+    now_ms: u64,
+) -> Option<Transaction> {
+    let kept: BTreeSet<OperationId> = TrustedSeals::for_vm(set.view, set.vm).tags.into_values().collect();
+    let write = edit_restore_points(set.view, set.vm, |points| {
+        if sealed.is_empty() {
+            points
+                .checkpoints
+                .values_mut()
+                .for_each(|pinned| pinned.retain(|other| *other != seal));
+        } else {
+            points.replica_seals.insert(seal);
+            advance_checkpoints(points, seal, &[sealed, &[host]].concat());
+        }
+        points.replica_seals.retain(|seal| kept.contains(seal));
+    });
+    let needs_resync = |other, state| match state {
+        // A rebooted primary may lack writes that its replicas have.
+        ReplicaState::InSync => purpose == SealPurpose::Snapshot && !sealed.contains(&other) && set.is_in_sync(host),
+        _ => purpose.is_job(),
+    };
+    record::request_resync(set, write.filter(|_| set.primary() == host)?, needs_resync, now_ms)
+}
+
+/// Pins exactly these seals for a syncing replica, as far as they are still trusted. So its progress survives newer
+/// backups and deleted snapshots. `None`: nothing changes.
+pub fn pin_for_resync(set: &ReplicaSet<'_>, host: HostId, needed: &[OperationId]) -> Option<Transaction> {
+    let view = set.view;
+    let mut trusted: BTreeSet<_> = TrustedSeals::for_vm(view, set.vm).tags.into_values().collect();
+    let pinned: Vec<_> = needed.iter().copied().filter(|seal| trusted.remove(seal)).collect();
+    let before = restore_points(view, set.vm);
+    let mut after = before.clone();
+    // The primary's own checkpoint is its base after a failover.
+    after.checkpoints.insert(set.primary(), vec![*pinned.first()?]);
+    after.checkpoints.insert(host, pinned);
+    let write = (after != before).then(|| edit_restore_points(view, set.vm, |points| *points = after))??;
+    // The end of a job and the removal of a target release seals, too.
+    let jobs = disk_jobs(view, set.vm).map(|(job, _)| Key::Operation(job.id));
+    let keys = jobs.chain(before.backups.into_keys().map(Key::BackupTarget));
+    Some(keys.fold(write, |write, key| write.expect(key.clone(), view.revision_of(&key))))
+}
+
+/// Releases the checkpoints of replicas that will never resync.
+pub(super) fn release_checkpoints(view: &ClusterView, vm: VmId, points: &mut RestorePoints) {
+    let replicas = ReplicaSet::for_vm(view, vm)
+        .into_iter()
+        .flat_map(|set| &set.replicas.value.replicas);
+    let hosts: Vec<_> = replicas
+        .filter(|(_, replica)| !replica.is_surplus)
+        .map(|(host, _)| host)
+        .collect();
+    points
+        .checkpoints
+        .retain(|host, _| hosts.len() > 1 && hosts.contains(&host));
+}
+
+fn advance_checkpoints(points: &mut RestorePoints, seal: OperationId, hosts: &[HostId]) {
+    if !points.checkpoints.values().any(|pinned| pinned.contains(&seal)) {
+        return;
+    }
+    points.checkpoints.extend(hosts.iter().map(|host| (*host, vec![seal])));
+}
+
+/// The seals from which the in-sync replicas would resync. `None` stands for a replica without one.
+pub fn resync_bases(set: &ReplicaSet<'_>) -> Vec<Option<OperationId>> {
+    let points = restore_points(set.view, set.vm);
+    let hosts = set.set_members_except(set.primary());
+    hosts
+        .map(|(host, _)| points.checkpoints.get(&host)?.first().copied())
+        .collect()
+}
+
+/// The recent writes of a guest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WriteLoad {
+    pub bytes_per_s: u64,
+    pub latency_ms: u64,
+}
+
+impl WriteLoad {
+    /// QEMU stalls the guest until all requests in flight are complete, both for a seal and for a merge.
+    pub fn postpones_merges(self, layers: usize) -> bool {
+        self.latency_ms >= CONGESTED_LATENCY_MS && layers < LONG_CHAIN_LAYERS
+    }
+
+    /// Whether to seal all replicas, given how much a resync would send, and the time since the last checkpoint.
+    pub fn is_checkpoint_due(self, changed_bytes: u64, layers: usize, age_ms: u64) -> bool {
+        let is_due = changed_bytes >= IDLE_CHECKPOINT_BYTES
+            && self.bytes_per_s < IDLE_BYTES_PER_S
+            && age_ms >= IDLE_CHECKPOINT_INTERVAL_MS
+            || changed_bytes >= BUSY_CHECKPOINT_BYTES && age_ms >= BUSY_CHECKPOINT_INTERVAL_MS;
+        is_due && self.latency_ms < CONGESTED_LATENCY_MS && layers < LONG_CHAIN_LAYERS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_prefer_idle_guests_and_avoid_slow_links_and_long_chains() {
+        let load = |bytes_per_s, latency_ms| WriteLoad {
+            bytes_per_s,
+            latency_ms,
+        };
+        assert!(load(0, 0).is_checkpoint_due(300 << 20, 2, 300_000));
+        assert!(!load(0, 0).is_checkpoint_due(300 << 20, 2, 60_000));
+        assert!(!load(0, 0).is_checkpoint_due(200 << 20, 2, u64::MAX));
+        assert!(!load(0, 0).is_checkpoint_due(8 << 30, 40, u64::MAX));
+        assert!(!load(1 << 20, 5).is_checkpoint_due(8 << 30, 2, 60_000));
+        assert!(load(1 << 20, 5).is_checkpoint_due(8 << 30, 2, 600_000));
+        assert!(!load(1 << 20, 900).is_checkpoint_due(8 << 30, 2, 600_000));
+        assert!(load(0, 900).postpones_merges(4) && !load(0, 900).postpones_merges(40));
+    }
+}

@@ -1,0 +1,117 @@
+//! Automatic seals of all replicas, which limit what a resync has to send.
+
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
+use plasmavmc_kvm::machine::Machine;
+use plasmavmc_types::{OperationId, VmId};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{DiskManager, DisksError, layer_tag, layered_disks, new_seal_id};
+
+/// Over a slow link, a shorter sample may contain no completed write.
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Follows the writes of one running VM.
+#[derive(Debug, Default)]
+pub(super) struct WriteMonitor {
+    /// QEMU's counters of bytes, requests and nanoseconds.
+    sample: Option<(Instant, [u64; 3])>,
+    load: Option<WriteLoad>,
+    checkpoint_at: Option<Instant>,
+}
+
+impl WriteMonitor {
+    /// `None` until there are two samples.
+    async fn measure(&mut self, machine: &Machine) -> Result<Option<WriteLoad>, DisksError> {
+        if self.sample.is_some_and(|(at, _)| at.elapsed() < MIN_SAMPLE_INTERVAL) {
+            return Ok(self.load);
+        }
+        let (qmp, _devices) = machine.borrow_monitor().await?;
+        let devices = qmp.execute_io("query-blockstats", json!({})).await?;
+        let counters = ["wr_bytes", "wr_operations", "wr_total_time_ns"].map(|name| {
+            let devices = devices.as_array().into_iter().flatten();
+            devices
+                .filter_map(|device| device["stats"][name].as_u64())
+                .fold(0, u64::saturating_add)
+        });
+        self.load = self.sample.replace((Instant::now(), counters)).map(|(at, before)| {
+            let [bytes, requests, time_ns] = std::array::from_fn(|index| counters[index].saturating_sub(before[index]));
+            WriteLoad {
+                bytes_per_s: bytes / at.elapsed().as_secs().max(1),
+                latency_ms: time_ns / requests.max(1) / 1_000_000,
+            }
+        });
+        Ok(self.load)
+    }
+}
+
+impl DiskManager {
+    /// The size of a VM's layers above the newest seal that `is_base` accepts, and the length of its longest chain.
+    pub(crate) async fn changes_since(
+        &self,
+        vm: VmId,
+        mut is_base: impl FnMut(OperationId) -> bool,
+    ) -> Result<(u64, usize), DisksError> {
+        let spec = self.spec(vm)?;
+        let paths = self.vm_paths(vm, &spec).await?;
+        let trusted = self.trusted_seals(vm);
+        let (mut bytes, mut longest) = (0, 0);
+        for disk in layered_disks(&spec) {
+            let layers = paths.layers(disk).await?;
+            longest = longest.max(layers.len());
+            for layer in layers {
+                if trusted.tags.get(layer_tag(&layer)).is_some_and(|seal| is_base(*seal)) {
+                    break;
+                }
+                bytes += tokio::fs::metadata(&layer.path).await?.blocks() * 512;
+            }
+        }
+        Ok((bytes, longest))
+    }
+
+    /// The same for the in-sync replica that a resync would send most to. `None`: the VM has no such replica.
+    async fn changes_since_checkpoint(&self, vm: VmId) -> Result<Option<(u64, usize)>, DisksError> {
+        let bases = self.with_view(|view| ReplicaSet::for_vm(view, vm).map(|set| seals::resync_bases(&set)));
+        let mut most = None;
+        for base in bases.unwrap_or_default() {
+            most = most.max(Some(self.changes_since(vm, |seal| Some(seal) == base).await?));
+        }
+        Ok(most)
+    }
+
+    /// Makes a checkpoint of a running VM if one is due. Returns whether its layers may be merged now.
+    pub(super) async fn checkpoint_if_due(&self, vm: VmId, monitor: &mut WriteMonitor) -> Result<bool, DisksError> {
+        if self.context.vm_locks.is_locked(vm) || self.context.vm_locks.are_merges_inhibited(vm) {
+            return Ok(false);
+        }
+        let Some((bytes, layers)) = self.changes_since_checkpoint(vm).await? else {
+            *monitor = WriteMonitor::default();
+            return Ok(true);
+        };
+        let machine = self.steady_machine(vm).ok_or(DisksError::VmInTransition)?;
+        let Some(load) = monitor.measure(&machine).await? else {
+            return Ok(false);
+        };
+        let age_ms = monitor
+            .checkpoint_at
+            .map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
+        if load.is_checkpoint_due(bytes, layers, age_ms) {
+            monitor.checkpoint_at = Some(Instant::now());
+            self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await?;
+        }
+        Ok(!load.postpones_merges(layers))
+    }
+
+    /// The source of a migration resyncs afterwards. This leaves it little to receive.
+    pub(crate) async fn checkpoint_for_migration(&self, vm: VmId) -> Result<(), DisksError> {
+        let changes = self.changes_since_checkpoint(vm).await?;
+        if self.spec(vm)?.is_replicated() && changes.is_some_and(|(bytes, _)| bytes > SMALL_CHANGE_BYTES) {
+            self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,179 @@
+//! Tracks the one resync that a primary runs at a time, and the backoff after those that have failed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::replicas::primary::{Resync, ResyncPhase};
+use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::task;
+use plasmavmc_types::{HostId, ReplicaState, VmId};
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::KeeperShared;
+use super::resync::{ResyncSource, ResyncTarget};
+
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The outcome of a task, which wakes the keeper. The task ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct BackgroundResult<T> {
+    outcome: Arc<OnceLock<T>>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl<T: Send + Sync + 'static> BackgroundResult<T> {
+    pub fn spawn(shared: &Arc<KeeperShared>, work: impl Future<Output = T> + Send + 'static) -> Self {
+        let outcome = Arc::new(OnceLock::new());
+        let (theirs, shared) = (Arc::clone(&outcome), Arc::clone(shared));
+        let task = task::spawn(async move {
+            // Nobody else sets it.
+            let _ = theirs.set(work.await);
+            shared.wake.notify_one();
+        });
+        Self {
+            outcome,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    pub fn get(&self) -> Option<&T> {
+        self.outcome.get()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Join {
+    pub resync: Resync,
+    pub name: ReplicaName,
+    vm: VmId,
+    host_name: String,
+    result: BackgroundResult<Result<(), String>>,
+}
+
+/// Why a replica could not join, and when to retry.
+#[derive(Debug)]
+struct JoinFailure {
+    text: String,
+    backoff: Duration,
+    until: Instant,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Joins {
+    pub current: Option<Join>,
+    failures: BTreeMap<HostId, JoinFailure>,
+}
+
+impl Joins {
+    pub fn begin(
+        &mut self,
+        shared: &Arc<KeeperShared>,
+        set: &ReplicaSet<'_>,
+        target: ResyncTarget,
+        source: Option<ResyncSource>,
+    ) {
+        tracing::info!(vm = %set.vm, host = %target.host, "syncing a replica");
+        let keeps_failing = self.persistent_failure(target.host).is_some();
+        self.current = Some(Join {
+            resync: Resync {
+                to: target.host,
+                export: target.export,
+                phase: ResyncPhase::Copying,
+            },
+            name: target.name.clone(),
+            vm: set.vm,
+            host_name: set.view.host_name(target.host),
+            result: BackgroundResult::spawn(shared, async move {
+                // Otherwise the retries would keep every long merge from finishing.
+                if keeps_failing {
+                    target.wait_for_merges().await;
+                }
+                target.resync(source).await.map_err(|error| error_chain(&error))
+            }),
+        });
+    }
+
+    pub fn resync(&self) -> Option<Resync> {
+        self.current.as_ref().map(|join| join.resync)
+    }
+
+    pub fn set_phase(&mut self, phase: ResyncPhase) {
+        if let Some(join) = &mut self.current {
+            join.resync.phase = phase;
+        }
+    }
+
+    /// Notes the outcome of the resync. Ends and returns it if it has failed, or the record no longer asks for it.
+    pub fn update(&mut self, set: &ReplicaSet<'_>) -> Option<Join> {
+        self.failures.retain(|host, _| {
+            set.has_open_session(*host)
+                && set
+                    .replica(*host)
+                    .is_some_and(|replica| replica.state != ReplicaState::InSync)
+        });
+        let join = self.current.as_ref()?;
+        if !join.resync.is_current(set) {
+            return self.end(None);
+        }
+        if let Err(why) = join.result.get()?.clone() {
+            return self.end(Some(&why));
+        }
+        self.set_phase(ResyncPhase::Flushed);
+        None
+    }
+
+    pub fn end(&mut self, failure: Option<&str>) -> Option<Join> {
+        let join = self.current.take()?;
+        if let Some(why) = failure {
+            self.postpone(join.vm, join.resync.to, &join.host_name, why);
+        }
+        Some(join)
+    }
+
+    pub fn postpone(&mut self, vm: VmId, host: HostId, host_name: &str, why: &str) {
+        let text = format!("the replica on host {host_name} cannot sync: {why}");
+        tracing::warn!(%vm, "replication: {text}");
+        let backoff = self
+            .failures
+            .get(&host)
+            .map_or(MIN_BACKOFF, |last| MAX_BACKOFF.min(last.backoff * 2));
+        let until = Instant::now() + backoff;
+        self.failures.insert(host, JoinFailure { text, backoff, until });
+    }
+
+    /// The hosts whose backoff has not expired.
+    pub fn waiting_hosts(&self) -> BTreeSet<HostId> {
+        let waiting = self
+            .failures
+            .iter()
+            .filter(|(_, failure)| failure.until > Instant::now());
+        waiting.map(|(host, _)| *host).collect()
+    }
+
+    pub fn retry_times(&self) -> impl Iterator<Item = Instant> {
+        self.failures.values().map(|failure| failure.until)
+    }
+
+    /// Not while a retry has been running for long: a resync may take hours.
+    pub fn failure_message(&self) -> Option<String> {
+        let is_relevant = |failure: &&JoinFailure| self.current.is_none() || failure.until.elapsed() < MAX_BACKOFF;
+        self.failures
+            .values()
+            .find(is_relevant)
+            .map(|failure| failure.text.clone())
+    }
+
+    /// Why the replica on this host cannot join, after four consecutive failures.
+    pub fn persistent_failure(&self, host: HostId) -> Option<String> {
+        let failure = self
+            .failures
+            .get(&host)
+            .filter(|failure| failure.backoff >= MIN_BACKOFF * 8)?;
+        Some(failure.text.clone())
+    }
+}

@@ -1,0 +1,312 @@
+//! The receiving side of a resync. It builds the new state beside the old one, and then switches all disks at once.
+//!
+//! Must never: change what a guest would read from the old files before that switch; give a layer its name before all of
+//! it is flushed.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use plasmavmc_core::snapshots;
+use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, PART_INFIX, SYNC_INFIX};
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::replicas::ReplicaName;
+use plasmavmc_proto::node::sync_replica_request::Step;
+use plasmavmc_proto::node::{LayerExtent, LayerHeader, OpenReplicaResponse, SealList, SyncReplicaRequest};
+use plasmavmc_storage::delta::DeltaWriter;
+use plasmavmc_storage::replicas;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+
+use super::files::ReplicaFiles;
+use super::{ExportRequest, KeeperError};
+use crate::layers::peer::{invalid_message, parse_id};
+use crate::layers::{DiskManager, DisksError, VmPaths, layered_disks, new_seal_id, seal_chain};
+
+const NO_SPACE_REMEDY: &str = ". Free some space, or discard the old replica: set the VM's replicas to 1, then to 2";
+/// A crash loses what has arrived in this time.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct LayerReceiver {
+    files: ReplicaFiles,
+    manager: DiskManager,
+    paths: VmPaths,
+    request: ExportRequest,
+    name: ReplicaName,
+    primary: HostId,
+    /// Names the files that replace the volumes.
+    tag: String,
+    is_exported: bool,
+    layer: Option<PartialLayer>,
+}
+
+/// A layer that is being received. The tag of its file consists of `key` and `saved`, so one rename records progress.
+struct PartialLayer {
+    writer: DeltaWriter,
+    volume: PathBuf,
+    destination: PathBuf,
+    /// A digest of the sender and the header.
+    key: String,
+    /// Everything below this offset is flushed.
+    saved: u64,
+    saved_at: Instant,
+}
+
+fn part_path(volume: &std::path::Path, key: &str, offset: u64) -> PathBuf {
+    layers::sibling_path(volume, PART_INFIX, &format!("{key}{offset:016x}"))
+}
+
+impl PartialLayer {
+    async fn flush_and_rename(&mut self, to: PathBuf) -> std::io::Result<()> {
+        self.writer.flush().await?;
+        let from = part_path(&self.volume, &self.key, self.saved);
+        blocking_io(move || layers::rename_durably(&from, &to)).await
+    }
+}
+
+impl LayerReceiver {
+    pub fn new(files: ReplicaFiles, request: ExportRequest, name: ReplicaName, primary: HostId) -> Self {
+        Self {
+            manager: files.deps.disks.clone(),
+            paths: VmPaths(files.placed.clone()),
+            files,
+            request,
+            name,
+            primary,
+            tag: snapshots::tag(new_seal_id()),
+            is_exported: false,
+            layer: None,
+        }
+    }
+
+    /// Serves the primary until it disconnects. The keeper cancels a resync that the record no longer has.
+    pub async fn run(mut self, mut requests: Streaming<SyncReplicaRequest>, cancel: CancellationToken) {
+        let _lock = self.manager.context.vm_locks.lock(self.files.vm).await;
+        let mut outcome = self.list_seals().await.map(Some);
+        while let Ok(response) = outcome {
+            if let Some(response) = response {
+                // The primary waits for each response, so the queue has room.
+                let _ = self.request.responses.try_send(Ok(response));
+            }
+            outcome = match cancel.run_until_cancelled(requests.message()).await {
+                Some(Ok(Some(SyncReplicaRequest { step: Some(step) }))) => self.execute(step).await,
+                _ => Err(KeeperError::Peer("the resync was interrupted".to_owned())),
+            };
+        }
+        if let Err(error) = outcome {
+            let is_full = matches!(error, KeeperError::Disks(DisksError::NoSpace(..)));
+            let message = error_chain(&error) + if is_full { NO_SPACE_REMEDY } else { "" };
+            let _ = self
+                .request
+                .responses
+                .try_send(Err(Status::failed_precondition(message)));
+        }
+        if let Some(layer) = self.layer {
+            layer.writer.close().await;
+        }
+    }
+
+    async fn execute(&mut self, step: Step) -> Result<Option<OpenReplicaResponse>, KeeperError> {
+        let mut response = OpenReplicaResponse::default();
+        match step {
+            Step::Open(_) => return Err(invalid_message().into()),
+            Step::CheckSpace(bytes) => self.files.check_space(&bytes.by_disk).await?,
+            Step::BeginLayer(header) => response.resume_offset = self.begin_layer(&header).await?,
+            Step::Extent(extent) => return self.write(&extent).await.map(|()| None),
+            Step::EndLayer(_) => {
+                let mut layer = self.layer.take().ok_or_else(invalid_message)?;
+                layer.flush_and_rename(layer.destination.clone()).await?;
+                layer.writer.close().await;
+            }
+            Step::ExportOverlays(seal) => {
+                self.is_exported = true;
+                let placed = self.create_overlays(parse_id(&seal)?).await?;
+                response = self.files.export(&self.request, &self.name, &placed).await?;
+            }
+            Step::Activate(seal) => self.activate(parse_id(&seal)?).await?,
+        }
+        Ok(Some(response))
+    }
+
+    /// Also removes what earlier attempts have left, unless it can be used.
+    async fn list_seals(&self) -> Result<OpenReplicaResponse, KeeperError> {
+        self.manager.sync_cache().await?;
+        self.files.remove_overlays().await?;
+        let trusted = self.manager.trusted_seals(self.files.vm);
+        let mut response = OpenReplicaResponse::default();
+        for disk in layered_disks(&self.files.spec) {
+            self.paths.remove_unused(disk, &trusted).await?;
+            let ids = self
+                .paths
+                .tree(disk)
+                .await?
+                .seals(&trusted)
+                .iter()
+                .map(ToString::to_string)
+                .collect();
+            response.seals.insert(disk.name.to_string(), SealList { ids });
+        }
+        Ok(response)
+    }
+
+    fn path(&self, disk: &Disk, kind: &str, tag: &str) -> Result<PathBuf, DisksError> {
+        Ok(layers::sibling_path(&self.paths.volume(disk)?, kind, tag))
+    }
+
+    /// Returns the offset from which extents are needed.
+    async fn begin_layer(&mut self, header: &LayerHeader) -> Result<u64, DisksError> {
+        let disk = self
+            .files
+            .spec
+            .writable_disks()
+            .find(|disk| disk.name.as_str() == header.disk);
+        let disk = &Disk {
+            size_mb: header.size_bytes.div_ceil(1 << 20),
+            ..disk.ok_or_else(invalid_message)?.clone()
+        };
+        let destination = match &header.seal {
+            Some(seal) => self.path(disk, LAYER_INFIX, &snapshots::tag(parse_id(seal)?))?,
+            None => self.path(disk, SYNC_INFIX, &self.tag)?,
+        };
+        let base = match &header.base {
+            Some(base) => Some(
+                self.manager
+                    .find_layer(self.files.vm, &self.paths, disk, parse_id(base)?)
+                    .await?,
+            ),
+            None => None,
+        };
+        let key =
+            blake3::hash(format!("{} {destination:?} {base:?}", self.primary).as_bytes()).to_hex()[..16].to_owned();
+        let volume = self.paths.volume(disk)?;
+        let parts = self
+            .paths
+            .run_io(disk, |volume| layers::list_sibling_files(volume, PART_INFIX))
+            .await?;
+        let offset =
+            |part: &PathBuf| u64::from_str_radix(layers::parse_tag(part, PART_INFIX)?.strip_prefix(&key)?, 16).ok();
+        let saved = parts.iter().find_map(offset).unwrap_or_default();
+        let part = part_path(&volume, &key, saved);
+        if saved == 0 {
+            self.paths
+                .run_io(disk, |volume| layers::remove_siblings(volume, &[PART_INFIX]))
+                .await?;
+            let qemu_img = &self.manager.context.qemu_img;
+            match base {
+                Some(base) => qemu_img.create_overlay(&part, &base, header.size_bytes).await?,
+                None => {
+                    replicas::create(
+                        qemu_img,
+                        disk,
+                        &self.paths.0.with_image_files(&disk.location, &part, &[]),
+                    )
+                    .await?
+                }
+            }
+        }
+        let opened = async {
+            Ok::<_, DisksError>(DeltaWriter::open(disk, &self.with_top_file(disk, part.clone()).await?).await?)
+        };
+        let writer = opened.await;
+        if writer.is_err() {
+            // A damaged file must not block every later attempt.
+            tokio::fs::remove_file(part).await?;
+        }
+        self.layer = Some(PartialLayer {
+            writer: writer?,
+            volume,
+            destination,
+            key,
+            saved,
+            saved_at: Instant::now(),
+        });
+        Ok(saved)
+    }
+
+    /// The files of a disk with another one in place of its volume. Fails if a backing layer is missing.
+    async fn with_top_file(&self, disk: &Disk, top: PathBuf) -> Result<VmResources, DisksError> {
+        let first = top.clone();
+        let chain = match disk.format {
+            DiskFormat::Qcow2 => {
+                self.paths
+                    .run_io(disk, move |volume| layers::read_chain_from(volume, &first))
+                    .await?
+            }
+            DiskFormat::Raw => Vec::new(),
+        };
+        Ok(self.paths.0.with_image_files(&disk.location, &top, &chain))
+    }
+
+    async fn write(&mut self, extent: &LayerExtent) -> Result<(), KeeperError> {
+        let layer = self.layer.as_mut().ok_or_else(invalid_message)?;
+        layer.writer.write(extent.offset, extent.length, &extent.data).await?;
+        if layer.saved_at.elapsed() >= SAVE_INTERVAL {
+            let end = extent.offset.saturating_add(extent.length.into());
+            layer
+                .flush_and_rename(part_path(&layer.volume, &layer.key, end))
+                .await?;
+            layer.saved = end;
+            layer.saved_at = Instant::now();
+            self.files.check_space(&BTreeMap::new()).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the files that replace the volumes, and returns the disks as they are without their sealed layers.
+    async fn create_overlays(&self, seal: OperationId) -> Result<VmResources, DisksError> {
+        let qemu_img = &self.manager.context.qemu_img;
+        let mut placed = self.paths.0.clone();
+        for disk in &self.request.disks(&self.files.spec) {
+            let path = self.path(disk, SYNC_INFIX, &self.tag)?;
+            let below = self.path(disk, LAYER_INFIX, &snapshots::tag(seal))?;
+            match (disk.format, self.is_exported) {
+                (DiskFormat::Qcow2, true) => {
+                    qemu_img
+                        .create_sector_overlay(&path, &below, disk.size_mb << 20)
+                        .await?
+                }
+                (DiskFormat::Qcow2, false) => qemu_img.create_overlay(&path, &below, disk.size_mb << 20).await?,
+                (DiskFormat::Raw, true) => qemu_img.create("disk", &path, disk.format, disk.size_mb).await?,
+                // It has arrived like a layer.
+                (DiskFormat::Raw, false) => {}
+            }
+            let overlay = VolumeLayer {
+                inode: tokio::fs::metadata(&path).await?.ino(),
+                path: path.clone(),
+            };
+            let overlay = (disk.format == DiskFormat::Qcow2).then_some(overlay);
+            placed = placed.with_image_files(&disk.location, &path, overlay.as_slice());
+        }
+        Ok(placed)
+    }
+
+    async fn activate(&self, seal: OperationId) -> Result<(), KeeperError> {
+        let ReplicaFiles { vm, spec, .. } = &self.files;
+        if !self.is_exported {
+            self.create_overlays(seal).await?;
+        }
+        let mut chains = Vec::new();
+        for disk in &self.request.disks(spec) {
+            let path = self.path(disk, SYNC_INFIX, &self.tag)?;
+            let placed = self.with_top_file(disk, path.clone()).await?;
+            if self.is_exported && disk.format == DiskFormat::Qcow2 {
+                let chain = self.manager.replica_chain(*vm, spec, &self.paths, disk).await?;
+                let chain = chain.ok_or_else(|| KeeperError::Peer("its storage daemon has exited".to_owned()))?;
+                replicas::attach_backing_layers(&chain.qmp, disk, &placed).await?;
+                chains.push(chain);
+            }
+            tokio::fs::File::open(path).await?.sync_all().await?;
+        }
+        self.files.switch_to(&self.tag).await?;
+        // An overlay that allocates single sectors needs more flushes than an ordinary one.
+        for chain in &chains {
+            seal_chain(chain, &self.manager.context.qemu_img, &self.tag).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,137 @@
+//! Resyncs by layers. `prove resync` measures them, and `torture disks` adds faults.
+
+use anyhow::Result;
+use plasmavmc_proto::api::{DiskBus, HaPolicy};
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::snapshots::run_script;
+
+use super::replicas::with_a_witness;
+use super::snapshots::{PUT, with_disk};
+
+/// For the VM `db`, which starts on h1. `io N COMMAND` runs qemu-io on its first disk on the host hN.
+const FUNCTIONS: &str = r#"
+create() { plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 1 --prefer-host h1 "$@"; plasmavmc vm stop db --force; }
+protected() { soon says '^replicas +protected' plasmavmc vm get db; }
+volumes() { ls ${POOLS[$1]}/* | grep -E '\.[0-9a-f-]{36}$'; }
+io() { qemu-io "${@:3}" -c "$2" $(volumes $1 | head -1); }
+identical() { paste <(volumes 1) <(volumes 2) | xargs -L1 qemu-img compare -U; }
+on() { soon says "^host +$1" plasmavmc vm get db; }
+"#;
+
+async fn script(cluster: &NamespaceCluster, host: usize, steps: &str) -> Result<()> {
+    let [first, second] = [0, 1].map(|host| cluster.local_pool(host));
+    let text = format!("POOLS=(- {first:?} {second:?}){PUT}{FUNCTIONS}{steps}");
+    run_script(cluster, host, &text).await.map(drop)
+}
+
+#[test]
+fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
+    with_a_witness(async |cluster, _| {
+        let steps = r#"
+        create --disk pool=default,size=1024G
+        io 1 'write -P 1 0 2M'; plasmavmc vm snapshot create db one
+        io 1 'write -z 1M 1M'; io 1 'write -P 2 900G 4k'; plasmavmc vm snapshot create db two
+        plasmavmc vm snapshot revert db one; io 1 'write -P 3 512 512'
+        plasmavmc vm update db --replicas 2; protected; soon identical
+        plasmavmc vm migrate db h2 --cold; plasmavmc vm snapshot revert db two; protected
+        soon io 1 'read -P 1 0 1M' -rU; soon io 1 'read -P 0 1M 1M' -rU; soon io 1 'read -P 2 900G 4k' -rU
+
+        # The replica has lost the seals that both had.
+        rm ${POOLS[1]}/*.layer-*; plasmavmc vm start db; protected; soon identical
+        says 'two .* h.,h.' plasmavmc vm snapshot list db"#;
+        script(cluster, 0, steps).await
+    });
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_resync_continues_and_leaves_the_old_data_usable() {
+        with_a_witness(async |cluster, _| {
+            let partial = "until ls ${POOLS[2]} | grep -qE 'part-.{16}0*[1-9a-f].{6}$'; do sleep 0.2; done";
+            let prepare = "create --disk pool=default,size=256M
+                io 1 'write -P 1 0 1M'; plasmavmc vm snapshot create db old
+                io 1 'write -P 2 0 48M'; tc qdisc add dev eth0 root tbf rate 24mbit burst 32k latency 50ms
+                plasmavmc vm update db --replicas 2";
+            script(cluster, 0, &format!("{prepare}; {partial}")).await?;
+            cluster.lab()[1].power_cut()?;
+            script(cluster, 0, "cat /sys/class/net/eth0/statistics/tx_bytes >sent").await?;
+            cluster.boot_host(1)?;
+            let resumed =
+                "protected; (( $(</sys/class/net/eth0/statistics/tx_bytes) - $(<sent) < 40 << 20 )); soon identical";
+            script(cluster, 0, resumed).await?;
+
+            cluster.lab()[1].power_cut()?;
+            script(cluster, 0, "soon io 1 'write -P 3 0 96M'; plasmavmc vm start db").await?;
+            cluster.boot_host(1)?;
+            script(cluster, 0, partial).await?;
+            cluster.lab()[0].power_cut()?;
+            let recover = "soon plasmavmc vm recover db --from-replica h2 --accept-loss; on h2
+                soon io 2 'read -P 2 0 48M' -rU; soon io 2 'read -P 0 48M 48M' -rU";
+            script(cluster, 1, recover).await
+        });
+    }
+
+    #[test]
+    fn a_resync_says_that_the_pool_is_full_and_goes_on_when_there_is_space() {
+        with_a_witness(async |cluster, _| {
+            let steps = "cp -a $POOL pool; mount -t tmpfs -o size=200M pool $POOL; cp -a pool/. $POOL
+                create --disk pool=default,size=1G,cache=writeback,name=a --disk pool=default,size=8M,format=raw,cache=writeback,name=b
+                io 1 'write 0 300M'; qemu-io -f raw -c 'write 1M 1M' $(volumes 1 | tail -1); plasmavmc vm update db --replicas 2
+                soon says 'cannot sync: pool default has insufficient space' plasmavmc cluster status
+                mount -o remount,size=2G $POOL; protected; POOLS[2]=$POOL; soon identical";
+            script(cluster, 1, steps).await
+        });
+    }
+
+    #[test]
+    fn a_checkpoint_leaves_a_resync_little_to_send() {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.disks[0].size_mb = 512;
+            request.replicas = 2;
+            let vm = client.create_running(request).await?;
+            let steps = "protected; put db one; guest db 'dd if=/dev/zero of=/dev/vda bs=1M count=280 oflag=direct'
+                merged() { (( $(stat -c %s $(volumes $1)) < 1 << 20 && $(ls ${POOLS[$1]} | grep -c layer-) == 1 )); }
+                soon merged 1 || soon merged 1; soon merged 2; put db two
+                sent=$(</sys/class/net/eth0/statistics/tx_bytes); plasmavmc vm stop db --force; plasmavmc vm start db; protected
+                (( $(</sys/class/net/eth0/statistics/tx_bytes) - sent < 8 << 20 )); soon identical";
+            script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
+    /// Backups stay incremental throughout.
+    fn migrate_grow_revert_and_fail_over(bus: DiskBus) {
+        with_a_witness(async |cluster, client| {
+            let mut request = with_disk("db", "default")?;
+            request.disks[0].set_bus(bus);
+            request.direct_boot.get_or_insert_default().cmdline += " micro.sata";
+            request.disks[0].size_mb = 62;
+            request.set_ha(HaPolicy::Auto);
+            request.replicas = 2;
+            let vm = client.create_running(request).await?;
+            let first = cluster.host_index(&vm.host)?;
+            let steps = "protected; plasmavmc backup target add nas $LAB/nas; put db one; put db old 20; put db last 61
+                plasmavmc vm snapshot create db one; says '10.0 MiB read' plasmavmc backup create db
+                plasmavmc vm migrate db; protected; put db two 8; says ' 4.0 MiB read' plasmavmc backup create db
+                plasmavmc vm update db --size 80M; plasmavmc vm snapshot revert db one; has db '' 8; protected
+                says ' 4.0 MiB read' plasmavmc backup create db; put db three 70";
+            script(cluster, first, steps).await?;
+            cluster.lab()[1 - first].power_cut()?;
+            let steps = "has db three 70; says ' 4.0 MiB read' plasmavmc backup create db
+                plasmavmc backup restore db; has db one; has db '' 8; has db old 20; has db last 61; has db three 70";
+            script(cluster, first, &format!("on {}; {steps}", vm.host)).await
+        });
+    }
+
+    #[test]
+    fn a_scsi_disk_is_replicated_and_its_backups_stay_incremental() {
+        migrate_grow_revert_and_fail_over(DiskBus::VirtioScsi);
+    }
+
+    #[test]
+    fn a_sata_disk_is_replicated_and_its_backups_stay_incremental() {
+        migrate_grow_revert_and_fail_over(DiskBus::Sata);
+    }
+}
