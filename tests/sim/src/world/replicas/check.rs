@@ -275,6 +275,19 @@ impl World {
         }
     }
 
+    /// A replica that an admin could recover from must be consistent. Recoveries in the middle of a resync are too rare to
+    /// wait for.
+    pub(super) fn check_recoverable(&mut self, site: usize, vm: VmId) {
+        let here = &self.sites[site];
+        let replica = ReplicaSet::for_vm(self.store.latest_view(), vm).and_then(|set| set.replica(here.host));
+        if replica
+            .zip(here.storage.files.get(&vm))
+            .is_some_and(|(replica, file)| replica.is_stale() && file.is_inconsistent)
+        {
+            self.report_disk_violation("consistent recovery", site, vm, "an inconsistent replica is offered");
+        }
+    }
+
     pub(super) fn check_file_overwrite(&mut self, site: usize, vm: VmId) {
         if self.sites[site]
             .storage

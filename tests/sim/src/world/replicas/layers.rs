@@ -317,6 +317,7 @@ impl KeeperStep<'_> {
         file.layers.tree.0.insert(snapshots::tag(transfer.seal), below);
         file.layers.content.insert(snapshots::tag(transfer.seal), content);
         file.is_inconsistent |= is_in_place;
+        self.world.check_recoverable(to, self.vm);
         Some(())
     }
 
