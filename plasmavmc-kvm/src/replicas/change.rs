@@ -105,7 +105,7 @@ impl Replication {
         }
     }
 
-    fn replica_nodes(&self, replicas: &[ReplicaName]) -> Vec<String> {
+    pub(super) fn replica_nodes(&self, replicas: &[ReplicaName]) -> Vec<String> {
         let nodes = replicas
             .iter()
             .flat_map(|name| self.disks.iter().map(|disk| name.node_name(disk)));
@@ -132,7 +132,7 @@ impl Replication {
     /// Out of band, it runs on another thread and takes two locks in the opposite order of NBD's reconnect, which the
     /// main loop starts right after a failed write: QEMU can deadlock. So that is only for a main loop that is blocked,
     /// as it is while it waits for a silent replica, and for one node at a time: each cut may wake the main loop.
-    async fn yank_nodes(&self, nodes: &[String]) -> Result<(), ReplicationError> {
+    pub(super) async fn yank_nodes(&self, nodes: &[String]) -> Result<(), ReplicationError> {
         let mut timeout = YANK_IN_BAND_TIMEOUT;
         for node in nodes {
             let instances = json!({ "instances": [{ "type": "block-node", "node-name": node }] });

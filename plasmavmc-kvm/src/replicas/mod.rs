@@ -65,10 +65,10 @@ pub enum ReplicationError {
         disk_bytes: u64,
         replica_bytes: u64,
     },
-    #[error("failed to sync disk {disk}: {problem}")]
-    SyncFailed { disk: ShortName, problem: String },
-    #[error("the sync of replica {replica} made no progress for {} s", sync::STALL_TIMEOUT.as_secs())]
-    Stalled { replica: ReplicaName },
+    #[error("failed to copy a raw disk: {0}")]
+    SyncFailed(String),
+    #[error("the copy of a raw disk made no progress for {} s", sync::STALL_TIMEOUT.as_secs())]
+    Stalled,
     #[error("writes to disk {disk} go to {found}, expected the disk and these replicas: {expected}")]
     MemberMismatch {
         disk: ShortName,

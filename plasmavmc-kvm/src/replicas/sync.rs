@@ -170,6 +170,7 @@ impl Replication {
         disks: &[Disk],
         limit_mb: Option<NonZeroU64>,
     ) -> Result<(), ReplicationError> {
+        self.end_abandoned_mirrors().await?;
         for disk in disks {
             let job = json!({
                 "job-id": to.node_name(disk),
@@ -183,26 +184,46 @@ impl Replication {
                 "auto-dismiss": false,
             });
             self.execute_qmp("blockdev-mirror", job).await?;
-            self.await_jobs(to, false).await?;
+            self.await_jobs(&[to.node_name(disk)], false).await?;
         }
         Ok(())
     }
 
     /// Ends the mirror jobs of a replica, and fails unless they have copied everything.
     pub(super) async fn finish_mirrors(&self, to: &ReplicaName) -> Result<(), ReplicationError> {
-        self.await_jobs(to, true).await
+        self.await_jobs(&self.replica_nodes(std::slice::from_ref(to)), true)
+            .await
     }
 
-    /// Waits until the jobs that copy to this replica are ready, or with `finish`, until they are gone.
-    async fn await_jobs(&self, to: &ReplicaName, finish: bool) -> Result<(), ReplicationError> {
+    /// A disk can have only one mirror job. An earlier resync leaves its own behind if QEMU was frozen when it ended.
+    async fn end_abandoned_mirrors(&self) -> Result<(), ReplicationError> {
+        let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
+        let mirrors = jobs
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|job| job["type"] == "mirror");
+        let nodes: Vec<String> = mirrors.filter_map(|job| Some(job["id"].as_str()?.to_owned())).collect();
+        self.yank_nodes(&nodes).await?;
+        match self.await_jobs(&nodes, true).await {
+            Ok(()) | Err(ReplicationError::SyncFailed(_)) => {}
+            Err(error) => return Err(error),
+        }
+        for node in nodes {
+            ignore_refusal(self.execute_qmp("blockdev-del", json!({ "node-name": node })).await)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the jobs that copy to these nodes are ready, or with `finish`, until they are gone.
+    async fn await_jobs(&self, nodes: &[String], finish: bool) -> Result<(), ReplicationError> {
         let mut events = self.qmp.events();
         let (mut advanced, mut seen) = (Instant::now(), 0);
         let mut failure = None;
         loop {
             let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
             let (mut progress, mut is_running) = (0, false);
-            for disk in &self.disks {
-                let id = to.node_name(disk);
+            for id in nodes {
                 let Some(job) = jobs
                     .as_array()
                     .into_iter()
@@ -215,8 +236,7 @@ impl Replication {
                 match job["status"].as_str() {
                     Some("concluded") => {
                         if let Some(problem) = job["error"].as_str() {
-                            let (disk, problem) = (disk.name.clone(), problem.to_owned());
-                            failure = Some(ReplicationError::SyncFailed { disk, problem });
+                            failure = Some(ReplicationError::SyncFailed(problem.to_owned()));
                         }
                         self.execute_qmp("job-dismiss", json!({ "id": id })).await?;
                         continue;
@@ -235,7 +255,7 @@ impl Replication {
             if progress != seen {
                 (advanced, seen) = (Instant::now(), progress);
             } else if advanced.elapsed() > STALL_TIMEOUT {
-                return Err(ReplicationError::Stalled { replica: to.clone() });
+                return Err(ReplicationError::Stalled);
             }
             wait_for_job_event(&mut events).await;
         }

@@ -264,6 +264,16 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
         );
         scene.copies.attach_replica(&replica).await?;
 
+        // A resync that ends without a cleanup must not block the next one.
+        scene.copies.mirror_disks(&replica.name, &scene.disks, None).await?;
+        scene.machine.pause().await?;
+        replica = scene.open().await?;
+        scene.copies.attach_replica(&replica).await?;
+        scene.copies.mirror_disks(&replica.name, &scene.disks, None).await?;
+        scene.machine.resume().await?;
+        replica = scene.open().await?;
+        scene.copies.attach_replica(&replica).await?;
+
         let first = scene.join(&replica).await?;
         println!(
             "alone: {alone:.0} records/s; first join: {first:?}; replicated: {:.0} records/s",
