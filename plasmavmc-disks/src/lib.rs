@@ -3,6 +3,7 @@
 //! ```text
 //!   pools       their directories, ids and free space, and whether they answer
 //!   files       which other files of the host a VM may name
+//!   firmware    the UEFI variables and the TPM state of a VM
 //!   images      pulls, copies and removes images
 //!   replicas    one task for each VM that has a replica here
 //!   layers      seals, merges and replaces the files of a disk;  locks: one at a time for each VM
@@ -14,6 +15,7 @@
 
 pub mod context;
 pub mod files;
+mod firmware;
 pub mod images;
 pub mod layers;
 pub mod locks;

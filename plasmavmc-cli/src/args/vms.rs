@@ -318,7 +318,7 @@ pub struct MigrateArgs {
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_bandwidth_mb(Some(text)))]
     pub bandwidth: Option<u64>,
     /// Cold migration: stop the VM if it is running, move it, and start it again. Use for stopped
-    /// VMs, VMs with a TPM, or between Intel and AMD CPUs. The destination host must have the
+    /// VMs, or between Intel and AMD CPUs. The destination host must have the
     /// disks, in a shared pool or as a replica
     #[arg(long, conflicts_with_all = ["bandwidth", "no_wait"])]
     pub cold: bool,

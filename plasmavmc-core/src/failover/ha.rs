@@ -6,7 +6,7 @@
 //!
 //! Must never: lease a VM that needs something that no other host can open.
 
-use plasmavmc_types::{Firmware, HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
+use plasmavmc_types::{HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
 
 use crate::replicas::{MIN_REPLICAS, ReplicaSet, record};
 use crate::view::{ClusterView, HostView};
@@ -112,10 +112,9 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
 }
 
 /// Returns the spec of a new VM with two replicas, if that lets it survive a host failure and two hosts have the space.
-/// `None`: it stays unreplicated. UEFI guests always do, because they may not boot on a host that lacks their
-/// variables.
+/// `None`: it stays unreplicated.
 pub fn auto_replicated_spec(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
-    if spec.ha == HaPolicy::Off || spec.firmware != Firmware::Bios {
+    if spec.ha == HaPolicy::Off {
         return None;
     }
     let replicated = spec.edit(|fields| fields.replicas = MIN_REPLICAS as u32).ok()?;

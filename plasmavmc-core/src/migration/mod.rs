@@ -92,9 +92,6 @@ impl<'a> MigrationPlanner<'a> {
         let (Some(record), Some(placement), Some(status)) = (&vm.record, &vm.placement, vm.current_status()) else {
             return Err(does_not_run());
         };
-        if record.value.spec().tpm {
-            return Err(refused("a VM with a TPM supports only cold migration".to_owned()));
-        }
         let copies_disks = needs_disk_replica(view, &record.value);
         let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
@@ -215,7 +212,7 @@ pub(crate) fn destination(
 fn disk_requirements_hint(spec: &VmSpec, copies_disks: bool) -> &'static str {
     match copies_disks || spec.writable_disks().next().is_none() {
         true => "",
-        false => ". To migrate, its disks must all be in shared pools, or all be virtio_blk volumes in local pools",
+        false => ". To migrate, its disks must all be in shared pools, or all be volumes in local pools",
     }
 }
 

@@ -95,7 +95,6 @@ fn a_refusal_says_what_is_against_each_host() {
     check(&closed, Some(2), "h2: draining");
     check(&closed, None, "h2: draining; h3: ");
     check(&running(|vm| vm.memory_mb = 1 << 20), Some(3), "h3: needs 1048576 MiB");
-    check(&running(|vm| vm.tpm = true), None, "TPM");
 }
 
 #[test]
@@ -236,7 +235,9 @@ fn the_proposed_moves_even_out_the_hosts_and_nothing_is_proposed_after_them() {
         prefers("h2"),
         &["preferred by affinity rules; allocated memory: h1 from 25% to 0%, h2 from 0% to 25%"],
     );
-    let beside = prefers("h1").with_custom_vm(2, |vm| vm.tpm = true).with_placement(2, 1);
+    let beside = prefers("h1")
+        .with_custom_vm(2, |vm| vm.affinity.hosts = vec!["h1".parse().unwrap()])
+        .with_placement(2, 1);
     check(beside.with_vm_state(2, ObservedState::Running), &[]);
 }
 

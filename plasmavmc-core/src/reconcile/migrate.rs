@@ -261,7 +261,7 @@ impl<'a> MigrationContext<'a> {
             .as_deref()
             .is_some_and(|running| !self.is_spec_compatible(running, desired))
         {
-            return Some("the VM has pending disk or TPM changes: try again, or restart it first");
+            return Some("the VM has pending disk changes: try again, or restart it first");
         }
         match machine.observed {
             MachinePhase::Running => None,
@@ -276,7 +276,7 @@ impl<'a> MigrationContext<'a> {
     fn is_spec_compatible(&self, running: &VmSpec, desired: &VmSpec) -> bool {
         let is_known = |location| desired.disk_locations().any(|stored| stored == location);
         let can_be_copied = !self.record.value.copies_disks || have_same_files(running, desired);
-        !running.tpm && can_be_copied && running.disk_locations().all(is_known)
+        can_be_copied && running.disk_locations().all(is_known)
     }
 
     /// Gives the VM to the destination. It does not compare the VM's record: the destination follows any change of it.

@@ -148,6 +148,14 @@ impl<'a> ReplicaSet<'a> {
         others.map(|(host, replica)| (host, replica.export)).collect()
     }
 
+    /// Whether one host may change the replica on another.
+    pub fn replicates(&self, from: HostId, to: HostId) -> bool {
+        let is_written = |replica: &Replica| {
+            matches!(replica.state, ReplicaState::InSync | ReplicaState::Syncing) && !replica.is_surplus
+        };
+        from == self.primary() && from != to && !self.is_deleted() && self.replica(to).is_some_and(is_written)
+    }
+
     /// Whether another host is in sync, or is about to be.
     pub fn has_standby(&self, host: HostId) -> bool {
         self.replicas.value.replicas.iter().any(|(at, replica)| {

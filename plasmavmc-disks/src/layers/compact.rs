@@ -48,7 +48,7 @@ type CompactionInputs = (DiskRole, BTreeSet<String>);
 impl DiskManager {
     /// Runs until it is dropped.
     pub async fn run_maintenance(self) {
-        tokio::join!(self.recovery_loop(), self.compaction_loop());
+        tokio::join!(self.recovery_loop(), self.compaction_loop(), self.flush_firmware_loop());
     }
 
     async fn recovery_loop(&self) {
@@ -196,6 +196,7 @@ impl DiskManager {
         self.sync_cache().await?;
         let spec = self.spec(vm)?;
         let paths = self.vm_paths(vm, &spec).await?;
+        self.remove_unused_firmware_snapshots(vm, &spec).await?;
         let machine = match role {
             DiskRole::Running => Some(self.steady_machine(vm).ok_or(DisksError::VmInTransition)?),
             DiskRole::Stopped | DiskRole::Replica => None,

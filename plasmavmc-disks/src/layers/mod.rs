@@ -7,11 +7,13 @@
 //!   compact   merges layers that nobody keeps, and finishes what a server has left
 //!   replica_seal  the replicas' part of a seal
 //!   checkpoint    automatic seals, which keep resyncs short
+//!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
 mod checkpoint;
 mod compact;
+mod firmware;
 pub(crate) mod peer;
 mod replaced;
 mod replica_seal;
@@ -47,7 +49,7 @@ use rustls::ClientConfig;
 
 pub use seal::{SealedDisk, SealedDisks};
 pub(crate) use seal::{open_chains, prepare_seals, seal_chain, undo_seals};
-pub use stage::{StagedDisks, UEFI_VARS};
+pub use stage::StagedDisks;
 
 use crate::context::{DiskContext, Machines, StorageError};
 use plasmavmc_store::Transaction;
@@ -92,6 +94,8 @@ pub enum DisksError {
     Store(#[from] StoreError),
     #[error("cannot read or write the disk files")]
     Io(#[from] io::Error),
+    #[error("cannot read the UEFI variables and TPM state")]
+    Firmware(#[source] io::Error),
 }
 
 impl From<Rejection> for DisksError {

@@ -187,6 +187,10 @@ impl DiskManager {
         } else {
             self.seal_running(request, prepared).await?
         };
+        if purpose == SealPurpose::Snapshot {
+            let sealed = if on_replicas.is_ok() { hosts.as_slice() } else { &[] };
+            on_replicas = on_replicas.and(self.snapshot_firmware(vm, id, sealed).await?);
+        }
         // A replica that fell out of sync before the guest was paused is missing writes.
         if self.identical_replicas(vm, is_off) != replicas {
             on_replicas = Err(DisksError::VmInTransition);

@@ -8,9 +8,6 @@
 //! Must never: touch a disk before the commit, or remove a file that a commit names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{DirBuilder, File};
-use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -21,18 +18,12 @@ use plasmavmc_kvm::images::{layers, size_for_display};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_storage::content::DiskWriter;
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec};
 
 use super::replaced::REPLACED_DIR_INFIX;
 use super::{DiskManager, DisksError, is_in_snapshot, layered_disks, own_disks, replaced, vm_spec};
-use crate::context::{StorageError, tpm_state_name};
+use crate::context::StorageError;
 
-/// The name of the UEFI variables among the firmware state files of a VM.
-pub const UEFI_VARS: &str = "uefi-vars";
-/// What the names of the files of its TPM begin with.
-const TPM_PREFIX: &str = "tpm-";
-/// swtpm has four, unless a guest has taken it over.
-const MAX_TPM_FILES: usize = 16;
 /// The free space of the pools is looked at after so many bytes.
 const SPACE_CHECK_BYTES: usize = 32 << 20;
 
@@ -52,33 +43,6 @@ impl DiskManager {
     fn pool_directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
         let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
         spec.disks.iter().filter_map(directory).collect()
-    }
-
-    /// The UEFI variables and the state of the TPM of a VM, by name.
-    pub async fn firmware_state_files(&self, vm: VmId, spec: &VmSpec) -> Result<BTreeMap<String, Vec<u8>>, DisksError> {
-        let directories = self.pool_directories(spec);
-        let read = blocking_io(move || {
-            let find = |name: String| {
-                directories
-                    .iter()
-                    .map(|pool| pool.join(&name))
-                    .find(|path| path.exists())
-            };
-            let mut files = BTreeMap::new();
-            if let Some(vars) = find(Volume::uefi_vars_file(vm)) {
-                files.insert(UEFI_VARS.to_owned(), fs::read(vars)?);
-            }
-            let tpm_state = find(tpm_state_name(vm)).map(fs::read_dir).transpose()?;
-            for entry in tpm_state.into_iter().flatten().take(MAX_TPM_FILES) {
-                let entry = entry?;
-                let name = entry.file_name().to_string_lossy().into_owned();
-                if entry.file_type()?.is_file() && !name.starts_with('.') {
-                    files.insert(format!("{TPM_PREFIX}{name}"), fs::read(entry.path())?);
-                }
-            }
-            Ok(files)
-        });
-        Ok(read.await?)
     }
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
@@ -134,7 +98,7 @@ impl DiskManager {
         })
     }
 
-    /// Stages empty overlays on the layers of a snapshot. Returns the disks that were added after it.
+    /// Stages empty overlays on the layers of a snapshot. Returns what the snapshot does not have.
     pub async fn stage_revert(
         &self,
         vm: VmId,
@@ -153,7 +117,22 @@ impl DiskManager {
             let size_bytes = blocking_io(move || size_for_display(&sealed)).await?;
             self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
         }
-        Ok(newer.into_iter().map(|disk| disk.name.to_string()).collect())
+        let mut missing: Vec<_> = newer.into_iter().map(|disk| format!("disk {}", disk.name)).collect();
+        let tag = snapshots::tag(snapshot.job);
+        let firmware = self.firmware_files(vm, &spec)?;
+        match firmware
+            .run_io(move |files| files.read_snapshot(&tag))
+            .await
+            .map_err(DisksError::Firmware)?
+        {
+            Some(state) => {
+                firmware
+                    .run_io(move |files| files.stage(&snapshots::tag(job), state))
+                    .await?
+            }
+            None => missing.extend(spec.has_firmware_state().then(|| "the UEFI and TPM state".to_owned())),
+        }
+        Ok(missing)
     }
 
     /// The directories in which this host keeps the files that a job has replaced.
@@ -302,33 +281,15 @@ impl StagedDisks {
         Ok(writer.write(start, data).await?)
     }
 
-    /// Returns once everything is on the storage. Of `files`, it takes those that [`Disks::firmware_state_files`] gives.
+    /// Returns once everything is on the storage. Of `files`, it takes the firmware state.
     pub async fn finish(self, files: BTreeMap<String, Vec<u8>>) -> Result<(), DisksError> {
         for writer in self.writers.into_values() {
             writer.finish().await?;
         }
-        let Some(pool) = self.disks.pool_directories(&self.spec).into_iter().next() else {
+        let Ok(firmware) = self.disks.firmware_files(self.vm, &self.spec) else {
             return Ok(());
         };
-        let next = |name: String| layers::sibling_path(&pool.join(name), NEXT_INFIX, &self.tag);
-        let (vars, tpm) = (next(Volume::uefi_vars_file(self.vm)), next(tpm_state_name(self.vm)));
-        let written = blocking_io(move || {
-            for (name, data) in files {
-                let path = match name.strip_prefix(TPM_PREFIX).filter(|name| !name.contains('/')) {
-                    Some(name) => {
-                        DirBuilder::new().recursive(true).mode(0o700).create(&tpm)?;
-                        tpm.join(name)
-                    }
-                    None if name == UEFI_VARS => vars.clone(),
-                    None => continue,
-                };
-                let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
-                file.write_all(&data)?;
-                file.sync_all()?;
-                layers::sync_parent(&path)?;
-            }
-            layers::sync_parent(&vars)
-        });
+        let written = firmware.run_io(move |firmware| firmware.stage(&self.tag, files));
         Ok(written.await?)
     }
 }

@@ -33,7 +33,7 @@ pub async fn write_backup(
     let steady = backend.wait_for(|view| snapshots::is_vm_steady(view, vm).then_some(()));
     let _ = timeout(VM_TRANSITION_TIMEOUT, steady).await;
     let sealed = disks.seal(vm, job.id, SealPurpose::Backup).await?;
-    let mut files = disks.firmware_state_files(vm, &sealed.spec).await?;
+    let mut files = disks.firmware_state(vm, &sealed.spec).await?;
     files.extend(job.with_view(|view| settings::metadata_files(view, vm, &sealed.spec))?);
     let new = backup_metadata(vm, &sealed, plan, last.as_ref());
     job.report_step(format!("opening backup target {target}"), 0);

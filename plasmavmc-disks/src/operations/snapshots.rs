@@ -53,6 +53,6 @@ pub async fn revert(job: &DiskJob, vm: VmId, name: &ShortName) -> Result<String,
     let started = replace_disks(job, vm, all_snapshots).await?;
     let newer = newer
         .iter()
-        .map(|disk| format!("disk {disk} is newer than the snapshot and was left unchanged"));
+        .map(|part| format!("{part} is newer than the snapshot and was left unchanged"));
     Ok(with_notes(&started, newer))
 }

@@ -20,7 +20,8 @@ use tonic::{Status, Streaming};
 
 use super::DiskJob;
 use super::restore::create_vm;
-use crate::layers::{DiskManager, DisksError, UEFI_VARS};
+use crate::firmware::UEFI_VARS;
+use crate::layers::{DiskManager, DisksError};
 
 const CHUNK_BYTES: usize = 512 * 1024;
 
@@ -142,7 +143,7 @@ async fn send_disks(job: &DiskJob, vm: VmId, responses: &ResponseSender<ExportVm
     let sealed = disks.seal(vm, job.id, SealPurpose::Export).await?;
     let readers = disks.open_sealed_disks(&sealed, |_, _| None).await?;
     let data_bytes = readers.iter().map(|(_, reader, _)| reader.remaining_bytes()).sum();
-    let mut firmware = disks.firmware_state_files(vm, &sealed.spec).await?;
+    let mut firmware = disks.firmware_state(vm, &sealed.spec).await?;
     let first = ExportVmResponse {
         sizes: sealed.sizes(),
         data_bytes,

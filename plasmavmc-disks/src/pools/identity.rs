@@ -13,6 +13,7 @@
 
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -153,10 +154,10 @@ pub fn check_mounted(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Replaces a file durably, or not at all.
+/// Replaces a file durably, or not at all. Only the server can read it.
 pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_file_name(format!(".{}", Uuid::new_v4()));
-    let written = write_synced(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, path));
+    let written = write_synced(&unfinished, 0o600, bytes).and_then(|()| fs::rename(&unfinished, path));
     if written.is_err() {
         // A leftover temporary file does no harm.
         let _ = fs::remove_file(&unfinished);
@@ -183,7 +184,7 @@ fn create_id(directory: &Path) -> io::Result<PoolId> {
     fs::create_dir_all(&marks)?;
     let id = PoolId::from_uuid(Uuid::new_v4());
     let (path, unfinished) = (marks.join(POOL_ID_FILE), marks.join(format!(".{id}")));
-    write_synced(&unfinished, &serde_json::to_vec(&PoolIdFile { id })?)?;
+    write_synced(&unfinished, 0o666, &serde_json::to_vec(&PoolIdFile { id })?)?;
     let linked = match fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
@@ -199,8 +200,8 @@ fn create_id(directory: &Path) -> io::Result<PoolId> {
     read_pool_id(directory)?.ok_or_else(|| ErrorKind::NotFound.into())
 }
 
-fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create_new(path)?;
+fn write_synced(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
 }

@@ -29,6 +29,7 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
+use crate::firmware::FirmwareFiles;
 use crate::pools::identity::{PoolError, replace_synced};
 use crate::pools::replica_meta_name;
 
@@ -51,8 +52,7 @@ pub(super) struct ReplicaFiles {
     pub spec: VmSpec,
     pub placed: VmResources,
     paths: Vec<PathBuf>,
-    /// Where a QEMU that has run here may have left the VM's UEFI variables.
-    uefi_vars: Vec<PathBuf>,
+    pub firmware: FirmwareFiles,
     /// The pool of `notes`.
     pool: PoolName,
     meta_dir: PathBuf,
@@ -73,9 +73,8 @@ impl ReplicaFiles {
             let volumes = spec.own_volumes();
             let path = |volume: &Volume| Ok(pools.mounted_dir(&volume.pool)?.join(volume.file_name(vm)));
             let pool = own.first().ok_or_else(|| io::Error::other("the VM has no disk"))?;
-            let directories = own.iter().filter_map(|pool| pools.directory(pool));
             Ok(Self {
-                uefi_vars: directories.map(|pool| pool.join(Volume::uefi_vars_file(vm))).collect(),
+                firmware: deps.disks.firmware_files(vm, &spec)?,
                 paths: volumes.iter().map(path).collect::<Result<_, PoolError>>()?,
                 placed: VmResources {
                     images: pools.resolve_paths(vm, &spec, &volumes),
@@ -220,6 +219,7 @@ impl ReplicaFiles {
                 tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");
             }
         }
+        self.firmware.run_io(FirmwareFiles::move_aside).await?;
         let unfinished = [layers::PART_INFIX, layers::SYNC_INFIX];
         self.run_blocking(move |files| {
             Ok(files
@@ -234,7 +234,8 @@ impl ReplicaFiles {
     pub async fn delete(&self) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
         self.run_blocking(|files| {
-            for path in files.paths.iter().chain(&files.uefi_vars) {
+            files.firmware.remove()?;
+            for path in &files.paths {
                 layers::remove_if_exists(path)?;
             }
             files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
@@ -307,6 +308,19 @@ impl ReplicaFiles {
         let own = self.deps.disks.host_address(self.deps.host)?;
         let found = tokio::net::lookup_host(own.as_str()).await?.next();
         Ok(found.ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?.ip())
+    }
+}
+
+/// Retries until the files are as a QEMU that has become the primary needs them.
+pub(super) async fn take_over(deps: Arc<KeeperDeps>, vm: VmId, spec: Arc<VmSpec>) {
+    let attempt = || async {
+        let files = ReplicaFiles::find(&deps, vm, spec.as_ref().clone()).await?;
+        // A live migration has brought a newer state.
+        files.run_blocking(|files| Ok(files.firmware.discard_received()?)).await
+    };
+    // The host reports a pool that fails.
+    while attempt().await.is_err() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -12,8 +12,10 @@ use plasmavmc_core::migration;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_kvm::replicas::Replication;
+use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, WriteError, task};
@@ -31,6 +33,8 @@ use super::receive::LayerReceiver;
 use super::resync::{ResyncTarget, replica_name};
 use super::stamps::PoolStamper;
 use super::{ExportRequest, KeeperDeps, KeeperError, KeeperRequest, KeeperShared, Keepers, QemuPresence, files};
+use crate::firmware::FirmwareFiles;
+use crate::layers::peer::{invalid_message, parse_id};
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
@@ -55,6 +59,8 @@ pub(super) struct Keeper {
     is_commit_known: bool,
     /// The epoch at which all replicas were flushed after the guest had powered off.
     flushed_at: Option<ReplicaEpoch>,
+    /// The position of the last firmware state in the order of requests.
+    firmware_version: (u64, u64),
 }
 
 /// What a step has found in the pools. Nothing is looked at while QEMU runs: its replicas must not wait for a disk.
@@ -79,6 +85,7 @@ impl Keeper {
             receiver: None,
             is_commit_known: false,
             flushed_at: None,
+            firmware_version: (0, 0),
         }
     }
 
@@ -120,6 +127,9 @@ impl Keeper {
             match request {
                 Some(KeeperRequest::Start(answer)) => self.pending_start = Some(answer),
                 Some(KeeperRequest::ExportRequest(open)) => self.pending_open = Some(open),
+                Some(KeeperRequest::StoreFirmware(request, answer)) => {
+                    drop(answer.send(self.store_firmware(request).await))
+                }
                 None => break,
             }
         }
@@ -139,6 +149,29 @@ impl Keeper {
             let _ = task.await;
             self.exports = None;
         }
+    }
+
+    /// The next step without a QEMU installs the state. Starts pass through this task, so none can come in between.
+    async fn store_firmware(&mut self, request: StoreFirmwareStateRequest) -> Result<(), KeeperError> {
+        let sender = parse_id(&request.primary)?;
+        let spec = self.deps.cache.read(|view| {
+            ReplicaSet::for_vm(view, self.vm)
+                .filter(|set| set.replicates(sender, self.deps.host))?
+                .spec()
+                .cloned()
+        });
+        let spec = spec.ok_or_else(|| KeeperError::Peer("the VM or its replica has moved".to_owned()))?;
+        let version = (request.revision, request.sent_at_ms);
+        match &request.snapshot {
+            Some(tag) if layers::is_tag(tag) => {}
+            None if version >= self.firmware_version => self.firmware_version = version,
+            _ => return Err(invalid_message().into()),
+        }
+        let files = ReplicaFiles::find(&self.deps, self.vm, spec).await?;
+        Ok(files
+            .firmware
+            .run_io(move |files| files.store_archive(request.snapshot.as_deref(), &request.archive))
+            .await?)
     }
 
     /// Returns how long to pause.
@@ -276,7 +309,11 @@ impl Keeper {
         let others = others.filter(|host| *host != self.deps.host).collect();
         let inspected = async {
             let files = ReplicaFiles::find(&self.deps, self.vm, spec.clone()).await?;
-            Ok((files.read_id(others).await?, files))
+            let id = files.read_id(others).await?;
+            if !replica_set.is_deleted() {
+                files.firmware.run_io(FirmwareFiles::install_received).await?;
+            }
+            Ok((id, files))
         };
         (found.replica_id, found.files) = match inspected.await {
             Ok((replica, files)) => (replica, Some(files)),
@@ -585,7 +622,9 @@ impl Keeper {
                     return Ok(true);
                 }
                 running.clean_up_detached().await?;
-                let Some(write) = record::remove(replica_set).filter(|_| qemu.replicas.is_empty()) else {
+                let Some(write) =
+                    record::remove(replica_set).filter(|_| qemu.replicas.is_empty() && running.has_taken_over_files())
+                else {
                     return Ok(false);
                 };
                 self.commit(write).await?;

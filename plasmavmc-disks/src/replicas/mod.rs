@@ -39,6 +39,7 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::{Machine, MachineError};
 use plasmavmc_kvm::replicas::{ReplicaKey, ReplicationError};
+use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_proto::node::{OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest, sync_replica_request::Step};
 use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_store::chain::error_chain;
@@ -135,6 +136,7 @@ enum KeeperRequest {
     /// QEMU is about to be started. The answer says whether with replicated disks, or why it has to wait.
     Start(oneshot::Sender<Result<bool, String>>),
     ExportRequest(ExportRequest),
+    StoreFirmware(StoreFirmwareStateRequest, oneshot::Sender<Result<(), KeeperError>>),
 }
 
 /// A request from the primary to write to this host's replica.
@@ -367,15 +369,6 @@ impl Keepers {
         let (Ok(vm), Ok(key)) = (request.vm.parse(), request.key.try_into()) else {
             return Err(Status::invalid_argument("invalid VM ID or key"));
         };
-        let reached = self
-            .deps
-            .cache
-            .wait_for_revision(request.revision, CACHE_SYNC_TIMEOUT)
-            .await;
-        reached.map_err(|error| Status::unavailable(error_chain(&error)))?;
-        if !self.deps.cache.read(|view| self.is_needed(view, vm)) {
-            return Err(Status::not_found("the host has no replica"));
-        }
         let (responses, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let open = ExportRequest {
             export: ReplicaEpoch::from_raw(request.export),
@@ -385,12 +378,32 @@ impl Keepers {
             resync: resync.map(Box::new),
             responses,
         };
-        let sent = self
-            .get_or_spawn(vm)
-            .requests
-            .try_send(KeeperRequest::ExportRequest(open));
-        sent.map_err(|_| Status::unavailable("the replica is busy"))?;
+        self.submit(vm, request.revision, KeeperRequest::ExportRequest(open))
+            .await?;
         Ok(receiver)
+    }
+
+    pub async fn store_firmware_state(&self, request: StoreFirmwareStateRequest) -> Result<(), Status> {
+        let vm = request
+            .vm
+            .parse()
+            .map_err(|_| Status::invalid_argument("invalid VM ID"))?;
+        let (answer, stored) = oneshot::channel();
+        self.submit(vm, request.revision, KeeperRequest::StoreFirmware(request, answer))
+            .await?;
+        let stored = stored.await.map_err(|_| Status::not_found("the host has no replica"))?;
+        stored.map_err(|error| Status::failed_precondition(error_chain(&error)))
+    }
+
+    /// Queues the request of another host, once this one knows what that host knew.
+    async fn submit(&self, vm: VmId, revision: u64, request: KeeperRequest) -> Result<(), Status> {
+        let reached = self.deps.cache.wait_for_revision(revision, CACHE_SYNC_TIMEOUT).await;
+        reached.map_err(|error| Status::unavailable(error_chain(&error)))?;
+        if !self.deps.cache.read(|view| self.is_needed(view, vm)) {
+            return Err(Status::not_found("the host has no replica"));
+        }
+        let sent = self.get_or_spawn(vm).requests.try_send(request);
+        sent.map_err(|_| Status::unavailable("the replica is busy"))
     }
 }
 

@@ -63,6 +63,7 @@ pub(super) struct PrimaryReplicator {
     is_change_incomplete: bool,
     has_failed_disk: Arc<AtomicBool>,
     _disk_watcher: BackgroundResult<()>,
+    takeover: BackgroundResult<()>,
     /// A guest that a failed write has paused is resumed from this time on. Without replicas, only once after a change:
     /// the error is that of the own disk then.
     retry_at: Option<Instant>,
@@ -100,6 +101,10 @@ impl PrimaryReplicator {
             shared: Arc::clone(shared),
             machine: machine.clone(),
             replication,
+            takeover: BackgroundResult::spawn(
+                shared,
+                super::files::take_over(Arc::clone(deps), replica_set.vm, Arc::clone(&spec)),
+            ),
             spec,
             failed_resize: None,
             stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
@@ -152,6 +157,10 @@ impl PrimaryReplicator {
             && !has_grown
     }
 
+    pub fn has_taken_over_files(&self) -> bool {
+        self.takeover.get().is_some()
+    }
+
     pub async fn close(self) {
         self.replication.close().await;
     }
@@ -178,8 +187,13 @@ impl PrimaryReplicator {
             self.machine.key().vm,
             self.replication.wait_for_replica_loss(&name, self.stall_timeout),
         );
+        let disks = self.deps.disks.clone();
+        let has_firmware_state = self.spec.has_firmware_state();
         let watch = Some(BackgroundResult::spawn(&self.shared, async move {
-            let why = lost.await;
+            let why = tokio::select! {
+                why = lost => why,
+                Err(error) = disks.mirror_firmware_state(vm, host), if has_firmware_state => error_chain(&error),
+            };
             tracing::warn!(%vm, %host, why, "replica lost");
             why
         }));
@@ -353,7 +367,17 @@ impl PrimaryReplicator {
     /// `None`: already done.
     pub async fn flush_and_allow_exit(&mut self) -> Option<bool> {
         let _delays_end = self.exit_blocker.take()?;
-        Some(self.replication.flush_members(&self.replica_names()).await.is_ok())
+        let mut are_identical = self.replication.flush_members(&self.replica_names()).await.is_ok();
+        for host in self.members.keys() {
+            are_identical = are_identical
+                && self
+                    .deps
+                    .disks
+                    .send_firmware_state(self.machine.key().vm, *host)
+                    .await
+                    .is_ok();
+        }
+        Some(are_identical)
     }
 
     pub async fn execute_action(

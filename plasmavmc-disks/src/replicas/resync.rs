@@ -180,6 +180,8 @@ impl ResyncTarget {
                 return Err(DisksError::from(LayerError::TooManyLayers(disk.name.clone())).into());
             }
         }
+        // If it cannot be read, the guest is not paused for nothing.
+        disks.firmware_state(self.vm, &self.spec).await?;
         let step = Some(Step::Open(self.open_request()));
         let mut stream = PeerStream::open(
             disks,
@@ -237,7 +239,11 @@ impl LayerSender<'_> {
         }
         self.attach().await?;
         self.send_missing_layers().await?;
-        self.call(Step::Activate(self.last_seal.to_string())).await.map(drop)
+        deps.disks
+            .send_firmware_snapshots(*vm, &self.target.spec, *host)
+            .await?;
+        self.call(Step::Activate(self.last_seal.to_string())).await?;
+        Ok(deps.disks.send_firmware_state(*vm, *host).await?)
     }
 
     async fn call(&mut self, step: Step) -> Result<OpenReplicaResponse, KeeperError> {

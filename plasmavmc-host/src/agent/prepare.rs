@@ -392,7 +392,7 @@ impl Provisioner {
         resources.default_aio = features.map(|it| it.default_aio()).unwrap_or_default();
         self.networks.wait_until_ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;
-        let tpm = self.start_tpm(start).await?;
+        let tpm = self.start_tpm(start, resources.incoming.is_some()).await?;
         Ok(StartPlan {
             id: *id,
             attempt: start.attempt,

@@ -17,10 +17,15 @@ use super::prepare::{Provisioner, StartAttempt, StartError};
 
 impl Provisioner {
     /// Starts the TPM for a QEMU. `None`: the VM has none.
-    pub(super) async fn start_tpm(&self, start: &StartAttempt) -> Result<Option<Tpm>, StartError> {
+    pub(super) async fn start_tpm(&self, start: &StartAttempt, is_incoming: bool) -> Result<Option<Tpm>, StartError> {
         let Some(state) = self.ensure_tpm_state(start).await? else {
             return Ok(None);
         };
+        if is_incoming {
+            // In a shared pool, the source's swtpm holds this lock, and version 0.7 cannot hand it over. The new one writes
+            // only once the guest is paused. If the file stays, the migration fails.
+            let _ = tokio::fs::remove_file(state.join(".lock")).await;
+        }
         Ok(Some(Tpm::start(&state).await?))
     }
 

@@ -25,6 +25,7 @@ use plasmavmc_proto::node::{
     ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
+use plasmavmc_proto::node::{StoreFirmwareStateRequest, StoreFirmwareStateResponse};
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -146,6 +147,15 @@ impl Node for NodeService {
 
     async fn receive_memory(&self, request: Request<Streaming<Memory>>) -> RpcResult<Self::ReceiveMemoryStream> {
         to_rpc_result(migration::receive_memory(&self.local.consoles, request.into_inner()).await)
+    }
+
+    async fn store_firmware_state(
+        &self,
+        request: Request<StoreFirmwareStateRequest>,
+    ) -> RpcResult<StoreFirmwareStateResponse> {
+        let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
+        keepers.store_firmware_state(request.into_inner()).await?;
+        Ok(Response::new(StoreFirmwareStateResponse {}))
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

@@ -262,6 +262,11 @@ impl VmSpec {
         replicated.is_ok_and(|spec| spec.is_replicated())
     }
 
+    /// Whether it has UEFI variables or a TPM.
+    pub fn has_firmware_state(&self) -> bool {
+        self.tpm || self.firmware != Firmware::Bios
+    }
+
     /// The disks that the guest can change.
     pub fn writable_disks(&self) -> impl Iterator<Item = &Disk> {
         self.0.disks.iter().filter(|disk| !disk.read_only)

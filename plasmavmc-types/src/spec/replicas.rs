@@ -18,9 +18,6 @@ pub(super) fn validate_replicas(fields: &VmSpecFields, checks: &mut Validator) {
     if fields.replicas <= 1 {
         return;
     }
-    checks.require(!fields.tpm, "tpm", || {
-        "is set, but TPM state is not replicated: use a shared pool instead of replication".to_owned()
-    });
     for (index, disk) in fields.disks.iter().enumerate().filter(|(_, disk)| !disk.read_only) {
         let field = |name: &str| format!("disks[{index}].{name}");
         checks.require(disk.own_volume().is_some(), field("location"), || {

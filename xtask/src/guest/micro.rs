@@ -33,6 +33,7 @@ const LATE_MODULES: &[&str] = &[
     "virtio_net",
     "virtio_scsi",
     "ahci",
+    "efivarfs",
     "sd_mod",
     "virtio_rng",
     "virtio_balloon",
@@ -49,6 +50,7 @@ const LATE_MODULES: &[&str] = &[
 const SCRIPTS: &[(&str, &str)] = &[
     ("init", include_str!("files/micro/init")),
     ("bin/micro", include_str!("files/micro/micro")),
+    ("bin/firmware", include_str!("files/micro/firmware")),
     ("bin/shutdown", include_str!("files/micro/shutdown")),
     ("etc/udhcpc.script", include_str!("files/micro/udhcpc.script")),
     ("etc/acpi/PWRF/00000080", include_str!("files/micro/power-button")),

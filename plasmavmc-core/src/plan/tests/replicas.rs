@@ -101,7 +101,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
     assert!(!gets([8, 8, 8], 2, |_| {}));
     assert!(!gets([8, 8, 8], 3, |fields| fields.ha = HaPolicy::Off));
     assert!(!gets([8, 8, 8], 3, |fields| fields.disks.clear()));
-    assert!(!gets([8, 8, 8], 3, |fields| fields.firmware =
+    assert!(gets([8, 8, 8], 3, |fields| fields.firmware =
         Firmware::Uefi { secure_boot: false }));
     assert!(!gets([8, 8, 8], 3, |fields| fields.affinity.hosts =
         vec!["h1".parse().unwrap()]));

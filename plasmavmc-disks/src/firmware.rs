@@ -1,0 +1,356 @@
+//! The firmware state of a VM: its UEFI variables and the state of its TPM.
+//!
+//! ```text
+//!   uefi-vars.VM, tpm.VM.state/    what QEMU and swtpm use, in the pool of the first disk
+//!   firmware.VM.snapshot-TAG       an archive of both, as they were at a snapshot
+//!   firmware.VM.received           an archive from the primary that is not installed yet
+//! ```
+//! The functions that access a pool may hang with it.
+//!
+//! Must never: follow a link, or read without a limit. A guest that has taken over its swtpm controls that directory.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Read, Write};
+use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_proto::node::FirmwareArchive;
+use plasmavmc_types::{VmId, VmSpec, Volume};
+use prost::Message;
+use rustix::fs::{OFlags, inotify};
+use tokio::sync::broadcast;
+use tokio::time::sleep;
+
+use crate::context::tpm_state_name;
+use crate::pools::Pools;
+use crate::pools::identity::replace_synced;
+
+/// The key of the UEFI variables in a [`FirmwareState`].
+pub const UEFI_VARS: &str = "uefi-vars";
+const TPM_PREFIX: &str = "tpm-";
+const SNAPSHOT_INFIX: &str = ".snapshot-";
+/// swtpm has four.
+const MAX_TPM_FILES: usize = 16;
+/// The variables have 528 KiB, and a full TPM has less than 200.
+const MAX_STATE_BYTES: usize = 1000 << 10;
+/// How often to read a state that keeps changing.
+const MAX_READS: usize = 100;
+/// Limits the work that a guest can cause.
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(50);
+/// Without inotify.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The content of the files, by the names that they have in backups.
+pub type FirmwareState = BTreeMap<String, Vec<u8>>;
+
+pub fn encode_archive(files: FirmwareState) -> Vec<u8> {
+    let mut archive = FirmwareArchive { files }.encode_to_vec();
+    archive.extend(*blake3::hash(&archive).as_bytes());
+    archive
+}
+
+fn decode_archive(archive: &[u8]) -> io::Result<FirmwareState> {
+    let intact = archive
+        .split_last_chunk::<32>()
+        .filter(|(content, hash)| blake3::hash(content) == **hash);
+    let (content, _) = intact.ok_or_else(|| io::Error::other("the saved UEFI variables and TPM state are damaged"))?;
+    Ok(FirmwareArchive::decode(content)?.files)
+}
+
+/// Where the firmware state of one VM is on this host.
+#[derive(Debug, Clone)]
+pub struct FirmwareFiles {
+    vm: VmId,
+    /// That of the first disk comes first.
+    pools: Vec<PathBuf>,
+}
+
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn open_options() -> OpenOptions {
+    let mut options = File::options();
+    options
+        .read(true)
+        .mode(0o600)
+        .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
+    options
+}
+
+impl FirmwareFiles {
+    /// `None`: the VM has no volume on this host.
+    pub fn new(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<Self> {
+        let pools = spec
+            .disks
+            .iter()
+            .filter_map(|disk| Some(pools.directory(&disk.own_volume()?.pool)?.to_owned()));
+        Some(Self {
+            vm,
+            pools: pools.collect(),
+        })
+        .filter(|files| !files.pools.is_empty())
+    }
+
+    pub async fn run_io<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let files = self.clone();
+        blocking_io(move || work(&files)).await
+    }
+
+    /// A file stays in the pool in which it was created.
+    fn path(&self, name: &str) -> PathBuf {
+        let found = self.pools.iter().map(|pool| pool.join(name)).find(|path| path.exists());
+        found.unwrap_or_else(|| self.pools[0].join(name))
+    }
+
+    fn live_paths(&self) -> [PathBuf; 2] {
+        [Volume::uefi_vars_file(self.vm), tpm_state_name(self.vm)].map(|name| self.path(&name))
+    }
+
+    fn archive_path(&self, snapshot: Option<&str>) -> PathBuf {
+        let suffix = snapshot.map_or_else(|| ".received".to_owned(), |tag| format!("{SNAPSHOT_INFIX}{tag}"));
+        self.path(&format!("firmware.{}{suffix}", self.vm))
+    }
+
+    fn open_live_files(&self) -> io::Result<Vec<(String, File)>> {
+        let [vars, tpm] = self.live_paths();
+        let mut paths = vec![(UEFI_VARS.to_owned(), vars)];
+        for entry in if_exists(fs::read_dir(tpm))?.into_iter().flatten().take(MAX_TPM_FILES) {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            // Without swtpm's lock, and the file that it is writing.
+            if !name.starts_with('.') && !name.starts_with("TMP") && entry.file_type()?.is_file() {
+                paths.push((format!("{TPM_PREFIX}{name}"), entry.path()));
+            }
+        }
+        let open = |(name, path)| if_exists(open_options().open(path).map(|file| (name, file))).transpose();
+        paths.into_iter().filter_map(open).collect()
+    }
+
+    fn read_once(&self) -> io::Result<FirmwareState> {
+        let mut state = FirmwareState::new();
+        let mut left = MAX_STATE_BYTES;
+        for (name, file) in self.open_live_files()? {
+            left -= file.take(left as u64).read_to_end(state.entry(name).or_default())?;
+        }
+        (left > 0)
+            .then_some(state)
+            .ok_or_else(|| io::Error::other("the TPM state is too large"))
+    }
+
+    /// The state at one moment. The firmware writes its variables in place, so two reads have to agree.
+    pub fn read(&self) -> io::Result<FirmwareState> {
+        let mut state = self.read_once()?;
+        for _ in 0..MAX_READS {
+            if std::mem::replace(&mut state, self.read_once()?) == state {
+                return Ok(state);
+            }
+        }
+        Err(io::Error::other(
+            "the guest keeps changing its UEFI variables or its TPM",
+        ))
+    }
+
+    /// Neither QEMU nor swtpm does this.
+    pub fn flush(&self) -> io::Result<()> {
+        self.open_live_files()?
+            .iter()
+            .try_for_each(|(_, file)| file.sync_all())?;
+        let [_, tpm] = self.live_paths();
+        if_exists(File::open(tpm))?.iter().try_for_each(File::sync_all)
+    }
+
+    /// Stores the archive of a snapshot, or else one for [`Self::install_received`].
+    pub fn store_archive(&self, snapshot: Option<&str>, archive: &[u8]) -> io::Result<()> {
+        replace_synced(&self.archive_path(snapshot), archive)
+    }
+
+    /// Only while the VM has no QEMU on this host. It can be repeated after a crash.
+    pub fn install_received(&self) -> io::Result<()> {
+        if let Some(archive) = if_exists(fs::read(self.archive_path(None)))? {
+            write_state(self.live_paths(), decode_archive(&archive)?)?;
+        }
+        self.discard_received()
+    }
+
+    pub fn discard_received(&self) -> io::Result<()> {
+        let path = self.archive_path(None);
+        if_exists(fs::remove_file(&path))?.map_or(Ok(()), |()| layers::sync_parent(&path))
+    }
+
+    /// Prepares the files that the job with this tag puts in place. Ignores other files of a backup.
+    pub fn stage(&self, tag: &str, state: FirmwareState) -> io::Result<()> {
+        write_state(
+            self.live_paths()
+                .map(|path| layers::sibling_path(&path, NEXT_INFIX, tag)),
+            state,
+        )
+    }
+
+    /// `None`: the snapshot has no firmware state.
+    pub fn read_snapshot(&self, tag: &str) -> io::Result<Option<FirmwareState>> {
+        if_exists(fs::read(self.archive_path(Some(tag))))?
+            .as_deref()
+            .map(decode_archive)
+            .transpose()
+    }
+
+    /// The archives of snapshots, by tag.
+    pub fn list_snapshots(&self) -> io::Result<BTreeMap<String, PathBuf>> {
+        let mut found = BTreeMap::new();
+        for pool in &self.pools {
+            let paths = layers::list_sibling_files(&pool.join(format!("firmware.{}", self.vm)), SNAPSHOT_INFIX)?;
+            found.extend(
+                paths
+                    .into_iter()
+                    .filter_map(|path| Some((layers::parse_tag(&path, SNAPSHOT_INFIX)?.to_owned(), path))),
+            );
+        }
+        Ok(found)
+    }
+
+    /// Keeps the state beside disks that were moved aside, which may be encrypted with it.
+    pub fn move_aside(&self) -> io::Result<()> {
+        for path in self.live_paths() {
+            let mut names = (1..=u16::MAX).map(|number| path.with_added_extension(format!("aside-{number}")));
+            if_exists(fs::rename(
+                &path,
+                names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?,
+            ))?;
+        }
+        Ok(())
+    }
+
+    pub fn remove(&self) -> io::Result<()> {
+        let [vars, tpm] = self.live_paths();
+        if_exists(fs::remove_dir_all(tpm))?;
+        let mut files = self
+            .list_snapshots()?
+            .into_values()
+            .chain([vars, self.archive_path(None)]);
+        files.try_for_each(|file| layers::remove_if_exists(&file))
+    }
+
+    /// Notices the changes from now on.
+    pub fn watch(&self) -> FirmwareWatch {
+        FirmwareWatch(INOTIFY.as_ref().and_then(|(fd, events)| {
+            let events = events.subscribe();
+            let flags = inotify::WatchFlags::MODIFY | inotify::WatchFlags::MOVED_TO | inotify::WatchFlags::DELETE;
+            let existing = self.live_paths().into_iter().filter(|path| path.exists());
+            Some((
+                existing
+                    .map(|path| inotify::add_watch(fd, path, flags).ok())
+                    .collect::<Option<_>>()?,
+                events,
+            ))
+        }))
+    }
+}
+
+/// The variables keep their inode, because the QEMU of an incoming migration may just have opened them.
+fn write_state([vars, tpm]: [PathBuf; 2], state: FirmwareState) -> io::Result<()> {
+    if state.keys().any(|name| name.starts_with(TPM_PREFIX)) {
+        DirBuilder::new().recursive(true).mode(0o700).create(&tpm)?;
+        fs::read_dir(&tpm)?.try_for_each(|entry| fs::remove_file(entry?.path()))?;
+        layers::sync_parent(&tpm)?;
+    }
+    for (name, data) in state {
+        match name.strip_prefix(TPM_PREFIX).filter(|name| !name.contains('/')) {
+            Some(name) => overwrite(&tpm.join(name), &data)?,
+            None if name == UEFI_VARS => overwrite(&vars, &data)?,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+fn overwrite(path: &Path, data: &[u8]) -> io::Result<()> {
+    let mut file = open_options().write(true).create(true).truncate(false).open(path)?;
+    file.write_all(data)?;
+    file.set_len(data.len() as u64)?;
+    file.sync_all()?;
+    layers::sync_parent(path)
+}
+
+/// One instance for all VMs, because all programs of a user share 128. It broadcasts the watch descriptors of events.
+static INOTIFY: LazyLock<Option<(OwnedFd, broadcast::Sender<i32>)>> = LazyLock::new(|| {
+    let fd = inotify::init(inotify::CreateFlags::CLOEXEC).ok()?;
+    let events = broadcast::Sender::new(4096);
+    let shared = (fd.try_clone().ok()?, events.clone());
+    let forward = move || {
+        let mut buffer = [MaybeUninit::uninit(); 4096];
+        let mut reader = inotify::Reader::new(fd, &mut buffer);
+        loop {
+            // It fails only without receivers. Like an overflow, an interrupted read wakes all of them.
+            let _ = events.send(reader.next().map_or(-1, |event| event.wd()));
+        }
+    };
+    std::thread::Builder::new()
+        .name("inotify".to_owned())
+        .spawn(forward)
+        .ok()
+        .map(|_| shared)
+});
+
+#[derive(Debug)]
+pub struct FirmwareWatch(Option<(Vec<i32>, broadcast::Receiver<i32>)>);
+
+impl FirmwareWatch {
+    /// Returns once the state may have changed since the last call.
+    pub async fn changed(&mut self) {
+        let Some((watches, events)) = &mut self.0 else {
+            return sleep(POLL_INTERVAL).await;
+        };
+        sleep(MIN_READ_INTERVAL).await;
+        while events
+            .recv()
+            .await
+            .is_ok_and(|watch| watch >= 0 && !watches.contains(&watch))
+        {}
+        *events = events.resubscribe();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_intact_archive_is_installed_and_no_link_is_followed() -> io::Result<()> {
+        let pool = tempfile::tempdir()?;
+        let files = FirmwareFiles {
+            vm: VmId::from_uuid(uuid::Uuid::new_v4()),
+            pools: vec![pool.path().to_owned()],
+        };
+        let [_, tpm] = files.live_paths();
+        let secret = pool.path().join("secret");
+        fs::write(&secret, "of the host")?;
+        fs::create_dir(&tpm)?;
+        std::os::unix::fs::symlink(&secret, tpm.join("seed"))?;
+        assert_eq!(files.read()?, FirmwareState::new());
+
+        let state = FirmwareState::from([UEFI_VARS, "tpm-seed"].map(|name| (name.to_owned(), vec![7; 100])));
+        let mut archive = encode_archive(state.clone());
+        files.store_archive(None, &archive)?;
+        files.install_received()?;
+        archive[50] ^= 1;
+        files.store_archive(None, &archive)?;
+        assert!(files.install_received().is_err());
+        assert_eq!(files.read()?, state);
+        assert_eq!(fs::read_to_string(secret)?, "of the host");
+        Ok(())
+    }
+}

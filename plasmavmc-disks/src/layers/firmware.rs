@@ -1,0 +1,196 @@
+//! Sends the firmware state of a VM to its replicas, and saves it with snapshots.
+//!
+//! The guest does not wait for this. swtpm has no way to, and QEMU ignores failed writes of UEFI variables.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_kvm::images::layers;
+use plasmavmc_proto::node::StoreFirmwareStateRequest;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::boottime_ms;
+use plasmavmc_store::task;
+use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{DiskManager, DisksError};
+use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive};
+
+/// Long enough for a restart of the replica's server.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const NEW_VMS_INTERVAL: Duration = Duration::from_millis(500);
+
+impl DiskManager {
+    pub(crate) fn firmware_files(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareFiles, DisksError> {
+        FirmwareFiles::new(self.context.pools(), vm, spec).ok_or(DisksError::VmInTransition)
+    }
+
+    pub(crate) async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {
+        self.firmware_files(vm, spec)?
+            .run_io(FirmwareFiles::read)
+            .await
+            .map_err(DisksError::Firmware)
+    }
+
+    async fn send_archive(
+        &self,
+        vm: VmId,
+        to: HostId,
+        snapshot: Option<String>,
+        archive: Vec<u8>,
+    ) -> Result<(), DisksError> {
+        let request = StoreFirmwareStateRequest {
+            vm: vm.to_string(),
+            primary: self.host.to_string(),
+            revision: self.with_view(|view| view.revision),
+            sent_at_ms: boottime_ms(),
+            snapshot,
+            archive,
+        };
+        let stored = self
+            .call_host(
+                to,
+                |mut client| async move { client.store_firmware_state(request).await },
+            )
+            .await;
+        stored
+            .map(drop)
+            .map_err(|error| DisksError::Peer(format!("cannot send the UEFI variables and TPM state: {error}")))
+    }
+
+    /// Returns once the replica has the current state on its disk.
+    pub(crate) async fn send_firmware_state(&self, vm: VmId, to: HostId) -> Result<(), DisksError> {
+        self.send_if_changed(vm, to, &mut FirmwareState::new()).await
+    }
+
+    async fn send_if_changed(&self, vm: VmId, to: HostId, sent: &mut FirmwareState) -> Result<(), DisksError> {
+        let state = self.firmware_state(vm, &self.spec(vm)?).await?;
+        if state != *sent {
+            // A request that fails may still arrive.
+            sent.clear();
+            self.send_archive(vm, to, None, encode_archive(state.clone())).await?;
+            *sent = state;
+        }
+        Ok(())
+    }
+
+    /// Sends every change to a replica, from when it is in sync until that fails.
+    pub(crate) async fn mirror_firmware_state(&self, vm: VmId, to: HostId) -> Result<Infallible, DisksError> {
+        let is_in_sync = |view: &ClusterView| {
+            ReplicaSet::for_vm(view, vm)?
+                .set_members_except(self.host)
+                .any(|(host, _)| host == to)
+                .then_some(())
+        };
+        self.store.wait_for(is_in_sync).await?;
+        let mut watch = self
+            .firmware_files(vm, &self.spec(vm)?)?
+            .run_io(|files| Ok(files.watch()))
+            .await?;
+        let mut sent = FirmwareState::new();
+        loop {
+            let deadline = Instant::now() + RETRY_TIMEOUT;
+            while let Err(error) = self.send_if_changed(vm, to, &mut sent).await {
+                if Instant::now() > deadline {
+                    return Err(error);
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+            watch.changed().await;
+        }
+    }
+
+    /// Saves the state for a snapshot. The inner result is that of the replicas.
+    pub(super) async fn snapshot_firmware(
+        &self,
+        vm: VmId,
+        job: OperationId,
+        replicas: &[HostId],
+    ) -> Result<Result<(), DisksError>, DisksError> {
+        let spec = self.spec(vm)?;
+        let state = self.firmware_state(vm, &spec).await?;
+        if state.is_empty() {
+            return Ok(Ok(()));
+        }
+        let archive = encode_archive(state);
+        let store = move |files: &FirmwareFiles| {
+            files
+                .store_archive(Some(&snapshots::tag(job)), &archive)
+                .map(|()| archive)
+        };
+        let archive = self.firmware_files(vm, &spec)?.run_io(store).await?;
+        let sent = replicas
+            .iter()
+            .map(|host| self.send_archive(vm, *host, Some(snapshots::tag(job)), archive.clone()));
+        Ok(futures::future::try_join_all(sent).await.map(drop))
+    }
+
+    pub(crate) async fn send_firmware_snapshots(&self, vm: VmId, spec: &VmSpec, to: HostId) -> Result<(), DisksError> {
+        for (tag, path) in self
+            .firmware_files(vm, spec)?
+            .run_io(FirmwareFiles::list_snapshots)
+            .await?
+        {
+            self.send_archive(vm, to, Some(tag), tokio::fs::read(path).await?)
+                .await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove_unused_firmware_snapshots(&self, vm: VmId, spec: &VmSpec) -> Result<(), DisksError> {
+        let Ok(files) = self.firmware_files(vm, spec) else {
+            return Ok(());
+        };
+        let mut unused = files.run_io(FirmwareFiles::list_snapshots).await?;
+        // After listing them: this host knows a job before it stores its archive.
+        let kept = self.with_view(|view| snapshots::kept_tags(view, vm));
+        unused.retain(|tag, _| !kept.contains(tag));
+        Ok(files
+            .run_io(move |_| unused.values().try_for_each(|path| layers::remove_if_exists(path)))
+            .await?)
+    }
+
+    /// Flushes every change of a running VM, so that a power cut does not lose it. Runs until it is dropped.
+    pub(super) async fn flush_firmware_loop(&self) {
+        let mut tasks = BTreeMap::new();
+        loop {
+            let machines = self.machines.lock().clone();
+            tasks.retain(|(vm, attempt), _| {
+                machines
+                    .get(vm)
+                    .is_some_and(|machine| machine.key().attempt == *attempt)
+            });
+            for (vm, machine) in machines {
+                let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
+                if spec.has_firmware_state()
+                    && let Ok(files) = self.firmware_files(vm, &spec)
+                {
+                    tasks
+                        .entry((vm, machine.key().attempt))
+                        .or_insert_with(|| AbortOnDropHandle::new(task::spawn(flush_changes(vm, files))));
+                }
+            }
+            sleep(NEW_VMS_INTERVAL).await;
+        }
+    }
+}
+
+async fn flush_changes(vm: VmId, files: FirmwareFiles) {
+    let Ok(mut watch) = files.run_io(|files| Ok(files.watch())).await else {
+        return;
+    };
+    loop {
+        // The VM's first disk is in the same pool, and its errors are in the status.
+        while let Err(error) = files.run_io(FirmwareFiles::flush).await {
+            tracing::warn!(%vm, error = %error_chain(&error), "failed to flush the firmware state");
+            sleep(RETRY_TIMEOUT).await;
+        }
+        watch.changed().await;
+    }
+}
