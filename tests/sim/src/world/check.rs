@@ -66,6 +66,8 @@ pub struct InvariantChecker {
     pub heartbeats: BTreeMap<HostId, u64>,
     /// The start and end times of servers that have ended.
     pub server_lifetimes: Vec<(u64, u64)>,
+    /// The transaction being committed is from an earlier term, so another process may have decided it.
+    pub is_old_proposal: bool,
 }
 
 impl World {

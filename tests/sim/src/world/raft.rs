@@ -151,7 +151,9 @@ impl World {
             };
             if self.setup.delays.random && self.rng.percent_chance(50) {
                 self.log_detail(|| format!("the new leader commits what the old one took: {}", proposal.txn.label));
+                self.checker.is_old_proposal = true;
                 self.commit_now(leader, &proposal.txn);
+                self.checker.is_old_proposal = false;
             }
         }
     }

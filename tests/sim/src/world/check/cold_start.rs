@@ -26,6 +26,9 @@ impl World {
         let (Some(server), Some(last)) = (&self.sites[site].server, self.checker.heartbeats.get(&host).copied()) else {
             return;
         };
+        if self.checker.is_old_proposal {
+            return;
+        }
         let waited_ms = self.now_ms - server.began_ms;
         if self.store.leader != Some(site) || waited_ms >= self.sites[site].clock.to_real_ms(BOOT_GRACE_MS) {
             return;
