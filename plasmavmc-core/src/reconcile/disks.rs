@@ -5,11 +5,12 @@
 //!
 //! Must never: start a VM with volumes that its status does not list; remove any while something of the VM may run.
 
-use plasmavmc_types::{Operation, OperationKind, VmStatus};
+use plasmavmc_types::{Operation, OperationKind, ReplicaRecord, VmStatus};
 
 use super::context::PlacedVm;
 use super::input::LaunchFailureKind;
 use super::{HostAction, WriteKind};
+use crate::stored::{Entry, Key};
 use crate::transaction::MAX_OPERATIONS_PER_TXN;
 use crate::view::Stored;
 use crate::vms::visible::is_confirmed_stopped;
@@ -22,7 +23,23 @@ pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction>
         return None;
     }
     let next = placed.edit_status(|fields| fields.volumes.clone_from(volumes))?;
-    Some(placed.report_status(placed.transaction(), next))
+    let mut write = placed.transaction();
+    // The start resyncs, because a replica may still have the file of a deleted volume with the same name.
+    if let Some(record) = &placed.context.vm.stored.replicas
+        && record.value.clean
+        && !volumes.is_subset(&status.volumes)
+    {
+        let vm = placed.context.id;
+        let unclean = ReplicaRecord {
+            clean: false,
+            epoch: record.value.epoch.next()?,
+            ..record.value.clone()
+        };
+        write = write
+            .expect(Key::Replicas(vm), record.revision)
+            .put(Entry::Replicas(vm, unclean));
+    }
+    Some(placed.report_status(write, next))
 }
 
 /// Reports in the delete operations of a VM why its volumes still exist.

@@ -89,6 +89,11 @@ impl<'a> ReplicaSet<'a> {
         self.record.map(VmRecord::spec)
     }
 
+    /// See [`record::created_spec`].
+    pub fn created_spec(&self) -> Option<VmSpec> {
+        record::created_spec(self.view.vms.get(&self.vm)?)
+    }
+
     /// The desired number of replicas.
     fn desired_count(&self) -> usize {
         self.spec().map_or(MIN_REPLICAS, |spec| spec.replicas as usize)

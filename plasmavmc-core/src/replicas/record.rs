@@ -2,14 +2,17 @@
 //!
 //! Must never: remove the record while another host has files that it names.
 
+use std::collections::BTreeSet;
+
 use plasmavmc_types::{
-    BootId, Disk, HostId, PoolName, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, VmId, VmSpec,
+    BootId, Disk, HostId, PoolName, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, VmId, VmSpec, Volume,
 };
 
 use super::ReplicaSet;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
+use crate::vms::devices::{DeviceChange, SpecDiff};
 use crate::vms::visible::is_off;
 
 /// The first record of a VM on this host, and the id of its only replica. `live`: its QEMU is running; otherwise it is
@@ -108,13 +111,13 @@ fn with_resync(
     Some(next)
 }
 
-/// Whether the VM is off and has all of its disks, so that they can be sent without QEMU.
+/// Whether the VM is off and has disks, so that they can be sent without QEMU.
 pub fn is_at_rest(vm: &VmView) -> bool {
     let has_disks = vm
         .record
         .as_ref()
         .zip(vm.status.as_ref())
-        .is_some_and(|(record, status)| record.value.spec().own_volumes().is_subset(&status.value.volumes));
+        .is_some_and(|(record, status)| !record.value.spec().own_volumes().is_disjoint(&status.value.volumes));
     let points = vm.restore_points.as_ref().map(|points| &points.value);
     is_off(vm) && has_disks && points.is_none_or(|points| points.replacing.or(points.stopped_by).is_none())
 }
@@ -162,11 +165,53 @@ pub fn have_same_files(old: &VmSpec, new: &VmSpec) -> bool {
             Disk {
                 size_mb: disk.size_mb,
                 aio: disk.aio,
+                bus: disk.bus,
+                serial: disk.serial.clone(),
                 ..changed.clone().with_limits_of(disk)
             } == *disk
         })
     };
     old.writable_disks().all(is_kept) && old.writable_disks().count() == new.writable_disks().count()
+}
+
+/// The spec of a VM without the disks that are not created yet. These are the disks that its replicas have.
+pub fn created_spec(vm: &VmView) -> Option<VmSpec> {
+    let spec = vm.record.as_ref()?.value.spec();
+    let created = vm.status.as_ref().map(|status| &status.value.volumes);
+    // The primary of a deleted VM empties the list before the replicas have removed their files.
+    let Some(created) = created.filter(|created| !created.is_disjoint(&spec.own_volumes())) else {
+        return Some(spec.clone());
+    };
+    with_only_disks(spec, |disk| {
+        disk.own_volume().is_none_or(|volume| created.contains(&volume))
+    })
+}
+
+fn with_only_disks(spec: &VmSpec, is_kept: impl Fn(&Disk) -> bool) -> Option<VmSpec> {
+    spec.edit(|fields| {
+        fields.disks.retain(is_kept);
+        fields.boot_order.clear();
+    })
+    .ok()
+}
+
+/// The volumes that were removed from a VM, and not deleted yet.
+pub fn detached_volumes(view: &ClusterView, vm: VmId) -> BTreeSet<Volume> {
+    let known = view
+        .vms
+        .get(&vm)
+        .and_then(|vm| vm.record.as_ref().zip(vm.status.as_ref()));
+    known
+        .map(|(record, status)| &status.value.volumes - &record.value.spec().own_volumes())
+        .unwrap_or_default()
+}
+
+/// Whether a new disk waits to be plugged in. The replicas leave the set first, because QEMU would not write it to them.
+pub fn has_disk_to_add(runs: &VmSpec, created: &VmSpec) -> bool {
+    let changes = SpecDiff::between(runs, created).live;
+    created
+        .writable_disks()
+        .any(|disk| changes.contains(&DeviceChange::AddDisk(disk.name.clone())))
 }
 
 /// A disk whose desired size exceeds its size in the running QEMU.
@@ -178,7 +223,7 @@ pub fn disk_to_grow<'a>(runs: &VmSpec, desired: &'a VmSpec) -> Option<&'a Disk> 
     desired.writable_disks().find(is_larger)
 }
 
-/// Why the VM's disks cannot change to this specification now: both replicas would have to change at once.
+/// Why the VM's disks cannot change to this specification now.
 pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<String> {
     let known = view.vms.get(&vm)?;
     let old = known.record.as_ref()?.value.spec();
@@ -186,10 +231,11 @@ pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<S
         return None;
     }
     let name = &old.name;
-    if old.is_replicated() && known.status.is_some() {
+    if let Some(status) = known.status.as_ref().filter(|_| old.is_replicated()) {
+        let what = unsupported_disk_change(&created_spec(known)?, new, &status.value.volumes)?;
         return Some(format!(
-            "are replicated and can only be grown: set the replicas of VM {name} to 1, make this \
-             change, then set them to 2 again. The VM keeps running"
+            "are replicated: to {what}, set the replicas of VM {name} to 1, make this change, then set them to 2 again. \
+             The VM keeps running"
         ));
     }
     let known = ReplicaSet::for_vm(view, vm)?;
@@ -203,4 +249,20 @@ pub fn check_disk_change(view: &ClusterView, vm: VmId, new: &VmSpec) -> Option<S
     Some(format!(
         "cannot change until host {waits_for} has removed the replica: try again in a moment, or when this host is back"
     ))
+}
+
+/// A replica can follow if disks are removed, or empty ones are added.
+fn unsupported_disk_change(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Option<&'static str> {
+    let has = |spec: &VmSpec, disk: &Disk| spec.disks.iter().any(|other| other.name == disk.name);
+    let has_data =
+        |disk: &Disk| disk.kept_from.is_some() || disk.own_volume().is_none_or(|volume| created.contains(&volume));
+    if old.writable_disks().next().is_some_and(|first| !has(new, first)) {
+        Some("remove the first disk")
+    } else if new.writable_disks().any(|disk| !has(old, disk) && has_data(disk)) {
+        Some("attach an existing volume")
+    } else {
+        let kept = with_only_disks(old, |disk| has(new, disk)).zip(with_only_disks(new, |disk| has(old, disk)));
+        kept.is_none_or(|(old, new)| !have_same_files(&old, &new))
+            .then_some("change the location or the settings of a disk")
+    }
 }

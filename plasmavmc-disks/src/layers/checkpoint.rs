@@ -56,7 +56,7 @@ impl DiskManager {
         vm: VmId,
         mut is_base: impl FnMut(OperationId) -> bool,
     ) -> Result<(u64, usize), DisksError> {
-        let spec = self.spec(vm)?;
+        let spec = self.created_spec(vm)?;
         let paths = self.vm_paths(vm, &spec).await?;
         let trusted = self.trusted_seals(vm);
         let (mut bytes, mut longest) = (0, 0);

@@ -23,6 +23,7 @@ mod stage;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::backups::rejection_error;
 use plasmavmc_core::code::Code;
+use plasmavmc_core::replicas::record;
 use plasmavmc_core::snapshots::{restore_points, seals::TrustedSeals, tree::LayerTree};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
@@ -212,6 +213,11 @@ impl DiskManager {
 
     fn spec(&self, vm: VmId) -> Result<VmSpec, DisksError> {
         self.with_view(|view| vm_spec(view, vm))
+    }
+
+    fn created_spec(&self, vm: VmId) -> Result<VmSpec, DisksError> {
+        self.with_view(|view| record::created_spec(view.vms.get(&vm)?))
+            .ok_or(DisksError::VmInTransition)
     }
 
     /// Fails unless the pools of the VM are mounted and answer.

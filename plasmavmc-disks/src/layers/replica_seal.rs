@@ -84,14 +84,22 @@ impl DiskManager {
             .await?
             .iter()
             .any(|export| export.path == volume);
-        let Some(meta_dir) = replica_meta_dir(self.context.pools(), vm, spec).filter(|_| is_open) else {
+        if !is_open {
             return Ok(None);
-        };
+        }
         Ok(Some(LayerChain {
-            qmp: replicas::monitor(&meta_dir, disk).await?,
+            qmp: replicas::monitor(&self.replica_meta_dir(vm, spec).await?, disk).await?,
             disk: replicas::for_daemon(disk),
             volume,
         }))
+    }
+
+    pub(super) async fn replica_meta_dir(&self, vm: VmId, spec: &VmSpec) -> Result<std::path::PathBuf, DisksError> {
+        let pools = std::sync::Arc::clone(&self.context.pools);
+        let spec = spec.clone();
+        blocking_io(move || Ok(replica_meta_dir(&pools, vm, &spec)))
+            .await?
+            .ok_or(DisksError::VmInTransition)
     }
 
     /// Serves the requests of the primary.
@@ -127,7 +135,7 @@ impl DiskManager {
             set.replicas.value.moving.is_none().then_some(set.replicas.value.clean)
         });
         let is_clean = is_clean.ok_or(DisksError::VmInTransition)?;
-        let spec = self.spec(vm)?;
+        let spec = self.created_spec(vm)?;
         let paths = self.vm_paths(vm, &spec).await?;
         let qemu_img = &self.context.qemu_img;
         let mut chains = Vec::new();

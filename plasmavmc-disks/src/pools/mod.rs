@@ -317,9 +317,20 @@ pub fn replica_meta_name(vm: VmId) -> String {
     format!(".copy.{vm}")
 }
 
-/// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons.
+/// The directory with the metadata of this host's replica, and the monitor sockets of its storage daemons. It stays in
+/// its pool when disks are added and removed. May hang with the storage.
 pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
-    Some(pools.directory(spec.own_pools().first()?)?.join(replica_meta_name(vm)))
+    let own = spec.own_pools();
+    let path = |pool: &PoolName| Some(pools.directory(pool)?.join(replica_meta_name(vm)));
+    let local = pools
+        .locations()
+        .map(|(pool, _)| pool)
+        .filter(|pool| pools.shared().all(|(shared, _)| shared != *pool));
+    own.iter()
+        .chain(local)
+        .filter_map(path)
+        .find(|path| path.exists())
+        .or_else(|| path(own.first()?))
 }
 
 #[cfg(test)]

@@ -2,20 +2,20 @@
 //!
 //! ```text
 //!   <pool>/<volume>.<vm id>        the same names as on the VM's host
-//!   <pool>/.copy.<vm id>/id        in the first of the pools: which copy of which host these files are
+//!   <pool>/.copy.<vm id>/id        in one of the pools: which copy of which host these files are
 //!   <pool>/.copy.<vm id>/keys.psk  the key of the current export
 //!   <pool>/.copy.<vm id>/switch    the tag of the resync whose files are replacing the volumes
 //! ```
 //! Must never: touch files that another host uses under the same path.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
@@ -30,8 +30,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::{ExportRequest, KeeperDeps, KeeperError, run_blocking};
 use crate::context::StorageError;
 use crate::firmware::FirmwareFiles;
+use crate::layers::DisksError;
 use crate::pools::identity::{PoolError, replace_synced};
-use crate::pools::replica_meta_name;
+use crate::pools::replica_meta_dir;
 
 const ID_FILE: &str = "id";
 /// The ID for files that are not a complete replica of this host. No replica has it.
@@ -42,6 +43,8 @@ const SWITCH_FILE: &str = "switch";
 struct ReplicaIdFile {
     host: HostId,
     copy: ReplicaEpoch,
+    /// Tells a disk that was added to the VM from one whose file is lost. `None`: all disks.
+    volumes: Option<BTreeSet<Volume>>,
 }
 
 /// Where the replica is, or would be.
@@ -80,7 +83,7 @@ impl ReplicaFiles {
                     images: pools.resolve_paths(vm, &spec, &volumes),
                     ..VmResources::default()
                 },
-                meta_dir: pools.mounted_dir(pool)?.join(replica_meta_name(vm)),
+                meta_dir: replica_meta_dir(pools, vm, &spec).ok_or(io::Error::from(io::ErrorKind::NotFound))?,
                 pool: pool.clone(),
                 vm,
                 spec,
@@ -103,13 +106,17 @@ impl ReplicaFiles {
         self.run_blocking(move |files| {
             let found = files.paths.iter().map(|path| path.try_exists());
             let found = found.collect::<io::Result<Vec<bool>>>()?;
-            let identity: Option<ReplicaIdFile> = match fs::read(files.meta_dir.join(ID_FILE)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-                read => serde_json::from_slice(&read?).ok(),
-            };
+            let identity = files.read_id_file()?;
+            let listed = identity.as_ref().and_then(|identity| identity.volumes.as_ref());
+            let is_whole = files
+                .spec
+                .own_volumes()
+                .iter()
+                .zip(&found)
+                .all(|(volume, exists)| *exists || listed.is_some_and(|listed| !listed.contains(volume)));
             match identity {
                 Some(identity) if others.contains(&identity.host) => Err(KeeperError::SamePool(files.pool.clone())),
-                Some(identity) if identity.host == files.deps.host && !found.contains(&false) => {
+                Some(identity) if identity.host == files.deps.host && is_whole && found.contains(&true) => {
                     files.finish_switch()?;
                     Ok(Some(identity.copy))
                 }
@@ -119,12 +126,79 @@ impl ReplicaFiles {
         .await
     }
 
+    fn read_id_file(&self) -> Result<Option<ReplicaIdFile>, KeeperError> {
+        match fs::read(self.meta_dir.join(ID_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            read => Ok(serde_json::from_slice(&read?).ok()),
+        }
+    }
+
+    /// Creates the disks that were added to the VM. They are empty on the primary, too, while this replica is in sync.
+    pub async fn follow_disk_changes(&self) -> Result<(), KeeperError> {
+        let Some(id) = self.id_with_other_disks().await? else {
+            return Ok(());
+        };
+        let context = &self.deps.context;
+        for disk in Vec::from_iter(self.spec.writable_disks()) {
+            let (path, _) = self
+                .placed
+                .resolve_image("disk", &disk.location)
+                .map_err(DisksError::from)?;
+            if !tokio::fs::try_exists(path).await? {
+                context.ensure_images(&self.spec).await?;
+                replicas::create(&context.qemu_img, disk, &self.placed)
+                    .await
+                    .map_err(StorageError::from)?;
+            }
+        }
+        self.write_id(id).await
+    }
+
+    async fn id_with_other_disks(&self) -> Result<Option<ReplicaEpoch>, KeeperError> {
+        let identity = self.run_blocking(Self::read_id_file).await?;
+        Ok(identity
+            .filter(|it| it.host == self.deps.host && it.volumes != Some(self.spec.own_volumes()))
+            .map(|it| it.copy))
+    }
+
+    /// The files of this host that were removed from the VM and not deleted, by the description of their volume.
+    pub async fn detached_files(&self) -> Result<BTreeMap<String, PathBuf>, KeeperError> {
+        self.run_blocking(|files| {
+            let volumes = files.deps.cache.read(|view| record::detached_volumes(view, files.vm));
+            let pools = files.deps.context.pools();
+            let find = |volume: Volume| {
+                let path = pools.mounted_dir(&volume.pool).ok()?.join(volume.file_name(files.vm));
+                let is_local = pools.shared().all(|(shared, _)| *shared != volume.pool);
+                (is_local && path.exists()).then(|| (volume.to_string(), path))
+            };
+            Ok(volumes.into_iter().filter_map(find).collect())
+        })
+        .await
+    }
+
+    /// Removes this host's copies of detached volumes that the primary has. They may lack the last writes.
+    pub async fn remove_detached(&self, on_primary: &[String]) -> Result<(), KeeperError> {
+        let mut stale = self.detached_files().await?;
+        stale.retain(|volume, _| on_primary.contains(volume));
+        run_blocking(move || {
+            Ok(stale
+                .values()
+                .try_for_each(|path| layers::remove_if_exists(path).and_then(|()| layers::remove_all(path)))?)
+        })
+        .await
+    }
+
     /// Records that the present files belong to this replica.
     pub async fn write_id(&self, replica_id: ReplicaEpoch) -> Result<(), KeeperError> {
         self.run_blocking(move |files| {
             fs::create_dir_all(&files.meta_dir)?;
             let host = files.deps.host;
-            let identity = serde_json::to_vec(&ReplicaIdFile { host, copy: replica_id }).map_err(io::Error::from)?;
+            let identity = serde_json::to_vec(&ReplicaIdFile {
+                host,
+                copy: replica_id,
+                volumes: Some(files.spec.own_volumes()),
+            })
+            .map_err(io::Error::from)?;
             replace_synced(&files.meta_dir.join(ID_FILE), &identity)?;
             files.sync_directories()
         })
@@ -316,7 +390,13 @@ pub(super) async fn take_over(deps: Arc<KeeperDeps>, vm: VmId, spec: Arc<VmSpec>
     let attempt = || async {
         let files = ReplicaFiles::find(&deps, vm, spec.as_ref().clone()).await?;
         // A live migration has brought a newer state.
-        files.run_blocking(|files| Ok(files.firmware.discard_received()?)).await
+        files
+            .run_blocking(|files| Ok(files.firmware.discard_received()?))
+            .await?;
+        match files.id_with_other_disks().await? {
+            Some(id) => files.write_id(id).await,
+            None => Ok(()),
+        }
     };
     // The host reports a pool that fails.
     while attempt().await.is_err() {

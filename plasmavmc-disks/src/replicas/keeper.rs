@@ -61,6 +61,8 @@ pub(super) struct Keeper {
     flushed_at: Option<ReplicaEpoch>,
     /// The position of the last firmware state in the order of requests.
     firmware_version: (u64, u64),
+    /// The replicas still have that disk open. A resync closes and removes it.
+    has_unplugged_disk: bool,
 }
 
 /// What a step has found in the pools. Nothing is looked at while QEMU runs: its replicas must not wait for a disk.
@@ -86,6 +88,7 @@ impl Keeper {
             is_commit_known: false,
             flushed_at: None,
             firmware_version: (0, 0),
+            has_unplugged_disk: false,
         }
     }
 
@@ -157,8 +160,7 @@ impl Keeper {
         let spec = self.deps.cache.read(|view| {
             ReplicaSet::for_vm(view, self.vm)
                 .filter(|set| set.replicates(sender, self.deps.host))?
-                .spec()
-                .cloned()
+                .created_spec()
         });
         let spec = spec.ok_or_else(|| KeeperError::Peer("the VM or its replica has moved".to_owned()))?;
         let version = (request.revision, request.sent_at_ms);
@@ -254,6 +256,7 @@ impl Keeper {
         let is_stale =
             |running: &mut PrimaryReplicator| replica_set.is_none() || !running.matches_machine(machine.as_ref());
         if let Some(running) = self.primary.take_if(is_stale) {
+            self.has_unplugged_disk = running.has_unplugged_disk();
             running.close().await;
         }
         let is_primary = replica_set.is_some_and(|set| set.primary() == self.deps.host && !set.is_deleted());
@@ -302,7 +305,7 @@ impl Keeper {
             replica_id: None,
             disk: PoolDiskState::Unchanged,
         };
-        let Some(spec) = replica_set.spec().filter(|_| !has_qemu) else {
+        let Some(spec) = replica_set.created_spec().filter(|_| !has_qemu) else {
             return Ok(found);
         };
         let others = replica_set.replicas.value.replicas.keys().copied();
@@ -310,7 +313,9 @@ impl Keeper {
         let inspected = async {
             let files = ReplicaFiles::find(&self.deps, self.vm, spec.clone()).await?;
             let id = files.read_id(others).await?;
-            if !replica_set.is_deleted() {
+            let own = replica_set.replica(self.deps.host).filter(|own| !own.is_surplus);
+            if !replica_set.is_deleted() && own.is_some_and(|own| Some(own.id) == id) {
+                files.follow_disk_changes().await?;
                 files.firmware.run_io(FirmwareFiles::install_received).await?;
             }
             Ok((id, files))
@@ -380,8 +385,8 @@ impl Keeper {
             None => self.pending_start.is_some() || view.vms.get(&self.vm).is_some_and(record::is_at_rest),
         };
         let stored = view.vms.get(&self.vm).filter(|vm| record::is_required(vm));
-        let spec = stored.and_then(|vm| Some(vm.record.as_ref()?.value.spec()));
-        let Some(spec) = spec.filter(is_due) else {
+        let spec = stored.and_then(record::created_spec);
+        let Some(spec) = spec.as_ref().filter(is_due) else {
             self.allow_start(false);
             return Ok(false);
         };
@@ -516,7 +521,9 @@ impl Keeper {
             .or_else(|| primary::next_action(&inputs))
         {
             Some(primary::PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),
-            Some(primary::PrimaryAction::StartResync { commit, to, export }) if let Some(spec) = replica_set.spec() => {
+            Some(primary::PrimaryAction::StartResync { commit, to, export })
+                if let Some(spec) = &replica_set.created_spec() =>
+            {
                 self.commit(*commit).await?;
                 let target = ResyncTarget::new(&self.deps, replica_set, spec, to, export)?;
                 self.offline_joins.begin(&self.shared, replica_set, target, None);
@@ -561,6 +568,9 @@ impl Keeper {
             Some(running) => running,
             None => PrimaryReplicator::connect(&self.deps, &self.shared, replica_set, machine).await?,
         };
+        if std::mem::take(&mut self.has_unplugged_disk) {
+            running.drop_members();
+        }
         let stepped = self
             .reconcile_primary(&mut running, replica_set, heartbeat_ages, boot)
             .await;

@@ -145,6 +145,7 @@ struct ExportRequest {
 
     key: ReplicaKey,
     sizes_mb: BTreeMap<String, u64>,
+    detached_volumes: Vec<String>,
     /// The further requests of a resync. `None`: the replica is in sync.
     resync: Option<Box<Streaming<SyncReplicaRequest>>>,
     responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
@@ -335,7 +336,7 @@ impl Keepers {
         let spec = self
             .deps
             .cache
-            .read(|view| ReplicaSet::for_vm(view, vm)?.spec().cloned());
+            .read(|view| ReplicaSet::for_vm(view, vm)?.created_spec());
         let Some(spec) = spec else { return Ok(None) };
         let found = async {
             self.stamps.increment_all(&spec).await?;
@@ -375,6 +376,7 @@ impl Keepers {
 
             key: ReplicaKey(key),
             sizes_mb: request.sizes_mb,
+            detached_volumes: request.detached_volumes,
             resync: resync.map(Box::new),
             responses,
         };

@@ -51,6 +51,8 @@ pub(super) struct PrimaryReplicator {
     spec: Arc<VmSpec>,
     /// A disk that could not grow to this size, and why. This must not keep the replica from rejoining.
     failed_resize: Option<(Disk, String)>,
+    /// QEMU's disks are not those that a replica would open.
+    has_pending_disks: bool,
     stall_timeout: Duration,
     members: BTreeMap<HostId, AttachedReplica>,
     pub joins: Joins,
@@ -107,6 +109,7 @@ impl PrimaryReplicator {
             ),
             spec,
             failed_resize: None,
+            has_pending_disks: false,
             stall_timeout: Duration::from_millis(MAX_MISSED_HEARTBEATS * replica_set.view.timings().heartbeat_ms),
             members: BTreeMap::new(),
             joins: Joins::default(),
@@ -151,10 +154,21 @@ impl PrimaryReplicator {
 
     /// Whether this is still about that machine and its disks. Otherwise the keeper connects anew.
     pub fn matches_machine(&self, machine: Option<&Machine>) -> bool {
-        let has_grown = record::disk_to_grow(&self.spec, &self.machine.state().borrow().spec).is_some();
+        let now = Arc::clone(&self.machine.state().borrow().spec);
+        let has_same_disks =
+            record::have_same_files(&self.spec, &now) && record::disk_to_grow(&self.spec, &now).is_none();
         machine.is_some_and(|machine| machine.key() == self.machine.key())
             && !self.replication.is_closed()
-            && !has_grown
+            && has_same_disks
+    }
+
+    pub fn has_unplugged_disk(&self) -> bool {
+        self.machine.state().borrow().spec.writable_disks().count() < self.spec.writable_disks().count()
+    }
+
+    /// Lets all replicas leave the set, and resync.
+    pub fn drop_members(&mut self) {
+        self.members.values_mut().for_each(|member| member.watch = None);
     }
 
     pub fn has_taken_over_files(&self) -> bool {
@@ -171,6 +185,12 @@ impl PrimaryReplicator {
     }
 
     pub fn failure_message(&self) -> Option<String> {
+        if self.has_pending_disks && self.members.is_empty() {
+            return Some(
+                "the replica syncs once a disk has been added or removed: if that is pending, restart the VM"
+                    .to_owned(),
+            );
+        }
         self.joins
             .failure_message()
             .or_else(|| self.failed_resize.as_ref().map(|(_, why)| why.clone()))
@@ -209,7 +229,9 @@ impl PrimaryReplicator {
     }
 
     fn can_join(&self, replica_set: &ReplicaSet<'_>) -> bool {
-        can_pause_guest(&self.machine.state().borrow()) && self.disk_to_grow(replica_set).is_none()
+        can_pause_guest(&self.machine.state().borrow())
+            && !self.has_pending_disks
+            && self.disk_to_grow(replica_set).is_none()
     }
 
     /// Starts the checkpoint before a migration, and returns whether it has ended.
@@ -242,7 +264,7 @@ impl PrimaryReplicator {
         };
         self.end_join(None);
         if !self.members.is_empty() {
-            self.members.values_mut().for_each(|member| member.watch = None);
+            self.drop_members();
             return Ok(true);
         }
         self.clean_up_detached().await?;
@@ -267,6 +289,13 @@ impl PrimaryReplicator {
     }
 
     pub fn observe_qemu(&mut self, replica_set: &ReplicaSet<'_>) -> primary::PrimaryQemu {
+        if let Some(created) = replica_set.created_spec() {
+            self.has_pending_disks = !record::have_same_files(&self.spec, &created);
+            if record::has_disk_to_add(&self.spec, &created) {
+                self.drop_members();
+                self.end_join(None);
+            }
+        }
         self.update_join(replica_set);
         self.migration_checkpoint
             .take_if(|_| replica_set.destination().is_none());
@@ -400,7 +429,7 @@ impl PrimaryReplicator {
 
     fn on_change_failed(&mut self, error: KeeperError) -> KeeperError {
         self.is_change_incomplete = true;
-        self.members.values_mut().for_each(|member| member.watch = None);
+        self.drop_members();
         self.end_join(Some(&error_chain(&error)));
         error
     }

@@ -303,6 +303,7 @@ impl LayerReceiver {
             tokio::fs::File::open(path).await?.sync_all().await?;
         }
         self.files.switch_to(&self.tag).await?;
+        self.files.remove_detached(&self.request.detached_volumes).await?;
         // An overlay that allocates single sectors needs more flushes than an ordinary one.
         for chain in &chains {
             seal_chain(chain, &self.manager.context.qemu_img, &self.tag).await?;

@@ -124,6 +124,7 @@ impl ResyncTarget {
             export: self.export.get(),
             revision: self.deps.cache.read(|view| view.revision),
             key: self.key.0.to_vec(),
+            detached_volumes: Vec::new(),
             sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
         }
     }
@@ -182,7 +183,11 @@ impl ResyncTarget {
         }
         // If it cannot be read, the guest is not paused for nothing.
         disks.firmware_state(self.vm, &self.spec).await?;
-        let step = Some(Step::Open(self.open_request()));
+        let files = super::files::ReplicaFiles::find(&self.deps, self.vm, self.spec.clone()).await?;
+        let step = Some(Step::Open(OpenReplicaRequest {
+            detached_volumes: files.detached_files().await?.into_keys().collect(),
+            ..self.open_request()
+        }));
         let mut stream = PeerStream::open(
             disks,
             self.host,

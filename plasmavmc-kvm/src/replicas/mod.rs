@@ -38,6 +38,7 @@ use crate::qmp::{ConnectError, Qmp, QmpError, connect_oob};
 use graph::BlockGraph;
 
 pub use key::ReplicaKey;
+pub(crate) use replica::replication_nodes;
 pub use replica::{ReplicaEndpoint, ReplicaName, failing_node};
 
 #[derive(Debug, thiserror::Error)]

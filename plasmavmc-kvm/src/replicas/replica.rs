@@ -125,6 +125,15 @@ pub(super) fn placeholder_node(replica_node: &str) -> String {
     replica_node.replacen('r', "x", 1)
 }
 
+/// The quorum node of a disk, and then those of these nodes that are its replicas.
+pub(crate) fn replication_nodes<'a>(disk: &Disk, nodes: impl Iterator<Item = &'a str>) -> Vec<String> {
+    let key = node_key(&disk.name);
+    let replicas = nodes.filter(|node| is_replica(node) && node.split_once('-').is_some_and(|(_, of)| of == key));
+    std::iter::once(quorum_node(disk))
+        .chain(replicas.map(str::to_owned))
+        .collect()
+}
+
 pub(super) fn is_replica(node: &str) -> bool {
     node.starts_with('r')
 }

@@ -7,6 +7,7 @@ use plasmavmc_types::{HostId, Replica, ReplicaState};
 
 use super::super::{mark_out_of_sync, record};
 use super::{GuestRunState, PrimaryAction, PrimaryInput, PrimaryQemu, Resync, ResyncPhase};
+use crate::stored::Key;
 
 /// Marks a replica as out of sync if it may miss writes from now on.
 pub(super) fn evict_stale_replica(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
@@ -72,7 +73,12 @@ fn mark_in_sync(input: &PrimaryInput<'_>, host: HostId, entry: &Replica) -> Opti
     next.replicas.insert(host, entered);
     // An offline resync leaves these two replicas identical and flushed.
     next.clean |= !next.live && input.set.set_members_except(input.host).next().is_none();
-    input.commit_action(next)
+    // A disk that was created since may already be plugged in.
+    let status = Key::Status(input.set.vm);
+    let write = input
+        .record_transaction(next)
+        .expect(status.clone(), input.set.view.revision_of(&status));
+    Some(PrimaryAction::Commit(Box::new(write)))
 }
 
 /// Resyncs one replica at a time, preferring the one in progress.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use plasmavmc_core::reconcile::{HostAction, HostSnapshot, LaunchFailure, LaunchFailureKind, MachineActivity};
+use plasmavmc_core::vms::devices::{DeviceChange, SpecDiff};
 use plasmavmc_disks::pools::storage;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{AttemptId, VmId, VmStatus, Volume};
@@ -16,10 +17,14 @@ use crate::agent::prepare::StartAttempt;
 impl VmManager {
     pub(super) fn create_disks(&mut self, mut start: StartAttempt, status: &VmStatus) {
         let (vm, attempt, generation) = (start.id, start.attempt, start.generation);
-        let runs = self.find_machine(vm, attempt).is_some();
-        if runs {
-            // The running QEMU already has the others.
-            match start.with_only_disks(|disk| start.is_new_volume(disk)) {
+        let machine = self.find_machine(vm, attempt);
+        let runs = machine.is_some();
+        if let Some(machine) = machine {
+            // QEMU already has the other disks, or gets them at its next start.
+            let changes = SpecDiff::between(&machine.state().borrow().spec, &start.spec).live;
+            match start.with_only_disks(|disk| {
+                start.is_new_volume(disk) && changes.contains(&DeviceChange::AddDisk(disk.name.clone()))
+            }) {
                 Ok(only_new) => start = only_new,
                 Err(error) => tracing::warn!(%vm, %error, "cannot determine which disks are new"),
             }

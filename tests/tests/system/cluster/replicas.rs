@@ -358,9 +358,9 @@ mod slow {
             let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
             client.until_vm(&id, "it to grow", PROTECTED_TIMEOUT, has_grown).await?;
 
-            // Other changes of its disks wait until it has one copy.
+            // A change that the replica cannot follow waits until it has one copy.
             let add = "vm update db --disk pool=default,size=8M";
-            let (is_done, said) = typed(cluster, owner, add).await?;
+            let (is_done, said) = typed(cluster, owner, "vm update db --set disks[0].cache=writethrough").await?;
             ensure!(!is_done && said.contains("set the replicas of VM"), "{said}");
             ensure!(typed(cluster, owner, "vm update db --ha auto --replicas 1").await?.0);
             let is_plain = |seen: &Vm| seen.replication.is_none() && seen.state() == State::Running;
