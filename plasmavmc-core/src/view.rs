@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Environment, Epoch, Heartbeat, HostId,
-    HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network, NetworkAddress,
-    NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps, ReplicaRecord, RequestId,
-    RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, Environment, Epoch, Heartbeat,
+    HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network,
+    NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps,
+    ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber,
+    VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -84,6 +85,10 @@ impl VmView {
     pub fn migration_to(&self, host: HostId) -> Option<&Stored<Migration>> {
         self.current_migration()
             .filter(|migration| migration.value.to.placement.host == host)
+    }
+
+    pub fn disk_copy(&self) -> Option<&DiskCopy> {
+        self.restore_points.as_ref()?.value.disk_copy.as_ref()
     }
 
     /// Whether a migration has given the VM to its host, and the guest may not execute there yet.

@@ -61,7 +61,8 @@ pub use operations::{
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{
-    BackupFailure, BackupState, BootTestedBackup, Consistency, LastBackup, ReplacedDisks, RestorePoints, Snapshot,
+    BackupFailure, BackupState, BootTestedBackup, Consistency, DiskCopy, LastBackup, ReplacedDisks, RestorePoints,
+    Snapshot,
 };
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,

@@ -35,6 +35,17 @@ pub struct RestorePoints {
     /// The seals that the replicas made at the same moment as the primary.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub replica_seals: BTreeSet<OperationId>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_copy: Option<DiskCopy>,
+}
+
+/// The destination of a cold migration, which has a replica until the operation ends.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskCopy {
+    pub operation: OperationId,
+    pub to: HostId,
+    /// Why that replica cannot sync.
+    pub failure: Option<String>,
 }
 
 /// The disks of a VM as they were before a restore or a revert. Users see them as a snapshot.

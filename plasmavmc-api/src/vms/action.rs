@@ -125,23 +125,40 @@ async fn begin_operation(
             return Ok((None, first));
         }
         let vm = backend.find_vm(view, &order.vm)?;
-        let write = match action_transaction(backend, view, heartbeat_ages, order, id) {
-            Err(ApiError::Rejected(rejection)) if order.is_cold && rejection.reason == "VM_RUNNING" => {
-                let to = order.migration_request(view, vm, id)?.to;
-                let workflow = plans::cold_migration_workflow(
-                    WorkflowBuilder::new(&mut new_operation_id),
-                    view,
-                    vm,
-                    to,
-                    order.timeout_s,
-                );
-                backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?
-            }
-            decided => decided?.requested_by(backend.requester.as_ref()),
+        let write = if order.is_cold
+            && let plan::ColdMigration::NeedsWorkflow(steps) =
+                plan_cold_migration(backend, view, heartbeat_ages, order, id)?
+        {
+            let workflow = plans::cold_migration_workflow(
+                WorkflowBuilder::new(&mut new_operation_id),
+                view,
+                vm,
+                steps,
+                order.timeout_s,
+            );
+            backend.admit_operation(view, id, Task::Workflow(workflow), backend.host)?
+        } else {
+            action_transaction(backend, view, heartbeat_ages, order, id)?.requested_by(backend.requester.as_ref())
         };
         Ok((Some(idempotency_key.record(write, vm, Some(id))), id))
     });
     begun.await
+}
+
+fn plan_cold_migration(
+    backend: &Backend,
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    order: &VmActionRequest,
+    operation: OperationId,
+) -> Result<plan::ColdMigration, ApiError> {
+    let request = order.migration_request(view, backend.find_vm(view, &order.vm)?, operation)?;
+    Ok(plan::migrate_cold(
+        &backend.scope.redacted_view(view),
+        heartbeat_ages,
+        request,
+        wall_ms(),
+    )?)
 }
 
 /// Returns the transaction that begins an action, as the operation with this id.
@@ -155,9 +172,12 @@ pub fn action_transaction(
     let id = backend.find_vm(view, &order.vm)?;
     let now_ms = wall_ms();
     if order.is_cold {
-        let request = order.migration_request(view, id, operation)?;
-        let visible = backend.scope.redacted_view(view);
-        return Ok(plan::migrate_cold(&visible, heartbeat_ages, request, now_ms)?);
+        let plan::ColdMigration::Ready(write) = plan_cold_migration(backend, view, heartbeat_ages, order, operation)?
+        else {
+            let message = format!("VM {} was started again, or its new replica was lost", view.vm_name(id));
+            return Err(rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message).into());
+        };
+        return Ok(*write);
     }
     let not_found = || ApiError::VmNotFound(order.vm.clone());
     let vm = view.vms.get(&id).ok_or_else(not_found)?;

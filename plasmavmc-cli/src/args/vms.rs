@@ -318,8 +318,7 @@ pub struct MigrateArgs {
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_bandwidth_mb(Some(text)))]
     pub bandwidth: Option<u64>,
     /// Cold migration: stop the VM if it is running, move it, and start it again. Use for stopped
-    /// VMs, or between Intel and AMD CPUs. The destination host must have the
-    /// disks, in a shared pool or as a replica
+    /// VMs, or between Intel and AMD CPUs. Local disks are copied first, while the VM still runs
     #[arg(long, conflicts_with_all = ["bandwidth", "no_wait"])]
     pub cold: bool,
     #[command(flatten)]

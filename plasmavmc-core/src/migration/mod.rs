@@ -161,7 +161,7 @@ impl PlannedMigration<'_> {
 }
 
 /// Whether a destination needs a copy of the VM's disks.
-fn needs_disk_replica(view: &ClusterView, vm: &VmRecord) -> bool {
+pub(crate) fn needs_disk_replica(view: &ClusterView, vm: &VmRecord) -> bool {
     view.vms.get(&vm.id()).is_some_and(|vm| vm.replicas.is_some()) || record::can_replicate(view, vm.spec())
 }
 
@@ -170,7 +170,7 @@ pub(crate) fn sends_disks(view: &ClusterView, vm: VmId, migration: &Migration) -
     migration.copies_disks && !has_replica(view, vm, migration.to.placement.host)
 }
 
-fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
+pub(crate) fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
     ReplicaSet::for_vm(view, vm).is_some_and(|replicas| replicas.is_in_sync(host))
 }
 
@@ -209,7 +209,7 @@ pub(crate) fn destination(
     Err(reasons.unwrap_or_else(|| "the cluster has no other host".to_owned()))
 }
 
-fn disk_requirements_hint(spec: &VmSpec, copies_disks: bool) -> &'static str {
+pub(crate) fn disk_requirements_hint(spec: &VmSpec, copies_disks: bool) -> &'static str {
     match copies_disks || spec.writable_disks().next().is_none() {
         true => "",
         false => ". To migrate, its disks must all be in shared pools, or all be volumes in local pools",

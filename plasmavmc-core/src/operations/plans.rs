@@ -4,14 +4,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use plasmavmc_types::{
-    GuestPatch, HostId, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, VmId, VmName, VmRecord, WorkAction,
-    Workflow, WorkflowKind,
+    GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, VmId, VmName,
+    VmRecord, WorkAction, Workflow, WorkflowKind,
 };
 
 use super::workflow::{WorkflowBuilder, end_item};
 use crate::images::source_disk;
 use crate::migration::balance;
 use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
 use crate::vms::lifecycle::Rejection;
 use crate::vms::visible;
 
@@ -94,20 +95,57 @@ pub fn power_workflow(
     items.build(WorkflowKind::Lifecycle(kind), workflow_subject(&vms), 1)
 }
 
-/// Stops a VM, moves it, and starts it again: on its old host, if the move fails.
+#[derive(Debug, Clone, Copy)]
+pub struct ColdMigrationSteps {
+    pub to: HostId,
+    pub copies_disks: bool,
+    pub is_running: bool,
+}
+
+/// Copies the disks of a VM, stops it, moves it, and starts it again: on its old host, if the move fails.
 pub fn cold_migration_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     vm: VmId,
-    to: Option<HostId>,
+    ColdMigrationSteps {
+        to,
+        copies_disks,
+        is_running,
+    }: ColdMigrationSteps,
     timeout_s: u32,
 ) -> Workflow {
     let name = view.vm_name(vm);
     let timeout_s = if timeout_s == 0 { COLD_STEP_TIMEOUT_S } else { timeout_s };
     let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s };
-    items.add_next_stage(&name, lifecycle(OperationKind::Stop { force: false }));
-    items.add_next_stage(&name, WorkAction::Migrate { vm, to, is_cold: true });
-    items.add_next_stage(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
+    // The disks of a VM that cannot start, or has pending changes, may be copied only once it is off.
+    let status = view.vms.get(&vm).and_then(|vm| vm.current_status());
+    let runs_normally = status.is_some_and(|it| {
+        it.value.state == ObservedState::Running
+            && !it
+                .value
+                .conditions
+                .iter()
+                .any(|it| it.text.starts_with(RESTART_REQUIRED_PREFIX))
+    });
+    let steps = [
+        (copies_disks && runs_normally, WorkAction::SyncDisks { vm, to }),
+        (is_running, lifecycle(OperationKind::Stop { force: false })),
+        (copies_disks, WorkAction::SyncDisks { vm, to }),
+        (
+            true,
+            WorkAction::Migrate {
+                vm,
+                to: Some(to),
+                is_cold: true,
+            },
+        ),
+    ];
+    for (_, action) in steps.into_iter().filter(|(is_needed, _)| *is_needed) {
+        items.add_next_stage(&name, action);
+    }
+    if is_running {
+        items.add_next_stage(&name, lifecycle(OperationKind::Start)).is_cleanup = true;
+    }
     items.build(WorkflowKind::Lifecycle(OperationKind::Migrate), name, 1)
 }
 

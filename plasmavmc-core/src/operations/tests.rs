@@ -69,6 +69,14 @@ fn trace(mut operation: Operation, trouble: &str, cancels: bool) -> String {
     }
 }
 
+fn restart_on_h2() -> plans::ColdMigrationSteps {
+    plans::ColdMigrationSteps {
+        to: host_id(2),
+        copies_disks: false,
+        is_running: true,
+    }
+}
+
 #[test]
 fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
     let power = |kind| {
@@ -87,7 +95,7 @@ fn items_run_in_the_order_of_dependencies_and_only_cleanups_follow_a_failure() {
             )
         })
     };
-    let cold = || planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), None, 0));
+    let cold = || planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), restart_on_h2(), 0));
     for (operation, trouble, cancels, expected) in [
         (
             power(OperationKind::Start),
@@ -260,7 +268,7 @@ fn a_patch_keeps_its_reboot_on_record_and_cancels_it_at_its_own_end() {
 
 #[test]
 fn a_cold_migration_does_not_undo_the_stop_of_somebody_else() {
-    let cold = planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), None, 0));
+    let cold = planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(1), restart_on_h2(), 0));
     for (stop, expected) in [(100, false), (7, true)] {
         let view = shop()
             .with_custom_operation(stop, 1, OperationKind::Stop { force: true }, |it| {
@@ -273,7 +281,7 @@ fn a_cold_migration_does_not_undo_the_stop_of_somebody_else() {
 
 #[test]
 fn a_vm_has_one_cold_migration_at_a_time() {
-    let cold = |vm| planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(vm), None, 0));
+    let cold = |vm| planned(|items, view| plans::cold_migration_workflow(items, view, vm_id(vm), restart_on_h2(), 0));
     let mut view = shop().view;
     view.put(cold(1).into(), 1);
     for (vm, is_admitted) in [(1, false), (2, true)] {

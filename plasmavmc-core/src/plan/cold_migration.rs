@@ -6,27 +6,34 @@ use plasmavmc_types::{OperationKind, OperationState};
 use super::place::HostSearchResult;
 use super::{ControlActionKind, ControlPlanner, should_run, undeleted_record};
 use crate::code::Code;
-use crate::migration::{MigrationRequest, destination};
+use crate::migration::{MigrationRequest, destination, disk_requirements_hint, has_replica, needs_disk_replica};
+use crate::operations::plans::ColdMigrationSteps;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot::is_off_on_purpose;
 use crate::vms::lifecycle::{Admission, Rejection, rejection};
 use crate::vms::visible::is_confirmed_stopped;
 
-/// The move, with its operation, which is done at once. `VM_RUNNING` is reported last: it tells the caller that it is worth
-/// stopping the VM.
+#[derive(Debug)]
+pub enum ColdMigration {
+    /// The move, with its operation, which is done at once.
+    Ready(Box<Transaction>),
+    /// The VM has to be stopped first, or its disks have to be copied.
+    NeedsWorkflow(ColdMigrationSteps),
+}
+
 pub fn migrate_cold(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
     request: MigrationRequest,
     now_ms: u64,
-) -> Result<Transaction, Rejection> {
+) -> Result<ColdMigration, Rejection> {
     let id = request.vm;
-    let refused = |reason, why: &str| {
+    let cannot = |why: &str| {
         let message = format!("VM {} cannot be moved: {why}", view.vm_name(id));
-        rejection(Code::FailedPrecondition, reason, message)
+        rejection(Code::FailedPrecondition, "NOT_MIGRATABLE", message)
     };
-    let cannot = |why: &str| refused("NOT_MIGRATABLE", why);
+
     let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);
     let found = view
         .vms
@@ -40,19 +47,31 @@ pub fn migrate_cold(
         .scheduler
         .placement_query(&planner.loads, id)
         .ok_or_else(|| cannot("it no longer exists"))?;
-    let remedy = "Cold migration does not copy disks: they must be in a shared pool or have a replica on \
-         the destination host";
-    let to = destination(view, &query, from, request).map_err(|why| cannot(&format!("{why}. {remedy}")))?;
+    let copies_disks = needs_disk_replica(view, &record.value)
+        && vm
+            .status
+            .as_ref()
+            .is_some_and(|status| !status.value.volumes.is_empty());
+    let query = if copies_disks { query.with_copied_disks() } else { query };
+    let to = destination(view, &query, from, request)
+        .map_err(|why| cannot(&(why + disk_requirements_hint(record.value.spec(), copies_disks))))?;
     if planner.open_operations.contains_key(&id) {
         return Err(cannot("an operation is in progress: wait for it to finish"));
     }
-    if should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm) {
+    let is_running = should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm);
+    if is_running {
         let mut needed = record.value.spec().depends_on.iter().map(|dependency| dependency.vm);
         if let Some(off) = needed.find(|vm| is_off_on_purpose(view, *vm)) {
             let why = format!("it depends on VM {}: start that first", view.vm_name(off));
             return Err(cannot(&why));
         }
-        return Err(refused("VM_RUNNING", "stop it first"));
+    }
+    if is_running || copies_disks && !has_replica(view, id, to) {
+        return Ok(ColdMigration::NeedsWorkflow(ColdMigrationSteps {
+            to,
+            copies_disks,
+            is_running,
+        }));
     }
     if let HostSearchResult::Found(choice) = planner.find_host(id, |host| host == to) {
         planner.relocate(
@@ -74,7 +93,6 @@ pub fn migrate_cold(
         expects: Vec::new(),
     };
     let name = record.value.spec().name.clone();
-    Ok(action
-        .change
-        .create(done.operation(request.operation, OperationKind::Migrate, id, name, now_ms)))
+    let operation = done.operation(request.operation, OperationKind::Migrate, id, name, now_ms);
+    Ok(ColdMigration::Ready(Box::new(action.change.create(operation))))
 }

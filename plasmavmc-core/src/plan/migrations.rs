@@ -91,6 +91,15 @@ impl ControlPlanner<'_> {
     pub(super) fn abort_migrations(&mut self) {
         let view = self.view;
         for (id, vm) in &view.vms {
+            if vm.disk_copy().is_some_and(|copy| {
+                view.operations
+                    .get(&copy.operation)
+                    .is_none_or(|it| it.value.is_finished())
+            }) && let Some(change) =
+                crate::snapshots::edit_restore_points(view, *id, |points| points.disk_copy = None)
+            {
+                self.push_action(ControlActionKind::FinishOperation, Some(*id), change);
+            }
             let Some(migration) = &vm.migration else { continue };
             if let Some(why) = self.abort_reason(*id, vm, &migration.value) {
                 let operation = view

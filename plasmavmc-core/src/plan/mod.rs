@@ -47,7 +47,7 @@ use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::values::WAIT_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 
-pub use cold_migration::migrate_cold;
+pub use cold_migration::{ColdMigration, migrate_cold};
 pub use waiting::MAX_WAIT_DECISIONS;
 
 /// One thing for the controller to do.

@@ -26,7 +26,9 @@ impl<'a> ReplicaSet<'a> {
 
     /// The migration destination, which needs a replica regardless of the desired replica count.
     pub fn destination(&self) -> Option<HostId> {
-        self.migration().map(|migration| migration.value.to.placement.host)
+        self.migration()
+            .map(|migration| migration.value.to.placement.host)
+            .or_else(|| Some(self.view.vms.get(&self.vm)?.disk_copy()?.to))
     }
 
     /// Lets the migration proceed if its destination is in sync. Called by a primary that is otherwise idle.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use plasmavmc_core::migration;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
+use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::machine::Machine;
@@ -200,6 +201,14 @@ impl Keeper {
     async fn abort_migration(&mut self, why: &str) -> Result<(), KeeperError> {
         let write = self.deps.cache.read(|view| {
             let vm = view.vms.get(&self.vm).filter(|vm| vm.involves_host(self.deps.host))?;
+            if vm.disk_copy().is_some_and(|copy| copy.failure.is_none()) {
+                return edit_restore_points(view, self.vm, |points| {
+                    points
+                        .disk_copy
+                        .iter_mut()
+                        .for_each(|copy| copy.failure = Some(why.to_owned()))
+                });
+            }
             let record = vm.migration.as_ref()?;
             let why = format!("disk replication: {why}");
             let operation = view.migration_operation(self.vm);
@@ -511,6 +520,12 @@ impl Keeper {
         }
         let mine = replica_set.replica(self.deps.host).map(|replica| replica.id);
         self.offline_joins.update(replica_set);
+        if let Some(why) = replica_set
+            .destination()
+            .and_then(|host| self.offline_joins.persistent_failure(host))
+        {
+            self.abort_migration(&why).await?;
+        }
         let failed_hosts = self.offline_joins.waiting_hosts();
         let inputs = primary::PrimaryInput {
             has_disks: found.replica_id == mine,
@@ -626,6 +641,7 @@ impl Keeper {
                 .and_then(|host| running.joins.persistent_failure(host)) =>
             {
                 self.abort_migration(&why).await?;
+                return Ok(false);
             }
             None => {
                 if running.grow_disk(replica_set).await? {

@@ -53,6 +53,7 @@ pub fn restore_points() -> RestorePoints {
         replaced: None,
         former_ids: Vec::new(),
         merge_problems: [].into(),
+        disk_copy: None,
         checkpoints: [].into(),
         replica_seals: [].into(),
     }

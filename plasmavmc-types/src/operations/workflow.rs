@@ -83,6 +83,11 @@ pub enum WorkAction {
         to: Option<HostId>,
         is_cold: bool,
     },
+    /// Gives a host a replica until the workflow ends, and waits until it is in sync.
+    SyncDisks {
+        vm: VmId,
+        to: HostId,
+    },
     PullImage {
         image: ImageName,
         pool: PoolName,
@@ -127,6 +132,7 @@ impl WorkAction {
         match self {
             Self::Lifecycle { kind, .. } => kind.as_str(),
             Self::Migrate { .. } => "migrate",
+            Self::SyncDisks { .. } => "sync disks",
             Self::PullImage { .. } => "pull",
             Self::CopyDisk { .. } => "copy",
             Self::CreateVm { .. } | Self::CloneVm { .. } => "create",
@@ -143,6 +149,7 @@ impl WorkAction {
         match self {
             Self::Lifecycle { vm, .. }
             | Self::Migrate { vm, .. }
+            | Self::SyncDisks { vm, .. }
             | Self::CopyDisk { vm, .. }
             | Self::CreateVm { vm, .. }
             | Self::CloneVm { vm, .. }

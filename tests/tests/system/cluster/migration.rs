@@ -356,18 +356,29 @@ mod slow {
                 });
                 Ok(names.map(|it| it.path()).collect())
             };
+            let until_deleted = async |host| {
+                until("a copy to be deleted", SETTLE_TIMEOUT, async || {
+                    ensure!(files(host)?.is_empty());
+                    Ok(())
+                })
+                .await
+            };
             let data = vec![1; DATA_MB << 20];
             File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
             std::fs::write(cluster.local_pool(1).join("ballast"), &data)?;
             typed(cluster, "vm migrate large h2", false, "insufficient space").await?;
-            until("the empty copy to be deleted", SETTLE_TIMEOUT, async || {
-                ensure!(files(1)?.is_empty());
-                Ok(())
-            })
-            .await?;
+            until_deleted(1).await?;
             let stays = cluster.client(0)?.get_vm(&vm.id).await?;
             ensure!((stays.state(), stays.pid) == (State::Running, vm.pid), "{stays:?}");
-            typed(cluster, "vm migrate large h3", true, "running on h3").await
+            typed(cluster, "vm migrate large h3", true, "running on h3").await?;
+
+            cluster.client(0)?.stop_vm(&vm.id, true).await?;
+            typed(cluster, "vm migrate large h2 --cold", false, "insufficient space").await?;
+            until_deleted(0).await?;
+            typed(cluster, "vm migrate large h1 --cold", true, "moved to h1").await?;
+            ensure!(std::fs::read(&files(0)?[0])?.starts_with(&data));
+            until_deleted(1).await?;
+            until_deleted(2).await
         });
         outcome.unwrap();
     }
@@ -379,12 +390,11 @@ mod slow {
             let mut guest = Guest::start(cluster, 0, DiskLocation::Replicated, 256).await?;
             let before = guest.vm.clone();
             let (from, replica) = primary_and_replica(cluster, &before)?;
-            let third = cluster.host_name(HOSTS - from - replica);
             typed(
                 cluster,
-                &format!("vm migrate guest-0 {third} --cold"),
+                &format!("vm migrate guest-0 {} --cold", cluster.host_name(from)),
                 false,
-                "does not copy disks",
+                "already on",
             )
             .await?;
             guest.check_intact().await?;
