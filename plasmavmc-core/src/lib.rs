@@ -38,6 +38,7 @@ pub mod images;
 pub mod migration;
 pub mod networks;
 pub mod operations;
+pub mod pacing;
 pub mod placement;
 pub mod plan;
 pub mod problem;

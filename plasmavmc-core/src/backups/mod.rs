@@ -3,8 +3,6 @@
 pub mod restored;
 
 use std::cmp::Reverse;
-use std::num::NonZeroU32;
-use std::time::Duration;
 
 use plasmavmc_types::{
     BackupFailure, BackupPlan, BackupState, BackupTarget, Disk, DiskTask, HostId, LastBackup, Operation, OperationId,
@@ -27,10 +25,6 @@ const DAY_MS: u64 = 24 * 3_600_000;
 const WEEK_MS: u64 = 7 * DAY_MS;
 /// The number of weeks that the weekly check takes to read all data.
 pub const WEEKS_PER_FULL_CHECK: u32 = 13;
-/// The percentage of time that a backup may spend reading while guests use their disks.
-const DEFAULT_READ_DUTY_PERCENT: u32 = 5;
-/// Caps the throttling, so that a backup finishes however busy the storage is.
-const MAX_THROTTLE_PER_BLOCK: Duration = Duration::from_millis(500);
 
 /// A backup may be this much older than the interval of its plan, or twice as old if the interval is shorter.
 const OVERDUE_GRACE_MS: u64 = 6 * 3_600_000;
@@ -424,12 +418,6 @@ pub fn incremental_base(
 ) -> Option<OperationId> {
     let is_same = *last.volumes.get(disk.name.as_str())? == disk.own_volume()? && saved_bytes? <= size_bytes;
     is_same.then_some(last.job)
-}
-
-/// The minimum time to spend on a block that took `read` to read, while guests use their disks. So slow storage gets
-/// longer pauses, and a slow target gets none.
-pub fn throttled_block_time(read: Duration, percent: Option<NonZeroU32>) -> Duration {
-    (read * 100 / percent.map_or(DEFAULT_READ_DUTY_PERCENT, NonZeroU32::get)).min(MAX_THROTTLE_PER_BLOCK)
 }
 
 /// How well the VMs with disks are backed up.

@@ -25,7 +25,7 @@ pub fn plan() -> BackupPlan {
         created_at_ms: None,
         keep: Retention::default(),
         test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
-        parallel: NonZeroU32::MIN,
+        parallel: std::num::NonZeroU32::MIN,
     }
 }
 
@@ -150,13 +150,6 @@ fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
         ..disk("other")
     };
     assert_eq!(incremental_base(&last, &swapped, 8, Some(8)), None);
-}
-
-#[test]
-fn a_backup_pauses_longer_on_slower_storage_but_always_gets_on() {
-    let ms =
-        |read_ms, percent| throttled_block_time(Duration::from_millis(read_ms), NonZeroU32::new(percent)).as_millis();
-    assert_eq!([ms(3, 0), ms(20, 0), ms(900, 0), ms(40, 100)], [60, 400, 500, 40]);
 }
 
 fn told(cluster: &Cluster, now_ms: u64) -> Vec<String> {

@@ -7,7 +7,6 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{OperationId, VmId};
-use serde_json::json;
 use tokio::time::Instant;
 
 use super::{DiskManager, DisksError, layer_tag, layered_disks, new_seal_id};
@@ -30,14 +29,9 @@ impl WriteMonitor {
         if self.sample.is_some_and(|(at, _)| at.elapsed() < MIN_SAMPLE_INTERVAL) {
             return Ok(self.load);
         }
-        let (qmp, _devices) = machine.borrow_monitor().await?;
-        let devices = qmp.execute_io("query-blockstats", json!({})).await?;
-        let counters = ["wr_bytes", "wr_operations", "wr_total_time_ns"].map(|name| {
-            let devices = devices.as_array().into_iter().flatten();
-            devices
-                .filter_map(|device| device["stats"][name].as_u64())
-                .fold(0, u64::saturating_add)
-        });
+        let counters = machine
+            .disk_counters(["wr_bytes", "wr_operations", "wr_total_time_ns"])
+            .await?;
         self.load = self.sample.replace((Instant::now(), counters)).map(|(at, before)| {
             let [bytes, requests, time_ns] = std::array::from_fn(|index| counters[index].saturating_sub(before[index]));
             WriteLoad {

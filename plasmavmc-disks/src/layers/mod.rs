@@ -14,6 +14,7 @@
 mod checkpoint;
 mod compact;
 mod firmware;
+pub(crate) mod pacer;
 pub(crate) mod peer;
 mod replaced;
 mod replica_seal;
@@ -29,7 +30,6 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
 use std::io;
-use std::num::NonZeroU32;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,7 +42,6 @@ use plasmavmc_kvm::layers::{LayerError, blocking_io};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_kvm::telemetry::ProcessCounters;
 use plasmavmc_storage::content::DiskTools;
 use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, PoolName, Snapshot, VmId, VmSpec};
@@ -239,19 +238,6 @@ impl DiskManager {
         DiskTools {
             qemu_img: self.context.qemu_img.clone(),
         }
-    }
-
-    /// Changes whenever a guest on this host uses its disks.
-    pub fn guest_io_bytes(&self) -> u64 {
-        let pid = |vm| Some(self.machine(vm)?.state().borrow().pid);
-        let pids = self.running_vms().into_iter().filter_map(pid);
-        let counters = pids.filter_map(ProcessCounters::read);
-        counters.map(ProcessCounters::storage_bytes).fold(0, u64::wrapping_add)
-    }
-
-    /// The part of the time in which a backup may read while guests use their disks.
-    pub fn backup_duty_percent(&self) -> Option<NonZeroU32> {
-        self.context.backup_percent
     }
 
     pub(crate) async fn sync_cache(&self) -> Result<(), DisksError> {

@@ -11,9 +11,10 @@ use plasmavmc_core::{backups, snapshots};
 use plasmavmc_storage::backups::{BackupWorker, NewBackup, WorkerFrame, WorkerRequest as Ask};
 use plasmavmc_storage::content::{DiskReader, is_zero};
 use plasmavmc_types::{Backup, BackupState, LastBackup, ShortName, VmId};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
 use super::{DiskJob, repository_error};
+use crate::layers::pacer::Pacer;
 use crate::layers::{DisksError, SealedDisk, SealedDisks};
 
 /// How long a backup waits for a VM that starts or stops.
@@ -115,20 +116,13 @@ async fn send_frame(writer: &mut BackupWorker, frame: WorkerFrame, data: &[u8]) 
     writer.send(&frame, data).await.map_err(repository_error)
 }
 
-/// Throttled only while guests on this host use their disks.
 async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupWorker) -> Result<(), ApiError> {
-    let disks = &job.disks;
-    let (mut began, mut used_bytes) = (Instant::now(), disks.guest_io_bytes());
+    let mut pacer = Pacer::new(&job.disks);
     while let Some((start, block)) = reader.next_block().await.map_err(DisksError::from)? {
-        let next_at = began + backups::throttled_block_time(began.elapsed(), disks.backup_duty_percent());
         let data: &[u8] = if is_zero(&block) { &[] } else { &block };
         send_frame(writer, WorkerFrame::Block(start), data).await?;
         job.add_progress(block.len());
-        let before = std::mem::replace(&mut used_bytes, disks.guest_io_bytes());
-        if used_bytes != before {
-            sleep_until(next_at).await;
-        }
-        began = Instant::now();
+        pacer.pace().await;
     }
     Ok(())
 }

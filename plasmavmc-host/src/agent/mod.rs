@@ -117,7 +117,7 @@ pub struct AgentConfig {
     pub storage_address: Option<IpAddr>,
     /// The bandwidth limit for resyncing the replica of one disk, in MiB/s.
     pub resync_mb: Option<NonZeroU64>,
-    /// The part of the time in which a backup may read while guests use their disks.
+    /// The least part of the time in which a backup reads while it slows guests down.
     pub backup_percent: Option<NonZeroU32>,
     pub capacity: OvercommitPolicy,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.

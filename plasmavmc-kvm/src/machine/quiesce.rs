@@ -58,6 +58,23 @@ impl Machine {
         Ok((qmp.ok_or(MachineError::Closed)?, changing))
     }
 
+    /// These counters of `query-blockstats`, summed over all disks.
+    pub async fn disk_counters<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N], MachineError> {
+        let qmp = self
+            .send_command(MachineCommand::GetMonitor)
+            .await?
+            .monitor
+            .ok_or(MachineError::Closed)?;
+        let devices = qmp.execute_io("query-blockstats", json!({})).await?;
+        let devices = devices.as_array().into_iter().flatten();
+        Ok(names.map(|name| {
+            devices
+                .clone()
+                .filter_map(|device| device["stats"][name].as_u64())
+                .fold(0, u64::saturating_add)
+        }))
+    }
+
     fn has_marker(&self, name: &str) -> bool {
         self.channels.directory.join(name).symlink_metadata().is_ok()
     }

@@ -35,11 +35,6 @@ impl ProcessCounters {
         })
     }
 
-    /// What it has read from storage and written to it.
-    pub fn storage_bytes(self) -> u64 {
-        self.read_bytes.wrapping_add(self.written_bytes)
-    }
-
     /// The use since earlier counters, for a VM of this size.
     pub(super) fn usage_since(self, before: Self, elapsed: Duration, vcpus: u32, memory_mb: u64) -> ProcessUsage {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);

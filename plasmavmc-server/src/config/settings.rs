@@ -76,8 +76,8 @@ pub struct ServerSettings {
     /// Outgoing bandwidth limit for syncing a replica, in MiB/s per disk [default: no limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
-    /// Percentage of time that a backup spends reading while guests on this host use their disks.
-    /// 100 disables throttling [default: 5]
+    /// Minimum percentage of time that a backup or scrub reads while it slows guests down.
+    /// 100 disables throttling [default: 10]
     #[arg(long, value_name = "PERCENT")]
     pub backup_percent: Option<NonZeroU32>,
     /// Additional host names that clients use for this server, such as a proxy or a name in your
