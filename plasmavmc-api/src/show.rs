@@ -74,6 +74,7 @@ impl<'a> VmPresenter<'a> {
     fn replication(&self, record: &VmRecord) -> Option<api::Replication> {
         let Some(replica_set) = ReplicaSet::for_vm(self.view, record.id()) else {
             return record.spec().is_replicated().then(|| api::Replication {
+                damaged: false,
                 in_sync: Vec::new(),
                 summary: "not protected: the replica is created while the VM is running".to_owned(),
             });
@@ -86,6 +87,12 @@ impl<'a> VmPresenter<'a> {
             .filter(|host| replica_set.is_in_sync(**host));
         Some(api::Replication {
             in_sync: in_sync.map(|host| self.view.host_name(*host)).collect(),
+            damaged: replica_set
+                .replicas
+                .value
+                .replicas
+                .keys()
+                .any(|host| replica_set.is_damaged(*host)),
             summary: describe_replication(&replica_set, format_time),
         })
     }

@@ -9,7 +9,7 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::snapshot_service_server::SnapshotService;
 use plasmavmc_proto::api::{
     CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, ListSnapshotsRequest, ListSnapshotsResponse,
-    Operation, RevertSnapshotRequest,
+    Operation, RevertSnapshotRequest, ScrubVmRequest,
 };
 use plasmavmc_proto::node::LayersRequest;
 use plasmavmc_store::peers;
@@ -113,6 +113,13 @@ impl SnapshotService for Api {
         let snapshot = parse_name("snapshot", &request.snapshot)?;
         let work = DiskTask::Revert { snapshot };
         to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
+    }
+
+    async fn scrub_vm(&self, request: Request<ScrubVmRequest>) -> RpcResult<Operation> {
+        let backend = self.backend(&request)?;
+        let mut request = request.into_inner();
+        let key = IdempotencyKey::new("ScrubVm", &std::mem::take(&mut request.request_id), &request)?;
+        to_rpc_result(submit_for_vm(&backend, (&key, &request.id), |_| Ok(DiskTask::Scrub)).await)
     }
 
     async fn delete_snapshot(&self, request: Request<DeleteSnapshotRequest>) -> RpcResult<DeleteSnapshotResponse> {

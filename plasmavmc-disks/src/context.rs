@@ -39,6 +39,7 @@ pub struct DiskContext {
     pub storage_address: Option<IpAddr>,
     pub resync_mb: Option<NonZeroU64>,
     pub backup_percent: Option<NonZeroU32>,
+    pub scrub_days: Option<u32>,
 }
 
 /// Why the files of a VM are not available.

@@ -13,6 +13,7 @@
 
 pub mod backups;
 pub mod catalogue;
+pub mod checksums;
 pub mod content;
 pub mod delta;
 pub mod fetch;

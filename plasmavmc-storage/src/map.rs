@@ -23,6 +23,8 @@ pub struct Extent {
     /// Whether a layer has it, as data or as zeros.
     pub present: bool,
     pub zero: bool,
+    /// Where the data is in the file of that layer.
+    pub offset: Option<u64>,
 }
 
 impl Extent {

@@ -37,6 +37,36 @@ pub struct RestorePoints {
     pub replica_seals: BTreeSet<OperationId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_copy: Option<DiskCopy>,
+    /// The last operation that has asked for a scrub, and how many bytes each host has checked for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scrub_request: Option<OperationId>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub scrub_progress: BTreeMap<HostId, u64>,
+    /// The last scrub that each host has finished.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub scrubs: BTreeMap<HostId, ScrubReport>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScrubReport {
+    /// It says nothing about a later replica on the same host.
+    pub replica: Option<crate::ReplicaEpoch>,
+    /// `None`: it was scheduled.
+    pub job: Option<OperationId>,
+    pub finished_at_ms: u64,
+    pub checked_bytes: u64,
+    pub repaired_bytes: u64,
+    /// Without those that were repaired.
+    pub damaged_bytes: u64,
+    /// Why it could not read everything.
+    pub error: Option<String>,
+}
+
+impl ScrubReport {
+    pub fn has_damage(&self) -> bool {
+        self.damaged_bytes > 0 || self.error.is_some()
+    }
 }
 
 /// The destination of a cold migration, which has a replica until the operation ends.

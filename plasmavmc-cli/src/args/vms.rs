@@ -126,6 +126,17 @@ pub enum VmCommand {
     /// Manage disk snapshots
     #[command(subcommand, after_help = "Example:\n  plasmavmc vm snapshot create web")]
     Snapshot(super::SnapshotCommand),
+    /// Verify the disks of a replicated VM, and repair damage from the intact replica
+    ///
+    /// Each host reads its replica, including snapshots, and compares it with its checksums. The VM
+    /// keeps running. Hosts also do this by themselves every 30 days.
+    #[command(after_help = "Example:\n  plasmavmc vm scrub web")]
+    Scrub {
+        /// VM name, vmid or ID
+        vm: String,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Export the disks of a running or stopped VM to a directory, with configuration for Proxmox
     /// and libvirt
     #[command(after_help = "Example:\n  plasmavmc vm export web ./web")]

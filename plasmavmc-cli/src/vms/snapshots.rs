@@ -1,7 +1,8 @@
 //! `plasmavmc vm snapshot`.
 
 use plasmavmc_proto::api::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Operation, RevertSnapshotRequest, Snapshot,
+    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Operation, RevertSnapshotRequest,
+    ScrubVmRequest, Snapshot,
 };
 
 use super::confirm;
@@ -14,6 +15,18 @@ use crate::show::{age, format_timestamp, now_ms, snapshots_table};
 const ALWAYS_WAIT: WaitArgs = WaitArgs { no_wait: false };
 /// The name under which the disks before the last restore or revert are listed.
 const UNDO_SNAPSHOT: &str = "undo";
+
+pub async fn scrub(context: &Context, vm: String, wait: WaitArgs) -> Result<(), Failure> {
+    let request = ScrubVmRequest {
+        id: vm.clone(),
+        request_id: context.request_id(),
+    };
+    let operation = context.call(&format!("scrub vm {vm}"), request).await?;
+    progress::wait_or_detach(context, operation, wait, |ended| {
+        format!("scrubbed {vm}: {}", ended.step)
+    })
+    .await
+}
 
 /// Such as `patch-20261226-093015`, in UTC.
 fn timestamped_name(prefix: &str) -> String {

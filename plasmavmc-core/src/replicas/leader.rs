@@ -152,7 +152,12 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     let surplus = replicas.replicas.iter().filter(|(host, replica)| {
         let is_replaced = retained_hosts(input).filter(|other| other != *host).count() >= set.desired_count();
         let can_go = counts(replica) && **host != set.primary() && is_replaced;
-        can_go && set.in_sync_except(**host).count() >= set.desired_count() && !has_last_snapshot(set, **host)
+        // A new replica has the damage of the primary that sent it.
+        let may_be_only_intact = set.is_damaged(set.primary()) && !set.is_damaged(**host);
+        can_go
+            && !may_be_only_intact
+            && set.in_sync_except(**host).count() >= set.desired_count()
+            && !has_last_snapshot(set, **host)
     });
     let (host, replica) = surplus.max_by_key(|(host, _)| {
         (

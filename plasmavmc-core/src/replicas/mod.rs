@@ -19,8 +19,8 @@
 //! write to a file from two hosts.
 
 use plasmavmc_types::{
-    BootId, DesiredPower, HostId, Placement, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, Session, VmId,
-    VmRecord, VmSpec,
+    BootId, DesiredPower, HostId, Placement, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, ScrubReport, Session,
+    VmId, VmRecord, VmSpec,
 };
 use std::collections::BTreeSet;
 
@@ -101,6 +101,24 @@ impl<'a> ReplicaSet<'a> {
 
     pub fn replica(&self, host: HostId) -> Option<&'a Replica> {
         self.replicas.value.replicas.get(&host)
+    }
+
+    pub fn scrub_report(&self, host: HostId) -> Option<&'a ScrubReport> {
+        let report = self
+            .view
+            .vms
+            .get(&self.vm)?
+            .restore_points
+            .as_ref()?
+            .value
+            .scrubs
+            .get(&host)?;
+        (report.replica == Some(self.replica(host)?.id)).then_some(report)
+    }
+
+    /// Whether the last scrub has left damage in the replica on this host.
+    pub fn is_damaged(&self, host: HostId) -> bool {
+        self.scrub_report(host).is_some_and(ScrubReport::has_damage)
     }
 
     fn host_session(&self, host: HostId) -> Option<&'a Session> {

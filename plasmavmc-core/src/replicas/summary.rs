@@ -20,6 +20,18 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
         .map(name)
         .collect();
     if in_sync.len() >= MIN_REPLICAS {
+        let damaged: Vec<String> = replicas
+            .keys()
+            .copied()
+            .filter(|host| set.is_damaged(*host))
+            .map(name)
+            .collect();
+        if !damaged.is_empty() {
+            return format!(
+                "not protected: a scrub found damaged data on {}",
+                join_with_and(&damaged)
+            );
+        }
         return format!("protected: in sync on {}", join_with_and(&in_sync));
     }
     let first = if let [only] = in_sync.as_slice() {

@@ -28,6 +28,7 @@ use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
+pub mod scrub;
 pub mod seals;
 pub mod tree;
 
@@ -280,7 +281,7 @@ impl<'a> VmDisks<'a> {
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
             let message = format!(
-                "disk {} of VM {name} is raw, but snapshots and backups require qcow2. Clone the \
+                "disk {} of VM {name} is raw, but scrubs, snapshots and backups require qcow2. Clone the \
                  VM to convert its disks",
                 disk.name
             );
@@ -339,8 +340,12 @@ impl<'a> VmDisks<'a> {
 fn jobs_conflict(one: &DiskTask, other: &DiskTask) -> bool {
     let replaces = |work: &DiskTask| matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. });
     // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
-    let only_reads =
-        |work: &DiskTask| matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export);
+    let only_reads = |work: &DiskTask| {
+        matches!(
+            work,
+            DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export | DiskTask::Scrub
+        )
+    };
     let is_same =
         std::mem::discriminant(one) == std::mem::discriminant(other) && one.backup_target() == other.backup_target();
     is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
@@ -388,7 +393,7 @@ pub fn record_host_report(
 
 /// The snapshot problems to alert on, by subject.
 pub fn problems(view: &ClusterView) -> BySubject<Problem> {
-    let mut found = BySubject::new();
+    let mut found = scrub::problems(view);
     let mut add = |subject, text| found.insert(subject, Problem::with_delay(LONG_DELAY_MS, text));
     for record in view.vm_records().filter(|record| !record.is_deleted()) {
         let (vm, name, points) = (record.id(), &record.spec().name, restore_points(view, record.id()));

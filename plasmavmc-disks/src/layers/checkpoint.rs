@@ -100,6 +100,14 @@ impl DiskManager {
         Ok(!load.postpones_merges(layers))
     }
 
+    /// Only sealed data has checksums, and can be used for a repair.
+    pub(crate) async fn checkpoint_for_scrub(&self, vm: VmId) -> Result<(), DisksError> {
+        if self.changes_since_checkpoint(vm).await?.is_none() {
+            return Err(DisksError::Peer("no other replica is in sync".to_owned()));
+        }
+        self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await.map(drop)
+    }
+
     /// The source of a migration resyncs afterwards. This leaves it little to receive.
     pub(crate) async fn checkpoint_for_migration(&self, vm: VmId) -> Result<(), DisksError> {
         let changes = self.changes_since_checkpoint(vm).await?;

@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::checkpoint::WriteMonitor;
+use super::scrub::{Scrub, SealedLayers, unless};
 use super::seal::seal_chain;
 use super::stage::needed_tags;
 use super::{DiskManager, DisksError, VmPaths, layer_tag, layered_disks, new_seal_id};
@@ -43,7 +44,7 @@ enum DiskRole {
 }
 
 /// The inputs of the last check of a VM's layers.
-type CompactionInputs = (DiskRole, BTreeSet<String>);
+type CompactionInputs = (DiskRole, BTreeSet<String>, Option<OperationId>);
 
 impl DiskManager {
     /// Runs until it is dropped.
@@ -103,6 +104,7 @@ impl DiskManager {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut monitors = BTreeMap::<VmId, WriteMonitor>::new();
+        let mut scrubs = BTreeMap::<VmId, Option<Scrub>>::new();
         let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
         loop {
             ticks.tick().await;
@@ -112,10 +114,20 @@ impl DiskManager {
                     .iter()
                     .filter(|(_, vm)| vm.restore_points.is_some() || vm.replicas.is_some());
                 layered
-                    .filter_map(|(vm, _)| Some((*vm, (self.disk_role(view, *vm)?, snapshots::kept_tags(view, *vm)))))
+                    .filter_map(|(vm, _)| {
+                        Some((
+                            *vm,
+                            (
+                                self.disk_role(view, *vm)?,
+                                snapshots::kept_tags(view, *vm),
+                                snapshots::scrub::requested_by(view, *vm),
+                            ),
+                        ))
+                    })
                     .collect()
             });
-            monitors.retain(|vm, _| vms.get(vm).is_some_and(|(role, _)| *role == DiskRole::Running));
+            monitors.retain(|vm, _| vms.get(vm).is_some_and(|(role, ..)| *role == DiskRole::Running));
+            self.with_view(|view| scrubs.retain(|vm, _| view.vms.contains_key(vm)));
             checked.retain(|vm, (inputs, next)| vms.get(vm) == Some(inputs) && *next > Instant::now());
             for (vm, inputs) in vms {
                 if checked.contains_key(&vm) {
@@ -126,6 +138,12 @@ impl DiskManager {
                     Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, None),
                     Err(error) => (CHECK_INTERVAL, Some(error_chain(error))),
                 };
+                // Also after a failure, which may be caused by damage.
+                if pause == CHECK_INTERVAL
+                    && !matches!(self.scrub_if_due(vm, scrubs.entry(vm).or_default()).await, Ok(true))
+                {
+                    pause = RETRY_AFTER;
+                }
                 if let Err(error) = self.report_snapshots(vm, problem).await {
                     tracing::debug!(%vm, error = %error_chain(&error), "layer status report postponed");
                     pause = RETRY_AFTER;
@@ -169,7 +187,7 @@ impl DiskManager {
         };
         // Jobs read layers by their names.
         snapshots::disk_jobs(view, vm)
-            .all(|(_, work)| matches!(work, DiskTask::Test { .. }))
+            .all(|(_, work)| matches!(work, DiskTask::Test { .. } | DiskTask::Scrub))
             .then_some(role)
     }
 
@@ -296,6 +314,29 @@ impl ChainCompactor<'_> {
         self.lock.has_waiters() || !has_role || self.machine.as_ref().is_some_and(is_busy)
     }
 
+    /// Returns whether all sealed layers have checksums, or need none.
+    async fn record_checksums(&self, disk: &Disk) -> Result<bool, DisksError> {
+        if self.disks.with_view(|view| {
+            ReplicaSet::for_vm(view, self.vm)
+                .and_then(|set| set.spec())
+                .is_none_or(|spec| !spec.is_replicated())
+        }) {
+            return Ok(true);
+        }
+        let sealed = SealedLayers::new(self.disks, self.vm, self.paths, disk).await?;
+        unless(|| self.should_yield(), sealed.record_checksums())
+            .await
+            .unwrap_or(Ok(false))
+    }
+
+    async fn merge(&self, chain: &LayerChain, layers: &[VolumeLayer], index: usize) -> Result<(), DisksError> {
+        let sealed = SealedLayers::new(self.disks, self.vm, self.paths, &chain.disk).await?;
+        let [upper, lower] = [index - 1, index].map(|index| sealed.table(layer_tag(&layers[index])));
+        blocking_io(move || upper.absorb(&lower)).await?;
+        chain.merge(layers, index, || self.should_yield()).await?;
+        Ok(())
+    }
+
     /// The next step, if the pool has room for it.
     async fn next_step(&self, disk: &Disk, files: &[VolumeLayer]) -> Result<Option<CompactionStep>, DisksError> {
         let all = files.to_vec();
@@ -350,8 +391,11 @@ impl ChainCompactor<'_> {
         }
         while !self.should_yield() {
             let layers = chain.recover().await?;
+            if !self.record_checksums(&chain.disk).await? {
+                break;
+            }
             match self.next_step(&chain.disk, &layers).await? {
-                Some(CompactionStep::Merge(index)) => drop(chain.merge(&layers, index, || self.should_yield()).await?),
+                Some(CompactionStep::Merge(index)) => self.merge(chain, &layers, index).await?,
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
                     let tag = snapshots::tag(new_seal_id());
@@ -365,6 +409,9 @@ impl ChainCompactor<'_> {
 
     /// The same for a disk that no program has open.
     async fn compact_offline(&self, disk: &Disk) -> Result<bool, DisksError> {
+        if !self.record_checksums(disk).await? {
+            return Ok(false);
+        }
         let volume = self.paths.volume(disk)?;
         let step = self.next_step(disk, &self.paths.layers(disk).await?).await?;
         if !matches!(step, Some(CompactionStep::Merge(_))) {

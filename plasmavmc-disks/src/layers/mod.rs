@@ -8,6 +8,7 @@
 //!   replica_seal  the replicas' part of a seal
 //!   checkpoint    automatic seals, which keep resyncs short
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
+//!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
@@ -18,6 +19,7 @@ pub(crate) mod pacer;
 pub(crate) mod peer;
 mod replaced;
 mod replica_seal;
+pub(crate) mod scrub;
 mod seal;
 mod stage;
 

@@ -5,6 +5,7 @@
 mod backups;
 mod repository;
 mod restore;
+mod scrub;
 mod snapshots;
 pub mod transfer;
 
@@ -186,6 +187,7 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
             DiskTask::Open { target, backup } => {
                 restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
             }
+            DiskTask::Scrub => scrub::run(job, *vm).await,
             DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
             // These are run by the RPC that owns their stream.
             DiskTask::Export | DiskTask::Import => Err(host_lost_error().into()),

@@ -26,6 +26,7 @@ use tonic::{Status, Streaming};
 use super::files::ReplicaFiles;
 use super::{ExportRequest, KeeperError};
 use crate::layers::peer::{invalid_message, parse_id};
+use crate::layers::scrub::SealedLayers;
 use crate::layers::{DiskManager, DisksError, VmPaths, layered_disks, new_seal_id, seal_chain};
 
 const NO_SPACE_REMEDY: &str = ". Free some space, or discard the old replica: set the VM's replicas to 1, then to 2";
@@ -173,6 +174,13 @@ impl LayerReceiver {
             Some(seal) => self.path(disk, LAYER_INFIX, &snapshots::tag(parse_id(seal)?))?,
             None => self.path(disk, SYNC_INFIX, &self.tag)?,
         };
+        if let Some(tag) = layers::parse_tag(&destination, LAYER_INFIX) {
+            // An earlier layer with this tag may have had other clusters.
+            let table = SealedLayers::new(&self.manager, self.files.vm, &self.paths, disk)
+                .await?
+                .table(tag);
+            table.run_io(|table| layers::remove_if_exists(&table.0)).await?;
+        }
         let base = match &header.base {
             Some(base) => Some(
                 self.manager

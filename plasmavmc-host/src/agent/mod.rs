@@ -119,6 +119,7 @@ pub struct AgentConfig {
     pub resync_mb: Option<NonZeroU64>,
     /// The least part of the time in which a backup reads while it slows guests down.
     pub backup_percent: Option<NonZeroU32>,
+    pub scrub_days: Option<u32>,
     pub capacity: OvercommitPolicy,
     /// Number of QEMUs that may start at the same time; 0 means two per processor.
     pub max_concurrent_starts: usize,
@@ -140,6 +141,7 @@ impl AgentConfig {
             storage_address: None,
             resync_mb: None,
             backup_percent: None,
+            scrub_days: None,
             capacity: OvercommitPolicy::default(),
             max_concurrent_starts: 0,
         }

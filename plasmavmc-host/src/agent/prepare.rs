@@ -292,6 +292,7 @@ impl Provisioner {
             storage_address: config.storage_address,
             resync_mb: config.resync_mb,
             backup_percent: config.backup_percent,
+            scrub_days: config.scrub_days,
         };
         Ok(Self {
             disks: Arc::new(disks),

@@ -25,7 +25,9 @@ use plasmavmc_proto::node::{
     ListUsageRequest, ListeningRequest, ListeningResponse, Memory, OpenReplicaRequest, OpenReplicaResponse,
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
-use plasmavmc_proto::node::{StoreFirmwareStateRequest, StoreFirmwareStateResponse};
+use plasmavmc_proto::node::{
+    ReadClustersRequest, ReadClustersResponse, StoreFirmwareStateRequest, StoreFirmwareStateResponse,
+};
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -156,6 +158,15 @@ impl Node for NodeService {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         keepers.store_firmware_state(request.into_inner()).await?;
         Ok(Response::new(StoreFirmwareStateResponse {}))
+    }
+
+    async fn read_clusters(&self, request: Request<ReadClustersRequest>) -> RpcResult<ReadClustersResponse> {
+        to_rpc_result(
+            require_disks(&self.local)?
+                .read_clusters(request.into_inner())
+                .await
+                .map_err(ApiError::from),
+        )
     }
 
     async fn find_copy(&self, request: Request<FindCopyRequest>) -> RpcResult<FindCopyResponse> {

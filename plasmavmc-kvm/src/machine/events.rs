@@ -24,9 +24,23 @@ pub(super) async fn is_agent_port_open(qmp: &Qmp, timeout: Duration) -> bool {
     agents.any(|socket| socket.get("frontend-open") == Some(&true.into()))
 }
 
+/// Not for a replica on another host, or a drive without a disc.
+fn is_read_error(event: &QmpEvent) -> bool {
+    let text = |key: &str| event.data.get(key).and_then(Value::as_str).unwrap_or_default();
+    match event.name.as_str() {
+        "QUORUM_REPORT_BAD" => text("type") == "read" && text("node-name").starts_with("disk-"),
+        "BLOCK_IO_ERROR" => text("operation") == "read" && text("reason") == "Input/output error",
+        _ => false,
+    }
+}
+
 impl MachineTask {
     /// Applies an event at once if it contains the new state; otherwise queries QEMU.
     pub(super) fn handle_event(&mut self, event: &QmpEvent) {
+        if is_read_error(event) {
+            self.state
+                .send_if_modified(|state| !std::mem::replace(&mut state.has_read_error, true));
+        }
         match event.name.as_str() {
             "SHUTDOWN" => self.set_run_state(QemuRunState::Shutdown),
             "RESET" => self.state.send_modify(|state| state.resets += 1),

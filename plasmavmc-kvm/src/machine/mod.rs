@@ -82,6 +82,8 @@ pub struct MachineState {
     pub agent_port_open: bool,
     /// The last disk error that QEMU reported.
     pub disk_error: Option<DiskIoError>,
+    /// Whether a read from a disk on this host has failed, even if a replica has answered it.
+    pub has_read_error: bool,
     /// The action that is running.
     pub action: Option<MachineAction>,
     /// The end of QEMU's own log, once the process is gone.

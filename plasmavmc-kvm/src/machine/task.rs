@@ -85,6 +85,7 @@ impl MachineTask {
             resets: 0,
             agent_port_open: false,
             disk_error: None,
+            has_read_error: false,
             action: None,
             log_tail: String::new(),
             spec: Arc::new(record.spec.clone()),

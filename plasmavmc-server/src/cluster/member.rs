@@ -431,6 +431,7 @@ fn agent_config(config: &Config) -> AgentConfig {
         storage_address: config.server.storage_address,
         resync_mb: config.server.resync_mb,
         backup_percent: config.server.backup_percent,
+        scrub_days: config.server.scrub_days,
         accelerator: vms.accel,
         capacity: OvercommitPolicy {
             vcpus_per_cpu: vms.vcpus_per_cpu,

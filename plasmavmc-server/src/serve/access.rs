@@ -82,7 +82,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.ImageService", "ListImages" | "ListOffers") => VIEWER,
         ("plasmavmc.ImageService", "PullImage" | "ImportImage" | "CreateImage" | "DeleteImage") => OPERATOR,
         ("plasmavmc.SnapshotService", "ListSnapshots") => VIEWER,
-        ("plasmavmc.SnapshotService", "CreateSnapshot" | "RevertSnapshot" | "DeleteSnapshot") => OPERATOR,
+        ("plasmavmc.SnapshotService", "CreateSnapshot" | "RevertSnapshot" | "DeleteSnapshot" | "ScrubVm") => OPERATOR,
         ("plasmavmc.BackupService", "GetBackupSettings" | "ListBackupStates" | "ListBackups") => VIEWER,
         ("plasmavmc.BackupService", "CreateBackup") => OPERATOR,
         // These three create VMs, with any host files that the backup references.

@@ -54,6 +54,9 @@ pub fn restore_points() -> RestorePoints {
         former_ids: Vec::new(),
         merge_problems: [].into(),
         disk_copy: None,
+        scrub_request: None,
+        scrub_progress: [].into(),
+        scrubs: [].into(),
         checkpoints: [].into(),
         replica_seals: [].into(),
     }

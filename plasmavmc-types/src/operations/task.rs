@@ -87,6 +87,8 @@ pub enum DiskTask {
     Test {
         target: ShortName,
     },
+    /// Verifies and repairs all replicas.
+    Scrub,
     /// A client reads the disks.
     Export,
     /// A client sends the disks of a new VM.
@@ -113,6 +115,7 @@ impl DiskTask {
             Self::Backup { .. } => "backup",
             Self::Restore { .. } | Self::Recreate { .. } | Self::Open { .. } => "restore",
             Self::Test { .. } => "backup-test",
+            Self::Scrub => "scrub",
             Self::Export => "export",
             Self::Import => "import",
         }
@@ -126,7 +129,7 @@ impl DiskTask {
             | Self::Recreate { target, .. }
             | Self::Open { target, .. }
             | Self::Test { target } => Some(target),
-            Self::Snapshot { .. } | Self::Revert { .. } | Self::Export | Self::Import => None,
+            Self::Snapshot { .. } | Self::Revert { .. } | Self::Scrub | Self::Export | Self::Import => None,
         }
     }
 }

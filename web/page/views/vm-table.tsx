@@ -26,6 +26,7 @@ function toggle(id: string) {
 
 function Replica({ vm }: { vm: Vm }) {
   if (!vm.replication || !vm.powerOn) return null;
+  if (vm.replication.damaged) return <State of={['damaged', 'bad']} />;
   return <State of={vm.replication.inSync.length > 1 ? ['in sync', 'good'] : ['out of sync', 'warn']} />;
 }
 

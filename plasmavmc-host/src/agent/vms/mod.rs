@@ -354,6 +354,15 @@ impl VmManager {
         warnings.extend(self.unknown_entry_warnings.iter().cloned());
         warnings.extend(self.deps.keepers.warnings());
         for (vm, entry) in &self.entries {
+            if entry
+                .tracked
+                .as_ref()
+                .and_then(|tracked| tracked.machine.as_ref())
+                .is_some_and(|machine| machine.state().borrow().has_read_error)
+            {
+                let name = self.deps.cache.read(|view| view.vm_name(*vm));
+                warnings.push(format!("VM {name} had a disk read error since it started: check the drives of this host, and scrub the VM if it has a replica"));
+            }
             if let Some(why) = &entry.adoption_failed {
                 warnings.push(format!("VM {vm} has an unmanaged process on this host: {why}"));
             } else if entry.is_orphan && entry.tracked.is_some() {

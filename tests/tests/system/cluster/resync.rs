@@ -1,6 +1,7 @@
 //! Resyncs by layers. `prove resync` measures them, and `torture disks` adds faults.
 
 use anyhow::Result;
+use plasmavmc_proto::api::CreateVmRequest;
 use plasmavmc_proto::api::{DiskBus, HaPolicy};
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::snapshots::run_script;
@@ -43,8 +44,79 @@ fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
     });
 }
 
+/// `damage N MIB` changes a byte of the sealed data at this offset on the host hN.
+const DAMAGE: &str = r#"
+damage() {
+    read -r _ _ offset file < <(qemu-img map -U --start-offset $2M --max-length 512 $(volumes $1) | tail -1); [[ $file == *layer-* ]]
+    printf x | dd of=$file bs=1 seek=$((offset + 9)) conv=notrunc,fsync
+}
+scrub() { plasmavmc vm scrub db; }
+create --disk pool=default,size=8G
+io 1 'write -P 1 0 4M'; refuses 'has no replica' scrub; plasmavmc vm snapshot create db one
+io 1 'write -P 2 7G 1M'; io 1 'write -z 1M 1M'; plasmavmc vm update db --replicas 2; protected; plasmavmc vm start db; protected
+says 'h1: 5 MiB checked, no damage; h2: 5 MiB checked, no damage' scrub
+"#;
+
+#[test]
+fn a_scrub_repairs_each_replica_from_the_other_and_never_from_a_damaged_one() {
+    with_a_witness(async |cluster, _| {
+        let steps = "damage 1 0; damage 2 7168; damage 2 2
+            # A merge must not turn damaged data into the truth.
+            plasmavmc vm snapshot delete db one; soon layers . 1
+            says 'h1: .* 64 KiB repaired.*h2: .* 128 KiB repaired' scrub; soon identical; soon io 1 'read -P 1 0 1M' -rU
+            soon says 'scrub found damage .* db on host h2' plasmavmc cluster status
+
+            damage 1 3; damage 2 3; refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*backup' scrub
+            says 'not protected: a scrub found damaged data' plasmavmc vm get db; says 'state +running' plasmavmc vm get db";
+        script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+    });
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn damaged_metadata_is_reported_and_the_intact_replica_is_kept() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"
+                # The L1 table is the fourth cluster.
+                dd if=/dev/zero of=$(ls -S ${POOLS[1]}/*layer-* | head -1) bs=512 seek=384 count=1 conv=notrunc,fsync
+                refuses 'h1: .* damaged and not repaired; h2: .* no damage.*migrate' scrub
+                plasmavmc vm update db --replicas 1; plasmavmc vm stop db --force; plasmavmc vm migrate db h2 --cold
+                is_gone() { ! volumes 1; }; soon is_gone
+                plasmavmc vm update db --replicas 2; protected; says 'no damage.*no damage' scrub; soon io 1 'read -P 1 0 1M' -rU"#;
+            script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
+    fn a_failed_read_is_answered_by_the_replica_and_reported() {
+        with_a_witness(async |cluster, client| {
+            let request = CreateVmRequest {
+                replicas: 2,
+                ..with_disk("db", "default")?
+            };
+            let host = cluster.host_index(&client.create_running(request).await?.host)?;
+            // The first L2 entry now claims that its cluster is compressed.
+            let steps = r#"protected; put db one; plasmavmc vm snapshot create db one; soon layers . 1; plasmavmc vm scrub db; plasmavmc vm stop db
+                file=$(ls -S $POOL/*layer-* | head -1); l2=$((16#$(od -An -tx1 -j196610 -N6 $file | tr -d ' ')))
+                printf '\100' | dd of=$file bs=1 seek=$l2 conv=notrunc,fsync
+                plasmavmc vm start db; has db one; soon says 'db had a disk read error' plasmavmc cluster status"#;
+            script(cluster, host, steps).await
+        });
+    }
+
+    #[test]
+    fn a_tpm_state_that_cannot_be_sent_ends_the_protection_and_overwrites_nothing() {
+        with_a_witness(async |cluster, _| {
+            let steps = "create --tpm --disk pool=default,size=8M; plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected
+                same() { diff -r -x .lock ${POOLS[1]}/tpm.* ${POOLS[2]}/tpm.*; }; soon same
+                truncate -s 2M $POOL/junk; mv $POOL/junk $POOL/tpm.*/
+                soon says 'cannot sync: .*TPM state is too large' plasmavmc cluster status; says 'not protected' plasmavmc vm get db
+                refuses 'Only in .*: junk' same; rm $POOL/tpm.*/junk; protected; soon same";
+            script(cluster, 0, steps).await
+        });
+    }
 
     #[test]
     fn an_interrupted_resync_continues_and_leaves_the_old_data_usable() {
@@ -103,7 +175,10 @@ mod slow {
 
     /// Backups stay incremental throughout.
     fn migrate_grow_revert_and_fail_over(bus: DiskBus) {
-        with_a_witness(async |cluster, client| {
+        // Without the sampler of `with_a_witness`, which would count the two QEMUs of a migration.
+        crate::cluster::snapshots::with(NamespaceCluster::build_rebootable(3), async |cluster| {
+            run_script(cluster, 2, "plasmavmc host drain h3").await?;
+            let client = cluster.client(2)?;
             let mut request = with_disk("db", "default")?;
             request.disks[0].set_bus(bus);
             request.direct_boot.get_or_insert_default().cmdline += " micro.sata";

@@ -85,7 +85,7 @@ const nicText = ({ name, network, mac }: Nic) =>
 
 function Summary({ vm }: { vm: Vm }) {
   const { spec } = vm;
-  const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1;
+  const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1 && !vm.replication?.damaged;
   const failover = isProtected
     ? 'restarts on another host after a host failure'
     : 'not protected against a host failure';

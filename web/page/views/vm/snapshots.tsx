@@ -30,6 +30,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
             Take a snapshot…
           </button>
         )}
+        {isOperator.value && vm.replication && <button onClick={() => scrub(vm)}>Scrub…</button>}
       </div>
       <Waiting {...loaded} />
       <Table<Snapshot>
@@ -58,6 +59,11 @@ export function Snapshots({ vm }: { vm: Vm }) {
       />
     </>
   );
+}
+
+function scrub({ id, name }: Vm) {
+  const consequence = 'Each host verifies its replica, and repairs damage from the other one. The VM keeps running.';
+  confirm(`Scrub the disks of ${name}?`, consequence, 'Scrub', () => api.snapshots.scrubVm({ id }));
 }
 
 function revert(vm: Vm, snapshot: Snapshot) {

@@ -1,0 +1,107 @@
+//! When a host verifies its replica against its checksums, and what users are told about the result.
+
+use plasmavmc_types::{HostId, OperationId, ScrubReport, VmId};
+
+use super::disk_jobs;
+use crate::problem::{BySubject, Problem};
+use crate::replicas::ReplicaSet;
+use crate::view::ClusterView;
+
+pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// The operation that waits for all replicas to be scrubbed.
+pub fn requested_by(view: &ClusterView, vm: VmId) -> Option<OperationId> {
+    let request = view.vms.get(&vm)?.restore_points.as_ref()?.value.scrub_request;
+    request.filter(|id| disk_jobs(view, vm).any(|(job, _)| job.id == *id))
+}
+
+/// An empty report, if this host should scrub now. With `interval_days` 0, it does so only on request.
+pub fn due_scrub(set: &ReplicaSet<'_>, host: HostId, interval_days: u32, now_ms: u64) -> Option<ScrubReport> {
+    let record = set
+        .view
+        .vm_record(set.vm)
+        .filter(|record| record.spec().is_replicated())?;
+    let last = set.scrub_report(host);
+    let job = requested_by(set.view, set.vm);
+    // The host with the intact data may have been offline, and a restore replaces the damaged data.
+    let days = if last.is_some_and(ScrubReport::has_damage) {
+        interval_days.min(1)
+    } else {
+        interval_days
+    };
+    let age_ms = now_ms.saturating_sub(last.map_or(record.created_at_ms(), |last| last.finished_at_ms));
+    let is_due = match job {
+        Some(_) => last.is_none_or(|last| last.job != job),
+        None => days > 0 && age_ms >= u64::from(days) * DAY_MS,
+    };
+    is_due.then_some(ScrubReport {
+        replica: Some(set.replica(host)?.id),
+        job,
+        ..ScrubReport::default()
+    })
+}
+
+/// The result of one host, for users.
+pub fn describe(report: &ScrubReport) -> String {
+    let mut parts = vec![format!("{} MiB checked", report.checked_bytes.div_ceil(1 << 20))];
+    if report.repaired_bytes > 0 {
+        parts.push(format!(
+            "{} KiB repaired from the other replica",
+            report.repaired_bytes >> 10
+        ));
+    }
+    if report.damaged_bytes > 0 {
+        parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
+    }
+    parts.extend(report.error.as_ref().map(|error| format!("not readable: {error}")));
+    if parts.len() == 1 {
+        parts.push("no damage".to_owned());
+    }
+    parts.join(", ")
+}
+
+/// What to do about a replica with damage.
+pub fn remedy(set: &ReplicaSet<'_>) -> &'static str {
+    let is_intact = |host: &HostId| set.is_in_sync(*host) && !set.is_damaged(*host);
+    if set.replicas.value.replicas.keys().any(is_intact) {
+        "Scrub the VM again. If the damage stays, migrate it to the intact replica, and set its replicas to 1 and then to 2"
+    } else {
+        "Scrub the VM again when an intact replica is in sync, or after you have restored a backup"
+    }
+}
+
+pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
+    let mut found = BySubject::new();
+    for set in view
+        .vms
+        .keys()
+        .filter_map(|vm| ReplicaSet::for_vm(view, *vm))
+        .filter(|set| !set.is_deleted())
+    {
+        for host in set.replicas.value.replicas.keys() {
+            let Some(report) = set
+                .scrub_report(*host)
+                .filter(|it| it.has_damage() || it.repaired_bytes > 0)
+            else {
+                continue;
+            };
+            let remedy = if report.has_damage() {
+                remedy(&set)
+            } else {
+                "Check the drives of that host. The next clean scrub clears this"
+            };
+            let text = format!(
+                "a scrub found damage in the disks of VM {} on host {}: {}. {remedy}",
+                view.vm_name(set.vm),
+                view.host_name(*host),
+                describe(report)
+            );
+            found.insert(
+                format!("scrub {} {host} {}", set.vm, report.has_damage()),
+                Problem::with_delay(0, text),
+            );
+        }
+    }
+    found
+}

@@ -1,0 +1,317 @@
+//! Records the checksums of the sealed layers of replicated VMs, verifies them, and repairs damage from another replica.
+//!
+//! All of it runs in the task that merges layers, in slices, so that other VMs get their turn.
+//!
+//! Must never: ask another host for data while holding the VM's lock. That host may be doing the same.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::tree::ACTIVE;
+use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
+use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
+use plasmavmc_storage::checksums::{CLUSTER_BYTES, ChecksumTable, Checksums, SealedLayer};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_types::{Disk, ScrubReport, VmId};
+use tokio::time::{Instant, sleep};
+
+use super::pacer::Pacer;
+use super::peer::{invalid_message, parse_id};
+use super::{DiskManager, DisksError, VmPaths, layered_disks};
+
+const TABLE_INFIX: &str = ".checksums-";
+const SLICE: Duration = Duration::from_secs(60);
+const YIELD_INTERVAL: Duration = Duration::from_millis(20);
+/// For scrubs that nobody waits for.
+const SCHEDULED_BYTES_PER_S: f64 = (50 << 20) as f64;
+/// A layer counts as unreadable after so many failures in a row.
+const MAX_FAILURES: u32 = 3;
+const CLUSTERS_PER_REPAIR: usize = 1024;
+const CLUSTERS_PER_REQUEST: usize = 32;
+
+/// The sealed layers of one disk. The caller holds the VM's lock.
+pub(crate) struct SealedLayers<'a> {
+    disks: &'a DiskManager,
+    paths: &'a VmPaths,
+    disk: &'a Disk,
+    /// What the paths of the tables begin with.
+    tables: std::path::PathBuf,
+}
+
+/// A scrub in progress.
+#[derive(Debug, Default)]
+pub(super) struct Scrub {
+    report: ScrubReport,
+    /// The next cluster of each table, by inode: a merge renames it. `None`: done.
+    positions: BTreeMap<u64, Option<u64>>,
+    failures: u32,
+}
+
+/// Runs the work unless something else needs the VM.
+pub(super) async fn unless<T>(should_yield: impl Fn() -> bool, work: impl Future<Output = T>) -> Option<T> {
+    let yields = async {
+        while !should_yield() {
+            sleep(YIELD_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = yields => None,
+        done = work => Some(done),
+    }
+}
+
+impl<'a> SealedLayers<'a> {
+    pub async fn new(disks: &'a DiskManager, vm: VmId, paths: &'a VmPaths, disk: &'a Disk) -> Result<Self, DisksError> {
+        let tables = disks
+            .replica_meta_dir(vm, &disks.created_spec(vm)?)
+            .await?
+            .join(disk.name.as_str());
+        Ok(Self {
+            disks,
+            paths,
+            disk,
+            tables,
+        })
+    }
+
+    pub fn table(&self, tag: &str) -> ChecksumTable {
+        ChecksumTable(layers::sibling_path(&self.tables, TABLE_INFIX, tag))
+    }
+
+    /// Each one comes after its backing layers.
+    async fn tags(&self) -> Result<Vec<String>, DisksError> {
+        let tree = self.paths.tree(self.disk).await?;
+        let mut tags: Vec<_> = tree
+            .0
+            .keys()
+            .filter(|tag| *tag != ACTIVE && !tree.chain(tag).is_empty())
+            .cloned()
+            .collect();
+        tags.sort_by_key(|tag| tree.chain(tag).len());
+        Ok(tags)
+    }
+
+    async fn open(&self, tag: &str) -> Result<SealedLayer, DisksError> {
+        let path = layers::sibling_path(&self.paths.volume(self.disk)?, LAYER_INFIX, tag);
+        let chain = self
+            .paths
+            .run_io(self.disk, move |volume| layers::read_chain_from(volume, &path))
+            .await?;
+        Ok(SealedLayer::open(self.disks.disk_tools(), self.disk, &self.paths.0, &chain).await?)
+    }
+
+    /// Records checksums for one slice, and returns whether all layers have them. No seal may be under way.
+    pub async fn record_checksums(&self) -> Result<bool, DisksError> {
+        let tags = self.tags().await?;
+        let used: BTreeSet<_> = tags.iter().map(|tag| self.table(tag).0).collect();
+        let tables = self.tables.clone();
+        self.paths
+            .run_io(self.disk, move |_| {
+                let all = layers::list_sibling_files(&tables, TABLE_INFIX)?;
+                all.iter()
+                    .filter(|table| !used.contains(*table))
+                    .try_for_each(|table| layers::remove_if_exists(table))
+            })
+            .await?;
+        let mut pacer = Pacer::new(self.disks);
+        for tag in tags {
+            if self.table(&tag).run_io(ChecksumTable::is_complete).await? {
+                continue;
+            }
+            self.paths.flush_layers(self.disk, vec![tag.clone()]).await?;
+            let mut layer = self.open(&tag).await?;
+            let mut recording = layer.begin_recording(self.table(&tag)).await?;
+            let began = Instant::now();
+            while layer.record(&mut recording).await? {
+                if began.elapsed() > SLICE && recording.is_saved() {
+                    return Ok(false);
+                }
+                pacer.pace().await;
+            }
+            layer.close().await;
+        }
+        Ok(true)
+    }
+
+    /// The tag and the table's inode of the next layer to verify.
+    async fn next_layer(&self, scrub: &Scrub) -> Result<Option<(String, u64)>, DisksError> {
+        // Fails if a header is damaged, or a layer is missing.
+        self.paths.layers(self.disk).await?;
+        for tag in self.tags().await? {
+            let inode = self
+                .table(&tag)
+                .run_io(|table| table.is_complete()?.then(|| Ok(table.0.metadata()?.ino())).transpose())
+                .await?;
+            if let Some(inode) = inode.filter(|inode| scrub.positions.get(inode) != Some(&None)) {
+                return Ok(Some((tag, inode)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Verifies a layer until `deadline`, and adds what is damaged. The caller may cancel this at any time.
+    async fn verify(
+        &self,
+        (tag, inode): (&str, u64),
+        scrub: &mut Scrub,
+        damaged: &mut Checksums,
+        deadline: Instant,
+    ) -> Result<(), DisksError> {
+        let mut layer = self.open(tag).await?;
+        let mut pacer = Pacer::new(self.disks);
+        let position = scrub.positions.entry(inode).or_insert(Some(0));
+        while let Some(from) = position.filter(|_| Instant::now() < deadline && damaged.len() < CLUSTERS_PER_REPAIR) {
+            let verified = layer.verify(&self.table(tag), from).await?;
+            *position = verified.as_ref().map(|verified| verified.next_cluster);
+            let Some(verified) = verified else { break };
+            scrub.report.checked_bytes += verified.bytes;
+            scrub.report.damaged_bytes += verified.damaged.len() as u64 * CLUSTER_BYTES;
+            damaged.extend(verified.damaged);
+            if scrub.report.job.is_none() {
+                sleep(Duration::from_secs_f64(verified.bytes as f64 / SCHEDULED_BYTES_PER_S)).await;
+            }
+            pacer.pace().await;
+        }
+        layer.close().await;
+        Ok(())
+    }
+}
+
+impl DiskManager {
+    /// Continues the scrub of a VM if one is due. Returns whether nothing is left to do.
+    pub(super) async fn scrub_if_due(&self, vm: VmId, current: &mut Option<Scrub>) -> Result<bool, DisksError> {
+        let days = self.context.scrub_days.unwrap_or(scrub::DEFAULT_INTERVAL_DAYS);
+        let due = self.with_view(|view| scrub::due_scrub(&ReplicaSet::for_vm(view, vm)?, self.host, days, wall_ms()));
+        current.take_if(|scrub| {
+            due.as_ref()
+                .is_none_or(|due| (due.job, due.replica) != (scrub.report.job, scrub.report.replica))
+        });
+        let Some(report) = due else { return Ok(true) };
+        let scrub = current.get_or_insert_with(|| Scrub {
+            report,
+            ..Scrub::default()
+        });
+        let outcome = self.scrub_slice(vm, scrub).await;
+        scrub.failures = if outcome.is_ok() { 0 } else { scrub.failures + 1 };
+        let is_finished = matches!(outcome, Ok(true)) || scrub.failures >= MAX_FAILURES;
+        let report = ScrubReport {
+            finished_at_ms: wall_ms(),
+            error: outcome.err().map(|error| error_chain(&error)),
+            ..scrub.report.clone()
+        };
+        if is_finished || report.job.is_some() {
+            self.commit_change(|view| {
+                Ok(snapshots::edit_restore_points(view, vm, |points| {
+                    points.scrub_progress.insert(self.host, report.checked_bytes);
+                    points.scrubs.extend(is_finished.then(|| (self.host, report.clone())));
+                }))
+            })
+            .await?;
+        }
+        current.take_if(|_| is_finished);
+        Ok(is_finished)
+    }
+
+    /// Returns whether all layers are verified.
+    async fn scrub_slice(&self, vm: VmId, scrub: &mut Scrub) -> Result<bool, DisksError> {
+        let spec = self.created_spec(vm)?;
+        let paths = self.vm_paths(vm, &spec).await?;
+        let deadline = Instant::now() + SLICE;
+        for disk in layered_disks(&spec) {
+            let sealed = SealedLayers::new(self, vm, &paths, disk).await?;
+            loop {
+                let Some(lock) = self.context.vm_locks.try_lock(vm).filter(|_| Instant::now() < deadline) else {
+                    return Ok(false);
+                };
+                let Some((tag, inode)) = sealed.next_layer(scrub).await? else {
+                    break;
+                };
+                let mut damaged = Checksums::new();
+                let verified = unless(
+                    || lock.has_waiters(),
+                    sealed.verify((&tag, inode), scrub, &mut damaged, deadline),
+                )
+                .await;
+                drop(lock);
+                if !damaged.is_empty() {
+                    let data = self.fetch_clusters(vm, disk, &damaged).await;
+                    let _lock = self.context.vm_locks.lock(vm).await;
+                    let repaired = sealed.open(&tag).await?.repair(&damaged, data).await? * CLUSTER_BYTES;
+                    tracing::warn!(%vm, disk = %disk.name, tag, clusters = damaged.len(), repaired_bytes = repaired, "a layer is damaged");
+                    scrub.report.damaged_bytes -= repaired;
+                    scrub.report.repaired_bytes += repaired;
+                }
+                verified.transpose()?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns what the other replicas have of these clusters. The report shows what stays damaged.
+    async fn fetch_clusters(&self, vm: VmId, disk: &Disk, wanted: &Checksums) -> BTreeMap<u64, Vec<u8>> {
+        let hosts = self.with_view(|view| {
+            Some(Vec::from_iter(
+                ReplicaSet::for_vm(view, vm)?
+                    .set_members_except(self.host)
+                    .map(|(host, _)| host),
+            ))
+        });
+        let mut found = BTreeMap::new();
+        for host in hosts.unwrap_or_default() {
+            for part in Vec::from_iter(wanted.clone()).chunks(CLUSTERS_PER_REQUEST) {
+                let request = ReadClustersRequest {
+                    vm: vm.to_string(),
+                    disk: disk.name.to_string(),
+                    checksums: part.iter().copied().collect(),
+                };
+                match self
+                    .call_host(host, |mut client| async move { client.read_clusters(request).await })
+                    .await
+                {
+                    Ok(response) => found.extend(response.clusters),
+                    Err(error) => {
+                        tracing::warn!(%vm, %host, %error, "cannot read from the other replica");
+                        break;
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    /// Looks for clusters with these checksums in all sealed layers. Hosts may have merged them differently.
+    pub async fn read_clusters(&self, mut request: ReadClustersRequest) -> Result<ReadClustersResponse, DisksError> {
+        let vm = parse_id(&request.vm)?;
+        let _lock = self.context.vm_locks.lock(vm).await;
+        let spec = self.created_spec(vm)?;
+        let paths = self.vm_paths(vm, &spec).await?;
+        let disk = layered_disks(&spec)
+            .into_iter()
+            .find(|disk| disk.name.as_str() == request.disk);
+        let disk = disk
+            .filter(|_| request.checksums.len() <= CLUSTERS_PER_REQUEST)
+            .ok_or_else(invalid_message)?;
+        let sealed = SealedLayers::new(self, vm, &paths, disk).await?;
+        let mut tags = sealed.tags().await?.into_iter();
+        let mut clusters = BTreeMap::new();
+        while let Some(tag) = tags.next().filter(|_| !request.checksums.is_empty()) {
+            let mut layer = sealed.open(&tag).await?;
+            for (cluster, expected) in &request.checksums {
+                clusters.extend(
+                    layer
+                        .read_intact(*cluster, *expected)
+                        .await?
+                        .map(|data| (*cluster, data)),
+                );
+            }
+            layer.close().await;
+            request.checksums.retain(|cluster, _| !clusters.contains_key(cluster));
+        }
+        Ok(ReadClustersResponse { clusters })
+    }
+}
