@@ -16,6 +16,7 @@ pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Resu
     let (old, created) = (record.value.spec(), &status.value.volumes);
     check_not_shrunk(old, spec, created)?;
     check_same_format(old, spec, created)?;
+    check_same_pool(old, spec, created)?;
     check_same_image(old, spec, created)
 }
 
@@ -37,6 +38,24 @@ fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
         }
     }
     Ok(())
+}
+
+/// The guest would find an empty disk.
+fn check_same_pool(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
+    let is_moved = |disk: &Disk| {
+        let from = old
+            .disks
+            .iter()
+            .find(|existing| existing.name == disk.name)
+            .and_then(Disk::own_volume);
+        from.zip(disk.own_volume())
+            .is_some_and(|(from, to)| from.volume == to.volume && created.contains(&from) && !created.contains(&to))
+    };
+    let problem =
+        "is in another pool, but a disk cannot be moved yet. Add a disk there, and copy the data in the guest";
+    new.disks.iter().position(is_moved).map_or(Ok(()), |index| {
+        Err(AdmissionError::field(format!("disks[{index}]"), problem))
+    })
 }
 
 fn check_same_format(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
