@@ -10,6 +10,7 @@ pub mod failover;
 pub mod guests;
 pub mod hosts;
 pub mod lab;
+pub mod matrix;
 pub mod migration;
 pub mod networks;
 pub mod operations;

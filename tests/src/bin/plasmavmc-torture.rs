@@ -9,6 +9,7 @@ use std::time::Instant;
 use clap::{Parser, Subcommand};
 use plasmavmc_tests::guests::{channel, debian, patch};
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, Program};
+use plasmavmc_tests::matrix;
 use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
@@ -44,6 +45,8 @@ enum Command {
     Disks(plasmavmc_tests::replicas::torture::Options),
     /// Measures the resync of a large disk after a power cut, and the pauses of a guest over a slow link.
     Resync(plasmavmc_tests::resync::Options),
+    /// Every kind of VM through every action.
+    Matrix(matrix::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
     Layers(plasmavmc_tests::snapshots::torture::Options),
     /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
@@ -108,6 +111,7 @@ fn main() -> ExitCode {
         Command::Resync(options) => {
             plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
         }
+        Command::Matrix(options) => matrix::run(&options).and_then(|it| print_figures(&it, it.broken == 0)),
         Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),
         Command::Migrate(options) => plasmavmc_tests::migration::torture::run(&options)

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{CreateVmRequest, DiskFormat, HaPolicy, PauseVmRequest, ResumeVmRequest, Vm, operation};
+use plasmavmc_proto::api::{
+    CreateVmRequest, DiskBus, DiskFormat, Firmware, HaPolicy, PauseVmRequest, ResumeVmRequest, Vm, operation,
+};
 
 pub use journal::{Journal, JournalSummary};
 
@@ -34,6 +36,23 @@ pub fn journal_guest(name: &str, format: DiskFormat) -> Result<CreateVmRequest> 
     request.set_ha(HaPolicy::Auto);
     request.replicas = 2;
     Ok(request)
+}
+
+/// Gives a journal guest UEFI and a TPM, and puts its last disk on this bus.
+pub fn use_other_devices(request: &mut CreateVmRequest, bus: DiskBus) {
+    request.tpm = true;
+    request.set_firmware(Firmware::Uefi);
+    request.disks.last_mut().into_iter().for_each(|disk| disk.set_bus(bus));
+    let boot = request.direct_boot.get_or_insert_default();
+    boot.kernel = PathBuf::from(&boot.kernel)
+        .with_file_name("bzimage")
+        .to_string_lossy()
+        .into_owned();
+    boot.cmdline += if bus == DiskBus::Sata {
+        ":/dev/sda micro.sata"
+    } else {
+        ":/dev/sda"
+    };
 }
 
 /// The hosts that have all data of a VM.
@@ -111,6 +130,17 @@ pub async fn compare_replicas(
     // A merge may rename a layer while it is opened.
     let read = async || anyhow::Ok([read_replica(cluster, owner, vm)?, read_replica(cluster, replica, vm)?]);
     let contents = until("both copies to open", Duration::from_secs(10), read).await?;
+    let firmware = |host| {
+        [
+            format!("uefi-vars.{}", vm.id),
+            format!("tpm.{}.state/tpm2-00.permall", vm.id),
+        ]
+        .map(|name| std::fs::read(cluster.local_pool(host).join(name)).ok())
+    };
+    let same_firmware = until("the firmware state to arrive", Duration::from_secs(15), async || {
+        (firmware(owner) == firmware(replica)).then_some(()).ok_or("it differs")
+    })
+    .await;
     let after = client.get_vm(&vm.id).await?;
     let PauseVmRequest { id, wait, request_id } = pause;
     client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
@@ -124,7 +154,7 @@ pub async fn compare_replicas(
     let recent = acked.saturating_sub(JOURNAL_RECORDS) + 1..=acked;
     let lost = recent.filter(|number| contents.iter().any(|content| lacks(content, *number)));
     let compared = ReplicaComparison {
-        are_equal: contents[0] == contents[1],
+        are_equal: contents[0] == contents[1] && same_firmware.is_ok(),
         lost: lost.count(),
     };
     Ok([before, after]

@@ -47,6 +47,7 @@ pub enum DiskOperation {
     Backup,
     Restore,
     Migrate,
+    Scrub,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -128,6 +129,7 @@ struct Torture<'a> {
 
 async fn run_rounds(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
     let mut request = two_disk_guest(VM, "default", 2)?;
+    crate::replicas::use_other_devices(&mut request, plasmavmc_proto::api::DiskBus::Sata);
     request.restart = Some(ALWAYS_RESTART);
     let vm = cluster.client(0)?.create_running(request).await?;
     run_script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
@@ -179,7 +181,7 @@ impl Torture<'_> {
         };
         let (snapshot, backup) = (any(&self.snapshots), any(&self.backups));
         let is_full = self.snapshots.len() >= MAX_SNAPSHOTS;
-        match (if is_full { 0 } else { random.random_range(0..15) }, snapshot, backup) {
+        match (if is_full { 0 } else { random.random_range(0..17) }, snapshot, backup) {
             (0..2, Some((name, _)), _) => (DiskOperation::Merge, format!("vm snapshot delete {VM} {name}"), None),
             (2..4, Some((name, moment)), _) => (
                 DiskOperation::Revert,
@@ -191,6 +193,7 @@ impl Torture<'_> {
                 format!("backup restore {VM} --backup {id}"),
                 Some(moment),
             ),
+            (15.., ..) => (DiskOperation::Scrub, format!("vm scrub {VM}"), None),
             (5, ..) => (DiskOperation::Migrate, format!("vm migrate {VM}"), None),
             (6..9, ..) => (DiskOperation::Backup, format!("backup create {VM}"), None),
             _ => (
@@ -209,7 +212,7 @@ impl Torture<'_> {
         let lasts_ms = match step {
             DiskOperation::Snapshot | DiskOperation::Merge => 700,
             DiskOperation::Revert => 1000,
-            DiskOperation::Backup | DiskOperation::Migrate => 2000,
+            DiskOperation::Backup | DiskOperation::Migrate | DiskOperation::Scrub => 2000,
             DiskOperation::Restore => 4500,
         };
         let after = Duration::from_millis(self.striker.random.random_range(0..lasts_ms));
@@ -242,6 +245,15 @@ impl Torture<'_> {
             ),
             ([found], Some(moment)) if *found == moment => self.report.restored += 1,
             _ => self.report.lost_writes += said.lost - before.lost,
+        }
+        if step == DiskOperation::Scrub {
+            // No fault damages sealed data, so every checksum has to match.
+            run_script(
+                cluster,
+                third,
+                &format!("says 'no damage;.*no damage' plasmavmc vm scrub {VM}"),
+            )
+            .await?;
         }
         let known = self.report.points;
         self.verify_restore_points(typed..=said.newest + 1).await?;
@@ -293,6 +305,7 @@ impl Torture<'_> {
             );
             let moments =
                 snapshot_last_records(cluster, &id, &tag.replace('-', ""), snapshot["on_replicas"] == true).await?;
+            ensure!(moments.len() >= 2, "a replica that is in sync lacks snapshot {name}");
             let known = self.snapshots.get(name).copied();
             let first = known.or(moments.first().copied().flatten());
             self.report.points += usize::from(known.is_none());

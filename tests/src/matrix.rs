@@ -1,0 +1,166 @@
+//! Every kind of VM through every action, one after the other, with a guest that checks its disks, a UEFI variable and a
+//! secret in its TPM. `matrix.sh` has the actions.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use clap::ValueEnum;
+use serde::Serialize;
+
+use crate::failover::until_failed_over;
+use crate::lab::cluster::{NamespaceCluster, micro_request};
+use crate::lab::hosts::HostDiskKind;
+use crate::replicas::PROTECTED_TIMEOUT;
+use crate::snapshots::run_script;
+
+const HOSTS: usize = 3;
+/// The VM is reverted and restored on hosts that have only received its snapshots.
+const ACTIONS: [&str; 12] = [
+    "snapshot",
+    "backup",
+    "live_migration",
+    "grow_disk",
+    "add_disk",
+    "failover",
+    "drain",
+    "cold_migration",
+    "back_and_forth",
+    "restore",
+    "move_disk",
+    "clone",
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Kind {
+    Default,
+    Uefi,
+    Tpm,
+    Scsi,
+    Sata,
+    TwoDisks,
+    /// With an ISO image in its drive. It still boots a kernel of the host.
+    Iso,
+    Snapshots,
+    /// With UEFI and a TPM.
+    Shared,
+}
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Only these kinds of VM
+    #[arg(long, value_delimiter = ',')]
+    pub only: Vec<Kind>,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    pub cells: usize,
+    pub works: usize,
+    pub refused: usize,
+    /// Includes the cells after a broken one, which are not tried.
+    pub broken: usize,
+    pub refusals: Vec<String>,
+    pub problems: Vec<String>,
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let mut report = Report::default();
+    for kind in Kind::value_variants()
+        .iter()
+        .filter(|kind| options.only.is_empty() || options.only.contains(kind))
+    {
+        let cluster = NamespaceCluster::build_with_pool(HOSTS, HostDiskKind::Directory)?;
+        cluster
+            .lab()
+            .hosts()
+            .iter()
+            .try_for_each(|host| host.assign_identity())?;
+        report.cells += ACTIONS.len();
+        if let Err(error) = cluster.run(async || run_actions(&cluster, *kind, &mut report).await) {
+            eprintln!("{error:?}");
+            report.problems.push(format!("{kind:?}: {}", error.root_cause()));
+        }
+    }
+    report.refused = report.refusals.len();
+    report.broken = report.cells - report.works - report.refused;
+    Ok(report)
+}
+
+impl Kind {
+    /// The variables of `matrix.sh`, and the command that creates the VM. It does not ask for a replica.
+    fn setup(self) -> Result<(String, String)> {
+        let (options, stores, added) = match self {
+            Self::Default => ("", "vda", "vdb"),
+            Self::Uefi => (" --uefi", "vda uefi", "vdb"),
+            Self::Tpm | Self::Shared => (" --uefi --tpm", "vda uefi tpm", "vdb"),
+            Self::Scsi => (",bus=virtio-scsi", "sda", "vda"),
+            Self::Sata => (",bus=sata", "sda", "vda"),
+            Self::TwoDisks => (" --disk name=logs,pool=default,size=8M", "vda vdb", "vdc"),
+            Self::Iso => (" --iso disc --agent required", "vda", "vdb"),
+            Self::Snapshots => ("; branches", "vda", "vdb"),
+        };
+        let name = format!("{self:?}").to_lowercase();
+        let pool = if self == Self::Shared { "shared" } else { "default" };
+        let boot = micro_request("db", &format!("micro.{name}"))?
+            .direct_boot
+            .context("a kernel")?;
+        let kernel = std::path::Path::new(&boot.kernel).with_file_name(if stores.contains("uefi") {
+            "bzimage"
+        } else {
+            "kernel"
+        });
+        Ok((
+            format!("KIND={name} STORES='{stores}' ADDED={added} DISK_POOL={pool}\n"),
+            format!(
+                "create --kernel {kernel:?} --initrd {:?} --cmdline '{}' --disk name=data,pool={pool},size=16M{options}",
+                boot.initrd, boot.cmdline
+            ),
+        ))
+    }
+}
+
+async fn run_actions(cluster: &NamespaceCluster, kind: Kind, report: &mut Report) -> Result<()> {
+    cluster.form().await?;
+    cluster.until_pool_shared().await?;
+    let (variables, create) = kind.setup()?;
+    let script = async |steps: &str| {
+        run_script(
+            cluster,
+            0,
+            &format!("set -E; {variables}{}{steps}", include_str!("matrix.sh")),
+        )
+        .await
+    };
+    script(&create).await?;
+    for action in ACTIONS {
+        let began = Instant::now();
+        if action == "failover" {
+            let vm = cluster
+                .client(0)?
+                .until_vm("db", "a lease", PROTECTED_TIMEOUT, |vm| vm.leased)
+                .await?;
+            let lost = cluster.host_index(&vm.host)?;
+            // Reading them takes longer than the delay of the firmware state.
+            script("put last; has last").await?;
+            cluster.lab()[lost].power_cut()?;
+            until_failed_over(cluster, (lost + 1) % HOSTS, &vm, PROTECTED_TIMEOUT).await?;
+            cluster.boot_host(lost)?;
+        }
+        let more = if (kind, action) == (Kind::Snapshots, "back_and_forth") {
+            "has_branches"
+        } else {
+            "true"
+        };
+        if script(&format!("{action}; {more}; protected"))
+            .await
+            .context(action)?
+            .contains("REFUSED")
+        {
+            report.refusals.push(format!("{kind:?} {action}"));
+        } else {
+            report.works += 1;
+        }
+        eprintln!("{kind:?} {action}: {:.1?}", began.elapsed());
+    }
+    Ok(())
+}

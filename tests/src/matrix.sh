@@ -1,0 +1,64 @@
+# The actions of the matrix, for the VM `db`. $STORES lists where its guest keeps a word: disks, `uefi` and `tpm`.
+field() { plasmavmc vm get ${2:-db} | awk -v key=$1 '$1 == key { print $2 }'; }
+boot() { soon guest db 'micro boot-id'; }
+protected() { [[ $DISK_POOL == shared ]] || soon says '^replicas +protected' plasmavmc vm get db; soon guest db 'ls /run/booted'; }
+put() {
+    for store in ${2:-$STORES}; do
+        case $store in
+            uefi | tpm) guest db "firmware put $store $1" ;;
+            *) soon guest db "test -b /dev/$store && echo $1 | dd of=/dev/$store bs=1M seek=${3:-1} conv=notrunc,sync,fsync" ;;
+        esac
+    done
+}
+has() {
+    for store in ${2:-$STORES}; do
+        case $store in
+            uefi | tpm) soon says "^$1\$" guest ${VM:-db} "firmware get $store" ;;
+            *) soon says "^$1\$" guest ${VM:-db} "dd if=/dev/$store bs=1M skip=${3:-1} count=1 iflag=direct | head -1" ;;
+        esac
+    done
+}
+# moves WORD COMMAND...: the VM runs on another host afterwards, with its data.
+moves() { local from=$(field host); put $1; "${@:2}"; [[ $(field host) != $from ]]; has $1; }
+moves_live() { local before=$(boot); moves "$@"; [[ $(boot) == $before ]]; }
+
+create() {
+    plasmavmc backup target add nas $LAB/nas
+    truncate -s 1M disc.iso; printf '\1CD001\1' | dd of=disc.iso bs=2048 seek=16 conv=notrunc; plasmavmc image import disc.iso --name disc
+    plasmavmc vm create db --vcpus 1 --memory 256M "$@"
+    protected
+}
+branches() { for word in root left right; do put $word; plasmavmc vm snapshot create db $word; [[ $word != left ]] || plasmavmc vm snapshot revert db root; protected; done; }
+has_branches() { for word in left right; do plasmavmc vm snapshot revert db $word; has $word; done; }
+
+snapshot() { for word in one two; do put $word; plasmavmc vm snapshot create db $word; done; has two; }
+backup() { put saved; plasmavmc backup create db; }
+live_migration() { moves_live live plasmavmc vm migrate db; }
+# To the host without a replica.
+cold_migration() {
+    local to=$(printf 'h%s\n' 1 2 3 | grep -vxF "$(plasmavmc vm get db | grep -E '^(host|replicas) ' | grep -o '\bh[1-3]\b')" | head -1)
+    moves cold plasmavmc vm migrate db $to --cold
+}
+drain() { local from=$(field host); moves_live drained plasmavmc host drain $from; plasmavmc host activate $from; }
+back_and_forth() { for word in one two; do plasmavmc vm snapshot revert db $word; has $word; done; }
+restore() { plasmavmc backup restore db; has saved; }
+grow_disk() {
+    plasmavmc vm update db --size 32M
+    # SATA cannot tell a guest.
+    [[ $KIND != sata ]] || plasmavmc vm restart db
+    protected; guest db 'echo 1 >/sys/block/sda/device/rescan || :'; put grown ${STORES%% *} 30
+}
+add_disk() {
+    local before=$(boot)
+    plasmavmc vm update db --disk name=brief,pool=$DISK_POOL,size=8M; protected; put brief $ADDED
+    plasmavmc vm update db --remove brief; soon guest db "! test -e /dev/$ADDED"; protected
+    plasmavmc vm update db --disk name=more,pool=$DISK_POOL,size=8M; protected; put added $ADDED
+    [[ $(boot) == $before ]]
+}
+move_disk() { refuses 'cannot be moved' plasmavmc vm update db --replicas 1 --set "disks[data].location.volume.pool=$([[ $DISK_POOL == shared ]] && echo default || echo shared)"; echo REFUSED; }
+failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
+# A clone has new UEFI variables and a new TPM.
+clone() {
+    put cloned; plasmavmc vm stop db; plasmavmc vm clone db copy; plasmavmc vm start db
+    VM=copy has cloned "${STORES%% uefi*}"; has cloned; plasmavmc vm delete copy --force
+}
