@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
 use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
@@ -67,6 +68,12 @@ impl<'a> VmPresenter<'a> {
             heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),
             operation: operation.unwrap_or_default(),
             replication: self.replication(record),
+            live_restore: self
+                .view
+                .vms
+                .get(&record.id())
+                .and_then(VmView::live_restore)
+                .map(|restore| live_restore::describe(record, restore)),
             ..with_status(record_to_api(record), status)
         }
     }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame};
+use plasmavmc_storage::backups::{Backup, BackupError, CHUNK_BYTES, WorkerFrame};
+use plasmavmc_storage::content::BLOCK_BYTES;
 use rustic_core::repofile::{Node, SnapshotFile};
 use rustic_core::{IndexedFullStatus, Open, OpenStatus, Repository, TreeId};
 
@@ -58,7 +59,54 @@ pub struct BackupTree<'a> {
     pub snapshot: SnapshotFile,
 }
 
-impl BackupTree<'_> {
+impl<'a> BackupTree<'a> {
+    pub fn find(repository: &'a IndexedRepository, id: &str) -> Result<Self, BackupError> {
+        Ok(Self {
+            repository,
+            snapshot: find_backup(repository, id)?.0,
+        })
+    }
+
+    pub fn send_blocks(&self, disk: &str, from: u64) -> Result<(), BackupError> {
+        self.for_each_block(disk, |start, block| {
+            if start >= from {
+                WorkerFrame::Block(start).send(&self.read_file(&block)?)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Answers requests for chunks until there is another frame.
+    pub fn serve_chunks(&self) -> Result<(), BackupError> {
+        const MAX_CACHED_DIRECTORIES: usize = 256;
+        let mut directories = BTreeMap::new();
+        while let WorkerFrame::Chunk { disk, start } = WorkerFrame::read(&mut std::io::stdin().lock())?.0 {
+            let [directory, name] = block_names(start - start % BLOCK_BYTES);
+            let key = (disk, directory);
+            if !directories.contains_key(&key) {
+                if directories.len() >= MAX_CACHED_DIRECTORIES {
+                    directories.pop_last();
+                }
+                directories.insert(key.clone(), self.list_dir(&[DISKS_DIR, &key.0, &key.1])?);
+            }
+            let read = |block| {
+                self.repository.read_file_at(
+                    &self.repository.open_file(block)?,
+                    (start % BLOCK_BYTES) as usize,
+                    CHUNK_BYTES as usize,
+                )
+            };
+            let chunk = directories[&key]
+                .iter()
+                .find(|block| block.name == name)
+                .map(read)
+                .transpose()
+                .map_err(from_rustic)?;
+            WorkerFrame::Block(start).send(&chunk.unwrap_or_default())?;
+        }
+        Ok(())
+    }
+
     /// What is in a directory; nothing if there is none.
     pub fn list_dir(&self, path: &[&str]) -> Result<Vec<Node>, BackupError> {
         let mut nodes = self.nodes(&self.snapshot.tree)?;
@@ -127,9 +175,12 @@ pub fn send_backup(repository: &IndexedRepository, id: &str, with_disks: bool) -
     for name in sizes.into_keys().filter(|_| with_disks) {
         let (disk, is_incremental) = (name.clone(), false);
         WorkerFrame::Disk { name, is_incremental }.send(&[])?;
-        files.for_each_block(&disk, |start, block| {
-            Ok(WorkerFrame::Block(start).send(&files.read_file(&block)?)?)
-        })?;
+        files.send_blocks(&disk, 0)?;
     }
     Ok(())
+}
+
+/// The directory and the file of a block.
+pub fn block_names(start: u64) -> [String; 2] {
+    [format!("{:06}", start >> 30), format!("{:09}", start >> 20)]
 }

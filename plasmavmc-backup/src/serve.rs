@@ -100,6 +100,12 @@ fn handle_request(
         WorkerRequest::Read { id, with_disks } => {
             read::send_backup(&opened.to_indexed().map_err(from_rustic)?, &id, with_disks)?
         }
+        WorkerRequest::ReadDisk { id, disk, from } => {
+            read::BackupTree::find(&opened.to_indexed().map_err(from_rustic)?, &id)?.send_blocks(&disk, from)?
+        }
+        WorkerRequest::Serve { id } => {
+            read::BackupTree::find(&opened.to_indexed().map_err(from_rustic)?, &id)?.serve_chunks()?
+        }
         WorkerRequest::Write(new) => {
             return locks
                 .with_shared_lock(watch, || write::write_backup(opened, &backend, new))

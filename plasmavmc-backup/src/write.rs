@@ -218,5 +218,5 @@ impl SnapshotFeeder {
 
 /// A directory for each GiB, so that the lists of those that have not changed are shared, too.
 fn block_path(disk: &str, start: u64) -> String {
-    format!("/{DISKS_DIR}/{disk}/{:06}/{:09}", start >> 30, start >> 20)
+    format!("/{DISKS_DIR}/{disk}/{}", crate::read::block_names(start).join("/"))
 }

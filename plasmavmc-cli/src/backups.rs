@@ -199,6 +199,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         new_name: args.new_name.unwrap_or_default(),
         host: args.host.unwrap_or_default(),
         start: args.start,
+        live: args.live,
         request_id: context.request_id(),
         temporary: false,
     };

@@ -11,7 +11,7 @@ use plasmavmc_types::{Disk, DiskLocation, HostId, ImageDigest, PoolName, UserNam
 
 use crate::code::Code;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
+use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_restoring, rejection};
 use crate::vms::visible::is_off;
 
 /// A disk of a VM that is off.
@@ -38,6 +38,7 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
         return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
     };
     check_not_deleted(&record.value, &[])?;
+    check_not_restoring(vm_view)?;
     let spec = record.value.spec();
     let name = &spec.name;
     let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));

@@ -8,8 +8,8 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, Environment, Epoch, Heartbeat,
-    HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, Migration, Network,
-    NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps,
+    HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, LiveRestore, Migration,
+    Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps,
     ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber,
     VmRecord, VmRef, VmStatus,
 };
@@ -85,6 +85,11 @@ impl VmView {
     pub fn migration_to(&self, host: HostId) -> Option<&Stored<Migration>> {
         self.current_migration()
             .filter(|migration| migration.value.to.placement.host == host)
+    }
+
+    pub fn live_restore(&self) -> Option<&LiveRestore> {
+        let restore = self.restore_points.as_ref()?.value.live_restore.as_ref();
+        restore.filter(|_| self.record.as_ref().is_some_and(|record| !record.value.is_deleted()))
     }
 
     pub fn disk_copy(&self) -> Option<&DiskCopy> {

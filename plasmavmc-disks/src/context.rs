@@ -6,7 +6,9 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use plasmavmc_core::snapshots;
 use plasmavmc_kvm::argv::VmResources;
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
@@ -87,13 +89,22 @@ impl DiskContext {
         made: &BTreeSet<Volume>,
     ) -> Result<VmResources, StorageError> {
         let (pools, files, spec, made) = (Arc::clone(&self.pools), self.files.clone(), spec.clone(), made.clone());
+        let restored = self
+            .cache
+            .read(|view| Some(snapshots::tag(view.vms.get(&vm)?.live_restore()?.job)));
         let resolved = tokio::task::spawn_blocking(move || {
             pools.check_mounted(&spec)?;
             let images = pools.resolve_paths(vm, &spec, &made);
             let mut refusals = files.check_spec(&spec);
             refusals.extend(pools::check_symlinks(&images));
             if refusals.is_empty() {
+                let restoring = images.iter().filter(|image| {
+                    restored
+                        .as_ref()
+                        .is_some_and(|tag| layers::lacks_backing_layer(&image.path, tag))
+                });
                 Ok(VmResources {
+                    restoring: restoring.map(|image| image.location.clone()).collect(),
                     images,
                     ..VmResources::default()
                 })

@@ -14,6 +14,8 @@ pub const AGENT_SOCKET: &str = "qga.sock";
 pub const PLASMA_AGENT_SOCKET: &str = "agent.sock";
 /// We listen; QEMU is the client.
 pub const CONSOLE_SOCKET: &str = "console.sock";
+/// We serve the backup of a live restore; QEMU is the client.
+pub const RESTORE_SOCKET: &str = "restore.sock";
 /// QEMU listens.
 pub const VNC_SOCKET: &str = "vnc.sock";
 /// Everything the guest wrote to its serial console, whether or not a client was attached. QEMU opens it for appending,

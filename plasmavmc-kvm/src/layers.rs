@@ -19,7 +19,10 @@ use plasmavmc_types::{Disk, ShortName};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::argv::{VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options};
+use crate::argv::{
+    VolumeLayer, backup_node, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options,
+    restored_layer_nodes,
+};
 use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
 use crate::images::{ImageError, QemuImg, layers as files};
 use crate::qmp::{Qmp, QmpError};
@@ -111,6 +114,24 @@ impl LayerChain {
         }
         self.run_volume_io(files::remove_unfinished_seal).await?;
         Ok(layers)
+    }
+
+    /// Switches from the backup of a live restore to the layer that has its data now. This can be repeated.
+    pub async fn attach_restored_layer(&self) -> Result<(), LayerError> {
+        cancel_merge(&self.qmp, &self.disk.name).await?;
+        if query_block_graph(&self.qmp)
+            .await?
+            .has_node(&backup_node(&self.disk.name))
+            && let [active, restored] = self.run_volume_io(files::read_chain).await?.as_slice()
+        {
+            let [file, format, active] = restored_layer_nodes(&self.disk, active, restored)?;
+            self.qmp.add_block_node(file).await?;
+            self.qmp.add_block_node(format).await?;
+            self.qmp
+                .execute_io("blockdev-reopen", json!({ "options": [active] }))
+                .await?;
+        }
+        self.recover().await.map(drop)
     }
 
     /// Does the slow part of a seal. If [`commit_seals`] does not follow, [`Self::recover`] undoes it.

@@ -144,13 +144,25 @@ impl DiskTools {
 
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
     pub async fn create_writer(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
-        replicas::create(&self.qemu_img, disk, placed).await?;
+        self.resume_writer(disk, placed, 0).await
+    }
+
+    /// The same for a file that is complete below this offset. With 0, it is created.
+    pub async fn resume_writer(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        offset: u64,
+    ) -> Result<DiskWriter, ReplicaError> {
+        if offset == 0 {
+            replicas::create(&self.qemu_img, disk, placed).await?;
+        }
         let disk = for_bulk_writes(disk);
-        let (export, path, inherited) = self.export_and_map(&disk, placed, None).await?;
+        let (export, path, mut blocks) = self.export_and_map(&disk, placed, None).await?;
         Ok(DiskWriter {
             export,
             path,
-            inherited,
+            inherited: blocks.split_off(&offset),
         })
     }
 }
@@ -240,13 +252,18 @@ impl DiskWriter {
 
     /// Returns once everything is on the storage, and the file is closed.
     pub async fn finish(mut self) -> Result<(), ReplicaError> {
-        while let Some(start) = self.inherited.first().copied() {
+        self.flush_below(u64::MAX).await?;
+        self.export.stop().await;
+        Ok(())
+    }
+
+    /// Makes everything below this offset final.
+    pub async fn flush_below(&mut self, offset: u64) -> Result<(), ReplicaError> {
+        while let Some(start) = self.inherited.first().copied().filter(|start| *start < offset) {
             let zeros = vec![0; block_length(self.export.nbd.size_bytes, start)];
             self.write(start, &zeros).await?;
         }
         let flushed = self.export.nbd.flush().await;
-        flushed.map_err(ReplicaError::io("write", &self.path))?;
-        self.export.stop().await;
-        Ok(())
+        flushed.map_err(ReplicaError::io("write", &self.path))
     }
 }

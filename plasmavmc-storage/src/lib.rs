@@ -19,5 +19,5 @@ pub mod delta;
 pub mod fetch;
 pub mod import;
 mod map;
-mod nbd;
+pub mod nbd;
 pub mod replicas;

@@ -45,6 +45,23 @@ pub struct RestorePoints {
     /// The last scrub that each host has finished.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub scrubs: BTreeMap<HostId, ScrubReport>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_restore: Option<LiveRestore>,
+}
+
+/// The backup from which a VM reads until its host has copied it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LiveRestore {
+    /// Its id is the tag of the layers that are being written.
+    pub job: OperationId,
+    pub target: ShortName,
+    pub backup: String,
+    /// Of the disks in the backup, in bytes.
+    pub sizes: BTreeMap<String, u64>,
+    pub data_bytes: u64,
+    pub copied_bytes: u64,
+    /// Why the last attempt has failed.
+    pub problem: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -89,6 +106,8 @@ pub struct ReplacedDisks {
     pub host: Option<HostId>,
     /// The snapshots that they had.
     pub snapshots: Vec<Snapshot>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live_restore: Option<LiveRestore>,
 }
 
 impl ReplacedDisks {

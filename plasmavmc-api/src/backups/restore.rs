@@ -178,13 +178,24 @@ pub async fn begin_restore(
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
                     check_disks_fit(&VmDisks::for_vm(view, old_id)?, &saved)?;
-                    let task = jobs::disk_task(view, old_id, DiskTask::Restore { target, backup })?;
+                    let task = jobs::disk_task(
+                        view,
+                        old_id,
+                        DiskTask::Restore {
+                            target,
+                            backup,
+                            is_live: request.live,
+                        },
+                    )?;
                     return Ok((task, backend.host));
                 }
                 (new_id, old.spec().name.clone(), RestoreMode::Original)
             }
         };
-        let (start, succeeds) = (request.start, purpose == RestoreMode::Original && vm != old_id);
+        let (start, succeeds) = (
+            request.start || request.live,
+            purpose == RestoreMode::Original && vm != old_id,
+        );
         let work = match purpose {
             RestoreMode::Open => DiskTask::Open { target, backup },
             _ => DiskTask::Recreate {
@@ -192,6 +203,7 @@ pub async fn begin_restore(
                 backup,
                 start,
                 succeeds,
+                is_live: request.live,
             },
         };
         let predecessor = succeeds.then(|| ReplacedVm::from_view(view, old_id));

@@ -1,9 +1,11 @@
 //! `plasmavmc.BackupService`.
 
+use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::backups::restored;
 use plasmavmc_core::problem::{BySubject, Problem};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::check_not_restoring;
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::backup_service_server::BackupService;
@@ -227,6 +229,12 @@ impl BackupService for Api {
             restore::read_manifest(&*self.member()?.local, &backend, &request.target, &request.id).await?;
         let (vm, id) = (saved.backup.vm, saved.backup.id);
         let repository = targets::repository(&backend, &target)?;
+        backend
+            .read_view(|view| {
+                let mut readers = live_restore::reading_from(view, &target).filter(|(_, restore)| restore.backup == id);
+                readers.try_for_each(|(record, _)| check_not_restoring(&view.vms[&record.id()]))
+            })
+            .map_err(ApiError::from)?;
         self.member()?.local.delete_backup(&repository, id.clone()).await?;
         let forget = |state: &mut BackupState| {
             state.last.take_if(|last| last.id == id);

@@ -188,8 +188,10 @@ pub fn remove(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
     let mut plans = view.backup_plans.iter();
     let why = match plans.find(|(_, plan)| plan.value.target == name) {
         Some((plan, _)) => format!("backup target {name} is in use by backup plan {plan}: delete the plan first"),
-        None if backups::is_target_in_use(view, &name) => {
-            format!("backup target {name} is in use by an operation: wait for it to finish")
+        None if backups::is_target_in_use(view, &name)
+            || backups::live_restore::reading_from(view, &name).next().is_some() =>
+        {
+            format!("backup target {name} is in use by an operation or a live restore: wait for it to finish")
         }
         None => return Ok(delete_store_key(view, Key::BackupTarget(name))),
     };

@@ -10,7 +10,7 @@ use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
 use plasmavmc_core::transaction::MAX_OPERATIONS_PER_TXN;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::{Rejection, admit_delete, admit_operation, rejection};
+use plasmavmc_core::vms::lifecycle::{Rejection, admit_delete, admit_operation, check_not_restoring, rejection};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
@@ -203,6 +203,7 @@ pub fn action_transaction(
             .into());
     }
     if order.keep_disks {
+        check_not_restoring(vm)?;
         admission.record = admission.record.map(VmRecord::with_disks_kept);
     }
     let mut migration = None;

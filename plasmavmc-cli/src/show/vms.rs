@@ -119,6 +119,7 @@ pub fn vm_text(vm: &Vm, now_ms: u64) -> String {
             "replicas",
             vm.replication.iter().map(|replication| &replication.summary),
         )
+        .lines("restore", &vm.live_restore)
         .lines("address", all_addresses(vm));
     detail.add_line("desired state", if vm.power_on { "running" } else { "stopped" });
     detail

@@ -1,5 +1,6 @@
 //! Which backups and tests are due, and what is wrong with them.
 
+pub mod live_restore;
 pub mod restored;
 
 use std::cmp::Reverse;

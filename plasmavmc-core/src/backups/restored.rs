@@ -8,9 +8,9 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, MacAddress, NicNetwork,
-    ObservedState, OperationId, Placement, ReadyCondition, RestartPolicy, RestorePoints, ValidationError, VmId, VmName,
-    VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore, MacAddress,
+    NicNetwork, ObservedState, OperationId, Placement, ReadyCondition, RestartPolicy, RestorePoints, ValidationError,
+    VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -343,6 +343,7 @@ pub fn create_restored_vm(
     record: VmRecord,
     (host, job): (HostId, OperationId),
     predecessor: Option<&ReplacedVm>,
+    live_restore: Option<LiveRestore>,
 ) -> Result<Transaction, ValidationError> {
     let vm = record.id();
     let placement =
@@ -356,6 +357,7 @@ pub fn create_restored_vm(
     })?;
     let mut points = RestorePoints {
         replacing: Some(job),
+        live_restore,
         ..RestorePoints::default()
     };
     let mut write = Transaction::new();

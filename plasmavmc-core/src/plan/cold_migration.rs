@@ -11,7 +11,7 @@ use crate::operations::plans::ColdMigrationSteps;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot::is_off_on_purpose;
-use crate::vms::lifecycle::{Admission, Rejection, rejection};
+use crate::vms::lifecycle::{Admission, Rejection, check_not_restoring, rejection};
 use crate::vms::visible::is_confirmed_stopped;
 
 #[derive(Debug)]
@@ -40,6 +40,7 @@ pub fn migrate_cold(
         .get(&id)
         .and_then(|vm| Some((vm, undeleted_record(vm)?, vm.host()?)));
     let (vm, record, from) = found.ok_or_else(|| cannot("it is not placed on a host until it starts"))?;
+    check_not_restoring(vm)?;
     if let Some(why) = planner.recovery_hold_reason(vm, &record.value) {
         return Err(cannot(&why));
     }
@@ -59,12 +60,10 @@ pub fn migrate_cold(
         return Err(cannot("an operation is in progress: wait for it to finish"));
     }
     let is_running = should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm);
-    if is_running {
-        let mut needed = record.value.spec().depends_on.iter().map(|dependency| dependency.vm);
-        if let Some(off) = needed.find(|vm| is_off_on_purpose(view, *vm)) {
-            let why = format!("it depends on VM {}: start that first", view.vm_name(off));
-            return Err(cannot(&why));
-        }
+    let mut needed = record.value.spec().depends_on.iter();
+    if let Some(off) = needed.find(|it| is_running && is_off_on_purpose(view, it.vm)) {
+        let name = view.vm_name(off.vm);
+        return Err(cannot(&format!("it depends on VM {name}: start that first")));
     }
     if is_running || copies_disks && !has_replica(view, id, to) {
         return Ok(ColdMigration::NeedsWorkflow(ColdMigrationSteps {
@@ -74,13 +73,8 @@ pub fn migrate_cold(
         }));
     }
     if let HostSearchResult::Found(choice) = planner.find_host(id, |host| host == to) {
-        planner.relocate(
-            ControlActionKind::Relocate,
-            vm,
-            record,
-            choice,
-            "cold migration requested",
-        );
+        let why = "cold migration requested";
+        planner.relocate(ControlActionKind::Relocate, vm, record, choice, why);
     }
     let action = planner
         .actions

@@ -81,6 +81,14 @@ impl<'a> ReplicaSet<'a> {
         self.record.is_none_or(VmRecord::is_deleted)
     }
 
+    /// The primary does not have all data yet.
+    fn is_restoring(&self) -> bool {
+        self.view
+            .vms
+            .get(&self.vm)
+            .is_some_and(|vm| vm.live_restore().is_some())
+    }
+
     fn deletes_disks(&self) -> bool {
         self.record.is_some_and(VmRecord::deletes_disks)
     }

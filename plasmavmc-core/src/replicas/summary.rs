@@ -11,6 +11,9 @@ fn join_with_and(names: &[String]) -> String {
 /// Whether the disks would survive the loss of a host, and what the VM waits for if it cannot run. `clock` formats the
 /// time at which a replica fell out of sync.
 pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String) -> String {
+    if set.is_restoring() && set.is_in_sync(set.primary()) {
+        return "not protected: the replica syncs after the live restore".to_owned();
+    }
     let name = |host: HostId| set.view.host_name(host);
     let replicas = &set.replicas.value.replicas;
     let in_sync: Vec<String> = replicas

@@ -15,8 +15,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    DesiredPower, Disk, DiskFormat, DiskTask, HostId, ObservedState, Operation, OperationId, OperationKind,
-    ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
+    DesiredPower, Disk, DiskFormat, DiskTask, HostId, LiveRestore, ObservedState, Operation, OperationId,
+    OperationKind, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
 };
 
 use crate::code::Code;
@@ -25,7 +25,7 @@ use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
+use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_restoring, rejection};
 use crate::vms::visible::is_off;
 
 pub mod scrub;
@@ -270,6 +270,9 @@ impl<'a> VmDisks<'a> {
     pub fn admit_job(&self, work: &DiskTask) -> Result<(), Rejection> {
         let name = &self.record.value.spec().name;
         self.check_not_busy()?;
+        if !matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. }) {
+            check_not_restoring(self.vm)?;
+        }
         if let Some((other, _)) = disk_jobs(self.view, self.id()).find(|(_, other)| jobs_conflict(work, other)) {
             let message = format!(
                 "VM {name} is busy: {} in progress (operation {}). Wait for it to finish, or cancel it",
@@ -317,13 +320,20 @@ impl<'a> VmDisks<'a> {
 
     /// Commits the replacement of the disks by this job's files, which have these snapshots. `None`: a process of the
     /// VM may still be running.
-    pub fn replace(&self, job: OperationId, snapshots: Vec<Snapshot>, now_ms: u64) -> Option<Transaction> {
+    pub fn replace(
+        &self,
+        job: OperationId,
+        snapshots: Vec<Snapshot>,
+        live: Option<LiveRestore>,
+        now_ms: u64,
+    ) -> Option<Transaction> {
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
             points.replaced = Some(ReplacedDisks {
                 job,
                 at_ms: now_ms,
                 host: Some(self.host),
+                live_restore: std::mem::replace(&mut points.live_restore, live),
                 snapshots: std::mem::replace(&mut points.snapshots, snapshots),
             });
         });
@@ -402,6 +412,16 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 || ReplicaSet::for_vm(view, vm).is_some_and(|known| known.is_in_sync(host))
         };
         let hosts: Vec<HostId> = view.hosts.keys().copied().filter(|host| has_disks(*host)).collect();
+        if let Some(why) = points
+            .live_restore
+            .as_ref()
+            .and_then(|restore| restore.problem.as_ref())
+        {
+            add(
+                format!("restore {vm}"),
+                format!("the live restore of VM {name} is stalled, and its guest may be waiting: {why}"),
+            );
+        }
         for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {
             let text = format!(
                 "host {} cannot seal or merge the disk layers of VM {name}, so deleted snapshots keep their space and a \
@@ -440,7 +460,9 @@ pub fn expire_replaced_disks(view: &ClusterView, host: HostId, now_ms: u64) -> O
             .restore_points
             .as_ref()
             .and_then(|points| points.value.replaced.as_ref());
-        vm.involves_host(host) && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
+        vm.involves_host(host)
+            && vm.live_restore().is_none()
+            && replaced.is_some_and(|replaced| replaced.is_expired(now_ms))
     };
     let mut expired = view.vms.iter().filter(|(_, vm)| is_expired(vm));
     expired.find_map(|(vm, _)| edit_restore_points(view, *vm, |points| points.replaced = None))

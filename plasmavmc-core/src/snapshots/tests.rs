@@ -146,7 +146,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
     let replace = |cluster: &Cluster| {
         VmDisks::for_vm(&cluster.view, vm_id(1))
             .unwrap()
-            .replace(operation_id(5), Vec::new(), 1)
+            .replace(operation_id(5), Vec::new(), None, 1)
     };
     let running = with_disk(Cluster::with_hosts(2), 1, 1);
     assert!(replace(&running).is_none());
@@ -208,6 +208,7 @@ fn a_job_does_not_start_a_vm_that_somebody_has_stopped_meanwhile() {
 
 pub fn replaced_with(snapshots: Vec<Snapshot>) -> ReplacedDisks {
     ReplacedDisks {
+        live_restore: None,
         job: operation_id(5),
         at_ms: 1,
         host: None,

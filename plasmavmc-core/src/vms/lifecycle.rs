@@ -254,6 +254,19 @@ pub(crate) fn check_not_deleted(record: &VmRecord, open: &[&Stored<Operation>]) 
     })
 }
 
+/// Refuses what needs the whole disks of a VM while they are still read from a backup.
+pub fn check_not_restoring(vm: &VmView) -> Result<(), Rejection> {
+    let Some(record) = vm.live_restore().and(vm.record.as_ref()) else {
+        return Ok(());
+    };
+    let message = format!(
+        "VM {} still reads its disks from a backup: wait until they are copied. Those of a temporary VM are copied \
+         once it has deletion protection",
+        record.value.spec().name
+    );
+    Err(rejection(Code::FailedPrecondition, "VM_RESTORING", message))
+}
+
 /// Refuses to delete a VM that its owner has protected.
 pub fn check_deletion_protection(spec: &VmSpec) -> Result<(), Rejection> {
     if !spec.deletion_protection {

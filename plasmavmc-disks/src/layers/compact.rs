@@ -49,7 +49,12 @@ type CompactionInputs = (DiskRole, BTreeSet<String>, Option<OperationId>);
 impl DiskManager {
     /// Runs until it is dropped.
     pub async fn run_maintenance(self) {
-        tokio::join!(self.recovery_loop(), self.compaction_loop(), self.flush_firmware_loop());
+        tokio::join!(
+            self.recovery_loop(),
+            self.compaction_loop(),
+            self.flush_firmware_loop(),
+            self.live_restore_loop()
+        );
     }
 
     async fn recovery_loop(&self) {
@@ -176,6 +181,7 @@ impl DiskManager {
         let is_replica =
             |replica_set: ReplicaSet<'_>| replica_set.primary() != self.host && replica_set.is_in_sync(self.host);
         let role = match self.local_disks(view, vm) {
+            _ if view.vms.get(&vm)?.live_restore().is_some() => return None,
             Ok(vm_disks) if vm_disks.is_off() => DiskRole::Stopped,
             Ok(_) => DiskRole::Running,
             Err(_)

@@ -9,12 +9,14 @@
 //!   checkpoint    automatic seals, which keep resyncs short
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
+//!   live_restore  runs a VM from its backup
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
 mod checkpoint;
 mod compact;
 mod firmware;
+mod live_restore;
 pub(crate) mod pacer;
 pub(crate) mod peer;
 mod replaced;
@@ -93,6 +95,8 @@ pub enum DisksError {
     #[error(transparent)]
     Qmp(#[from] QmpError),
     #[error(transparent)]
+    Backup(#[from] plasmavmc_storage::backups::BackupError),
+    #[error(transparent)]
     Store(#[from] StoreError),
     #[error("cannot read or write the disk files")]
     Io(#[from] io::Error),
@@ -160,6 +164,24 @@ impl VmPaths {
             tags.iter()
                 .map(|tag| flush(layers::sibling_path(volume, layers::LAYER_INFIX, tag)))
                 .collect()
+        })
+        .await
+    }
+
+    /// How far the unfinished layer with this key is flushed. If that is 0, all unfinished layers are removed.
+    pub async fn resume_part(&self, disk: &Disk, key: &str) -> Result<u64, DisksError> {
+        let key = key.to_owned();
+        self.run_io(disk, move |volume| {
+            let offset = |part: &PathBuf| {
+                u64::from_str_radix(layers::parse_tag(part, layers::PART_INFIX)?.strip_prefix(&key)?, 16).ok()
+            };
+            match layers::list_sibling_files(volume, layers::PART_INFIX)?
+                .iter()
+                .find_map(offset)
+            {
+                None | Some(0) => layers::remove_siblings(volume, &[layers::PART_INFIX]).map(|()| 0),
+                Some(saved) => Ok(saved),
+            }
         })
         .await
     }

@@ -57,13 +57,15 @@ impl DiskManager {
         Ok(())
     }
 
-    /// Creates empty files for the selected disks. `data_bytes` is how much will be written, if known.
+    /// Creates empty files for the selected disks. `data_bytes` is how much will be written, if known. With `is_live`,
+    /// they are overlays on a layer that a live restore writes later.
     pub async fn stage_empty_disks(
         &self,
         (vm, spec): (VmId, &VmSpec),
         job: OperationId,
         is_selected: impl Fn(&Disk) -> bool,
         data_bytes: u64,
+        is_live: bool,
     ) -> Result<StagedDisks, DisksError> {
         let (place, pools) = (self.vm_paths(vm, spec).await?, spec.own_pools());
         // It is not known how the data is spread over several pools.
@@ -82,6 +84,14 @@ impl DiskManager {
                 return Err(DisksError::Exists(volume));
             }
             let next = layers::sibling_path(&volume, NEXT_INFIX, &tag);
+            if is_live {
+                let layer = layers::sibling_path(&volume, layers::LAYER_INFIX, &tag);
+                self.context
+                    .qemu_img
+                    .create_overlay(&next, &layer, disk.size_mb << 20)
+                    .await?;
+                continue;
+            }
             let placed = place.0.with_image_files(&disk.location, &next, &[]);
             writers.insert(
                 disk.name.to_string(),

@@ -177,13 +177,18 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
             DiskTask::Snapshot { snapshot, description } => snapshots::take(job, *vm, snapshot, description).await,
             DiskTask::Revert { snapshot } => snapshots::revert(job, *vm, snapshot).await,
             DiskTask::Backup { target, plan } => backups::write_backup(job, *vm, target, plan.as_ref()).await,
-            DiskTask::Restore { target, backup } => restore::restore_in_place(job, *vm, target, backup).await,
+            DiskTask::Restore {
+                target,
+                backup,
+                is_live,
+            } => restore::restore_in_place(job, *vm, (target, backup, *is_live)).await,
             DiskTask::Recreate {
                 target,
                 backup,
                 start,
                 succeeds,
-            } => restore::restore_as_new_vm(job, (*vm, name), (target, backup), *start, *succeeds).await,
+                is_live,
+            } => restore::restore_as_new_vm(job, (*vm, name), (target, backup, *is_live), *start, *succeeds).await,
             DiskTask::Open { target, backup } => {
                 restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
             }

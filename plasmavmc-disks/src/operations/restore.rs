@@ -1,6 +1,7 @@
 //! Restores the disks of a backup: to its VM, to a new one, or to a temporary one without a network.
 //!
-//! Must never: stop a VM or touch its disks before the whole backup has been read and written.
+//! Must never: stop a VM or touch its disks before the whole backup has been read and written, unless the user
+//! has asked for a live restore.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use plasmavmc_storage::backups::{BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, ObservedState, OperationId,
-    OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
+    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, LiveRestore, ObservedState,
+    OperationId, OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
@@ -32,21 +33,45 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A guest without a network waits several minutes for one, and may check its file systems.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
+const COPY_NOTE: &str = "its disks are copied in the background, and it needs the backup target until then";
+
+/// A target, the id of a backup, and whether the restore is live.
+type BackupSource<'a> = (&'a ShortName, &'a str, bool);
+
+/// Where the data of the disks comes from.
+enum DiskData {
+    Stream(Box<BackupWorker>),
+    Live(LiveRestore),
+}
 
 async fn open_backup(
-    backend: &Backend,
-    target: &ShortName,
-    id: &str,
-) -> Result<(BackupWorker, BackupManifest), ApiError> {
-    let id = id.to_owned();
-    let repository = targets::repository(backend, target)?;
-    let started = BackupWorker::start(&repository, WorkerRequest::Read { id, with_disks: true });
+    job: &DiskJob,
+    (target, id, is_live): BackupSource<'_>,
+) -> Result<(DiskData, BackupManifest), ApiError> {
+    let repository = targets::repository(job.backend(), target)?;
+    let started = BackupWorker::start(
+        &repository,
+        WorkerRequest::Read {
+            id: id.to_owned(),
+            with_disks: !is_live,
+        },
+    );
     let mut reader = started.await.map_err(repository_error)?;
     let mut saved = reader.read_manifest().await.map_err(repository_error)?;
-    saved.backup.vm = backend
-        .cache
-        .read(|view| restored::current_vm_id(view, saved.backup.vm));
-    Ok((reader, saved))
+    saved.backup.vm = job.with_view(|view| restored::current_vm_id(view, saved.backup.vm));
+    if !is_live {
+        return Ok((DiskData::Stream(Box::new(reader)), saved));
+    }
+    let restore = LiveRestore {
+        job: job.id,
+        target: target.clone(),
+        backup: saved.backup.id.clone(),
+        sizes: saved.sizes.clone(),
+        data_bytes: saved.backup.data_bytes,
+        copied_bytes: 0,
+        problem: None,
+    };
+    Ok((DiskData::Live(restore), saved))
 }
 
 /// Deletes the VM of a dead host. Reading a backup may have taken hours, so the host may be back.
@@ -68,14 +93,19 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
 /// Stages the disks and the firmware state of a backup next to those of a VM.
 async fn stage_backup(
     job: &DiskJob,
-    (mut reader, saved): (BackupWorker, &BackupManifest),
+    (data, saved): (DiskData, &BackupManifest),
     vm: (VmId, &VmSpec),
-) -> Result<(), ApiError> {
+    needed_bytes: u64,
+) -> Result<Option<LiveRestore>, ApiError> {
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: StagedDisks = job
         .disks
-        .stage_empty_disks(vm, job.id, is_saved, saved.backup.data_bytes)
+        .stage_empty_disks(vm, job.id, is_saved, needed_bytes, matches!(data, DiskData::Live(_)))
         .await?;
+    let mut reader = match data {
+        DiskData::Stream(reader) => reader,
+        DiskData::Live(restore) => return Ok(staging.finish(saved.files.clone()).await.map(|()| Some(restore))?),
+    };
     let id = &saved.backup.id[..SHORT_ID_LEN];
     job.report_step(format!("reading backup {id}"), saved.backup.data_bytes);
     let mut disk = String::new();
@@ -86,25 +116,26 @@ async fn stage_backup(
                 staging.write(&disk, start, &data).await?;
                 job.add_progress(data.len());
             }
-            (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await?),
+            (WorkerFrame::Done, _) => return Ok(staging.finish(saved.files.clone()).await.map(|()| None)?),
             (other, _) => return Err(repository_error(other.unexpected_error())),
         }
     }
 }
 
-pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backup: &str) -> Result<String, ApiError> {
-    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
+pub async fn restore_in_place(job: &DiskJob, vm: VmId, source: BackupSource<'_>) -> Result<String, ApiError> {
+    let (reader, saved) = open_backup(job, source).await?;
     let spec = job.with_view(|view| {
         let vm_disks = VmDisks::for_vm(view, vm)?;
         check_disks_fit(&vm_disks, &saved).map(|()| vm_disks.record.value.spec().clone())
     })?;
-    stage_backup(job, (reader, &saved), (vm, &spec)).await?;
-    let started = replace_disks(job, vm, |_| Ok(Vec::new())).await?;
+    let live = stage_backup(job, (reader, &saved), (vm, &spec), saved.backup.data_bytes).await?;
+    let note = live.as_ref().map(|_| COPY_NOTE.to_owned());
+    let started = replace_disks(job, vm, live, |_| Ok(Vec::new())).await?;
     let newer = spec
         .writable_disks()
         .filter(|disk| !saved.sizes.contains_key(disk.name.as_str()));
     let newer = newer.map(|disk| format!("disk {} is not in the backup and was left unchanged", disk.name));
-    Ok(with_notes(&started, newer))
+    Ok(with_notes(&started, newer.chain(note)))
 }
 
 /// Switches a VM off, gives it the files that the job has prepared, and starts it again if it was on. `snapshots` says
@@ -112,6 +143,7 @@ pub async fn restore_in_place(job: &DiskJob, vm: VmId, target: &ShortName, backu
 pub async fn replace_disks(
     job: &DiskJob,
     vm: VmId,
+    live: Option<LiveRestore>,
     snapshots: impl Fn(&ClusterView) -> Result<Vec<Snapshot>, ApiError> + Send + Sync + 'static,
 ) -> Result<String, ApiError> {
     job.report_step("replacing disks", 0);
@@ -122,7 +154,11 @@ pub async fn replace_disks(
     let replaces = task::spawn(async move {
         let (backend, disks) = (operation.backend(), &operation.disks);
         let decide = |view: &ClusterView| {
-            Ok::<_, ApiError>(disks.local_disks(view, vm)?.replace(id, snapshots(view)?, wall_ms()))
+            Ok::<_, ApiError>(
+                disks
+                    .local_disks(view, vm)?
+                    .replace(id, snapshots(view)?, live.clone(), wall_ms()),
+            )
         };
         backend.catch_up().await?;
         let is_on = |view: &ClusterView| Ok::<_, ApiError>(VmDisks::for_vm(view, vm)?.should_run());
@@ -178,6 +214,7 @@ pub async fn create_vm(
     job: &DiskJob,
     start: bool,
     predecessor: Option<&ReplacedVm>,
+    live: Option<LiveRestore>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
@@ -188,6 +225,7 @@ pub async fn create_vm(
             record(view)?,
             staged_by,
             predecessor,
+            live.clone(),
         )?)
     })
     .await?;
@@ -201,7 +239,7 @@ pub async fn create_vm(
 /// Makes a VM from a backup. Returns what is different about it.
 async fn create_vm_from_backup(
     job: &DiskJob,
-    opened: (BackupWorker, &BackupManifest),
+    opened: (DiskData, &BackupManifest),
     mut vm: VmRestore<'_>,
     start: bool,
 ) -> Result<Vec<String>, ApiError> {
@@ -210,8 +248,16 @@ async fn create_vm_from_backup(
     backend.read_with_heartbeats(|view, heard| restored::choose_host(view, heard, &with_images, Some(backend.host)))?;
     // The only host with an image may be dead. A backup has all data of its disks.
     vm.uses_images = job.disks.context.fetch_images(with_images.spec()).await.is_ok();
-    let (first, notes) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
-    stage_backup(job, opened, (vm.id, first.spec())).await?;
+    let (first, mut notes) = backend.cache.read(|view| vm.build_vm_record(view, saved))?;
+    let is_copied = !plasmavmc_core::backups::is_temporary_vm(&first);
+    let live = stage_backup(
+        job,
+        opened,
+        (vm.id, first.spec()),
+        if is_copied { saved.backup.data_bytes } else { 0 },
+    )
+    .await?;
+    notes.extend((is_copied && live.is_some()).then(|| COPY_NOTE.to_owned()));
     if let Some(old) = backend.cache.read(|view| vm.vm_to_delete(view).map(VmRecord::id)) {
         delete_predecessor(backend, old).await?;
     }
@@ -222,17 +268,19 @@ async fn create_vm_from_backup(
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create_vm(job, start, vm.predecessor, record).await.map(|()| notes)
+    create_vm(job, start, vm.predecessor, live, record)
+        .await
+        .map(|()| notes)
 }
 
 pub async fn restore_as_new_vm(
     job: &DiskJob,
     vm: (VmId, &VmName),
-    (target, backup): (&ShortName, &str),
+    source: BackupSource<'_>,
     start: bool,
     succeeds: bool,
 ) -> Result<String, ApiError> {
-    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
+    let (reader, saved) = open_backup(job, source).await?;
     let purpose = if succeeds || saved.backup.vm == vm.0 {
         RestoreMode::Original
     } else {
@@ -252,7 +300,7 @@ pub async fn restore_as_temporary_vm(
     vm: (VmId, &VmName),
     (target, backup): (&ShortName, &str),
 ) -> Result<String, ApiError> {
-    let (reader, saved) = open_backup(job.backend(), target, backup).await?;
+    let (reader, saved) = open_backup(job, (target, backup, true)).await?;
     let notes = create_vm_from_backup(job, (reader, &saved), VmRestore::new(vm, RestoreMode::Open), true).await?;
     let outcome = "the VM is starting without a network and will be deleted after a day";
     Ok(with_notes(outcome, notes))
@@ -263,7 +311,7 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
     let backend = job.backend();
     let failed = |why: String| rejection_error(Code::FailedPrecondition, "NOT_BOOTED", why);
     let last = backend.cache.read(|view| last_backup(view, vm, target))?;
-    let (reader, saved) = open_backup(backend, target, &last.id).await?;
+    let (reader, saved) = open_backup(job, (target, &last.id, true)).await?;
     if settings::backed_up_vm_record(&saved)?.spec().agent == AgentPolicy::None {
         return Err(failed(
             "the VM has no guest agent, which is required to verify that it boots".to_owned(),
@@ -278,6 +326,9 @@ pub async fn test_backup(job: &DiskJob, vm: VmId, target: &ShortName) -> Result<
         let Some(known) = view.vms.get(&copy) else {
             return Some(Err(failed(format!("VM {name} was deleted"))));
         };
+        if let Some(why) = known.live_restore().and_then(|restore| restore.problem.clone()) {
+            return Some(Err(failed(why)));
+        }
         let (spec, status) = (known.record.as_ref()?.value.spec(), &known.status.as_ref()?.value);
         match (&status.state, &spec.ready_when) {
             (ObservedState::Failed { reason }, _) => Some(Err(failed(reason.clone()))),

@@ -80,7 +80,10 @@ async fn receive_disks(
 ) -> Result<String, ApiError> {
     let admit = |view: &ClusterView| admit_import(view, voters, vm, &first);
     let spec = job.with_view(admit)?.spec().clone();
-    let mut staging = job.disks.stage_empty_disks((vm, &spec), job.id, |_| true, 0).await?;
+    let mut staging = job
+        .disks
+        .stage_empty_disks((vm, &spec), job.id, |_| true, 0, false)
+        .await?;
     job.report_step("receiving disks", 0);
     let (mut message, mut files, mut received_bytes) = (first.clone(), BTreeMap::new(), 0);
     loop {
@@ -110,7 +113,7 @@ async fn receive_disks(
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create_vm(job, start, None, record).await?;
+    create_vm(job, start, None, None, record).await?;
     Ok(format!("{} received", format_mib(received_bytes)))
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use plasmavmc_core::snapshots;
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
-use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, PART_INFIX, SYNC_INFIX};
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, SYNC_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::sync_replica_request::Step;
@@ -58,14 +58,10 @@ struct PartialLayer {
     saved_at: Instant,
 }
 
-fn part_path(volume: &std::path::Path, key: &str, offset: u64) -> PathBuf {
-    layers::sibling_path(volume, PART_INFIX, &format!("{key}{offset:016x}"))
-}
-
 impl PartialLayer {
     async fn flush_and_rename(&mut self, to: PathBuf) -> std::io::Result<()> {
         self.writer.flush().await?;
-        let from = part_path(&self.volume, &self.key, self.saved);
+        let from = layers::part_path(&self.volume, &self.key, self.saved);
         blocking_io(move || layers::rename_durably(&from, &to)).await
     }
 }
@@ -192,18 +188,9 @@ impl LayerReceiver {
         let key =
             blake3::hash(format!("{} {destination:?} {base:?}", self.primary).as_bytes()).to_hex()[..16].to_owned();
         let volume = self.paths.volume(disk)?;
-        let parts = self
-            .paths
-            .run_io(disk, |volume| layers::list_sibling_files(volume, PART_INFIX))
-            .await?;
-        let offset =
-            |part: &PathBuf| u64::from_str_radix(layers::parse_tag(part, PART_INFIX)?.strip_prefix(&key)?, 16).ok();
-        let saved = parts.iter().find_map(offset).unwrap_or_default();
-        let part = part_path(&volume, &key, saved);
+        let saved = self.paths.resume_part(disk, &key).await?;
+        let part = layers::part_path(&volume, &key, saved);
         if saved == 0 {
-            self.paths
-                .run_io(disk, |volume| layers::remove_siblings(volume, &[PART_INFIX]))
-                .await?;
             let qemu_img = &self.manager.context.qemu_img;
             match base {
                 Some(base) => qemu_img.create_overlay(&part, &base, header.size_bytes).await?,
@@ -256,7 +243,7 @@ impl LayerReceiver {
         if layer.saved_at.elapsed() >= SAVE_INTERVAL {
             let end = extent.offset.saturating_add(extent.length.into());
             layer
-                .flush_and_rename(part_path(&layer.volume, &layer.key, end))
+                .flush_and_rename(layers::part_path(&layer.volume, &layer.key, end))
                 .await?;
             layer.saved = end;
             layer.saved_at = Instant::now();

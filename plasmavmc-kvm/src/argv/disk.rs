@@ -7,7 +7,7 @@
 use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, ShortName};
 use serde_json::{Value, json};
 
-use super::names::{backing_nodes, disk_device_id, disk_node, file_node, layer_node, top_node};
+use super::names::{backing_nodes, backup_node, disk_device_id, disk_node, file_node, layer_node, top_node};
 use super::option::{QemuObject, path_text};
 use super::slots::PciAddress;
 use super::{ImageMedium, VmResources, VolumeLayer};
@@ -134,6 +134,10 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
     let field = format!("{field}.location");
     let access = ImageOpenOptions::for_disk(disk);
     let (path, medium) = resources.resolve_image(&field, &disk.location)?;
+    if resources.restoring.contains(&disk.location) {
+        nodes.push(backup_object(disk));
+        below = Some(backup_node(&disk.name));
+    }
     let layers = resources.layers(&disk.location);
     for (index, layer) in layers.iter().enumerate().rev() {
         nodes.extend(layer_objects(disk, layer, index > 0, below.as_deref())?);
@@ -149,6 +153,28 @@ pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> R
         }
     }
     Ok(nodes)
+}
+
+/// While the server is away, reads wait instead of failing.
+fn backup_object(disk: &Disk) -> QemuObject {
+    QemuObject::block_node("nbd", backup_node(&disk.name))
+        .with("server", json!({ "type": "unix", "path": crate::file::RESTORE_SOCKET }))
+        .with("export", disk.name.as_str())
+        .with("read-only", true)
+        .with("open-timeout", 20)
+        .with("reconnect-delay", i32::MAX)
+}
+
+/// The two nodes of a restored layer, and the options that put the active layer on top of it.
+pub(crate) fn restored_layer_nodes(
+    disk: &Disk,
+    active: &VolumeLayer,
+    restored: &VolumeLayer,
+) -> Result<[Value; 3], PreflightError> {
+    let image = disk.backing.first().map(|_| backing_nodes(&disk.name, 1).0);
+    let [file, format] = layer_objects(disk, restored, true, image.as_deref())?;
+    let [_, active] = layer_objects(disk, active, false, Some(&layer_node(&disk.name, restored.inode)))?;
+    Ok([file, format, active].map(QemuObject::into_value))
 }
 
 /// The file of a sealed layer is open for writing, too. Otherwise QEMU would open it again for a merge, by a name that

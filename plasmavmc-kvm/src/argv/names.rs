@@ -60,6 +60,11 @@ pub(crate) fn layer_node(disk: &ShortName, inode: u64) -> String {
     format!("{}-{inode:x}", layer_prefix(disk))
 }
 
+/// Stands in for the layer that a live restore is writing.
+pub(crate) fn backup_node(disk: &ShortName) -> String {
+    format!("{}-backup", layer_prefix(disk))
+}
+
 /// Apart from its layers, all block nodes that a disk may have, each before those below it.
 pub fn disk_node_names(disk: &Disk) -> Vec<String> {
     let mut nodes = vec![top_node(&disk.name), disk_node(&disk.name), file_node(&disk.name)];

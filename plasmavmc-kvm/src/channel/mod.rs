@@ -36,5 +36,5 @@ pub use inbox::ChannelEvent;
 pub(crate) use lines::LineBuffer;
 pub use lines::LineTooLong;
 pub use port::{Channel, ChannelOptions, ChannelSender, ChannelState, SendError};
-pub use socket::{SocketError, connect};
+pub use socket::{Listener, SocketError, connect};
 pub(crate) use task::wait_for_deadline;

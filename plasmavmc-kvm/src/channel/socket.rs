@@ -110,7 +110,7 @@ pub fn connect(path: &Path) -> Result<UnixStream, SocketError> {
 
 /// A listener and its socket file. Dropping it removes the file, unless another socket has replaced it.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub struct Listener {
     socket: UnixListener,
     path: PathBuf,
     /// Device and inode of our socket file.

@@ -1,5 +1,6 @@
 //! Checks whether an image can be used as the specification says, before anything is started.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use plasmavmc_types::{Cdrom, Disk, DiskFormat, DiskLocation};
@@ -95,6 +96,21 @@ impl QemuImg {
         let mut files = Vec::new();
         match layer.format {
             DiskFormat::Raw => check_raw(layer, path, &probe).map_err(refuse)?,
+            DiskFormat::Qcow2 if resources.restoring.contains(layer.location) => {
+                check_size(
+                    layer,
+                    path,
+                    check_qcow2(layer, path, &probe).map_err(refuse)?.size_bytes,
+                )
+                .map_err(refuse)?;
+                let found = tokio::fs::metadata(path)
+                    .await
+                    .map_err(|_| refuse(PreflightReason::Missing { path: path.to_owned() }))?;
+                files.push(crate::argv::VolumeLayer {
+                    path: path.to_owned(),
+                    inode: found.ino(),
+                });
+            }
             DiskFormat::Qcow2 => {
                 let header = check_qcow2(layer, path, &probe).map_err(refuse)?;
                 files = volume_layers(layer, path).await.map_err(refuse)?;

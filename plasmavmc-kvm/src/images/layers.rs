@@ -5,7 +5,7 @@
 //!   VOLUME.layer-TAG     a sealed layer; its header names the next one, or the image
 //!   VOLUME.overlay-TAG   about to become VOLUME, when that is sealed
 //!   VOLUME.next-TAG      about to replace VOLUME
-//!   VOLUME.part-TAG      a layer that a resync is receiving
+//!   VOLUME.part-TAG      a layer that a resync or a live restore is writing
 //!   VOLUME.sync-TAG      replaces VOLUME when a resync is complete
 //! ```
 //! The headers are the only record of the chain, so that one rename changes it. Only the tag in a header counts: it
@@ -37,6 +37,18 @@ pub fn sibling_path(volume: &Path, kind: &str, tag: &str) -> PathBuf {
     let mut name = volume.as_os_str().to_owned();
     name.push(format!("{kind}{tag}"));
     name.into()
+}
+
+/// An unfinished layer. `key` has 16 characters and identifies its content; everything below `offset` is flushed.
+pub fn part_path(volume: &Path, key: &str, offset: u64) -> PathBuf {
+    sibling_path(volume, PART_INFIX, &format!("{key}{offset:016x}"))
+}
+
+/// Whether the backing layer of a volume has this tag, and does not exist.
+pub fn lacks_backing_layer(volume: &Path, tag: &str) -> bool {
+    let backing = backing_name(volume).ok().flatten().map(PathBuf::from);
+    backing.is_some_and(|name| parse_tag(&name, LAYER_INFIX) == Some(tag))
+        && !sibling_path(volume, LAYER_INFIX, tag).exists()
 }
 
 /// The tag in the name of such a file.

@@ -11,6 +11,8 @@ use super::BackupError;
 
 /// No file or block is larger.
 const MAX_PAYLOAD_BYTES: usize = 256 << 20;
+/// What a repository stores and reads at once.
+pub const CHUNK_BYTES: u64 = 256 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkerRequest {
@@ -22,6 +24,16 @@ pub enum WorkerRequest {
     Read {
         id: String,
         with_disks: bool,
+    },
+    /// Answered with the blocks of one disk, from this offset on.
+    ReadDisk {
+        id: String,
+        disk: String,
+        from: u64,
+    },
+    /// The worker answers each [`WorkerFrame::Chunk`] with a [`WorkerFrame::Block`].
+    Serve {
+        id: String,
     },
     /// Answered with the [`WorkerFrame::Sizes`] of the parent. Then the worker takes files, disks and [`WorkerFrame::Done`], and
     /// answers with [`WorkerFrame::Saved`].
@@ -76,6 +88,11 @@ pub enum WorkerFrame {
     },
     /// With its content; without, it is all zeros.
     Block(u64),
+    /// Asks for [`CHUNK_BYTES`] of a disk, at a multiple of that.
+    Chunk {
+        disk: String,
+        start: u64,
+    },
     Saved(Backup),
     Done,
     Failed(BackupError),

@@ -134,6 +134,31 @@ impl BackupWorker {
         }
     }
 
+    /// The next block and its offset, after [`WorkerRequest::ReadDisk`].
+    pub async fn next_block(&mut self) -> Result<Option<(u64, Vec<u8>)>, BackupError> {
+        match self.receive_frame().await? {
+            (WorkerFrame::Block(start), data) => Ok(Some((start, data))),
+            (WorkerFrame::Done, _) => Ok(None),
+            (other, _) => Err(other.unexpected_error()),
+        }
+    }
+
+    /// Returns a whole chunk, after [`WorkerRequest::Serve`].
+    pub async fn read_chunk(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, BackupError> {
+        self.send(
+            &WorkerFrame::Chunk {
+                disk: disk.to_owned(),
+                start,
+            },
+            &[],
+        )
+        .await?;
+        let block = self.next_block().await?.filter(|(at, _)| *at == start);
+        let (_, mut data) = block.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
+        data.resize(super::CHUNK_BYTES as usize, 0);
+        Ok(data)
+    }
+
     /// Ends a [`WorkerRequest::Write`].
     pub async fn finish_backup(mut self) -> Result<Backup, BackupError> {
         self.send(&WorkerFrame::Done, &[]).await?;

@@ -68,6 +68,8 @@ pub enum DiskTask {
     Restore {
         target: ShortName,
         backup: String,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_live: bool,
     },
     /// Creates the VM.
     Recreate {
@@ -77,6 +79,8 @@ pub enum DiskTask {
         /// The new VM replaces the backed-up VM, which is deleted if it still exists.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         succeeds: bool,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_live: bool,
     },
     /// Creates a VM without a network, from which people copy files.
     Open {

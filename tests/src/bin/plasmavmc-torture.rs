@@ -11,6 +11,7 @@ use plasmavmc_tests::guests::{channel, debian, patch};
 use plasmavmc_tests::lab::hosts::{HostDiskKind, Lab, LabConfig, Program};
 use plasmavmc_tests::matrix;
 use plasmavmc_tests::operations::{self, Failpoints};
+use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
 use plasmavmc_tests::{access, environments, failover, hosts, networks};
@@ -47,6 +48,8 @@ enum Command {
     Resync(plasmavmc_tests::resync::Options),
     /// Every kind of VM through every action.
     Matrix(matrix::Options),
+    /// A live restore whose server is killed, and whose repository goes away.
+    Restore(live_restore::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
     Layers(plasmavmc_tests::snapshots::torture::Options),
     /// Live migrations with shared, replicated and local disks, first in a row, then with a fault in each.
@@ -112,6 +115,7 @@ fn main() -> ExitCode {
             plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
         }
         Command::Matrix(options) => matrix::run(&options).and_then(|it| print_figures(&it, it.broken == 0)),
+        Command::Restore(options) => live_restore::run(&options).and_then(|it| print_figures(&it, it.lost_writes == 0)),
         Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),
         Command::Migrate(options) => plasmavmc_tests::migration::torture::run(&options)

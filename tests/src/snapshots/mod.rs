@@ -4,6 +4,7 @@
 //! both disks shows whether the guest has lived through it, and when.
 
 pub mod bench;
+pub mod live_restore;
 pub mod torture;
 
 use std::path::Path;

@@ -190,7 +190,10 @@ impl Torture<'_> {
             ),
             (4 | 14, _, Some((id, moment))) => (
                 DiskOperation::Restore,
-                format!("backup restore {VM} --backup {id}"),
+                format!(
+                    "backup restore {VM} --backup {id} {}",
+                    if random.random() { "--live" } else { "" }
+                ),
                 Some(moment),
             ),
             (15.., ..) => (DiskOperation::Scrub, format!("vm scrub {VM}"), None),

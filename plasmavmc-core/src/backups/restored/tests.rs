@@ -59,7 +59,7 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), spec.clone()).unwrap();
     let record = record.with_desired_power(plasmavmc_types::DesiredPower::Off).unwrap();
     check_no_conflicts(&view, vm_id(9), &spec).unwrap();
-    let write = create_restored_vm(&view, record, (host_id(2), operation_id(1)), None).unwrap();
+    let write = create_restored_vm(&view, record, (host_id(2), operation_id(1)), None, None).unwrap();
     assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900));
     let home = crate::snapshots::VmDisks::for_vm(&view, vm_id(9)).unwrap();
     assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
@@ -75,7 +75,7 @@ fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
             .unwrap()
             .into_temporary();
         let now_ms = record.created_at_ms() + hours * 3_600_000;
-        let write = create_restored_vm(&view, record, (host_id(1), operation_id(1)), None).unwrap();
+        let write = create_restored_vm(&view, record, (host_id(1), operation_id(1)), None, None).unwrap();
         assert!(write.apply_to(&mut view, 900));
         let is_deleted = crate::backups::expired_temporary_vms(&view, host_id(1), now_ms) == [vm_id(9)];
         let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_DELAY_MS).is_empty();
@@ -119,7 +119,14 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
             ..plasmavmc_types::VmRecordFields::new(vm_id(new), choose_vm_number(&view, None).unwrap(), spec)
         });
         let old = ReplacedVm::from_view(&view, vm_id(old));
-        let write = create_restored_vm(&view, record.unwrap(), (host_id(1), operation_id(new)), Some(&old)).unwrap();
+        let write = create_restored_vm(
+            &view,
+            record.unwrap(),
+            (host_id(1), operation_id(new)),
+            Some(&old),
+            None,
+        )
+        .unwrap();
         assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900 + u64::from(new)));
     }
     let other = view.vms[&vm_id(2)].record.as_ref().unwrap().value.spec();

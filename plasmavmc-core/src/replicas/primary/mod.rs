@@ -214,7 +214,11 @@ impl PrimaryInput<'_> {
         let missing = replicas.filter(|(host, replica)| {
             let is_behind =
                 matches!(replica.state, ReplicaState::OutOfSync | ReplicaState::Syncing) && !replica.is_surplus;
-            is_behind && **host != self.host && self.set.has_open_session(**host) && !self.failed_hosts.contains(*host)
+            is_behind
+                && !self.set.is_restoring()
+                && **host != self.host
+                && self.set.has_open_session(**host)
+                && !self.failed_hosts.contains(*host)
         });
         missing.map(|(host, replica)| (*host, replica))
     }

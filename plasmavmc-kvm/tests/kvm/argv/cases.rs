@@ -99,6 +99,7 @@ fn read(path: &Path, images: &str) -> ArgvCase {
     let text = text.replace("\"/images/", &format!("\"{images}/"));
     let file: CaseFile = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = VmResources {
+        restoring: Vec::new(),
         features: Default::default(),
         default_aio: Default::default(),
         iothread: false,

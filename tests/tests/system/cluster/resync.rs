@@ -90,6 +90,33 @@ mod slow {
     }
 
     #[test]
+    fn a_stalled_live_restore_holds_its_backup_can_be_undone_and_ends_protected() {
+        with_a_witness(async |cluster, client| {
+            let mut request = CreateVmRequest {
+                replicas: 2,
+                ..with_disk("db", "default")?
+            };
+            request.disks[0].size_mb = 62;
+            let host = cluster.host_index(&client.create_running(request).await?.host)?;
+            // The guest does not read the random data, but the copy cannot end while that is damaged.
+            let steps = r#"protected; plasmavmc backup target add nas $LAB/nas
+                soon guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=58 count=2 conv=fsync'; plasmavmc backup create db
+                put db saved; plasmavmc backup create db; put db newer; plasmavmc vm update db --size 80M; protected
+                pack=$(ls -S nas/data/*/* | head -1); cp $pack pack; printf damage | dd of=$pack bs=1M seek=1 conv=notrunc
+                plasmavmc backup restore db --live; has db saved; put db live 8; put db beyond 70
+                soon says '^restore .*retrying' plasmavmc vm get db; says 'not protected' plasmavmc vm get db
+                for line in 'vm migrate db' 'vm migrate db --cold' 'vm snapshot create db s' 'backup create db' 'vm update db --size 90M' \
+                    "backup delete $(ls -t nas/snapshots | head -1)" 'vm delete db --force --keep-disks'
+                do refuses 'still reads its disks' plasmavmc $line; done
+                refuses 'live restore' plasmavmc backup target remove nas
+                plasmavmc vm snapshot revert db undo; has db newer; protected
+                plasmavmc vm snapshot revert db undo; has db saved; has db live 8
+                cat pack >$pack; protected; rm -r nas; has db saved; has db live 8; has db beyond 70; soon identical"#;
+            script(cluster, host, steps).await
+        });
+    }
+
+    #[test]
     fn a_failed_read_is_answered_by_the_replica_and_reported() {
         with_a_witness(async |cluster, client| {
             let request = CreateVmRequest {

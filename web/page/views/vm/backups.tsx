@@ -154,10 +154,16 @@ function boot(backup: VmBackup) {
 }
 
 function RestoreAsNew({ backup }: { backup: VmBackup }) {
-  const form = useForm({ name: '', start: '' });
-  async function send({ name, start }: typeof form.values) {
+  const form = useForm({ name: '', start: '', live: '' });
+  async function send({ name, start, live }: typeof form.values) {
     Mistakes.check({ name: wrongName(name) });
-    await api.backups.restoreBackup({ id: backup.id, target: backup.target, newName: name, start: !!start });
+    await api.backups.restoreBackup({
+      id: backup.id,
+      target: backup.target,
+      newName: name,
+      start: !!start,
+      live: !!live,
+    });
     // The new VM has no page until the backup is read. The first screen shows the progress.
     go('');
   }
@@ -166,6 +172,7 @@ function RestoreAsNew({ backup }: { backup: VmBackup }) {
       <p>The new VM gets its own network addresses. The original VM is not changed.</p>
       <Field label="Name" {...form.field('name')} />
       <Check label="Start after restore" {...form.field('start')} />
+      <Check label="Live restore: start now, and copy the disks in the background" {...form.field('live')} />
     </FormDialog>
   );
 }

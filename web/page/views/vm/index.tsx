@@ -95,6 +95,7 @@ function Summary({ vm }: { vm: Vm }) {
     Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)}`,
     Disks: spec?.disks.map(diskText).join('\n'),
     Replica: vm.replication?.summary,
+    'Live restore': vm.liveRestore,
     Failover: vm.pid > 0 && failover,
     Network: spec?.nics.map(nicText).join('\n'),
     'Port forwarding': spec?.exposedPorts.map(({ port, guestPort }) => `host ${port} to guest ${guestPort}`).join(', '),

@@ -1,5 +1,9 @@
 //! An NBD client, for disks that QEMU and its tools export.
 
+mod server;
+
+pub use server::NbdSession;
+
 use std::io;
 use std::time::Duration;
 
