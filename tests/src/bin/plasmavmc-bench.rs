@@ -28,6 +28,8 @@ enum Command {
     Page,
     /// What a replica costs the writes to a disk.
     Disk(replicas::Options),
+    /// What a checkpoint costs the writes of a guest.
+    Seal,
     /// A full backup and an incremental one, and what they cost the guest.
     Backup(bench_backup::Options),
     /// Importing images, cloning them and booting them, compared with the same by hand.
@@ -45,6 +47,7 @@ fn main() -> Result<()> {
         Command::Move(options) => print_figures(bench_move::run(&options)),
         Command::Page => page::run_browser_script("tests/bench.mjs"),
         Command::Disk(options) => print_figures(on_one_thread(replicas::run(&options))),
+        Command::Seal => print_figures(plasmavmc_tests::bench::seals::run()),
         Command::Backup(options) => print_figures(bench_backup::run(&options)),
         Command::Image(options) => print_figures(images::run(&options)),
         Command::Guest(options) => print_figures(on_one_thread(guests::run(&options))),
