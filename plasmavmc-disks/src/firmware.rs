@@ -22,7 +22,7 @@ use std::time::Duration;
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::FirmwareArchive;
-use plasmavmc_types::{VmId, VmSpec, Volume};
+use plasmavmc_types::{VmId, Volume};
 use prost::Message;
 use rustix::fs::{OFlags, inotify};
 use tokio::sync::broadcast;
@@ -90,11 +90,8 @@ fn open_options() -> OpenOptions {
 
 impl FirmwareFiles {
     /// `None`: the VM has no volume on this host.
-    pub fn new(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<Self> {
-        let pools = spec
-            .disks
-            .iter()
-            .filter_map(|disk| Some(pools.directory(&disk.own_volume()?.pool)?.to_owned()));
+    pub fn new(pools: &Pools, vm: VmId, volumes: impl Iterator<Item = Volume>) -> Option<Self> {
+        let pools = volumes.filter_map(|volume| Some(pools.directory(&volume.pool)?.to_owned()));
         Some(Self {
             vm,
             pools: pools.collect(),
@@ -132,7 +129,7 @@ impl FirmwareFiles {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Without swtpm's lock, and the file that it is writing.
-            if !name.starts_with('.') && !name.starts_with("TMP") && entry.file_type()?.is_file() {
+            if name.starts_with("tpm") && name.len() < 64 && entry.file_type()?.is_file() {
                 paths.push((format!("{TPM_PREFIX}{name}"), entry.path()));
             }
         }
@@ -194,8 +191,8 @@ impl FirmwareFiles {
     /// Prepares the files that the job with this tag puts in place. Ignores other files of a backup.
     pub fn stage(&self, tag: &str, state: FirmwareState) -> io::Result<()> {
         write_state(
-            self.live_paths()
-                .map(|path| layers::sibling_path(&path, NEXT_INFIX, tag)),
+            [Volume::uefi_vars_file(self.vm), tpm_state_name(self.vm)]
+                .map(|name| layers::sibling_path(&self.pools[0].join(name), NEXT_INFIX, tag)),
             state,
         )
     }
@@ -264,7 +261,10 @@ impl FirmwareFiles {
 fn write_state([vars, tpm]: [PathBuf; 2], state: FirmwareState) -> io::Result<()> {
     if state.keys().any(|name| name.starts_with(TPM_PREFIX)) {
         DirBuilder::new().recursive(true).mode(0o700).create(&tpm)?;
-        fs::read_dir(&tpm)?.try_for_each(|entry| fs::remove_file(entry?.path()))?;
+        for entry in fs::read_dir(&tpm)? {
+            let path = entry?.path();
+            fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
+        }
         layers::sync_parent(&tpm)?;
     }
     for (name, data) in state {
@@ -339,10 +339,12 @@ mod tests {
         let secret = pool.path().join("secret");
         fs::write(&secret, "of the host")?;
         fs::create_dir(&tpm)?;
-        std::os::unix::fs::symlink(&secret, tpm.join("seed"))?;
+        std::os::unix::fs::symlink(&secret, tpm.join("tpm2"))?;
+        fs::create_dir(tpm.join("tpm-directory"))?;
+        fs::write(tpm.join("tpm".repeat(80)), "")?;
         assert_eq!(files.read()?, FirmwareState::new());
 
-        let state = FirmwareState::from([UEFI_VARS, "tpm-seed"].map(|name| (name.to_owned(), vec![7; 100])));
+        let state = FirmwareState::from([UEFI_VARS, "tpm-tpm2"].map(|name| (name.to_owned(), vec![7; 100])));
         let mut archive = encode_archive(state.clone());
         files.store_archive(None, &archive)?;
         files.install_received()?;

@@ -80,7 +80,7 @@ pub fn prepare_disk_replacement(known: &ReplicaSet<'_>, write: Transaction, now_
 }
 
 /// Makes the selected replicas resync. Those in the set leave it, and a resync in progress starts again.
-pub(crate) fn request_resync(
+pub fn request_resync(
     set: &ReplicaSet<'_>,
     write: Transaction,
     is_selected: impl Fn(HostId, ReplicaState) -> bool,

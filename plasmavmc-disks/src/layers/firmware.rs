@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
@@ -14,7 +14,7 @@ use plasmavmc_proto::node::StoreFirmwareStateRequest;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::task;
-use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -28,7 +28,17 @@ const NEW_VMS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl DiskManager {
     pub(crate) fn firmware_files(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareFiles, DisksError> {
-        FirmwareFiles::new(self.context.pools(), vm, spec).ok_or(DisksError::VmInTransition)
+        // Until the next start, it may be beside a disk that was removed.
+        let detached = self
+            .with_view(|view| record::detached_volumes(view, vm))
+            .into_iter()
+            .filter(|_| spec.has_firmware_state());
+        FirmwareFiles::new(
+            self.context.pools(),
+            vm,
+            spec.disks.iter().filter_map(Disk::own_volume).chain(detached),
+        )
+        .ok_or(DisksError::VmInTransition)
     }
 
     pub(crate) async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {

@@ -53,9 +53,12 @@ pub fn stage_kept_files(kept: &Path, tag: &str) -> io::Result<()> {
 fn link_with_layers(from: &Path, to: &Path) -> io::Result<()> {
     if from.is_dir() {
         DirBuilder::new().recursive(true).mode(0o700).create(to)?;
-        fs::read_dir(from)?.try_for_each(|entry| {
-            entry.and_then(|entry| layers::hard_link_if_absent(&entry.path(), &to.join(entry.file_name())))
-        })?;
+        for entry in fs::read_dir(from)? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                layers::hard_link_if_absent(&entry.path(), &to.join(entry.file_name()))?;
+            }
+        }
         return fs::File::open(to)?.sync_all();
     }
     layers::link_layers(from, to)?;

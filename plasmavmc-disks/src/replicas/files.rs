@@ -287,7 +287,7 @@ impl ReplicaFiles {
 
     pub async fn move_aside(&self) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
-        for path in &self.paths {
+        for path in self.paths.iter().chain(self.detached_files().await?.values()) {
             if tokio::fs::try_exists(path).await? {
                 let aside = replicas::move_aside(path).await?;
                 tracing::warn!(file = %aside.display(), "moved a disk aside: it might contain data that the VM no longer has");

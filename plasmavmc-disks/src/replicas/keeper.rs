@@ -64,6 +64,8 @@ pub(super) struct Keeper {
     firmware_version: (u64, u64),
     /// The replicas still have that disk open. A resync closes and removes it.
     has_unplugged_disk: bool,
+    /// Whether the replicas have the firmware state of the stopped VM.
+    is_firmware_sent: bool,
 }
 
 /// What a step has found in the pools. Nothing is looked at while QEMU runs: its replicas must not wait for a disk.
@@ -90,6 +92,7 @@ impl Keeper {
             flushed_at: None,
             firmware_version: (0, 0),
             has_unplugged_disk: false,
+            is_firmware_sent: false,
         }
     }
 
@@ -505,6 +508,27 @@ impl Keeper {
         }
     }
 
+    /// The VM may have stopped before its last change was sent. A planned move must not lose that.
+    async fn send_final_firmware(&mut self, set: &ReplicaSet<'_>) -> Result<(), KeeperError> {
+        if self.is_firmware_sent || set.is_desired_on() || !set.is_in_sync(self.deps.host) {
+            return Ok(());
+        }
+        for (host, _) in Vec::from_iter(set.set_members_except(self.deps.host)) {
+            let is_sent = self.deps.disks.send_firmware_state(self.vm, host).await.is_ok();
+            let record = &set.replicas.value;
+            if !is_sent
+                && !record.clean
+                && self.flushed_at != Some(record.epoch)
+                && let Some(write) =
+                    record::request_resync(set, Transaction::new(), |other, _| other == host, wall_ms())
+            {
+                self.commit(write).await?;
+            }
+        }
+        self.is_firmware_sent = true;
+        Ok(())
+    }
+
     async fn reconcile_without_qemu(
         &mut self,
         replica_set: &ReplicaSet<'_>,
@@ -519,6 +543,9 @@ impl Keeper {
             return Ok(true);
         }
         let mine = replica_set.replica(self.deps.host).map(|replica| replica.id);
+        if found.replica_id == mine {
+            self.send_final_firmware(replica_set).await?;
+        }
         self.offline_joins.update(replica_set);
         if let Some(why) = replica_set
             .destination()
@@ -571,6 +598,7 @@ impl Keeper {
         boot: BootId,
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
+        self.is_firmware_sent = false;
         let is_sent = matches!(
             machine.state().borrow().qemu,
             QemuRunState::FinishMigrate | QemuRunState::PostMigrate
