@@ -3,7 +3,7 @@
 use plasmavmc_types::{LiveRestore, ShortName, VmRecord};
 
 use super::is_temporary_vm;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 
 /// The VMs that still need a backup in this target. Temporary VMs do not count.
 pub fn reading_from<'a>(
@@ -15,6 +15,24 @@ pub fn reading_from<'a>(
         .values()
         .filter_map(|vm| Some((&vm.record.as_ref()?.value, vm.live_restore()?)));
     all.filter(move |(record, restore)| restore.target == *target && !is_temporary_vm(record))
+}
+
+/// Also counts temporary VMs, and the restores that an undo would bring back.
+pub fn postpones_expiry(view: &ClusterView, target: &ShortName) -> bool {
+    let undone = view.vms.values().filter_map(|vm| {
+        vm.restore_points
+            .as_ref()?
+            .value
+            .replaced
+            .as_ref()?
+            .live_restore
+            .as_ref()
+    });
+    view.vms
+        .values()
+        .filter_map(VmView::live_restore)
+        .chain(undone)
+        .any(|restore| restore.target == *target)
 }
 
 pub fn describe(record: &VmRecord, restore: &LiveRestore) -> String {

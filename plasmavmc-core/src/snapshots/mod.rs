@@ -329,6 +329,13 @@ impl<'a> VmDisks<'a> {
     ) -> Option<Transaction> {
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
+            // The last whole disks are worth more than those of an unfinished live restore.
+            let is_restore = disk_jobs(self.view, self.id())
+                .any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { .. }));
+            if is_restore && points.live_restore.is_some() && points.replaced.is_some() {
+                points.live_restore = live;
+                return;
+            }
             points.replaced = Some(ReplacedDisks {
                 job,
                 at_ms: now_ms,

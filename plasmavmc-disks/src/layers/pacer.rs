@@ -41,7 +41,10 @@ impl Pacer {
             "wr_total_time_ns",
             "flush_total_time_ns",
         ];
-        let machines = self.disks.machines.lock().clone();
+        let mut machines = self.disks.machines.lock().clone();
+        // These wait for their backup target.
+        self.disks
+            .with_view(|view| machines.retain(|vm, _| view.vms.get(vm).is_none_or(|vm| vm.live_restore().is_none())));
         let queries = machines.into_iter().map(|(vm, machine)| async move {
             Some((
                 vm,

@@ -187,7 +187,7 @@ impl DiskManager {
             return Ok(());
         };
         let spec = self.spec(vm)?;
-        let place = self.vm_paths(vm, &spec).await?;
+        self.vm_paths(vm, &spec).await?;
         let (pools, tag) = (BTreeSet::from_iter(self.pool_directories(&spec)), snapshots::tag(job));
         blocking_io(move || {
             let suffix = format!("{NEXT_INFIX}{tag}");
@@ -201,8 +201,14 @@ impl DiskManager {
             Ok(())
         })
         .await?;
+        let place = self.vm_paths(vm, &spec).await?;
         for disk in layered_disks(&spec) {
-            if tokio::fs::try_exists(place.volume(disk)?).await? {
+            if place.0.restoring.contains(&disk.location) {
+                // The replaced disks have their own links.
+                place
+                    .run_io(disk, |volume| layers::remove_siblings(volume, &[layers::LAYER_INFIX]))
+                    .await?;
+            } else if tokio::fs::try_exists(place.volume(disk)?).await? {
                 place.remove_unused(disk, &self.trusted_seals(vm)).await?;
             }
         }

@@ -130,7 +130,7 @@ async fn send_blocks(job: &DiskJob, mut reader: DiskReader, writer: &mut BackupW
 async fn expire_backups(job: &DiskJob, vm: VmId, target: &ShortName, plan: Option<&ShortName>) -> Result<(), ApiError> {
     let expiry = job.with_view(|view| {
         // The next backup catches up.
-        let plan = plan.filter(|_| backups::live_restore::reading_from(view, target).next().is_none());
+        let plan = plan.filter(|_| !backups::live_restore::postpones_expiry(view, target));
         let (plan, target) = (plan?.clone(), &view.backup_targets.get(target)?.value);
         let keep = view.backup_plans.get(&plan)?.value.keep;
         (!target.is_append_only).then(|| (target.repository.clone(), Ask::Expire { vm, plan, keep }))
