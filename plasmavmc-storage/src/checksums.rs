@@ -173,6 +173,10 @@ impl Recording {
     }
 }
 
+/// Offsets in a file, and their data.
+#[derive(Debug)]
+pub struct RepairPlan(Vec<(u64, Vec<u8>)>);
+
 /// The result of one step of a verification.
 #[derive(Debug)]
 pub struct Verified {
@@ -329,13 +333,16 @@ impl SealedLayer {
         }))
     }
 
-    /// Overwrites damaged clusters in the layer's file, and returns how many are intact afterwards. QEMU may have it
-    /// open: it caches no data. The caller keeps merges away.
-    pub async fn repair(&mut self, damaged: &Checksums, mut data: BTreeMap<u64, Vec<u8>>) -> Result<u64, ReplicaError> {
+    /// Finds the places of intact data in the layer's file. The caller keeps merges away until the repair has ended.
+    pub async fn plan_repair(
+        &self,
+        damaged: &Checksums,
+        mut data: BTreeMap<u64, Vec<u8>>,
+    ) -> Result<RepairPlan, ReplicaError> {
         data.retain(|cluster, data| damaged.get(cluster) == Some(&checksum(data)));
         // Damaged metadata may point to the place of other data.
         if data.is_empty() || !self.has_consistent_metadata().await? {
-            return Ok(0);
+            return Ok(RepairPlan(Vec::new()));
         }
         let mut writes = Vec::new();
         self.tools
@@ -352,6 +359,11 @@ impl SealedLayer {
                 }
             })
             .await?;
+        Ok(RepairPlan(writes))
+    }
+
+    /// Returns how many of the clusters are intact afterwards. QEMU may have the file open: it caches no data.
+    pub async fn repair(&mut self, damaged: &Checksums, RepairPlan(writes): RepairPlan) -> Result<u64, ReplicaError> {
         let path = self.path.clone();
         blocking_io(move || overwrite(&path, &writes))
             .await

@@ -78,11 +78,17 @@ pub struct ScrubReport {
     pub damaged_bytes: u64,
     /// Why it could not read everything.
     pub error: Option<String>,
+    /// The cause of that is in the files.
+    pub is_unreadable: bool,
 }
 
 impl ScrubReport {
     pub fn has_damage(&self) -> bool {
-        self.damaged_bytes > 0 || self.error.is_some()
+        self.damaged_bytes > 0 || self.is_unreadable
+    }
+
+    pub fn has_failed(&self) -> bool {
+        self.has_damage() || self.error.is_some()
     }
 }
 

@@ -129,6 +129,14 @@ impl<'a> ReplicaSet<'a> {
         self.scrub_report(host).is_some_and(ScrubReport::has_damage)
     }
 
+    /// Whether a new replica would get damaged data and record it as correct, although another one may be intact.
+    pub fn would_spread_damage(&self, to: HostId) -> bool {
+        let mut replicas = self.replicas.value.replicas.iter();
+        self.is_damaged(self.primary())
+            && self.replica(to).is_some_and(|replica| replica.is_incomplete)
+            && replicas.any(|(host, replica)| !replica.is_incomplete && !self.is_damaged(*host))
+    }
+
     fn host_session(&self, host: HostId) -> Option<&'a Session> {
         let session = self.view.hosts.get(&host)?.session.as_ref()?;
         Some(&session.value)

@@ -25,7 +25,7 @@ pub fn due_scrub(set: &ReplicaSet<'_>, host: HostId, interval_days: u32, now_ms:
     let last = set.scrub_report(host);
     let job = requested_by(set.view, set.vm);
     // The host with the intact data may have been offline, and a restore replaces the damaged data.
-    let days = if last.is_some_and(ScrubReport::has_damage) {
+    let days = if last.is_some_and(ScrubReport::has_failed) {
         interval_days.min(1)
     } else {
         interval_days
@@ -54,7 +54,7 @@ pub fn describe(report: &ScrubReport) -> String {
     if report.damaged_bytes > 0 {
         parts.push(format!("{} KiB damaged and not repaired", report.damaged_bytes >> 10));
     }
-    parts.extend(report.error.as_ref().map(|error| format!("not readable: {error}")));
+    parts.extend(report.error.as_ref().map(|error| format!("not finished: {error}")));
     if parts.len() == 1 {
         parts.push("no damage".to_owned());
     }
@@ -82,7 +82,7 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
         for host in set.replicas.value.replicas.keys() {
             let Some(report) = set
                 .scrub_report(*host)
-                .filter(|it| it.has_damage() || it.repaired_bytes > 0)
+                .filter(|it| it.has_failed() || it.repaired_bytes > 0)
             else {
                 continue;
             };
@@ -92,7 +92,7 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
                 "Check the drives of that host. The next clean scrub clears this"
             };
             let text = format!(
-                "a scrub found damage in the disks of VM {} on host {}: {}. {remedy}",
+                "a scrub found a problem in the disks of VM {} on host {}: {}. {remedy}",
                 view.vm_name(set.vm),
                 view.host_name(*host),
                 describe(report)

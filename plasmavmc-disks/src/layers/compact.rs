@@ -134,6 +134,8 @@ impl DiskManager {
             monitors.retain(|vm, _| vms.get(vm).is_some_and(|(role, ..)| *role == DiskRole::Running));
             self.with_view(|view| scrubs.retain(|vm, _| view.vms.contains_key(vm)));
             checked.retain(|vm, (inputs, next)| vms.get(vm) == Some(inputs) && *next > Instant::now());
+            // Scheduled scrubs run one at a time, so that checkpoints and merges wait for at most one slice.
+            let mut has_scrubbed = false;
             for (vm, inputs) in vms {
                 if checked.contains_key(&vm) {
                     continue;
@@ -145,8 +147,10 @@ impl DiskManager {
                 };
                 // Also after a failure, which may be caused by damage.
                 if pause == CHECK_INTERVAL
+                    && (!has_scrubbed || inputs.2.is_some())
                     && !matches!(self.scrub_if_due(vm, scrubs.entry(vm).or_default()).await, Ok(true))
                 {
+                    has_scrubbed = true;
                     pause = RETRY_AFTER;
                 }
                 if let Err(error) = self.report_snapshots(vm, problem).await {

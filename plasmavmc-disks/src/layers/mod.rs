@@ -76,6 +76,8 @@ pub enum DisksError {
     Exists(PathBuf),
     #[error("disk {0} not found")]
     NoDisk(String),
+    #[error("some checksums could not be recorded: the cluster status says why")]
+    NoChecksums,
     #[error("{0}")]
     Peer(String),
     #[error(transparent)]

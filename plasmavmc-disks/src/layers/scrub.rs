@@ -5,6 +5,7 @@
 //! Must never: ask another host for data while holding the VM's lock. That host may be doing the same.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -12,8 +13,10 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
+use plasmavmc_kvm::refused::PreflightReason;
 use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
 use plasmavmc_storage::checksums::{CLUSTER_BYTES, ChecksumTable, Checksums, SealedLayer};
+use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_types::{Disk, ScrubReport, VmId};
@@ -36,6 +39,7 @@ const CLUSTERS_PER_REQUEST: usize = 32;
 /// The sealed layers of one disk. The caller holds the VM's lock.
 pub(crate) struct SealedLayers<'a> {
     disks: &'a DiskManager,
+    vm: VmId,
     paths: &'a VmPaths,
     disk: &'a Disk,
     /// What the paths of the tables begin with.
@@ -49,6 +53,16 @@ pub(super) struct Scrub {
     /// The next cluster of each table, by inode: a merge renames it. `None`: done.
     positions: BTreeMap<u64, Option<u64>>,
     failures: u32,
+}
+
+fn is_caused_by_files(error: &DisksError) -> bool {
+    match error {
+        DisksError::Io(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData),
+        DisksError::Content(ReplicaError::Refused(refused)) => {
+            !matches!(refused.reason, PreflightReason::StorageHangs { .. })
+        }
+        _ => false,
+    }
 }
 
 /// Runs the work unless something else needs the VM.
@@ -73,6 +87,7 @@ impl<'a> SealedLayers<'a> {
             .join(disk.name.as_str());
         Ok(Self {
             disks,
+            vm,
             paths,
             disk,
             tables,
@@ -110,11 +125,15 @@ impl<'a> SealedLayers<'a> {
         let tags = self.tags().await?;
         let used: BTreeSet<_> = tags.iter().map(|tag| self.table(tag).0).collect();
         let tables = self.tables.clone();
+        // An undo brings layers back.
+        let can_undo = self
+            .disks
+            .with_view(|view| snapshots::restore_points(view, self.vm).replaced.is_some());
         self.paths
             .run_io(self.disk, move |_| {
                 let all = layers::list_sibling_files(&tables, TABLE_INFIX)?;
                 all.iter()
-                    .filter(|table| !used.contains(*table))
+                    .filter(|table| !can_undo && !used.contains(*table))
                     .try_for_each(|table| layers::remove_if_exists(table))
             })
             .await?;
@@ -147,7 +166,8 @@ impl<'a> SealedLayers<'a> {
                 .table(&tag)
                 .run_io(|table| table.is_complete()?.then(|| Ok(table.0.metadata()?.ino())).transpose())
                 .await?;
-            if let Some(inode) = inode.filter(|inode| scrub.positions.get(inode) != Some(&None)) {
+            let inode = inode.ok_or(DisksError::NoChecksums)?;
+            if scrub.positions.get(&inode) != Some(&None) {
                 return Ok(Some((tag, inode)));
             }
         }
@@ -170,7 +190,7 @@ impl<'a> SealedLayers<'a> {
             *position = verified.as_ref().map(|verified| verified.next_cluster);
             let Some(verified) = verified else { break };
             scrub.report.checked_bytes += verified.bytes;
-            scrub.report.damaged_bytes += verified.damaged.len() as u64 * CLUSTER_BYTES;
+
             damaged.extend(verified.damaged);
             if scrub.report.job.is_none() {
                 sleep(Duration::from_secs_f64(verified.bytes as f64 / SCHEDULED_BYTES_PER_S)).await;
@@ -201,6 +221,7 @@ impl DiskManager {
         let is_finished = matches!(outcome, Ok(true)) || scrub.failures >= MAX_FAILURES;
         let report = ScrubReport {
             finished_at_ms: wall_ms(),
+            is_unreadable: outcome.as_ref().is_err_and(is_caused_by_files),
             error: outcome.err().map(|error| error_chain(&error)),
             ..scrub.report.clone()
         };
@@ -238,13 +259,21 @@ impl DiskManager {
                 )
                 .await;
                 drop(lock);
-                if !damaged.is_empty() {
+                if let Some(first) = damaged.keys().next() {
+                    // If the repair is interrupted, these clusters are verified again.
+                    let end = scrub.positions.insert(inode, Some(*first)).flatten();
                     let data = self.fetch_clusters(vm, disk, &damaged).await;
-                    let _lock = self.context.vm_locks.lock(vm).await;
-                    let repaired = sealed.open(&tag).await?.repair(&damaged, data).await? * CLUSTER_BYTES;
-                    tracing::warn!(%vm, disk = %disk.name, tag, clusters = damaged.len(), repaired_bytes = repaired, "a layer is damaged");
-                    scrub.report.damaged_bytes -= repaired;
-                    scrub.report.repaired_bytes += repaired;
+                    let lock = self.context.vm_locks.lock(vm).await;
+                    let mut layer = sealed.open(&tag).await?;
+                    let Some(plan) = unless(|| lock.has_waiters(), layer.plan_repair(&damaged, data)).await else {
+                        continue;
+                    };
+                    let repaired = layer.repair(&damaged, plan?).await?;
+                    layer.close().await;
+                    tracing::warn!(%vm, disk = %disk.name, tag, clusters = damaged.len(), repaired, "a layer is damaged");
+                    scrub.positions.insert(inode, end);
+                    scrub.report.damaged_bytes += (damaged.len() as u64 - repaired) * CLUSTER_BYTES;
+                    scrub.report.repaired_bytes += repaired * CLUSTER_BYTES;
                 }
                 verified.transpose()?;
             }

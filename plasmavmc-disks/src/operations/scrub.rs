@@ -73,5 +73,8 @@ fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<Stri
     if hosts().any(|host| set.is_damaged(host)) {
         return failed("DISK_DAMAGED", format!("{text}. {}", scrub::remedy(&set)));
     }
+    if hosts().any(|host| set.scrub_report(host).is_some_and(|report| report.has_failed())) {
+        return failed("DISKS_FAIL", text);
+    }
     Some(Ok(text))
 }

@@ -181,6 +181,12 @@ impl ResyncTarget {
                 return Err(DisksError::from(LayerError::TooManyLayers(disk.name.clone())).into());
             }
         }
+        if disks
+            .with_view(|view| ReplicaSet::for_vm(view, self.vm).is_some_and(|set| set.would_spread_damage(self.host)))
+        {
+            let why = "the disks on the VM's host are damaged: scrub the VM, or migrate it to its intact replica";
+            return Err(KeeperError::Peer(why.to_owned()));
+        }
         // If it cannot be read, the guest is not paused for nothing.
         disks.firmware_state(self.vm, &self.spec).await?;
         let files = super::files::ReplicaFiles::find(&self.deps, self.vm, self.spec.clone()).await?;

@@ -260,3 +260,24 @@ fn a_replica_is_kept_only_on_a_host_with_the_cpu_flags_of_its_vm() {
         [1, 2, 3].map(host_id)
     );
 }
+
+#[test]
+fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let mut cluster = with_replica(ReplicaState::InSync);
+    let created_ms = cluster.view.vm_record(vm_id(1)).unwrap().created_at_ms();
+    let due = |cluster: &Cluster, interval, day: u64| {
+        let set = crate::replicas::ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
+        crate::snapshots::scrub::due_scrub(&set, host_id(1), interval, created_ms + day * DAY_MS)
+    };
+    assert_eq!([due(&cluster, 30, 29), due(&cluster, 0, 99)], [None, None]);
+    let mut report = due(&cluster, 30, 30).unwrap();
+    report.finished_at_ms = created_ms + 30 * DAY_MS;
+    for (damaged_bytes, next_day) in [(0, 60), (1, 31)] {
+        report.damaged_bytes = damaged_bytes;
+        let mut value = plasmavmc_types::RestorePoints::default();
+        value.scrubs.insert(host_id(1), report.clone());
+        cluster.view.vms.get_mut(&vm_id(1)).unwrap().restore_points = Some(crate::view::Stored { value, revision: 1 });
+        assert!(due(&cluster, 30, next_day - 1).is_none() && due(&cluster, 30, next_day).is_some());
+    }
+}

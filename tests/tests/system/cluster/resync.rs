@@ -64,7 +64,7 @@ fn a_scrub_repairs_each_replica_from_the_other_and_never_from_a_damaged_one() {
             # A merge must not turn damaged data into the truth.
             plasmavmc vm snapshot delete db one; soon layers . 1
             says 'h1: .* 64 KiB repaired.*h2: .* 128 KiB repaired' scrub; soon identical; soon io 1 'read -P 1 0 1M' -rU
-            soon says 'scrub found damage .* db on host h2' plasmavmc cluster status
+            soon says 'scrub found a problem .* db on host h2' plasmavmc cluster status
 
             damage 1 3; damage 2 3; refuses 'h1: .* 64 KiB damaged.*h2: .* 64 KiB damaged.*backup' scrub
             says 'not protected: a scrub found damaged data' plasmavmc vm get db; says 'state +running' plasmavmc vm get db";
@@ -103,7 +103,8 @@ mod slow {
                 soon guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=58 count=2 conv=fsync'; plasmavmc backup create db
                 put db saved; plasmavmc backup create db; put db newer; plasmavmc vm update db --size 80M; protected
                 pack=$(ls -S nas/data/*/* | head -1); cp $pack pack; printf damage | dd of=$pack bs=1M seek=1 conv=notrunc
-                plasmavmc backup restore db --live; has db saved; put db live 8; put db beyond 70
+                plasmavmc backup restore db --live; has db saved
+                plasmavmc backup restore db --live; has db saved; layers . 0; put db live 8; put db beyond 70
                 soon says '^restore .*retrying' plasmavmc vm get db; says 'not protected' plasmavmc vm get db
                 for line in 'vm migrate db' 'vm migrate db --cold' 'vm snapshot create db s' 'backup create db' 'vm update db --size 90M' \
                     "backup delete $(ls -t nas/snapshots | head -1)" 'vm delete db --force --keep-disks'
@@ -138,9 +139,10 @@ mod slow {
         with_a_witness(async |cluster, _| {
             let steps = "create --tpm --disk pool=default,size=8M; plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected
                 same() { diff -r -x .lock ${POOLS[1]}/tpm.* ${POOLS[2]}/tpm.*; }; soon same
-                truncate -s 2M $POOL/junk; mv $POOL/junk $POOL/tpm.*/
+                truncate -s 2M $POOL/tpm2-junk; mv $POOL/tpm2-junk $POOL/tpm.*/
                 soon says 'cannot sync: .*TPM state is too large' plasmavmc cluster status; says 'not protected' plasmavmc vm get db
-                refuses 'Only in .*: junk' same; rm $POOL/tpm.*/junk; protected; soon same";
+                refuses 'Only in .*: tpm2-junk' same; rm $POOL/tpm.*/tpm2-junk; protected; soon same
+                plasmavmc vm snapshot create db one; (cd $POOL/tpm.*/; mkdir hostile); plasmavmc vm snapshot revert db one; protected; soon same";
             script(cluster, 0, steps).await
         });
     }
