@@ -404,14 +404,13 @@ pub(super) async fn take_over(deps: Arc<KeeperDeps>, vm: VmId, spec: Arc<VmSpec>
     }
 }
 
-/// The replica files in this host's pools that a storage daemon has open, with their VM and export epoch.
-pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch, PathBuf)>, KeeperError> {
+/// The VM and the export epoch of each storage daemon that has a replica in this host's pools open.
+pub(super) async fn list_open_exports(parts: &KeeperDeps) -> Result<Vec<(VmId, ReplicaEpoch)>, KeeperError> {
     let opened = run_blocking(|| Ok(replicas::list_exports()?)).await?;
     let ours = opened.into_iter().filter_map(|opened| {
-        let pool = parts.context.pools().pool_of_file(&opened.path)?;
-        let (_, vm) = Volume::from_file_name(pool, opened.path.file_name()?.to_str()?)?;
+        let vm = vm_of_file(parts, &opened.path)?;
         let number = ReplicaName::parse_export_number(&opened.export).unwrap_or_default();
-        Some((vm, ReplicaEpoch::from_raw(number), opened.path))
+        Some((vm, ReplicaEpoch::from_raw(number)))
     });
     Ok(ours.collect())
 }
@@ -446,10 +445,10 @@ pub(super) async fn stop_storage_daemons(
     parts: &KeeperDeps,
     is_selected: impl Fn(VmId) -> bool,
 ) -> Result<(), KeeperError> {
-    for (vm, _, path) in list_open_exports(parts).await? {
-        if is_selected(vm) {
-            replicas::close_replica(&path).await?;
-        }
-    }
-    Ok(())
+    Ok(replicas::close_replicas(|path| vm_of_file(parts, path).is_some_and(&is_selected)).await?)
+}
+
+fn vm_of_file(deps: &KeeperDeps, path: &Path) -> Option<VmId> {
+    let pool = deps.context.pools().pool_of_file(path)?;
+    Volume::from_file_name(pool, path.file_name()?.to_str()?).map(|(_, vm)| vm)
 }

@@ -362,7 +362,7 @@ impl Keeper {
         if self.exports.is_none() {
             let all = files::list_open_exports(&self.deps).await?.into_iter();
             let own = all.filter(|(vm, ..)| *vm == self.vm);
-            self.exports = Some(own.map(|(_, number, _)| number).collect());
+            self.exports = Some(own.map(|(_, number)| number).collect());
         }
         let requested = self.pending_open.as_ref().map(|open| open.export);
         let open = self

@@ -312,20 +312,31 @@ async fn start_error(child: &mut Child, path: &Path, problem: String) -> Replica
 
 /// Stops every daemon that has this file open as a replica, whichever server process started it.
 pub async fn close_replica(path: &Path) -> Result<(), ReplicaError> {
-    let found = find_daemons().map_err(ReplicaError::io("list the processes using", path))?;
-    for (opened, lifeline) in found.into_iter().filter(|(opened, _)| opened.path == path) {
-        let pid = opened.pid;
-        let failed = |source| ReplicaError::io("stop the process using", path)(source);
+    close_replicas(|file| file == path).await
+}
+
+/// The same for several files at once, because a migrated guest waits for it.
+pub async fn close_replicas(is_selected: impl Fn(&Path) -> bool) -> Result<(), ReplicaError> {
+    let mut found = blocking_io(find_daemons)
+        .await
+        .map_err(ReplicaError::io("list the processes in", "/proc".as_ref()))?;
+    found.retain(|(opened, _)| is_selected(&opened.path));
+    let failed = |path: &Path| ReplicaError::io("stop the process using", path);
+    for (opened, lifeline) in &found {
         // It writes what it has cached first, so that not even writes without a flush are lost.
-        lifeline.terminate().map_err(failed)?;
-        lifeline.resume().map_err(failed)?;
+        lifeline
+            .terminate()
+            .and_then(|()| lifeline.resume())
+            .map_err(failed(&opened.path))?;
+    }
+    for (ReplicaExport { path, pid, .. }, lifeline) in found {
         if wait_for_exit(pid, &lifeline).await {
             continue;
         }
-        lifeline.kill().map_err(failed)?;
+        lifeline.kill().map_err(failed(&path))?;
         if timeout(KILL_TIMEOUT, lifeline.wait_for_exit()).await.is_err() {
             return Err(ReplicaError::KillTimedOut {
-                path: path.to_owned(),
+                path,
                 pid,
                 waited: KILL_TIMEOUT,
             });

@@ -27,8 +27,8 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
 pub use daemon::{
-    LocalExport, ReplicaExport, ReplicaExportParams, attach_backing_layers, close_replica, export_locally,
-    export_replica, for_daemon, list_exports, monitor,
+    LocalExport, ReplicaExport, ReplicaExportParams, attach_backing_layers, close_replica, close_replicas,
+    export_locally, export_replica, for_daemon, list_exports, monitor,
 };
 pub use stall::StallWatch;
 
@@ -57,7 +57,7 @@ pub enum ReplicaError {
 }
 
 impl ReplicaError {
-    pub(crate) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn io(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { what, path, source }
     }
