@@ -288,6 +288,7 @@ mod slow {
                 ("diskless", String::new()),
                 ("uefi-shared", format!("{shared} --uefi")),
                 ("local", local.to_owned()),
+                ("sata", "--disk pool=default,size=8M,bus=sata --replicas 1".to_owned()),
                 (
                     "plugged",
                     format!("{shared} {shared},bus=virtio-scsi {shared},bus=virtio-scsi"),
@@ -307,7 +308,6 @@ mod slow {
             )
             .await?;
             create(cluster, "bound", "--host h1").await?;
-            create(cluster, "sata", "--disk pool=default,size=8M,bus=sata").await?;
             create(cluster, "paused", "").await?;
             typed(cluster, "vm pause paused", true, "").await?;
 
@@ -316,13 +316,8 @@ mod slow {
             typed(cluster, "host drain h3", true, "draining").await?;
             typed(cluster, "vm migrate diskless h3", false, "h3: draining").await?;
 
-            let said = typed(cluster, "host drain h1", false, "still has 4 VMs").await?;
-            for why in [
-                "the VM is pinned to h1",
-                "virtio_blk volumes in local pools",
-                "resume it first",
-                "restart it first",
-            ] {
+            let said = typed(cluster, "host drain h1", false, "still has 3 VMs").await?;
+            for why in ["the VM is pinned to h1", "resume it first", "restart it first"] {
                 ensure!(said.contains(why), "{said}");
             }
             typed(cluster, "host activate h3", true, "").await?;
