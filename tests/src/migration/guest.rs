@@ -139,7 +139,12 @@ impl Guest {
             for host in 0..HOSTS {
                 let names = std::fs::read_dir(cluster.local_pool(host))?.flatten();
                 let names = names.map(|entry| entry.file_name().to_string_lossy().into_owned());
-                files.extend(names.filter(|name| name.contains(&self.vm.id) && !name.starts_with('.')));
+                // One for each host: a copy may have several layers.
+                files.extend(
+                    names
+                        .filter(|name| name.contains(&self.vm.id) && !name.starts_with('.'))
+                        .take(1),
+                );
             }
             ensure!(files.len() == copies, "{files:?}");
             Ok(())

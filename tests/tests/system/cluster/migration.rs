@@ -412,7 +412,7 @@ mod slow {
     #[test]
     fn uefi_variables_in_a_local_pool_move_with_their_vm() {
         on_three(async |cluster| {
-            let vm = create(cluster, "win", "--disk pool=default,size=8M --uefi").await?;
+            let vm = create(cluster, "win", "--disk pool=default,size=8M --uefi --replicas 1").await?;
             let name = Volume::uefi_vars_file(vm.id.parse()?);
             // The firmware writes its boot entries when it runs for the first time. Variables are named in UTF-16.
             let entry: Vec<u8> = "BootOrder".bytes().flat_map(|letter| [letter, 0]).collect();
