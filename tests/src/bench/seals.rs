@@ -35,6 +35,7 @@ pub fn run() -> Result<Report> {
         let mut request = debian_request("db")?;
         request.disks[0].size_mb += CHECKPOINT_MIB;
         request.replicas = 2;
+        request.set_ha(plasmavmc_proto::api::HaPolicy::Auto);
         let vm = client.create_running(request).await?;
         until_protected(&client, &vm.id).await?;
         // Just too little for a checkpoint of its own.
