@@ -76,7 +76,7 @@ pub fn killed_vms(view: &ClusterView, hosts: &[HostId]) -> Vec<String> {
         .collect()
 }
 
-/// A VM that can neither migrate from this host nor shut down.
+/// A VM that cannot shut down, and so would be killed if its migration failed.
 pub fn paused_vm(view: &ClusterView, host: HostId) -> Option<VmId> {
     let is_paused = |vm: &VmView| {
         vm.status

@@ -54,9 +54,17 @@ pub enum HostAction {
     SendMigration { vm: VmId, attempt: AttemptId },
     /// Resume a guest whose memory has arrived, once no replica process has its disks open. Its claim files are still
     /// to be created: [`super::Local::lease_unsure`] is set.
-    ResumeOnDestination { vm: VmId, attempt: AttemptId },
+    ResumeOnDestination {
+        vm: VmId,
+        attempt: AttemptId,
+        stays_paused: bool,
+    },
     /// Resume a guest on the source although its memory was sent, because the migration ended without a commit.
-    ResumeOnSource { vm: VmId, attempt: AttemptId },
+    ResumeOnSource {
+        vm: VmId,
+        attempt: AttemptId,
+        stays_paused: bool,
+    },
     /// Pause the guest because its disks may not grow now. Only after its status says so.
     Pause { vm: VmId, attempt: AttemptId },
     /// Resume a guest that was waiting for disk space.

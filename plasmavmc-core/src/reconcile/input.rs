@@ -180,6 +180,8 @@ pub struct LocalVmState {
     pub outcome: Option<CommandOutcome>,
     /// The last attempt for which this process has begun to start a QEMU that receives a migration.
     pub incoming_attempt: Option<AttemptId>,
+    /// The last attempt for which this process has completed [`super::HostAction::ResumeOnDestination`].
+    pub arrived_attempt: Option<AttemptId>,
     /// The last migration in which this process has sent memory.
     pub transfer: Option<(OperationId, MemoryTransferState)>,
     /// The guard was asked to start or stop enforcing the lease on the machine and has not confirmed it. It may have
@@ -212,6 +214,7 @@ impl LocalVmState {
             claimed_command: None,
             outcome: None,
             incoming_attempt: None,
+            arrived_attempt: None,
             transfer: None,
             lease_unconfirmed: false,
             in_doubt_revision: 0,

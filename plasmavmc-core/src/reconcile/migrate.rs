@@ -29,6 +29,7 @@ use crate::replicas::record::have_same_files;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::Stored;
+use crate::vms::lifecycle::is_paused_by_user;
 
 /// `Break`: this is the VM's next step, or it has none now. `Continue`: the other rules decide.
 type MigrationStep = ControlFlow<Option<HostAction>>;
@@ -60,7 +61,11 @@ pub(super) fn next_migration_step(context: &VmContext<'_>) -> MigrationStep {
         {
             let (vm, attempt) = (context.id, machine.attempt);
             let is_idle = context.local.activity.is_none();
-            Break(is_idle.then_some(HostAction::ResumeOnSource { vm, attempt }))
+            Break(is_idle.then_some(HostAction::ResumeOnSource {
+                vm,
+                attempt,
+                stays_paused: is_paused_by_user(stored),
+            }))
         }
         _ => Continue(()),
     }
@@ -82,20 +87,31 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
     {
         return Break(commands::next_operation_update(placed));
     }
-    match machine.observed {
-        MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested)
-            if placed.context.local.activity.is_none() => {}
-        // A status report would erase the fact that the guest still has to be resumed.
-        MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested) | MachinePhase::Frozen => {
-            return Break(None);
-        }
-        _ => return Continue(()),
+    let local = placed.context.local;
+    let stays_paused = is_paused_by_user(&placed.context.vm.stored);
+    let is_pending = match machine.observed {
+        MachinePhase::Frozen => return Break(None),
+        _ if stays_paused && local.arrived_attempt == Some(machine.attempt) => false,
+        MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested) => true,
+        MachinePhase::Running => stays_paused,
+        _ => false,
+    };
+    if !is_pending {
+        return Continue(());
+    }
+    // A status report would erase the fact that the guest still has to be resumed.
+    if local.activity.is_some() {
+        return Break(None);
     }
     let (vm, attempt) = (placed.context.id, machine.attempt);
     let lacks_lease = machine.leased && placed.context.snapshot.lease.left_ms <= MIN_LEASE_TO_START_MS;
     Break(Some(match lacks_lease {
         true => retry_soon(placed),
-        false => HostAction::ResumeOnDestination { vm, attempt },
+        false => HostAction::ResumeOnDestination {
+            vm,
+            attempt,
+            stays_paused,
+        },
     }))
 }
 
@@ -106,7 +122,12 @@ pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Tr
     else {
         return change;
     };
-    let step = format!("running on {}", placed.context.snapshot.host_name);
+    let state = if is_paused_by_user(&placed.context.vm.stored) {
+        "paused"
+    } else {
+        "running"
+    };
+    let step = format!("{state} on {}", placed.context.snapshot.host_name);
     change.advance_operation(operation, OperationState::Done, &step, placed.now_ms())
 }
 
@@ -265,6 +286,7 @@ impl<'a> MigrationContext<'a> {
         }
         match machine.observed {
             MachinePhase::Running => None,
+            MachinePhase::Paused(PauseCause::Requested) if is_paused_by_user(&self.context.vm.stored) => None,
             MachinePhase::Frozen => Some("the source host has lost contact with the cluster"),
             MachinePhase::Unreachable => Some("QEMU is not responding"),
             _ => Some("the guest was paused or powered off"),
@@ -288,7 +310,7 @@ impl<'a> MigrationContext<'a> {
             leased: receiver.leased,
             state: ObservedState::Migrating,
             process: Some(receiver.process),
-            qemu: None,
+            qemu: is_paused_by_user(&self.context.vm.stored).then_some(QemuRunState::Paused),
             conditions: Vec::new(),
             since_ms: now_ms,
             ..placed.status()?.value.clone().into()

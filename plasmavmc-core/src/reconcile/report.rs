@@ -13,6 +13,7 @@ use super::{HostAction, devices, disk_space, exits, migrate};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
+use crate::vms::lifecycle::is_paused_by_user;
 
 /// How long a guest with an unresponsive agent may take to power off after the operation was abandoned, for example
 /// while it installs updates.
@@ -81,17 +82,23 @@ fn waits_for_replica(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
     has_failed && copies.any(|(host, copy)| *host != placed.context.snapshot.host && leaves(copy))
 }
 
-/// Reports the state of a machine whose process exists, if it differs from the stored status.
-fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
-    let state = match machine.observed {
+fn observed_state(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<ObservedState> {
+    Some(match machine.observed {
         // Its guest will execute soon.
         MachinePhase::Prepared | MachinePhase::Exited(_) => return None,
         MachinePhase::Running | MachinePhase::Rebooting => ObservedState::Running,
         MachinePhase::Paused(cause) => ObservedState::Paused { cause },
+        // After a failed migration, only the status knows that the guest was paused.
+        MachinePhase::Frozen if is_paused_by_user(&placed.context.vm.stored) => status.state.clone(),
         MachinePhase::Frozen => ObservedState::Frozen,
         MachinePhase::Stopping | MachinePhase::PoweredOff | MachinePhase::Terminating => ObservedState::Stopping,
         MachinePhase::Unreachable => status.state.clone(),
-    };
+    })
+}
+
+/// Reports the state of a machine whose process exists, if it differs from the stored status.
+fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
+    let state = observed_state(placed, status, machine)?;
     let keeps_marks = placed.active_restart().is_some() || may_still_power_off(placed, machine);
     let waits = disk_space::low_space_message(placed, status, machine);
     let pending_restart = devices::pending_changes_message(placed, machine);

@@ -12,7 +12,7 @@
 //!  reset     refused  refused   allowed   allowed   refused   refused   refused  waits
 //!  pause     refused  refused   allowed   no-op     refused   refused   refused  waits
 //!  resume    refused  refused   no-op     allowed   refused   refused   refused  waits
-//!  migrate   refused  refused   allowed   refused   refused   refused   refused  refused
+//!  migrate   refused  refused   allowed   allowed   refused   refused   refused  refused
 //!  delete    allowed  refused   refused   refused   refused   allowed   allowed  refused
 //!   force    allowed   allowed  allowed   allowed   allowed   allowed   allowed  waits
 //! ```
@@ -23,7 +23,7 @@
 
 use plasmavmc_types::{
     DesiredPower, ObservedState, Operation, OperationError, OperationId, OperationKind, OperationState, PauseCause,
-    Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
+    QemuRunState, Task, VmId, VmName, VmRecord, VmSpec, VmState, VmStatus,
 };
 
 use crate::code::Code;
@@ -160,6 +160,12 @@ fn decide_admission(
         OperationKind::Delete if !force_delete => delete_verdict(visible.state),
         // The host must record or refuse this pause, or the VM would resume by itself.
         OperationKind::Pause if may_resume && visible.state == VmState::Paused => AdmissionVerdict::Allowed,
+        OperationKind::Migrate if visible.state == VmState::Paused && !is_paused_by_user(vm) => {
+            AdmissionVerdict::Refused(
+                "VM_PAUSED",
+                "it has not booted yet, or waits after an error; resume it first",
+            )
+        }
         kind => admission_verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
@@ -196,7 +202,7 @@ pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdic
         (Kind::Migrate, State::Unknown | State::Frozen) => {
             AdmissionVerdict::Refused("VM_UNKNOWN", "wait until its host is online")
         }
-        (Kind::Migrate, State::Paused) => AdmissionVerdict::Refused("VM_PAUSED", "resume it first"),
+
         (_, State::Unknown | State::Frozen) => AdmissionVerdict::WaitsForHost,
         (Kind::Stop { force: true }, State::Migrating) => AdmissionVerdict::Allowed,
         (_, State::Migrating) => AdmissionVerdict::Refused("VM_MIGRATING", "wait for the migration to finish"),
@@ -221,6 +227,18 @@ pub fn admission_verdict(kind: OperationKind, state: VmState) -> AdmissionVerdic
         (Kind::Resume, State::Running) => AdmissionVerdict::AlreadyDone("already running"),
         (_, State::Running | State::Paused) => AdmissionVerdict::Allowed,
     }
+}
+
+/// Whether a guest that has run stays paused until a user resumes it.
+pub(crate) fn is_paused_by_user(vm: &VmView) -> bool {
+    vm.current_status()
+        .is_some_and(|Stored { value: status, .. }| match status.state {
+            ObservedState::Paused {
+                cause: PauseCause::Requested,
+            } => no_space_reason(status).is_none() && status.qemu != Some(QemuRunState::Prelaunch),
+            ObservedState::Migrating => status.qemu == Some(QemuRunState::Paused),
+            _ => false,
+        })
 }
 
 pub(crate) fn has_io_error(status: &VmStatus) -> bool {

@@ -55,7 +55,7 @@ pub(super) async fn execute_command(
         MachineCommand::Stop { .. }
             | MachineCommand::Reboot { .. }
             | MachineCommand::Reset
-            | MachineCommand::Migrate(MigrationCommand::ResumeDestination | MigrationCommand::ResumeSource)
+            | MachineCommand::Migrate(MigrationCommand::Resume { .. })
     );
     let may_change_record = matches!(command, MachineCommand::HotplugCommand(_));
     let result = match command {

@@ -108,8 +108,7 @@ pub(super) enum MigrationCommand {
     Describe,
     Receive(OwnedFd),
     Send(OutgoingMigration),
-    ResumeDestination,
-    ResumeSource,
+    Resume { from: QemuRunState, stays_paused: bool },
 }
 
 impl Machine {
@@ -142,17 +141,23 @@ impl Machine {
     }
 
     /// Resumes a guest whose memory was received.
-    pub async fn resume_destination(&self) -> Result<(), MachineError> {
-        self.request_migration_step(MigrationCommand::ResumeDestination)
-            .await
-            .map(drop)
+    pub async fn resume_destination(&self, stays_paused: bool) -> Result<(), MachineError> {
+        self.request_migration_step(MigrationCommand::Resume {
+            from: QemuRunState::Paused,
+            stays_paused,
+        })
+        .await
+        .map(drop)
     }
 
     /// Resumes a guest whose memory was sent.
-    pub async fn resume_source(&self) -> Result<(), MachineError> {
-        self.request_migration_step(MigrationCommand::ResumeSource)
-            .await
-            .map(drop)
+    pub async fn resume_source(&self, stays_paused: bool) -> Result<(), MachineError> {
+        self.request_migration_step(MigrationCommand::Resume {
+            from: QemuRunState::PostMigrate,
+            stays_paused,
+        })
+        .await
+        .map(drop)
     }
 }
 
@@ -167,8 +172,7 @@ pub(super) async fn execute_migration_step(
         MigrationCommand::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
         MigrationCommand::Receive(socket) => start_migration(qmp, "migrate-incoming", socket).await?,
         MigrationCommand::Send(outgoing) => send_memory(qmp, outgoing).await?,
-        MigrationCommand::ResumeDestination => resume_guest(context, QemuRunState::Paused).await?,
-        MigrationCommand::ResumeSource => resume_guest(context, QemuRunState::PostMigrate).await?,
+        MigrationCommand::Resume { from, stays_paused } => resume_guest(context, from, stays_paused).await?,
     }
     Ok(done)
 }
@@ -354,12 +358,22 @@ impl DowntimeLimit {
 }
 
 /// Sends `cont` if QEMU is in the expected state after its migration.
-async fn resume_guest(context: &MachineContext, expected: QemuRunState) -> Result<(), MachineError> {
+async fn resume_guest(
+    context: &MachineContext,
+    expected: QemuRunState,
+    stays_paused: bool,
+) -> Result<(), MachineError> {
     const RETRY_INTERVAL: Duration = Duration::from_millis(2);
     let qmp = context.qmp(MachineAction::Migrate)?;
     let deadline = Instant::now() + timeouts::COMMAND;
     loop {
         match query_status(qmp, timeouts::COMMAND).await? {
+            // Only `cont` makes QEMU lock its disks again, and store the UEFI variables that it has received.
+            state if stays_paused && (state == expected || state == QemuRunState::Running) => {
+                let _pausing = context.channels.pause_lock.lock().await;
+                qmp.execute_io("cont", json!({})).await?;
+                return Ok(qmp.execute_io("stop", json!({})).await.map(drop)?);
+            }
             state if state == expected => return actions::cont(context, MachineAction::Migrate).await,
             // No event marks the end of these.
             QemuRunState::FinishMigrate | QemuRunState::InMigrate if Instant::now() < deadline => {

@@ -72,6 +72,7 @@ breaks! {
     DestinationGoesOnEarly = "destination-goes-on-early", "the destination of a migration goes on before the commit";
     CommitWithoutRecord = "commit-without-record", "the commit of a migration does not compare its record";
     MigrationKeepsIncarnation = "migration-keeps-incarnation", "a migration does not raise the incarnation";
+    MoveResumes = "move-resumes", "a migration resumes a guest that a client has paused";
     SetBackVotes = "set-back-votes", "a member whose disk was set back to an older copy votes as if nothing had happened";
     // From here on, the rules of replicated disks.
     NoProbes = "no-probes", "the keeper does not probe its replicas";
@@ -145,6 +146,7 @@ impl Break {
                 | Break::DestinationGoesOnEarly
                 | Break::CommitWithoutRecord
                 | Break::MigrationKeepsIncarnation
+                | Break::MoveResumes
                 | Break::MoveEarly
                 | Break::MoveEmpty
                 | Break::DropUnchecked

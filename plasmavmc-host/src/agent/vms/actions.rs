@@ -48,10 +48,16 @@ impl VmManager {
                 self.receive_migration(vm, attempt, leased, snapshot)
             }
             HostAction::SendMigration { vm, attempt } => self.send_migration(vm, attempt, snapshot),
-            HostAction::ResumeOnDestination { vm, attempt } => self.resume_on_destination(vm, attempt),
-            HostAction::ResumeOnSource { vm, attempt } => {
-                self.spawn_action(vm, attempt, MachineActivity::Cont, migrate::resume_on_source)
-            }
+            HostAction::ResumeOnDestination {
+                vm,
+                attempt,
+                stays_paused,
+            } => self.resume_on_destination(vm, attempt, stays_paused),
+            HostAction::ResumeOnSource {
+                vm,
+                attempt,
+                stays_paused,
+            } => self.resume_on_source(vm, attempt, stays_paused),
             HostAction::Pause { vm, attempt } => self.pause_on_low_space(vm, attempt),
             HostAction::Resume { vm, attempt } => self.resume_after_low_space(vm, attempt),
             HostAction::Freeze { vm, attempt } => {
@@ -259,6 +265,10 @@ impl VmManager {
                 if entry.outcome.is_none() {
                     self.back_off(vm);
                 }
+            }
+            ActionResult::Arrived(attempt) => {
+                entry.arrived_attempt = Some(attempt);
+                entry.failures = 0;
             }
             ActionResult::MigrationSent(operation, transfer) => entry.sending = Some((operation, transfer)),
             ActionResult::AdoptionRetried(found) => {

@@ -86,25 +86,33 @@ impl VmManager {
         });
     }
 
-    pub(super) fn resume_on_destination(&mut self, vm: VmId, attempt: AttemptId) {
+    pub(super) fn resume_on_source(&mut self, vm: VmId, attempt: AttemptId, stays_paused: bool) {
+        self.spawn_action(vm, attempt, MachineActivity::Cont, async move |machine| {
+            machine.resume_source(stays_paused).await
+        });
+    }
+
+    pub(super) fn resume_on_destination(&mut self, vm: VmId, attempt: AttemptId, stays_paused: bool) {
         let guest = self.stored_guest_status(vm, attempt);
         self.on_guest_status(vm, attempt, guest);
         self.restore_readiness(vm, attempt);
         let entry = self.entries.entry(vm).or_default();
         entry.lease_unconfirmed = entry.tracked.as_ref().is_some_and(|holding| holding.state.leased);
         let keepers = self.deps.keepers.clone();
-        self.spawn_action(vm, attempt, MachineActivity::Cont, async move |machine| {
+        let Some(machine) = self.find_machine(vm, attempt) else {
+            return;
+        };
+        self.spawn_activity(vm, MachineActivity::Cont, async move {
             let arrived = async {
                 keepers.wait_for_exports_closed(vm).await?;
-                Ok::<_, StartError>(machine.resume_destination().await?)
+                Ok::<_, StartError>(machine.resume_destination(stays_paused).await?)
             };
-            failpoint::ARRIVE.wrap(arrived).await
+            match failpoint::ARRIVE.wrap(arrived).await {
+                Ok(()) => ActionResult::Arrived(attempt),
+                Err(error) => ActionResult::Machine(Err(error_chain(&error))),
+            }
         });
     }
-}
-
-pub(super) async fn resume_on_source(machine: Machine) -> Result<(), MachineError> {
-    machine.resume_source().await
 }
 
 /// Starts a QEMU that matches the source's, and checks that the guest can resume in it.

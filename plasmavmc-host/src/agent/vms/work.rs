@@ -93,6 +93,8 @@ pub enum HostEvent {
 /// How an action has ended. It counts only if no newer action has replaced that one.
 #[derive(Debug)]
 pub enum ActionResult {
+    Arrived(AttemptId),
+
     Launched(Result<Machine, FailedStart>),
     /// Volumes were created or removed: contains those that exist now, or the failure.
     VolumesChanged(AttemptId, Result<BTreeSet<Volume>, FailedStart>),

@@ -57,8 +57,9 @@ impl World {
             HostAction::Kill { vm, attempt, why } => self.begin_kill_vm(site, run, (vm, attempt), &why),
             HostAction::ReceiveMigration { vm, leased, .. } => self.begin_receive(site, run, (vm, leased), snapshot),
             HostAction::SendMigration { vm, .. } => self.begin_send(site, run, vm, snapshot),
-            HostAction::ResumeOnDestination { vm, attempt } => self.begin_switchover(site, run, (vm, attempt), true),
-            HostAction::ResumeOnSource { vm, attempt } => self.begin_switchover(site, run, (vm, attempt), false),
+            HostAction::ResumeOnDestination { .. } | HostAction::ResumeOnSource { .. } => {
+                self.begin_switchover(site, run, &action)
+            }
             // In this model VMs keep their devices.
             HostAction::ChangeDevice { .. } => {}
             HostAction::Pause { vm, attempt } => self.begin_pause_or_resume(site, run, (vm, attempt), false),

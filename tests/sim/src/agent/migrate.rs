@@ -1,7 +1,7 @@
 //! The two QEMUs of a live migration, as they were measured: the source may finish although its server reports a
 //! failure, and the destination may have all memory although the source resumes.
 
-use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, MemoryTransferState};
+use plasmavmc_core::reconcile::{HostAction, HostSnapshot, MachineActivity, MemoryTransferState};
 use plasmavmc_types::{AttemptId, Incarnation, Migration, QemuExit, VmId};
 
 use super::actions::has_shared_disk;
@@ -49,13 +49,21 @@ impl World {
         );
     }
 
-    pub(super) fn begin_switchover(
-        &mut self,
-        site: usize,
-        run: u64,
-        (vm, attempt): (VmId, AttemptId),
-        is_destination: bool,
-    ) {
+    pub(super) fn begin_switchover(&mut self, site: usize, run: u64, action: &HostAction) {
+        let (HostAction::ResumeOnDestination {
+            vm,
+            attempt,
+            stays_paused,
+        }
+        | HostAction::ResumeOnSource {
+            vm,
+            attempt,
+            stays_paused,
+        }) = *action
+        else {
+            return;
+        };
+        let is_destination = matches!(action, HostAction::ResumeOnDestination { .. });
         if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| is_destination) {
             entry.lease_unsure = entry.believed_leased;
         }
@@ -64,7 +72,13 @@ impl World {
             site,
             run,
             vm,
-            (MachineActivity::Cont, VmWork::ResumeAfterMigration { attempt }),
+            (
+                MachineActivity::Cont,
+                VmWork::ResumeAfterMigration {
+                    attempt,
+                    stays_paused: stays_paused && !self.has_break(Break::MoveResumes),
+                },
+            ),
             duration_ms,
         );
     }
@@ -103,6 +117,9 @@ impl World {
             receiver.run = SimRunState::Incoming { has_memory: true };
             (receiver.memory_version, receiver.booted_ms) = (source.memory_version, source.booted_ms);
         }
+        self.checker
+            .migrated_from
+            .insert(migration.to.attempt, migration.from.attempt);
         // The answer of the destination may get lost.
         let is_sent = self.is_link_up(to, site) && !self.draw_action_failure();
         let later = self.store.next_id();
@@ -118,6 +135,22 @@ impl World {
             self.resume_after_migration(to, vm, migration.to.attempt);
         }
         is_sent
+    }
+
+    pub(super) fn finish_switchover(&mut self, site: usize, vm: VmId, attempt: AttemptId, stays_paused: bool) -> bool {
+        let source = self.checker.migrated_from.get(&attempt).copied();
+        if source.is_some() && self.checker.paused.get(&vm) == source.as_ref() {
+            self.checker.paused.insert(vm, attempt);
+        }
+        if !stays_paused {
+            self.check_resume(vm, attempt);
+        }
+        let is_done = self.resume_after_migration(site, vm, attempt)
+            && (!stays_paused || self.pause_or_resume(site, vm, attempt, false));
+        if let Some(entry) = self.vm_entry_mut(site, vm).filter(|_| is_done) {
+            entry.arrived = Some(attempt);
+        }
+        is_done
     }
 
     /// QEMU executes `cont` after a migration. It needs the lock of its disk for that.

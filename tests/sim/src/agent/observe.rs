@@ -153,6 +153,7 @@ impl World {
             claimed_command: entry.accepted_operation,
             outcome: entry.outcome.clone(),
             incoming_attempt: entry.receives,
+            arrived_attempt: entry.arrived,
             transfer: entry.sending.clone(),
             new_attempt: entry.new_attempt,
             seen_revision: entry.seen_revision,

@@ -83,7 +83,9 @@ impl World {
         let is_done = match work {
             VmWork::Launch { .. } => return self.spawn_qemu(site, vm, work),
             VmWork::Cont { attempt } => self.start_guest(site, vm, *attempt),
-            VmWork::ResumeAfterMigration { attempt } => self.resume_after_migration(site, vm, *attempt),
+            VmWork::ResumeAfterMigration { attempt, stays_paused } => {
+                self.finish_switchover(site, vm, *attempt, *stays_paused)
+            }
             VmWork::Send(migration) => {
                 self.finish_send(site, vm, migration);
                 true
@@ -129,7 +131,7 @@ impl World {
     }
 
     /// Pauses or continues the guest.
-    fn pause_or_resume(&mut self, site: usize, vm: VmId, attempt: AttemptId, resume: bool) -> bool {
+    pub(super) fn pause_or_resume(&mut self, site: usize, vm: VmId, attempt: AttemptId, resume: bool) -> bool {
         // The daemon refuses a pause that the keeper would undo.
         let is_stalled = self.sites[site]
             .live_qemu(vm)

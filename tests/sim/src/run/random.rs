@@ -64,7 +64,9 @@ impl FaultProfile {
                 FaultProfile::Clone
             }
             Some(Break::LeaseWithdrawn | Break::LeasedBeforeHeld) => FaultProfile::HaToggles,
-            Some(Break::PowerOffMeansGone | Break::LeftAloneIsGone | Break::PauseForgotten) => FaultProfile::Calls,
+            Some(Break::PowerOffMeansGone | Break::LeftAloneIsGone | Break::PauseForgotten | Break::MoveResumes) => {
+                FaultProfile::Calls
+            }
             Some(Break::GuardSleepsToo | Break::GuardHeldUp) => FaultProfile::Net,
             Some(_) if default_profile == FaultProfile::SwitchOutages || default_profile == FaultProfile::Pauses => {
                 FaultProfile::Net

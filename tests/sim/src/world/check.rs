@@ -60,6 +60,8 @@ pub struct InvariantChecker {
     pub claimed: BTreeSet<AttemptId>,
     /// The attempts that clients have paused and not resumed.
     pub paused: BTreeMap<VmId, AttemptId>,
+    /// The attempt whose memory each migration destination has received.
+    pub migrated_from: BTreeMap<AttemptId, AttemptId>,
     /// Operations that had enough time left after all repairs.
     pub must_finish: Vec<OperationId>,
     /// When the last heartbeat of each host was committed.

@@ -158,6 +158,7 @@ pub enum VmWork {
     Send(plasmavmc_types::Migration),
     /// Resumes a guest after a migration, at its destination or at its source.
     ResumeAfterMigration {
+        stays_paused: bool,
         attempt: AttemptId,
     },
     /// Creates or deletes volumes; this is the resulting list.
@@ -210,6 +211,7 @@ pub struct SimVmEntry {
     pub accepted_operation: Option<OperationId>,
     pub outcome: Option<CommandOutcome>,
     pub receives: Option<AttemptId>,
+    pub arrived: Option<AttemptId>,
     pub sending: Option<(OperationId, MemoryTransferState)>,
     pub new_attempt: AttemptId,
     pub seen_revision: u64,
@@ -239,6 +241,7 @@ impl SimVmEntry {
             accepted_operation: None,
             outcome: None,
             receives: None,
+            arrived: None,
             sending: None,
             new_attempt,
             seen_revision: 0,

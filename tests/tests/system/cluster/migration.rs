@@ -316,8 +316,8 @@ mod slow {
             typed(cluster, "host drain h3", true, "draining").await?;
             typed(cluster, "vm migrate diskless h3", false, "h3: draining").await?;
 
-            let said = typed(cluster, "host drain h1", false, "still has 3 VMs").await?;
-            for why in ["the VM is pinned to h1", "resume it first", "restart it first"] {
+            let said = typed(cluster, "host drain h1", false, "still has 2 VMs").await?;
+            for why in ["the VM is pinned to h1", "paused: paused on h2", "restart it first"] {
                 ensure!(said.contains(why), "{said}");
             }
             typed(cluster, "host activate h3", true, "").await?;
