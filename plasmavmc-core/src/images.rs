@@ -1,20 +1,23 @@
 //! Disks of VMs that images are made from.
 //!
-//! A disk is read only while its VM is off. The job that reads it is written only if the VM's record has not changed
+//! A snapshot can be read at any time, the disk itself only while its VM is off.
+//! The job that reads it is written only if the VM's record has not changed
 //! since [`source_disk`] looked at it, and a start that comes later waits for the end of this job (`snapshots::active_image_job`).
 //!
 //! Must never: let a guest write to a disk while it is read.
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Disk, DiskLocation, HostId, ImageDigest, PoolName, UserName, VmId, VmRecord, VmSpec, Volume};
+use plasmavmc_types::{
+    Disk, DiskLocation, HostId, ImageDigest, OperationId, PoolName, ShortName, UserName, VmId, VmRecord, VmSpec, Volume,
+};
 
 use crate::code::Code;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_restoring, rejection};
 use crate::vms::visible::is_off;
 
-/// A disk of a VM that is off.
+/// A disk of a VM that is off, or of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceDisk {
     pub vm: VmId,
@@ -22,6 +25,8 @@ pub struct SourceDisk {
     pub revision: u64,
     pub spec: VmSpec,
     pub disk: Disk,
+    /// The job that took the snapshot.
+    pub seal: Option<OperationId>,
     pub pool: PoolName,
     /// The volumes that were created for the VM.
     pub created_volumes: BTreeSet<Volume>,
@@ -32,7 +37,12 @@ pub struct SourceDisk {
 }
 
 /// The disk with this name, or without a name the first one that can be copied.
-pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<SourceDisk, Rejection> {
+pub fn source_disk(
+    view: &ClusterView,
+    vm: VmId,
+    disk_name: &str,
+    snapshot: Option<&ShortName>,
+) -> Result<SourceDisk, Rejection> {
     let vm_view = view.vms.get(&vm);
     let Some((vm_view, record)) = vm_view.and_then(|vm_view| Some((vm_view, vm_view.record.as_ref()?))) else {
         return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
@@ -42,8 +52,8 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
     let spec = record.value.spec();
     let name = &spec.name;
     let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));
-    if !is_off(vm_view) {
-        let message = format!("VM {name} is not stopped: stop it before copying its disks");
+    if snapshot.is_none() && !is_off(vm_view) {
+        let message = format!("VM {name} is not stopped: stop it, or copy the disk from a snapshot");
         return refuse("VM_RUNNING", message);
     }
     if let Some(why) = crate::snapshots::start_blocker(view, vm) {
@@ -88,11 +98,31 @@ pub fn source_disk(view: &ClusterView, vm: VmId, disk_name: &str) -> Result<Sour
         revision: record.revision,
         spec: spec.clone(),
         disk: Disk::clone(disk),
+        seal: snapshot
+            .map(|snapshot| find_seal(view, vm, snapshot, volume))
+            .transpose()?,
         pool: volume.pool.clone(),
         created_volumes,
         host: placement.value.host,
         user: user.or_else(|| image?.value.user.clone()),
     })
+}
+
+fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) -> Result<OperationId, Rejection> {
+    if crate::snapshots::replaced_disks(view, vm, name).is_some() {
+        return Err(rejection(
+            Code::FailedPrecondition,
+            "NO_SUCH_DISK",
+            format!("snapshot {name} cannot be copied: revert to it first"),
+        ));
+    }
+    let (_, snapshot) = crate::snapshots::find(view, vm, name)?;
+    let message = format!("{volume} was added after snapshot {name}: choose a newer snapshot");
+    snapshot
+        .volumes
+        .contains(volume)
+        .then_some(snapshot.job)
+        .ok_or_else(|| rejection(Code::FailedPrecondition, "NO_SUCH_DISK", message))
 }
 
 /// A VM that has never started, and whose base image has no record: only the host that cloned it has its data.
@@ -143,7 +173,7 @@ mod tests {
     #[test]
     fn a_disk_is_copied_only_if_it_exists_and_nobody_writes_to_it() {
         let check = |cluster: &Cluster, disk_name: &str, expected: Result<&str, &str>| {
-            let found = source_disk(&cluster.view, vm_id(1), disk_name);
+            let found = source_disk(&cluster.view, vm_id(1), disk_name, None);
             let found = found.as_ref().map(|found| (found.disk.name.as_str(), found.host));
             let found = found.map_err(|rejection| rejection.reason);
             assert_eq!(found, expected.map(|name| (name, host_id(2))), "{disk_name:?}");
@@ -171,6 +201,7 @@ mod tests {
             stopped().with_vm(2).with_pull_job(1, 2, |job| {
                 job.state = state;
                 job.task = Task::CreateImage {
+                    reads_snapshot: false,
                     image: ImageName::new("golden").unwrap(),
                     source: "disk root of VM vm1".to_owned(),
                     pool: PoolName::new("default").unwrap(),

@@ -59,6 +59,6 @@ move_disk() { refuses 'cannot be moved' plasmavmc vm update db --replicas 1 --se
 failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
 # A clone has new UEFI variables and a new TPM.
 clone() {
-    put cloned; plasmavmc vm stop db; plasmavmc vm clone db copy; plasmavmc vm start db
+    put cloned; plasmavmc vm clone db copy
     VM=copy has cloned "${STORES%% uefi*}"; has cloned; plasmavmc vm delete copy --force
 }

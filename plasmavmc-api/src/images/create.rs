@@ -5,6 +5,7 @@ use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::CreateImageRequest;
 use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_types::ShortName;
 
 use super::forward_to_host;
 use crate::Member;
@@ -19,7 +20,12 @@ pub fn find_source_disk(backend: &Backend, request: &CreateImageRequest) -> Resu
         if requested != 0 && requested != current {
             return Err(Rejection::stale_generation(requested, current).into());
         }
-        Ok(source_disk(view, vm, &request.disk)?)
+        Ok(source_disk(
+            view,
+            vm,
+            &request.disk,
+            parse_snapshot(&request.snapshot)?.as_ref(),
+        )?)
     })
 }
 
@@ -33,4 +39,8 @@ pub async fn forward_to_disk_host(
     let holder = find_source_disk(backend, &request)?.host;
     let call = |mut server: NodeRpcClient| async move { server.create_image(backend.forwarded_request(request)).await };
     forward_to_host(member, holder, call).await
+}
+
+pub(crate) fn parse_snapshot(name: &str) -> Result<Option<ShortName>, ApiError> {
+    Ok((!name.is_empty()).then(|| ShortName::new(name)).transpose()?)
 }

@@ -21,6 +21,7 @@ use super::vm_record;
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::images::ExpectedImage;
+use crate::images::create::parse_snapshot;
 
 const MAX_CLONES: u32 = 100;
 
@@ -54,7 +55,14 @@ pub fn plan_workflow(
     backend
         .scope
         .check_clone_quota(view, vm, record.spec(), names.len() as u64)?;
-    Ok(plans::clone_workflow(items, view, record, &names, request.powered_off)?)
+    Ok(plans::clone_workflow(
+        items,
+        view,
+        record,
+        parse_snapshot(&request.snapshot)?,
+        &names,
+        request.powered_off,
+    )?)
 }
 
 /// The request that creates one clone. `copy_of` returns the image with the data of a disk.

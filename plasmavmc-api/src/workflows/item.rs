@@ -5,16 +5,13 @@ use std::time::Duration;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::{cancel, workflow};
-use plasmavmc_core::replicas::ReplicaSet;
-use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::default_timeout_ms;
 use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation, Transaction, failpoint, task};
 use plasmavmc_types::{
-    DiskCopy, HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, Role, ShortName, VmId,
-    WorkAction, WorkItem,
+    HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, Role, ShortName, VmId, WorkAction,
+    WorkItem,
 };
 use tokio::time::{Instant, sleep};
 
@@ -132,22 +129,24 @@ impl<'a> ItemContext<'a> {
                     .await?;
                 Ok("pulled".to_owned())
             }
-            WorkAction::CopyDisk { vm, generation, disk } => {
-                let image = ImageName::temporary(id);
-                let request = api::CreateImageRequest {
-                    name: image.to_string(),
-                    vm: vm.to_string(),
-                    disk: disk.to_string(),
-                    replace: false,
-                    generation: *generation,
-                };
-                self.ensure_image(
-                    &image,
-                    images::create::forward_to_disk_host(self.member, &self.backend, request),
-                )
-                .await?;
-                Ok(format!("copied disk {disk}"))
+            WorkAction::CopyDisk {
+                vm,
+                generation,
+                disk,
+                snapshot,
+            } => self.copy_disk(*vm, *generation, disk, snapshot.as_ref()).await,
+            WorkAction::CreateSnapshot { vm, snapshot } => {
+                self.begin_snapshot(id, *vm, snapshot, "deleted when the disks are cloned")
+                    .await?;
+                self.await_child(id).await.map_err(|error| match error {
+                    // A retry would only find the same failed operation.
+                    ApiError::Failed(error) if workflow::is_transient_error(&error) => {
+                        precondition_error("SNAPSHOT_FAILED", error.message)
+                    }
+                    error => error,
+                })
             }
+            WorkAction::DeleteSnapshot { vm, job } => self.delete_snapshot(*vm, *job).await,
             WorkAction::CreateVm { vm, request } => {
                 self.create_vm(*vm, |_| auto_pull::decode_create_request(request)).await
             }
@@ -314,52 +313,8 @@ impl<'a> ItemContext<'a> {
         self.run_vm_action(id, order).await
     }
 
-    async fn sync_disks(&self, vm: VmId, to: HostId) -> Result<String, ApiError> {
-        let copy = DiskCopy {
-            operation: self.running.id,
-            to,
-            failure: None,
-        };
-        self.backend
-            .change(|view| {
-                Ok(edit_restore_points(
-                    view,
-                    self.backend.find_vm(view, &vm.to_string())?,
-                    |points| points.disk_copy = Some(copy.clone()),
-                ))
-            })
-            .await?;
-        let check = |view: &ClusterView| {
-            let failed = |why: String| precondition_error("MIGRATION_FAILED", why);
-            let known = view
-                .vms
-                .get(&vm)
-                .ok_or_else(|| failed("the VM was deleted".to_owned()))?;
-            if let Some(why) = known.disk_copy().and_then(|copy| copy.failure.clone()) {
-                return Err(failed(why));
-            }
-            if let Some(host) = known
-                .host()
-                .into_iter()
-                .chain([to])
-                .find(|host| view.open_session_epoch(*host).is_none())
-            {
-                return Err(failed(format!("host {} is offline", view.host_name(host))));
-            }
-            // After a shutdown, the primary first records whether the replicas are identical.
-            let is_ready = ReplicaSet::for_vm(view, vm)
-                .is_some_and(|set| set.is_in_sync(to) && (set.is_desired_on() || !set.replicas.value.live));
-            Ok(is_ready
-                .then(|| "in sync".to_owned())
-                .ok_or_else(|| format!("copying disks to {}", view.host_name(to))))
-        };
-        let timeout = Duration::from_millis(default_timeout_ms(OperationKind::Migrate));
-        self.poll_until(timeout, || async { self.backend.read_view(check) })
-            .await
-    }
-
     /// A pull is not cancelled with the workflow, because others may have joined it.
-    async fn ensure_image(
+    pub async fn ensure_image(
         &self,
         image: &ImageName,
         begin: impl Future<Output = Result<api::Operation, ApiError>> + Send,

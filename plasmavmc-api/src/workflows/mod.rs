@@ -3,6 +3,7 @@
 //!
 //! Must never: do anything twice when an item is repeated after a crash.
 
+mod disks;
 mod guests;
 mod item;
 mod patch;

@@ -31,7 +31,7 @@ pub enum ImageCommand {
         after_help = "Examples:\n  plasmavmc image import ./router.qcow2\n  plasmavmc image import old-server.img --format raw --name old-server\n  plasmavmc image import https://nas/mine.vmdk\n  plasmavmc image import ./debian-12-netinst.iso"
     )]
     Import(ImportArgs),
-    /// Create an image from a disk of a stopped VM
+    /// Create an image from a disk of a stopped VM, or of a snapshot
     #[command(
         after_help = "Examples:\n  plasmavmc image create golden --vm web\n  plasmavmc image create data-2026 --vm db --disk data"
     )]
@@ -44,6 +44,9 @@ pub enum ImageCommand {
         /// Disk name [default: the first disk]
         #[arg(long, value_name = "NAME")]
         disk: Option<String>,
+        /// Read the disk from this snapshot; the VM can keep running
+        #[arg(long, value_name = "NAME")]
+        snapshot: Option<String>,
         /// Replace the image with this name, even if it is from another source or a publisher; disks are not affected
         #[arg(long)]
         replace: bool,

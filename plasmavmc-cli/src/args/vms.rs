@@ -23,7 +23,10 @@ pub enum VmCommand {
         group(clap::ArgGroup::new("system").args(["image", "isos"]).multiple(true))
     )]
     Create(Box<CreateArgs>),
-    /// Clone a stopped VM, including its disks; clones do not inherit deletion protection
+    /// Clone a running or stopped VM, or one of its snapshots
+    ///
+    /// Clones get a copy of the disks, new network addresses, new UEFI variables and a new TPM. They
+    /// do not inherit deletion protection.
     #[command(
         after_help = "Examples:\n  plasmavmc vm clone web web2\n  plasmavmc vm clone web worker --count 3   worker-1, worker-2 and worker-3"
     )]
@@ -168,6 +171,9 @@ pub struct CloneArgs {
     /// Number of clones; if more than one, a number is appended to each name
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = integer_parser(1..=100, 3))]
     pub count: u32,
+    /// Copy the disks of this snapshot instead of the current ones
+    #[arg(long, value_name = "NAME")]
+    pub snapshot: Option<String>,
     /// Do not start the clones
     #[arg(long)]
     pub stopped: bool,

@@ -36,6 +36,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
             name,
             vm,
             disk,
+            snapshot,
             replace,
             wait,
         } => {
@@ -46,6 +47,7 @@ pub async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure
                 disk: disk.unwrap_or_default(),
                 replace,
                 generation: 0,
+                snapshot: snapshot.unwrap_or_default(),
             };
             let operation = context.call(&action, request).await?;
             wait_and_report(context, operation, ImageFormat::Qcow2, wait).await

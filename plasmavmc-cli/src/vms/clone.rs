@@ -16,6 +16,7 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
         id: args.vm,
         name: args.name,
         count: args.count,
+        snapshot: args.snapshot.unwrap_or_default(),
         powered_off: args.stopped,
         wait: false,
         request_id: context.request_id(),
@@ -28,6 +29,9 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
     let ended = progress::wait_for_operation(context, operation).await?;
     for item in ended.items.iter().filter(|item| item.action == "create") {
         vms.push(fetch_vm(context, &format!("get vm {}", item.subject), &item.vm_id).await?);
+    }
+    if vms.iter().filter_map(|vm| vm.spec.as_ref()).any(|spec| spec.tpm) {
+        context.print_note("a clone has a new TPM: disks that are encrypted with the old one need their recovery key");
     }
     if args.stopped {
         context.print_note("until its first start, a clone has no replica or backup, and needs its source's host");

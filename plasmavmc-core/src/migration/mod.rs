@@ -175,6 +175,25 @@ pub(crate) fn has_replica(view: &ClusterView, vm: VmId, host: HostId) -> bool {
     ReplicaSet::for_vm(view, vm).is_some_and(|replicas| replicas.is_in_sync(host))
 }
 
+/// Whether the destination of a cold migration has the disks, or why it cannot get them.
+pub fn is_disk_copy_done(view: &ClusterView, id: VmId, to: HostId) -> Result<bool, String> {
+    let vm = view.vms.get(&id).ok_or("the VM was deleted")?;
+    if let Some(why) = vm.disk_copy().and_then(|copy| copy.failure.clone()) {
+        return Err(why);
+    }
+    if let Some(host) = vm
+        .host()
+        .into_iter()
+        .chain([to])
+        .find(|host| view.open_session_epoch(*host).is_none())
+    {
+        return Err(format!("host {} is offline", view.host_name(host)));
+    }
+    // After a shutdown, the primary first records whether the replicas are identical.
+    Ok(ReplicaSet::for_vm(view, id)
+        .is_some_and(|set| set.is_in_sync(to) && (set.is_desired_on() || !set.replicas.value.live)))
+}
+
 /// The VMs that may run, with their records and their hosts.
 fn active_vms(view: &ClusterView) -> impl Iterator<Item = (&VmView, &VmRecord, HostId)> {
     let may_run = |vm: &&VmView| vm.current_status().is_some() && !visible::is_confirmed_stopped(vm);

@@ -4,16 +4,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use plasmavmc_types::{
-    GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, VmId, VmName,
-    VmRecord, WorkAction, Workflow, WorkflowKind,
+    GuestPatch, HostId, ObservedState, OperationKind, PatchProgress, ReadinessProbe, RebootPolicy, ShortName, VmId,
+    VmName, VmRecord, WorkAction, Workflow, WorkflowKind,
 };
 
 use super::workflow::{WorkflowBuilder, end_item};
+use crate::code::Code;
 use crate::images::source_disk;
 use crate::migration::balance;
+use crate::snapshots;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::conditions::RESTART_REQUIRED_PREFIX;
-use crate::vms::lifecycle::Rejection;
+use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::visible;
 
 /// A host allows eight concurrent imports into a pool, shared by all callers.
@@ -170,18 +172,43 @@ pub fn clone_workflow(
     mut items: WorkflowBuilder<'_>,
     view: &ClusterView,
     source: &VmRecord,
+    mut snapshot: Option<ShortName>,
     names: &[VmName],
     powered_off: bool,
 ) -> Result<Workflow, Rejection> {
     let spec = source.spec();
+    let vm = source.id();
+    let mut temporary = None;
+    if snapshot.is_none() && !visible::is_off(&view.vms[&vm]) && spec.writable_disks().next().is_some() {
+        let name = ShortName::new(format!("clone-{:.8}", snapshots::tag(items.new_id())))
+            .map_err(|invalid| rejection(Code::Internal, "SNAPSHOT_NAME", invalid.to_string()))?;
+        snapshot = Some(name.clone());
+        temporary = Some(
+            items
+                .add_next_stage(&spec.name, WorkAction::CreateSnapshot { vm, snapshot: name })
+                .id,
+        );
+    }
     for disk in spec.writable_disks() {
-        source_disk(view, source.id(), disk.name.as_str())?;
+        if temporary.is_none() {
+            source_disk(view, vm, disk.name.as_str(), snapshot.as_ref())?;
+        }
         let action = WorkAction::CopyDisk {
-            vm: source.id(),
-            generation: source.generation().get(),
+            vm,
+            generation: if snapshot.is_some() {
+                0
+            } else {
+                source.generation().get()
+            },
             disk: disk.name.clone(),
+            snapshot: snapshot.clone(),
         };
-        items.add_next_stage(&spec.name, action).stage = 0;
+        items.add_next_stage(&spec.name, action).stage = usize::from(temporary.is_some());
+    }
+    if let Some(job) = temporary {
+        items
+            .add_next_stage(&spec.name, WorkAction::DeleteSnapshot { vm, job })
+            .is_cleanup = true;
     }
     let mut creations = Vec::new();
     for name in names {

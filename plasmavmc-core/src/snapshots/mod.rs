@@ -284,7 +284,7 @@ impl<'a> VmDisks<'a> {
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
             let message = format!(
-                "disk {} of VM {name} is raw, but scrubs, snapshots and backups require qcow2. Clone the \
+                "disk {} of VM {name} is raw, but scrubs, snapshots and backups require qcow2. Stop and clone the \
                  VM to convert its disks",
                 disk.name
             );

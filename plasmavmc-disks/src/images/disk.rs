@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use plasmavmc_core::images::SourceDisk;
-use plasmavmc_core::snapshots::active_image_job;
+use plasmavmc_core::snapshots::exclusive_image_job;
+use plasmavmc_core::snapshots::seals::TrustedSeals;
+use plasmavmc_core::snapshots::tree::LayerTree;
 use plasmavmc_kvm::argv::VmResources;
-use plasmavmc_kvm::images::QemuImg;
+use plasmavmc_kvm::images::{DiskContent, QemuImg, layers};
+use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_storage::import::{TargetPool, flatten};
 use plasmavmc_store::RunningOperation;
-use plasmavmc_types::VmId;
+use plasmavmc_types::{OperationId, VmId};
 
 use super::pull::{ImagePull, KEEP_FREE_BYTES, PullError, file_error, report_progress};
 use super::{ImageCopyError, ImageManager};
@@ -20,7 +23,7 @@ impl ImageManager {
             if let Some(why) = plasmavmc_core::snapshots::start_blocker(view, vm) {
                 return Err(ImageCopyError::Busy(why));
             }
-            let read = active_image_job(view, vm).and_then(|job| Some((job, job.task.image()?)));
+            let read = exclusive_image_job(view, vm).and_then(|job| Some((job, job.task.image()?)));
             let Some((job, image)) = read else {
                 return Ok(());
             };
@@ -30,6 +33,28 @@ impl ImageManager {
                 progress: job.progress,
             })
         })
+    }
+
+    async fn snapshot_content(
+        &self,
+        source: &SourceDisk,
+        seal: OperationId,
+        placed: &VmResources,
+    ) -> Result<DiskContent, PullError> {
+        let location = &source.disk.location;
+        let (path, _) = placed.resolve_image("disk", location)?;
+        let volume = path.to_owned();
+        let trusted = self.deps.cache.read(|view| TrustedSeals::for_vm(view, source.vm));
+        let chain = blocking_io(move || {
+            let tag = LayerTree(layers::read_tree(&volume)?).find(&trusted, seal);
+            let tag = tag.ok_or_else(|| std::io::Error::other("this host does not have the snapshot"))?;
+            layers::read_chain_from(&volume, &layers::sibling_path(&volume, layers::LAYER_INFIX, tag))
+        });
+        let chain = chain.await.map_err(|error| file_error(path, error))?;
+        Ok(
+            DiskContent::of_sealed_layers(&source.disk, &placed.with_image_files(location, &chain[0].path, &chain))
+                .await?,
+        )
     }
 
     pub(super) async fn create_from_disk(
@@ -51,7 +76,10 @@ impl ImageManager {
         let qemu_img = QemuImg::find(Some(&self.deps.qemu_img)).await?;
         // A seal or a merge renames files. None begins while this operation is stored, but one may be under way.
         drop(self.vm_locks.lock(original.vm).await);
-        let content = qemu_img.disk_content(&field, &original.disk, &placed).await?;
+        let content = match original.seal {
+            Some(seal) => self.snapshot_content(original, seal, &placed).await?,
+            None => qemu_img.disk_content(&field, &original.disk, &placed).await?,
+        };
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,

@@ -63,6 +63,7 @@ impl ImagePull {
                 source,
                 pool,
                 vm: original.vm,
+                reads_snapshot: original.seal.is_some(),
             },
             PullSource::Url(_) | PullSource::Uploaded { .. } => Task::PullImage { image, source, pool },
         }

@@ -185,7 +185,9 @@ impl DiskManager {
         let is_replica =
             |replica_set: ReplicaSet<'_>| replica_set.primary() != self.host && replica_set.is_in_sync(self.host);
         let role = match self.local_disks(view, vm) {
-            _ if view.vms.get(&vm)?.live_restore().is_some() => return None,
+            _ if view.vms.get(&vm)?.live_restore().is_some() || snapshots::active_image_job(view, vm).is_some() => {
+                return None;
+            }
             Ok(vm_disks) if vm_disks.is_off() => DiskRole::Stopped,
             Ok(_) => DiskRole::Running,
             Err(_)

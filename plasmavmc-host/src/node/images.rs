@@ -291,7 +291,10 @@ pub async fn create(
 
     backend.catch_up().await?;
     let original = find_source_disk(backend, request)?;
-    let from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
+    let mut from = format!("disk {} of VM {}", original.disk.name, original.spec.name);
+    if original.seal.is_some() {
+        from = format!("{from} in snapshot {}", request.snapshot);
+    }
     let pull = ImagePull {
         image: image.clone(),
         pool: original.pool.clone(),

@@ -20,6 +20,20 @@ pub struct DiskContent {
     pub size_bytes: u64,
 }
 
+impl DiskContent {
+    /// Describes the layers that `resources` names, which a running VM may have open.
+    pub async fn of_sealed_layers(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
+        let verified = VerifiedDisk::verify(disk, resources).await?;
+        let (path, _) = resources.resolve_image("disk", &disk.location)?;
+        let size_bytes = virtual_size("disk", path, disk.format, ImageUsage::READ).await?.bytes;
+        Ok(Self {
+            node: verified.qemu_img_name()?,
+            files: verified.files()?,
+            size_bytes,
+        })
+    }
+}
+
 impl QemuImg {
     /// Checks a disk and all its backing images, and describes them. Refuses a disk that a process writes.
     pub async fn disk_content(

@@ -382,7 +382,7 @@ prop_compose! {
         Operation {
             id: OperationId::from_uuid(id),
             task: match (PoolName::new(pool).unwrap(), vm.map(VmId::from_uuid)) {
-                (pool, Some(vm)) => Task::CreateImage { image, source, pool, vm },
+                (pool, Some(vm)) => Task::CreateImage { image, source, pool, vm, reads_snapshot: false },
                 (pool, None) => Task::PullImage { image, source, pool },
             },
             state,

@@ -23,7 +23,7 @@ pub enum Task {
         source: String,
         pool: PoolName,
     },
-    /// Creates an image from a VM's disk. The VM cannot start until this finishes.
+    /// Creates an image from a VM's disk. Unless it reads a snapshot, the VM cannot start until this finishes.
     CreateImage {
         image: ImageName,
         /// The source disk, for display.
@@ -31,6 +31,8 @@ pub enum Task {
         /// The pool of the disk, which gets the image.
         pool: PoolName,
         vm: VmId,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        reads_snapshot: bool,
     },
     /// Changes the cluster until it has what an environment declares.
     ApplyEnvironment {
@@ -213,6 +215,7 @@ mod tests {
     #[test]
     fn tasks_are_stored_as_ever() {
         let task = Task::CreateImage {
+            reads_snapshot: false,
             image: ImageName::new("golden").unwrap(),
             source: "disk root of VM web".to_owned(),
             pool: PoolName::new("nfs").unwrap(),

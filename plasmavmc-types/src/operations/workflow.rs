@@ -97,6 +97,17 @@ pub enum WorkAction {
         vm: VmId,
         generation: u64,
         disk: ShortName,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        snapshot: Option<ShortName>,
+    },
+    CreateSnapshot {
+        vm: VmId,
+        snapshot: ShortName,
+    },
+    /// Deletes the snapshot of an earlier item, if it exists.
+    DeleteSnapshot {
+        vm: VmId,
+        job: OperationId,
     },
     /// `request` is a `CreateVmRequest` of the API, in base64. It cannot become a specification before its images exist.
     CreateVm {
@@ -135,6 +146,8 @@ impl WorkAction {
             Self::SyncDisks { .. } => "sync disks",
             Self::PullImage { .. } => "pull",
             Self::CopyDisk { .. } => "copy",
+            Self::CreateSnapshot { .. } => "snapshot",
+            Self::DeleteSnapshot { .. } => "delete snapshot",
             Self::CreateVm { .. } | Self::CloneVm { .. } => "create",
             Self::Await { .. } => "start",
             Self::Probe { .. } => "check",
@@ -151,6 +164,8 @@ impl WorkAction {
             | Self::Migrate { vm, .. }
             | Self::SyncDisks { vm, .. }
             | Self::CopyDisk { vm, .. }
+            | Self::CreateSnapshot { vm, .. }
+            | Self::DeleteSnapshot { vm, .. }
             | Self::CreateVm { vm, .. }
             | Self::CloneVm { vm, .. }
             | Self::Probe { vm, .. }

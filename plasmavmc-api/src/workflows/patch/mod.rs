@@ -11,12 +11,11 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{GuestHealth, GuestPart, guest_part};
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::new_operation_id;
-use plasmavmc_types::{DiskTask, GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
+use plasmavmc_types::{GuestPatch, OperationError, OperationKind, PatchPhase, ShortName, WorkAction};
 
 use super::guests;
 use super::item::{ItemContext, PollResult, precondition_error};
 use crate::ApiError;
-use crate::backups::disk_task;
 use crate::vms::action::VmActionRequest;
 
 const INSPECT_SCRIPT: &str = include_str!("look.sh");
@@ -200,15 +199,8 @@ impl GuestPatcher<'_> {
         };
         if taken().is_none() {
             let time = format_time(wall_ms()).replace(['-', ':', 'Z'], "").replace('T', "-");
-            let work = DiskTask::Snapshot {
-                snapshot: ShortName::new(format!("patch-{time}"))?,
-                description: "before package updates".to_owned(),
-            };
-            let begun = item.begin_child_operation(id, |view, _| {
-                let task = disk_task(view, item.backend.find_vm(view, &vm.to_string())?, work.clone())?;
-                let write = item.backend.admit_operation(view, id, task, item.backend.host)?;
-                Ok(item.backend.scope.charge_snapshot_quota(view, vm, write)?)
-            });
+            let name = ShortName::new(format!("patch-{time}"))?;
+            let begun = item.begin_snapshot(id, vm, &name, "before package updates");
             match begun.await {
                 Err(ApiError::Rejected(rejection)) if rejection.reason == "NO_DISKS" => {
                     return Ok("no snapshot: the VM has no disks".to_owned());

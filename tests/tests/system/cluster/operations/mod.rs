@@ -63,7 +63,7 @@ fn grpcurl_pulls_and_creates_clones_and_patches_with_one_call_each() {
             says 'no images' plasmavmc image list
             says RUNNING call VmService/CreateVm "{\"name\": \"web\", \"vcpus\": 1, \"memory_mb\": 64, $disk, \"wait\": true}"
 
-            refuses VM_RUNNING call VmService/CloneVm '{"id": "web", "name": "twin"}'
+            refuses SNAPSHOT_NOT_FOUND call VmService/CloneVm '{"id": "web", "snapshot": "none", "name": "twin"}'
             says DONE call VmService/PowerVms '{"vms": ["web"], "action": "STOP", "force": true, "wait": true}'
             for repeated in no yes; do
                 says '"requested_?[bB]y": "robot"' call VmService/CloneVm '{"id": "web", "name": "twin", "wait": true, "request_id": "a"}'

@@ -1,0 +1,95 @@
+//! The workflow items that snapshot and copy disks.
+
+use std::time::Duration;
+
+use plasmavmc_core::migration::is_disk_copy_done;
+use plasmavmc_core::snapshots::edit_restore_points;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::default_timeout_ms;
+use plasmavmc_proto::api;
+use plasmavmc_types::{DiskCopy, DiskTask, HostId, ImageName, OperationId, OperationKind, ShortName, VmId};
+
+use super::item::{ItemContext, precondition_error};
+use crate::backups::jobs::disk_task;
+use crate::error::ApiError;
+use crate::images::create::forward_to_disk_host;
+
+impl ItemContext<'_> {
+    pub async fn begin_snapshot(
+        &self,
+        id: OperationId,
+        vm: VmId,
+        name: &ShortName,
+        description: &str,
+    ) -> Result<(), ApiError> {
+        let backend = &self.backend;
+        self.begin_child_operation(id, |view, _| {
+            let work = DiskTask::Snapshot {
+                snapshot: name.clone(),
+                description: description.to_owned(),
+            };
+            let task = disk_task(view, backend.find_vm(view, &vm.to_string())?, work)?;
+            let write = backend.admit_operation(view, id, task, backend.host)?;
+            Ok(backend.scope.charge_snapshot_quota(view, vm, write)?)
+        })
+        .await
+    }
+
+    pub async fn delete_snapshot(&self, vm: VmId, job: OperationId) -> Result<String, ApiError> {
+        self.backend
+            .change(|view| {
+                Ok(edit_restore_points(view, vm, |points| {
+                    points.snapshots.retain(|snapshot| snapshot.job != job)
+                }))
+            })
+            .await?;
+        Ok("deleted the temporary snapshot".to_owned())
+    }
+
+    pub async fn copy_disk(
+        &self,
+        vm: VmId,
+        generation: u64,
+        disk: &ShortName,
+        snapshot: Option<&ShortName>,
+    ) -> Result<String, ApiError> {
+        let image = ImageName::temporary(self.record.id);
+        let request = api::CreateImageRequest {
+            name: image.to_string(),
+            vm: vm.to_string(),
+            disk: disk.to_string(),
+            replace: false,
+            generation,
+            snapshot: snapshot.map(ToString::to_string).unwrap_or_default(),
+        };
+        self.ensure_image(&image, forward_to_disk_host(self.member, &self.backend, request))
+            .await?;
+        Ok(format!("copied disk {disk}"))
+    }
+
+    pub async fn sync_disks(&self, vm: VmId, to: HostId) -> Result<String, ApiError> {
+        let copy = DiskCopy {
+            operation: self.running.id,
+            to,
+            failure: None,
+        };
+        self.backend
+            .change(|view| {
+                Ok(edit_restore_points(
+                    view,
+                    self.backend.find_vm(view, &vm.to_string())?,
+                    |points| points.disk_copy = Some(copy.clone()),
+                ))
+            })
+            .await?;
+        let check = |view: &ClusterView| {
+            let is_done = is_disk_copy_done(view, vm, to).map_err(|why| precondition_error("MIGRATION_FAILED", why))?;
+            Ok(is_done
+                .then(|| "in sync".to_owned())
+                .ok_or_else(|| format!("copying disks to {}", view.host_name(to))))
+        };
+        let timeout = Duration::from_millis(default_timeout_ms(OperationKind::Migrate));
+        self.poll_until(timeout, || async { self.backend.read_view(check) })
+            .await
+    }
+}
