@@ -120,13 +120,10 @@ pub fn auto_replicated_spec(view: &ClusterView, spec: &VmSpec, voters: usize) ->
     let replicated = spec.edit(|fields| fields.replicas = MIN_REPLICAS as u32).ok()?;
     let guaranteed = replicated.edit(|fields| fields.ha = HaPolicy::On).ok()?;
     let has_space = |facts: &HostInfo, pool: &PoolName| {
-        let disks = spec.writable_disks();
-        let disks = disks.filter(|disk| disk.own_volume().is_some_and(|volume| volume.pool == *pool));
-        let size_mb: u64 = disks.map(|disk| disk.size_mb).sum();
         facts
             .pool_places
             .get(pool)
-            .is_some_and(|place| !place.is_declared_shared && place.free_mb >= size_mb)
+            .is_some_and(|place| !place.is_declared_shared && place.free_mb >= spec.size_mb_in(pool))
     };
     let hosts = eligible_hosts(view, spec).filter_map(|(_, host)| host.heartbeat.as_ref());
     let with_space = hosts.filter(|last| spec.own_pools().iter().all(|pool| has_space(&last.value.facts, pool)));

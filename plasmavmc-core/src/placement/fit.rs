@@ -14,6 +14,7 @@ use plasmavmc_types::{
 
 use super::ClusterLoad;
 use super::load::LoadExcludingVm;
+use crate::migration::has_replica;
 use crate::replicas::{ReplicaSet, leader};
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
@@ -91,6 +92,7 @@ pub(super) enum UnfitReason<'a> {
     MissingCpuFeature(&'a CpuFlag),
     MachineType { needs: &'a MachineType, has: MachineType },
     Memory { needs: u64, free: u64, of: u64 },
+    ReservedMemory { needs: u64, free: u64, reserved: u64 },
     Vcpus { needs: u32, free: u64, of: u32 },
     MissingPool(&'a PoolName),
     MissingNetwork(&'a NicNetwork),
@@ -123,6 +125,10 @@ impl fmt::Display for UnfitReason<'_> {
             Self::MissingCpuFeature(flag) => write!(f, "its CPU lacks {}, which cpu.flags requires", flag.feature()),
             Self::CapacityUnknown => f.write_str("has not reported its capacity yet"),
             Self::Memory { needs, free, of } => write!(f, "needs {needs} MiB, {free} of {of} free"),
+            Self::ReservedMemory { needs, free, reserved } => write!(
+                f,
+                "needs {needs} MiB, {free} free, but {reserved} are reserved for the failover of replicated VMs (set their ha to off to release it)"
+            ),
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::MissingPool(pool) => write!(f, "has no pool {pool}"),
             Self::MissingNetwork(network) => write!(f, "has no {network}"),
@@ -337,6 +343,52 @@ impl<'a> VmConstraints<'a> {
         }
     }
 
+    /// The reserve is for VMs that have to leave their host, and for those that it was made for.
+    fn may_use_reserve(&self, host: HostId) -> bool {
+        let Some(current) = self.current_host() else {
+            return false;
+        };
+        let is_active = self
+            .view
+            .host_record(current)
+            .is_some_and(|it| it.mode() == HostMode::Active && it.departure().is_none());
+        current == host
+            || !is_active
+            || self.other_loads.loads.active_host(self.record.id()).is_none()
+            || has_replica(self.view, self.record.id(), host)
+    }
+
+    fn current_host(&self) -> Option<HostId> {
+        self.view.vms.get(&self.record.id())?.host()
+    }
+
+    /// Whether a host has the memory for a failover of the VM, and the space for its disks at their full size.
+    pub fn room_for_replica(&self, candidate: &HostCandidate<'_>) -> (bool, bool) {
+        let Some(heartbeat) = candidate.heartbeat else {
+            return (false, false);
+        };
+        let spec = self.record.spec();
+        let loads = self.other_loads.loads;
+        let failovers = loads.failover_memory_mb(candidate.host, self.record.id());
+        let beside_mb = self
+            .current_host()
+            .and_then(|primary| failovers.get(&primary))
+            .unwrap_or(&0);
+        let memory_mb = self.other_loads.host_load(candidate.host).memory_mb + beside_mb + spec.memory_mb;
+        let has_space = |pool: &PoolName| {
+            let size_mb = loads.provisioned_mb(candidate.host, pool, self.record.id()) + spec.size_mb_in(pool);
+            heartbeat
+                .facts
+                .pool_places
+                .get(pool)
+                .is_some_and(|pool| size_mb <= pool.size_mb)
+        };
+        (
+            memory_mb <= heartbeat.capacity.memory_mb,
+            spec.own_pools().iter().all(has_space),
+        )
+    }
+
     fn check_capacity(&self, heartbeat: &Heartbeat, host: HostId, report: &mut impl FnMut(UnfitReason<'_>)) {
         let (capacity, load) = (heartbeat.capacity, self.other_loads.host_load(host));
         let free = capacity.memory_mb.saturating_sub(load.memory_mb);
@@ -344,6 +396,11 @@ impl<'a> VmConstraints<'a> {
         if needs > free {
             let of = capacity.memory_mb;
             report(UnfitReason::Memory { needs, free, of });
+        } else if !self.may_use_reserve(host) {
+            let reserved = self.other_loads.loads.reserved_memory_mb(host, self.record.id());
+            if needs + reserved > free {
+                report(UnfitReason::ReservedMemory { needs, free, reserved });
+            }
         }
         // The reported capacity already includes how many vcpus the host allows per processor.
         let free = u64::from(capacity.vcpus).saturating_sub(load.vcpus);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plasmavmc_types::{DesiredPower, HostId, VmId, VmRecord};
+use plasmavmc_types::{DesiredPower, HaPolicy, HostId, PoolName, VmId, VmRecord};
 
 use crate::view::{ClusterView, VmView};
 use crate::vms::visible::{is_confirmed_stopped, is_host_removed, running_memory_mb};
@@ -53,6 +53,10 @@ pub struct ClusterLoad {
     apart: BTreeMap<VmId, BTreeSet<VmId>>,
     /// Which VMs must be on the same host, as required by either of them. Only VMs that should run.
     together: BTreeMap<VmId, BTreeSet<VmId>>,
+    /// The VMs that would fail over to a replica on each host.
+    standbys: BTreeMap<HostId, BTreeSet<VmId>>,
+    /// The virtual size of each VM's disks or replica in a pool of a host, in MiB.
+    disks_mb: BTreeMap<(HostId, PoolName), BTreeMap<VmId, u64>>,
 }
 
 /// Where a VM is.
@@ -83,6 +87,14 @@ impl ClusterLoad {
                 size.memory_mb = size.memory_mb.max(running_memory_mb(vm));
                 let size = uses_resources(vm, &record.value).then_some(size);
                 loads.set_allocation(*id, host, size, is_host_alive);
+                let replicas = vm.replicas.iter().flat_map(|record| &record.value.replicas);
+                for host in replicas
+                    .filter(|(_, replica)| !replica.is_surplus)
+                    .map(|(host, _)| *host)
+                    .chain([host])
+                {
+                    loads.place_disks(&record.value, host);
+                }
             }
             if let Some(migration) = vm.current_migration() {
                 let destination = migration.value.to.placement.host;
@@ -97,6 +109,53 @@ impl ClusterLoad {
             }
         }
         loads
+    }
+
+    /// Counts the disks of a VM, or a replica of them, on this host.
+    pub fn place_disks(&mut self, record: &VmRecord, host: HostId) {
+        let spec = record.spec();
+        if spec.is_replicated() && spec.ha != HaPolicy::Off {
+            self.standbys.entry(host).or_default().insert(record.id());
+        }
+        for pool in spec.own_pools() {
+            let size_mb = spec.size_mb_in(&pool);
+            self.disks_mb
+                .entry((host, pool))
+                .or_default()
+                .insert(record.id(), size_mb);
+        }
+    }
+
+    /// The memory that a host keeps free for the VMs of any one other host. Does not count the VM `except`.
+    pub(super) fn reserved_memory_mb(&self, host: HostId, except: VmId) -> u64 {
+        self.failover_memory_mb(host, except)
+            .into_values()
+            .max()
+            .unwrap_or_default()
+    }
+
+    /// The memory of the VMs that would fail over to this host, by their current host.
+    pub(super) fn failover_memory_mb(&self, host: HostId, except: VmId) -> BTreeMap<HostId, u64> {
+        let mut by_primary = BTreeMap::new();
+        let standbys = self
+            .standbys
+            .get(&host)
+            .into_iter()
+            .flatten()
+            .filter(|vm| **vm != except);
+        for vm in standbys
+            .filter_map(|vm| self.placements.get(vm))
+            .filter(|vm| vm.host != host)
+        {
+            *by_primary.entry(vm.host).or_default() += vm.size.map_or(0, |size| size.memory_mb);
+        }
+        by_primary
+    }
+
+    /// The size to which the disks of all VMs but `except` can grow in a pool of this host.
+    pub(super) fn provisioned_mb(&self, host: HostId, pool: &PoolName, except: VmId) -> u64 {
+        let disks = self.disks_mb.get(&(host, pool.clone())).into_iter().flatten();
+        disks.filter(|(vm, _)| **vm != except).map(|(_, size_mb)| size_mb).sum()
     }
 
     /// Counts a VM on this host, and no longer on its previous one.
@@ -181,7 +240,7 @@ impl ClusterLoad {
 /// The load of each host without one VM.
 #[derive(Debug)]
 pub(super) struct LoadExcludingVm<'a> {
-    loads: &'a ClusterLoad,
+    pub loads: &'a ClusterLoad,
     /// Where that VM is counted, and its size.
     excluded: Option<(HostId, VmSize)>,
 }

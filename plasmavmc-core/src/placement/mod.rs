@@ -160,15 +160,15 @@ impl<'p> PlacementQuery<'p> {
         })
     }
 
-    /// The hosts that may hold a replica of the VM's disks, least loaded first: that one is the most likely to have
-    /// capacity for the VM after a failure.
+    /// The hosts that may hold a replica of the VM's disks: first those with room for it, then the least loaded.
     pub fn replica_candidates(&self) -> Vec<HostId> {
         let candidates = self.candidates.iter();
         let mut hosts: Vec<_> = candidates
             .filter(|host| self.constraints.can_host_replica(host))
             .collect();
-        hosts.sort_by_key(|host| {
+        hosts.sort_by_cached_key(|host| {
             (
+                std::cmp::Reverse(self.constraints.room_for_replica(host)),
                 self.constraints.unmet_preferences(host),
                 std::cmp::Reverse(self.free_capacity_score(host)),
             )

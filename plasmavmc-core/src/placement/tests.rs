@@ -429,3 +429,43 @@ fn a_vm_avoids_a_host_whose_qemu_lacks_its_machine_type() {
     check(&cluster, 2);
     refused(&cluster.with_silent_host(2, 60_000), "set machine to pc-q35-7.2");
 }
+
+#[test]
+fn a_replica_reserves_memory_for_its_failover() {
+    let capacity_mb = two().view.hosts[&host_id(1)]
+        .heartbeat
+        .as_ref()
+        .unwrap()
+        .value
+        .capacity
+        .memory_mb;
+    let sized = |percent| {
+        move |fields: &mut VmSpecFields| {
+            volume("default")(fields);
+            fields.memory_mb = capacity_mb / 100 * percent;
+            fields.replicas = 2;
+        }
+    };
+    let cluster = (1..=3)
+        .fold(Cluster::default(), |cluster, host| {
+            cluster.with_host(host, |it| it.facts.pools = vec![PoolName::new("default").unwrap()])
+        })
+        .with_custom_vm(1, sized(60))
+        .with_custom_vm(2, sized(60))
+        .with_placement(2, 3);
+    let with_replica = |cluster: &Cluster| {
+        let mut loads = ClusterLoad::new(&cluster.view);
+        loads.place_disks(cluster.view.vm_record(vm_id(2)).unwrap(), host_id(1));
+        let scheduler = Scheduler::new(&cluster.view, &cluster.heard);
+        let query = scheduler.placement_query(&loads, vm_id(1)).unwrap();
+        (
+            query.evaluate_hosts().next().unwrap().reasons.concat(),
+            query.replica_candidates()[0],
+        )
+    };
+    assert!(with_replica(&cluster).0.contains("reserved for the failover"));
+    assert_eq!(with_replica(&cluster.clone().with_power_off(2)).0, "");
+    // Two VMs of one host fail over together, so host 1 has no room for a second replica.
+    assert_eq!(with_replica(&cluster.clone().with_placement(1, 3)).1, host_id(2));
+    assert_eq!(with_replica(&cluster.with_placement(1, 2)).1, host_id(1));
+}

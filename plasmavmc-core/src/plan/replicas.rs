@@ -84,6 +84,7 @@ impl ControlPlanner<'_> {
             return;
         };
         let keeping: Vec<HostId> = replica_hosts(&change).collect();
+        keeping.iter().for_each(|host| self.loads.place_disks(record, *host));
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
         let text = format!("replicas placed on {}", names.join(" and "));
         let mut decision = self.new_decision(ControlActionKind::Replicas, replicas.vm, None, text);

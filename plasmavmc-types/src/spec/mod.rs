@@ -272,6 +272,15 @@ impl VmSpec {
         self.0.disks.iter().filter(|disk| !disk.read_only)
     }
 
+    /// The virtual size of its own disks in this pool.
+    pub fn size_mb_in(&self, pool: &PoolName) -> u64 {
+        let disks = self
+            .disks
+            .iter()
+            .filter(|disk| disk.own_volume().is_some_and(|volume| volume.pool == *pool));
+        disks.map(|disk| disk.size_mb).sum()
+    }
+
     /// The pools of the volumes that are created for this VM.
     pub fn own_pools(&self) -> BTreeSet<PoolName> {
         self.own_volumes().into_iter().map(|volume| volume.pool).collect()
