@@ -83,7 +83,7 @@ impl<'a> VmPresenter<'a> {
             return record.spec().is_replicated().then(|| api::Replication {
                 damaged: false,
                 in_sync: Vec::new(),
-                summary: "not protected: the replica is created while the VM is running".to_owned(),
+                summary: "not protected: it has no replica yet. If that lasts, start or restart the VM".to_owned(),
             });
         };
         let in_sync = replica_set

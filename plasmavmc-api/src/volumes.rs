@@ -11,7 +11,8 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
-    DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, PoolVolume,
+    DeleteVolumeRequest, DeleteVolumeResponse, ListVolumesRequest, ListVolumesResponse, MoveVmDisksRequest, Operation,
+    PoolVolume,
 };
 use plasmavmc_store::peers::{NodeRpcClient, call, vm_host_addresses};
 use plasmavmc_types::{Address, PoolName, ShortName, VmId, Volume};
@@ -215,6 +216,12 @@ fn find_disk_volume(view: &ClusterView, pool: &str, volume: &str) -> Option<(Vol
 
 #[tonic::async_trait]
 impl VolumeService for Api {
+    async fn move_vm_disks(&self, request: Request<MoveVmDisksRequest>) -> RpcResult<Operation> {
+        Ok(tonic::Response::new(
+            crate::backups::jobs::move_disks(&self.backend(&request)?, request.into_inner()).await?,
+        ))
+    }
+
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> RpcResult<ListVolumesResponse> {
         let scope = scope_of(&request);
         to_rpc_result(list(&*self.member()?, &scope, request.into_inner()).await)

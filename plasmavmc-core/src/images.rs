@@ -14,7 +14,7 @@ use plasmavmc_types::{
 
 use crate::code::Code;
 use crate::view::ClusterView;
-use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_restoring, rejection};
+use crate::vms::lifecycle::{Rejection, check_disks_settled, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
 /// A disk of a VM that is off, or of a snapshot.
@@ -48,7 +48,7 @@ pub fn source_disk(
         return Err(rejection(Code::NotFound, "VM_NOT_FOUND", format!("VM {vm} not found")));
     };
     check_not_deleted(&record.value, &[])?;
-    check_not_restoring(vm_view)?;
+    check_disks_settled(vm_view)?;
     let spec = record.value.spec();
     let name = &spec.name;
     let refuse = |reason, message| Err(rejection(Code::FailedPrecondition, reason, message).with_detail("vm", name));

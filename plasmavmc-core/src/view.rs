@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, Environment, Epoch, Heartbeat,
-    HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName, InterfaceName, LiveRestore, Migration,
-    Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation, OperationId, Placement, PoolStamps,
-    ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber,
-    VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, DiskMove, DiskMovePhase,
+    Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName,
+    InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation,
+    OperationId, Placement, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId,
+    UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -90,6 +90,17 @@ impl VmView {
     pub fn live_restore(&self) -> Option<&LiveRestore> {
         let restore = self.restore_points.as_ref()?.value.live_restore.as_ref();
         restore.filter(|_| self.record.as_ref().is_some_and(|record| !record.value.is_deleted()))
+    }
+
+    pub fn disk_move(&self) -> Option<&DiskMove> {
+        self.record.as_ref().filter(|record| !record.value.is_deleted())?;
+        self.restore_points.as_ref()?.value.disk_move.as_ref()
+    }
+
+    /// Whether a move of its disks needs the VM without replicas and without a lease.
+    pub fn is_switching_pools(&self) -> bool {
+        self.disk_move()
+            .is_some_and(|record| record.phase != DiskMovePhase::Copying)
     }
 
     pub fn disk_copy(&self) -> Option<&DiskCopy> {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::FirmwareArchive;
-use plasmavmc_types::{VmId, Volume};
+use plasmavmc_types::{PoolName, VmId, Volume};
 use prost::Message;
 use rustix::fs::{OFlags, inotify};
 use tokio::sync::broadcast;
@@ -72,7 +72,7 @@ pub struct FirmwareFiles {
     pools: Vec<PathBuf>,
 }
 
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
@@ -90,8 +90,10 @@ fn open_options() -> OpenOptions {
 
 impl FirmwareFiles {
     /// `None`: the VM has no volume on this host.
-    pub fn new(pools: &Pools, vm: VmId, volumes: impl Iterator<Item = Volume>) -> Option<Self> {
-        let pools = volumes.filter_map(|volume| Some(pools.directory(&volume.pool)?.to_owned()));
+    pub fn new(pools: &Pools, vm: VmId, names: impl IntoIterator<Item = PoolName>) -> Option<Self> {
+        let pools = names
+            .into_iter()
+            .filter_map(|name| Some(pools.directory(&name)?.to_owned()));
         Some(Self {
             vm,
             pools: pools.collect(),
@@ -229,6 +231,14 @@ impl FirmwareFiles {
             ))?;
         }
         Ok(())
+    }
+
+    /// Only while the VM has no QEMU, or no state here.
+    pub fn copy_to(&self, other: &Self) -> io::Result<()> {
+        write_state(other.live_paths(), self.read()?)?;
+        self.list_snapshots()?
+            .iter()
+            .try_for_each(|(tag, path)| other.store_archive(Some(tag), &fs::read(path)?))
     }
 
     pub fn remove(&self) -> io::Result<()> {

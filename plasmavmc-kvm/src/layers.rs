@@ -20,8 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::argv::{
-    VolumeLayer, backup_node, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options,
-    restored_layer_nodes,
+    VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options, sealed_layer_nodes,
 };
 use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
 use crate::images::{ImageError, QemuImg, layers as files};
@@ -116,22 +115,44 @@ impl LayerChain {
         Ok(layers)
     }
 
-    /// Switches from the backup of a live restore to the layer that has its data now. This can be repeated.
-    pub async fn attach_restored_layer(&self) -> Result<(), LayerError> {
+    /// Switches reads to the sealed layers, from the backup or the pool that they were copied from. This can be repeated.
+    pub async fn attach_sealed_layers(&self) -> Result<(), LayerError> {
         cancel_merge(&self.qmp, &self.disk.name).await?;
-        if query_block_graph(&self.qmp)
-            .await?
-            .has_node(&backup_node(&self.disk.name))
-            && let [active, restored] = self.run_volume_io(files::read_chain).await?.as_slice()
+        if let Some((active, sealed @ [newest, ..])) = self.run_volume_io(files::read_chain).await?.split_first()
+            && !query_block_graph(&self.qmp).await?.has_node(&self.node_name(newest))
         {
-            let [file, format, active] = restored_layer_nodes(&self.disk, active, restored)?;
-            self.qmp.add_block_node(file).await?;
-            self.qmp.add_block_node(format).await?;
+            let (nodes, active) = sealed_layer_nodes(&self.disk, active, sealed)?;
+            for node in nodes {
+                self.qmp.add_block_node(node).await?;
+            }
             self.qmp
                 .execute_io("blockdev-reopen", json!({ "options": [active] }))
                 .await?;
         }
         self.recover().await.map(drop)
+    }
+
+    /// Switches writes to the volume, an empty overlay on the file that QEMU writes in another pool. This can be repeated.
+    pub async fn switch_to_volume(&self) -> Result<(), LayerError> {
+        cancel_merge(&self.qmp, &self.disk.name).await?;
+        let overlay = VolumeLayer {
+            path: self.volume.clone(),
+            inode: self.run_volume_io(Path::metadata).await?.ino(),
+        };
+        let graph = query_block_graph(&self.qmp).await?;
+        let written = graph.child(&disk_node(&self.disk.name), "file").unwrap_or_default();
+        if written != self.node_name(&overlay) {
+            commit_seals(&self.qmp, vec![self.open_overlay(written, &overlay).await?]).await?;
+        }
+        Ok(())
+    }
+
+    async fn open_overlay(&self, written: &str, overlay: &VolumeLayer) -> Result<PreparedSeal, LayerError> {
+        for node in layer_nodes(&self.disk, overlay)? {
+            self.qmp.add_block_node(node).await?;
+        }
+        let nodes = json!({ "node": written, "overlay": self.node_name(overlay) });
+        Ok(PreparedSeal(json!({ "type": "blockdev-snapshot", "data": nodes })))
     }
 
     /// Does the slow part of a seal. If [`commit_seals`] does not follow, [`Self::recover`] undoes it.
@@ -141,12 +162,9 @@ impl LayerChain {
             return Err(LayerError::TooManyLayers(self.disk.name.clone()));
         };
         let overlay = create_overlay(qemu_img, &self.volume, tag).await?;
-        for node in layer_nodes(&self.disk, &overlay)? {
-            self.qmp.add_block_node(node).await?;
-        }
-        let nodes = json!({ "node": self.node_name(written), "overlay": self.node_name(&overlay) });
+        let prepared = self.open_overlay(&self.node_name(written), &overlay).await?;
         install_overlay(&self.volume, tag).await?;
-        Ok(PreparedSeal(json!({ "type": "blockdev-snapshot", "data": nodes })))
+        Ok(prepared)
     }
 
     /// Merges the sealed layer above `layers[index]` into it. Cancels as soon as `should_cancel` returns true, which is

@@ -61,8 +61,8 @@ pub use operations::{
 pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{
-    BackupFailure, BackupState, BootTestedBackup, Consistency, DiskCopy, LastBackup, LiveRestore, ReplacedDisks,
-    RestorePoints, ScrubReport, Snapshot,
+    BackupFailure, BackupState, BootTestedBackup, Consistency, DiskCopy, DiskMove, DiskMovePhase, LastBackup,
+    LiveRestore, ReplacedDisks, RestorePoints, ScrubReport, Snapshot,
 };
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,

@@ -37,6 +37,8 @@ pub struct RestorePoints {
     pub replica_seals: BTreeSet<OperationId>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_copy: Option<DiskCopy>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_move: Option<DiskMove>,
     /// The last operation that has asked for a scrub, and how many bytes each host has checked for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_request: Option<OperationId>,
@@ -90,6 +92,26 @@ impl ScrubReport {
     pub fn has_failed(&self) -> bool {
         self.has_damage() || self.error.is_some()
     }
+}
+
+/// The move of disks to another pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskMove {
+    pub job: OperationId,
+    /// The disks as they are before the move.
+    pub sources: Vec<crate::Disk>,
+    pub pool: crate::PoolName,
+    pub phase: DiskMovePhase,
+    /// Why the host cannot complete it.
+    pub problem: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DiskMovePhase {
+    Copying,
+    Releasing,
+    Committed,
 }
 
 /// The destination of a cold migration, which has a replica until the operation ends.

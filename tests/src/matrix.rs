@@ -69,7 +69,7 @@ pub fn run(options: &Options) -> Result<Report> {
         .iter()
         .filter(|kind| options.only.is_empty() || options.only.contains(kind))
     {
-        let cluster = NamespaceCluster::build_with_pool(HOSTS, HostDiskKind::Directory)?;
+        let cluster = NamespaceCluster::build_with_pool(HOSTS, HostDiskKind::Directory)?.with_spare_pool()?;
         cluster
             .lab()
             .hosts()

@@ -33,7 +33,13 @@ has_branches() { for word in left right; do plasmavmc vm snapshot revert db $wor
 
 snapshot() { for word in one two; do put $word; plasmavmc vm snapshot create db $word; done; has two; }
 backup() { put saved; plasmavmc backup create db; }
-live_migration() { moves_live live plasmavmc vm migrate db; }
+live_migration() { moves_live live plasmavmc vm migrate db; protected; moves_live paused while_paused; }
+while_paused() {
+    plasmavmc vm pause db; plasmavmc vm migrate db
+    plasmavmc vm snapshot create db paused; plasmavmc vm snapshot delete db paused
+    [[ $DISK_POOL == shared ]] || soon says '^replicas +protected' plasmavmc vm get db
+    says '^state +paused' plasmavmc vm get db; plasmavmc vm resume db
+}
 # To the host without a replica.
 cold_migration() {
     local to=$(printf 'h%s\n' 1 2 3 | grep -vxF "$(plasmavmc vm get db | grep -E '^(host|replicas) ' | grep -o '\bh[1-3]\b')" | head -1)
@@ -55,7 +61,22 @@ add_disk() {
     plasmavmc vm update db --disk name=more,pool=$DISK_POOL,size=8M; protected; put added $ADDED
     [[ $(boot) == $before ]]
 }
-move_disk() { refuses 'cannot be moved' plasmavmc vm update db --replicas 1 --set "disks[data].location.volume.pool=$([[ $DISK_POOL == shared ]] && echo default || echo shared)"; echo REFUSED; }
+# There and back, with a snapshot. UEFI variables and a TPM move only while the VM is stopped.
+move_disk() {
+    plasmavmc vm snapshot delete db undo; put unmoved; plasmavmc vm snapshot create db unmoved
+    [[ $KIND != iso ]] || refuses 'no longer fail over' plasmavmc vm move-disk db shared
+    for pool in $([[ $KIND =~ default|twodisks|uefi ]] && echo shared || echo spare) $DISK_POOL; do
+         local before=$(boot); put $pool
+        if [[ $STORES == *uefi* ]]; then
+            refuses 'only while the VM is stopped' plasmavmc vm move-disk db $pool; echo REFUSED
+            plasmavmc vm stop db; plasmavmc vm move-disk db $pool; plasmavmc vm start db
+        else
+            plasmavmc vm move-disk db $pool; [[ $(boot) == $before ]]
+        fi
+        has $pool; has added $ADDED
+    done
+    plasmavmc vm snapshot revert db unmoved; has unmoved
+}
 failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
 # A clone has new UEFI variables and a new TPM.
 clone() {

@@ -50,6 +50,20 @@ pub async fn submit_for_vm(
     .await
 }
 
+pub async fn move_disks(backend: &Backend, mut request: api::MoveVmDisksRequest) -> Result<api::Operation, ApiError> {
+    let key = IdempotencyKey::new("MoveVmDisks", &std::mem::take(&mut request.request_id), &request)?;
+    let disks: std::collections::BTreeSet<_> = request
+        .disks
+        .iter()
+        .map(|name| name.parse())
+        .collect::<Result<_, _>>()?;
+    let work = DiskTask::Move {
+        disks: Vec::from_iter(disks),
+        pool: request.pool.parse()?,
+    };
+    submit_for_vm(backend, (&key, &request.id), |_| Ok(work.clone())).await
+}
+
 pub fn disk_task(view: &ClusterView, vm: VmId, work: DiskTask) -> Result<Task, ApiError> {
     let name = VmDisks::for_vm(view, vm)?.record.value.spec().name.clone();
     Ok(Task::Disks { vm, name, work })

@@ -10,7 +10,9 @@ use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::placement::missing_host_resources;
 use plasmavmc_core::transaction::MAX_OPERATIONS_PER_TXN;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
-use plasmavmc_core::vms::lifecycle::{Rejection, admit_delete, admit_operation, check_not_restoring, rejection};
+use plasmavmc_core::vms::lifecycle::{
+    Rejection, admit_delete, admit_operation, check_not_moving_disks, check_not_restoring, rejection,
+};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::{migration, plan, snapshots};
 use plasmavmc_proto::api;
@@ -204,6 +206,10 @@ pub fn action_transaction(
     }
     if order.keep_disks {
         check_not_restoring(vm)?;
+        // The VM of a dead host is deleted like this when it is restored.
+        if vm.host().is_some_and(|host| view.open_session_epoch(host).is_some()) {
+            check_not_moving_disks(vm)?;
+        }
         admission.record = admission.record.map(VmRecord::with_disks_kept);
     }
     let mut migration = None;

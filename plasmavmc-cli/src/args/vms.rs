@@ -129,6 +129,24 @@ pub enum VmCommand {
     /// Manage disk snapshots
     #[command(subcommand, after_help = "Example:\n  plasmavmc vm snapshot create web")]
     Snapshot(super::SnapshotCommand),
+    /// Move the disks of a VM, with their snapshots, to another pool
+    ///
+    /// The VM keeps running. A replicated VM gets a new replica afterwards, and is not protected
+    /// until that is in sync. To move the first disk of a VM with UEFI or a TPM, stop the VM.
+    #[command(
+        after_help = "Examples:\n  plasmavmc vm move-disk web fast\n  plasmavmc vm move-disk web archive --disk logs"
+    )]
+    MoveDisk {
+        /// VM name, vmid or ID
+        vm: String,
+        /// Destination pool
+        pool: String,
+        /// Move only this disk; can be repeated
+        #[arg(long = "disk", value_name = "NAME")]
+        disks: Vec<String>,
+        #[command(flatten)]
+        wait: WaitArgs,
+    },
     /// Verify the disks of a replicated VM, and repair damage from the intact replica
     ///
     /// Each host reads its replica, including snapshots, and compares it with its checksums. The VM

@@ -56,6 +56,7 @@ pub async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
         VmCommand::Ssh(args) => ssh::run(context, args).await,
         VmCommand::Proxy(args) => proxy::run(context, args).await,
         VmCommand::Screen(args) => screen::run(context, args).await,
+        VmCommand::MoveDisk { vm, pool, disks, wait } => snapshots::move_disks(context, vm, pool, disks, wait).await,
         VmCommand::Scrub { vm, wait } => snapshots::scrub(context, vm, wait).await,
         VmCommand::Snapshot(command) => snapshots::run(context, command).await,
         VmCommand::Export { vm, directory } => export::run(context, &vm, &directory).await,

@@ -1,8 +1,8 @@
-//! `plasmavmc vm snapshot`.
+//! `plasmavmc vm snapshot`, `vm scrub` and `vm move-disk`.
 
 use plasmavmc_proto::api::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, Operation, RevertSnapshotRequest,
-    ScrubVmRequest, Snapshot,
+    CreateSnapshotRequest, DeleteSnapshotRequest, ListSnapshotsRequest, MoveVmDisksRequest, Operation,
+    RevertSnapshotRequest, ScrubVmRequest, Snapshot,
 };
 
 use super::confirm;
@@ -15,6 +15,23 @@ use crate::show::{age, format_timestamp, now_ms, snapshots_table};
 const ALWAYS_WAIT: WaitArgs = WaitArgs { no_wait: false };
 /// The name under which the disks before the last restore or revert are listed.
 const UNDO_SNAPSHOT: &str = "undo";
+
+pub async fn move_disks(
+    context: &Context,
+    vm: String,
+    pool: String,
+    disks: Vec<String>,
+    wait: WaitArgs,
+) -> Result<(), Failure> {
+    let request = MoveVmDisksRequest {
+        id: vm.clone(),
+        pool,
+        disks,
+        request_id: context.request_id(),
+    };
+    let operation = context.call(&format!("change the pool of vm {vm}"), request).await?;
+    progress::wait_or_detach(context, operation, wait, |ended| format!("{vm}: {}", ended.step)).await
+}
 
 pub async fn scrub(context: &Context, vm: String, wait: WaitArgs) -> Result<(), Failure> {
     let request = ScrubVmRequest {

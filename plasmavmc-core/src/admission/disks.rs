@@ -9,15 +9,20 @@ use crate::view::ClusterView;
 
 /// Rejects a spec that is incompatible with the VM's existing disks.
 pub fn check_existing_disks(view: &ClusterView, id: VmId, spec: &VmSpec) -> Result<(), AdmissionError> {
-    let Some((vm, record)) = view.vms.get(&id).and_then(|vm| Some((vm, vm.record.as_ref()?))) else {
+    let Some((old, created)) = existing_disks(view, id) else {
         return Ok(());
     };
-    let Some(status) = &vm.status else { return Ok(()) };
-    let (old, created) = (record.value.spec(), &status.value.volumes);
     check_not_shrunk(old, spec, created)?;
     check_same_format(old, spec, created)?;
-    check_same_pool(old, spec, created)?;
+
     check_same_image(old, spec, created)
+}
+
+fn existing_disks(view: &ClusterView, id: VmId) -> Option<(&VmSpec, &BTreeSet<Volume>)> {
+    Some((
+        view.vm_record(id)?.spec(),
+        &view.vms.get(&id)?.status.as_ref()?.value.volumes,
+    ))
 }
 
 /// Shrinking a volume destroys what the guest has at its end. One that was not created yet can have any size, and the
@@ -41,7 +46,10 @@ fn check_not_shrunk(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> R
 }
 
 /// The guest would find an empty disk.
-fn check_same_pool(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Result<(), AdmissionError> {
+pub fn check_same_pool(view: &ClusterView, id: VmId, new: &VmSpec) -> Result<(), AdmissionError> {
+    let Some((old, created)) = existing_disks(view, id) else {
+        return Ok(());
+    };
     let is_moved = |disk: &Disk| {
         let from = old
             .disks
@@ -51,8 +59,7 @@ fn check_same_pool(old: &VmSpec, new: &VmSpec, created: &BTreeSet<Volume>) -> Re
         from.zip(disk.own_volume())
             .is_some_and(|(from, to)| from.volume == to.volume && created.contains(&from) && !created.contains(&to))
     };
-    let problem =
-        "is in another pool, but a disk cannot be moved yet. Add a disk there, and copy the data in the guest";
+    let problem = "has its data in another pool: specify that pool, or move the disk first (move-disk)";
     new.disks.iter().position(is_moved).map_or(Ok(()), |index| {
         Err(AdmissionError::field(format!("disks[{index}]"), problem))
     })

@@ -183,6 +183,8 @@ impl AdmissionControl<'_> {
         let spec = keep_password_hash(&spec, old)?;
         // For `apply` and previews, which store no record.
         current.with_spec(spec.clone())?;
+        // Before `apply` would offer to recreate the VM for it.
+        disks::check_same_pool(visible, id, &spec)?;
         // A VM that needs new disks is refused for that, or recreated.
         let not_now =
             record::check_disk_change(visible, id, &spec).filter(|_| check_existing_disks(visible, id, &spec).is_ok());

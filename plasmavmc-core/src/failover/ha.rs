@@ -39,6 +39,9 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
     if spec.ha == HaPolicy::Off {
         return LeaseDecision::Ineligible("HA is disabled (ha = off)".to_owned());
     }
+    if view.vms.get(&record.id()).is_some_and(|vm| vm.is_switching_pools()) {
+        return LeaseDecision::Ineligible("its disks are being moved to another pool".to_owned());
+    }
     if voters == 0 {
         return LeaseDecision::Deferred("the number of voters is not known yet".to_owned());
     }

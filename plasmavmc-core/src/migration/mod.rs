@@ -29,7 +29,7 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 use crate::vms::devices::SpecDiff;
-use crate::vms::lifecycle::{Admission, Rejection, admit_operation, check_not_restoring, rejection};
+use crate::vms::lifecycle::{Admission, Rejection, admit_operation, check_disks_settled, rejection};
 use crate::vms::visible;
 
 /// What a client asks for.
@@ -92,7 +92,7 @@ impl<'a> MigrationPlanner<'a> {
         let (Some(record), Some(placement), Some(status)) = (&vm.record, &vm.placement, vm.current_status()) else {
             return Err(does_not_run());
         };
-        check_not_restoring(vm)?;
+        check_disks_settled(vm)?;
         let copies_disks = needs_disk_replica(view, &record.value);
         let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
@@ -244,7 +244,7 @@ pub fn check_spec_change(vm: &VmView, requested: &VmSpec) -> Result<(), Rejectio
         .as_ref()
         .is_some_and(|record| record.value.spec().disks != requested.disks)
     {
-        check_not_restoring(vm)?;
+        check_disks_settled(vm)?;
     }
     let (Some(migration), Some(record)) = (&vm.migration, &vm.record) else {
         return Ok(());

@@ -94,8 +94,15 @@ pub fn admit_operation(
         Task::Disks { vm, work, .. } => {
             let disks = VmDisks::for_vm(view, *vm)?;
             disks.admit_job(work)?;
-            // A no-op write, so that only one of two concurrent operations is admitted.
-            (disks.edit_restore_points(|_| ()), disks.host)
+            let moving = match work {
+                DiskTask::Move { disks: names, pool } => Some(disks.admit_move(id, names, pool)?),
+                _ => None,
+            };
+            // Always a write, so that only one of two concurrent operations is admitted.
+            (
+                disks.edit_restore_points(|points| points.disk_move = moving.or(points.disk_move.take())),
+                disks.host,
+            )
         }
         Task::Workflow(new) => (workflow::conflict_precondition(view, new), host),
         _ => (Transaction::new(), host),
@@ -230,6 +237,14 @@ pub fn finish_operation(
     let write = match (&mut ended.task, outcome) {
         (Task::Workflow(ended), _) => workflow::finalize_workflow(view, ended, now_ms),
         (Task::ApplyEnvironment { environment }, _) => environments::prune_record(view, environment),
+        (
+            Task::Disks {
+                vm,
+                work: DiskTask::Move { .. },
+                ..
+            },
+            _,
+        ) => snapshots::disk_move::end_operation(view, *vm, operation.id).unwrap_or_default(),
         // Without a recorded failure, a plan repeats an interrupted backup at once.
         (task, Err(error)) if error.reason != REASON_HOST_LOST => {
             backups::record_failure(view, task, &error.message, error.reason == "REPOSITORY_DAMAGED", now_ms)

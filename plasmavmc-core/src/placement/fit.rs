@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use plasmavmc_types::{
-    CpuFeatureSet, CpuFlag, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork, PoolName, VmId,
-    VmRecord,
+    CpuFeatureSet, CpuFlag, DiskMovePhase, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork,
+    PoolName, VmId, VmRecord,
 };
 
 use super::ClusterLoad;
 use super::load::LoadExcludingVm;
-use crate::migration::has_replica;
+
 use crate::replicas::{ReplicaSet, leader};
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
@@ -86,6 +86,7 @@ pub(super) enum UnfitReason<'a> {
     Affinity(String, String),
     StorageInaccessible(String, Vec<RequiredFile<'a>>),
     NoReplica,
+    DisksMoving,
     KeptDisksElsewhere(String),
     CapacityUnknown,
     NoKvm,
@@ -112,6 +113,7 @@ impl fmt::Display for UnfitReason<'_> {
                 let opened: Vec<String> = opened.iter().map(ToString::to_string).collect();
                 write!(f, "cannot access the VM's storage on {owner}: {}", opened.join(", "))
             }
+            Self::DisksMoving => f.write_str("the VM's host has not finished moving its disks"),
             Self::NoReplica => f.write_str("has no in-sync replica"),
             Self::KeptDisksElsewhere(host) => write!(f, "the kept disks for this VM are on {host}"),
             Self::NoKvm => f.write_str(
@@ -158,6 +160,7 @@ pub(super) struct VmConstraints<'a> {
 #[derive(Debug)]
 struct DataLocality {
     owner: HostId,
+    is_in_two_pools: bool,
     /// The pools that this host shares with others. `None`: it is permanently gone and cannot be asked.
     shared: Option<Vec<PoolName>>,
     /// The other hosts whose replicas the VM may start from. `None`: the disks are not replicated.
@@ -333,6 +336,9 @@ impl<'a> VmConstraints<'a> {
         {
             report(UnfitReason::NoReplica);
         }
+        if data.is_in_two_pools && data.shared.is_some() {
+            report(UnfitReason::DisksMoving);
+        }
         let Some(heartbeat) = candidate.heartbeat else { return };
         let stays = |opened: &RequiredFile<'_>| !opened.can_be_opened_by(heartbeat, data.shared.as_deref());
         let stay: Vec<RequiredFile<'_>> = unreplicated_files(self.record.spec(), data.replica_hosts.is_some())
@@ -345,6 +351,10 @@ impl<'a> VmConstraints<'a> {
 
     /// The reserve is for VMs that have to leave their host, and for those that it was made for.
     fn may_use_reserve(&self, host: HostId) -> bool {
+        // Two hosts without a witness cannot fail over.
+        if self.view.hosts.len() <= 2 {
+            return true;
+        }
         let Some(current) = self.current_host() else {
             return false;
         };
@@ -355,7 +365,7 @@ impl<'a> VmConstraints<'a> {
         current == host
             || !is_active
             || self.other_loads.loads.active_host(self.record.id()).is_none()
-            || has_replica(self.view, self.record.id(), host)
+            || ReplicaSet::for_vm(self.view, self.record.id()).is_some_and(|set| set.is_in_sync(host))
     }
 
     fn current_host(&self) -> Option<HostId> {
@@ -454,6 +464,9 @@ fn data_locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &Vm
     }
     Some(DataLocality {
         owner,
+        is_in_two_pools: vm
+            .disk_move()
+            .is_some_and(|record| record.phase == DiskMovePhase::Committed),
         shared: (!is_host_removed(view, vm)).then_some(shared),
         replica_hosts: ReplicaSet::for_vm(view, record.id())
             .map(|known| leader::promotion_candidates(&known, known.unavailable_ms(heartbeat_ages))),

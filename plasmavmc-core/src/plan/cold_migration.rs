@@ -11,7 +11,7 @@ use crate::operations::plans::ColdMigrationSteps;
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot::is_off_on_purpose;
-use crate::vms::lifecycle::{Admission, Rejection, check_not_restoring, rejection};
+use crate::vms::lifecycle::{Admission, Rejection, check_disks_settled, rejection};
 use crate::vms::visible::is_confirmed_stopped;
 
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub fn migrate_cold(
         .get(&id)
         .and_then(|vm| Some((vm, undeleted_record(vm)?, vm.host()?)));
     let (vm, record, from) = found.ok_or_else(|| cannot("it is not placed on a host until it starts"))?;
-    check_not_restoring(vm)?;
+    check_disks_settled(vm)?;
     if let Some(why) = planner.recovery_hold_reason(vm, &record.value) {
         return Err(cannot(&why));
     }

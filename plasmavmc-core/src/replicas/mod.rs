@@ -104,6 +104,10 @@ impl<'a> ReplicaSet<'a> {
 
     /// The desired number of replicas.
     fn desired_count(&self) -> usize {
+        if self.view.vms.get(&self.vm).is_some_and(|vm| vm.is_switching_pools()) {
+            return 1;
+        }
+
         self.spec().map_or(MIN_REPLICAS, |spec| spec.replicas as usize)
     }
 

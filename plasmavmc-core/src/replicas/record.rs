@@ -125,7 +125,9 @@ pub fn is_at_rest(vm: &VmView) -> bool {
 /// Whether a VM is to have a record: for a replica, or because a migration copies its disks.
 pub fn is_required(vm: &VmView) -> bool {
     let is_replicated = vm.record.as_ref().is_some_and(|it| it.value.spec().is_replicated());
-    is_replicated || vm.disk_copy().is_some() || vm.current_migration().is_some_and(|it| it.value.copies_disks)
+    is_replicated && !vm.is_switching_pools()
+        || vm.disk_copy().is_some()
+        || vm.current_migration().is_some_and(|it| it.value.copies_disks)
 }
 
 /// Whether this host runs a keeper for the VM.

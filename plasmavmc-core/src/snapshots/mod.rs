@@ -25,9 +25,10 @@ use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_restoring, rejection};
+use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, rejection};
 use crate::vms::visible::is_off;
 
+pub mod disk_move;
 pub mod scrub;
 pub mod seals;
 pub mod tree;
@@ -111,6 +112,12 @@ pub fn active_image_job(view: &ClusterView, vm: VmId) -> Option<&Operation> {
     open.find(|job| matches!(&job.task, Task::CreateImage { vm: read, .. } if *read == vm))
 }
 
+/// The same, if it reads the file that the guest would write.
+pub fn exclusive_image_job(view: &ClusterView, vm: VmId) -> Option<&Operation> {
+    view.unfinished_operations()
+        .find(|job| matches!(job.task, Task::CreateImage { vm: read, reads_snapshot: false, .. } if read == vm))
+}
+
 /// Whether a VM is neither starting nor stopping.
 pub fn is_vm_steady(view: &ClusterView, vm: VmId) -> bool {
     let runs = |state: &ObservedState| matches!(state, ObservedState::Running | ObservedState::Paused { .. });
@@ -123,6 +130,7 @@ pub fn start_blocker(view: &ClusterView, vm: VmId) -> Option<&'static str> {
     let points = &view.vms.get(&vm)?.restore_points.as_ref()?.value;
     let is_open = |id| disk_jobs(view, vm).any(|(job, _)| job.id == id);
     match points.replacing {
+        _ if view.vms.get(&vm)?.is_switching_pools() => Some("its disks are being moved to another pool"),
         Some(_) => Some("its disks are being replaced"),
         None => points
             .sealing
@@ -255,9 +263,11 @@ impl<'a> VmDisks<'a> {
         let points = self.vm.restore_points.as_ref();
         let why = if self.vm.migration.is_some() || self.vm.is_arriving() {
             "it is being migrated"
+        } else if self.vm.is_switching_pools() {
+            "its disks are being moved to another pool"
         } else if points.is_some_and(|points| points.value.replacing.is_some()) {
             "its disks are being replaced"
-        } else if active_image_job(self.view, self.id()).is_some() {
+        } else if exclusive_image_job(self.view, self.id()).is_some() {
             "an image is being created from its disk"
         } else {
             return Ok(());
@@ -281,10 +291,13 @@ impl<'a> VmDisks<'a> {
             );
             return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id));
         }
+        if !matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export) {
+            check_not_moving_disks(self.vm)?;
+        }
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);
         if let Some(disk) = raw {
             let message = format!(
-                "disk {} of VM {name} is raw, but scrubs, snapshots and backups require qcow2. Stop and clone the \
+                "disk {} of VM {name} is raw, but moves, scrubs, snapshots and backups require qcow2. Stop and clone the \
                  VM to convert its disks",
                 disk.name
             );
@@ -355,7 +368,12 @@ impl<'a> VmDisks<'a> {
 
 /// Whether two jobs of one VM must not run together.
 fn jobs_conflict(one: &DiskTask, other: &DiskTask) -> bool {
-    let replaces = |work: &DiskTask| matches!(work, DiskTask::Revert { .. } | DiskTask::Restore { .. });
+    let replaces = |work: &DiskTask| {
+        matches!(
+            work,
+            DiskTask::Revert { .. } | DiskTask::Restore { .. } | DiskTask::Move { .. }
+        )
+    };
     // A backup reads files that it has open, whatever happens to their names. A test does not touch the VM.
     let only_reads = |work: &DiskTask| {
         matches!(
@@ -427,6 +445,14 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
             add(
                 format!("restore {vm}"),
                 format!("the live restore of VM {name} is stalled, and its guest may be waiting: {why}"),
+            );
+        }
+        if let Some(why) = points.disk_move.as_ref().and_then(|record| record.problem.as_ref()) {
+            add(
+                format!("move {vm}"),
+                format!(
+                    "the move of the disks of VM {name} is stalled, so the VM can neither start nor fail over: {why}"
+                ),
             );
         }
         for (host, why) in points.merge_problems.iter().filter(|(host, _)| hosts.contains(host)) {

@@ -38,6 +38,8 @@ pub enum SealPurpose {
     Backup,
     Export,
     Checkpoint,
+    /// To be copied to another pool.
+    Move,
     /// To be sent to this host.
     Resync(HostId),
 }

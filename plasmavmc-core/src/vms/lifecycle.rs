@@ -235,7 +235,7 @@ pub(crate) fn is_paused_by_user(vm: &VmView) -> bool {
         .is_some_and(|Stored { value: status, .. }| match status.state {
             ObservedState::Paused {
                 cause: PauseCause::Requested,
-            } => no_space_reason(status).is_none() && status.qemu != Some(QemuRunState::Prelaunch),
+            } => no_space_reason(status).is_none() && status.qemu != Some(QemuRunState::PreLaunch),
             ObservedState::Migrating => status.qemu == Some(QemuRunState::Paused),
             _ => false,
         })
@@ -283,6 +283,24 @@ pub fn check_not_restoring(vm: &VmView) -> Result<(), Rejection> {
         record.value.spec().name
     );
     Err(rejection(Code::FailedPrecondition, "VM_RESTORING", message))
+}
+
+pub fn check_not_moving_disks(vm: &VmView) -> Result<(), Rejection> {
+    let Some((moving, record)) = vm.disk_move().zip(vm.record.as_ref()) else {
+        return Ok(());
+    };
+    let message = format!(
+        "the disks of VM {} are being moved to pool {} (operation {}): wait for that to finish",
+        record.value.spec().name,
+        moving.pool,
+        moving.job
+    );
+    Err(rejection(Code::Aborted, "DISKS_BUSY", message))
+}
+
+/// Refuses what needs the disks of a VM to be complete, and to stay in their pools.
+pub fn check_disks_settled(vm: &VmView) -> Result<(), Rejection> {
+    check_not_restoring(vm).and_then(|()| check_not_moving_disks(vm))
 }
 
 /// Refuses to delete a VM that its owner has protected.

@@ -38,7 +38,12 @@ pub fn owner_of<'a>(view: &'a ClusterView, volume: &Volume, created_for: VmId) -
     let creator = view.vms.get(&created_for).and_then(|vm| vm.record.as_ref());
     if let Some(record) = creator {
         let vm = &record.value.spec().name;
-        return match device_using_image(record.value.spec(), &location) {
+        let mut moving = view.vms[&created_for]
+            .disk_move()
+            .into_iter()
+            .flat_map(|record| &record.sources);
+        let moving = moving.find(|disk| disk.location == location).map(|disk| &disk.name);
+        return match device_using_image(record.value.spec(), &location).or(moving) {
             _ if record.value.is_deleted() => VolumeOwner::Deleting(vm),
             _ if volume.is_uefi_vars() => VolumeOwner::UefiVars(vm),
             Some(disk) => VolumeOwner::Disk { vm, disk },

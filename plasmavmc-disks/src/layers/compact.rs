@@ -71,7 +71,10 @@ impl DiskManager {
             let is_frozen = |vm: &VmId| self.machine(*vm).is_some_and(|machine| machine.is_quiesced());
             let mut left: Vec<VmId> = self.running_vms().into_iter().filter(is_frozen).collect();
             self.with_view(|view| {
-                let is_pending = |vm: &&VmId| self.pending_replacement(view, **vm).is_some();
+                let is_pending = |vm: &&VmId| {
+                    self.pending_replacement(view, **vm).is_some()
+                        || snapshots::disk_move::pending(view, **vm, self.host).is_some()
+                };
                 left.extend(view.vms.keys().filter(is_pending));
             });
             for vm in left {
@@ -96,8 +99,14 @@ impl DiskManager {
         if let (Some(machine), Some(_lock)) = (self.machine(vm), self.context.vm_locks.try_lock(vm)) {
             machine.unquiesce().await;
         }
-        let is_due = self.with_view(|view| self.pending_replacement(view, vm).is_some());
-        if is_due && let Err(error) = self.finish_replacement(vm).await {
+        let finished = if self.with_view(|view| snapshots::disk_move::pending(view, vm, self.host).is_some()) {
+            self.finish_disk_move(vm).await
+        } else if self.with_view(|view| self.pending_replacement(view, vm).is_some()) {
+            self.finish_replacement(vm).await
+        } else {
+            Ok(())
+        };
+        if let Err(error) = finished {
             tracing::warn!(%vm, error = %error_chain(&error), "disk replacement is still pending");
             tokio::time::sleep(RETRY_AFTER).await;
         }

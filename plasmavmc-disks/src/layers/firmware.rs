@@ -36,7 +36,11 @@ impl DiskManager {
         FirmwareFiles::new(
             self.context.pools(),
             vm,
-            spec.disks.iter().filter_map(Disk::own_volume).chain(detached),
+            spec.disks
+                .iter()
+                .filter_map(Disk::own_volume)
+                .chain(detached)
+                .map(|volume| volume.pool),
         )
         .ok_or(DisksError::VmInTransition)
     }

@@ -247,11 +247,10 @@ impl Restorer {
             paths.layers(disk).await?;
         }
         let _lock = disks.context.vm_locks.lock(*vm).await;
-        if self.runtime_file(file::START_RECORD).exists() {
-            let machine = disks.machine(*vm).ok_or(DisksError::VmInTransition)?;
+        if let Some(machine) = disks.adopted_machine(*vm)? {
             let (qmp, _devices) = machine.borrow_monitor().await?;
             for chain in open_chains(&machine, &qmp, &paths, restored)? {
-                chain.attach_restored_layer().await?;
+                chain.attach_sealed_layers().await?;
             }
         }
         self.edit_record(|record| *record = None).await

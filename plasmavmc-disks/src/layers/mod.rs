@@ -9,12 +9,14 @@
 //!   checkpoint    automatic seals, which keep resyncs short
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
+//!   disk_move     copies disks to another pool
 //!   live_restore  runs a VM from its backup
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
 
 mod checkpoint;
 mod compact;
+pub(crate) mod disk_move;
 mod firmware;
 mod live_restore;
 pub(crate) mod pacer;
@@ -78,6 +80,8 @@ pub enum DisksError {
     NoDisk(String),
     #[error("some checksums could not be recorded: the cluster status says why")]
     NoChecksums,
+    #[error("the disks cannot be moved: {0}")]
+    Unmovable(String),
     #[error("{0}")]
     Peer(String),
     #[error(transparent)]
@@ -254,6 +258,22 @@ impl DiskManager {
 
     fn machine(&self, vm: VmId) -> Option<Machine> {
         self.machines.lock().get(&vm).cloned()
+    }
+
+    /// `None`: the VM has no QEMU here. Fails while one is starting, has just exited, or is not adopted yet.
+    pub(crate) fn adopted_machine(&self, vm: VmId) -> Result<Option<Machine>, DisksError> {
+        let record = self
+            .context
+            .kvm
+            .vms
+            .join(vm.to_string())
+            .join(plasmavmc_kvm::file::START_RECORD);
+        let live = || {
+            self.machine(vm)
+                .filter(|machine| !machine.state().borrow().phase.is_gone())
+                .ok_or(DisksError::VmInTransition)
+        };
+        record.exists().then(live).transpose()
     }
 
     fn running_vms(&self) -> Vec<VmId> {

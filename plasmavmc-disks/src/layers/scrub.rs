@@ -157,6 +157,28 @@ impl<'a> SealedLayers<'a> {
         Ok(true)
     }
 
+    /// Whether all layers that have checksums match them. No merge may run meanwhile.
+    pub async fn are_intact(&self, on_progress: &(dyn Fn(usize) + Sync)) -> Result<bool, DisksError> {
+        let mut pacer = Pacer::new(self.disks);
+        for tag in self.tags().await? {
+            if !self.table(&tag).run_io(ChecksumTable::is_complete).await? {
+                continue;
+            }
+            let mut layer = self.open(&tag).await?;
+            let mut from = 0;
+            while let Some(verified) = layer.verify(&self.table(&tag), from).await? {
+                if !verified.damaged.is_empty() {
+                    return Ok(false);
+                }
+                from = verified.next_cluster;
+                on_progress(verified.bytes as usize);
+                pacer.pace().await;
+            }
+            layer.close().await;
+        }
+        Ok(true)
+    }
+
     /// The tag and the table's inode of the next layer to verify.
     async fn next_layer(&self, scrub: &Scrub) -> Result<Option<(String, u64)>, DisksError> {
         // Fails if a header is damaged, or a layer is missing.

@@ -3,6 +3,7 @@
 //! Must never: stop a VM before everything that could refuse has been checked.
 
 mod backups;
+mod disk_move;
 mod repository;
 mod restore;
 mod scrub;
@@ -192,6 +193,7 @@ async fn execute_task(job: &DiskJob, task: &Task) -> Result<String, ApiError> {
             DiskTask::Open { target, backup } => {
                 restore::restore_as_temporary_vm(job, (*vm, name), (target, backup)).await
             }
+            DiskTask::Move { .. } => disk_move::run(job, *vm).await,
             DiskTask::Scrub => scrub::run(job, *vm).await,
             DiskTask::Test { target } => restore::test_backup(job, *vm, target).await,
             // These are run by the RPC that owns their stream.

@@ -165,16 +165,20 @@ fn backup_object(disk: &Disk) -> QemuObject {
         .with("reconnect-delay", i32::MAX)
 }
 
-/// The two nodes of a restored layer, and the options that put the active layer on top of it.
-pub(crate) fn restored_layer_nodes(
+/// The nodes of these sealed layers, and the options that put the active layer on top of them.
+pub(crate) fn sealed_layer_nodes(
     disk: &Disk,
     active: &VolumeLayer,
-    restored: &VolumeLayer,
-) -> Result<[Value; 3], PreflightError> {
-    let image = disk.backing.first().map(|_| backing_nodes(&disk.name, 1).0);
-    let [file, format] = layer_objects(disk, restored, true, image.as_deref())?;
-    let [_, active] = layer_objects(disk, active, false, Some(&layer_node(&disk.name, restored.inode)))?;
-    Ok([file, format, active].map(QemuObject::into_value))
+    sealed: &[VolumeLayer],
+) -> Result<(Vec<Value>, Value), PreflightError> {
+    let mut below = disk.backing.first().map(|_| backing_nodes(&disk.name, 1).0);
+    let mut nodes = Vec::new();
+    for layer in sealed.iter().rev() {
+        nodes.extend(layer_objects(disk, layer, true, below.as_deref())?.map(QemuObject::into_value));
+        below = Some(layer_node(&disk.name, layer.inode));
+    }
+    let [_, active] = layer_objects(disk, active, false, below.as_deref())?;
+    Ok((nodes, active.into_value()))
 }
 
 /// The file of a sealed layer is open for writing, too. Otherwise QEMU would open it again for a merge, by a name that

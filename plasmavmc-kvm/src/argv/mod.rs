@@ -36,11 +36,11 @@ use option::ArgvBuilder;
 pub use crate::accel::Accelerator;
 pub use board::{cpu_model, parse_vm_id};
 pub use disk::{drive_node, is_replicable};
-pub(crate) use disk::{layer_nodes, merge_target_options, restored_layer_nodes, top_node_options};
+pub(crate) use disk::{layer_nodes, merge_target_options, sealed_layer_nodes, top_node_options};
 pub(crate) use hotplug::image_nodes;
 pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, tap_count};
-pub(crate) use names::{backup_node, fnv1a_hash, layer_node, layer_prefix, node_key};
 pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
+pub(crate) use names::{fnv1a_hash, layer_node, layer_prefix, node_key};
 pub use slots::{HotplugKind, PciSlots};
 
 /// The properties of a host that apply to every VM.

@@ -129,12 +129,16 @@ pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>>
 
 /// The space that a volume takes, with its layers.
 pub fn used_bytes(volume: &Path) -> io::Result<u64> {
-    let own = volume.metadata()?.blocks();
+    Ok(volume.metadata()?.blocks() * 512 + sibling_bytes(volume))
+}
+
+/// The space that the layers of a volume take.
+pub fn sibling_bytes(volume: &Path) -> u64 {
     let layers = [LAYER_INFIX, PART_INFIX, SYNC_INFIX]
         .into_iter()
         .flat_map(|kind| list_sibling_files(volume, kind).unwrap_or_default());
     let blocks = layers.filter_map(|layer| Some(layer.metadata().ok()?.blocks()));
-    Ok((own + blocks.sum::<u64>()).saturating_mul(512))
+    blocks.sum::<u64>().saturating_mul(512)
 }
 
 /// Renames a file, durably.

@@ -102,6 +102,26 @@ async fn try_add_disk(
     Ok(())
 }
 
+pub fn record_moved_disk(
+    editor: &mut RecordEditor,
+    moved: &Disk,
+    images: Vec<ResolvedImage>,
+) -> Result<(), MachineError> {
+    let known = &mut editor.record.placed.images;
+    for image in images {
+        if known.iter().all(|old| old.location != image.location) {
+            known.push(image);
+        }
+    }
+    editor.update_spec(|fields| {
+        fields
+            .disks
+            .iter_mut()
+            .filter(|disk| disk.name == moved.name)
+            .for_each(|disk| disk.clone_from(moved))
+    })
+}
+
 pub async fn remove_disk(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
     let disk = editor.disk(name)?;
     unplug(qmp, &disk_device_id(name)).await?;

@@ -109,6 +109,7 @@ async fn change_devices(
         HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(qmp()?, editor, &name, size_mb).await,
         HotplugCommand::ChangeDisc { cdrom, images } => discs::change_disc(qmp()?, editor, cdrom, images).await,
         HotplugCommand::LimitDisk { disk } => limits::limit_disk(qmp()?, editor, &disk).await,
+        HotplugCommand::RecordMovedDisk { disk, images } => devices::record_moved_disk(editor, &disk, images),
         HotplugCommand::LimitNic { nic } => limits::record_nic_limit(editor, &nic),
         HotplugCommand::AllowPorts { ports } => limits::record_allowed_ports(editor, ports),
     }

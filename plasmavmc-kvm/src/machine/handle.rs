@@ -59,15 +59,42 @@ pub(super) enum MachineCommand {
 /// A change of devices. Limits apply to the existing disk or card with the same name.
 #[derive(Debug)]
 pub enum HotplugCommand {
-    AddDisk { disk: Disk, images: Vec<ResolvedImage> },
-    RemoveDisk { name: ShortName },
-    AddNic { nic: Nic, taps: Vec<OwnedFd> },
-    RemoveNic { name: ShortName },
-    ResizeDisk { name: ShortName, size_mb: u64 },
-    ChangeDisc { cdrom: Cdrom, images: Vec<ResolvedImage> },
-    LimitDisk { disk: Disk },
-    LimitNic { nic: Nic },
-    AllowPorts { ports: Option<AllowedPorts> },
+    AddDisk {
+        disk: Disk,
+        images: Vec<ResolvedImage>,
+    },
+    RemoveDisk {
+        name: ShortName,
+    },
+    AddNic {
+        nic: Nic,
+        taps: Vec<OwnedFd>,
+    },
+    RemoveNic {
+        name: ShortName,
+    },
+    ResizeDisk {
+        name: ShortName,
+        size_mb: u64,
+    },
+    ChangeDisc {
+        cdrom: Cdrom,
+        images: Vec<ResolvedImage>,
+    },
+    LimitDisk {
+        disk: Disk,
+    },
+    /// QEMU has the files of this disk open already.
+    RecordMovedDisk {
+        disk: Disk,
+        images: Vec<ResolvedImage>,
+    },
+    LimitNic {
+        nic: Nic,
+    },
+    AllowPorts {
+        ports: Option<AllowedPorts>,
+    },
 }
 
 /// The result of an action.

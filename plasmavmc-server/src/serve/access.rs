@@ -62,7 +62,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.VmService", "CreateVm" | "CloneVm" | "UpdateVm" | "PreviewVmUpdate" | "DeleteVm") => OPERATOR,
         ("plasmavmc.VmService", "StartVm" | "StopVm" | "RebootVm" | "RestartVm") => OPERATOR,
         ("plasmavmc.VmService", "ResetVm" | "PauseVm" | "ResumeVm" | "Connect" | "Console") => OPERATOR,
-        ("plasmavmc.VmService", "MigrateVm" | "PowerVms") => OPERATOR,
+        ("plasmavmc.VmService", "MigrateVm" | "MoveVmDisks" | "PowerVms") => OPERATOR,
         ("plasmavmc.HostService", "BalanceHosts") => OPERATOR,
         ("plasmavmc.VmService", "RecoverVm") => ADMIN,
         ("plasmavmc.OperationService", "GetOperation" | "ListOperations" | "WatchOperation") => VIEWER,

@@ -54,6 +54,7 @@ pub fn restore_points() -> RestorePoints {
         former_ids: Vec::new(),
         merge_problems: [].into(),
         disk_copy: None,
+        disk_move: None,
         live_restore: None,
         scrub_request: None,
         scrub_progress: [].into(),

@@ -95,6 +95,11 @@ pub enum DiskTask {
     },
     /// Verifies and repairs all replicas.
     Scrub,
+    /// Moves these disks, or all, to another pool.
+    Move {
+        disks: Vec<ShortName>,
+        pool: PoolName,
+    },
     /// A client reads the disks.
     Export,
     /// A client sends the disks of a new VM.
@@ -122,6 +127,7 @@ impl DiskTask {
             Self::Restore { .. } | Self::Recreate { .. } | Self::Open { .. } => "restore",
             Self::Test { .. } => "backup-test",
             Self::Scrub => "scrub",
+            Self::Move { .. } => "disk-move",
             Self::Export => "export",
             Self::Import => "import",
         }
@@ -135,7 +141,12 @@ impl DiskTask {
             | Self::Recreate { target, .. }
             | Self::Open { target, .. }
             | Self::Test { target } => Some(target),
-            Self::Snapshot { .. } | Self::Revert { .. } | Self::Scrub | Self::Export | Self::Import => None,
+            Self::Snapshot { .. }
+            | Self::Revert { .. }
+            | Self::Scrub
+            | Self::Move { .. }
+            | Self::Export
+            | Self::Import => None,
         }
     }
 }

@@ -19,7 +19,7 @@ use super::guest::ObservedGuest;
 use super::observe::{identify_process, observe_machine};
 use super::ready::ReadinessState;
 use super::work::{ActionResult, FailedStart, HostEvent, WatcherHandle, spawn_watcher};
-use super::{VmManager, health, migrate, work};
+use super::{VmManager, health, work};
 use crate::agent::prepare::StartAttempt;
 
 /// Pause before the remains of a failed start are checked again.

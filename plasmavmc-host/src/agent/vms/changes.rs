@@ -27,6 +27,7 @@ impl VmManager {
                         }));
                     }
                 }
+                Key::Snapshots(vm) => drop(self.dirty.insert(*vm)),
                 Key::Operation(_) => {
                     if let Some(Changed::Operation(_, before, after)) = change.as_typed() {
                         let operations = before.into_iter().chain(after);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::reconcile::{HostSnapshot, MachineActivity, MemoryTransferState};
-use plasmavmc_kvm::machine::{Machine, MachineError, MigrationStats, launch};
+use plasmavmc_kvm::machine::{Machine, MigrationStats, launch};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{AttemptId, Incarnation, OperationId, VmId};

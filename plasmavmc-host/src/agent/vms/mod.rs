@@ -228,6 +228,10 @@ impl VmManager {
             self.cancel_timer(*vm);
         }
         for (vm, host_vm) in &snapshot.vms {
+            // Once they are recorded, a move of the disks may change them.
+            if let Some((entry, status)) = self.entries.get_mut(vm).zip(host_vm.stored.status.as_ref()) {
+                entry.volumes.take_if(|(_, volumes)| *volumes == status.value.volumes);
+            }
             self.update_timers_and_probes(*vm, host_vm, &snapshot, now);
         }
         // Before a VM starts again, so that it waits for the rules of its new cards.

@@ -92,6 +92,14 @@ impl NamespaceCluster {
         Ok(cluster)
     }
 
+    /// Gives each host a second local pool.
+    pub fn with_spare_pool(self) -> Result<Self> {
+        self.nodes
+            .iter()
+            .try_for_each(|node| std::fs::create_dir_all(node.pool(super::node::SPARE_POOL)))?;
+        Ok(self)
+    }
+
     /// Creates hosts that offer the images of this list, too.
     pub fn build_with_images(size: usize, list: &str) -> Result<Self> {
         let mut cluster = Self::build(size)?;

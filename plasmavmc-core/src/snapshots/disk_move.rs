@@ -1,0 +1,256 @@
+//! Moves the disks of a VM to another pool of its host.
+//!
+//! ```text
+//!   Copying     the sealed layers are copied; the VM is protected as before
+//!   Releasing   its replicas and its lease are given up, because both belong to the old pool
+//!   Committed   the spec names empty overlays in the new pool; the host switches QEMU to them, and copies the rest
+//! ```
+//! Until the commit, any failure ends the move. Afterwards the host retries until it is done.
+//!
+//! Must never: start or relocate a VM whose data is in both pools.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{
+    Disk, DiskLocation, DiskMove, DiskMovePhase, DiskTask, HaPolicy, HostId, OperationId, PoolName, ShortName, VmId,
+    VmSpec, Volume,
+};
+
+use super::{VmDisks, disk_jobs, failed_precondition, restore_points};
+use crate::failover::ha;
+use crate::replicas::ReplicaSet;
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+use crate::vms::lifecycle::Rejection;
+
+pub const FIRMWARE_IS_OPEN: &str =
+    "its UEFI variables or TPM state are stored beside them, and can be moved only while the VM is stopped";
+
+/// The disk as it is after the move. Its image goes along, because the lowest layer names it by a relative path.
+pub fn moved_disk(disk: &Disk, to: &PoolName) -> Disk {
+    let mut moved = Disk {
+        kept_from: None,
+        ..disk.clone()
+    };
+    for location in moved
+        .backing
+        .iter_mut()
+        .map(|image| &mut image.location)
+        .chain([&mut moved.location])
+    {
+        if let DiskLocation::Volume { pool, .. } = location {
+            pool.clone_from(to);
+        }
+    }
+    moved
+}
+
+/// The pools whose UEFI variables and TPM state go along: that of the first disk, and those that the VM leaves.
+pub fn firmware_pools(record: &DiskMove, moved: &VmSpec) -> BTreeSet<PoolName> {
+    let first = moved
+        .disks
+        .iter()
+        .find(|disk| disk.own_volume().is_some())
+        .map(|disk| &disk.name);
+    let left = |disk: &Disk| {
+        Some(disk.own_volume()?.pool).filter(|pool| first == Some(&disk.name) || !moved.own_pools().contains(pool))
+    };
+    record.sources.iter().filter_map(left).collect()
+}
+
+/// The move that this host has to complete.
+pub fn pending(view: &ClusterView, vm: VmId, host: HostId) -> Option<&DiskMove> {
+    view.vms
+        .get(&vm)
+        .filter(|vm| vm.host() == Some(host))?
+        .disk_move()
+        .filter(|record| record.phase == DiskMovePhase::Committed)
+}
+
+/// A move ends with its operation, unless it is committed.
+pub(crate) fn end_operation(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Transaction> {
+    super::edit_restore_points(view, vm, |points| {
+        drop(
+            points
+                .disk_move
+                .take_if(|record| record.job == job && record.phase != DiskMovePhase::Committed),
+        )
+    })
+}
+
+impl VmDisks<'_> {
+    pub fn cannot_move(&self, why: impl std::fmt::Display) -> Rejection {
+        failed_precondition(
+            "NOT_MOVABLE",
+            format!(
+                "the disks of VM {} cannot be moved: {why}",
+                self.record.value.spec().name
+            ),
+        )
+    }
+
+    /// The record of a move that may begin. Without names, all disks move.
+    pub fn admit_move(&self, job: OperationId, names: &[ShortName], pool: &PoolName) -> Result<DiskMove, Rejection> {
+        let mut sources = self.disks();
+        if let Some(name) = names.iter().find(|name| sources.iter().all(|disk| disk.name != **name)) {
+            let known: Vec<_> = sources.iter().map(|disk| disk.name.as_str()).collect();
+            return Err(self.cannot_move(format!(
+                "it has no disk {name} in a pool; available: {}",
+                known.join(", ")
+            )));
+        }
+        sources.retain(|disk| {
+            (names.is_empty() || names.contains(&disk.name)) && disk.location != moved_disk(disk, pool).location
+        });
+        let record = DiskMove {
+            job,
+            sources,
+            pool: pool.clone(),
+            phase: DiskMovePhase::Copying,
+            problem: None,
+        };
+        self.check_move(&record).map(|()| record)
+    }
+
+    fn check_move(&self, DiskMove { sources, pool, .. }: &DiskMove) -> Result<(), Rejection> {
+        let spec = self.record.value.spec();
+        let has_foreign_base = |disk: &&Disk| {
+            disk.backing.iter().any(|image| image.location.is_volume())
+                && (!disk.has_cluster_image() || disk.backing.len() > 1)
+        };
+        let set = ReplicaSet::for_vm(self.view, self.id());
+        let mut replica_hosts = set.iter().flat_map(|set| set.replicas.value.replicas.keys());
+        let why = if sources.is_empty() {
+            format!("they are already in pool {pool}")
+        } else if !self.hosts_with_pool(pool).contains(&self.host) {
+            format!("its host {} has no pool {pool}", self.view.host_name(self.host))
+        } else if let Some(disk) = sources.iter().find(has_foreign_base) {
+            format!(
+                "disk {} is based on a pool file that is not a cluster image. Clone the VM first",
+                disk.name
+            )
+        } else if spec.has_firmware_state()
+            && !self.is_off()
+            && self.disks().first().is_some_and(|first| sources.contains(first))
+        {
+            FIRMWARE_IS_OPEN.to_owned()
+        } else if restore_points(self.view, self.id()).replaced.is_some() {
+            "snapshot undo cannot go along. Delete it first".to_owned()
+        } else if disk_jobs(self.view, self.id()).any(|(_, work)| *work == DiskTask::Scrub) {
+            "a scrub is in progress. Wait for it to finish".to_owned()
+        } else if self.vm.disk_copy().is_some() {
+            "it is being migrated".to_owned()
+        } else if set.is_some_and(|set| set.is_damaged(self.host)) {
+            "a scrub has found damage in them. Scrub the VM again, or migrate it to its intact replica".to_owned()
+        } else if let Some(host) = replica_hosts.find(|host| self.view.open_session_epoch(**host).is_none()) {
+            format!(
+                "host {} has a replica and is offline. Start that host, or remove it from the cluster",
+                self.view.host_name(*host)
+            )
+        } else {
+            return Ok(());
+        };
+        Err(self.cannot_move(why))
+    }
+
+    fn hosts_with_pool(&self, pool: &PoolName) -> Vec<HostId> {
+        let hosts = self.view.hosts.iter().filter(|(_, host)| {
+            host.heartbeat
+                .as_ref()
+                .is_some_and(|last| last.value.facts.pools.contains(pool))
+        });
+        hosts.map(|(id, _)| *id).collect()
+    }
+
+    fn is_shared(&self, pool: &PoolName) -> bool {
+        let heartbeat = self.view.hosts.get(&self.host).and_then(|host| host.heartbeat.as_ref());
+        heartbeat
+            .and_then(|last| last.value.facts.pool_places.get(pool))
+            .is_some_and(|pool| pool.is_declared_shared)
+    }
+
+    /// The spec after the move. A VM that enters shared pools gives up its replica, and one that leaves them gets one.
+    pub fn moved_spec(&self, record: &DiskMove, voters: usize) -> Result<VmSpec, Rejection> {
+        self.check_move(record)?;
+        let old = self.record.value.spec();
+        let pool = &record.pool;
+        let edited = old.edit(|fields| {
+            for disk in fields.disks.iter_mut().filter(|disk| record.sources.contains(disk)) {
+                *disk = moved_disk(disk, pool);
+            }
+            if self.is_shared(pool) {
+                fields.replicas = 1;
+            }
+        });
+        let mut new = edited.map_err(|invalid| self.cannot_move(invalid))?;
+        if old.is_replicated() && self.hosts_with_pool(pool).len() < 2 {
+            return Err(self.cannot_move(format!(
+                "no other host has pool {pool} for its replica. Add the pool there, or set its replicas to 1"
+            )));
+        }
+        if old.own_pools().iter().any(|pool| self.is_shared(pool)) {
+            new = ha::auto_replicated_spec(self.view, &new, voters).unwrap_or(new);
+        }
+        let obstacle = |spec: &VmSpec| {
+            ha::check_requirements(self.view, &spec.edit(|fields| fields.ha = HaPolicy::On).ok()?, voters)
+        };
+        let Some(why) = obstacle(&new).filter(|_| old.ha != HaPolicy::Off && obstacle(old).is_none()) else {
+            return Ok(new);
+        };
+        let cause = why.rsplit_once(": ").map_or(why.as_str(), |(cause, _remedy)| cause);
+        Err(self.cannot_move(format!(
+            "it could no longer fail over, because {cause}. Move all disks and eject ISO images, or set its ha to off"
+        )))
+    }
+
+    /// Whether no other host can take the VM over.
+    pub fn is_released(&self) -> bool {
+        self.vm.replicas.is_none() && (self.is_off() || !self.vm.is_leased())
+    }
+
+    /// Makes the files that the move has staged the VM's disks.
+    pub fn commit_move(&self, record: &DiskMove, voters: usize) -> Result<Transaction, Rejection> {
+        let stored = self.vm.status.as_ref().filter(|_| self.is_released());
+        let stored = stored.ok_or_else(|| {
+            self.cannot_move("its replica or its lease was not released in time. Check the cluster status")
+        })?;
+        let rename = |volume: &mut Volume| {
+            if record
+                .sources
+                .iter()
+                .any(|disk| volume.matches_location(&disk.location))
+            {
+                volume.pool.clone_from(&record.pool);
+            }
+        };
+        let status = stored.value.edit(|fields| {
+            let mut volumes = Vec::from_iter(fields.volumes.clone());
+            volumes.iter_mut().for_each(rename);
+            fields.volumes = volumes.into_iter().collect();
+        });
+        let next = self.record.value.with_spec(self.moved_spec(record, voters)?);
+        let write = self.edit_restore_points(|points| {
+            points
+                .snapshots
+                .iter_mut()
+                .flat_map(|snapshot| &mut snapshot.volumes)
+                .for_each(rename);
+            let backups = points.backups.values_mut().filter_map(|state| state.last.as_mut());
+            backups.flat_map(|last| last.volumes.values_mut()).for_each(rename);
+            points.replacing = Some(record.job);
+            points.disk_move = Some(DiskMove {
+                phase: DiskMovePhase::Committed,
+                ..record.clone()
+            });
+        });
+        Ok(write
+            .expect_absent(Key::Replicas(self.id()))
+            .expect(Key::Status(self.id()), stored.revision)
+            .put(Entry::Status(
+                self.id(),
+                status.map_err(|invalid| self.cannot_move(invalid))?,
+            ))
+            .put(next.map_err(|invalid| self.cannot_move(invalid))?))
+    }
+}

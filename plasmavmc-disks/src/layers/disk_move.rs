@@ -1,0 +1,456 @@
+//! Copies the files of disks to another pool. [`plasmavmc_core::snapshots::disk_move`] has the phases.
+//!
+//! ```text
+//!   before the commit   OLD.layer-*  are copied to  NEW.next-TAG.layer-*;  NEW.next-TAG is an empty overlay
+//!   afterwards          QEMU writes to NEW  -->  OLD is copied to NEW.layer-TAG  -->  QEMU reads that  -->  OLD is removed
+//! ```
+//! NEW on top of OLD has all writes, whether QEMU has switched or not. So it may die at any time, and is never paused.
+//!
+//! Must never: copy a file that QEMU writes; remove an old file before all copies are flushed.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::disk_move::{self, moved_disk};
+use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, OVERLAY_INFIX, PART_INFIX};
+use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
+use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
+use plasmavmc_kvm::machine::{HotplugCommand, Machine};
+use plasmavmc_kvm::refused::PreflightError;
+use plasmavmc_storage::content::{BLOCK_BYTES, is_zero};
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec};
+
+use super::pacer::Pacer;
+use super::scrub::SealedLayers;
+use super::{DiskManager, DisksError, VmPaths, open_chains};
+use crate::context::StorageError;
+use crate::firmware::FirmwareFiles;
+
+/// After so many bytes, a copy is flushed and the free space is checked.
+const FLUSH_BYTES: u64 = 64 << 20;
+const HOLE_BYTES: usize = 64 << 10;
+
+/// The files of one move.
+pub(crate) struct DiskMover<'a> {
+    disks: &'a DiskManager,
+    vm: VmId,
+    record: &'a DiskMove,
+    tag: String,
+    /// Of both the old and the new disks.
+    paths: VmPaths,
+    old_firmware: Option<FirmwareFiles>,
+    on_progress: &'a (dyn Fn(usize) + Sync),
+}
+
+impl DiskManager {
+    /// Completes a committed move. This can be repeated.
+    pub(super) async fn finish_disk_move(&self, vm: VmId) -> Result<(), DisksError> {
+        self.sync_cache().await?;
+        let Some(record) = self.with_view(|view| disk_move::pending(view, vm, self.host).cloned()) else {
+            return Ok(());
+        };
+        let completed = async {
+            self.finish_replacement(vm).await?;
+            DiskMover::new(self, (vm, &self.spec(vm)?), &record, &|_| ())
+                .await?
+                .complete()
+                .await
+        }
+        .await;
+        let next = match &completed {
+            Ok(()) => None,
+
+            Err(error) => Some(DiskMove {
+                problem: Some(error_chain(error)),
+                ..record.clone()
+            }),
+        };
+        self.commit_change(|view| {
+            let stored = disk_move::pending(view, vm, self.host)
+                .filter(|stored| stored.job == record.job && Some(*stored) != next.as_ref());
+            Ok(stored
+                .and_then(|_| snapshots::edit_restore_points(view, vm, |points| points.disk_move.clone_from(&next))))
+        })
+        .await?;
+        completed
+    }
+}
+
+impl<'a> DiskMover<'a> {
+    pub async fn new(
+        disks: &'a DiskManager,
+        (vm, moved): (VmId, &VmSpec),
+        record: &'a DiskMove,
+        on_progress: &'a (dyn Fn(usize) + Sync),
+    ) -> Result<Self, DisksError> {
+        let sources = moved.edit(|fields| {
+            fields.disks.clone_from(&record.sources);
+            fields.boot_order.clear();
+        });
+        let mut paths = disks.vm_paths(vm, moved).await?;
+        paths
+            .0
+            .images
+            .extend(disks.vm_paths(vm, &sources.map_err(io::Error::other)?).await?.0.images);
+        let old_firmware = FirmwareFiles::new(disks.context.pools(), vm, disk_move::firmware_pools(record, moved));
+        Ok(Self {
+            disks,
+            vm,
+            record,
+            tag: snapshots::tag(record.job),
+            paths,
+            old_firmware,
+            on_progress,
+        })
+    }
+
+    fn new_volume(&self, source: &Disk) -> Result<PathBuf, PreflightError> {
+        self.paths.volume(&moved_disk(source, &self.record.pool))
+    }
+
+    fn new_file(&self, source: &Disk, kind: &str) -> Result<PathBuf, PreflightError> {
+        Ok(layers::sibling_path(&self.new_volume(source)?, kind, &self.tag))
+    }
+
+    async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
+        self.disks.check_space(&[self.record.pool.clone()].into(), bytes).await
+    }
+
+    /// Checks what only this host can know, and returns how many bytes are left to copy.
+    pub async fn check(&self) -> Result<u64, DisksError> {
+        let mut bytes = 0;
+        for source in &self.record.sources {
+            let volume = self.new_volume(source)?;
+            if tokio::fs::try_exists(&volume).await? {
+                return Err(DisksError::Unmovable(format!(
+                    "{} exists. Delete that volume first",
+                    volume.display()
+                )));
+            }
+            let chain = self.paths.layers(source).await?;
+            let lowest = chain
+                .last()
+                .filter(|_| chain.len() + 1 < MAX_LAYERS)
+                .ok_or_else(|| LayerError::TooManyLayers(source.name.clone()))?
+                .path
+                .clone();
+            let has_pool_image = source.backing.iter().any(|image| image.location.is_volume());
+            if blocking_io(move || backing_name(&lowest))
+                .await?
+                .is_some_and(|name| name.contains('/') == has_pool_image)
+            {
+                return Err(DisksError::Unmovable(format!(
+                    "the image of disk {} is in another pool. Clone the VM first",
+                    source.name
+                )));
+            }
+            let staged = self.new_file(source, NEXT_INFIX)?;
+            bytes += self
+                .paths
+                .run_io(source, move |old| {
+                    Ok(layers::used_bytes(old)?.saturating_sub(layers::sibling_bytes(&staged)))
+                })
+                .await?;
+        }
+        if let Some(machine) = self.disks.adopted_machine(self.vm)? {
+            if let Some(files) = &self.old_firmware
+                && !files.run_io(FirmwareFiles::read).await?.is_empty()
+            {
+                return Err(DisksError::Unmovable(disk_move::FIRMWARE_IS_OPEN.to_owned()));
+            }
+            if !self
+                .record
+                .sources
+                .iter()
+                .all(|source| machine.state().borrow().spec.disks.contains(source))
+            {
+                return Err(DisksError::Unmovable(
+                    "they have pending changes. Restart the VM first".to_owned(),
+                ));
+            }
+            let _lock = self.disks.context.vm_locks.lock(self.vm).await;
+            let (qmp, _devices) = machine.borrow_monitor().await?;
+            for chain in open_chains(&machine, &qmp, &self.paths, &self.record.sources)? {
+                chain.recover().await?;
+            }
+        }
+        let pools = Arc::clone(&self.disks.context.pools);
+        let pool = self.record.pool.clone();
+        blocking_io(move || Ok(pools.ensure_id(&pool)))
+            .await?
+            .map_err(StorageError::from)?;
+        self.check_space(bytes).await.map(|()| bytes)
+    }
+
+    /// The size of the files that the guest writes.
+    pub async fn active_bytes(&self) -> Result<u64, DisksError> {
+        let mut bytes = 0;
+        for source in &self.record.sources {
+            bytes += self.paths.run_io(source, Path::metadata).await?.blocks() * 512;
+        }
+        Ok(bytes)
+    }
+
+    /// Copies the layers that are sealed now.
+    pub async fn stage_layers(&self) -> Result<(), DisksError> {
+        for source in &self.record.sources {
+            let tree = self.disks.settled_tree(self.vm, &self.paths, source).await?;
+            self.copy_layers(
+                source,
+                tree.0.into_keys().collect(),
+                &self.new_file(source, NEXT_INFIX)?,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the files that the guest writes after the move.
+    pub async fn stage_overlays(&self) -> Result<(), DisksError> {
+        for source in &self.record.sources {
+            let staged = self.new_file(source, NEXT_INFIX)?;
+            let template = layers::sibling_path(&staged, OVERLAY_INFIX, &self.tag);
+            let size_bytes = self.paths.run_io(source, size_for_display).await?;
+            self.disks
+                .context
+                .qemu_img
+                .create_overlay(&template, &self.new_file(source, LAYER_INFIX)?, size_bytes)
+                .await?;
+            self.copy_file(source, &template, staged.clone()).await?;
+            tokio::fs::remove_file(template).await?;
+            if source.cache.is_direct() {
+                let opened = tokio::fs::File::options()
+                    .read(true)
+                    .custom_flags(rustix::fs::OFlags::DIRECT.bits().cast_signed())
+                    .open(staged)
+                    .await;
+                opened.map_err(|_| {
+                    DisksError::Unmovable(format!(
+                        "the pool lacks direct I/O. Set the cache of disk {} to writeback",
+                        source.name
+                    ))
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the copies with the checksums, while there still is a replica to repair from.
+    pub async fn verify_copies(&self) -> Result<(), DisksError> {
+        for source in &self.record.sources {
+            let staged = VmPaths(self.paths.0.with_image_files(
+                &source.location,
+                &self.new_file(source, NEXT_INFIX)?,
+                &[],
+            ));
+            if !SealedLayers::new(self.disks, self.vm, &staged, source)
+                .await?
+                .are_intact(self.on_progress)
+                .await?
+            {
+                return Err(DisksError::Unmovable(format!(
+                    "the copy of disk {} is damaged. Scrub the VM, and try again",
+                    source.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn complete(&self) -> Result<(), DisksError> {
+        let machine = self.disks.adopted_machine(self.vm)?;
+        let pool = &self.record.pool;
+        for source in &self.record.sources {
+            let last = self.new_file(source, LAYER_INFIX)?;
+            if !tokio::fs::try_exists(&last).await? {
+                let old = self.paths.volume(source)?;
+                match &machine {
+                    Some(machine) => self.open_chain(machine, source).await?.switch_to_volume().await?,
+                    None => check_unused(&old)
+                        .await
+                        .map_err(|reason| PreflightError::new("disk", reason))?,
+                }
+                self.copy_firmware(pool).await?;
+                self.copy_layers(
+                    source,
+                    self.paths.tree(source).await?.0.into_keys().collect(),
+                    &self.new_volume(source)?,
+                )
+                .await?;
+                self.copy_file(source, &old, last.clone()).await?;
+            }
+            blocking_io(move || layers::sync_parent(&last)).await?;
+            let disk = moved_disk(source, pool);
+            self.paths.layers(&disk).await?;
+            if let Some(machine) = &machine {
+                self.open_chain(machine, source).await?.attach_sealed_layers().await?;
+                machine
+                    .change_devices(HotplugCommand::RecordMovedDisk {
+                        disk,
+                        images: self.paths.0.images.clone(),
+                    })
+                    .await?;
+            }
+        }
+        // A failing drive is a reason to move. The volume list shows what stays there.
+        if let Err(error) = self.remove_old_files().await {
+            tracing::warn!(vm = %self.vm, error = %error_chain(&error), "cannot remove the old files of moved disks");
+        }
+        Ok(())
+    }
+
+    pub async fn has_old_files(&self) -> bool {
+        for source in &self.record.sources {
+            if self.paths.run_io(source, Path::try_exists).await.unwrap_or(true) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// No other change of the disk is admitted during the move, so this keeps no lock.
+    async fn open_chain(&self, machine: &Machine, source: &Disk) -> Result<LayerChain, DisksError> {
+        let (qmp, _) = machine.borrow_monitor().await?;
+        Ok(LayerChain {
+            qmp,
+            disk: source.clone().with_default_aio(machine.state().borrow().default_aio),
+            volume: self.new_volume(source)?,
+        })
+    }
+
+    async fn copy_firmware(&self, to: &PoolName) -> io::Result<()> {
+        match self
+            .old_firmware
+            .as_ref()
+            .zip(FirmwareFiles::new(self.disks.context.pools(), self.vm, [to.clone()]))
+        {
+            Some((old, new)) => old.run_io(move |old| old.copy_to(&new)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn remove_old_files(&self) -> Result<(), DisksError> {
+        if let Some(files) = &self.old_firmware {
+            files.run_io(FirmwareFiles::remove).await?;
+        }
+        for source in &self.record.sources {
+            let replica_meta = crate::pools::replica_meta_name(self.vm);
+            self.paths
+                .run_io(source, |old| {
+                    layers::remove_if_exists(old)?;
+                    layers::remove_all(old)?;
+                    crate::firmware::if_exists(std::fs::remove_dir_all(old.with_file_name(replica_meta)))?;
+                    layers::sync_parent(old)
+                })
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn copy_layers(&self, source: &Disk, tags: Vec<String>, volume: &Path) -> Result<(), DisksError> {
+        let old = self.paths.volume(source)?;
+        for tag in tags {
+            if tag != snapshots::tree::ACTIVE {
+                self.copy_file(
+                    source,
+                    &layers::sibling_path(&old, LAYER_INFIX, &tag),
+                    layers::sibling_path(volume, LAYER_INFIX, &tag),
+                )
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does nothing if the copy exists. QEMU has both chains open for a moment, and its nodes are named by inode. So the
+    /// copy must not have the inode number of an old layer.
+    async fn copy_file(&self, source: &Disk, from: &Path, to: PathBuf) -> Result<(), DisksError> {
+        let taken: BTreeSet<u64> = self
+            .paths
+            .layers(source)
+            .await?
+            .iter()
+            .map(|layer| layer.inode)
+            .collect();
+        if tokio::fs::metadata(&to)
+            .await
+            .is_ok_and(|copy| !taken.contains(&copy.ino()))
+        {
+            return Ok(());
+        }
+        let from = tokio::fs::File::options()
+            .read(true)
+            .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed())
+            .open(from)
+            .await?;
+        let length = from.metadata().await?.len();
+        let is_staged = self.record.phase != DiskMovePhase::Committed;
+        let volume = if is_staged {
+            self.new_file(source, NEXT_INFIX)?
+        } else {
+            self.new_volume(source)?
+        };
+        let (part, copy) = blocking_io(move || create_part(&volume, &taken)).await?;
+        self.check_space(from.metadata().await?.blocks() * 512).await?;
+        let files = Arc::new([from.into_std().await, copy]);
+        let mut pacer = Pacer::new(self.disks);
+        for start in (0..length).step_by(BLOCK_BYTES as usize) {
+            if start % FLUSH_BYTES == 0 {
+                self.check_space(0).await?;
+            }
+            let files = Arc::clone(&files);
+            (self.on_progress)(blocking_io(move || copy_block(&files, start, length)).await?);
+            if is_staged {
+                pacer.pace().await;
+            }
+        }
+        Ok(blocking_io(move || layers::rename_durably(&part, &to)).await?)
+    }
+}
+
+/// Creates a file whose inode number is not close to one of these: later seals get the next numbers.
+fn create_part(volume: &Path, taken: &BTreeSet<u64>) -> io::Result<(PathBuf, File)> {
+    const DISTANCE: u64 = 8;
+    layers::remove_siblings(volume, &[PART_INFIX])?;
+    let path = |number| layers::part_path(volume, &"0".repeat(16), number);
+    for number in 0..=2 * DISTANCE * taken.len() as u64 {
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path(number))?;
+        let inode = file.metadata()?.ino();
+        if taken.iter().all(|other| other.abs_diff(inode) >= DISTANCE) {
+            (0..number).map(path).try_for_each(std::fs::remove_file)?;
+            return Ok((path(number), file));
+        }
+    }
+    Err(io::Error::other("the pool has no unique inode numbers"))
+}
+
+/// Leaves holes for zeros, and returns how many bytes it has written.
+fn copy_block([from, to]: &[File; 2], start: u64, length: u64) -> io::Result<usize> {
+    let end = length.min(start + BLOCK_BYTES);
+    let mut block = vec![0; (end - start) as usize];
+    from.read_exact_at(&mut block, start)?;
+    let mut written = 0;
+    for (offset, data) in (start..)
+        .step_by(HOLE_BYTES)
+        .zip(block.chunks(HOLE_BYTES))
+        .filter(|(_, data)| !is_zero(data))
+    {
+        to.write_all_at(data, offset)?;
+        written += data.len();
+    }
+    if end == length || end.is_multiple_of(FLUSH_BYTES) {
+        to.set_len(end)?;
+        to.sync_all()?;
+    }
+    Ok(written)
+}

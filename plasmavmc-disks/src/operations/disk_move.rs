@@ -1,0 +1,157 @@
+//! Takes the move of disks to another pool up to its commit, and waits for this host to complete it.
+
+use std::time::Duration;
+
+use plasmavmc_api::ApiError;
+use plasmavmc_core::code::Code;
+use plasmavmc_core::snapshots::seals::{SMALL_CHANGE_BYTES, SealPurpose};
+use plasmavmc_core::snapshots::{VmDisks, is_vm_steady};
+use plasmavmc_core::stored::Key;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_types::{DiskMovePhase, VmId};
+use tokio::time::timeout;
+
+use super::{DiskJob, with_notes};
+use crate::layers::disk_move::DiskMover;
+use crate::layers::{DisksError, new_seal_id};
+
+/// Each copies what the guest has written during the one before.
+const COPY_ROUNDS: usize = 3;
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fails if the VM has left this host since the placement had this revision.
+fn unmoved_disks(view: &ClusterView, vm: VmId, revision: u64) -> Result<VmDisks<'_>, DisksError> {
+    let disks = VmDisks::for_vm(view, vm)?;
+    let has_stayed = view.revision_of(&Key::Placement(vm)) == revision;
+    Ok(has_stayed
+        .then_some(disks)
+        .ok_or_else(|| disks.cannot_move("the VM is on another host now. Try again"))?)
+}
+
+/// If the condition is not met in time, the next step says why.
+async fn settle(job: &DiskJob, is_met: impl Fn(&ClusterView) -> bool + Sync) {
+    let _ = timeout(
+        SETTLE_TIMEOUT,
+        job.backend().wait_for(|view| is_met(view).then_some(())),
+    )
+    .await;
+}
+
+pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
+    let disks = &job.disks;
+    let voters = *job.backend().voters.borrow();
+    let (record, was_replicated, moved, placement) = job.with_view(|view| {
+        let local = disks.local_disks(view, vm)?;
+        let record = view.vms[&vm].disk_move().ok_or(DisksError::VmInTransition)?;
+        let placement = view.revision_of(&Key::Placement(vm));
+        Ok::<_, DisksError>((
+            record.clone(),
+            local.record.value.spec().is_replicated(),
+            local.moved_spec(record, voters)?,
+            placement,
+        ))
+    })?;
+    let on_progress = |bytes| job.add_progress(bytes);
+    let mover = DiskMover::new(disks, (vm, &moved), &record, &on_progress).await?;
+    copy_sealed_data(job, vm, &mover).await?;
+    disks.context.fetch_images(&moved).await.map_err(DisksError::from)?;
+    if was_replicated {
+        job.report_step("verifying the copy", 0);
+        mover.verify_copies().await?;
+    }
+
+    job.report_step("switching over", 0);
+    settle(job, |view| is_vm_steady(view, vm)).await;
+    mover.check().await?;
+    job.commit(|view| {
+        let local = unmoved_disks(view, vm, placement)?;
+        local.moved_spec(&record, voters)?;
+        Ok(local.edit_restore_points(|points| {
+            points
+                .disk_move
+                .iter_mut()
+                .for_each(|record| record.phase = DiskMovePhase::Releasing)
+        }))
+    })
+    .await?;
+    settle(job, |view| {
+        VmDisks::for_vm(view, vm).as_ref().map_or(true, VmDisks::is_released)
+    })
+    .await;
+    // Waits for a start that has begun. No other one can.
+    drop(disks.context.vm_locks.lock(vm).await);
+    let machine = disks.adopted_machine(vm)?;
+    if let Some(machine) = &machine {
+        // The next lease has its claims in the new pool.
+        let mut state = machine.state();
+        timeout(SETTLE_TIMEOUT, state.wait_for(|state| !state.leased))
+            .await
+            .map(drop)
+            .map_err(|_| DisksError::VmInTransition)?;
+    }
+    mover.check().await?;
+    mover.stage_overlays().await?;
+    job.running.make_irrevocable();
+    job.commit(|view| Ok(unmoved_disks(view, vm, placement)?.commit_move(&record, voters)?))
+        .await?;
+    await_completion(job, vm).await?;
+    let left = mover
+        .has_old_files()
+        .await
+        .then_some("the old volumes could not be deleted: see the volume list");
+    let notes = protection_note(was_replicated, moved.is_replicated())
+        .into_iter()
+        .chain(left);
+    Ok(with_notes(
+        &format!("moved to pool {}", record.pool),
+        notes.map(str::to_owned),
+    ))
+}
+
+fn protection_note(was_replicated: bool, is_replicated: bool) -> Option<&'static str> {
+    match (was_replicated, is_replicated) {
+        (false, false) => None,
+        (true, false) => Some("the pool is shared, so the VM no longer has a replica"),
+        (false, true) => {
+            Some("the VM is not protected until it has a replica: if it was started in the shared pool, restart it")
+        }
+        (true, true) => Some("the VM is not protected until its new replica is in sync"),
+    }
+}
+
+async fn copy_sealed_data(job: &DiskJob, vm: VmId, mover: &DiskMover<'_>) -> Result<(), DisksError> {
+    // Ends a merge that has begun before this operation.
+    drop(job.disks.context.vm_locks.lock(vm).await);
+    for _ in 0..COPY_ROUNDS {
+        settle(job, |view| is_vm_steady(view, vm)).await;
+        job.report_step("copying disks", mover.check().await?);
+        if mover.active_bytes().await? > SMALL_CHANGE_BYTES {
+            job.disks.seal(vm, new_seal_id(), SealPurpose::Move).await?;
+        }
+        mover.stage_layers().await?;
+    }
+    mover.stage_overlays().await
+}
+
+async fn await_completion(job: &DiskJob, vm: VmId) -> Result<(), ApiError> {
+    let outcome = |view: &ClusterView| match view
+        .vms
+        .get(&vm)
+        .and_then(|vm| vm.disk_move())
+        .filter(|record| record.job == job.id)
+    {
+        None => Some(Ok(())),
+        Some(record) => record.problem.clone().map(Err),
+    };
+    let stalled = |why| {
+        Code::FailedPrecondition.error(
+            "DISKS_FAIL",
+            format!("the move is stalled, and its host keeps retrying: {why}"),
+        )
+    };
+    // A retry may succeed.
+    if job.backend().wait_for(outcome).await?.is_err() {
+        settle(job, |view| outcome(view) == Some(Ok(()))).await;
+    }
+    Ok(job.backend().wait_for(outcome).await?.map_err(stalled)?)
+}
