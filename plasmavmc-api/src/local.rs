@@ -7,7 +7,10 @@ use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmId};
 use tonic::Streaming;
 
 use crate::images::ExpectedImage;
+
 use crate::{ApiError, Backend};
+
+pub type BackupFileStream = futures::stream::BoxStream<'static, Result<api::BrowseBackupResponse, tonic::Status>>;
 
 /// A trait, so that the API does not depend on QEMU, pools or the backup program.
 #[tonic::async_trait]
@@ -35,5 +38,10 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError>;
     /// All of a backup except the content of its disks.
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError>;
+    async fn browse_backup(
+        &self,
+        repository: &Repository,
+        request: api::BrowseBackupRequest,
+    ) -> Result<BackupFileStream, ApiError>;
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError>;
 }

@@ -23,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod backend;
+mod browse;
 mod confine;
 mod error;
 mod expire;

@@ -78,31 +78,9 @@ impl<'a> BackupTree<'a> {
 
     /// Answers requests for chunks until there is another frame.
     pub fn serve_chunks(&self) -> Result<(), BackupError> {
-        const MAX_CACHED_DIRECTORIES: usize = 256;
-        let mut directories = BTreeMap::new();
+        let mut reader = ChunkReader::new(self);
         while let WorkerFrame::Chunk { disk, start } = WorkerFrame::read(&mut std::io::stdin().lock())?.0 {
-            let [directory, name] = block_names(start - start % BLOCK_BYTES);
-            let key = (disk, directory);
-            if !directories.contains_key(&key) {
-                if directories.len() >= MAX_CACHED_DIRECTORIES {
-                    directories.pop_last();
-                }
-                directories.insert(key.clone(), self.list_dir(&[DISKS_DIR, &key.0, &key.1])?);
-            }
-            let read = |block| {
-                self.repository.read_file_at(
-                    &self.repository.open_file(block)?,
-                    (start % BLOCK_BYTES) as usize,
-                    CHUNK_BYTES as usize,
-                )
-            };
-            let chunk = directories[&key]
-                .iter()
-                .find(|block| block.name == name)
-                .map(read)
-                .transpose()
-                .map_err(from_rustic)?;
-            WorkerFrame::Block(start).send(&chunk.unwrap_or_default())?;
+            WorkerFrame::Block(start).send(&reader.read(&disk, start)?)?;
         }
         Ok(())
     }
@@ -158,6 +136,44 @@ impl<'a> BackupTree<'a> {
             }
         }
         Ok(())
+    }
+}
+
+/// Reads the disks of a backup at random.
+pub struct ChunkReader<'a> {
+    tree: &'a BackupTree<'a>,
+    directories: BTreeMap<(String, String), Vec<Node>>,
+}
+
+impl<'a> ChunkReader<'a> {
+    pub fn new(tree: &'a BackupTree<'a>) -> Self {
+        Self {
+            tree,
+            directories: BTreeMap::new(),
+        }
+    }
+
+    /// The chunk at this offset. It is empty if it has only zeros.
+    pub fn read(&mut self, disk: &str, start: u64) -> Result<Vec<u8>, BackupError> {
+        const MAX_CACHED_DIRECTORIES: usize = 256;
+        let Self { tree, directories } = self;
+        let [directory, name] = block_names(start - start % BLOCK_BYTES);
+        let key = (disk.to_owned(), directory);
+        if !directories.contains_key(&key) {
+            if directories.len() >= MAX_CACHED_DIRECTORIES {
+                directories.pop_last();
+            }
+            directories.insert(key.clone(), tree.list_dir(&[DISKS_DIR, disk, &key.1])?);
+        }
+        let Some(block) = directories[&key].iter().find(|block| block.name == name) else {
+            return Ok(Vec::new());
+        };
+        let file = tree.repository.open_file(block).map_err(from_rustic)?;
+        Ok(tree
+            .repository
+            .read_file_at(&file, (start % BLOCK_BYTES) as usize, CHUNK_BYTES as usize)
+            .map_err(from_rustic)?
+            .into())
     }
 }
 

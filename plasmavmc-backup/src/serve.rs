@@ -106,6 +106,15 @@ fn handle_request(
         WorkerRequest::Serve { id } => {
             read::BackupTree::find(&opened.to_indexed().map_err(from_rustic)?, &id)?.serve_chunks()?
         }
+        WorkerRequest::Browse { id, path, with_content } => {
+            // The ext4 reader cannot borrow, and this process ends with its request.
+            let repository = Box::leak(Box::new(opened.to_indexed().map_err(from_rustic)?));
+            crate::browse::send(
+                Box::leak(Box::new(read::BackupTree::find(repository, &id)?)),
+                &path,
+                with_content,
+            )?
+        }
         WorkerRequest::Write(new) => {
             return locks
                 .with_shared_lock(watch, || write::write_backup(opened, &backend, new))

@@ -223,6 +223,20 @@ impl BackupService for Api {
         Ok(Response::new(ListBackupsResponse { backups }))
     }
 
+    type BrowseBackupStream = crate::local::BackupFileStream;
+
+    async fn browse_backup(&self, request: Request<api::BrowseBackupRequest>) -> RpcResult<Self::BrowseBackupStream> {
+        let backend = self.backend(&request)?;
+        backend.catch_up().await?;
+        let (_, target) = backend.read_view(|view| targets::find(view, &request.get_ref().target))?;
+        to_rpc_result(
+            self.member()?
+                .local
+                .browse_backup(&target.repository, request.into_inner())
+                .await,
+        )
+    }
+
     async fn delete_backup(&self, request: Request<DeleteBackupRequest>) -> RpcResult<DeleteBackupResponse> {
         let (backend, request) = (self.backend(&request)?, request.into_inner());
         let (target, saved) =

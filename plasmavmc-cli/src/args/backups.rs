@@ -132,7 +132,29 @@ pub enum BackupCommand {
         after_help = "Examples:\n  plasmavmc backup restore web\n  plasmavmc backup restore web --backup 1a2b3c4d --as web-yesterday --start"
     )]
     Restore(RestoreArgs),
-    /// Restore individual files: boot a backup in a temporary VM, then copy files with 'guest cp'
+    /// List the files in a backup, without booting it
+    ///
+    /// A path begins with a partition; without a path, the partitions are listed. Reads ext2, ext3,
+    /// ext4 and NTFS. For other file systems, LVM or encryption, use 'backup open'.
+    #[command(after_help = "Examples:\n  plasmavmc backup files web\n  plasmavmc backup files web /disk0.1/etc")]
+    Files {
+        #[command(flatten)]
+        which: BackupSelector,
+        /// Directory in the backup
+        #[arg(default_value = "/")]
+        path: String,
+    },
+    /// Copy a file from a backup, without booting it
+    #[command(after_help = "Example:\n  plasmavmc backup cp web /disk0.1/etc/fstab .")]
+    Cp {
+        #[command(flatten)]
+        which: BackupSelector,
+        /// File in the backup, as shown by 'backup files'
+        path: String,
+        /// Local file or directory. An existing file is replaced
+        destination: std::path::PathBuf,
+    },
+    /// Boot a backup in a temporary VM, to look at it or to copy files with 'guest cp'
     ///
     /// The original VM is not affected. The temporary VM has no network, needs the same resources
     /// as the original, and is deleted after one day.

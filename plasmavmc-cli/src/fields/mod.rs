@@ -32,7 +32,7 @@ macro_rules! described {
 }
 
 described! {
-    Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup
+    Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup BackupFile
     BalancePlan ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
     GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool RepairGuestResponse

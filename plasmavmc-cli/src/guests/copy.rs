@@ -137,7 +137,7 @@ async fn copy_to_guest(
 }
 
 /// Shows progress once the copy has taken long enough.
-struct CopyProgress<'a> {
+pub struct CopyProgress<'a> {
     context: &'a Context,
     action: String,
     started: Instant,
@@ -145,7 +145,7 @@ struct CopyProgress<'a> {
 }
 
 impl<'a> CopyProgress<'a> {
-    fn new(context: &'a Context, action: String) -> Self {
+    pub fn new(context: &'a Context, action: String) -> Self {
         Self {
             context,
             action,
@@ -154,7 +154,7 @@ impl<'a> CopyProgress<'a> {
         }
     }
 
-    fn show(&mut self, done_bytes: u64, total_bytes: u64) {
+    pub fn show(&mut self, done_bytes: u64, total_bytes: u64) {
         if self.started.elapsed() < PROGRESS_DELAY {
             return;
         }

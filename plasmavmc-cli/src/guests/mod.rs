@@ -1,6 +1,6 @@
 //! `plasmavmc guest`: inspects guests through their agents, and repairs the agents.
 
-mod copy;
+pub mod copy;
 mod exec;
 
 use std::time::Duration;

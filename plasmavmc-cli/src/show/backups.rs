@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_proto::api::{BackupCoverage, BackupPlan, BackupState, BackupTarget, Snapshot, VmBackup};
+use plasmavmc_proto::api::{BackupCoverage, BackupFile, BackupPlan, BackupState, BackupTarget, Snapshot, VmBackup};
 
 use super::age::{age, format_timestamp};
 use super::images::format_bytes;
@@ -34,6 +34,23 @@ pub fn snapshots_table(snapshots: &[Snapshot], colours: bool, now_ms: u64) -> St
         })
         .column("DESCRIPTION", |snapshot| &snapshot.description)
         .render_or_placeholder(colours, "no snapshots; create one with 'plasmavmc vm snapshot create'")
+}
+
+pub fn backup_files_table(files: &[BackupFile], colours: bool) -> String {
+    Table::new(files)
+        .column("NAME", |file| &file.name)
+        .column("TYPE", |file| &file.kind)
+        .column("SIZE", |file| {
+            Cell::number(indicatif::HumanBytes(file.size_bytes).to_string())
+        })
+        .column("MODIFIED", |file| {
+            if file.modified_at_ms == 0 {
+                String::new()
+            } else {
+                format_timestamp(file.modified_at_ms)
+            }
+        })
+        .render_or_placeholder(colours, "the directory is empty")
 }
 
 pub fn backups_table(backups: &[VmBackup], colours: bool, now_ms: u64) -> String {

@@ -31,7 +31,9 @@ use crate::fields::{ApiMessage, Node, to_node};
 
 pub use access::{limits_text, role_name, users_table};
 pub use age::{age, format_duration_ms, format_timestamp};
-pub use backups::{backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table};
+pub use backups::{
+    backup_files_table, backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table,
+};
 pub use cluster::{host_loss_table, members_table, status_text, timings_table};
 pub use event::event_line;
 pub use guests::{agent_is_ok, channel_text, health_text, info_text};

@@ -212,6 +212,7 @@ fn with_notes(outcome: &str, notes: impl IntoIterator<Item = String>) -> String 
 pub fn repository_error(error: BackupError) -> ApiError {
     let (code, reason) = match error {
         BackupError::Address(_) | BackupError::NoRepository(_) => (Code::FailedPrecondition, "NO_REPOSITORY"),
+        BackupError::File(_) => (Code::FailedPrecondition, "FILE_UNREADABLE"),
         BackupError::WrongKey => (Code::FailedPrecondition, "WRONG_KEY"),
         BackupError::NoBackup(_) => (Code::NotFound, "BACKUP_NOT_FOUND"),
         // Not "unavailable": clients would ask the next server, for the same target.

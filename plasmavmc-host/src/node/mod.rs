@@ -1,6 +1,7 @@
 //! What this host does for the API of any server, including its own.
 
 mod authority;
+mod browse;
 mod connect;
 mod console;
 mod guests;
@@ -12,6 +13,7 @@ mod telemetry;
 mod upgrade;
 mod volumes;
 
+use plasmavmc_api::transfer::TransferStream;
 use plasmavmc_disks::operations::repository_error;
 use std::fmt;
 use std::ops::Deref;
@@ -151,6 +153,14 @@ impl LocalHost for LocalNode {
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {
         let mut worker = start_backup_worker(repository, WorkerRequest::Read { id, with_disks: false }).await?;
         worker.read_manifest().await.map_err(repository_error)
+    }
+
+    async fn browse_backup(
+        &self,
+        repository: &Repository,
+        request: api::BrowseBackupRequest,
+    ) -> Result<TransferStream<api::BrowseBackupResponse>, ApiError> {
+        browse::open(repository, request).await
     }
 
     async fn delete_backup(&self, repository: &Repository, id: String) -> Result<(), ApiError> {

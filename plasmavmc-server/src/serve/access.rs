@@ -62,7 +62,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.VmService", "CreateVm" | "CloneVm" | "UpdateVm" | "PreviewVmUpdate" | "DeleteVm") => OPERATOR,
         ("plasmavmc.VmService", "StartVm" | "StopVm" | "RebootVm" | "RestartVm") => OPERATOR,
         ("plasmavmc.VmService", "ResetVm" | "PauseVm" | "ResumeVm" | "Connect" | "Console") => OPERATOR,
-        ("plasmavmc.VmService", "MigrateVm" | "MoveVmDisks" | "PowerVms") => OPERATOR,
+        ("plasmavmc.VmService", "MigrateVm" | "PowerVms") => OPERATOR,
         ("plasmavmc.HostService", "BalanceHosts") => OPERATOR,
         ("plasmavmc.VmService", "RecoverVm") => ADMIN,
         ("plasmavmc.OperationService", "GetOperation" | "ListOperations" | "WatchOperation") => VIEWER,
@@ -85,6 +85,8 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.SnapshotService", "CreateSnapshot" | "RevertSnapshot" | "DeleteSnapshot" | "ScrubVm") => OPERATOR,
         ("plasmavmc.BackupService", "GetBackupSettings" | "ListBackupStates" | "ListBackups") => VIEWER,
         ("plasmavmc.BackupService", "CreateBackup") => OPERATOR,
+        // A repository may have the backups of deleted VMs and of other clusters.
+        ("plasmavmc.BackupService", "BrowseBackup") => ADMIN,
         // These three create VMs, with any host files that the backup references.
         ("plasmavmc.BackupService", "TestBackup" | "RestoreBackup" | "RestoreSettings") => ADMIN,
         ("plasmavmc.BackupService", "AddBackupTarget" | "ConfirmBackupKey") => ADMIN,
@@ -93,6 +95,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.TransferService", "ExportVm") => OPERATOR,
         ("plasmavmc.TransferService", "ImportVm") => ADMIN,
         ("plasmavmc.VolumeService", "ListVolumes") => VIEWER,
+        ("plasmavmc.VolumeService", "MoveVmDisks") => OPERATOR,
         ("plasmavmc.VolumeService", "DeleteVolume") => ADMIN,
         ("plasmavmc.ClusterService", "Status" | "WatchOverview") => VIEWER,
         ("plasmavmc.ClusterService", "Init" | "Join" | "CreateToken" | "RemoveHost") => ADMIN,

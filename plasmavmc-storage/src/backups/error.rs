@@ -15,6 +15,8 @@ pub enum BackupError {
     WrongKey,
     #[error("backup {0} not found in the repository")]
     NoBackup(String),
+    #[error("{0}")]
+    File(String),
     #[error("the backup target has not responded for {0} s")]
     Hangs(u64),
     #[error("backup target error: {0}")]

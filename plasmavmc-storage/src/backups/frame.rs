@@ -35,6 +35,12 @@ pub enum WorkerRequest {
     Serve {
         id: String,
     },
+    /// Answered with [`WorkerFrame::Entry`] for each file, and with the blocks of the content.
+    Browse {
+        id: String,
+        path: String,
+        with_content: bool,
+    },
     /// Answered with the [`WorkerFrame::Sizes`] of the parent. Then the worker takes files, disks and [`WorkerFrame::Done`], and
     /// answers with [`WorkerFrame::Saved`].
     Write(NewBackup),
@@ -93,9 +99,19 @@ pub enum WorkerFrame {
         disk: String,
         start: u64,
     },
+    Entry(FileEntry),
     Saved(Backup),
     Done,
     Failed(BackupError),
+}
+
+/// A file of a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileEntry {
+    pub name: String,
+    pub kind: String,
+    pub size_bytes: u64,
+    pub modified_at_ms: u64,
 }
 
 impl WorkerFrame {

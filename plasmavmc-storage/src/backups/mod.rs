@@ -7,6 +7,6 @@ mod frame;
 mod worker;
 
 pub use error::BackupError;
-pub use frame::{CHUNK_BYTES, NewBackup, WorkerFrame, WorkerRequest};
+pub use frame::{CHUNK_BYTES, FileEntry, NewBackup, WorkerFrame, WorkerRequest};
 pub use plasmavmc_types::{Backup, BackupManifest};
 pub use worker::BackupWorker;

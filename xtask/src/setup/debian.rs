@@ -91,6 +91,11 @@ const FAKETIME: &str = if cfg!(target_arch = "aarch64") {
 /// Other programs that read and serve repositories of backups.
 pub const BACKUP_TOOLS: &[Program] = &[
     Program {
+        name: "mkntfs",
+        package: "ntfs-3g",
+        used_for: "reading Windows files from backups",
+    },
+    Program {
         name: "restic",
         package: "restic",
         used_for: "showing that restic reads our backups",

@@ -1,5 +1,7 @@
 //! `plasmavmc backup`.
 
+mod files;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -53,6 +55,12 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             wait_and_report(context, operation, wait).await
         }
         BackupCommand::Restore(args) => restore(context, args).await,
+        BackupCommand::Files { which, path } => files::list(context, &which, path).await,
+        BackupCommand::Cp {
+            which,
+            path,
+            destination,
+        } => files::copy(context, &which, path, destination).await,
         BackupCommand::Open(which) => open_as_temporary_vm(context, &which).await,
         BackupCommand::RestoreCluster {
             from,

@@ -1,0 +1,63 @@
+//! Streams the files of a backup from a worker to a client.
+
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use plasmavmc_api::ApiError;
+use plasmavmc_api::transfer::TransferStream;
+use plasmavmc_core::code::Code;
+use plasmavmc_proto::api::{BackupFile, BrowseBackupRequest, BrowseBackupResponse};
+use plasmavmc_storage::backups::{BackupError, BackupWorker, FileEntry, WorkerFrame, WorkerRequest};
+use plasmavmc_types::Repository;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+use super::{repository_error, start_backup_worker};
+
+/// Each worker holds the index of the repository in memory.
+static WORKERS: Semaphore = Semaphore::const_new(4);
+/// A worker keeps reporting that it is alive while a damaged file system holds it in a loop.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub async fn open(
+    repository: &Repository,
+    BrowseBackupRequest {
+        id, path, with_content, ..
+    }: BrowseBackupRequest,
+) -> Result<TransferStream<BrowseBackupResponse>, ApiError> {
+    let permit = WORKERS.try_acquire().map_err(|_| {
+        Code::ResourceExhausted.error(
+            "TOO_MANY_OPERATIONS",
+            "too many files are being read from backups: try again when one is done",
+        )
+    })?;
+    let worker = start_backup_worker(repository, WorkerRequest::Browse { id, path, with_content }).await?;
+    let responses = stream::try_unfold((worker, permit), |(mut worker, permit)| async {
+        let response = next_response(&mut worker).await.map_err(repository_error)?;
+        Ok(response.map(|response| (response, (worker, permit))))
+    });
+    Ok(responses.boxed())
+}
+
+async fn next_response(worker: &mut BackupWorker) -> Result<Option<BrowseBackupResponse>, BackupError> {
+    let (frame, data) = timeout(FRAME_TIMEOUT, worker.receive_frame())
+        .await
+        .map_err(|_| BackupError::File("timed out: the file system may be damaged".to_owned()))??;
+    let file = match frame {
+        WorkerFrame::Entry(FileEntry {
+            name,
+            kind,
+            size_bytes,
+            modified_at_ms,
+        }) => Some(BackupFile {
+            name,
+            kind,
+            size_bytes,
+            modified_at_ms,
+        }),
+        WorkerFrame::Block(_) => None,
+        WorkerFrame::Done => return Ok(None),
+        other => return Err(other.unexpected_error()),
+    };
+    Ok(Some(BrowseBackupResponse { file, data }))
+}
