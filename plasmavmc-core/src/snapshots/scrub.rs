@@ -6,6 +6,7 @@ use super::disk_jobs;
 use crate::problem::{BySubject, Problem};
 use crate::replicas::ReplicaSet;
 use crate::view::ClusterView;
+use crate::vms::lifecycle::Rejection;
 
 pub const DEFAULT_INTERVAL_DAYS: u32 = 30;
 const DAY_MS: u64 = 24 * 3_600_000;
@@ -42,8 +43,40 @@ pub fn due_scrub(set: &ReplicaSet<'_>, host: HostId, interval_days: u32, now_ms:
     })
 }
 
+/// `None` until all replicas that are in sync have reported.
+pub fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<String, Rejection>> {
+    let failed = |reason, message| Some(Err(super::failed_precondition(reason, message)));
+    let Some(set) = ReplicaSet::for_vm(view, vm)
+        .filter(|set| !set.is_deleted() && set.spec().is_some_and(|spec| spec.is_replicated()))
+    else {
+        return failed(
+            "NOT_REPLICATED",
+            "the VM has no replica: set its replicas to 2".to_owned(),
+        );
+    };
+    let hosts = || set.replicas.value.replicas.keys().copied();
+    let result_of = |host| {
+        let result = match set.scrub_report(host).filter(|report| report.job == Some(job)) {
+            Some(report) => describe(report),
+            None if set.is_in_sync(host) => return None,
+            None => "skipped, not in sync".to_owned(),
+        };
+        Some(format!("{}: {result}", view.host_name(host)))
+    };
+    let mut results = hosts().map(result_of).collect::<Option<Vec<_>>>()?;
+    results.sort();
+    let text = results.join("; ");
+    if hosts().any(|host| set.is_damaged(host)) {
+        return failed("DISK_DAMAGED", format!("{text}. {}", remedy(&set)));
+    }
+    if hosts().any(|host| set.scrub_report(host).is_some_and(|report| report.has_failed())) {
+        return failed("DISKS_FAIL", text);
+    }
+    Some(Ok(text))
+}
+
 /// The result of one host, for users.
-pub fn describe(report: &ScrubReport) -> String {
+fn describe(report: &ScrubReport) -> String {
     let mut parts = vec![format!("{} MiB checked", report.checked_bytes.div_ceil(1 << 20))];
     if report.repaired_bytes > 0 {
         parts.push(format!(
@@ -62,7 +95,7 @@ pub fn describe(report: &ScrubReport) -> String {
 }
 
 /// What to do about a replica with damage.
-pub fn remedy(set: &ReplicaSet<'_>) -> &'static str {
+fn remedy(set: &ReplicaSet<'_>) -> &'static str {
     let is_intact = |host: &HostId| set.is_in_sync(*host) && !set.is_damaged(*host);
     if set.replicas.value.replicas.keys().any(is_intact) {
         "Scrub the VM again. If the damage stays, migrate it to the intact replica, and set its replicas to 1 and then to 2"
