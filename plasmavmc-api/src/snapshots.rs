@@ -25,10 +25,6 @@ use crate::{Api, ApiError, Member};
 const MAX_DESCRIPTION_BYTES: usize = 500;
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(crate) fn parse_optional_name(name: &str) -> Result<Option<ShortName>, ApiError> {
-    (!name.is_empty()).then(|| parse_name("snapshot", name)).transpose()
-}
-
 fn replaced_disks_snapshot(replaced: &ReplacedDisks) -> Option<Snapshot> {
     Some(Snapshot {
         name: ShortName::new(ReplacedDisks::SNAPSHOT_NAME).ok()?,

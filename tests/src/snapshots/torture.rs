@@ -36,6 +36,9 @@ pub struct Options {
     /// The same seed gives the same order of steps and faults, as long as they end alike
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
+    /// Mostly moves the disks to another pool and back. The guest has no UEFI and no TPM then
+    #[arg(long)]
+    pub moves: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -48,6 +51,7 @@ pub enum DiskOperation {
     Restore,
     Migrate,
     Scrub,
+    Move,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +61,17 @@ enum Fault {
     /// The process that writes or reads the repository, and the programs that read or write the disks for it.
     WorkersKilled,
     OfCopies(CopiesFault),
+    /// A power cut that does not wait for a failover.
+    OwnerReset,
 }
+
+/// A move deletes the replica, which most other faults need.
+const MOVE_FAULT_WEIGHTS: [(Fault, u32); 4] = [
+    (Fault::OwnerServerKilled, 5),
+    (Fault::ReplicaServerKilled, 1),
+    (Fault::OfCopies(CopiesFault::QemuKilled), 3),
+    (Fault::OwnerReset, 3),
+];
 
 /// What is quickly over comes more often.
 const FAULT_WEIGHTS: [(Fault, u32); 14] = [
@@ -107,7 +121,7 @@ impl Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let began = Instant::now();
-    let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?;
+    let cluster = NamespaceCluster::build_with_volatile_pools(HOSTS)?.with_spare_pool()?;
     let mut report = cluster.run(async || {
         cluster.form().await?;
         run_rounds(&cluster, options).await
@@ -121,6 +135,7 @@ struct Torture<'a> {
     striker: FaultInjector<'a>,
     vm: Vm,
     journal: Journal,
+    moves: bool,
     /// The moments of the snapshots and backups that exist, by name or id.
     snapshots: BTreeMap<String, u64>,
     backups: BTreeMap<String, u64>,
@@ -129,7 +144,9 @@ struct Torture<'a> {
 
 async fn run_rounds(cluster: &NamespaceCluster, options: &Options) -> Result<Report> {
     let mut request = two_disk_guest(VM, "default", 2)?;
-    crate::replicas::use_other_devices(&mut request, plasmavmc_proto::api::DiskBus::Sata);
+    if !options.moves {
+        crate::replicas::use_other_devices(&mut request, plasmavmc_proto::api::DiskBus::Sata);
+    }
     request.restart = Some(ALWAYS_RESTART);
     let vm = cluster.client(0)?.create_running(request).await?;
     run_script(cluster, 0, "plasmavmc backup target add nas $LAB/repository >key").await?;
@@ -140,6 +157,7 @@ async fn run_rounds(cluster: &NamespaceCluster, options: &Options) -> Result<Rep
             random: StdRng::seed_from_u64(options.seed),
             tally: BTreeMap::new(),
         },
+        moves: options.moves,
         journal: Journal::follow(cluster, &vm.id),
         vm,
         snapshots: BTreeMap::new(),
@@ -171,9 +189,29 @@ async fn run_rounds(cluster: &NamespaceCluster, options: &Options) -> Result<Rep
     Ok(report)
 }
 
+impl DiskOperation {
+    fn duration_ms(self) -> u64 {
+        match self {
+            Self::Snapshot | Self::Merge => 700,
+            Self::Revert | Self::Move => 1000,
+            Self::Backup | Self::Migrate | Self::Scrub => 2000,
+            Self::Restore => 4500,
+        }
+    }
+}
+
 impl Torture<'_> {
     /// The next step, its command, and the moment that it takes the guest back to.
     fn choose_operation(&mut self) -> (DiskOperation, String, Option<u64>) {
+        if self.moves && !self.report.faults.is_multiple_of(4) {
+            return (
+                DiskOperation::Move,
+                format!(
+                    "vm snapshot delete {VM} undo || :; for to in spare default; do timeout 100 plasmavmc vm move-disk {VM} $to; done"
+                ),
+                None,
+            );
+        }
         let random = &mut self.striker.random;
         let mut any = |points: &BTreeMap<String, u64>| {
             let all: Vec<(String, u64)> = points.clone().into_iter().collect();
@@ -211,14 +249,13 @@ impl Torture<'_> {
         let (cluster, began, before) = (self.cluster, Instant::now(), self.journal.summary());
         let (step, line, back_to) = self.choose_operation();
         let sampler = (step != DiskOperation::Migrate).then(|| QemuSampler::start(cluster.lab().directory()));
-        let (fault, _) = *FAULT_WEIGHTS.choose_weighted(&mut self.striker.random, |(_, weight)| *weight)?;
-        let lasts_ms = match step {
-            DiskOperation::Snapshot | DiskOperation::Merge => 700,
-            DiskOperation::Revert => 1000,
-            DiskOperation::Backup | DiskOperation::Migrate | DiskOperation::Scrub => 2000,
-            DiskOperation::Restore => 4500,
+        let weights: &[_] = if self.moves {
+            &MOVE_FAULT_WEIGHTS
+        } else {
+            &FAULT_WEIGHTS
         };
-        let after = Duration::from_millis(self.striker.random.random_range(0..lasts_ms));
+        let (fault, _) = *weights.choose_weighted(&mut self.striker.random, |(_, weight)| *weight)?;
+        let after = Duration::from_millis(self.striker.random.random_range(0..step.duration_ms()));
         let (owner, replica) = primary_and_replica(cluster, &self.vm)?;
         let third = (0..HOSTS)
             .find(|host| ![owner, replica].contains(host))
@@ -230,6 +267,9 @@ impl Torture<'_> {
         );
         let (command, typed) = (format!("timeout 100 plasmavmc {line}"), self.journal.summary().newest);
         let strikes = async {
+            if step == DiskOperation::Move {
+                self.until_move_phase(third).await?;
+            }
             tokio::time::sleep(after).await;
             inject_fault(&mut self.striker, fault, &self.vm, (owner, replica)).await
         };
@@ -239,6 +279,9 @@ impl Torture<'_> {
         *counts = (counts.0 + 1, counts.1 + u32::from(ended.is_ok()));
         *self.report.kinds.entry(format!("{fault:?}")).or_default() += 1;
         self.until_guest_healthy().await?;
+        if step == DiskOperation::Move {
+            self.return_to_default_pool().await?;
+        }
         self.report.double_runs += sampler.map_or(0, |sampler| sampler.double_runs().len());
         let said = self.journal.summary();
         match (&said.setbacks[before.setbacks.len()..], back_to) {
@@ -268,6 +311,36 @@ impl Torture<'_> {
         );
         eprintln!("  after {:.1} s: {outcome}", began.elapsed().as_secs_f64());
         Ok(())
+    }
+
+    /// Waits for a random phase of one of the two moves. The last one is short, and matters most.
+    async fn until_move_phase(&mut self, host: usize) -> Result<()> {
+        let random = &mut self.striker.random;
+        let pool = ["spare", "default"][random.random_range(0..2)];
+        let phase = ["copying", "releasing", "committed", "committed"][random.random_range(0..4)];
+        let script = format!(
+            r#"until [[ $(plasmavmc kv get /vms/{}/points -o json | tr -d ' \n"') =~ pool:{pool},phase:{phase}|phase:{phase},pool:{pool} ]]; do ((SECONDS < 45)) || {{ echo missed; break; }}; done"#,
+            self.vm.id
+        );
+        eprintln!(
+            "  {phase} to {pool} {}",
+            run_script(self.cluster, host, &script).await?.trim()
+        );
+        Ok(())
+    }
+
+    /// Also checks that no host keeps a file in the other pool.
+    async fn return_to_default_pool(&mut self) -> Result<()> {
+        let pools = (0..HOSTS)
+            .map(|host| format!("{:?} ", self.cluster.dir_from_outside(host).join("pools/spare")))
+            .collect::<String>();
+        let script = format!(
+            "soon refuses 'already in' plasmavmc vm move-disk {VM} default
+            is_clean() {{ ls -A {pools} >left && ! grep {} left; }}; soon is_clean",
+            self.vm.id
+        );
+        run_script(self.cluster, 0, &script).await?;
+        self.until_guest_healthy().await
     }
 
     /// Waits until no job is open, the guest writes, and it is protected.
@@ -394,6 +467,10 @@ async fn inject_fault(
                 let _ = signal(*pid, Signal::KILL);
             }
             Ok(())
+        }
+        Fault::OwnerReset => {
+            striker.cluster.lab()[owner].power_cut()?;
+            striker.cluster.boot_host(owner)
         }
         Fault::OfCopies(fault) => striker.inject_replica_fault(fault, vm).await,
     }

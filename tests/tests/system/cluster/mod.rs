@@ -1,7 +1,9 @@
 //! Whole clusters: real servers, real QEMUs, and clients that know only the public API.
 
 pub mod access;
+mod backup_files;
 mod backups;
+mod disk_move;
 mod environments;
 mod failover;
 mod found_again;
