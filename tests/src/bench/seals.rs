@@ -9,6 +9,7 @@ use anyhow::Result;
 use serde::Serialize;
 
 use crate::lab::cluster::{NamespaceCluster, debian_request};
+use crate::lab::machine::debian_disk;
 use crate::replicas::until_protected;
 use crate::snapshots::run_script;
 
@@ -34,6 +35,10 @@ pub fn run() -> Result<Report> {
         let client = cluster.client(0)?;
         let mut request = debian_request("db")?;
         request.disks[0].size_mb += CHECKPOINT_MIB;
+        let image = debian_disk()?;
+        run_script(&cluster, 0, &format!("plasmavmc image import {image:?} --name base")).await?;
+        request.disks[0].backing.clear();
+        request.disks[0].image = "base".to_owned();
         request.replicas = 2;
         request.set_ha(plasmavmc_proto::api::HaPolicy::Auto);
         let vm = client.create_running(request).await?;
