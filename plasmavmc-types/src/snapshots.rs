@@ -39,6 +39,8 @@ pub struct RestorePoints {
     pub disk_copy: Option<DiskCopy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_move: Option<DiskMove>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub resync: Option<ResyncProgress>,
     /// The last operation that has asked for a scrub, and how many bytes each host has checked for it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scrub_request: Option<OperationId>,
@@ -92,6 +94,15 @@ impl ScrubReport {
     pub fn has_failed(&self) -> bool {
         self.has_damage() || self.error.is_some()
     }
+}
+
+/// How far the last long resync has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResyncProgress {
+    pub export: crate::ReplicaEpoch,
+    pub sent_bytes: u64,
+    /// Of the current layer.
+    pub left_bytes: u64,
 }
 
 /// The move of disks to another pool.

@@ -57,15 +57,26 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
             ),
         }
     };
-    let others = replicas
-        .iter()
-        .filter_map(|(host, replica)| describe_replica(&name(*host), replica, &clock));
+    let others = replicas.iter().filter_map(|(host, replica)| {
+        Some(describe_replica(&name(*host), replica, &clock)? + &describe_progress(set, replica).unwrap_or_default())
+    });
     let is_alone = replicas.len() < set.desired_count();
     let alone = is_alone.then(|| {
         "no other host has a replica: this requires an online host with the VM's pools and networks".to_owned()
     });
     let all: Vec<String> = [first].into_iter().chain(others).chain(alone).collect();
     all.join("; ")
+}
+
+fn describe_progress(set: &ReplicaSet<'_>, replica: &Replica) -> Option<String> {
+    let progress = set.view.vms.get(&set.vm)?.restore_points.as_ref()?.value.resync?;
+    (replica.state == ReplicaState::Syncing && replica.export == progress.export).then(|| {
+        format!(
+            " ({} MiB sent, at least {} MiB left)",
+            progress.sent_bytes >> 20,
+            progress.left_bytes >> 20
+        )
+    })
 }
 
 /// `None`: it was already listed as in sync.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose};
 use plasmavmc_core::snapshots::tree::LayerTransfer;
 use plasmavmc_kvm::images::layers::MAX_LAYERS;
@@ -25,7 +26,7 @@ use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
-use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, Replica, ReplicaEpoch, VmId, VmSpec};
+use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -36,6 +37,7 @@ use crate::locks::VmDiskLock;
 
 /// The other host may have to fetch an image, or flush gigabytes.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(900);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// If the backlog grows by this much, the guest writes faster than the link.
 const MAX_BACKLOG_GROWTH_BYTES: u64 = 16 << 20;
@@ -212,6 +214,7 @@ impl ResyncTarget {
             source,
             last_seal: new_seal_id(),
             sent_bytes: 0,
+            reported_at: Instant::now(),
         };
         sender.run().await?;
         tracing::info!(vm = %self.vm, host = %self.host, sent_mb = sender.sent_bytes >> 20, "resynced a replica");
@@ -230,6 +233,7 @@ struct LayerSender<'a> {
     /// The replica misses no write after this seal.
     last_seal: OperationId,
     sent_bytes: u64,
+    reported_at: Instant,
 }
 
 impl LayerSender<'_> {
@@ -305,6 +309,21 @@ impl LayerSender<'_> {
         }
     }
 
+    /// The resync does not wait long for the store: the next report replaces this one.
+    async fn report_progress(&mut self, left_bytes: u64) {
+        let ResyncTarget { deps, vm, export, .. } = self.target;
+        let progress = ResyncProgress {
+            export: *export,
+            sent_bytes: self.sent_bytes,
+            left_bytes,
+        };
+        let stored = deps
+            .disks
+            .commit_change(|view| Ok(edit_restore_points(view, *vm, |points| points.resync = Some(progress))));
+        let _ = tokio::time::timeout(BACKLOG_CHECK_INTERVAL, stored).await;
+        self.reported_at = Instant::now();
+    }
+
     fn remote_seals(&mut self, disk: &Disk) -> &mut BTreeSet<OperationId> {
         self.remote.entry(disk.name.to_string()).or_default()
     }
@@ -343,6 +362,9 @@ impl LayerSender<'_> {
                 .await?;
             self.sent_bytes += bytes;
             allowed_bytes += bytes;
+            if self.reported_at.elapsed() > REPORT_INTERVAL {
+                self.report_progress(reader.remaining_bytes()).await;
+            }
             if self.source.is_some() && checked_at.elapsed() > BACKLOG_CHECK_INTERVAL {
                 checked_at = Instant::now();
                 if self.active_bytes().await?.values().sum::<u64>() > allowed_bytes {

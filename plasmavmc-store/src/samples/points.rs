@@ -55,6 +55,7 @@ pub fn restore_points() -> RestorePoints {
         merge_problems: [].into(),
         disk_copy: None,
         disk_move: None,
+        resync: None,
         live_restore: None,
         scrub_request: None,
         scrub_progress: [].into(),
