@@ -189,8 +189,8 @@ pub struct VmPolicyArgs {
     pub ha: Option<HaWord>,
     /// Number of disk replicas. With 2, every flushed write is replicated to a second host, which
     /// takes over after a host failure (default for new VMs: 2 if the cluster has enough hosts and
-    /// capacity)
-    #[arg(long, value_name = "N", value_parser = integer_parser(1..=2, 2))]
+    /// capacity). With 3, the VM stays protected while one host is down
+    #[arg(long, value_name = "N", value_parser = integer_parser(1..=3, 2))]
     pub replicas: Option<u32>,
     /// Priority from 0 to 255: higher is first in start, failover and drain, last in stop (default for new VMs: 100)
     #[arg(long, value_name = "N", value_parser = integer_parser(0..=255, 200))]

@@ -111,6 +111,21 @@ impl<'a> ReplicaSet<'a> {
         self.spec().map_or(MIN_REPLICAS, |spec| spec.replicas as usize)
     }
 
+    /// Says so if the VM is protected, but by fewer replicas than desired.
+    pub fn missing_redundancy(&self) -> Option<String> {
+        let in_sync = self
+            .replicas
+            .value
+            .replicas
+            .keys()
+            .filter(|host| self.is_in_sync(**host))
+            .count();
+        let desired = self.desired_count();
+        (MIN_REPLICAS..desired)
+            .contains(&in_sync)
+            .then(|| format!("only {in_sync} of {desired} replicas are in sync"))
+    }
+
     pub fn replica(&self, host: HostId) -> Option<&'a Replica> {
         self.replicas.value.replicas.get(&host)
     }

@@ -35,7 +35,11 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
                 join_with_and(&damaged)
             );
         }
-        return format!("protected: in sync on {}", join_with_and(&in_sync));
+        let degraded = set
+            .missing_redundancy()
+            .map(|text| format!("; {text}"))
+            .unwrap_or_default();
+        return format!("protected: in sync on {}{degraded}", join_with_and(&in_sync));
     }
     let first = if let [only] = in_sync.as_slice() {
         format!("not protected: only {only} is in sync")

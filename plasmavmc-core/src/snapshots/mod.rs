@@ -447,6 +447,12 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
                 format!("the live restore of VM {name} is stalled, and its guest may be waiting: {why}"),
             );
         }
+        if let Some(text) = ReplicaSet::for_vm(view, vm).and_then(|set| set.missing_redundancy()) {
+            add(
+                format!("redundancy {vm}"),
+                format!("VM {name}: {text}. Each needs an online host with its pools"),
+            );
+        }
         if let Some(why) = points.disk_move.as_ref().and_then(|record| record.problem.as_ref()) {
             add(
                 format!("move {vm}"),

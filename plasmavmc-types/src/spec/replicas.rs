@@ -3,7 +3,7 @@
 use super::{DiskCache, VmSpecFields};
 use crate::invalid::Validator;
 
-pub(super) const MAX_REPLICAS: u32 = 2;
+pub(super) const MAX_REPLICAS: u32 = 3;
 
 pub(super) fn one() -> u32 {
     1

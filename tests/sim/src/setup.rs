@@ -59,6 +59,7 @@ pub struct VmSetup {
     pub name: String,
     pub memory_mb: u64,
     pub disks: DiskSetup,
+    pub has_third_replica: bool,
     pub ha: HaPolicy,
     pub priority: u8,
     pub restart: RestartPolicy,
@@ -77,6 +78,7 @@ impl VmSetup {
         Self {
             name: name.to_owned(),
             memory_mb: 1024,
+            has_third_replica: false,
             disks: DiskSetup::None,
             ha: HaPolicy::Auto,
             priority: 100,
@@ -107,7 +109,11 @@ impl VmSetup {
                 .disks
                 .push(Disk::new(ShortName::new("root").ok()?, location, 1024));
         }
-        fields.replicas = if self.disks == DiskSetup::Replicated { 2 } else { 1 };
+        fields.replicas = if self.disks == DiskSetup::Replicated {
+            2 + u32::from(self.has_third_replica)
+        } else {
+            1
+        };
         fields.ha = self.ha;
         fields.priority = self.priority;
         fields.restart = self.restart;

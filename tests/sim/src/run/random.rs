@@ -105,6 +105,9 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     }
     let mut events = Vec::new();
     for (index, vm) in setup.vms.iter_mut().enumerate() {
+        vm.has_third_replica = broken.is_none()
+            && seed.is_multiple_of(11)
+            && setup.hosts.iter().filter(|host| host.voter && !host.witness).count() >= 3;
         vm.created_ms = rng.in_range((1500, 6000));
         events.push((vm.created_ms, ExternalEvent::Create(index as u64 + 1)));
     }

@@ -148,6 +148,44 @@ mod slow {
     }
 
     #[test]
+    fn three_replicas_survive_the_loss_of_two_hosts() {
+        let cluster = NamespaceCluster::build_with_volatile_pools(5).unwrap();
+        cluster
+            .run(async || {
+                cluster.form().await?;
+                let mut request = with_disk("db", "default")?;
+                request.replicas = 3;
+                request.set_ha(HaPolicy::Auto);
+                request.affinity.get_or_insert_default().hosts = ["h1", "h2", "h3"].map(String::from).into();
+                cluster.client(0)?.create_running(request).await?;
+                let whole = "soon says 'protected: in sync on h. and h. and h.$' plasmavmc vm get db";
+                script(
+                    &cluster,
+                    4,
+                    &format!("on h1; {whole}; put db one; plasmavmc vm snapshot create db s; put db two"),
+                )
+                .await?;
+                cluster.lab()[0].power_cut()?;
+                script(
+                    &cluster,
+                    4,
+                    "on 'h[23]'; has db two; soon says 'only 2 of 3' plasmavmc vm get db; put db three",
+                )
+                .await?;
+                cluster.boot_host(0)?;
+                script(&cluster, 4, &format!("{whole}; put db four")).await?;
+                (1..3).try_for_each(|host| cluster.lab()[host].power_cut())?;
+                script(
+                    &cluster,
+                    4,
+                    "on h1; has db four; plasmavmc vm snapshot revert db s; has db one",
+                )
+                .await
+            })
+            .unwrap();
+    }
+
+    #[test]
     fn an_interrupted_resync_continues_and_leaves_the_old_data_usable() {
         with_a_witness(async |cluster, _| {
             let partial = "until ls ${POOLS[2]} | grep -qE 'part-.{16}0*[1-9a-f].{6}$'; do sleep 0.2; done";
@@ -155,7 +193,12 @@ mod slow {
                 io 1 'write -P 1 0 1M'; plasmavmc vm snapshot create db old
                 io 1 'write -P 2 0 48M'; tc qdisc add dev eth0 root tbf rate 24mbit burst 32k latency 50ms
                 plasmavmc vm update db --replicas 2";
-            script(cluster, 0, &format!("{prepare}; {partial}")).await?;
+            script(
+                cluster,
+                0,
+                &format!("{prepare}; {partial}; soon says 'MiB sent' plasmavmc vm get db"),
+            )
+            .await?;
             cluster.lab()[1].power_cut()?;
             script(cluster, 0, "cat /sys/class/net/eth0/statistics/tx_bytes >sent").await?;
             cluster.boot_host(1)?;
