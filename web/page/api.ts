@@ -14,6 +14,7 @@ import { NetworkService } from './gen/network_pb';
 import { OperationService } from './gen/operation_pb';
 import { UserService } from './gen/user_pb';
 import { VmService } from './gen/vm_pb';
+import { VolumeService } from './gen/volume_pb';
 
 /** One half of the login's secret is stored under this name. The other one is in a cookie. */
 export const KEY = 'key';
@@ -55,6 +56,7 @@ export const api = {
   snapshots: createClient(SnapshotService, transport),
   users: createClient(UserService, transport),
   vms: createClient(VmService, transport),
+  volumes: createClient(VolumeService, transport),
 };
 
 /** What went wrong, as a sentence. */

@@ -321,6 +321,11 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
     await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
   }
   await audit(page);
+  await page.presses('Clone one');
+  await page.fills({ Name: 'files' });
+  await page.locator('dialog').getByRole('button', { name: 'Clone' }).click();
+  await page.sees('already exists');
+  await page.presses('Cancel');
   await page.presses('Revert to one');
   await page.sees('Later snapshots are kept.');
   await page.presses('Revert');
@@ -340,6 +345,10 @@ step('a snapshot is taken, reverted to and deleted, and a backup is made', async
   await page.presses('Back up now');
   await page.row('manual').getByText('consistent (VM stopped)').waitFor();
   await audit(page);
+  await page.getByRole('button', { name: /^Get files/ }).click();
+  await page.presses('disk0');
+  await page.sees('NTFS can be read');
+  await page.presses('Close');
   await page.getByRole('button', { name: /^Restore [0-9a-f]{8}$/ }).click();
   await page.sees('and all snapshots of the VM');
   await page.presses('Restore');

@@ -5,8 +5,9 @@ import { hostState, some } from '../../format';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
 import { FormDialog, confirm, open } from '../../parts/dialog';
-import { Check, Field, useForm } from '../../parts/form';
+import { Check, Field, Mistakes, useForm } from '../../parts/form';
 import { useLoaded } from '../../parts/load';
+import { wrongName } from './fields';
 
 const namesOf = (vms: Vm[]) => some(vms.map(({ name }) => name));
 
@@ -17,12 +18,15 @@ function each(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
 export function VmActions({ vms }: { vms: Vm[] }) {
   const inState = (...states: Vm_State[]) => vms.filter((vm) => states.includes(vm.state) && !vm.deleting);
   const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
+  const single = vms.length === 1 ? inState(RUNNING, PAUSED, STOPPED) : [];
   const actions: [label: string, vms: Vm[], act: (vms: Vm[]) => unknown][] = [
     ['Start', inState(STOPPED, FAILED), (vms) => each(vms, 'start', (id) => api.vms.startVm({ id }))],
     ['Resume', inState(PAUSED), (vms) => each(vms, 'resume', (id) => api.vms.resumeVm({ id }))],
     ['Shut down', inState(RUNNING), (vms) => each(vms, 'shut down', (id) => api.vms.stopVm({ id }))],
     ['Reboot', inState(RUNNING), (vms) => each(vms, 'reboot', (id) => api.vms.rebootVm({ id }))],
-    ['Migrate…', hosts.value.length > 1 ? inState(RUNNING, STOPPED) : [], (vms) => open(<Migrate vms={vms} />)],
+    ['Migrate…', hosts.value.length > 1 ? inState(RUNNING, PAUSED, STOPPED) : [], (vms) => open(<Migrate vms={vms} />)],
+    ['Clone…', single, ([vm]) => vm && open(<Clone vm={vm} />)],
+    ['Move disks…', single.filter((vm) => poolsOf(vm).length > 1), ([vm]) => vm && open(<MoveDisks vm={vm} />)],
     ['Power off…', vms.filter((vm) => vm.state !== STOPPED && !vm.deleting), powerOff],
     ['Delete…', vms.filter((vm) => !vm.deleting), (vms) => open(<Delete vms={vms} />)],
   ];
@@ -44,6 +48,48 @@ function powerOff(vms: Vm[]) {
   const consequence = 'This is like pulling the plug: data that the guest has not written to disk is lost.';
   confirm(`Power off ${namesOf(vms)}?`, consequence, 'Power off', () =>
     each(vms, 'power off', (id) => api.vms.stopVm({ id, force: true })),
+  );
+}
+
+export function Clone({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
+  const form = useForm({ name: '', start: 'on' });
+  function send({ name, start }: typeof form.values) {
+    Mistakes.check({ name: wrongName(name) });
+    return api.vms.cloneVm({ id: vm.id, name, snapshot, poweredOff: !start });
+  }
+  return (
+    <FormDialog
+      title={`Clone ${snapshot ? `snapshot ${snapshot} of ` : ''}${vm.name}`}
+      form={form}
+      action="Clone"
+      send={send}
+    >
+      <p>The clone gets a copy of the disks and its own network addresses. A running VM keeps running.</p>
+      <Field label="Name" {...form.field('name')} />
+      <Check label="Start the clone" {...form.field('start')} />
+    </FormDialog>
+  );
+}
+
+const poolsOf = (vm: Vm) => hosts.value.find(({ name }) => name === vm.host)?.pools ?? [];
+
+function MoveDisks({ vm }: { vm: Vm }) {
+  const form = useForm({ pool: '', disk: '' });
+  const options = (empty: string, names: string[]) => ['', ...names].map((name) => [name, name || empty] as const);
+  function send({ pool, disk }: typeof form.values) {
+    Mistakes.check({ pool: pool ? '' : 'Choose a pool.' });
+    return api.volumes.moveVmDisks({ id: vm.id, pool, disks: disk ? [disk] : [] });
+  }
+  return (
+    <FormDialog title={`Move the disks of ${vm.name}`} form={form} action="Move" send={send}>
+      <p>The VM keeps running. A replicated VM is not protected until its new replica is in sync.</p>
+      <Field
+        label="Disk"
+        options={options('all', vm.spec?.disks.map(({ name }) => name) ?? [])}
+        {...form.field('disk')}
+      />
+      <Field label="Destination pool" options={options('choose…', poolsOf(vm))} {...form.field('pool')} />
+    </FormDialog>
   );
 }
 

@@ -11,6 +11,7 @@ import { Waiting, useLoaded } from '../../parts/load';
 import { Facts, State, Table } from '../../parts/show';
 import { go } from '../../route';
 import { isAdmin, isOperator, me } from '../../session';
+import { BackupFiles } from './backup-files';
 import { wrongName } from './fields';
 
 /** The server has to open the repository for each list. */
@@ -122,7 +123,10 @@ function List({ vm, backups }: { vm: Vm; backups?: VmBackup[] }) {
               >
                 Restore as a new VM…
               </button>{' '}
-              <button aria-label={`Get files from ${shortId(backup)}`} onClick={() => boot(backup)}>
+              <button
+                aria-label={`Get files from ${shortId(backup)}`}
+                onClick={() => open(<BackupFiles backup={backup} boot={() => boot(backup)} />)}
+              >
                 Get files…
               </button>
             </>

@@ -9,6 +9,7 @@ import { Field, Mistakes, useForm } from '../../parts/form';
 import { Waiting, useLoaded } from '../../parts/load';
 import { State, Table } from '../../parts/show';
 import { isOperator } from '../../session';
+import { Clone } from './actions';
 import { wrongName } from './fields';
 
 export function Snapshots({ vm }: { vm: Vm }) {
@@ -49,6 +50,14 @@ export function Snapshots({ vm }: { vm: Vm }) {
                 <button aria-label={`Revert to ${snapshot.name}`} onClick={() => revert(vm, snapshot)}>
                   Revert…
                 </button>{' '}
+                {snapshot.name !== 'undo' && (
+                  <button
+                    aria-label={`Clone ${snapshot.name}`}
+                    onClick={() => open(<Clone vm={vm} snapshot={snapshot.name} />)}
+                  >
+                    Clone…
+                  </button>
+                )}{' '}
                 <button aria-label={`Delete ${snapshot.name}`} onClick={() => remove(snapshot.name)}>
                   Delete…
                 </button>
