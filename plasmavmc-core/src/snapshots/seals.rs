@@ -154,7 +154,7 @@ pub fn pin_for_resync(set: &ReplicaSet<'_>, host: HostId, needed: &[OperationId]
     after.checkpoints.insert(host, pinned);
     let write = (after != before).then(|| edit_restore_points(view, set.vm, |points| *points = after))??;
     // The end of a job and the removal of a target release seals, too.
-    let jobs = disk_jobs(view, set.vm).map(|(job, _)| Key::Operation(job.id));
+    let jobs = disk_jobs(view, set.vm).map(|(job, _)| Key::for_operation(job));
     let keys = jobs.chain(before.backups.into_keys().map(Key::BackupTarget));
     Some(keys.fold(write, |write, key| write.expect(key.clone(), view.revision_of(&key))))
 }

@@ -186,6 +186,18 @@ mod slow {
     }
 
     #[test]
+    fn a_replica_syncs_during_a_backup() {
+        with_a_witness(async |cluster, _| {
+            let steps =
+                "create --disk pool=default,size=16M; plasmavmc vm start db; plasmavmc backup target add nas $LAB/nas
+                # The backup waits for this file.
+                mkfifo nas/pipe; mv nas/pipe nas/config; plasmavmc backup create db --no-wait
+                plasmavmc vm update db --replicas 2; protected; says 'backup +db +running' plasmavmc op list";
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn an_interrupted_resync_continues_and_leaves_the_old_data_usable() {
         with_a_witness(async |cluster, _| {
             let partial = "until ls ${POOLS[2]} | grep -qE 'part-.{16}0*[1-9a-f].{6}$'; do sleep 0.2; done";
