@@ -72,6 +72,19 @@ pub fn outcome(view: &ClusterView, vm: VmId, job: OperationId) -> Option<Result<
     if hosts().any(|host| set.scrub_report(host).is_some_and(|report| report.has_failed())) {
         return failed("DISKS_FAIL", text);
     }
+    let is_skipped = |host| set.scrub_report(host).is_none_or(|report| report.job != Some(job));
+    if set
+        .replicas
+        .value
+        .replicas
+        .iter()
+        .any(|(host, replica)| !replica.is_surplus && is_skipped(*host))
+    {
+        return failed(
+            "SCRUB_INCOMPLETE",
+            format!("{text}. Scrub the VM again when all replicas are in sync"),
+        );
+    }
     Some(Ok(text))
 }
 

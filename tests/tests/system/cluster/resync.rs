@@ -169,7 +169,7 @@ mod slow {
                 script(
                     &cluster,
                     4,
-                    "on 'h[23]'; has db two; soon says 'only 2 of 3' plasmavmc vm get db; put db three",
+                    "on 'h[23]'; has db two; soon says 'only 2 of 3' plasmavmc vm get db; refuses 'h1: skipped' plasmavmc vm scrub db; put db three",
                 )
                 .await?;
                 cluster.boot_host(0)?;
