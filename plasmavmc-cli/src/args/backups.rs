@@ -220,7 +220,8 @@ pub struct RestoreArgs {
     /// Start the VM if the restore creates one
     #[arg(long)]
     pub start: bool,
-    /// Run the VM from the backup at once, and copy its disks in the background (implies --start).
+    /// Run the VM from the backup at once, and copy its disks in the background (implies --start;
+    /// an existing VM that is stopped stays stopped).
     /// Until `vm get` no longer shows the restore, the guest waits whenever the target is unreachable
     #[arg(long)]
     pub live: bool,

@@ -66,7 +66,8 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
     });
     let is_alone = replicas.len() < set.desired_count();
     let alone = is_alone.then(|| {
-        "no other host has a replica: this requires an online host with the VM's pools and networks".to_owned()
+        "waiting for a host for another replica: this requires an online host with the VM's pools and networks"
+            .to_owned()
     });
     let all: Vec<String> = [first].into_iter().chain(others).chain(alone).collect();
     all.join("; ")
