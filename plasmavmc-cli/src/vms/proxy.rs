@@ -30,6 +30,8 @@ const MAX_QUEUED_CHUNKS: usize = 4;
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Short, because the server itself retries for several seconds before it responds.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
+/// The guest agent may respond before sshd listens.
+const SERVICE_START_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// An open connection.
@@ -66,13 +68,19 @@ async fn print_wait_notice(context: &Context, args: &ProxyArgs) {
 /// While the guest may still be booting, a refusal is not final.
 async fn connect_with_retry(context: &Context, args: &ProxyArgs) -> Result<GuestTunnel, Failure> {
     let started = Instant::now();
+    let mut booting = None;
     loop {
         let failure = match open_tunnel(&context.client, &args.vm, Target::Port(args.port.into())).await {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
         let is_transient = matches!(failure.exit_kind(), ExitKind::Refused | ExitKind::TimedOut);
-        let Some(limit) = boot_timeout(context, &args.vm).await.filter(|_| is_transient) else {
+        booting = boot_timeout(context, &args.vm)
+            .await
+            .map(|limit| (limit, Instant::now()))
+            .or(booting);
+        let Some((limit, _)) = booting.filter(|(_, seen_at)| is_transient && seen_at.elapsed() < SERVICE_START_TIMEOUT)
+        else {
             return Err(failure);
         };
         if started.elapsed() >= limit {
