@@ -114,7 +114,10 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
             fields.generation = placed.generation().get();
         }
         fields.process = machine.process.or(fields.process);
-        fields.qemu = machine.qemu.clone();
+        // Until a guest has arrived, this says whether it was paused at the source.
+        if fields.state != ObservedState::Migrating {
+            fields.qemu = machine.qemu.clone();
+        }
         fields.agent = machine.agent;
         fields.guest.clone_from(&machine.guest);
         fields.ready_since_ms = ready_since;
