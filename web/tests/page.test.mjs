@@ -466,6 +466,8 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
   await page.presses('Activate');
   await page.sees('online');
   if ((await json('vm get web')).host !== 'h1') await cli('vm migrate web h1');
+  // The page may still show the state from before the migration.
+  await until('the resync', async () => /^replicas +protected/m.test(await cli('vm get web')));
   await page.follows('Overview');
   await page.sees('All 2 VMs running. The cluster tolerates a host failure.');
 
