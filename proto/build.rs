@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const PROTO_FILES: [&str; 17] = [
+const PROTO_FILES: [&str; 18] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -14,6 +14,7 @@ const PROTO_FILES: [&str; 17] = [
     "plasmavmc/network.proto",
     "plasmavmc/image.proto",
     "plasmavmc/volume.proto",
+    "plasmavmc/pool.proto",
     "plasmavmc/cluster.proto",
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",

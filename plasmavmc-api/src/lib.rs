@@ -44,6 +44,7 @@ pub mod networks;
 pub mod one_line;
 pub mod operations;
 pub mod permits;
+mod pools;
 mod power;
 pub mod requests;
 pub mod show;

@@ -1,20 +1,20 @@
-//! `plasmavmc host` and `plasmavmc pool`.
+//! `plasmavmc host`.
 
 use std::time::{Duration, Instant};
 
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
     ActivateHostRequest, DrainHostRequest, GetHostRequest, GetHostTelemetryRequest, Host, ListHostsRequest,
-    ListVmsRequest, Pool, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
+    ListVmsRequest, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
 };
 use tokio::time::{sleep, timeout};
 
-use crate::args::{HostCommand, PoolCommand, ShutdownVmPolicy};
+use crate::args::{HostCommand, ShutdownVmPolicy};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::migration::POLL_INTERVAL;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
-use crate::show::{host_loss_table, host_text, hosts_table, millis, pools_table, print_warning, usage_text};
+use crate::show::{host_loss_table, host_text, hosts_table, millis, print_warning, usage_text};
 use crate::vms::snapshots;
 use crate::{migration, power};
 
@@ -96,14 +96,6 @@ pub async fn simulate_host_failure(context: &Context, host: String) -> Result<()
         print_warning(&loss.warning);
     }
     context.print_table(&loss.vms, host_loss_table)
-}
-
-pub async fn run_pools(context: &Context, command: PoolCommand) -> Result<(), Failure> {
-    let PoolCommand::List { stale } = command;
-    let hosts = context.call("list pools", ListHostsRequest { stale }).await?.hosts;
-    let mut pools: Vec<Pool> = hosts.into_iter().flat_map(|host| host.pool_places).collect();
-    pools.sort_by(|a, b| (&a.name, &a.host).cmp(&(&b.name, &b.host)));
-    context.print_table(&pools, pools_table)
 }
 
 /// Waits until the host is empty, if its VMs migrate. Fails if one stays.

@@ -45,6 +45,7 @@ mod operations;
 mod parse;
 mod password;
 mod patch;
+mod pools;
 mod power;
 mod private_file;
 mod progress;

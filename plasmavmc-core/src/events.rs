@@ -60,6 +60,8 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Session(host, before, after) => session_event(view, *host, before, after?),
         Changed::Operation(id, before, after) | Changed::Job(id, before, after) => operation_event(*id, before, after?),
         Changed::Network(name, before, after) => network_event(name, before, after),
+        Changed::Pool(name, _, Some(_)) => Some(Event::new("pool.created", format!("pool {name} was added"))),
+        Changed::Pool(name, _, None) => Some(Event::new("pool.deleted", format!("pool {name} was removed"))),
         Changed::Image(name, before, after) => image_event(name, before, after),
         // Decisions are visible in the changes that they make, except the decision to wait.
         Changed::Decision(_, _, after) => decision_event(view, after?),

@@ -11,7 +11,7 @@
 //!   reconcile     what a host does
 //!   session       the heartbeats and the lease of a host
 //!
-//!   vms, failover, replicas, migration, snapshots, backups, images, networks, environments, access, operations
+//!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access, operations
 //!                 the rules of each feature
 //!   events, alerts, explain, audit
 //!                 what users are told
@@ -41,6 +41,7 @@ pub mod operations;
 pub mod pacing;
 pub mod placement;
 pub mod plan;
+pub mod pools;
 pub mod problem;
 pub mod reconcile;
 pub mod replicas;

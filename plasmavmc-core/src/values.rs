@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU32;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    HostId, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId, UserName, VmId,
+    HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId, UserName, VmId,
     VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
@@ -150,6 +151,17 @@ pub struct JoinTokenRecord {
     pub secret_sha256: [u8; 32],
     pub expires_at_ms: u64,
     pub uses_left: u32,
+}
+
+/// A storage pool that was added through the API: see [`crate::pools`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PoolRecord {
+    /// `None`: in the data directory of each host.
+    pub directory: Option<PathBuf>,
+    pub is_shared: bool,
+    /// Empty: all.
+    pub hosts: BTreeSet<HostName>,
 }
 
 /// A remote user of the API. Only a hash of the secret is stored.

@@ -10,13 +10,13 @@ use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, DiskMove, DiskMovePhase,
     Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName,
     InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation,
-    OperationId, Placement, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId,
+    OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId,
     UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
 use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, RequestRecord, SingletonId,
+    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, PoolRecord, RequestRecord, SingletonId,
     User,
 };
 
@@ -163,6 +163,7 @@ pub struct ClusterView {
     pub vms: BTreeMap<VmId, VmView>,
     pub hosts: BTreeMap<HostId, HostView>,
     pub pool_stamps: BTreeMap<HostId, Stored<PoolStamps>>,
+    pub pools: BTreeMap<PoolName, Stored<PoolRecord>>,
     pub networks: BTreeMap<ShortName, Stored<Network>>,
     pub addresses: BTreeMap<NetworkAddress, Stored<VmId>>,
     pub exposed_ports: BTreeMap<NonZeroU16, Stored<VmId>>,

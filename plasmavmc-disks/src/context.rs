@@ -88,7 +88,9 @@ impl DiskContext {
         spec: &VmSpec,
         made: &BTreeSet<Volume>,
     ) -> Result<VmResources, StorageError> {
-        let (pools, files, spec, made) = (Arc::clone(&self.pools), self.files.clone(), spec.clone(), made.clone());
+        let (pools, spec, made) = (Arc::clone(&self.pools), spec.clone(), made.clone());
+        let mut files = self.files.clone();
+        files.deny.extend(pools.locations().map(|(_, pool)| pool.directory));
         let restored = self
             .cache
             .read(|view| Some(snapshots::tag(view.vms.get(&vm)?.live_restore()?.job)));

@@ -93,7 +93,7 @@ impl FirmwareFiles {
     pub fn new(pools: &Pools, vm: VmId, names: impl IntoIterator<Item = PoolName>) -> Option<Self> {
         let pools = names
             .into_iter()
-            .filter_map(|name| Some(pools.directory(&name)?.to_owned()));
+            .filter_map(|name| pools.directory(&name));
         Some(Self {
             vm,
             pools: pools.collect(),

@@ -33,6 +33,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let keys = [Key::CONFIG, Key::Alerts(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
+        .chain(view.pools.keys().cloned().map(Key::Pool))
         .chain(view.images.keys().cloned().map(Key::Image))
         .chain(view.users.keys().cloned().map(Key::User))
         .chain(view.environments.keys().cloned().map(Key::Environment))
@@ -160,6 +161,10 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
             let record = new_vm_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
             (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
         }
+        Entry::Pool(name, pool) => match plasmavmc_core::pools::create(view, name, pool)? {
+            Some(write) => (write, format!("pool {name}")),
+            None => return Ok((None, None)),
+        },
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
         Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),

@@ -116,6 +116,36 @@ pub enum PoolCommand {
         #[arg(long)]
         stale: bool,
     },
+    /// Add a pool on all hosts, or on some
+    ///
+    /// The hosts offer it within seconds, without a restart. Mount its file system first. A host
+    /// that cannot use the directory says why, and keeps trying.
+    #[command(
+        visible_alias = "create",
+        after_help = "Examples:\n  plasmavmc pool add fast --path /mnt/ssd/vms\n  plasmavmc pool add nas --path /mnt/nas/vms --shared\n  plasmavmc pool add bulk --path /mnt/hdd/vms --host h1 --host h2"
+    )]
+    Add {
+        /// Pool name, such as fast
+        name: String,
+        /// Empty directory on each host, created if its parent exists [default: pools/NAME in the
+        /// server's data directory]
+        #[arg(long, value_name = "DIR")]
+        path: Option<String>,
+        /// All hosts mount the same file system there, such as an NFS export
+        #[arg(long, requires = "path")]
+        shared: bool,
+        /// Only on this host (repeatable) [default: all hosts, also future ones]
+        #[arg(long, value_name = "NAME")]
+        host: Vec<String>,
+    },
+    /// Remove a pool that holds no volumes; its directories are kept
+    #[command(visible_aliases = ["rm", "delete"], after_help = "Example:\n  plasmavmc pool remove fast")]
+    Remove {
+        name: String,
+        /// Also if one of its hosts is offline or cannot read it, so that volumes may be left in it
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -173,7 +173,7 @@ pub enum Command {
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import file appliance.ova"
     )]
     Import(ImportCommand),
-    /// Show storage pools
+    /// Manage storage pools
     #[command(subcommand, after_help = "Example:\n  plasmavmc pool list")]
     Pool(PoolCommand),
     /// Manage networks

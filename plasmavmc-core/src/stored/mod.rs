@@ -12,7 +12,7 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     BackupPlan, BackupTarget, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName,
-    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolStamps, ReplicaRecord, RequestId,
+    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId,
     RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
@@ -26,7 +26,7 @@ use table::{place, stored};
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
-    LoginKind, LoginOwner, MailConfig, PlacementMode, QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId,
+    LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId,
     StoreFormat, User, UserScope,
 };
 
@@ -80,6 +80,7 @@ stored! {
     Alerts(SingletonId) = Alerts, "/alerts/", "", in alerts;
     BackupTarget(ShortName) = BackupTarget, "/backup-targets/", "", in backup_targets;
     BackupPlan(ShortName) = BackupPlan, "/backup-plans/", "", in backup_plans;
+    Pool(PoolName) = PoolRecord, "/pools/", "", in pools;
 }
 
 impl Key {
@@ -110,6 +111,7 @@ impl Key {
             | Self::Snapshots(_)
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
+            | Self::Pool(_)
             | Self::Environment(_) => true,
             Self::Session(_)
             | Self::Heartbeat(_)

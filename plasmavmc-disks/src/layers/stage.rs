@@ -41,14 +41,14 @@ pub struct StagedDisks {
 impl DiskManager {
     /// The directories of the pools in which a VM has disks, first that of its first disk.
     fn pool_directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
-        let directory = |disk: &Disk| Some(self.context.pools().directory(&disk.own_volume()?.pool)?.to_owned());
+        let directory = |disk: &Disk| self.context.pools().directory(&disk.own_volume()?.pool);
         spec.disks.iter().filter_map(directory).collect()
     }
 
     /// Fails if one of these pools would be nearly full with so many more bytes.
     pub(crate) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
         let locations = self.context.pools().locations();
-        for (pool, place) in locations.filter(|(pool, _)| pools.contains(*pool)) {
+        for (pool, place) in locations.filter(|(pool, _)| pools.contains(pool)) {
             let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
             if let Some(why) = space.and_then(|space| disk_space::check_replica_space(space, more_bytes)) {
                 return Err(DisksError::NoSpace(pool.clone(), why));

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 /// No volume has such a name, because it begins with a dot.
-const METADATA_DIR: &str = ".plasmavmc";
+pub const METADATA_DIR: &str = ".plasmavmc";
 const POOL_ID_FILE: &str = "pool.json";
 const MAX_FILE_BYTES: u64 = 4096;
 
@@ -91,6 +91,14 @@ impl ExpectedPoolIds {
         }
         fs::create_dir_all(&self.directory)?;
         replace_synced(&self.path(pool), id.to_string().as_bytes())
+    }
+
+    /// Forgets a pool that was removed, so that its name can be used for another directory.
+    pub fn forget(&self, pool: &PoolName) -> io::Result<()> {
+        match fs::remove_file(self.path(pool)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     /// Checks that the directory of a pool is the expected one, and returns its id. A pool that was never used may have

@@ -13,6 +13,7 @@ pub mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
@@ -20,6 +21,7 @@ use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
+use tokio::sync::watch;
 
 use crate::pools::identity::{ExpectedPoolIds, PoolError, io_error};
 use crate::pools::storage::StorageLocation;
@@ -32,10 +34,12 @@ pub struct LocalPool {
     pub is_shared: bool,
 }
 
-/// The pools of this host.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub type PoolMap = BTreeMap<PoolName, LocalPool>;
+
+/// The pools of this host. They change when the cluster adds or removes one.
+#[derive(Debug, Clone, Default)]
 pub struct Pools {
-    pools: BTreeMap<PoolName, LocalPool>,
+    pools: watch::Sender<Arc<PoolMap>>,
     expected_ids: ExpectedPoolIds,
 }
 
@@ -62,16 +66,30 @@ impl AvailablePools {
 }
 
 impl Pools {
-    pub fn new(pools: BTreeMap<PoolName, LocalPool>, state: &Path) -> Self {
-        let expected_ids = ExpectedPoolIds::new(state);
-        Self { pools, expected_ids }
+    pub fn new(pools: PoolMap, state: &Path) -> Self {
+        Self {
+            pools: watch::Sender::new(Arc::new(pools)),
+            expected_ids: ExpectedPoolIds::new(state),
+        }
+    }
+
+    fn current(&self) -> Arc<PoolMap> {
+        Arc::clone(&self.pools.borrow())
+    }
+
+    pub fn replace(&self, pools: PoolMap) {
+        self.pools.send_replace(Arc::new(pools));
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Arc<PoolMap>> {
+        self.pools.subscribe()
     }
 
     /// Checks which pools are available, given the pools in which other hosts were seen, and the IDs that they report
     /// for their shared pools. May block on unresponsive storage.
     pub fn scan_available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
         let mut present = AvailablePools::default();
-        for (name, pool) in &self.pools {
+        for (name, pool) in self.current().iter() {
             if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared)
                 && let Err(error) = self.expected_ids.record(name, *id)
             {
@@ -96,15 +114,15 @@ impl Pools {
         present
     }
 
-    fn find(&self, pool: &PoolName) -> Result<&LocalPool, PoolError> {
+    fn find(&self, pool: &PoolName) -> Result<LocalPool, PoolError> {
         let unknown = || PoolError::Unknown { pool: pool.clone() };
-        self.pools.get(pool).ok_or_else(unknown)
+        self.current().get(pool).cloned().ok_or_else(unknown)
     }
 
     /// The directory of a pool that is mounted. May hang with its storage.
-    pub fn mounted_dir(&self, pool: &PoolName) -> Result<&Path, PoolError> {
-        let directory = self.find(pool)?.directory.as_path();
-        self.expected_ids.verify_pool(pool, directory)?;
+    pub fn mounted_dir(&self, pool: &PoolName) -> Result<PathBuf, PoolError> {
+        let directory = self.find(pool)?.directory;
+        self.expected_ids.verify_pool(pool, &directory)?;
         Ok(directory)
     }
 
@@ -166,41 +184,44 @@ impl Pools {
     /// Removes everything that a deleted VM left in any pool: partial disks from crashes, and volumes that it had
     /// earlier.
     pub fn remove_vm_files(&self, vm: VmId) {
-        for (name, pool) in &self.pools {
+        for (name, pool) in self.current().iter() {
             if let Err(error) = remove_vm_files_in(&pool.directory, vm) {
                 tracing::debug!(pool = %name, %vm, %error, "skipping the pool in the cleanup of a deleted VM");
             }
         }
     }
 
-    pub fn directory(&self, pool: &PoolName) -> Option<&Path> {
-        self.pools.get(pool).map(|pool| pool.directory.as_path())
+    pub fn directory(&self, pool: &PoolName) -> Option<PathBuf> {
+        Some(self.current().get(pool)?.directory.clone())
     }
 
     /// The pool in whose directory a file is.
-    pub fn pool_of_file(&self, file: &Path) -> Option<&PoolName> {
+    pub fn pool_of_file(&self, file: &Path) -> Option<PoolName> {
         let directory = file.parent()?;
-        self.pools.keys().find(|pool| self.directory(pool) == Some(directory))
+        Some(self.locations().find(|(_, place)| place.directory == directory)?.0)
     }
 
     /// The directory of a pool, with its name for messages.
     pub fn location(&self, pool: &PoolName) -> Option<StorageLocation> {
-        let (directory, name) = (self.directory(pool)?.to_owned(), format!("pool {pool}"));
-        Some(StorageLocation { directory, name })
+        Some(StorageLocation::of_pool(pool, self.directory(pool)?))
+    }
+
+    fn all(&self) -> impl Iterator<Item = (PoolName, LocalPool)> + use<> {
+        Arc::unwrap_or_clone(self.current()).into_iter()
     }
 
     /// All pools, with their directories.
-    pub fn locations(&self) -> impl Iterator<Item = (&PoolName, StorageLocation)> {
-        self.pools
-            .keys()
-            .filter_map(move |name| Some((name, self.location(name)?)))
+    pub fn locations(&self) -> impl Iterator<Item = (PoolName, StorageLocation)> + use<> {
+        self.all()
+            .map(|(name, pool)| (name.clone(), StorageLocation::of_pool(&name, pool.directory)))
     }
 
     /// Each pool separately, with its directory.
     pub fn split_by_pool(&self) -> impl Iterator<Item = (StorageLocation, Self)> {
-        self.locations().zip(self.pools.values()).map(|((name, place), pool)| {
+        self.all().map(|(name, pool)| {
+            let place = StorageLocation::of_pool(&name, pool.directory.clone());
             let alone = Self {
-                pools: [(name.clone(), pool.clone())].into(),
+                pools: watch::Sender::new(Arc::new([(name, pool)].into())),
                 expected_ids: self.expected_ids.clone(),
             };
             (place, alone)
@@ -208,9 +229,13 @@ impl Pools {
     }
 
     /// Pools that are configured as shared, whether or not the probe has confirmed it.
-    pub fn shared(&self) -> impl Iterator<Item = (&PoolName, &Path)> {
-        let shared = self.pools.iter().filter(|(_, pool)| pool.is_shared);
-        shared.map(|(name, pool)| (name, pool.directory.as_path()))
+    pub fn shared(&self) -> impl Iterator<Item = (PoolName, PathBuf)> + use<> {
+        let shared = self.all().filter(|(_, pool)| pool.is_shared);
+        shared.map(|(name, pool)| (name, pool.directory))
+    }
+
+    pub fn is_shared(&self, pool: &PoolName) -> bool {
+        self.current().get(pool).is_some_and(|pool| pool.is_shared)
     }
 
     /// The directories of shared pools that hold disks to which the VM writes.
@@ -220,7 +245,7 @@ impl Pools {
             written.any(|disk| matches!(&disk.location, DiskLocation::Volume { pool, .. } if pool == name))
         };
         let below = self.shared().filter(|(name, _)| is_below(name));
-        below.map(|(_, directory)| directory.to_owned()).collect()
+        below.map(|(_, directory)| directory).collect()
     }
 
     /// Every volume that a VM names, with its path here; `made` are the volumes that were created for it. Volumes in
@@ -233,7 +258,7 @@ impl Pools {
             let DiskLocation::Volume { pool, volume } = location else {
                 return None;
             };
-            let directory = &self.pools.get(pool)?.directory;
+            let directory = self.directory(pool)?;
             let volume = Volume {
                 pool: pool.clone(),
                 volume: volume.clone(),
@@ -322,12 +347,10 @@ pub fn replica_meta_name(vm: VmId) -> String {
 pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBuf> {
     let own = spec.own_pools();
     let path = |pool: &PoolName| Some(pools.directory(pool)?.join(replica_meta_name(vm)));
-    let local = pools
-        .locations()
-        .map(|(pool, _)| pool)
-        .filter(|pool| pools.shared().all(|(shared, _)| shared != *pool));
+    let local = pools.locations().map(|(pool, _)| pool);
+    let local: Vec<PoolName> = local.filter(|pool| !pools.is_shared(pool)).collect();
     own.iter()
-        .chain(local)
+        .chain(&local)
         .filter_map(path)
         .find(|path| path.exists())
         .or_else(|| path(own.first()?))

@@ -73,6 +73,13 @@ enum StorageProbeOutcome {
     Unreachable,
 }
 
+impl StorageLocation {
+    pub fn of_pool(pool: &plasmavmc_types::PoolName, directory: PathBuf) -> Self {
+        let name = format!("pool {pool}");
+        Self { directory, name }
+    }
+}
+
 impl StorageProbe {
     fn is_unresponsive(&self) -> bool {
         match *self.outcome.borrow() {
@@ -195,7 +202,7 @@ impl StorageMonitor {
 /// The directories that hold the files of a VM on this host.
 pub fn vm_locations(spec: &VmSpec, pools: &Pools) -> Vec<StorageLocation> {
     let images = spec.disk_locations().filter_map(|location| match location {
-        DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?.to_owned(), format!("pool {pool}"))),
+        DiskLocation::Volume { pool, .. } => Some((pools.directory(pool)?, format!("pool {pool}"))),
         DiskLocation::File { path } => parent_location(path),
     });
     let boot = spec.direct_boot.iter();

@@ -70,7 +70,7 @@ impl ReplicaFiles {
             let pools = deps.context.pools();
             pools.check_mounted(&spec)?;
             let own = spec.own_pools();
-            if let Some((shared, _)) = pools.shared().find(|(pool, _)| own.contains(*pool)) {
+            if let Some((shared, _)) = pools.shared().find(|(pool, _)| own.contains(pool)) {
                 return Err(KeeperError::SamePool(shared.clone()));
             }
             let volumes = spec.own_volumes();
@@ -168,7 +168,7 @@ impl ReplicaFiles {
             let pools = files.deps.context.pools();
             let find = |volume: Volume| {
                 let path = pools.mounted_dir(&volume.pool).ok()?.join(volume.file_name(files.vm));
-                let is_local = pools.shared().all(|(shared, _)| *shared != volume.pool);
+                let is_local = !pools.is_shared(&volume.pool);
                 (is_local && path.exists()).then(|| (volume.to_string(), path))
             };
             Ok(volumes.into_iter().filter_map(find).collect())
@@ -449,6 +449,6 @@ pub(super) async fn stop_storage_daemons(
 }
 
 fn vm_of_file(deps: &KeeperDeps, path: &Path) -> Option<VmId> {
-    let pool = deps.context.pools().pool_of_file(path)?;
+    let pool = &deps.context.pools().pool_of_file(path)?;
     Volume::from_file_name(pool, path.file_name()?.to_str()?).map(|(_, vm)| vm)
 }

@@ -27,11 +27,18 @@ pub(super) const BLOCK_BYTES: u64 = 512;
 
 /// Publishes changes until `stop` is cancelled.
 pub async fn watch_pools(provisioner: Arc<Provisioner>, sender: watch::Sender<PoolSpaceMap>, stop: CancellationToken) {
-    let pools = provisioner.pools().locations();
-    let looks = pools.map(|(pool, location)| watch_pool(&provisioner, pool, location, &sender));
-    tokio::select! {
-        () = stop.cancelled() => {}
-        _ = join_all(looks) => {}
+    let mut changes = provisioner.pools().subscribe();
+    loop {
+        let pools: BTreeMap<_, _> = provisioner.pools().locations().collect();
+        sender.send_modify(|space| space.retain(|pool, _| pools.contains_key(pool)));
+        let watches = pools
+            .iter()
+            .map(|(pool, location)| watch_pool(&provisioner, pool, location.clone(), &sender));
+        tokio::select! {
+            () = stop.cancelled() => return,
+            Ok(()) = changes.changed() => {}
+            _ = join_all(watches), if !pools.is_empty() => return,
+        }
     }
 }
 

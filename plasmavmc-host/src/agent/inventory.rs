@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use super::cluster_pools::ClusterPools;
 use super::heartbeat::HeartbeatPayload;
 use super::limitations::Limitations;
 use super::prepare::Provisioner;
@@ -94,6 +95,7 @@ fn memory_mb(meminfo: &str) -> Option<u64> {
 #[derive(Debug)]
 pub struct InventoryCollector {
     provisioner: Arc<Provisioner>,
+    pools: ClusterPools,
     probes: SharedPoolProbes,
     files: ReferencedFiles,
     limitations: Limitations,
@@ -101,9 +103,10 @@ pub struct InventoryCollector {
 }
 
 impl InventoryCollector {
-    pub fn new(provisioner: Arc<Provisioner>, probes: SharedPoolProbes, usage: watch::Receiver<HostUsage>) -> Self {
+    pub fn new(provisioner: Arc<Provisioner>, pools: ClusterPools, probes: SharedPoolProbes, usage: watch::Receiver<HostUsage>) -> Self {
         Self {
             provisioner,
+            pools,
             probes,
             files: ReferencedFiles::new(),
             limitations: Limitations::default(),
@@ -143,7 +146,7 @@ impl InventoryCollector {
                 (&load.facts.bridges, &load.facts.uplink) == (&now.bridges, &now.uplink)
             };
             let has_changed = is_tick
-                && (self.probe_shared_pools().await | self.files.refresh(&self.provisioner.cache).await
+                && (self.refresh_pools().await | self.probe_shared_pools().await | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
             let has_changed = has_changed || network_warnings != before;
@@ -228,6 +231,14 @@ impl InventoryCollector {
         facts
     }
 
+    async fn refresh_pools(&mut self) -> bool {
+        let has_changed = self.pools.refresh(self.probes.host(), &self.provisioner).await;
+        if has_changed {
+            self.probes.follow(self.provisioner.pools());
+        }
+        has_changed
+    }
+
     async fn probe_shared_pools(&mut self) -> bool {
         let cache = &self.provisioner.cache;
         let read = |pool: &PoolName, me| cache.read(|view| probe::live_peers(view, pool, me));
@@ -238,6 +249,8 @@ impl InventoryCollector {
     async fn collect(&mut self, warnings: &[String]) -> HostInfo {
         let present = self.scan_pools().await;
         let mut all_warnings = present.warnings;
+        let problems = self.pools.problems.iter();
+        all_warnings.extend(problems.map(|(pool, why)| format!("pool {pool} is unavailable: {why}")));
         all_warnings.extend(self.probes.warnings());
         all_warnings.extend(self.provisioner.networks.warnings());
         all_warnings.extend(warnings.iter().cloned());
@@ -246,8 +259,9 @@ impl InventoryCollector {
         let is_present = |pool: &&PoolName| present.pools.contains(pool);
         let shared_by_all = self.probes.verified_pools().filter(is_present);
         let HostInfo { bridges, uplink, .. } = detect_links();
-        let config = &self.provisioner.config;
-        let absent = config.pools.keys().filter(|pool| !is_present(pool));
+        let known = self.pools.local_pools();
+        let known: BTreeSet<&PoolName> = known.keys().chain(self.pools.problems.keys()).collect();
+        let absent = known.into_iter().filter(|pool| !is_present(pool));
         let mut facts = HostInfo {
             absent_pools: absent.take(MAX_LIST_LEN).cloned().collect(),
             shared_pools: shared_by_all.take(MAX_LIST_LEN).cloned().collect(),

@@ -22,6 +22,7 @@
 //! Must never: write without a session, start a VM that it has not claimed, or end a QEMU because the server stops.
 
 mod claims;
+mod cluster_pools;
 mod console;
 mod disk_ownership;
 mod disk_space;
@@ -92,6 +93,7 @@ use plasmavmc_disks::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
 use pool_volumes::PoolVolumes;
 use prepare::{Provisioner, ProvisionerDeps};
+use cluster_pools::ClusterPools;
 use probe::SharedPoolProbes;
 use vms::{HostUsage, VmManager};
 
@@ -207,13 +209,14 @@ impl HostAgent {
         let unfinished = stop.clone().drop_guard();
         let instance = HostInstance::load(&deps.config.instance_file, instance::boot_id()?, HardwareIds::detect())?;
         let (rights, rights_rx) = watch::channel(HostRights::default());
-        let (provisioner, networking) = open_provisioner(&deps, &instance, &stop).await?;
+        let pools = ClusterPools::load(&deps.config);
+        let (provisioner, networking) = open_provisioner(&deps, &instance, &pools, &stop).await?;
         let (disks, consoles) = start_disk_manager(&deps, &provisioner, &stop);
         let keepers = start_keepers(&deps, &disks, &rights_rx, &stop);
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
         let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
-        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), probes, usage_rx);
+        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, probes, usage_rx);
         let (load, load_rx) = watch::channel(inventory.initial_payload().await);
         let (guard, guard_rx) = watch::channel(GuardHealth::initial());
         let heartbeats = HeartbeatTask {
@@ -369,6 +372,7 @@ fn start_keepers(
 async fn open_provisioner(
     deps: &HostAgentDeps,
     instance: &HostInstance,
+    pools: &ClusterPools,
     stop: &CancellationToken,
 ) -> Result<(Arc<Provisioner>, JoinHandle<()>), AgentError> {
     let HostAgentDeps {
@@ -377,7 +381,7 @@ async fn open_provisioner(
     let catalogue = Catalogue::load(config.image_catalogue.as_deref())?;
     let directory = config.state_dir.join("networks");
     let (networks, networking) = HostNetworks::start(*host, cache.clone(), directory, stop.clone());
-    let pools = Arc::new(Pools::new(config.pools.clone(), &config.state_dir));
+    let pools = Arc::new(Pools::new(pools.local_pools(), &config.state_dir));
     let storage = StorageMonitor::default();
     let images = ImageManager::start(plasmavmc_disks::images::ImageManagerDeps {
         host: *host,

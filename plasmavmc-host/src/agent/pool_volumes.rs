@@ -67,9 +67,10 @@ impl PoolVolumes {
     pub async fn list(&self, only: Option<&PoolName>) -> (Vec<VolumeFileInfo>, Vec<VolumeError>) {
         let is_selected = |name: &PoolName| only.is_none_or(|only| only == name);
         let pools = self.pools.locations().filter(|(name, _)| is_selected(name));
-        let scans = pools.map(|(name, location)| {
+        let scans = pools.map(async |(name, location)| {
             let pool = name.clone();
-            self.run_in_pool(name, location, move |directory| scan_volumes(&pool, directory))
+            self.run_in_pool(&name, location, move |directory| scan_volumes(&pool, directory))
+                .await
         });
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for scanned in join_all(scans).await {
@@ -147,8 +148,8 @@ impl PoolVolumes {
         let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
         let works = tokio::task::spawn_blocking(move || {
             let directory = pools.mounted_dir(&pool)?;
-            work(directory).map_err(|source| PoolError::Io {
-                path: directory.to_owned(),
+            work(&directory).map_err(|source| PoolError::Io {
+                path: directory,
                 pool: pool.clone(),
                 source,
             })

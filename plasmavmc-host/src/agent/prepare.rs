@@ -262,12 +262,6 @@ impl From<MachineError> for StartError {
     }
 }
 
-/// Directories whose files no VM may name by their path.
-fn reserved_directories(kvm: &Hypervisor, config: &AgentConfig) -> Vec<PathBuf> {
-    let pools = config.pools.values().map(|pool| pool.directory.clone());
-    pools.chain([config.state_dir.clone(), kvm.vms.clone()]).collect()
-}
-
 impl Provisioner {
     pub async fn open(
         kvm: Arc<Hypervisor>,
@@ -280,7 +274,7 @@ impl Provisioner {
         let disks = DiskContext {
             files: NamedFiles {
                 allow: config.allowed_dirs.clone(),
-                deny: reserved_directories(&kvm, &config),
+                deny: vec![config.state_dir.clone(), kvm.vms.clone()],
             },
             pools: deps.pools,
             storage: deps.storage,
@@ -509,7 +503,7 @@ fn remove_from_pools(pools: &Pools, id: VmId, delete_disks: bool) {
         pools.remove_vm_files(id);
     }
     for (_, pool) in pools.shared() {
-        if let Err(error) = claims::remove_all(pool, id) {
+        if let Err(error) = claims::remove_all(&pool, id) {
             tracing::warn!(pool = %pool.display(), vm = %id, %error, "failed to remove the claims of a deleted VM");
         }
     }

@@ -59,7 +59,9 @@ impl Provisioner {
         let name = Volume::uefi_vars_file(start.id);
         let mut disks = start.spec.disks.iter();
         let first = disks.find_map(|disk| Some((self.pools.directory(&disk.own_volume()?.pool)?, disk.kept_from)));
-        let file = first.map_or_else(|| on_host.to_owned(), |(pool, _)| pool.join(&name));
+        let file = first
+            .as_ref()
+            .map_or_else(|| on_host.to_owned(), |(pool, _)| pool.join(&name));
         // The VM may have had other disks before, or none.
         let pools = self.pools.volume_locations(&start.created_volumes).into_iter();
         let mut earlier: Vec<PathBuf> = pools.map(|pool| pool.directory.join(&name)).collect();

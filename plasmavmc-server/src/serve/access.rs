@@ -94,6 +94,8 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.BackupService", "SetBackupPlan" | "DeleteBackupPlan" | "DeleteBackup") => ADMIN,
         ("plasmavmc.TransferService", "ExportVm") => OPERATOR,
         ("plasmavmc.TransferService", "ImportVm") => ADMIN,
+        ("plasmavmc.PoolService", "ListPools") => VIEWER,
+        ("plasmavmc.PoolService", "CreatePool" | "DeletePool") => ADMIN,
         ("plasmavmc.VolumeService", "ListVolumes") => VIEWER,
         ("plasmavmc.VolumeService", "MoveVmDisks") => OPERATOR,
         ("plasmavmc.VolumeService", "DeleteVolume") => ADMIN,

@@ -46,7 +46,7 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER_SERVICE: &str = api::cluster_service_server::SERVICE_NAME;
 
-const SERVICE_NAMES: [&str; 17] = [
+const SERVICE_NAMES: [&str; 18] = [
     api::alert_service_server::SERVICE_NAME,
     api::vm_service_server::SERVICE_NAME,
     api::guest_service_server::SERVICE_NAME,
@@ -54,6 +54,7 @@ const SERVICE_NAMES: [&str; 17] = [
     api::network_service_server::SERVICE_NAME,
     api::image_service_server::SERVICE_NAME,
     api::volume_service_server::SERVICE_NAME,
+    api::pool_service_server::SERVICE_NAME,
     api::operation_service_server::SERVICE_NAME,
     api::event_service_server::SERVICE_NAME,
     api::environment_service_server::SERVICE_NAME,
@@ -127,6 +128,7 @@ fn service_routes(service: Arc<Api>) -> Routes {
     let routes = api::add_network_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_image_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_volume_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_pool_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_operation_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_user_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_upgrade_service(routes, service.clone(), MAX_REQUEST_BYTES);

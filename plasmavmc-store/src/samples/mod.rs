@@ -219,6 +219,14 @@ pub fn user() -> User {
     }
 }
 
+fn pool_record() -> crate::PoolRecord {
+    crate::PoolRecord {
+        directory: Some("/mnt/nas".into()),
+        is_shared: true,
+        hosts: [HostName::new("h1").unwrap()].into(),
+    }
+}
+
 pub fn audit_record() -> AuditRecord {
     AuditRecord {
         at_ms: 17,
@@ -512,6 +520,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         Entry::Alerts(super::SingletonId, alerts()),
         Entry::BackupTarget(points::short_name("nas"), points::backup_target()),
         Entry::BackupPlan(points::short_name("nightly"), points::backup_plan()),
+        Entry::Pool(PoolName::new("nas").unwrap(), pool_record()),
     ]
 }
 

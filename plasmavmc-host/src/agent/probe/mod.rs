@@ -45,6 +45,7 @@ type ProbeTaskOutput = (ProbeFile, io::Result<PoolProbeResult>);
 #[derive(Debug)]
 pub struct SharedPoolProbes {
     host: HostId,
+    instance: InstanceNonce,
     probes: Vec<SharedPoolProbe>,
 }
 
@@ -71,18 +72,30 @@ enum ProbeTask {
 
 impl SharedPoolProbes {
     pub fn new(host: HostId, instance: InstanceNonce, pools: &Pools) -> Self {
-        let probe = |(name, directory): (&PoolName, &std::path::Path)| SharedPoolProbe {
-            name: name.clone(),
-            directory: directory.to_owned(),
-            task: ProbeTask::Idle(ProbeFile::new(host, instance, directory)),
-            history: SharingVerifier::default(),
-            verdict: SharingStatus::default(),
-            last_error: None,
-            schedule: ProbeSchedule::default(),
-        };
-        Self {
+        let mut probes = Self {
             host,
-            probes: pools.shared().map(probe).collect(),
+            instance,
+            probes: Vec::new(),
+        };
+        probes.follow(pools);
+        probes
+    }
+
+    /// Begins to probe new shared pools, and releases those that were removed.
+    pub fn follow(&mut self, pools: &Pools) {
+        let mut shared: BTreeMap<_, _> = pools.shared().collect();
+        self.probes
+            .retain(|probe| shared.get(&probe.name) == Some(&probe.directory) && shared.remove(&probe.name).is_some());
+        for (name, directory) in shared {
+            self.probes.push(SharedPoolProbe {
+                name,
+                task: ProbeTask::Idle(ProbeFile::new(self.host, self.instance, &directory)),
+                directory,
+                history: SharingVerifier::default(),
+                verdict: SharingStatus::default(),
+                last_error: None,
+                schedule: ProbeSchedule::default(),
+            });
         }
     }
 

@@ -1,0 +1,144 @@
+//! `plasmavmc.PoolService`.
+
+use std::time::Duration;
+
+use plasmavmc_core::code::Code;
+use plasmavmc_core::pools;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::lifecycle::rejection;
+use plasmavmc_proto::api::pool_service_server::PoolService;
+use plasmavmc_proto::api::volume_service_server::VolumeService;
+use plasmavmc_proto::api::{
+    CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse, ListVolumesRequest,
+    ListVolumesResponse, PoolDefinition,
+};
+use plasmavmc_store::PoolRecord;
+use plasmavmc_types::{HostName, PoolName, Validator};
+use tokio::time::timeout;
+use tonic::{Request, Response};
+
+use crate::Api;
+use crate::backend::Backend;
+use crate::error::{ApiError, RpcResult};
+
+/// How long a call waits for the hosts to report a change.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
+
+fn pool_to_api(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> PoolDefinition {
+    let directory = pool.directory.as_ref().map(|path| path.display().to_string());
+    let mut shown = PoolDefinition {
+        name: name.to_string(),
+        directory: directory.unwrap_or_default(),
+        shared: pool.is_shared,
+        hosts: pool.hosts.iter().map(ToString::to_string).collect(),
+        ..PoolDefinition::default()
+    };
+    let prefix = format!("pool {name} is unavailable: ");
+    for (host, facts) in pools::host_reports(view, pool) {
+        if facts.pools.contains(name) {
+            shown.ready_hosts.push(view.host_name(host));
+        } else {
+            let problem = facts.warnings.iter().find_map(|warning| warning.strip_prefix(&prefix));
+            let problem = problem.unwrap_or("the host has not reported it: it is offline, or has an older version");
+            shown.problems.insert(view.host_name(host), problem.to_owned());
+        }
+    }
+    shown.ready_hosts.sort();
+    shown
+}
+
+/// Whether each of the pool's hosts that is online reports it, or else whether none does.
+fn is_reported(view: &ClusterView, name: &PoolName, pool: &PoolRecord, expected: bool) -> bool {
+    pools::host_reports(view, pool)
+        .filter(|(host, _)| view.open_session_epoch(*host).is_some())
+        .all(|(_, facts)| (facts.pools.contains(name) || facts.absent_pools.contains(name)) == expected)
+}
+
+/// `None`: `checks` has the mistakes, in fields whose names begin with `prefix`.
+pub(crate) fn parse(
+    requested: &PoolDefinition,
+    prefix: &str,
+    checks: &mut Validator,
+) -> Option<(PoolName, PoolRecord)> {
+    let name = checks.ok_or_record(&format!("{prefix}name"), PoolName::new(requested.name.as_str()));
+    let hosts = requested.hosts.iter().map(|host| HostName::new(host.as_str()));
+    let pool = PoolRecord {
+        directory: (!requested.directory.is_empty()).then(|| requested.directory.as_str().into()),
+        is_shared: requested.shared,
+        hosts: checks.ok_or_record(&format!("{prefix}hosts"), hosts.collect())?,
+    };
+    Some((name?, pool))
+}
+
+/// Adds a pool, and waits for its hosts. The result names those that are late, or cannot use the directory.
+pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord) -> Result<PoolDefinition, ApiError> {
+    backend.change(|view| Ok(pools::create(view, name, pool)?)).await?;
+    let reported = backend.wait_for(|view| is_reported(view, name, pool, true).then_some(()));
+    let _ = timeout(REPORT_TIMEOUT, reported).await;
+    Ok(backend.read_view(|view| pool_to_api(view, name, pool)))
+}
+
+#[tonic::async_trait]
+impl PoolService for Api {
+    async fn list_pools(&self, request: Request<ListPoolsRequest>) -> RpcResult<ListPoolsResponse> {
+        let backend = self.backend(&request)?;
+        backend.catch_up().await?;
+        let pools = backend.read_view(|view| {
+            let pools = view.pools.iter();
+            pools.map(|(name, pool)| pool_to_api(view, name, &pool.value)).collect()
+        });
+        Ok(Response::new(ListPoolsResponse { pools }))
+    }
+
+    async fn create_pool(&self, request: Request<CreatePoolRequest>) -> RpcResult<PoolDefinition> {
+        let backend = self.backend(&request)?;
+        let requested = request.into_inner().pool.unwrap_or_default();
+        let mut checks = Validator::new("pool");
+        let parsed = parse(&requested, "", &mut checks);
+        let parsed = checks.into_result(parsed).map_err(ApiError::from)?;
+        let (name, pool) = parsed.ok_or_else(|| ApiError::invalid_field("pool", "is required"))?;
+        Ok(Response::new(create(&backend, &name, &pool).await?))
+    }
+
+    async fn delete_pool(&self, request: Request<DeletePoolRequest>) -> RpcResult<DeletePoolResponse> {
+        let backend = self.backend(&request)?;
+        let DeletePoolRequest { name, force } = request.into_inner();
+        let name = PoolName::new(name).map_err(ApiError::from)?;
+        backend.catch_up().await?;
+        backend
+            .read_view(|view| pools::delete(view, &name).map(drop))
+            .map_err(ApiError::from)?;
+        let listing = ListVolumesRequest {
+            pool: name.to_string(),
+            host: String::new(),
+        };
+        let pool = backend.read_view(|view| Some(view.pools.get(&name)?.value.clone()));
+        let pool = pool.unwrap_or_default();
+        let listed = match self.list_volumes(Request::new(listing)).await {
+            // No host has ever offered it.
+            Err(status) if status.code() == tonic::Code::NotFound => ListVolumesResponse::default(),
+            listed => listed?.into_inner(),
+        };
+        let refusal = |reason, message| ApiError::from(rejection(Code::FailedPrecondition, reason, message)).into();
+        if let Some(volume) = listed.volumes.first() {
+            let message = format!("pool {name} still contains volume {}: delete it first", volume.name);
+            return Err(refusal("POOL_NOT_EMPTY", message));
+        }
+        let hosts: Vec<String> = backend.read_view(|view| {
+            let hosts = pools::host_reports(view, &pool);
+            hosts
+                .map(|(host, _)| format!("host {}:", view.host_name(host)))
+                .collect()
+        });
+        let is_about_pool = |why: &&String| hosts.iter().any(|host| why.starts_with(host));
+        if let Some(why) = listed.missing.iter().find(is_about_pool).filter(|_| !force) {
+            let message = format!("cannot check that pool {name} is empty ({why}): use --force to remove it anyway");
+            return Err(refusal("POOL_NOT_CHECKED", message));
+        }
+        backend.change(|view| Ok(Some(pools::delete(view, &name)?))).await?;
+        // Until the hosts have dropped the pool, its name cannot be used again.
+        let dropped = backend.wait_for(|view| is_reported(view, &name, &pool, false).then_some(()));
+        let _ = timeout(REPORT_TIMEOUT, dropped).await;
+        Ok(Response::new(DeletePoolResponse {}))
+    }
+}

@@ -1,0 +1,209 @@
+//! Storage pools that are objects of the cluster: which ones may be added and removed, and which ones a host has.
+//!
+//! Must never: turn a system directory into a pool, because every operator can read the files of a pool as images.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path};
+
+use plasmavmc_types::{HostId, HostInfo, PoolName};
+
+use crate::admission::AdmissionError;
+use crate::code::Code;
+use crate::stored::{Entry, Key, PoolRecord};
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+use crate::vms::lifecycle::{Rejection, rejection};
+
+/// Heartbeats report at most 64 pools, including those of the configuration file.
+const MAX_POOLS: usize = 32;
+const MAX_DIRECTORY_BYTES: usize = 200;
+const SYSTEM_DIRECTORIES: [&str; 13] = [
+    "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr", "/var/spool",
+];
+
+impl PoolRecord {
+    pub fn is_for_host(&self, view: &ClusterView, host: HostId) -> bool {
+        let record = view.host_record(host).filter(|record| !record.is_witness());
+        record.is_some_and(|record| self.hosts.is_empty() || self.hosts.contains(record.name()))
+    }
+}
+
+/// Adds a pool. `None`: it exists already.
+pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<Option<Transaction>, AdmissionError> {
+    let taken = |message| Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into());
+    match view.pools.get(name) {
+        Some(existing) if existing.value == *pool => return Ok(None),
+        Some(_) => return taken(format!("pool {name} already exists: choose another name")),
+        None => {}
+    }
+    if view.pools.len() >= MAX_POOLS {
+        let message = format!("a cluster can have at most {MAX_POOLS} pools: remove one first");
+        return Err(rejection(Code::ResourceExhausted, "TOO_MANY_POOLS", message).into());
+    }
+    if let Some(problem) = directory_problem(pool) {
+        return Err(AdmissionError::field("directory", problem));
+    }
+    let runs_vms = |host: &str| view.host_named(host).is_some_and(|id| pool.is_for_host(view, id));
+    if let Some(host) = pool.hosts.iter().find(|host| !runs_vms(host.as_str())) {
+        let problem = format!("contains {host}, which is not a host that runs VMs");
+        return Err(AdmissionError::field("hosts", problem));
+    }
+    let shares_a_host = |other: &PoolRecord| {
+        other.hosts.is_empty() || pool.hosts.is_empty() || other.hosts.iter().any(|host| pool.hosts.contains(host))
+    };
+    let mut others = view.pools.iter().filter(|(_, other)| shares_a_host(&other.value));
+    if let Some((other, _)) = others.find(|(_, it)| pool.directory.is_some() && it.value.directory == pool.directory) {
+        return Err(AdmissionError::field(
+            "directory",
+            format!("is already used by pool {other}"),
+        ));
+    }
+    for (host, facts) in host_reports(view, pool) {
+        let host = view.host_name(host);
+        if facts.pools.contains(name) || facts.absent_pools.contains(name) {
+            return taken(format!("host {host} already has a pool {name}: choose another name"));
+        }
+        let mut places = facts.pool_places.iter();
+        if let Some((other, _)) = places.find(|(_, place)| Some(&place.directory) == pool.directory.as_ref()) {
+            let problem = format!("is already used by pool {other} on {host}");
+            return Err(AdmissionError::field("directory", problem));
+        }
+    }
+    Ok(Some(Transaction::new().create(Entry::Pool(name.clone(), pool.clone()))))
+}
+
+fn directory_problem(pool: &PoolRecord) -> Option<&'static str> {
+    let Some(directory) = &pool.directory else {
+        return pool
+            .is_shared
+            .then_some("is required for a shared pool: specify where the hosts mount it");
+    };
+    let is_plain = directory.is_absolute()
+        && directory.parent().is_some()
+        && directory.components().all(|part| part != Component::ParentDir)
+        && !directory.to_string_lossy().contains(char::is_control);
+    if !is_plain {
+        Some("must be an absolute path, such as /mnt/ssd/vms")
+    } else if directory.as_os_str().len() > MAX_DIRECTORY_BYTES {
+        Some("must be at most 200 bytes long")
+    } else {
+        is_system_directory(directory).then_some("must not be in a system directory: choose one below /mnt or /srv")
+    }
+}
+
+pub fn is_system_directory(directory: &Path) -> bool {
+    SYSTEM_DIRECTORIES.iter().any(|system| directory.starts_with(system))
+}
+
+/// Removes a pool that no VM uses.
+pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Rejection> {
+    let Some(existing) = view.pools.get(name) else {
+        let mut reports = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
+        if reports.any(|heartbeat| heartbeat.value.facts.pools.contains(name)) {
+            let message = format!("pool {name} is built in, or defined in server.toml on its hosts: remove it there");
+            return Err(rejection(Code::FailedPrecondition, "POOL_NOT_MANAGED", message));
+        }
+        return Err(rejection(Code::NotFound, "POOL_NOT_FOUND", format!("pool {name} not found")));
+    };
+    if let Some(vm) = view.vm_records().find(|vm| vm.spec().pools().contains(name)) {
+        let vm = &vm.spec().name;
+        let message = format!("pool {name} is in use by VM {vm}: move its disks to another pool, or delete the VM");
+        return Err(rejection(Code::FailedPrecondition, "POOL_IN_USE", message).with_detail("vm", vm));
+    }
+    Ok(Transaction::new().delete_if_unchanged(Key::Pool(name.clone()), Some(existing)))
+}
+
+/// The last reports of the hosts that are to have this pool.
+pub fn host_reports<'a>(view: &'a ClusterView, pool: &'a PoolRecord) -> impl Iterator<Item = (HostId, &'a HostInfo)> {
+    let hosts = view.hosts.iter().filter(|(id, _)| pool.is_for_host(view, **id));
+    hosts.filter_map(|(id, host)| Some((*id, &host.heartbeat.as_ref()?.value.facts)))
+}
+
+/// The pools that a host should offer, given those that it has. A pool stays as it is while a VM names it: the VM may
+/// have been created just as the pool was removed.
+pub fn desired_on_host(
+    view: &ClusterView,
+    host: HostId,
+    current: &BTreeMap<PoolName, PoolRecord>,
+) -> BTreeMap<PoolName, PoolRecord> {
+    let stored = view.pools.iter().filter(|(_, pool)| pool.value.is_for_host(view, host));
+    let mut desired: BTreeMap<_, _> = stored.map(|(name, pool)| (name.clone(), pool.value.clone())).collect();
+    if desired != *current {
+        let used: BTreeSet<&PoolName> = view.vm_records().flat_map(|vm| vm.spec().pools()).collect();
+        desired.extend(current.clone().into_iter().filter(|(name, _)| used.contains(name)));
+    }
+    desired
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{Disk, DiskLocation, HostName, ShortName};
+
+    use super::*;
+    use crate::samples::{Cluster, host_id};
+
+    fn fast() -> PoolName {
+        PoolName::new("fast").unwrap()
+    }
+
+    fn at(directory: &str) -> PoolRecord {
+        PoolRecord {
+            directory: Some(directory.into()),
+            ..PoolRecord::default()
+        }
+    }
+
+    #[test]
+    fn a_pool_is_refused_with_the_reason() {
+        let cluster = Cluster::with_hosts(1).with_witness(2);
+        let on = |host: String| PoolRecord {
+            hosts: [HostName::new(host).unwrap()].into(),
+            ..PoolRecord::default()
+        };
+        let shared = PoolRecord {
+            is_shared: true,
+            ..PoolRecord::default()
+        };
+        for (pool, expected) in [
+            (at("mnt/ssd"), "absolute path"),
+            (at("/"), "absolute path"),
+            (at("/mnt/../etc"), "absolute path"),
+            (at("//etc/./cron.d"), "system directory"),
+            (shared, "required for a shared pool"),
+            (on("nobody".to_owned()), "not a host that runs VMs"),
+            (on(cluster.view.host_name(host_id(2))), "not a host that runs VMs"),
+        ] {
+            let error = create(&cluster.view, &fast(), &pool).unwrap_err().to_string();
+            assert!(error.contains(expected), "{pool:?}: {error}");
+        }
+        let configured = cluster.with_host(3, |heartbeat| heartbeat.facts.absent_pools = vec![fast()]);
+        let error = create(&configured.view, &fast(), &at("/mnt/ssd")).unwrap_err();
+        assert!(error.to_string().contains("already has a pool fast"), "{error}");
+    }
+
+    #[test]
+    fn a_host_keeps_a_removed_pool_while_a_vm_names_it() {
+        let (mut cluster, pool) = (Cluster::with_hosts(1), at("/mnt/ssd"));
+        let created = create(&cluster.view, &fast(), &pool).unwrap().unwrap();
+        assert!(created.apply_to(&mut cluster.view, 900));
+        assert_eq!(create(&cluster.view, &fast(), &pool), Ok(None));
+        let twin = create(&cluster.view, &PoolName::new("twin").unwrap(), &pool).unwrap_err();
+        assert!(twin.to_string().contains("already used by pool fast"), "{twin}");
+        let current = desired_on_host(&cluster.view, host_id(1), &BTreeMap::new());
+        assert_eq!(current, [(fast(), pool)].into());
+
+        let removal = delete(&cluster.view, &fast()).unwrap();
+        let mut unused = cluster.view.clone();
+        assert!(removal.apply_to(&mut unused, 901));
+        assert!(desired_on_host(&unused, host_id(1), &current).is_empty());
+
+        let mut cluster = cluster.with_custom_vm(1, |spec| {
+            let volume = ShortName::new("root").unwrap();
+            let location = DiskLocation::Volume { pool: fast(), volume };
+            spec.disks = vec![Disk::new(ShortName::new("root").unwrap(), location, 16)];
+        });
+        assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
+        assert!(removal.apply_to(&mut cluster.view, 2000));
+        assert_eq!(desired_on_host(&cluster.view, host_id(1), &current), current);
+    }
+}
