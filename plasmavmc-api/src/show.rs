@@ -83,23 +83,16 @@ impl<'a> VmPresenter<'a> {
             return record.spec().is_replicated().then(|| api::Replication {
                 damaged: false,
                 in_sync: Vec::new(),
+                hosts: Vec::new(),
                 summary: "not protected: it has no replica yet. If that lasts, start or restart the VM".to_owned(),
             });
         };
-        let in_sync = replica_set
-            .replicas
-            .value
-            .replicas
-            .keys()
-            .filter(|host| replica_set.is_in_sync(**host));
+        let hosts = || replica_set.replicas.value.replicas.keys().copied();
+        let name = |host| self.view.host_name(host);
         Some(api::Replication {
-            in_sync: in_sync.map(|host| self.view.host_name(*host)).collect(),
-            damaged: replica_set
-                .replicas
-                .value
-                .replicas
-                .keys()
-                .any(|host| replica_set.is_damaged(*host)),
+            hosts: hosts().map(name).collect(),
+            in_sync: hosts().filter(|host| replica_set.is_in_sync(*host)).map(name).collect(),
+            damaged: hosts().any(|host| replica_set.is_damaged(host)),
             summary: describe_replication(&replica_set, format_time),
         })
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use plasmavmc_core::snapshots;
+use plasmavmc_core::snapshots::lineage;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::snapshot_service_server::SnapshotService;
@@ -84,7 +85,7 @@ impl SnapshotService for Api {
         backend.catch_up().await?;
         let vm = backend.read_view(|view| backend.find_vm(view, &request.get_ref().id))?;
         let points = backend.read_view(|view| snapshots::restore_points(view, vm));
-        let mut snapshots = points.snapshots;
+        let mut snapshots = points.snapshots.clone();
         snapshots.extend(points.replaced.as_ref().and_then(replaced_disks_snapshot));
         let holders = if snapshots.is_empty() {
             Vec::new()
@@ -97,6 +98,8 @@ impl SnapshotService for Api {
             api::Snapshot {
                 hosts: hosts.map(|(host, _)| host.clone()).collect(),
                 name,
+                parent: lineage::parent(&points, snapshot.job).map_or_else(String::new, |it| it.name.to_string()),
+                is_current: lineage::current(&points).is_some_and(|it| it.job == snapshot.job),
                 description: snapshot.description,
                 created_at_ms: snapshot.created_at_ms,
                 consistency: snapshot.consistency.as_str().to_owned(),

@@ -94,9 +94,12 @@ pub async fn list_usage(member: &Member) -> VmUsages {
             .map(|host| member.call_host(host, None, RESPONSE_TIMEOUT, call)),
     )
     .await;
-    VmUsages {
-        vms: answers.into_iter().flatten().flat_map(|usages| usages.vms).collect(),
+    let mut all = VmUsages::default();
+    for usages in answers.into_iter().flatten() {
+        all.vms.extend(usages.vms);
+        all.hosts.extend(usages.hosts);
     }
+    all
 }
 
 pub fn no_agent_error(vm: &str) -> ApiError {

@@ -62,7 +62,7 @@ pub use reference::VmRef;
 pub use replicas::{PoolStamps, Replica, ReplicaMigration, ReplicaRecord, ReplicaState};
 pub use snapshots::{
     BackupFailure, BackupState, BootTestedBackup, Consistency, DiskCopy, DiskMove, DiskMovePhase, LastBackup,
-    LiveRestore, ReplacedDisks, RestorePoints, ResyncProgress, ScrubReport, Snapshot,
+    LiveRestore, ReplacedDisks, RestorePoints, ResyncProgress, ScrubReport, Snapshot, SnapshotLineage,
 };
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,

@@ -51,6 +51,23 @@ pub struct RestorePoints {
     pub scrubs: BTreeMap<HostId, ScrubReport>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live_restore: Option<LiveRestore>,
+    #[serde(skip_serializing_if = "SnapshotLineage::is_empty")]
+    pub lineage: SnapshotLineage,
+}
+
+/// Which snapshot descends from which, by their jobs. Only for display: it may name snapshots that were deleted since.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SnapshotLineage {
+    pub parents: BTreeMap<OperationId, OperationId>,
+    /// The snapshot that was last taken or reverted to.
+    pub current: Option<OperationId>,
+}
+
+impl SnapshotLineage {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// The backup from which a VM reads until its host has copied it.

@@ -30,6 +30,7 @@ use crate::vms::visible::is_off;
 
 pub mod disk_move;
 pub mod scrub;
+pub mod lineage;
 pub mod seals;
 pub mod tree;
 
@@ -340,6 +341,10 @@ impl<'a> VmDisks<'a> {
         live: Option<LiveRestore>,
         now_ms: u64,
     ) -> Option<Transaction> {
+        let reverted_to = disk_jobs(self.view, self.id()).find_map(|(it, work)| match work {
+            DiskTask::Revert { snapshot } if it.id == job => Some(snapshot),
+            _ => None,
+        });
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
             // The last whole disks are worth more than those of an unfinished live restore.
@@ -349,6 +354,10 @@ impl<'a> VmDisks<'a> {
                 points.live_restore = live;
                 return;
             }
+            let base = reverted_to.and_then(|name| match points.snapshots.iter().find(|it| it.name == *name) {
+                Some(snapshot) => Some(snapshot.job),
+                None => points.lineage.parents.get(&points.replaced.as_ref()?.job).copied(),
+            });
             points.replaced = Some(ReplacedDisks {
                 job,
                 at_ms: now_ms,
@@ -356,6 +365,7 @@ impl<'a> VmDisks<'a> {
                 live_restore: std::mem::replace(&mut points.live_restore, live),
                 snapshots: std::mem::replace(&mut points.snapshots, snapshots),
             });
+            lineage::record(points, job, base);
         });
         let write = write.expect_unchanged(Key::Status(self.id()), self.vm.status.as_ref());
         match ReplicaSet::for_vm(self.view, self.id()) {

@@ -26,7 +26,10 @@ pub async fn take(job: &DiskJob, vm: VmId, name: &ShortName, description: &str) 
     let add = |view: &ClusterView| {
         // A migration that has begun since may not have taken the new layers along.
         let vm_disks = job.disks.local_disks(view, vm)?;
-        Ok(vm_disks.edit_restore_points(|points| points.snapshots.push(snapshot.clone())))
+        Ok(vm_disks.edit_restore_points(|points| {
+            points.snapshots.push(snapshot.clone());
+            snapshots::lineage::record(points, job.id, Some(job.id));
+        }))
     };
     job.commit(add).await?;
     let mut messages = vec![sealed.consistency.description().to_owned()];

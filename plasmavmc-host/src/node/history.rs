@@ -87,6 +87,11 @@ impl UsageRecorder {
         history::record(&self.directory.join(HOST_FILE), now_s, host)
     }
 
+    /// What this host uses now.
+    pub fn current(&self) -> Option<Period> {
+        self.latest.lock().current
+    }
+
     pub async fn read(&self, request: GetHistoryRequest) -> io::Result<Telemetry> {
         let path = self.directory.join(
             request

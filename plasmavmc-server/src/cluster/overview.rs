@@ -213,6 +213,9 @@ async fn publish_usage(member: &Member, backend: &Backend, sender: &watch::Sende
             let is_seen = |vm: &str| vm.parse().is_ok_and(|vm| backend.scope.can_see_vm(view, vm));
             usages.vms.retain(|vm, _| is_seen(vm));
         });
+        if backend.scope.is_limited() {
+            usages.hosts.clear();
+        }
         sender.send_if_modified(|snapshot| replace_if_changed(&mut snapshot.usages, usages));
         sleep(USAGE_INTERVAL).await;
     }

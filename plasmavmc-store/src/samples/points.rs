@@ -45,6 +45,7 @@ pub fn restore_points() -> RestorePoints {
         planned_at_ms: [].into(),
     };
     RestorePoints {
+        lineage: Default::default(),
         snapshots: vec![snapshot],
         backups: [(short_name("nas"), state)].into(),
         sealing: None,
