@@ -178,6 +178,17 @@ pub struct User {
     /// For the web page, as a PHC string.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_hash: Option<String>,
+    /// The second factor for logins with the password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub totp: Option<Totp>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Totp {
+    /// In base32.
+    pub secret: String,
+    /// The time step of the last code that was used. Each code works once.
+    pub last_step: u64,
 }
 
 /// The login of a browser, or a link that leads to one: see [`crate::logins`].
@@ -266,6 +277,12 @@ pub struct QuotaAmounts {
 }
 
 impl User {
+    /// Whether both have the same role, for the same VMs. Quotas are checked at each change, and do not count.
+    pub fn has_same_access(&self, other: &Self) -> bool {
+        let label = |user: &Self| user.only.as_ref().map(|only| (only.key.clone(), only.value.clone()));
+        self.role == other.role && label(self) == label(other)
+    }
+
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_at_ms != 0 && self.expires_at_ms <= now_ms
     }

@@ -14,6 +14,7 @@ mod authority;
 mod invitation;
 mod keyring;
 mod tls;
+pub mod totp;
 
 use std::io;
 use std::path::PathBuf;

@@ -17,10 +17,10 @@ use plasmavmc_core::access::logins;
 use plasmavmc_core::access::logins::{BROWSER_TTL_MS, LINK_TTL_MS};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_identity::Secret;
-use plasmavmc_proto::api::{LogInRequest, LogInResponse, LogOutResponse, LoginLink, SetPasswordRequest};
+use plasmavmc_identity::{Secret, totp};
+use plasmavmc_proto::api::{LogInRequest, LogInResponse, LogOutResponse, LoginLink, SetPasswordRequest, SetTotpRequest};
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_store::{Entry, Key, Login, LoginKind, LoginOwner, SingletonId, Transaction, User};
+use plasmavmc_store::{Entry, Key, Login, LoginKind, LoginOwner, SingletonId, Totp, Transaction, User};
 use plasmavmc_types::{Role, TokenId, UserName};
 use tokio::time::Instant;
 use tonic::{Request, Response};
@@ -31,6 +31,7 @@ use crate::caller::{BrowserLogin, Identity};
 use crate::error::{ApiError, BrowserLoginError};
 
 const PASSWORD_LENGTH: std::ops::RangeInclusive<usize> = 8..=256;
+const MAX_TOTP_SECRET_BYTES: usize = 128;
 /// The limit on wrong passwords from one address within the window.
 const MAX_ATTEMPTS_PER_ADDRESS: u32 = 10;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
@@ -73,14 +74,15 @@ impl PasswordChecker {
         hash.await?.map_err(|error| ApiError::Internal(error.to_string()))
     }
 
-    /// Fails unless the user exists and has this password.
-    async fn verify<T>(
+    /// Fails unless the user exists and has this password, and `second_factor` succeeds. Either failure counts as an attempt.
+    async fn verify<T, R>(
         &self,
         request: &Request<T>,
         name: &str,
         user: Option<&User>,
         password: &str,
-    ) -> Result<(), ApiError> {
+        second_factor: impl FnOnce() -> Result<R, BrowserLoginError>,
+    ) -> Result<R, ApiError> {
         let limit_key = [
             RateLimitKey::Address(client_address(request)),
             RateLimitKey::User(UserName::new(name).ok()),
@@ -98,6 +100,7 @@ impl PasswordChecker {
         let password = password.to_owned();
         let verified = self.run_blocking(move || Argon2::default().verify_password(password.as_bytes(), hash.as_str()));
         verified.await?.map_err(|_| BrowserLoginError::WrongPassword)?;
+        let passed = second_factor()?;
         // Refund only this attempt: knowing one password must not give more attempts at others.
         for limit_key in limit_key {
             self.attempts
@@ -105,7 +108,7 @@ impl PasswordChecker {
                 .entry(limit_key)
                 .and_modify(|(_, count)| *count = count.saturating_sub(1));
         }
-        Ok(())
+        Ok(passed)
     }
 
     fn count_attempt(&self, limit_key: &RateLimitKey) -> Result<(), ApiError> {
@@ -144,7 +147,7 @@ fn find_user(view: &ClusterView, name: &str) -> Option<(UserName, User)> {
     Some((name, user))
 }
 
-fn login_owner(name: UserName, user: &User) -> LoginOwner {
+pub(super) fn login_owner(name: UserName, user: &User) -> LoginOwner {
     let created_at_ms = user.created_at_ms;
     LoginOwner::User { name, created_at_ms }
 }
@@ -153,68 +156,117 @@ fn caller_identity<T>(request: &Request<T>) -> Result<&Identity, ApiError> {
     request.extensions().get().ok_or(ApiError::NotLoggedIn)
 }
 
-pub async fn set_password(
+/// The user whose password or second factor the caller may change. In a browser, users first prove who they are.
+async fn authorize_credential_change<T>(
     member: &Member,
     passwords: &PasswordChecker,
-    request: &Request<SetPasswordRequest>,
-) -> Result<(), ApiError> {
+    request: &Request<T>,
+    name: &str,
+    current_password: &str,
+) -> Result<(UserName, User), ApiError> {
     let (caller, browser) = (caller_identity(request)?, request.extensions().get::<BrowserLogin>());
-    let SetPasswordRequest {
-        name,
-        password,
-        current_password,
-    } = request.get_ref();
-    if caller.name != *name && caller.role < Role::Admin {
-        return Err(Rejection::needs_admin("set another user's password".to_owned()).into());
-    }
-    if !password.is_empty() && !PASSWORD_LENGTH.contains(&password.chars().count()) {
-        return Err(ApiError::invalid_field("password", "must have 8 to 256 characters"));
+    if caller.name != name && caller.role < Role::Admin {
+        return Err(Rejection::needs_admin("change how another user logs in".to_owned()).into());
     }
     member.backend.catch_up().await?;
-    let unknown = || ApiError::UserNotFound(name.clone());
-    let (name, user) = member
-        .backend
-        .read_view(|view| find_user(view, name))
-        .ok_or_else(unknown)?;
+    let found = member.backend.read_view(|view| find_user(view, name));
+    let (name, user) = found.ok_or_else(|| ApiError::UserNotFound(name.to_owned()))?;
     if browser.is_some() && caller.name == name.as_str() && user.password_hash.is_some() {
-        match passwords
-            .verify(request, name.as_str(), Some(&user), current_password)
-            .await
-        {
+        let verified = passwords.verify(request, name.as_str(), Some(&user), current_password, || Ok(()));
+        match verified.await {
             Err(ApiError::Browser(BrowserLoginError::WrongPassword)) => {
                 return Err(ApiError::invalid_field("current_password", "is incorrect"));
             }
             checked => checked?,
         }
     }
-    if caller.role < Role::Admin {
+    Ok((name, user))
+}
+
+/// Changes the credentials of a user, and ends the user's logins in other browsers.
+async fn change_credentials<T>(
+    member: &Member,
+    request: &Request<T>,
+    (name, user): (UserName, User),
+    change: impl Fn(&mut User) + Sync,
+) -> Result<(), ApiError> {
+    let (owner, browser) = (login_owner(name.clone(), &user), request.extensions().get::<BrowserLogin>());
+    let ends = |login: &Login| login.owner == owner && browser.is_none_or(|own| own.login.browser != login.browser);
+    let changed = member.backend.change(|view| {
+        let stored = view.users.get(&name);
+        let stored = stored.filter(|stored| stored.value.created_at_ms == user.created_at_ms);
+        let stored = stored.ok_or_else(|| ApiError::UserNotFound(name.to_string()))?;
+        let mut user = stored.value.clone();
+        change(&mut user);
+        let write = Transaction::new().expect(Key::User(name.clone()), stored.revision);
+        let write = write.put(Entry::User(name.clone(), user));
+        Ok(Some(logins::revoke(view, ends, write)))
+    });
+    changed.await
+}
+
+pub async fn set_password(
+    member: &Member,
+    passwords: &PasswordChecker,
+    request: &Request<SetPasswordRequest>,
+) -> Result<(), ApiError> {
+    let SetPasswordRequest {
+        name,
+        password,
+        current_password,
+    } = request.get_ref();
+    if !password.is_empty() && !PASSWORD_LENGTH.contains(&password.chars().count()) {
+        return Err(ApiError::invalid_field("password", "must have 8 to 256 characters"));
+    }
+    let user = authorize_credential_change(member, passwords, request, name, current_password).await?;
+    if caller_identity(request)?.role < Role::Admin {
         // Rate-limited, because hashing delays other callers.
         passwords.count_attempt(&RateLimitKey::Address(client_address(request)))?;
     }
-    let password_hash = match password.as_str() {
+    let hash = match password.as_str() {
         "" => None,
         password => Some(passwords.hash(password).await?),
     };
-    let owner = login_owner(name.clone(), &user);
-    let ends = |login: &Login| login.owner == owner && browser.is_none_or(|own| own.login.browser != login.browser);
-    let changed = member.backend.change(|view| {
-        let stored = view
-            .users
-            .get(&name)
-            .filter(|stored| stored.value.created_at_ms == user.created_at_ms);
-        let stored = stored.ok_or_else(unknown)?;
-        let user = User {
-            password_hash: password_hash.clone(),
-            ..stored.value.clone()
-        };
-        let write = Transaction::new().expect(Key::User(name.clone()), stored.revision);
-        Ok(Some(logins::revoke(
-            view,
-            ends,
-            write.put(Entry::User(name.clone(), user)),
-        )))
-    });
-    changed.await
+    change_credentials(member, request, user, |user| user.password_hash.clone_from(&hash)).await
+}
+
+pub async fn set_totp(
+    member: &Member,
+    passwords: &PasswordChecker,
+    request: &Request<SetTotpRequest>,
+) -> Result<(), ApiError> {
+    let SetTotpRequest {
+        name,
+        secret,
+        totp_code,
+        current_password,
+    } = request.get_ref();
+    let user = authorize_credential_change(member, passwords, request, name, current_password).await?;
+    if secret.len() > MAX_TOTP_SECRET_BYTES {
+        return Err(ApiError::invalid_field("secret", "is too long"));
+    }
+    let wrong = || ApiError::invalid_field("totp_code", "is incorrect: enter the current code, and check the clock of your device");
+    let next = match secret.as_str() {
+        "" => None,
+        secret => Some(Totp {
+            secret: secret.to_owned(),
+            last_step: totp::matching_step(secret, totp_code, wall_ms()).ok_or_else(wrong)?,
+        }),
+    };
+    change_credentials(member, request, user, |user| user.totp.clone_from(&next)).await
+}
+
+/// The user's second factor after this code was used.
+fn use_totp_code(user: Option<&User>, code: &str, now_ms: u64) -> Result<Option<Totp>, BrowserLoginError> {
+    let Some(known) = user.and_then(|user| user.totp.clone()) else {
+        return Ok(None);
+    };
+    if code.is_empty() {
+        return Err(BrowserLoginError::TotpRequired);
+    }
+    let step = totp::matching_step(&known.secret, code, now_ms).filter(|step| *step > known.last_step);
+    let last_step = step.ok_or(BrowserLoginError::WrongTotpCode)?;
+    Ok(Some(Totp { last_step, ..known }))
 }
 
 pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<LoginLink, ApiError> {
@@ -271,16 +323,16 @@ pub async fn log_in(
     passwords: &PasswordChecker,
     request: &Request<LogInRequest>,
 ) -> Result<Response<LogInResponse>, ApiError> {
-    let LogInRequest { name, password, code } = request.get_ref();
+    let LogInRequest { name, password, code, totp_code } = request.get_ref();
     let (id, for_page, for_cookie) = (new_token_id()?, Secret::generate(), Secret::generate());
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
     if code.is_empty() {
         member.backend.catch_up().await?;
         let found = member.backend.read_view(|view| find_user(view, name));
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));
-        passwords
-            .verify(request, name, found.as_ref().map(|(_, user)| user), password)
-            .await?;
+        let user = found.as_ref().map(|(_, user)| user);
+        let second_factor = || use_totp_code(user, totp_code, wall_ms());
+        let totp = passwords.verify(request, name, user, password, second_factor).await?;
         let (name, user) = found.ok_or(BrowserLoginError::WrongPassword)?;
         let login = Login {
             owner: login_owner(name.clone(), &user),
@@ -291,12 +343,14 @@ pub async fn log_in(
             authority: member.ca_fingerprint(),
         };
         let added = member.backend.change(|view| {
-            // The password may have been replaced meanwhile.
+            // The password may have been replaced meanwhile, or the code been used.
             let stored = view.users.get(&name).filter(|stored| stored.value == user);
-            let write = Transaction::new().expect(
-                Key::User(name.clone()),
-                stored.ok_or(BrowserLoginError::WrongPassword)?.revision,
-            );
+            let revision = stored.ok_or(BrowserLoginError::WrongPassword)?.revision;
+            let mut write = Transaction::new().expect(Key::User(name.clone()), revision);
+            if totp.is_some() {
+                let totp = totp.clone();
+                write = write.put(Entry::User(name.clone(), User { totp, ..user.clone() }));
+            }
             Ok(Some(logins::add_login(view, &id, &login, write)))
         });
         added.await?;
@@ -375,7 +429,7 @@ mod tests {
         let passwords = PasswordChecker::default();
         let alice = RateLimitKey::User(UserName::new("alice").ok());
         assert!((0..MAX_ATTEMPTS_PER_USER).all(|_| passwords.count_attempt(&alice).is_ok()));
-        let refused = passwords.verify(&Request::new(()), "alice", None, "guess").await;
+        let refused = passwords.verify(&Request::new(()), "alice", None, "guess", || Ok(())).await;
         assert_eq!(refused, Err(BrowserLoginError::TooManyAttempts.into()));
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! Must never: store, log or show a secret after it was handed out.
 
-use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::access::logins::revoke;
 use plasmavmc_core::stored::{QuotaAmounts, UserScope};
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_identity::Secret;
+use plasmavmc_identity::{Secret, totp};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::user_service_server::UserService;
 use plasmavmc_proto::api::{
@@ -31,6 +31,7 @@ fn user_to_api(name: &UserName, user: &User) -> api::User {
         expires_at_ms: user.expires_at_ms,
         only: user.only.as_ref().map(limits_to_api),
         has_password: user.password_hash.is_some(),
+        has_totp: user.totp.is_some(),
     }
 }
 
@@ -68,16 +69,21 @@ fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError
     })
 }
 
+fn check_networks_exist(view: &ClusterView, user: &User) -> Result<(), ApiError> {
+    let mut networks = user.only.iter().flat_map(|only| &only.networks);
+    match networks.find(|network| !view.networks.contains_key(*network)) {
+        Some(unknown) => Err(ApiError::NetworkNotFound(unknown.to_string())),
+        None => Ok(()),
+    }
+}
+
 fn create_transaction(view: &ClusterView, name: &UserName, user: &User) -> Result<Transaction, ApiError> {
     // The invitation names the key of the cluster, and would be void with the old one.
     authority::check_no_key_rotation(view)?;
     if view.users.contains_key(name) {
         return Err(ApiError::UserNameTaken(name.to_string()));
     }
-    let mut networks = user.only.iter().flat_map(|only| &only.networks);
-    if let Some(unknown) = networks.find(|network| !view.networks.contains_key(*network)) {
-        return Err(ApiError::NetworkNotFound(unknown.to_string()));
-    }
+    check_networks_exist(view, user)?;
     let write = Transaction::new().expect_unchanged(Key::CONFIG, view.config.get(&SingletonId));
     Ok(write.create(Entry::User(name.clone(), user.clone())))
 }
@@ -93,7 +99,7 @@ async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUs
     let secret = Secret::generate();
     let created_at_ms = wall_ms();
     let user = User {
-        password_hash: None,
+        password_hash: None,        totp: None,
         role,
         secret_sha256: secret.hash(),
         created_at_ms,
@@ -112,6 +118,30 @@ async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUs
         user: Some(user_to_api(&name, &user)),
         invitation: member.invitation(name.to_string(), secret)?.to_string(),
     })
+}
+
+async fn update(member: &Member, request: &api::UpdateUserRequest) -> Result<api::User, ApiError> {
+    let unknown = || ApiError::UserNotFound(request.name.clone());
+    let name = UserName::new(request.name.as_str()).map_err(|_| unknown())?;
+    let role = role_from_api(request.role)?;
+    let only = request.only.as_ref().map(|only| limits_from_api(role, only));
+    let only = only.transpose()?;
+    let updated = member.backend.change_returning(|view| {
+        let stored = view.users.get(&name).ok_or_else(unknown)?;
+        let user = User {
+            role,
+            only: only.clone(),
+            ..stored.value.clone()
+        };
+        check_networks_exist(view, &user)?;
+        let shown = user_to_api(&name, &user);
+        // An open page or console would go on with the rights that it began with.
+        let (owner, keeps_logins) = (logins::login_owner(name.clone(), &user), user.has_same_access(&stored.value));
+        let write = Transaction::new().expect(Key::User(name.clone()), stored.revision);
+        let write = write.put(Entry::User(name.clone(), user));
+        Ok((Some(revoke(view, |login| !keeps_logins && login.owner == owner, write)), shown))
+    });
+    updated.await
 }
 
 async fn delete(member: &Member, name: &str) -> Result<(), ApiError> {
@@ -146,6 +176,10 @@ impl UserService for Api {
         Ok(Response::new(ListUsersResponse { users }))
     }
 
+    async fn update_user(&self, request: Request<api::UpdateUserRequest>) -> RpcResult<api::User> {
+        to_rpc_result(update(&*self.member()?, request.get_ref()).await)
+    }
+
     async fn delete_user(&self, request: Request<DeleteUserRequest>) -> RpcResult<DeleteUserResponse> {
         delete(&*self.member()?, &request.get_ref().name).await?;
         Ok(Response::new(DeleteUserResponse {}))
@@ -153,32 +187,37 @@ impl UserService for Api {
 
     async fn who_am_i(&self, request: Request<WhoAmIRequest>) -> RpcResult<WhoAmIResponse> {
         let identity = request.extensions().get::<Identity>().ok_or(ApiError::NotLoggedIn)?;
-        let only = match &identity.scope {
-            Scope::All => None,
-            Scope::Limited { user, .. } => self.member()?.backend.read_view(|view| {
-                let stored = view.users.get(user)?;
-                stored.value.only.as_ref().map(limits_to_api)
-            }),
-        };
-        let has_password = self.member().is_ok_and(|member| {
-            member.backend.read_view(|view| {
-                let user = UserName::new(identity.name.as_str())
-                    .ok()
-                    .and_then(|name| view.users.get(&name));
-                user.is_some_and(|user| user.value.password_hash.is_some())
-            })
+        let user = self.member().ok().and_then(|member| {
+            let name = UserName::new(identity.name.as_str()).ok()?;
+            member
+                .backend
+                .read_view(|view| Some(user_to_api(&name, &view.users.get(&name)?.value)))
         });
+        let user = user.unwrap_or_default();
         Ok(Response::new(WhoAmIResponse {
-            has_password,
             name: identity.name.clone(),
             role: api::Role::from(identity.role).into(),
-            only,
+            only: user.only,
+            has_password: user.has_password,
+            has_totp: user.has_totp,
         }))
     }
 
     async fn set_password(&self, request: Request<api::SetPasswordRequest>) -> RpcResult<api::SetPasswordResponse> {
         logins::set_password(&*self.member()?, &self.passwords, &request).await?;
         Ok(Response::new(api::SetPasswordResponse {}))
+    }
+
+    async fn create_totp_secret(&self, request: Request<api::CreateTotpSecretRequest>) -> RpcResult<api::TotpSecret> {
+        let name = UserName::new(request.get_ref().name.as_str()).map_err(ApiError::from)?;
+        let secret = totp::generate_secret();
+        let uri = format!("otpauth://totp/PlasmaVMC:{name}?secret={secret}&issuer=PlasmaVMC");
+        Ok(Response::new(api::TotpSecret { secret, uri }))
+    }
+
+    async fn set_totp(&self, request: Request<api::SetTotpRequest>) -> RpcResult<api::SetTotpResponse> {
+        logins::set_totp(&*self.member()?, &self.passwords, &request).await?;
+        Ok(Response::new(api::SetTotpResponse {}))
     }
 
     async fn create_login_link(&self, request: Request<api::CreateLoginLinkRequest>) -> RpcResult<api::LoginLink> {
@@ -203,7 +242,7 @@ mod tests {
     #[test]
     fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {
         let user = User {
-            password_hash: None,
+            password_hash: None,            totp: None,
             role: Role::Viewer,
             secret_sha256: [1; 32],
             created_at_ms: 1,

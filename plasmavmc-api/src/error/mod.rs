@@ -335,7 +335,7 @@ impl ClusterError {
 fn missing_role_remedy(role: Role, who: &str) -> String {
     match role {
         Role::Admin => "Ask an admin, or run this as root on a host".to_owned(),
-        role => format!("An admin can add {who} again with the role {role}"),
+        role => format!("An admin can give {who} the role {role}"),
     }
 }
 
@@ -532,6 +532,10 @@ pub enum BrowserLoginError {
     LinkRefused,
     #[error("incorrect user name or password")]
     WrongPassword,
+    #[error("enter the code from your authenticator app")]
+    TotpRequired,
+    #[error("the code is incorrect or was already used: wait for the next one")]
+    WrongTotpCode,
     #[error("too many failed login attempts from your address or for this user: try again in a minute")]
     TooManyAttempts,
 }
@@ -542,6 +546,8 @@ impl BrowserLoginError {
             Self::Ended => (Code::Unauthenticated, "LOGIN_ENDED"),
             Self::LinkRefused => (Code::Unauthenticated, "LINK_REFUSED"),
             Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
+            Self::TotpRequired => (Code::Unauthenticated, "TOTP_REQUIRED"),
+            Self::WrongTotpCode => (Code::Unauthenticated, "WRONG_TOTP_CODE"),
             Self::TooManyAttempts => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
         }
     }

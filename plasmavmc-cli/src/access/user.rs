@@ -1,6 +1,6 @@
 //! `plasmavmc user`: people and programs that use the cluster from other machines.
 
-use plasmavmc_proto::api::{CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest};
+use plasmavmc_proto::api::{CreateTotpSecretRequest, CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest};
 
 use crate::args::{QuotaArgs, RoleArg, UserCommand};
 use crate::context::Context;
@@ -17,19 +17,24 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             only,
             quota,
         } => {
-            let role = match role {
-                RoleArg::Viewer => Role::Viewer,
-                RoleArg::Operator => Role::Operator,
-                RoleArg::Admin => Role::Admin,
-            };
             let request = CreateUserRequest {
                 name,
-                role: role.into(),
+                role: role_from_arg(role).into(),
                 valid_s: valid.map_or(0, |valid| valid.as_secs()),
                 only: only.map(|label| limits_from_args(label, quota)),
             };
             add_user(context, request).await
         }
+        UserCommand::Set { name, role, only, quota } => {
+            let doing = format!("update user {name}");
+            let request = UpdateUserRequest {
+                name,
+                role: role_from_arg(role).into(),
+                only: only.map(|label| limits_from_args(label, quota)),
+            };
+            context.print_table(&[context.call(&doing, request).await?], users_table)
+        }
+        UserCommand::Totp { name, none } => set_totp(context, name, !none).await,
         UserCommand::List => {
             let users = context.call("list users", ListUsersRequest {}).await?.users;
             context.print_table(&users, users_table)?;
@@ -61,6 +66,32 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             Ok(())
         }
     }
+}
+
+const fn role_from_arg(role: RoleArg) -> Role {
+    match role {
+        RoleArg::Viewer => Role::Viewer,
+        RoleArg::Operator => Role::Operator,
+        RoleArg::Admin => Role::Admin,
+    }
+}
+
+async fn set_totp(context: &Context, name: String, enable: bool) -> Result<(), Failure> {
+    let doing = format!("set two-factor authentication for {name}");
+    let mut request = SetTotpRequest {
+        name: name.clone(),
+        ..SetTotpRequest::default()
+    };
+    if enable {
+        let proposed = context.call(&doing, CreateTotpSecretRequest { name: name.clone() }).await?;
+        print(&format!("Add this secret to an authenticator app: {}", proposed.secret))?;
+        request.secret = proposed.secret;
+        request.totp_code = password::read("Code from the app: ")?;
+    }
+    context.call(&doing, request).await?;
+    let state = if enable { "enabled" } else { "disabled" };
+    context.print_note(&format!("two-factor authentication is {state} for {name}"));
+    Ok(())
 }
 
 fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits {

@@ -27,6 +27,23 @@ pub enum UserCommand {
         #[command(flatten)]
         quota: QuotaArgs,
     },
+    /// Replace the role and the limits of a user
+    ///
+    /// The user keeps their login command and password. Limits that are not specified are removed.
+    #[command(
+        after_help = "Examples:\n  plasmavmc user set alice --role admin\n  plasmavmc user set bob --role operator --only owner=bob --max-vms 10"
+    )]
+    Set {
+        name: String,
+        /// Role of the user
+        #[arg(long, value_enum)]
+        role: RoleArg,
+        /// Restrict the user to VMs with this label, which is added to the VMs that they create
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_label)]
+        only: Option<(String, String)>,
+        #[command(flatten)]
+        quota: QuotaArgs,
+    },
     /// List users and their roles
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc user list")]
     List,
@@ -38,6 +55,17 @@ pub enum UserCommand {
     Password {
         name: String,
         /// Remove the password, which disables password login to the web UI
+        #[arg(long)]
+        none: bool,
+    },
+    /// Enable two-factor authentication (TOTP) for a user's web UI password
+    ///
+    /// Prints a secret for an authenticator app, and asks for the app's code. Users can do this
+    /// for themselves, and admins for anyone. The user is logged out of all browsers.
+    #[command(after_help = "Examples:\n  plasmavmc user totp alice\n  plasmavmc user totp alice --none")]
+    Totp {
+        name: String,
+        /// Disable it, for example after the user has lost their phone
         #[arg(long)]
         none: bool,
     },

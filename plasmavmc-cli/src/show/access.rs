@@ -59,6 +59,7 @@ mod tests {
     fn users_are_shown_with_their_roles_and_their_end() {
         let user = |name: &str, role: Role, expires_at_ms| User {
             has_password: false,
+            has_totp: false,
             name: name.to_owned(),
             role: role.into(),
             created_at_ms: 1_700_000_000_000,

@@ -31,6 +31,7 @@ async fn server() -> (FakeServer, Invitation) {
     let mut fake = FakeServer::with_responses(|call, _| match call {
         "WhoAmI" => single_response(&WhoAmIResponse {
             has_password: false,
+            has_totp: false,
             name: "alice".to_owned(),
             role: Role::Operator.into(),
             only: None,

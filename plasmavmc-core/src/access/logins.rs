@@ -113,6 +113,7 @@ mod tests {
                     expires_at_ms,
                     only: None,
                     password_hash: None,
+                    totp: None,
                 };
                 (name.clone(), Stored::new(user, 1))
             }));

@@ -27,7 +27,7 @@ pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
     LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId,
-    StoreFormat, User, UserScope,
+    StoreFormat, Totp, User, UserScope,
 };
 
 stored! {

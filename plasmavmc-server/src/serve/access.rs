@@ -108,9 +108,10 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.ClusterService", "Admit") => PUBLIC,
         ("plasmavmc.UpgradeService", "SendPackage" | "InstallPackage" | "GetPackage" | "UpgradeCluster") => ADMIN,
         ("plasmavmc.UserService", "WhoAmI" | "SetPassword" | "CreateLoginLink" | "LogOut") => VIEWER,
+        ("plasmavmc.UserService", "CreateTotpSecret" | "SetTotp") => VIEWER,
         ("plasmavmc.UserService", "LogIn") => PUBLIC,
         ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
-        ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "DeleteUser") => ADMIN,
+        ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "UpdateUser" | "DeleteUser") => ADMIN,
         // The store also contains hashes of passwords.
         ("chainfire.Kv", "Get" | "Range" | "Watch") => ADMIN,
         ("grpc.health.v1.Health", "Check") => PUBLIC,
@@ -263,7 +264,7 @@ fn check_credentials(user: &User, secret: &Secret, now_ms: u64) -> Result<(), Ap
     }
 }
 
-/// Ends a stream as soon as its user is deleted, replaced or expired. Streams of hosts and root never expire.
+/// Ends a stream as soon as its user is deleted, replaced or expired, or gets other rights. Streams of hosts and root never expire.
 pub fn end_on_revocation(
     membership: &MembershipWatch,
     login: Option<&HeaderValue>,
@@ -290,13 +291,14 @@ pub fn end_on_revocation(
     let revoked = async move {
         let user = backend.cache.read(|view| find_user(view, &name));
         let expired = async {
-            match user.map_or(0, |user| user.expires_at_ms) {
+            match user.as_ref().map_or(0, |user| user.expires_at_ms) {
                 0 => pending().await,
                 at_ms => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
             }
         };
+        let is_unchanged = |now: &User| user.as_ref().is_some_and(|user| user.has_same_access(now));
         let gone = backend.wait_for(|view| match find_user(view, &name) {
-            Some(user) if secret.matches_hash(&user.secret_sha256) => None,
+            Some(now) if secret.matches_hash(&now.secret_sha256) && is_unchanged(&now) => None,
             _ => Some(()),
         });
         tokio::select! {

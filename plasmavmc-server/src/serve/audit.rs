@@ -121,7 +121,7 @@ impl Drop for AuditedCall {
 pub fn is_audited(needs: RequiredAccess, path: &str) -> bool {
     match path.rsplit('/').next().unwrap_or_default() {
         "ListUsers" | "GetAlerts" | "PreviewVmUpdate" => false,
-        "SetPassword" | "CreateLoginLink" | "LogOut" => true,
+        "SetPassword" | "SetTotp" | "CreateLoginLink" | "LogOut" => true,
         _ => needs != RequiredAccess::Role(Role::Viewer) && path.starts_with("/plasmavmc."),
     }
 }

@@ -210,6 +210,7 @@ pub fn join_token() -> JoinTokenRecord {
 pub fn user() -> User {
     User {
         password_hash: None,
+        totp: None,
         role: Role::Operator,
         secret_sha256: [8; 32],
         created_at_ms: 1_700_000_000_000,
