@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const PROTO_FILES: [&str; 18] = [
+const PROTO_FILES: [&str; 19] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -19,6 +19,7 @@ const PROTO_FILES: [&str; 18] = [
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",
     "plasmavmc/alert.proto",
+    "plasmavmc/certificate.proto",
     "plasmavmc/backup.proto",
     "plasmavmc/guest.proto",
     "plasmavmc/upgrade.proto",

@@ -30,6 +30,7 @@ pub mod alerts;
 pub mod backend;
 pub mod backups;
 pub mod caller;
+pub mod certificate;
 pub mod connect;
 pub mod console;
 pub mod environments;
@@ -153,14 +154,24 @@ impl Member {
         peers::call(&self.tls.client_config, &address, timeout, call).await
     }
 
-    /// The client-facing addresses of all servers, this one first.
-    pub fn server_addresses(&self) -> Vec<Address> {
+    /// Something of each server, this one first.
+    fn of_each_server<T>(&self, read: impl Fn(&ClusterView, &HostRecord) -> T) -> Vec<T> {
         self.backend.read_view(|view| {
             let mut records: Vec<&HostRecord> = view.host_records().collect();
             records.sort_by_key(|record| record.id() != self.backend.host);
-            let addresses = records.into_iter().flat_map(HostRecord::addresses);
-            addresses.cloned().collect()
+            records.into_iter().map(|record| read(view, record)).collect()
         })
+    }
+
+    /// The client-facing addresses of all servers.
+    pub fn server_addresses(&self) -> Vec<Address> {
+        self.of_each_server(|_, record| record.addresses().to_vec()).concat()
+    }
+
+    /// Where browsers reach the servers.
+    pub fn web_addresses(&self) -> Vec<String> {
+        let addresses = self.of_each_server(plasmavmc_core::certificate::web_address);
+        addresses.into_iter().flatten().collect()
     }
 
     /// An invitation to this cluster, with the secret of a host or a user.

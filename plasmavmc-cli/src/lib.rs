@@ -18,6 +18,7 @@ mod app;
 mod args;
 mod backups;
 mod bundle;
+mod certificate;
 mod client;
 mod cluster;
 mod context;

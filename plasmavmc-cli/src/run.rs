@@ -111,6 +111,7 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         } => login::login(&context, &invitation).await,
         Command::Login { invitation: None, .. } => login::print_web_login_link(&context).await,
         Command::Alert(command) => crate::alert::run(&context, command).await,
+        Command::Certificate(command) => crate::certificate::run(&context, command).await,
         Command::Logout => login::logout(&context),
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => operations::run(&context, command).await,

@@ -60,7 +60,8 @@ impl AuditRecord {
             CallOutcome::Error(_) | CallOutcome::Refused(_) => false,
         };
         // Every user may repeat these, and could push all other records out.
-        let is_about_login = ["LogIn", "LogOut", "CreateLoginLink", "SetPassword", "SetTotp"].contains(&self.call.as_str());
+        let is_about_login =
+            ["LogIn", "LogOut", "CreateLoginLink", "SetPassword", "SetTotp"].contains(&self.call.as_str());
         may_have_changed && !self.accesses_guest() && !is_about_login
     }
 

@@ -62,6 +62,11 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Network(name, before, after) => network_event(name, before, after),
         Changed::Pool(name, _, Some(_)) => Some(Event::new("pool.created", format!("pool {name} was added"))),
         Changed::Pool(name, _, None) => Some(Event::new("pool.deleted", format!("pool {name} was removed"))),
+        Changed::Certificate(_, before, after) => {
+            let issued = after?.issued.as_ref()?;
+            let text = format!("a new certificate for {} is in use", issued.names.join(", "));
+            (before.and_then(|it| it.issued.as_ref()) != Some(issued)).then(|| Event::new("certificate.issued", text))
+        }
         Changed::Image(name, before, after) => image_event(name, before, after),
         // Decisions are visible in the changes that they make, except the decision to wait.
         Changed::Decision(_, _, after) => decision_event(view, after?),

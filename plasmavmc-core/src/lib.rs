@@ -11,7 +11,8 @@
 //!   reconcile     what a host does
 //!   session       the heartbeats and the lease of a host
 //!
-//!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access, operations
+//!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
+//!   certificate, operations
 //!                 the rules of each feature
 //!   events, alerts, explain, audit
 //!                 what users are told
@@ -28,6 +29,7 @@ pub mod admission;
 pub mod alerts;
 pub mod audit;
 pub mod backups;
+pub mod certificate;
 pub mod code;
 pub mod disk_space;
 pub mod environments;

@@ -18,7 +18,19 @@ use crate::vms::lifecycle::{Rejection, rejection};
 const MAX_POOLS: usize = 32;
 const MAX_DIRECTORY_BYTES: usize = 200;
 const SYSTEM_DIRECTORIES: [&str; 13] = [
-    "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/root", "/run", "/sbin", "/sys", "/usr", "/var/spool",
+    "/bin",
+    "/boot",
+    "/dev",
+    "/etc",
+    "/lib",
+    "/lib64",
+    "/proc",
+    "/root",
+    "/run",
+    "/sbin",
+    "/sys",
+    "/usr",
+    "/var/spool",
 ];
 
 impl PoolRecord {
@@ -103,7 +115,11 @@ pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Reject
             let message = format!("pool {name} is built in, or defined in server.toml on its hosts: remove it there");
             return Err(rejection(Code::FailedPrecondition, "POOL_NOT_MANAGED", message));
         }
-        return Err(rejection(Code::NotFound, "POOL_NOT_FOUND", format!("pool {name} not found")));
+        return Err(rejection(
+            Code::NotFound,
+            "POOL_NOT_FOUND",
+            format!("pool {name} not found"),
+        ));
     };
     if let Some(vm) = view.vm_records().find(|vm| vm.spec().pools().contains(name)) {
         let vm = &vm.spec().name;

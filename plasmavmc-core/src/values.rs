@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId, UserName, VmId,
-    VmName, Volume,
+    HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId,
+    UserName, VmId, VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 

@@ -10,14 +10,15 @@ use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, DiskMove, DiskMovePhase,
     Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName,
     InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation,
-    OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings, TokenId,
-    UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings,
+    TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
+use crate::certificate::CertificateRecord;
 use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, PoolRecord, RequestRecord, SingletonId,
-    User,
+    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, PoolRecord, RequestRecord,
+    SingletonId, User,
 };
 
 /// A value with the revision of its last change.
@@ -179,6 +180,7 @@ pub struct ClusterView {
     pub users: BTreeMap<UserName, Stored<User>>,
     pub logins: BTreeMap<TokenId, Stored<Login>>,
     pub alerts: BTreeMap<SingletonId, Stored<Alerts>>,
+    pub certificate: BTreeMap<SingletonId, Stored<CertificateRecord>>,
     pub backup_targets: BTreeMap<ShortName, Stored<BackupTarget>>,
     pub backup_plans: BTreeMap<ShortName, Stored<BackupPlan>>,
     /// Who did what, oldest first.

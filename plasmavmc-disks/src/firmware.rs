@@ -91,9 +91,7 @@ fn open_options() -> OpenOptions {
 impl FirmwareFiles {
     /// `None`: the VM has no volume on this host.
     pub fn new(pools: &Pools, vm: VmId, names: impl IntoIterator<Item = PoolName>) -> Option<Self> {
-        let pools = names
-            .into_iter()
-            .filter_map(|name| pools.directory(&name));
+        let pools = names.into_iter().filter_map(|name| pools.directory(&name));
         Some(Self {
             vm,
             pools: pools.collect(),

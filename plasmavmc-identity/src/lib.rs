@@ -6,13 +6,14 @@
 //!   Keyring        the authorities that one host accepts; more than one while the key of the cluster is replaced
 //!   Invitation     one line to paste: a secret, servers, and the fingerprint by which they are known
 //! ```
-//! Certificates do not expire: a cluster at home must not stop because nobody renewed them, or because a clock is wrong.
+//! The cluster's own certificates do not expire: a cluster at home must not stop because nobody renewed them, or because a clock is wrong.
 //!
 //! Must never: accept a server because of its name or address; show a key or a secret in a message or a log.
 
 mod authority;
 mod invitation;
 mod keyring;
+mod public;
 mod tls;
 pub mod totp;
 
@@ -22,6 +23,7 @@ use std::path::PathBuf;
 pub use authority::{Authority, Fingerprint};
 pub use invitation::{Invitation, Secret};
 pub use keyring::{Keyring, LockedKeyring, remove_inactive_authorities};
+pub use public::{CertificateError, PublicCertificate, is_dns_name};
 pub use tls::{HostTls, certificate_host_id, pinned_client_config};
 
 #[derive(Debug, thiserror::Error)]

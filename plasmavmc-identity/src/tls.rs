@@ -30,7 +30,7 @@ use rustls::{
     SignatureScheme,
 };
 
-use crate::{Authority, Fingerprint, IdentityError};
+use crate::{Authority, Fingerprint, IdentityError, PublicCertificate};
 
 /// Names a host in its certificate.
 const HOST_URI_PREFIX: &str = "plasmavmc:host:";
@@ -61,6 +61,7 @@ impl Authority {
             host,
             names: names.to_vec(),
             state: RwLock::new(now),
+            public: RwLock::default(),
         });
         let accepts = |is_mandatory, protocols: &[&[u8]]| -> Result<Arc<ServerConfig>, IdentityError> {
             let verifier = ClusterClientVerifier {
@@ -71,7 +72,11 @@ impl Authority {
             let mut config = ServerConfig::builder_with_provider(crypto_provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .with_client_cert_verifier(Arc::new(verifier))
-                .with_cert_resolver(trust.clone());
+                // Servers of earlier versions ask for a name, and accept only the certificate of the cluster.
+                .with_cert_resolver(match is_mandatory {
+                    true => trust.clone(),
+                    false => Arc::new(ByServerName(Arc::clone(&trust))),
+                });
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
@@ -87,6 +92,12 @@ impl Authority {
 }
 
 impl HostTls {
+    /// From now on, clients that ask for one of its names get this certificate. Servers and the command line ask for no
+    /// name, and keep getting that of the cluster.
+    pub fn set_public_certificate(&self, certificate: Option<PublicCertificate>) {
+        *self.trust.public.write().unwrap_or_else(PoisonError::into_inner) = certificate;
+    }
+
     /// From now on, new connections present a certificate of the first CA, and trust all given CAs.
     pub(crate) fn trust(
         &self,
@@ -112,6 +123,7 @@ struct TrustStore {
     host: HostId,
     names: Vec<String>,
     state: RwLock<TrustState>,
+    public: RwLock<Option<PublicCertificate>>,
 }
 
 #[derive(Debug, Clone)]
@@ -204,6 +216,27 @@ impl ResolvesServerCert for TrustStore {
     }
 }
 
+/// Shows the public certificate to clients that ask for one of its names.
+#[derive(Debug)]
+struct ByServerName(Arc<TrustStore>);
+
+impl ResolvesServerCert for ByServerName {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let public = self.0.public.read().unwrap_or_else(PoisonError::into_inner);
+        let matching = public.as_ref().filter(|public| {
+            let name = hello.server_name().and_then(|name| ServerName::try_from(name).ok());
+            let leaf = public
+                .key
+                .cert
+                .first()
+                .and_then(|der| webpki::EndEntityCert::try_from(der).ok());
+            leaf.zip(name)
+                .is_some_and(|(leaf, name)| leaf.verify_is_valid_for_subject_name(&name).is_ok())
+        });
+        Some(matching.map_or_else(|| self.0.state().certificate, |public| Arc::clone(&public.key)))
+    }
+}
+
 impl ResolvesClientCert for TrustStore {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.state().certificate)
@@ -282,6 +315,8 @@ fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityE
         TrustedServers::Pinned(_) => config.with_no_client_auth(),
     };
     config.alpn_protocols = vec![HTTP_2.to_vec()];
+    // With a name, the server might show a public certificate instead of the cluster's.
+    config.enable_sni = false;
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
@@ -290,7 +325,7 @@ fn client_config(servers: TrustedServers) -> Result<Arc<ClientConfig>, IdentityE
     deprecated,
     reason = "the provider that rustls prefers needs cmake, and takes a minute to build"
 )]
-fn crypto_provider() -> Arc<CryptoProvider> {
+pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -386,7 +421,7 @@ mod tests {
     /// Connects, and returns the host that the server sees.
     async fn meet(connects: &Arc<ClientConfig>, accepts: &Arc<ServerConfig>) -> io::Result<Option<HostId>> {
         let (near, far) = tokio::io::duplex(1 << 16);
-        let name = ServerName::try_from("10.9.9.9").unwrap();
+        let name = ServerName::try_from("alpha.example.org").unwrap();
         let client = async {
             let mut stream = TlsConnector::from(Arc::clone(connects)).connect(name, near).await?;
             // In TLS 1.3 the client learns only now whether it was accepted.
@@ -421,6 +456,19 @@ mod tests {
         ] {
             assert!(meet(connects, accepts).await.is_err());
         }
+    }
+
+    #[tokio::test]
+    async fn only_clients_that_ask_for_a_public_name_get_the_public_certificate() {
+        let own = tls(&Authority::generate().unwrap());
+        let made = rcgen::generate_simple_self_signed(["*.example.org".to_owned()]).unwrap();
+        own.set_public_certificate(PublicCertificate::parse(&made.cert.pem(), &made.signing_key.serialize_pem()).ok());
+        let mut naming = ClientConfig::clone(&own.client_config);
+        naming.enable_sni = true;
+        let naming = Arc::new(naming);
+        assert!(meet(&naming, &own.client_port).await.is_err());
+        meet(&naming, &own.cluster_port).await.unwrap();
+        meet(&own.client_config, &own.client_port).await.unwrap();
     }
 
     #[tokio::test]

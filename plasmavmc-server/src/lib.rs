@@ -16,6 +16,7 @@
 
 mod alerts;
 mod bridge;
+mod certificate;
 pub mod cluster;
 pub mod config;
 pub mod control;

@@ -36,7 +36,8 @@ pub use compat::ForwardCompatKv;
 pub use engine::{OperationEngine, ProgressReporter, RunningOperation, new_operation_id};
 pub use plasmavmc_core::stored::{
     Alerts, AuditRecord, CallOutcome, ClusterConfig, DecisionId, DroppedImage, Entry, JoinTokenRecord, Key,
-    KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, PoolRecord, RequestRecord, SingletonId, Totp, User,
+    KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, PoolRecord, RequestRecord, SingletonId,
+    Totp, User,
 };
 pub use plasmavmc_core::transaction::Transaction;
 pub use write::{CommitReceipt, WriteError, commit, commit_with_timeout, kv_key};

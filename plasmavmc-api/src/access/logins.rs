@@ -18,7 +18,9 @@ use plasmavmc_core::access::logins::{BROWSER_TTL_MS, LINK_TTL_MS};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_identity::{Secret, totp};
-use plasmavmc_proto::api::{LogInRequest, LogInResponse, LogOutResponse, LoginLink, SetPasswordRequest, SetTotpRequest};
+use plasmavmc_proto::api::{
+    LogInRequest, LogInResponse, LogOutResponse, LoginLink, SetPasswordRequest, SetTotpRequest,
+};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Key, Login, LoginKind, LoginOwner, SingletonId, Totp, Transaction, User};
 use plasmavmc_types::{Role, TokenId, UserName};
@@ -190,7 +192,10 @@ async fn change_credentials<T>(
     (name, user): (UserName, User),
     change: impl Fn(&mut User) + Sync,
 ) -> Result<(), ApiError> {
-    let (owner, browser) = (login_owner(name.clone(), &user), request.extensions().get::<BrowserLogin>());
+    let (owner, browser) = (
+        login_owner(name.clone(), &user),
+        request.extensions().get::<BrowserLogin>(),
+    );
     let ends = |login: &Login| login.owner == owner && browser.is_none_or(|own| own.login.browser != login.browser);
     let changed = member.backend.change(|view| {
         let stored = view.users.get(&name);
@@ -245,7 +250,12 @@ pub async fn set_totp(
     if secret.len() > MAX_TOTP_SECRET_BYTES {
         return Err(ApiError::invalid_field("secret", "is too long"));
     }
-    let wrong = || ApiError::invalid_field("totp_code", "is incorrect: enter the current code, and check the clock of your device");
+    let wrong = || {
+        ApiError::invalid_field(
+            "totp_code",
+            "is incorrect: enter the current code, and check the clock of your device",
+        )
+    };
     let next = match secret.as_str() {
         "" => None,
         secret => Some(Totp {
@@ -308,7 +318,7 @@ pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<Log
     });
     let expires_at_ms = created.await?;
     let code = format!("{id}.{}", secret.reveal());
-    let servers = member.server_addresses().into_iter();
+    let servers = member.web_addresses().into_iter();
     Ok(LoginLink {
         urls: servers
             .map(|server| format!("https://{server}/#login={code}"))
@@ -323,7 +333,12 @@ pub async fn log_in(
     passwords: &PasswordChecker,
     request: &Request<LogInRequest>,
 ) -> Result<Response<LogInResponse>, ApiError> {
-    let LogInRequest { name, password, code, totp_code } = request.get_ref();
+    let LogInRequest {
+        name,
+        password,
+        code,
+        totp_code,
+    } = request.get_ref();
     let (id, for_page, for_cookie) = (new_token_id()?, Secret::generate(), Secret::generate());
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
     if code.is_empty() {
@@ -429,7 +444,9 @@ mod tests {
         let passwords = PasswordChecker::default();
         let alice = RateLimitKey::User(UserName::new("alice").ok());
         assert!((0..MAX_ATTEMPTS_PER_USER).all(|_| passwords.count_attempt(&alice).is_ok()));
-        let refused = passwords.verify(&Request::new(()), "alice", None, "guess", || Ok(())).await;
+        let refused = passwords
+            .verify(&Request::new(()), "alice", None, "guess", || Ok(()))
+            .await;
         assert_eq!(refused, Err(BrowserLoginError::TooManyAttempts.into()));
     }
 }

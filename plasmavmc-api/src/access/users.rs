@@ -99,7 +99,8 @@ async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUs
     let secret = Secret::generate();
     let created_at_ms = wall_ms();
     let user = User {
-        password_hash: None,        totp: None,
+        password_hash: None,
+        totp: None,
         role,
         secret_sha256: secret.hash(),
         created_at_ms,
@@ -136,10 +137,16 @@ async fn update(member: &Member, request: &api::UpdateUserRequest) -> Result<api
         check_networks_exist(view, &user)?;
         let shown = user_to_api(&name, &user);
         // An open page or console would go on with the rights that it began with.
-        let (owner, keeps_logins) = (logins::login_owner(name.clone(), &user), user.has_same_access(&stored.value));
+        let (owner, keeps_logins) = (
+            logins::login_owner(name.clone(), &user),
+            user.has_same_access(&stored.value),
+        );
         let write = Transaction::new().expect(Key::User(name.clone()), stored.revision);
         let write = write.put(Entry::User(name.clone(), user));
-        Ok((Some(revoke(view, |login| !keeps_logins && login.owner == owner, write)), shown))
+        Ok((
+            Some(revoke(view, |login| !keeps_logins && login.owner == owner, write)),
+            shown,
+        ))
     });
     updated.await
 }
@@ -242,7 +249,8 @@ mod tests {
     #[test]
     fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {
         let user = User {
-            password_hash: None,            totp: None,
+            password_hash: None,
+            totp: None,
             role: Role::Viewer,
             secret_sha256: [1; 32],
             created_at_ms: 1,

@@ -25,7 +25,8 @@ pub async fn bob(cluster: &SimulatedCluster, quota: QuotaAmounts) -> Backend {
         quota,
     };
     let user = User {
-        password_hash: None,        totp: None,
+        password_hash: None,
+        totp: None,
         role: Role::Operator,
         secret_sha256: [1; 32],
         created_at_ms: 1,

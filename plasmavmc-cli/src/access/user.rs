@@ -1,6 +1,9 @@
 //! `plasmavmc user`: people and programs that use the cluster from other machines.
 
-use plasmavmc_proto::api::{CreateTotpSecretRequest, CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest};
+use plasmavmc_proto::api::{
+    CreateTotpSecretRequest, CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest,
+    SetTotpRequest, UpdateUserRequest,
+};
 
 use crate::args::{QuotaArgs, RoleArg, UserCommand};
 use crate::context::Context;
@@ -25,7 +28,12 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             };
             add_user(context, request).await
         }
-        UserCommand::Set { name, role, only, quota } => {
+        UserCommand::Set {
+            name,
+            role,
+            only,
+            quota,
+        } => {
             let doing = format!("update user {name}");
             let request = UpdateUserRequest {
                 name,
@@ -83,7 +91,9 @@ async fn set_totp(context: &Context, name: String, enable: bool) -> Result<(), F
         ..SetTotpRequest::default()
     };
     if enable {
-        let proposed = context.call(&doing, CreateTotpSecretRequest { name: name.clone() }).await?;
+        let proposed = context
+            .call(&doing, CreateTotpSecretRequest { name: name.clone() })
+            .await?;
         print(&format!("Add this secret to an authenticator app: {}", proposed.secret))?;
         request.secret = proposed.secret;
         request.totp_code = password::read("Code from the app: ")?;

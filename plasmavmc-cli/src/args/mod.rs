@@ -7,6 +7,7 @@ mod access;
 mod alert;
 mod app;
 mod backups;
+mod certificate;
 mod cluster;
 mod convert;
 mod environments;
@@ -33,6 +34,7 @@ pub use backups::{
     BackupCommand, BackupSelector, ImportCommand, ImportFileArgs, ImportedVmArgs, PlanArgs, PlanCommand, ProxmoxArgs,
     RepositoryAccessArgs, RestoreArgs, SnapshotCommand, TargetCommand,
 };
+pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{
     ClusterCommand, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs,
     ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
@@ -245,6 +247,9 @@ pub enum Command {
     /// Manage email and webhook alerts
     #[command(subcommand, after_help = "Example:\n  plasmavmc alert show")]
     Alert(AlertCommand),
+    /// Manage the certificate of the web UI
+    #[command(subcommand, after_help = "Example:\n  plasmavmc certificate show")]
+    Certificate(CertificateCommand),
     /// Log out of the cluster
     #[command(after_help = "Example:\n  plasmavmc logout")]
     Logout,

@@ -33,7 +33,7 @@ macro_rules! described {
 
 described! {
     Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup BackupFile
-    BalancePlan ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
+    BalancePlan Certificate ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
     GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool PoolDefinition RepairGuestResponse
     SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse

@@ -29,7 +29,10 @@ pub fn current(points: &RestorePoints) -> Option<&Snapshot> {
 
 /// Records that this job has saved the current disks, and that the VM goes on from `next`. Forgets deleted snapshots.
 pub fn record(points: &mut RestorePoints, job: OperationId, next: Option<OperationId>) {
-    points.lineage.parents.extend(points.lineage.current.map(|it| (job, it)));
+    points
+        .lineage
+        .parents
+        .extend(points.lineage.current.map(|it| (job, it)));
     let mut existing: BTreeSet<OperationId> = restorable_snapshots(points).map(|snapshot| snapshot.job).collect();
     existing.extend(points.replaced.as_ref().map(|replaced| replaced.job));
     let nearest = |from| ancestry(points, from).find(|job| existing.contains(job));

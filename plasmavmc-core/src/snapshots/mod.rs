@@ -29,8 +29,8 @@ use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_moving_disks
 use crate::vms::visible::is_off;
 
 pub mod disk_move;
-pub mod scrub;
 pub mod lineage;
+pub mod scrub;
 pub mod seals;
 pub mod tree;
 

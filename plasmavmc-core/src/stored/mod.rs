@@ -12,8 +12,8 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     BackupPlan, BackupTarget, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName,
-    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId,
-    RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
+    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord,
+    RequestId, RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
 };
 
 use crate::view::{ClusterView, Stored};
@@ -24,10 +24,11 @@ pub mod unknown;
 use table::{place, stored};
 
 pub use crate::audit::{AuditRecord, CallOutcome};
+pub use crate::certificate::CertificateRecord;
 pub use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
-    LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId,
-    StoreFormat, Totp, User, UserScope,
+    LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord,
+    SingletonId, StoreFormat, Totp, User, UserScope,
 };
 
 stored! {
@@ -81,6 +82,8 @@ stored! {
     BackupTarget(ShortName) = BackupTarget, "/backup-targets/", "", in backup_targets;
     BackupPlan(ShortName) = BackupPlan, "/backup-plans/", "", in backup_plans;
     Pool(PoolName) = PoolRecord, "/pools/", "", in pools;
+    /// The certificate for browsers, with its key.
+    Certificate(SingletonId) = CertificateRecord, "/certificate/", "", in certificate;
 }
 
 impl Key {
@@ -112,6 +115,7 @@ impl Key {
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
             | Self::Pool(_)
+            | Self::Certificate(_)
             | Self::Environment(_) => true,
             Self::Session(_)
             | Self::Heartbeat(_)

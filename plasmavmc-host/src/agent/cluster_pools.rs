@@ -73,7 +73,10 @@ impl ClusterPools {
         }
         let mut desired = provisioner
             .cache
-            .read(|view| view.host_record(host).map(|_| desired_on_host(view, host, &self.accepted)))
+            .read(|view| {
+                view.host_record(host)
+                    .map(|_| desired_on_host(view, host, &self.accepted))
+            })
             .unwrap_or_else(|| self.accepted.clone());
         desired.retain(|name, _| !self.configured.contains_key(name));
         let mut problems = BTreeMap::new();
@@ -136,7 +139,10 @@ impl ClusterPools {
     }
 
     async fn save(&self, pools: &BTreeMap<PoolName, PoolRecord>) -> io::Result<()> {
-        let removed = self.accepted.iter().filter(|(name, pool)| pools.get(name) != Some(pool));
+        let removed = self
+            .accepted
+            .iter()
+            .filter(|(name, pool)| pools.get(name) != Some(pool));
         let removed = removed.filter(|(name, _)| !self.configured.contains_key(name));
         let removed: Vec<PoolName> = removed.map(|(name, _)| name.clone()).collect();
         let (state_dir, bytes) = (self.state_dir.clone(), serde_json::to_vec(pools)?);

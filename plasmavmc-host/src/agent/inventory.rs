@@ -103,7 +103,12 @@ pub struct InventoryCollector {
 }
 
 impl InventoryCollector {
-    pub fn new(provisioner: Arc<Provisioner>, pools: ClusterPools, probes: SharedPoolProbes, usage: watch::Receiver<HostUsage>) -> Self {
+    pub fn new(
+        provisioner: Arc<Provisioner>,
+        pools: ClusterPools,
+        probes: SharedPoolProbes,
+        usage: watch::Receiver<HostUsage>,
+    ) -> Self {
         Self {
             provisioner,
             pools,
@@ -146,7 +151,9 @@ impl InventoryCollector {
                 (&load.facts.bridges, &load.facts.uplink) == (&now.bridges, &now.uplink)
             };
             let has_changed = is_tick
-                && (self.refresh_pools().await | self.probe_shared_pools().await | self.files.refresh(&self.provisioner.cache).await
+                && (self.refresh_pools().await
+                    | self.probe_shared_pools().await
+                    | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
             let has_changed = has_changed || network_warnings != before;

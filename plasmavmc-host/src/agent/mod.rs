@@ -80,6 +80,7 @@ pub use plasmavmc_disks::replicas::Keepers;
 pub use shutdown::LocalShutdown;
 
 use claims::Claimant;
+use cluster_pools::ClusterPools;
 use hardware::HardwareIds;
 use heartbeat::HeartbeatTask;
 use instance::{HostInstance, InstanceError};
@@ -93,7 +94,6 @@ use plasmavmc_disks::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
 use pool_volumes::PoolVolumes;
 use prepare::{Provisioner, ProvisionerDeps};
-use cluster_pools::ClusterPools;
 use probe::SharedPoolProbes;
 use vms::{HostUsage, VmManager};
 

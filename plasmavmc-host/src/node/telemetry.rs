@@ -26,7 +26,12 @@ pub fn list_usage(local: &LocalNode) -> VmUsages {
     let usage = |vm: VmId| Some((vm.to_string(), current_usage(local, vm)?.current?));
     VmUsages {
         vms: local.consoles.vms().into_iter().filter_map(usage).collect(),
-        hosts: local.recorder.current().map(|usage| (local.backend.host.to_string(), usage)).into_iter().collect(),
+        hosts: local
+            .recorder
+            .current()
+            .map(|usage| (local.backend.host.to_string(), usage))
+            .into_iter()
+            .collect(),
     }
 }
 

@@ -49,6 +49,7 @@ use super::identity::{HostIdentity, IdentityError};
 use super::reachability::RaftPeerClient;
 use super::{leadership, rotate};
 use crate::alerts::Alerter;
+use crate::certificate::CertificateTasks;
 use crate::config::{Config, PoolKind};
 use crate::control::{Controller, ControllerPeers};
 
@@ -221,8 +222,7 @@ impl MemberStarter {
             Arc::clone(&member),
             [members, endpoint.client_port_tls],
         ));
-        let alerter = Alerter::new(&member, joined.leadership.clone());
-        task::spawn(stop_controller.clone().run_until_cancelled_owned(alerter.run()));
+        self.start_alerts_and_certificate(&member, &joined.leadership, &stop_controller);
         let port_forwarding = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
             run_operations(&member, agent.disks());
@@ -247,6 +247,23 @@ impl MemberStarter {
             stop_cache,
             stop_port: joined.stop,
         })
+    }
+
+    fn start_alerts_and_certificate(
+        &self,
+        member: &Arc<Member>,
+        leadership: &watch::Receiver<bool>,
+        stop: &CancellationToken,
+    ) {
+        let alerter = Alerter::new(member, leadership.clone());
+        task::spawn(stop.clone().run_until_cancelled_owned(alerter.run()));
+        let certificate = CertificateTasks {
+            member: Arc::clone(member),
+            leadership: leadership.clone(),
+            listen: self.config.server.listen.clone(),
+            dns_hook: self.config.server.acme_dns_hook.clone(),
+        };
+        task::spawn(stop.clone().run_until_cancelled_owned(certificate.run()));
     }
 
     fn start_cache(&self, joined: &StartedStore, stop: &CancellationToken) -> Cache {

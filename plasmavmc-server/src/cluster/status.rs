@@ -100,8 +100,10 @@ fn status_from_view(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Clust
         warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
     warnings.extend(version_skew_warning(view));
-    let problems = backups::problems(view, plasmavmc_store::clock::wall_ms()).into_values();
+    let now_ms = plasmavmc_store::clock::wall_ms();
+    let problems = backups::problems(view, now_ms).into_values();
     let problems = problems.chain(plasmavmc_core::snapshots::problems(view).into_values());
+    let problems = problems.chain(plasmavmc_core::certificate::problems(view, now_ms).into_values());
     warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heartbeat_ages, **id).state);

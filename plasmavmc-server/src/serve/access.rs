@@ -110,6 +110,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.UserService", "WhoAmI" | "SetPassword" | "CreateLoginLink" | "LogOut") => VIEWER,
         ("plasmavmc.UserService", "CreateTotpSecret" | "SetTotp") => VIEWER,
         ("plasmavmc.UserService", "LogIn") => PUBLIC,
+        ("plasmavmc.CertificateService", "GetCertificate" | "SetCertificate" | "RenewCertificate") => ADMIN,
         ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
         ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "UpdateUser" | "DeleteUser") => ADMIN,
         // The store also contains hashes of passwords.

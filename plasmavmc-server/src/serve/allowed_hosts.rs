@@ -9,6 +9,7 @@
 //!   a name below .lan, .home.arpa and the like          exists in private networks only
 //!   the name of this machine in its own domain          as the system's own files state
 //!   what is advertised, and the setting `names`         the operator named them
+//!   the names in the public certificate                 an admin named them
 //! ```
 //! Must never: trust a name because it resolves to this machine. An attacker can arrange that.
 
@@ -21,7 +22,8 @@ use axum::response::Response;
 use http::StatusCode;
 use http::header::{HOST, ORIGIN};
 use http::uri::Authority;
-use plasmavmc_api::ApiError;
+use plasmavmc_api::{ApiError, MembershipWatch, current_member};
+use plasmavmc_core::certificate;
 
 use super::middleware::error_response;
 use crate::config::{Config, ServerAlias};
@@ -55,10 +57,11 @@ impl AllowedHosts {
     }
 
     /// Why a call must be refused, if it must.
-    fn rejection_reason(&self, request: &Request) -> Option<ApiError> {
+    fn rejection_reason(&self, request: &Request, is_certified: impl Fn(&str) -> bool) -> Option<ApiError> {
         let requested = request_authority(request);
         if let Some(requested) = &requested
             && !self.is_allowed(requested)
+            && !normalize_host(requested).is_some_and(|host| is_certified(&host))
         {
             return Some(ApiError::HostHeaderNotAllowed(requested.clone()));
         }
@@ -91,8 +94,16 @@ pub fn request_authority(request: &Request) -> Option<String> {
 }
 
 /// Answers only calls that use a name of this machine.
-pub async fn check_host_header(State(names): State<AllowedHosts>, request: Request, next: Next) -> Response {
-    match names.rejection_reason(&request) {
+pub async fn check_host_header(
+    State((names, membership)): State<(AllowedHosts, MembershipWatch)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_certified = |host: &str| {
+        let covers = |view: &_| certificate::issued(view).is_some_and(|issued| issued.covers(host));
+        current_member(&membership).is_ok_and(|member| member.backend.read_view(covers))
+    };
+    match names.rejection_reason(&request, is_certified) {
         None => next.run(request).await,
         Some(error) => error_response(request.headers(), StatusCode::MISDIRECTED_REQUEST, error.into()),
     }
@@ -197,7 +208,7 @@ mod tests {
     fn a_page_of_another_site_is_refused_whatever_it_calls() {
         let problem = |host: &str, origin: &str| {
             let request = Request::builder().header(HOST, host).header(ORIGIN, origin);
-            names().rejection_reason(&request.body(axum::body::Body::empty()).unwrap())
+            names().rejection_reason(&request.body(axum::body::Body::empty()).unwrap(), |_| false)
         };
         assert_eq!(problem("127.0.0.1:50051", "http://127.0.0.1:50051"), None);
         assert_eq!(problem("127.0.0.1:50051", "https://vms.example.com"), None);

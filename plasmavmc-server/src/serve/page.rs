@@ -2,6 +2,8 @@
 //!
 //! Must never: give the page to another machine without encryption; send HSTS, which would hold for all ports of a host.
 
+use std::collections::BTreeSet;
+
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
@@ -44,9 +46,11 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
         };
     }
     // If this server fails, the page tries the other servers.
-    let others = member.iter().flat_map(|member| member.server_addresses());
-    let policy = others.fold(BASE_CSP.to_owned(), |policy, server| {
-        match server.as_str().parse::<std::net::SocketAddr>() {
+    let addresses = member.iter().flat_map(|member| member.server_addresses());
+    let names = member.iter().flat_map(|member| member.web_addresses());
+    let others: BTreeSet<String> = addresses.map(|address| address.to_string()).chain(names).collect();
+    let policy = others.into_iter().fold(BASE_CSP.to_owned(), |policy, server| {
+        match server.parse::<std::net::SocketAddr>() {
             // A policy cannot name an IPv6 address.
             Ok(address) if address.is_ipv6() => policy,
             Ok(address) if address.ip().is_loopback() => format!("{policy} http://{server} https://{server}"),

@@ -46,8 +46,9 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER_SERVICE: &str = api::cluster_service_server::SERVICE_NAME;
 
-const SERVICE_NAMES: [&str; 18] = [
+const SERVICE_NAMES: [&str; 19] = [
     api::alert_service_server::SERVICE_NAME,
+    api::certificate_service_server::SERVICE_NAME,
     api::vm_service_server::SERVICE_NAME,
     api::guest_service_server::SERVICE_NAME,
     api::host_service_server::SERVICE_NAME,
@@ -106,6 +107,7 @@ impl ClientPort {
             .fallback_service(grpc)
             .layer(from_fn_with_state(calls.clone(), middleware::handle_call));
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
+        let names = (self.allowed_hosts, calls.membership.clone());
         Ok(axum::Router::new()
             .route(
                 websocket::CONSOLE_ROUTE,
@@ -117,7 +119,7 @@ impl ClientPort {
             )
             .fallback_service(grpc)
             .layer(page)
-            .layer(from_fn_with_state(self.allowed_hosts, allowed_hosts::check_host_header)))
+            .layer(from_fn_with_state(names, allowed_hosts::check_host_header)))
     }
 }
 
@@ -134,6 +136,7 @@ fn service_routes(service: Arc<Api>) -> Routes {
     let routes = api::add_upgrade_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_environment_service(routes, service.clone(), MAX_ENVIRONMENT_BYTES);
     let routes = api::add_alert_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_certificate_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_snapshot_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_backup_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_transfer_service(routes, service.clone(), MAX_REQUEST_BYTES);

@@ -228,6 +228,26 @@ fn pool_record() -> crate::PoolRecord {
     }
 }
 
+fn certificate() -> plasmavmc_core::certificate::CertificateRecord {
+    use plasmavmc_core::certificate::*;
+    CertificateRecord {
+        issued: Some(IssuedCertificate::default()),
+        acme: Some(AcmeSettings {
+            names: vec!["a.example.org".to_owned()],
+            directory_url: "u".to_owned(),
+            email: "e".to_owned(),
+            challenge: AcmeChallenge::Http { port: 80 },
+        }),
+        account_key: Some("k".to_owned()),
+        is_requested: true,
+        http_challenges: [("t".to_owned(), "a".to_owned())].into(),
+        failure: Some(OrderFailure {
+            at_ms: 17,
+            message: "m".to_owned(),
+        }),
+    }
+}
+
 pub fn audit_record() -> AuditRecord {
     AuditRecord {
         at_ms: 17,
@@ -522,6 +542,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         Entry::BackupTarget(points::short_name("nas"), points::backup_target()),
         Entry::BackupPlan(points::short_name("nightly"), points::backup_plan()),
         Entry::Pool(PoolName::new("nas").unwrap(), pool_record()),
+        Entry::Certificate(super::SingletonId, certificate()),
     ]
 }
 

@@ -21,7 +21,8 @@ fn user(quota: QuotaAmounts) -> User {
         quota,
     };
     User {
-        password_hash: None,        totp: None,
+        password_hash: None,
+        totp: None,
         role: Role::Operator,
         secret_sha256: [1; 32],
         created_at_ms: 1,

@@ -101,7 +101,8 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
     let secret = Secret::generate();
     for role in Role::ALL {
         let user = User {
-            password_hash: None,            totp: None,
+            password_hash: None,
+            totp: None,
             role,
             secret_sha256: secret.hash(),
             created_at_ms: 1,
@@ -196,7 +197,8 @@ async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
         let is_limited = only.is_some();
         let name = format!("{role}-{is_limited}");
         let user = User {
-            password_hash: None,            totp: None,
+            password_hash: None,
+            totp: None,
             role,
             secret_sha256: secret.hash(),
             created_at_ms: 1,
