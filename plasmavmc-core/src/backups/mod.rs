@@ -348,6 +348,12 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     found
 }
 
+/// The VMs with a planned backup that is overdue or failing.
+pub fn overdue_vms(view: &ClusterView, now_ms: u64) -> std::collections::BTreeSet<VmId> {
+    let vm_of = |subject: String| subject.strip_prefix("backup ")?.split_once(' ')?.0.parse().ok();
+    problems(view, now_ms).into_keys().filter_map(vm_of).collect()
+}
+
 /// Why a plan does not match the VMs that it was meant for.
 fn selector_problem(view: &ClusterView, plan: &BackupPlan) -> Option<String> {
     if let Some(missing) = plan_vm_names(view, plan)

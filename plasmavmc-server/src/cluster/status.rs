@@ -144,12 +144,14 @@ fn add_protection_status(
     voters: usize,
 ) {
     let coverage = backups::coverage(view, |vm| scope.can_see_vm(view, vm));
+    let overdue = backups::overdue_vms(view, plasmavmc_store::clock::wall_ms()).into_iter();
     status.backups = Some(plasmavmc_proto::api::BackupCoverage {
         vms: coverage.vms,
         backed_up: coverage.backed_up,
         restore_tested: coverage.boot_tested,
         oldest_at_ms: coverage.oldest_ms,
         oldest_booted_at_ms: coverage.oldest_booted_ms,
+        overdue: saturating_u32(overdue.filter(|vm| scope.can_see_vm(view, *vm)).count()),
     });
     status.heartbeat_ms = view.timings().heartbeat_ms;
     status.other_timings = super::timings::hosts_with_old_timings(view);
