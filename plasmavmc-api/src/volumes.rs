@@ -76,7 +76,7 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
 
 fn pool_exists(view: &ClusterView, pool: &PoolName) -> bool {
     let mut heartbeats = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
-    heartbeats.any(|heartbeat| heartbeat.value.facts.pools.contains(pool))
+    heartbeats.any(|it| it.value.facts.pools.contains(pool) || it.value.facts.absent_pools.contains(pool))
 }
 
 /// Combines the answers of all hosts. Hosts that share a pool all report its volumes.
@@ -114,6 +114,10 @@ fn annotate_owner(view: &ClusterView, volume: &mut PoolVolume) {
     let Some((known, created_for)) = parse_volume_file(&volume.pool, &volume.name) else {
         return;
     };
+    let kept = view.kept_disks.get(&created_for);
+    let record = view.vm_record(created_for);
+    volume.is_raw = kept.is_some_and(|kept| kept.value.raw_volumes.contains(&known))
+        || record.is_some_and(|record| record.raw_volumes().contains(&known));
     match owner_of(view, &known, created_for) {
         VolumeOwner::Disk { vm, disk } => (volume.vm, volume.disk) = (vm.to_string(), disk.to_string()),
         VolumeOwner::UefiVars(vm) => (volume.vm, volume.disk) = (vm.to_string(), "UEFI variables".to_owned()),
