@@ -190,6 +190,48 @@ fn written(view: &ClusterView) -> ClusterView {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_declared_pool_is_added_before_its_vms_and_never_pruned() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let backend = &cluster.backend;
+    let declare = |vms: Vec<api::CreateVmRequest>, directory: &str| {
+        let mut request = shop(vms);
+        request.environment.as_mut().unwrap().pools = vec![api::PoolDefinition {
+            name: "fast".to_owned(),
+            directory: directory.to_owned(),
+            ..Default::default()
+        }];
+        request
+    };
+    let error = plan(backend, &declare(Vec::new(), "/etc/vms")).await.unwrap_err();
+    assert!(error.to_string().contains("pools[0].directory"), "{error}");
+    let mut db = off("db");
+    db.disks = vec![api::Disk {
+        name: "root".to_owned(),
+        size_mb: 16,
+        location: Some(api::DiskLocation {
+            location: Some(api::disk_location::Location::Volume(api::Volume {
+                pool: "fast".to_owned(),
+                volume: String::new(),
+            })),
+        }),
+        ..Default::default()
+    }];
+    let with_vm = plan(backend, &declare(vec![db], "/mnt/ssd")).await.unwrap();
+    assert_eq!(words(&with_vm), ["create pool fast", "create vm db"]);
+
+    let request = declare(Vec::new(), "/mnt/ssd");
+    let as_operator = preview_plan(backend, Role::Operator, &FakeGuests::default(), &request).await;
+    assert!(as_operator.unwrap_err().to_string().contains("create pool fast"));
+    assert_eq!(done(backend, &request).await, ["create pool fast"]);
+    assert_eq!(plan(backend, &request).await.unwrap().unchanged, 1);
+    let pruning = PlanEnvironmentRequest {
+        prune: true,
+        ..shop([off("web")])
+    };
+    assert_eq!(done(backend, &pruning).await, ["create vm web"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn what_is_declared_is_created_once_and_then_nothing_is_written() {
     let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;

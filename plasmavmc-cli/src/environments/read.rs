@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::{
     Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, GuestScript, Network,
-    PullImageRequest,
+    PoolDefinition, PullImageRequest,
 };
 use plasmavmc_types::VmDefaults;
 
@@ -19,7 +19,15 @@ use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::apply_defaults;
 
-const SECTIONS: [&str; 6] = ["environment", "defaults", "templates", "images", "networks", "vms"];
+const SECTIONS: [&str; 7] = [
+    "environment",
+    "defaults",
+    "templates",
+    "pools",
+    "images",
+    "networks",
+    "vms",
+];
 /// Lists of a VM whose entries have names.
 pub const NAMED_LISTS: [&str; 4] = ["disks", "cdroms", "nics", "scripts"];
 /// Fields of a VM that are only in files.
@@ -28,6 +36,8 @@ pub const FILE_ONLY_FIELDS: [&str; 3] = ["template", "count", "scripts"];
 pub const REQUEST_ONLY_FIELDS: [&str; 3] = ["name", "wait", "request_id"];
 /// What servers report about a network.
 pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
+/// What servers report about a pool.
+pub const POOL_OUTPUT_FIELDS: [&str; 2] = ["ready_hosts", "problems"];
 /// Sets of mutually exclusive fields.
 const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume", "path"]];
 /// A map whose keys the user chooses.
@@ -85,6 +95,7 @@ pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<S
 struct Sections {
     name: Option<(String, SourceLocation)>,
     templates: Vec<TreeEntry>,
+    pools: Vec<TreeEntry>,
     images: Vec<TreeEntry>,
     networks: Vec<TreeEntry>,
     vms: Vec<TreeEntry>,
@@ -137,6 +148,7 @@ impl EnvironmentReader {
                 "environment" => self.set_name(&at, &tree, sections),
                 "defaults" => {}
                 "templates" => self.add_section("templates", tree, &mut sections.templates),
+                "pools" => self.add_section("pools", tree, &mut sections.pools),
                 "images" => self.add_section("images", tree, &mut sections.images),
                 "networks" => self.add_section("networks", tree, &mut sections.networks),
                 "vms" => {
@@ -262,6 +274,13 @@ impl EnvironmentReader {
                 let field = format!("{field}.template");
                 self.add_error(&own.at, &field, "is not allowed: templates cannot be nested");
             }
+        }
+        for entry in &sections.pools {
+            let path = format!("pools[{}]", environment.pools.len());
+            let node = self.entry_node(entry, &path, "pools", &POOL_OUTPUT_FIELDS);
+            environment
+                .pools
+                .extend(self.node_to_message::<PoolDefinition>(&node, &path));
         }
         for entry in &sections.images {
             environment

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_proto::api::{CreateVmRequest, GuestScript, Network, PullImageRequest};
+use plasmavmc_proto::api::{CreateVmRequest, GuestScript, Network, PoolDefinition, PullImageRequest};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, REQUEST_ONLY_FIELDS};
+use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS};
 use crate::failure::Failure;
 use crate::fields::{ApiMessage, descriptor, enum_names};
 use crate::show::print;
@@ -21,6 +21,7 @@ pub fn print_schema() -> Result<(), Failure> {
 pub fn schema() -> Value {
     let mut messages = SchemaBuilder::default();
     let vm = messages.vm_schema();
+    let pool = messages.named_entry_schema::<PoolDefinition>(&POOL_OUTPUT_FIELDS);
     let image = messages.named_entry_schema::<PullImageRequest>(&[]);
     let network = messages.named_entry_schema::<Network>(&OUTPUT_ONLY_FIELDS);
     messages.definitions.insert("Vm".to_owned(), vm);
@@ -35,6 +36,7 @@ pub fn schema() -> Value {
             "environment": {"type": "string", "description": "The environment name (default: the name of the file or directory)."},
             "defaults": {"$ref": "#/$defs/Vm", "description": "Default values for all VMs in this file."},
             "templates": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Vm"}},
+            "pools": map_or_list_schema(&pool),
             "images": map_or_list_schema(&image),
             "networks": map_or_list_schema(&network),
             "vms": map_or_list_schema(&json!({"$ref": "#/$defs/Vm"})),

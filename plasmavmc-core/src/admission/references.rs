@@ -16,7 +16,7 @@ pub fn unknown_resources(view: &ClusterView, requested: &VmSpec, before: Option<
     let hosts = host_reports(view);
     let mut problems = hosts
         .as_deref()
-        .map_or_else(Vec::new, |hosts| unknown_pools(hosts, requested, before));
+        .map_or_else(Vec::new, |hosts| unknown_pools(view, hosts, requested, before));
     let bridges: Option<BTreeSet<_>> = hosts.map(|hosts| hosts.into_iter().flat_map(|facts| &facts.bridges).collect());
     let networks: BTreeSet<_> = view.networks.keys().collect();
     for (index, nic) in requested.nics.iter().enumerate() {
@@ -36,9 +36,14 @@ pub fn unknown_resources(view: &ClusterView, requested: &VmSpec, before: Option<
     problems
 }
 
-fn unknown_pools(hosts: &[&HostInfo], requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
+fn unknown_pools(
+    view: &ClusterView,
+    hosts: &[&HostInfo],
+    requested: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Vec<(String, String)> {
     let pools = hosts.iter().flat_map(|facts| [&facts.pools, &facts.absent_pools]);
-    let pools: BTreeSet<_> = pools.flatten().collect();
+    let pools: BTreeSet<_> = pools.flatten().chain(view.pools.keys()).collect();
     let had = before.map(VmSpec::pools).unwrap_or_default();
     let unknown = disk_locations(requested).filter_map(|(field, location)| match location {
         DiskLocation::Volume { pool, .. } if !pools.contains(pool) && !had.contains(pool) => Some((

@@ -25,7 +25,7 @@ use crate::error::ApiError;
 use crate::requests::IdempotencyKey;
 use crate::vms::action::{VmActionRequest, run_action};
 use crate::vms::{create, update};
-use crate::{images, networks};
+use crate::{images, networks, pools};
 
 /// How long a call is retried while there is no quorum or its outcome is unknown.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,6 +66,14 @@ impl ApplyRun {
     pub(super) async fn execute_action(&self, index: usize, work: &ApiAction) -> Result<String, Status> {
         let backend = &self.backend;
         match work {
+            ApiAction::CreatePool(name, pool) => {
+                let problems = self.with_retry(|| pools::create(backend, name, pool)).await?.problems;
+                let problems: Vec<_> = problems
+                    .iter()
+                    .map(|(host, why)| format!("unavailable on {host}: {why}"))
+                    .collect();
+                return Ok(problems.join("; "));
+            }
             ApiAction::PullImage(request) => {
                 let pull = self.effects.pull_image(request.clone()).await?;
                 // Another server may have stored it.

@@ -16,7 +16,8 @@ use plasmavmc_proto::api;
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, PlanEnvironmentRequest, PlannedChange, PullImageRequest, UpdateNetworkRequest,
 };
-use plasmavmc_types::{EnvironmentObject, ImageName, Role, ShortName, Validator, VmId};
+use plasmavmc_store::PoolRecord;
+use plasmavmc_types::{EnvironmentObject, ImageName, PoolName, Role, ShortName, Validator, VmId};
 
 use super::effects::ApplyEffects;
 use crate::backend::Backend;
@@ -48,6 +49,7 @@ pub struct RenderedChange {
 
 /// What is to be done.
 pub enum ApiAction {
+    CreatePool(PoolName, PoolRecord),
     PullImage(PullImageRequest),
     CreateNetwork(api::Network),
     UpdateNetwork(UpdateNetworkRequest),
@@ -104,7 +106,7 @@ fn missing_field_error(field: &str) -> ApiError {
 
 fn check_size_limits(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
     let mut checks = Validator::new("environment");
-    let objects = declared.images.len() + declared.networks.len() + declared.vms.len();
+    let objects = declared.pools.len() + declared.images.len() + declared.networks.len() + declared.vms.len();
     checks.require_max_entries("vms", objects, MAX_OBJECTS);
     let scripts = declared.vms.iter().map(|vm| vm.scripts.len()).sum();
     checks.require_max_entries("scripts", scripts, MAX_SCRIPTS);

@@ -17,9 +17,9 @@ use uuid::Uuid;
 
 use crate::error::ApiError;
 use crate::images::ExpectedImage;
-use crate::networks;
 use crate::vms::create::{add_scope_label, parse_new_vm, request_spec};
 use crate::vms::update::parse_update;
+use crate::{networks, pools};
 
 const DEFAULT_SCRIPT_TRIES: u32 = 3;
 const MAX_SCRIPT_TRIES: u32 = 100;
@@ -90,7 +90,11 @@ pub fn parse(
     expected: Vec<Result<ExpectedImage, ApiError>>,
 ) -> Result<(ApiRequests, Declaration, Validator), ApiError> {
     let api::DeclaredEnvironment {
-        images, networks, vms, ..
+        pools,
+        images,
+        networks,
+        vms,
+        ..
     } = request.environment.unwrap_or_default();
     let visible = scope.redacted_view(view);
     let mut checks = Validator::new("environment");
@@ -102,12 +106,18 @@ pub fn parse(
     checks.require_unique(images.iter().map(|it| &it.name), |at| format!("images[{at}].name"));
     checks.require_unique(networks.iter().map(|it| &it.name), |at| format!("networks[{at}].name"));
     checks.require_unique(&names, |at| format!("vms[{at}].name"));
+    let pools = pools.iter().enumerate().filter_map(|(at, pool)| {
+        let (name, pool) = pools::parse(pool, &format!("pools[{at}]."), &mut checks)?;
+        Some((at, name, pool))
+    });
+    let pools = pools.collect();
     let network = |network: &api::Network| DeclaredNetwork {
         name: network.name.clone(),
         has_subnet: !network.subnet.is_empty(),
     };
     let mut declaration = Declaration {
         name,
+        pools,
         images: parse_images(&visible, &images, expected, &mut checks)?,
         networks: networks.iter().map(network).collect(),
         vms: Vec::new(),

@@ -77,6 +77,13 @@ fn planned_change(kind: &str, name: impl ToString, action: Action) -> PlannedCha
 impl PlanRenderer<'_> {
     fn render_step(&mut self, step: ApplyAction) -> Result<(PlannedChange, ApiAction), ApiError> {
         Ok(match step {
+            ApplyAction::CreatePool(name, pool) => {
+                self.hash.update(format!("{pool:?}"));
+                (
+                    planned_change("pool", &name, Action::Create),
+                    ApiAction::CreatePool(name, pool),
+                )
+            }
             ApplyAction::PullImage { index, exists } => {
                 let request = self.requests.images[index].clone();
                 self.hash.update(&request.sha256);

@@ -1,13 +1,18 @@
 //! What an environment declares. `index` is the position of an object in its list of the request.
 
-use plasmavmc_types::{Image, ImageName, Network, NetworkAddress, ShortName, ValidationError, VmId, VmName, VmSpec};
+use plasmavmc_types::{
+    Image, ImageName, Network, NetworkAddress, PoolName, ShortName, ValidationError, VmId, VmName, VmSpec,
+};
 
 use super::PlannedUpdate;
 use crate::admission::{AdmissionError, NewVm};
+use crate::stored::PoolRecord;
 use crate::view::ClusterView;
 
 pub struct Declaration {
     pub name: ShortName,
+    /// With the position in the request.
+    pub pools: Vec<(usize, PoolName, PoolRecord)>,
     pub images: Vec<DeclaredImage>,
     pub networks: Vec<DeclaredNetwork>,
     pub vms: Vec<DeclaredVm>,

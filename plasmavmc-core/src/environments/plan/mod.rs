@@ -2,7 +2,7 @@
 //! plan contains nothing that those would reject.
 //!
 //! ```text
-//!   the stored data --copied--> a draft <-- images, networks, VMs: each is added as soon as it is planned
+//!   the stored data --copied--> a draft <-- pools, images, networks, VMs: each is added as soon as it is planned
 //! ```
 //! Planned objects are added to a draft of the view, so later objects can refer to earlier ones that do not exist yet.
 //!
@@ -19,12 +19,15 @@ pub use declaration::{
     VmRelation,
 };
 use plasmavmc_types::{
-    Environment, EnvironmentObject, ImageName, Network, NetworkKind, Role, ShortName, Validator, VmId, VmRecord, VmSpec,
+    Environment, EnvironmentObject, ImageName, Network, NetworkKind, PoolName, Role, ShortName, Validator, VmId,
+    VmRecord, VmSpec,
 };
 
 use super::{ScriptRunReason, script_run_reason};
 use crate::admission::subnets::{check_conflicts, check_hosts_exist};
 use crate::admission::{AdmissionControl, AdmissionError};
+use crate::pools;
+use crate::stored::{Entry, PoolRecord};
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::Rejection;
 
@@ -59,6 +62,7 @@ impl From<ApplyAction> for ApplyChange {
 
 /// `index` is the position of the object in the request.
 pub enum ApplyAction {
+    CreatePool(PoolName, PoolRecord),
     PullImage {
         index: usize,
         exists: bool,
@@ -165,6 +169,11 @@ pub fn plan(
         creates: BTreeSet::new(),
         notes: Vec::new(),
     };
+    for (index, name, pool) in &declared.pools {
+        if let Err(error) = planner.plan_pool(name, pool) {
+            error.collect_field_error(&mut planner.checks, &format!("pools[{index}]"))?;
+        }
+    }
     declared.images.iter().for_each(|image| planner.plan_image(image));
     let mut networks: Vec<usize> = (0..declared.networks.len()).collect();
     // Explicit subnets first, so that none of them is assigned automatically to another network.
@@ -225,6 +234,23 @@ impl EnvironmentPlanner<'_> {
         if self.admission.role < Role::Admin {
             return Err(Rejection::needs_admin(action));
         }
+        Ok(())
+    }
+
+    fn plan_pool(&mut self, name: &PoolName, pool: &PoolRecord) -> Result<(), AdmissionError> {
+        if self.view.pools.get(name).is_some_and(|known| known.value == *pool) {
+            self.unchanged += 1;
+            return Ok(());
+        }
+        self.require_admin(format!("create pool {name}"))?;
+        pools::create(&self.draft, name, pool)?;
+        self.draft.put(Entry::Pool(name.clone(), pool.clone()), 0);
+        let place = pool.directory.as_ref().map(|path| format!("in {}", path.display()));
+        let change = ApplyChange {
+            reason: place.unwrap_or_default(),
+            ..ApplyAction::CreatePool(name.clone(), pool.clone()).into()
+        };
+        self.add_change("pool", name, change);
         Ok(())
     }
 

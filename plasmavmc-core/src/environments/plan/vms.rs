@@ -246,7 +246,10 @@ impl EnvironmentPlanner<'_> {
             .networks
             .iter()
             .map(|name| self.change_index("network", name));
-        let mut after: Vec<Prerequisite> = images
+        let pools = self.declared.pools.iter();
+        let mut after: Vec<Prerequisite> = pools
+            .map(|(_, name, _)| self.change_index("pool", name))
+            .chain(images)
             .chain(networks)
             .flatten()
             .map(Prerequisite::after_success)
