@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use plasmavmc_proto::api::{CreateVmRequest, UpdateVmRequest, VmSpec};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixListener;
@@ -16,19 +17,64 @@ use crate::lab::cluster::{
     NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare_vm_request, catalogue_entry, micro_request, small_images,
 };
 use crate::lab::hosts::HostDiskKind;
+use crate::lab::machine::debian_disk;
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
 /// One more waits outside of the cluster.
 const MEMBERS: usize = 3;
 const IMAGES: [&str; 2] = ["debian-12", "alpine"];
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(900);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A script that consists of tasks writes its [`Report`] there.
+const REPORT_FILE: &str = "report.json";
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// Scripts below web/; each gets a new cluster
+    #[arg(default_values = ["tests/tasks.test.mjs", "tests/certificate.test.mjs"])]
+    pub scripts: Vec<String>,
+}
+
+/// The names of the tasks, by their outcome.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    pub passed: Vec<String>,
+    pub failed: Vec<String>,
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let mut all = Report::default();
+    for script in &options.scripts {
+        let cluster = build_cluster()?;
+        let outcome = run_on_cluster(&cluster, script);
+        let written = std::fs::read(cluster.lab().directory().join(REPORT_FILE)).unwrap_or_default();
+        let report: Report = serde_json::from_slice(&written).unwrap_or_default();
+        if let Err(error) = outcome
+            && report.failed.is_empty()
+        {
+            all.failed.push(format!("{script}: {error:#}"));
+        }
+        all.passed.extend(report.passed);
+        all.failed.extend(report.failed);
+    }
+    Ok(all)
+}
 
 /// Runs a script until it ends. It prints to this program's output.
 pub fn run_browser_script(script: &str) -> Result<()> {
+    run_on_cluster(&build_cluster()?, script)
+}
+
+fn build_cluster() -> Result<NamespaceCluster> {
     let offers = IMAGES
         .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
         .concat();
-    let cluster = NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?;
+    Ok(NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?
+        .with_power_command()?
+        .with_file_in_env("SSL_CERT_FILE", "trusted.pem")
+        .with_file_in_env("PLASMAVMC_ACME_DNS_HOOK", "dns-hook"))
+}
+
+fn run_on_cluster(cluster: &NamespaceCluster, script: &str) -> Result<()> {
     cluster.run(async || {
         let _publisher =
             Publisher::start(&small_images(cluster.lab().directory(), &IMAGES)?, PUBLISHER_ADDRESS).await?;
@@ -38,7 +84,7 @@ pub fn run_browser_script(script: &str) -> Result<()> {
             cluster.start_server(host, &["--join", &invitation])?;
             cluster.until_formed(host, host + 1).await?;
         }
-        run_script(&cluster, script).await
+        run_script(cluster, script).await
     })
 }
 
@@ -62,6 +108,7 @@ async fn run_script(cluster: &NamespaceCluster, script: &str) -> Result<()> {
         "servers": (0..MEMBERS).map(|host| cluster.api_address(host)).collect::<Vec<_>>(),
         "cli": cluster.programs().cli, "authority": cluster.ca_dir(0),
         "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER_ADDRESS,
+        "debian": debian_disk().ok(),
         "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
     });
     let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));
@@ -96,6 +143,7 @@ async fn handle_script_request(cluster: &NamespaceCluster, words: &[&str]) -> Re
     match words {
         ["power-cut", _] => cluster.lab()[number].power_cut()?,
         ["power-on", _] => cluster.boot_host(number)?,
+        ["obey", _, verb] => cluster.obey_power_command(number, verb).await?,
         ["join", _, invitation] => cluster.start_server(number, &["--join", invitation])?,
         ["pid", _] => return Ok(json!(cluster.server(number).map(|server| server.pid()))),
         ["create-vms", _] => {

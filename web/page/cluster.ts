@@ -1,14 +1,17 @@
 // What the page knows of the cluster. One stream keeps it current.
 //
 // Each VM is a signal of its own, so that a change draws one row again, and not five hundred.
-import { type Signal, batch, computed, effect, signal } from '@preact/signals';
-import { api, explain, needsLogin, noteRefusal, pause } from './api';
-import { percent, time } from './format';
+import { type ReadonlySignal, type Signal, batch, computed, effect, signal } from '@preact/signals';
+import { api, needsLogin, noteRefusal, pause } from './api';
+import { osOf, time } from './format';
+import type { Period } from './gen/agent_pb';
 import type { ClusterStatus, Overview } from './gen/cluster_pb';
-import type { Host } from './gen/host_pb';
+import { type Host, Host_State } from './gen/host_pb';
 import { type Operation, Operation_State } from './gen/operation_pb';
 import type { Vm } from './gen/vm_pb';
 import { me } from './session';
+import { explain } from './words';
+import { taskName } from './words/fields';
 
 /** The server sends something at least every two seconds. */
 const SILENT_AFTER_MS = 5000;
@@ -17,9 +20,11 @@ const AGAIN_AFTER_MS = 500;
 export interface Row {
   id: string;
   vm: Signal<Vm>;
-  /** Such as `12 %`. Empty: not known. */
-  cpu: Signal<string>;
-  memory: Signal<string>;
+  /** Changes only if the side bar and the map have to be drawn again. */
+  outline: ReadonlySignal<string>;
+  /** In percent. */
+  cpu: Signal<number | undefined>;
+  memory: Signal<number | undefined>;
   /** Where it came from, if it has moved since the page was opened. */
   move: Signal<string>;
   /** What is being done to it. */
@@ -33,7 +38,18 @@ let isReordered = false;
 /** All VMs, by name. This changes only when one comes, goes or is renamed. */
 export const rows = signal<Row[]>([]);
 export const status = signal<ClusterStatus>();
-export const hosts = signal<Host[]>([]);
+const reportedHosts = signal<Host[]>([]);
+const hasQuorum = computed(() => status.value?.hasQuorum ?? true);
+/** Without a quorum no heartbeat is stored, so the last known state of a host says nothing. */
+export const hosts = computed(() =>
+  hasQuorum.value
+    ? reportedHosts.value
+    : reportedHosts.value.map((host): Host =>
+        host.state === Host_State.ALIVE ? { ...host, state: Host_State.STATE_UNSPECIFIED } : host,
+      ),
+);
+/** What the hosts use, by their ids. */
+export const hostUsage = signal<Record<string, Period>>({});
 export const operations = signal<Operation[]>([]);
 export const isLoaded = signal(false);
 /** Why the stream has ended; empty while it runs. */
@@ -43,6 +59,21 @@ export const isVisible = signal(!document.hidden);
 export const now = signal(Date.now());
 
 export const isUnderWay = ({ state }: Operation) => state <= Operation_State.RUNNING;
+
+export const findRow = (idOrName: string) =>
+  rows.value.find((row) => row.id === idOrName) ?? rows.value.find((row) => row.vm.peek().name === idOrName);
+
+/** All VMs. Only their names, states, hosts, replicas and operating systems are current. */
+export const outlines = computed(() => rows.value.map((row) => (row.outline.value, row.vm.peek())));
+
+function newRow(first: Vm): Row {
+  const vm = signal(first);
+  const outline = computed(() => {
+    const { name, state, host, deleting, replication } = vm.value;
+    return [name, state, host, deleting, replication?.hosts, replication?.inSync, osOf(vm.value)].join('/');
+  });
+  return { id: first.id, vm, outline, cpu: signal(), memory: signal(), move: signal(''), step: signal('') };
+}
 
 /** The id of a VM's newest operation of these kinds that has ended. When it changes, a view loads its data again. */
 export const lastEnded = (vmId: string, ...kinds: string[]) =>
@@ -60,15 +91,7 @@ function learn(message: Overview, stale: Set<string>) {
     if (known && before && vm.host && before !== vm.host)
       known.move.value = `moved from ${before} at ${time(Date.now())}`;
     if (known) known.vm.value = vm;
-    else
-      byId.set(vm.id, {
-        id: vm.id,
-        vm: signal(vm),
-        cpu: signal(''),
-        memory: signal(''),
-        move: signal(''),
-        step: signal(''),
-      });
+    else byId.set(vm.id, newRow(vm));
   }
   if (message.isCurrent) {
     for (const id of [...message.removed, ...stale]) isReordered = byId.delete(id) || isReordered;
@@ -79,14 +102,14 @@ function learn(message: Overview, stale: Set<string>) {
     isReordered = false;
   }
   if (message.status) status.value = message.status;
-  if (message.hosts) hosts.value = message.hosts.hosts;
+  if (message.hosts) reportedHosts.value = message.hosts.hosts;
   if (message.operations) learnOperations(message.operations.operations);
   for (const row of message.usages ? byId.values() : []) {
     const usage = message.usages?.vms[row.id];
-    row.cpu.value = usage ? percent(usage.cpuPermille) : '';
-    // Only an agent knows file systems. Without one, this is all memory that the guest has ever touched.
-    row.memory.value = usage ? `${usage.diskPermille ? '' : '≤ '}${percent(usage.memoryPermille)}` : '';
+    row.cpu.value = usage && Math.round(usage.cpuPermille / 10);
+    row.memory.value = usage && Math.round(usage.memoryPermille / 10);
   }
+  if (message.usages) hostUsage.value = message.usages.hosts;
   isLoaded.value ||= message.isCurrent;
   now.value = Date.now();
   lost.value = '';
@@ -94,7 +117,8 @@ function learn(message: Overview, stale: Set<string>) {
 
 function learnOperations(all: Operation[]) {
   operations.value = all;
-  const steps = new Map(all.filter(isUnderWay).map(({ vmId, kind, step }) => [vmId, step ? `${kind}: ${step}` : kind]));
+  const text = (it: Operation) => (it.step ? `${taskName(it)}: ${it.step}` : taskName(it));
+  const steps = new Map(all.filter(isUnderWay).map((it) => [it.vmId, text(it)]));
   for (const row of byId.values()) row.step.value = steps.get(row.id) ?? '';
 }
 
@@ -115,7 +139,7 @@ async function follow(unwanted: AbortSignal) {
       }
     } catch (error) {
       noteRefusal(error);
-      if (!unwanted.aborted) lost.value = silence.signal.aborted ? 'The server did not respond.' : explain(error);
+      if (!unwanted.aborted) lost.value = silence.signal.aborted ? 'The server did not respond.' : explain(error).text;
     }
     clearTimeout(timer);
     await pause(AGAIN_AFTER_MS);

@@ -1,4 +1,6 @@
 // Numbers, times and states, for people.
+import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
+import { HaPolicy } from './gen/spec_pb';
 import { type Host, Host_Mode, Host_State } from './gen/host_pb';
 import { type Vm, Vm_State } from './gen/vm_pb';
 
@@ -69,6 +71,7 @@ export function vmState(vm: Vm): [word: string, tone: Tone] {
 }
 
 export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
+  if (!state) return ['unknown', 'warn'];
   if (state === Host_State.WITNESS) return ['witness', 'off'];
   if (state === Host_State.NEW) return ['joining', 'busy'];
   if (mode === Host_Mode.MAINTENANCE) return ['maintenance', 'off'];
@@ -91,3 +94,31 @@ export function addresses(vm: Vm): string[] {
 }
 
 export const labelsOf = (vm: Vm) => Object.entries(vm.spec?.labels ?? {}).map(([key, value]) => `${key}=${value}`);
+
+export function duration(ms: number | bigint): string {
+  const seconds = Math.max(0, Math.round(Number(ms) / 1000));
+  if (seconds < 120) return `${seconds} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${+(seconds / 3600).toFixed(1)} h`;
+}
+
+/** Splits at commas and spaces. */
+export const words = (text: string) => text.split(/[\s,]+/).filter(Boolean);
+
+export const isProtected = ({ leased, replication }: Vm) =>
+  leased && (replication?.inSync.length ?? 2) > 1 && !replication?.damaged;
+
+/** The VMs that need failover and would not get it now. The status lags behind the VMs, and knows more reasons. */
+export function unprotected(vms: Vm[], { tolerance }: ClusterStatus): Vm[] {
+  const listed = new Set(tolerance?.verdict === Tolerance.UNPROTECTED_VMS ? tolerance.vms : []);
+  const isExposed = (vm: Vm) => vm.state === Vm_State.RUNNING && vm.spec?.ha !== HaPolicy.OFF && !isProtected(vm);
+  return vms.filter((vm) => listed.has(vm.name) || isExposed(vm));
+}
+
+const SYSTEMS =
+  /debian|ubuntu|alpine|fedora|arch\b|rocky|alma|suse|centos|nixos|freebsd|haos|home-?assistant|openwrt|opnsense|truenas|\bwin(?=dows|\d)/;
+
+/** The operating system, as far as the label `os`, an image or the VM's name tells it. */
+export const osOf = ({ name, spec }: Vm) =>
+  osIn([spec?.labels['os'], spec?.disks[0]?.image, spec?.cdroms[0]?.iso, name].join(' '));
+
+export const osIn = (text: string) => text.toLowerCase().match(SYSTEMS)?.[0] ?? '';

@@ -1,14 +1,15 @@
-// The frame of the page: the navigation, what concerns all views, and which view is shown.
+// The frame of the page: what concerns all views, and which view is shown.
 import { effect, signal } from '@preact/signals';
 import { render } from 'preact';
 import { needsLogin } from './api';
 import { isLoaded, status } from './cluster';
-import { Notices, attempt } from './notices';
-import './page.css';
+import { Notices } from './notices';
 import { Dialog, OpenDialog } from './parts/dialog';
 import { Heading } from './parts/show';
 import { route } from './route';
-import { begin, isAdmin, logOut, me, obstacle } from './session';
+import { begin, me, obstacle } from './session';
+import './style/index.css';
+import { Backups } from './views/backups';
 import { Hosts } from './views/hosts';
 import { Images } from './views/images';
 import { Log } from './views/log';
@@ -17,29 +18,27 @@ import { LostServer } from './views/lost';
 import { Networks } from './views/networks';
 import { NewVm } from './views/new-vm';
 import { Overview } from './views/overview';
-import { Search } from './views/search';
 import { Settings } from './views/settings';
+import { Sidebar } from './views/sidebar';
+import { Storage } from './views/storage';
+import { Tasks } from './views/tasks';
+import { Uploads } from './views/tasks/activity';
 import { Users } from './views/users';
 import { VmView } from './views/vm';
 
 const VIEWS = {
+  '': Overview,
+  backups: Backups,
   hosts: Hosts,
   images: Images,
-  networks: Networks,
-  users: Users,
   log: Log,
-  settings: Settings,
+  networks: Networks,
   new: NewVm,
+  settings: Settings,
+  storage: Storage,
+  tasks: Tasks,
+  users: Users,
   vms: VmView,
-};
-const MENU = {
-  '': 'Overview',
-  hosts: 'Hosts',
-  images: 'Images',
-  networks: 'Networks',
-  users: 'Users',
-  log: 'Log',
-  settings: 'Settings',
 };
 
 const isOutdated = signal(false);
@@ -49,29 +48,9 @@ effect(() => {
   if (version && (firstVersion ||= version) !== version) isOutdated.value = true;
 });
 
-function Header() {
-  const [current = ''] = route.value;
-  const entries = Object.entries(MENU).filter(([path]) => path !== 'users' || isAdmin.value);
-  return (
-    <header>
-      <span class="brand">PlasmaVMC</span>
-      <nav aria-label="Views">
-        {entries.map(([path, name]) => (
-          <a key={path} href={`#/${path}`} aria-current={path === current ? 'page' : undefined}>
-            {name}
-          </a>
-        ))}
-      </nav>
-      <Search />
-      <span class="muted who">{me.value?.name}</span>
-      {localStorage.length > 0 && <button onClick={() => attempt('log out', logOut)}>Log out</button>}
-    </header>
-  );
-}
-
 function View() {
   const [name = '', id] = route.value;
-  const Shown = name ? Object.hasOwn(VIEWS, name) && VIEWS[name as keyof typeof VIEWS] : Overview;
+  const Shown = Object.hasOwn(VIEWS, name) && VIEWS[name as keyof typeof VIEWS];
   if (!isLoaded.value) return <p class="muted">Loading…</p>;
   return Shown ? <Shown key={name === 'vms' && id} /> : <Heading title="Page not found" />;
 }
@@ -79,15 +58,15 @@ function View() {
 function Page() {
   if (!me.value) {
     return (
-      <main class="entrance">
+      <main class="entrance card">
         <h1 class="brand">PlasmaVMC</h1>
         {needsLogin.value ? <Login /> : <p role="status">{obstacle}</p>}
       </main>
     );
   }
   return (
-    <>
-      <Header />
+    <div class="frame">
+      <Sidebar />
       <main>
         <LostServer />
         {isOutdated.value && (
@@ -97,6 +76,7 @@ function Page() {
           </p>
         )}
         <Notices />
+        <Uploads />
         <View />
       </main>
       <OpenDialog />
@@ -106,7 +86,7 @@ function Page() {
           <Login />
         </Dialog>
       )}
-    </>
+    </div>
   );
 }
 

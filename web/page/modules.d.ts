@@ -8,5 +8,6 @@ declare module '@novnc/novnc' {
     focus(): void;
     disconnect(): void;
     sendCtrlAltDel(): void;
+    sendKey(keysym: number, code: string | null, isDown?: boolean): void;
   }
 }

@@ -1,10 +1,11 @@
 // Who uses this page: logging in and out, and taking the login along to another server.
 import { Code, ConnectError } from '@connectrpc/connect';
 import { batch, computed, signal } from '@preact/signals';
-import { KEY, api, explain, needsLogin, pause } from './api';
+import { KEY, api, needsLogin, pause } from './api';
 import { Role, type WhoAmIResponse } from './gen/user_pb';
 import { notify } from './notices';
 import { go } from './route';
+import { explain } from './words';
 
 /** The code of a link that logs this browser in at another server is stored under this name. */
 const SPARE = 'spare';
@@ -15,7 +16,7 @@ export const obstacle = signal('');
 export const isOperator = computed(() => (me.value?.role ?? 0) >= Role.OPERATOR);
 export const isAdmin = computed(() => me.value?.role === Role.ADMIN);
 
-export async function logIn(request: { name: string; password: string } | { code: string }) {
+export async function logIn(request: { name: string; password: string; totpCode: string } | { code: string }) {
   const { key } = await api.users.logIn(request);
   localStorage.setItem(KEY, key);
   localStorage.removeItem(SPARE);
@@ -69,7 +70,7 @@ async function patiently(call: () => Promise<unknown>): Promise<unknown> {
       return void (obstacle.value = '');
     } catch (error) {
       if (isRefusal(error)) return error;
-      obstacle.value = explain(error);
+      obstacle.value = explain(error).text;
       await pause(1000);
     }
   }
@@ -84,7 +85,13 @@ export async function begin() {
     // Otherwise anybody could send a link that makes the user work under the sender's name.
     if (!(await patiently(identify))) {
       if (code && !link.has('then'))
-        notify(`You are already logged in as ${me.value?.name}. To use the link, log out and open it again.`);
+        notify(
+          {
+            text: `You are already logged in as ${me.value?.name}. To use the link, log out and open it again.`,
+            details: '',
+          },
+          'warn',
+        );
       return;
     }
     localStorage.clear();
@@ -92,7 +99,7 @@ export async function begin() {
   const refusal = code && (await patiently(() => logIn({ code })));
   // Its refusal shows the login form.
   if (!code || refusal) await patiently(identify);
-  obstacle.value = refusal && needsLogin.value ? explain(refusal) : '';
+  obstacle.value = refusal && needsLogin.value ? explain(refusal).text : '';
 }
 
 addEventListener('hashchange', () => location.hash.startsWith('#login=') && begin());

@@ -29,21 +29,28 @@ export async function cli(line, { more = [], input = '' } = {}) {
 export const json = async (line) => JSON.parse(await cli(`${line} --output json`));
 
 /** Looks again and again, until `look` returns something. */
-export async function until(what, look) {
-  for (const began = Date.now(); Date.now() - began < WITHIN_MS; await pause(100)) {
+export async function until(what, look, withinMs = WITHIN_MS) {
+  for (const began = Date.now(); Date.now() - began < withinMs; await pause(100)) {
     const found = await look();
     if (found) return found;
   }
   throw new Error(`${what}: not in time`);
 }
 
-export function launch() {
+export const vm = (name) => json(`vm get ${name}`);
+export const guest = (name, script) => cli(`guest exec ${name} -- sh -c`, { more: [script] });
+export const untilVm = (name, what, isSo, withinMs) =>
+  until(`${name} ${what}`, () => vm(name).then(isSo, () => false), withinMs);
+export const untilProtected = (name) =>
+  untilVm(name, 'protected', (it) => it.leased && it.replication.in_sync.length > 1);
+export const untilIdle = () => until('the end of all tasks', async () => !(await json('op list')).length);
+
+/** By default, as a user who has clicked the warning about the certificate away. */
+export function launch(args = ['--ignore-certificate-errors']) {
   const executablePath = process.env.PATH.split(':')
     .map((directory) => `${directory}/chromium`)
     .find(existsSync);
-  // As a user who has clicked the warning away.
-  return chromium.launch({
-    executablePath,
-    args: ['--ignore-certificate-errors', '--no-proxy-server', '--disable-gpu'],
-  });
+  // It looks for trusted certificates in its home.
+  const env = { ...process.env, HOME: lab.directory };
+  return chromium.launch({ executablePath, env, args: [...args, '--no-proxy-server', '--disable-gpu'] });
 }

@@ -1,93 +1,21 @@
-// The page in Chromium, against three hosts. The tests build on each other, as a user's first day does.
-//
-// With PLASMAVMC_SCREENSHOTS=1, they renew the pictures in docs/images.
+// The page in Chromium, against three hosts: every view, with small guests. tasks.test.mjs has the longer tasks.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { get } from 'node:https';
 import { text } from 'node:stream/consumers';
-import { after, test } from 'node:test';
-import axe from 'axe-core';
-import { WITHIN_MS, ask, cli, json, lab, launch, until } from './lab.mjs';
+import { after } from 'node:test';
+import { DESKTOP, PHONE, audit, origins, step, visitor } from './browser.mjs';
+import { ISO_GREETING, SSH_KEY, bootableIso } from './fixtures.mjs';
+import { ask, cli, guest, json, lab, launch, until, untilIdle, untilProtected, untilVm, vm } from './lab.mjs';
 import { mailServer, webhook } from './receivers.mjs';
 
-const KEY = 'ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me@laptop';
-const origins = lab.servers.map((server) => `https://${server}`);
 const here = lab.publisher.split(':')[0];
 const [hook, mail, browser] = await Promise.all([webhook(here), mailServer(here), launch()]);
-/** Errors of scripts, and whatever the content security policy has refused. */
-const faults = [];
+const page = await visitor(browser);
+const activity = page.getByRole('list', { name: 'Active and failed tasks' });
 after(() => browser.close());
-
-/** A browser of its own, with what a user does in it. */
-async function visitor(viewport = { width: 1280, height: 720 }) {
-  const context = await browser.newContext({ viewport, locale: 'en-GB' });
-  context.setDefaultTimeout(WITHIN_MS);
-  const page = await context.newPage();
-  page.on('pageerror', (error) => faults.push(error.stack));
-  page.on('console', (message) => /Content.Security|Trusted/i.test(message.text()) && faults.push(message.text()));
-  const top = async () => ((await page.locator('dialog[open]').count()) ? page.locator('dialog[open]').last() : page);
-  return Object.assign(page, {
-    sees: (text) => page.getByText(text).filter({ visible: true }).first().waitFor(),
-    follows: (name) => page.getByRole('link', { name, exact: true }).first().click(),
-    presses: async (name) => (await top()).getByRole('button', { name, exact: true }).click(),
-    row: (name) => page.getByRole('row').filter({ has: page.getByText(name, { exact: true }) }),
-    async fills(fields) {
-      for (const [label, value] of Object.entries(fields))
-        await (await top()).getByLabel(label, { exact: true }).fill(value);
-    },
-  });
-}
-
-/** Checks the view with axe-core, light and dark, and takes its picture. */
-async function audit(page, picture, scheme = 'light') {
-  if (!(await page.evaluate('!!window.axe'))) await page.evaluate(axe.source);
-  for (const colorScheme of ['dark', 'light']) {
-    await page.emulateMedia({ colorScheme });
-    const options = colorScheme === 'dark' ? { runOnly: ['color-contrast'] } : {};
-    const { violations } = await page.evaluate(
-      (options) => axe.run({ ...options, resultTypes: ['violations'] }),
-      options,
-    );
-    assert.deepEqual(
-      violations.map(({ id, nodes }) => `${colorScheme} ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`),
-      [],
-    );
-    const directory = process.env.PLASMAVMC_SCREENSHOTS ? '../docs/images' : lab.directory;
-    if (!picture || colorScheme !== scheme) continue;
-    const height = await page.evaluate(() => document.querySelector('main').getBoundingClientRect().bottom);
-    await page.screenshot({
-      path: `${directory}/${picture}.png`,
-      clip: { x: 0, y: 0, ...page.viewportSize(), height },
-    });
-  }
-}
-
-const page = await visitor();
-let hasFailed = false;
-
-/** After a failure, the later tests would only wait in vain. */
-function step(name, run) {
-  test(name, async (context) => {
-    assert(!hasFailed, 'an earlier test has failed');
-    hasFailed = true;
-    await run().catch(async (error) => {
-      for (const open of browser.contexts().flatMap((it) => it.pages()))
-        context.diagnostic(await open.innerText('body'));
-      throw error;
-    });
-    assert.deepEqual(faults, []);
-    hasFailed = false;
-  });
-}
-
-async function logsIn(guest, name, password) {
-  await guest.goto(origins[1]);
-  await guest.fills({ Name: name, Password: password });
-  await guest.presses('Log in');
-  await guest.sees(/a host failure|Quorum at risk|Not enough capacity|Failover (requires|status)/);
-}
 
 step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
   const link = await cli('login --web');
@@ -102,7 +30,7 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
     { more: lab.micro },
   );
 
-  const stranger = await visitor();
+  const stranger = await visitor(browser);
   await stranger.goto(link);
   await stranger.sees('This link has expired or was already used');
   await audit(stranger);
@@ -118,19 +46,19 @@ step('a link logs in once, and plain HTTP leads to HTTPS', async () => {
 
 step('a form with three mistakes keeps what was typed, and its command and file make the same VM', async () => {
   await page.follows('New VM');
-  await page.fills({ Name: 'My DB', vCPUs: 'two', Memory: '64', Disk: '64M', 'SSH keys': KEY });
+  await page.fills({ Name: 'My DB', vCPUs: 'two', Memory: '64', Disk: '64M', 'SSH keys': SSH_KEY });
   await page.presses('Create and start');
   await page.sees('Enter a size with a unit');
   assert.equal(await page.locator('[aria-invalid=true]').count(), 3);
   await audit(page);
   // Only the server knows this one.
   await page.fills({ Name: 'db', vCPUs: '1', Memory: '1M' });
-  await page.getByLabel('Image').selectOption('debian-12');
+  await page.field('Image').selectOption('debian-12');
   await page.presses('Create and start');
   await page.locator('.field', { hasText: 'Memory' }).getByText(/16/).waitFor();
-  assert.equal(await page.getByLabel('SSH keys').inputValue(), KEY);
+  assert.equal(await page.getByLabel('SSH keys').inputValue(), SSH_KEY);
   await page.fills({ Memory: '64M' });
-  await audit(page, 'new-vm');
+  await audit(page);
   const [command, file] = await page.locator('pre').allInnerTexts();
   await page.presses('Create and start');
   await page.getByRole('heading', { name: 'db' }).waitFor();
@@ -141,23 +69,31 @@ step('a form with three mistakes keeps what was typed, and its command and file 
   writeFileSync(`${lab.directory}/vm.yaml`, file.replaceAll('db', 'by-file'));
   await cli(`apply --yes -f ${lab.directory}/vm.yaml`);
   const essence = async (name) => {
-    const { vcpus, memory_mb, disks, nics, cloud_init } = (await json(`vm get ${name}`)).spec;
+    const { vcpus, memory_mb, disks, nics, cloud_init } = (await vm(name)).spec;
     return [vcpus, memory_mb, disks[0].image, disks[0].size_mb, nics[0].named, cloud_init.ssh_keys];
   };
   for (const name of ['by-command', 'by-file']) assert.deepEqual(await essence(name), await essence('db'));
 });
 
 step('an edit says what happens now, and what at the next start', async () => {
-  await page.follows('Edit');
-  await page.fills({ 'Disk root': '32M' });
+  await page.opensTab('Hardware');
+  await page.begins('Resize or edit root');
+  await page.fills({ Size: '32M' });
   await page.sees('disks cannot shrink');
-  await page.fills({ 'Disk root': '64M', Memory: '96M', Labels: 'env=prod', Notes: 'Orders of the <b>shop</b>.' });
+  await page.fills({ Size: '80M' });
+  await page.sees('Applies immediately: disks.');
+  await page.confirms('Save');
+  await page.begins('Edit processor and memory');
+  await page.fills({ Memory: '96M' });
   await page.sees('Restart to apply: memory.');
-  await page.sees('Applies immediately: labels and notes.');
+  await page.confirms('Save');
   await audit(page);
+  await page.opensTab('Options');
+  await page.fills({ Labels: 'env=prod', Notes: 'Orders of the <b>shop</b>.' });
+  await page.sees('Applies immediately: labels and notes.');
   await page.presses('Save');
-  await page.sees('Saved.');
-  await page.follows('Summary');
+  await untilVm('db', 'changed', ({ spec }) => spec.labels.env && spec.memory_mb == 96 && spec.disks[0].size_mb == 80);
+  await page.opensTab('Summary');
   await page.sees('Orders of the <b>shop</b>.');
   // This guest has no system, and so no agent.
   await page.sees('Measured by the host');
@@ -165,11 +101,19 @@ step('an edit says what happens now, and what at the next start', async () => {
     .locator('.chart', { hasText: 'Memory' })
     .getByText(/[1-9]\d* % used/)
     .waitFor();
-  await page.follows('Placement');
+  await page.opensTab('Placement');
   await page.sees(/placed on h\d/i);
+  await page.opensTab('Log');
+  await page.sees('VM db was updated: memory 64 MiB to 96 MiB.');
+  assert.equal(
+    await page
+      .getByRole('row')
+      .filter({ hasText: /create/i })
+      .count(),
+    1,
+    'one action is one line',
+  );
   await audit(page);
-  await page.follows('Events');
-  await page.sees('VM db was created');
 });
 
 step('search opens a VM, whose console and screen work from another host', async () => {
@@ -179,7 +123,8 @@ step('search opens a VM, whose console and screen work from another host', async
   await page.keyboard.press('Enter');
   await page.sees('running on h2');
   await page.getByText('responding', { exact: true }).waitFor();
-  await page.follows('Screen');
+  await page.opensTab('Console');
+  await page.presses('Screen');
   const isPainted = () => {
     const canvas = document.querySelector('.screen canvas');
     return (
@@ -192,20 +137,20 @@ step('search opens a VM, whose console and screen work from another host', async
   };
   await until('the screen', () => page.evaluate(isPainted));
   await audit(page);
-  await page.follows('Console');
+  await page.presses('Serial');
   await page.locator('.xterm-rows').getByText(/\S/).first().waitFor();
   // The guest's kernel repeats it. The terminal shows nothing by itself.
   await page.keyboard.type('hello from the page\n');
   await page.locator('.xterm-rows').getByText('hello from the page').waitFor();
-  await audit(page, 'console', 'dark');
+  await audit(page);
   await page.keyboard.press('Control+]');
   assert.equal(await page.evaluate('document.activeElement.textContent'), 'Console');
 
   // This guest has neither users nor chpasswd.
   const prepare =
     'echo cloud:x:1000:1000::/:/bin/sh >>/etc/passwd; rm -f /bin/chpasswd; printf "#!/bin/sh\\ncat >/set" >/bin/chpasswd; chmod +x /bin/chpasswd';
-  await cli('guest exec web -- sh -c', { more: [prepare] });
-  await page.presses('Set a password…');
+  await guest('web', prepare);
+  await page.begins('Set a password…');
   await page.fills({ Password: "it's $secret" });
   await page.presses('Set');
   await page.sees('Log in as cloud.');
@@ -214,173 +159,194 @@ step('search opens a VM, whose console and screen work from another host', async
 });
 
 step('a VM has charts, migrates and reboots', async () => {
-  await page.follows('Summary');
-  await page.sees('protected: ');
-  await page.waitForFunction(() => document.querySelector('.chart path.line0')?.getAttribute('d'));
-  await audit(page);
-  await page.presses('Month');
+  await page.opensTab('Summary');
+  await page.sees(/^in sync on h\d$/);
+  await page.getByRole('img', { name: 'Chart: CPU' }).hover();
+  await page.locator('.chart time').waitFor();
+  await page.presses('Year');
   await page.presses('Hour');
-  await page.presses('Migrate…');
-  await page.getByLabel('Destination host', { exact: true }).selectOption('h3');
+  await page.begins('Migrate…');
+  await page.field('Destination host').selectOption('h3');
   await audit(page);
-  await page.presses('Migrate');
+  await page.confirms('Migrate');
   await page.sees('running on h3');
   await cli('vm start web --wait=agent');
-  await page.presses('Reboot');
-  await page.getByRole('list', { name: 'Active and failed operations' }).getByText('reboot').first().waitFor();
-  await page.getByRole('list', { name: 'Active and failed operations' }).waitFor({ state: 'detached' });
+  await page.picks('Power', 'Reboot');
+  await activity.getByText('Reboot').first().waitFor();
+  await activity.waitFor({ state: 'detached' });
+  await page.opensView('Tasks');
+  await page.begins('Reboot');
+  await page
+    .locator('dialog')
+    .getByText(/^(host|root on) h1$/)
+    .waitFor();
+  await audit(page);
+  await page.confirms('Close');
 });
 
 step('several VMs at a time, a refusal, and a VM that is gone', async () => {
-  await page.follows('Overview');
+  await page.opensView('Overview');
   await page.getByLabel('Filter VMs').fill('by-');
   await page.getByLabel('Select all').check();
-  await page.presses('Start');
+  await page.picks('Power', 'Start');
   await page.sees('All 4 VMs running. The cluster tolerates a host failure.');
   await page.getByLabel('Filter VMs').fill('');
-  await page.row('db').getByText('% of').first().waitFor();
+  await page
+    .row('db')
+    .getByTitle(/% used/)
+    .first()
+    .waitFor();
   await audit(page);
-  await page.setViewportSize({ width: 390, height: 720 });
-  assert.equal(await page.evaluate('document.documentElement.scrollWidth'), 390);
-  await audit(page, 'phone', 'dark');
-  await page.setViewportSize({ width: 1280, height: 720 });
-  await page.presses('Shut down');
+  await page.setViewportSize(PHONE);
+  await audit(page);
+  await page.setViewportSize(DESKTOP);
+  await page.picks('Power', 'Shut down');
   await page
     .getByRole('listitem')
     .filter({ hasText: 'by-file' })
     .getByText('The guest agent did not respond')
     .waitFor();
-  await page.presses('Power off…');
-  await page.presses('Power off');
+  await page.picks('Power', 'Power off…');
+  await page.confirms('Power off');
   await page.sees('2 VMs running, 2 stopped.');
-  await page.follows('by-file');
-  await page.presses('Delete…');
-  await page.presses('Delete');
+  await page.opens('by-file');
+  await page.picks('More actions', 'Delete…');
+  await page.confirms('Delete');
+  await page.goto(`${origins[0]}/#/vms/by-file`);
   await page.sees('VM not found');
   await cli('vm delete by-command --yes');
   await page.reload();
 });
 
-step('an ISO is known by its address, and a VM from one needs no agent to shut down', async () => {
-  await page.follows('Images');
-  await page.presses('Download from URL');
-  await page.fills({ URL: 'https://nas.lan/installer.iso' });
-  await page.locator('option:checked', { hasText: 'from file extension: iso' }).waitFor({ state: 'attached' });
-  await page.presses('Cancel');
-
-  const disc = Buffer.alloc(1 << 20);
-  disc.write('\x01CD001\x01', 32768);
-  writeFileSync(`${lab.directory}/installer.iso`, disc);
-  await cli(`image import ${lab.directory}/installer.iso --name installer`);
-  await page.goto(`${origins[0]}/#/new`);
-  await page.getByLabel('Image').selectOption('installer');
+step('an ISO is uploaded, boots and is ejected', async () => {
+  await page.opensView('Images');
+  await page.begins('Upload');
+  await page.field('File').setInputFiles(bootableIso('Installer_1.0.iso'));
+  await page.confirms('Upload');
+  await page.presses('New VM from installer-1.0');
   await page.fills({ Name: 'from-iso', vCPUs: '1', Memory: '64M', Disk: '16M' });
   await page.presses('Create and start');
-  await page.getByRole('heading', { name: 'from-iso' }).waitFor();
-  assert.match((await json('vm get from-iso')).spec.agent, /optional/i);
+  await page.presses('Serial');
+  await page.sees(ISO_GREETING);
+  assert.match((await vm('from-iso')).spec.agent, /optional/i);
+  await page.opensTab('Hardware');
+  await page.presses('Eject cd0');
+  await untilVm(
+    'from-iso',
+    'without a disc',
+    (it) => !it.spec.cdroms[0].image && it.observed_generation === it.generation,
+  );
   await cli('vm delete from-iso --yes --force');
 });
 
-step('images and networks are added and deleted', async () => {
-  await page.follows('Images');
+step('images, networks and pools are added and deleted', async () => {
+  await page.opensView('Images');
   await page.presses('Download alpine');
-  await page.getByRole('button', { name: 'Delete alpine' }).waitFor();
-  await audit(page);
-  await page.presses('Delete alpine');
-  await page.presses('Delete');
+  await page.picks('Actions for alpine', 'Delete…');
+  await page.confirms('Delete');
   await page.getByRole('button', { name: 'Download alpine' }).waitFor();
-  await page.follows('Networks');
-  await page.presses('New network');
+  await audit(page);
+  await page.opensView('Networks');
+  await page.begins('New network');
   await page.fills({ Name: 'backend', Subnet: '10.91.0.0/99' });
   await page.presses('Create');
   await page.locator('[aria-invalid=true]').fill('10.91.0.0/24');
-  await page.presses('Create');
+  await page.confirms('Create');
   await page.row('backend').getByText('Private (NAT), 10.91.0.0/24').waitFor();
-  await audit(page);
-  await page.presses('Delete private');
+  await page.picks('Actions for private', 'Delete…');
   await page.presses('Delete');
-  await page.getByRole('alert').getByText(/VMs?/).waitFor();
-  await page.presses('Cancel');
+  await page.sees('A VM still uses this network.');
+  await page.getByText('Details').click();
+  await page.sees('NETWORK_IN_USE');
+  await audit(page);
+  await page.confirms('Cancel');
+  await page.opensView('Storage');
+  await page.begins('Add a pool');
+  await page.fills({ Name: 'fast' });
+  await page.confirms('Add');
+  await until('the pool', async () => (await json('pool list')).filter(({ name }) => name === 'fast').length === 3);
+  await page.row('db-root').first().waitFor();
+  await audit(page);
 });
 
-step('a snapshot is taken, reverted to and deleted, and a backup is made', async () => {
+step('snapshots form a tree, and a backup is made', async () => {
   // Its disk is created at the first start. After that it stays off, so that no guest has to boot.
-  await cli('vm create files --vcpus 1 --memory 128M --disk pool=default,size=16M,format=qcow2 --replicas 1', {
+  await cli('vm create files --vcpus 1 --memory 128M --disk pool=fast,size=16M,format=qcow2 --replicas 1', {
     more: lab.micro,
   });
   await cli('vm stop files --force');
-  await page.follows('Overview');
-  await page.sees('Backups: none.');
-  await page.follows('files');
-  await page.follows('Snapshots');
-  for (const name of ['one', 'two']) {
-    await page.presses('Take a snapshot…');
+  await page.opens('files', 'Snapshots');
+  async function take(name) {
+    await page.begins('Take a snapshot…');
     await page.fills({ Name: name, Description: 'before the upgrade' });
-    await page.presses('Take snapshot');
+    await page.confirms('Take snapshot');
     await page.row(name).getByText('before the upgrade').waitFor();
-    await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
+    await untilIdle();
   }
+  await take('one');
+  await take('two');
+  await page.begins('Revert to one');
+  await page.confirms('Revert');
+  await page.row('undo').waitFor();
+  await untilIdle();
+  await take('three');
+  const tree = await page
+    .locator('.node')
+    .evaluateAll((nodes) => nodes.map((node) => `${node.style.getPropertyValue('--depth')}${node.textContent}`));
+  assert.deepEqual(tree, ['0 one', '1 two', '2 undo', '1 three', '2 Current state']);
   await audit(page);
-  await page.presses('Clone one');
-  await page.fills({ Name: 'files' });
-  await page.locator('dialog').getByRole('button', { name: 'Clone' }).click();
-  await page.sees('already exists');
-  await page.presses('Cancel');
-  await page.presses('Revert to one');
-  await page.sees('Later snapshots are kept.');
-  await page.presses('Revert');
-  for (const name of ['undo', 'two', 'one']) {
-    const button = page.getByRole('button', { name: `Delete ${name}` });
-    await button.waitFor();
-    await page.locator('dialog, .activity').first().waitFor({ state: 'detached' });
-    await page.presses(`Delete ${name}`);
-    await page.presses('Delete');
-    await button.waitFor({ state: 'detached' });
-  }
-  await page.sees('No snapshots.');
+  await page.picks('Actions for two', 'Delete…');
+  await page.confirms('Delete');
+  await page.row('two').waitFor({ state: 'detached' });
 
-  await page.follows('Backups');
-  await page.sees('plasmavmc backup target add');
+  await page.opensTab('Backups');
+  await page.sees('Backups need a target');
   await cli(`backup target add nas ${lab.directory}/nas`);
   await page.presses('Back up now');
   await page.row('manual').getByText('consistent (VM stopped)').waitFor();
-  await audit(page);
-  await page.getByRole('button', { name: /^Get files/ }).click();
+  await page.begins('Browse files');
   await page.presses('disk0');
-  await page.sees('NTFS can be read');
-  await page.presses('Close');
-  await page.getByRole('button', { name: /^Restore [0-9a-f]{8}$/ }).click();
-  await page.sees('and all snapshots of the VM');
-  await page.presses('Restore');
+  await page.sees(/cannot be read here.*NTFS/);
+  await audit(page);
+  await page.confirms('Close');
+  await page.picks('Restore', 'Replace the disks of files…');
+  await page.confirms('Restore');
   await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
-  await page.follows('Overview');
-  await page.sees(/Backups: 1 of 3 VMs with disks, at most .* old; none restore-tested/);
-  await page.sees('confirm the key of the backup target');
+  await page.opensView('Backups');
+  await page.sees('key not saved');
+  await audit(page);
+  await page.opensView('Overview');
+  await page.getByRole('region', { name: 'Backed up' }).getByText('2 VMs without a backup').waitFor();
+  await assert.rejects(cli('pool remove fast'), /in use by VM files/);
   await cli('vm delete files --yes');
   await cli('backup target remove nas --yes');
 });
 
 step('a viewer only looks, and a limited user sees only its own VMs', async () => {
-  await page.follows('Users');
-  await page.presses('New user');
+  await page.opensView('Users');
+  await page.begins('New user');
   await page.fills({ Name: 'vera', Password: 'correct horse', 'Restrict to VMs with label': 'env=prod' });
-  await page.getByLabel('Role').selectOption({ label: 'viewer: read-only access' });
+  await page.field('Role').selectOption({ label: 'viewer: read-only access' });
   await page.presses('Add');
   await page.sees('plasmavmc login vera.');
   await page.presses('Close');
   await audit(page);
 
-  const vera = await visitor();
+  const vera = await visitor(browser);
   await vera.goto(origins[1]);
   await vera.fills({ Name: 'vera', Password: 'wrong horse' });
   await vera.presses('Log in');
   await vera.sees('Incorrect user name or password.');
-  await logsIn(vera, 'vera', 'correct horse');
-  assert.deepEqual(await vera.getByRole('rowheader').allInnerTexts(), ['db']);
+  await vera.logsIn(origins[1], 'vera', 'correct horse');
+  await vera.getByRole('rowheader').waitFor();
+  assert.deepEqual(
+    (await vera.getByRole('rowheader').allInnerTexts()).map((name) => name.trim()),
+    ['db'],
+  );
   assert.equal(await vera.getByText('New VM').count(), 0);
-  for (const path of ['users', 'vms/db/serial']) {
+  for (const path of ['users', 'vms/db/console']) {
     await vera.goto(`${origins[1]}/#/${path}`);
-    await vera.sees(/permission denied: the role \w+ is required, but vera has/i);
+    await vera.sees(/Your role does not allow this|the role operator is required/);
   }
   await vera.goto((await cli('login --web')).replace(origins[0], origins[1]));
   await vera.sees('You are already logged in as vera.');
@@ -390,8 +356,8 @@ step('a viewer only looks, and a limited user sees only its own VMs', async () =
   await vera.goto(`${origins[2]}/#login=${spare}`);
   await vera.sees('This link has expired or was already used');
   await vera.close();
-  await page.follows('Log');
-  await page.follows('Audit log');
+  await page.opensView('Log');
+  await page.opensTab('Audit log');
   await page.sees(/vera.*Console/);
   await audit(page);
 });
@@ -399,8 +365,8 @@ step('a viewer only looks, and a limited user sees only its own VMs', async () =
 step('a login that ends loses nothing that was typed', async () => {
   await cli('user add otto --role operator');
   await cli('user password otto', { input: 'first password\n' });
-  const otto = await visitor();
-  await logsIn(otto, 'otto', 'first password');
+  const otto = await visitor(browser);
+  await otto.logsIn(origins[1], 'otto', 'first password');
   await otto.follows('New VM');
   await otto.fills({ Name: 'half-done' });
   await cli('user password otto', { input: 'second password\n' });
@@ -408,26 +374,27 @@ step('a login that ends loses nothing that was typed', async () => {
   await otto.fills({ Name: 'otto', Password: 'second password' });
   await otto.presses('Log in');
   await otto.locator('dialog').waitFor({ state: 'detached' });
-  assert.equal(await otto.getByLabel('Name').inputValue(), 'half-done');
+  assert.equal(await otto.field('Name').inputValue(), 'half-done');
 
-  await otto.follows('Settings');
-  await otto.presses('Set your password…');
+  await otto.opensView('Settings');
+  await otto.begins('Set your password…');
   await otto.fills({ 'Current password': 'first password', 'New password': 'third password' });
   await otto.presses('Set');
   await otto.sees('This value is incorrect.');
   await otto.presses('Cancel');
   // The answer of a server that does not know a call.
   await otto.route('**/ListNetworks', (route) => route.continue({ url: `${route.request().url()}OfTomorrow` }));
-  await otto.follows('Networks');
+  await otto.opensView('Networks');
   await otto.sees('This server is older than the page');
   await otto.close();
 });
 
 step('settings are saved, and a test alert arrives by webhook and by mail', async () => {
-  await page.follows('Settings');
-  await page.fills({ Webhook: `http://${here}:9/closed`, 'Public keys': KEY, 'Freeze after': '60' });
+  await page.opensView('Settings');
+  await page.opensTab('Alerts');
+  await page.fills({ Webhook: `http://${here}:9/closed` });
   await page.presses('Save and send a test');
-  await page.sees('The webhook failed');
+  await page.sees(/did not arrive. The webhook failed/);
   await page.fills({
     Webhook: hook.url,
     'Mail server': mail.url,
@@ -444,6 +411,8 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
     new RegExp(`AUTH PLAIN ${btoa('\0vms\0rosebud')}.*RCPT TO:<me@example.org>.*this is a test`, 's'),
   );
   assert.doesNotMatch(await cli('alert show --output json'), /rosebud|secret-path/);
+  await page.opensTab('Cluster');
+  await page.fills({ 'Public keys': SSH_KEY, 'Freeze after': '60' });
   await page.presses('Save keys');
   await page.getByText('Saved.', { exact: true }).waitFor();
   assert.match(await cli('cluster ssh-keys'), /me@laptop/);
@@ -451,29 +420,33 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
   await page
     .getByRole('alert')
     .getByText(/failover/i)
+    .first()
     .waitFor();
   await audit(page);
 });
 
 step('a host is drained, and dies under the page, which goes on elsewhere and shows the VM move', async () => {
-  await page.follows('Hosts');
-  await page.follows('h3');
+  await page.opens('h3');
   await page.row('web').getByText('restarts within seconds').waitFor();
   await audit(page);
-  await page.presses('Drain…');
-  await page.presses('Drain');
+  await page.begins('Drain…');
+  await page.confirms('Drain');
   await page.sees('No VMs would be affected.');
   await page.presses('Activate');
   await page.sees('online');
-  if ((await json('vm get web')).host !== 'h1') await cli('vm migrate web h1');
+  if ((await vm('web')).host !== 'h1') await cli('vm migrate web h1');
   // The page may still show the state from before the migration.
-  await until('the resync', async () => /^replicas +protected/m.test(await cli('vm get web')));
-  await page.follows('Overview');
+  await untilProtected('web');
+  await page.opensView('Overview');
   await page.sees('All 2 VMs running. The cluster tolerates a host failure.');
+  await page.getByRole('region', { name: 'Host h1' }).hover();
+  await page.sees(/If h1 fails: .*web restarts? on h[23]/);
+  await page.locator('.takes-over', { hasText: 'web' }).waitFor();
+  await audit(page);
 
   const typist = await page.context().newPage();
   await typist.goto(`${origins[0]}/#/new`);
-  await typist.getByLabel('Name').fill('half-done');
+  await typist.getByLabel('Name', { exact: true }).fill('half-done');
 
   await ask('power-cut', 0);
   await page.sees('h1 is not responding.');
@@ -483,9 +456,9 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
     .row('web')
     .getByText(/^h[23]$/)
     .waitFor();
-  await audit(page, 'host-lost', 'dark');
+  await audit(page);
   await typist.getByText('Automatic redirect is paused').waitFor();
-  assert.equal(await typist.getByLabel('Name').inputValue(), 'half-done');
+  assert.equal(await typist.getByLabel('Name', { exact: true }).inputValue(), 'half-done');
   await typist.close();
   const told = (kind) => hook.posts.filter((post) => post[kind].includes('host h1 is offline')).length;
   await until('the alert', () => told('begun'));
@@ -495,8 +468,8 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
 });
 
 step('a new host appears when its command is pasted', async () => {
-  await page.follows('Hosts');
-  await page.presses('Add a host');
+  await page.opensView('Hosts');
+  await page.begins('Add a host');
   await ask('join', 3, (await page.locator('pre').innerText()).split(' ').pop());
   await page.sees('h4 has joined.');
   await audit(page);
@@ -511,15 +484,13 @@ step('a guest with the agent has more charts', async () => {
   const [library] = execFileSync('ldd', [agent], { encoding: 'utf8' }).match(/\/\S*libgcc_s\S*/);
   await cli(`guest cp ${agent} web:/agent`);
   await cli(`guest cp ${library} web:/libgcc_s.so.1`);
-  await cli('guest exec web -- sh -c', { more: ['LD_LIBRARY_PATH=/ setsid /agent >/dev/null 2>&1 &'] });
-  await page.follows('Overview');
-  await page.follows('web');
+  await guest('web', 'LD_LIBRARY_PATH=/ setsid /agent >/dev/null 2>&1 &');
+  await page.opens('web');
   await page.sees('Reported by the guest.');
-  // The chart of the load appears only once the guest has had some.
-  await page.waitForFunction(
-    () => [...document.querySelectorAll('.chart path.line0')].filter((it) => it.getAttribute('d')).length >= 5,
-  );
-  await audit(page, 'vm');
+  await page.getByRole('img', { name: 'Chart: Network' }).waitFor();
+  await page.opensTab('Guest');
+  await page.row('Guest agent responds').getByText('OK').waitFor();
+  await audit(page);
 });
 
 step('the metrics have all that the dashboard shows', async () => {
@@ -546,4 +517,9 @@ step('without a majority, the page says so and shows what its server knows', asy
   await page.sees('No quorum: this host cannot reach a majority of the cluster.');
   await page.row('web').waitFor();
   await audit(page);
+  await page.opens('web', 'Options');
+  await page.fills({ Notes: 'typed without a quorum' });
+  await page.presses('Save');
+  await page.sees('Most hosts are unreachable, so nothing can be changed.');
+  assert.equal(await page.field('Notes').inputValue(), 'typed without a quorum');
 });

@@ -1,36 +1,136 @@
-// The first screen of a healthy cluster. With PLASMAVMC_SCREENSHOTS=1, it renews the picture of the README.
+// A home lab, and a failover in it. With PLASMAVMC_SCREENSHOTS=1, this renews the pictures in docs/images.
+//
+// The guests are small test guests with the names, labels and sizes of real ones.
 import assert from 'node:assert/strict';
-import { WITHIN_MS, cli, lab, launch } from './lab.mjs';
+import { writeFileSync } from 'node:fs';
+import { setTimeout as pause } from 'node:timers/promises';
+import gifenc from 'gifenc';
+import { PNG } from 'pngjs';
+import { DESKTOP, PHONE, visitor } from './browser.mjs';
+import { ask, cli, guest, json, lab, launch, untilIdle, untilProtected } from './lab.mjs';
 
 const VMS = {
-  gitea: [1, '1G'],
-  jellyfin: [2, '2G'],
-  nextcloud: [2, '4G'],
-  pihole: [1, '1G'],
-  postgres: [2, '2G'],
+  home: ['haos', 'attic', 2, '2G', 'room=all'],
+  nextcloud: ['ubuntu', 'attic', 2, '4G', 'app=files'],
+  pihole: ['debian', 'cellar', 1, '512M', 'app=dns'],
+  jellyfin: ['debian', 'cellar', 2, '2G', 'app=media'],
+  gitea: ['alpine', 'office', 1, '1G', 'app=git'],
+  router: ['openwrt', 'office', 1, '256M', 'app=network'],
 };
-
-for (const [name, [vcpus, memory]] of Object.entries(VMS)) {
-  const hardware = `--vcpus ${vcpus} --memory ${memory} --disk pool=default,size=1G --replicas 2 --nic network=private`;
-  await cli(`vm create ${name} ${hardware} --wait=agent`, { more: lab.micro });
-}
-const browser = await launch();
-const page = await browser.newPage({ viewport: { width: 1100, height: 720 }, locale: 'en-GB' });
-page.setDefaultTimeout(WITHIN_MS);
-await page.goto(await cli('login --web'));
-const count = Object.keys(VMS).length;
-await page
-  .getByText('in sync')
-  .nth(count - 1)
-  .waitFor();
-await page
-  .getByText(/% of \d+ GiB/)
-  .nth(count - 1)
-  .waitFor();
-const verdict = page.getByText(`All ${count} VMs running. The cluster tolerates a host failure.`);
-await verdict.waitFor();
-const height = await page.evaluate(() => document.querySelector('main').getBoundingClientRect().bottom);
+const FRAME_MS = 200;
 const directory = process.env.PLASMAVMC_SCREENSHOTS ? '../docs/images' : lab.directory;
-await page.screenshot({ path: `${directory}/overview.png`, clip: { x: 0, y: 0, ...page.viewportSize(), height } });
-assert(await verdict.isVisible(), 'the cluster did not stay healthy');
+
+for (const [name, [os, host, vcpus, memory, label]] of Object.entries(VMS)) {
+  const hardware = `--vcpus ${vcpus} --memory ${memory} --disk name=root,pool=default,size=32G,format=qcow2 --replicas 2`;
+  await cli(
+    `vm create ${name} ${hardware} --nic network=private --prefer-host ${host} --label os=${os} --label ${label} --wait=agent`,
+    { more: lab.micro },
+  );
+}
+await cli('vm update nextcloud --expose 8443:443 --allow 22,443');
+const { key } = await json(`backup target add nas ${lab.directory}/nas`);
+await cli('backup target confirm nas', { input: `${key}\n` });
+await cli('backup plan set nightly --no-test');
+for (const name of Object.keys(VMS)) await cli(`backup create ${name}`);
+for (const name of ['fresh-install', 'before-upgrade']) await cli(`vm snapshot create nextcloud ${name}`);
+await guest(
+  'nextcloud',
+  'setsid sh -c "while :; do dd if=/dev/urandom of=/dev/vda bs=64k count=$((RANDOM % 40)) conv=fsync; sleep 4; done" >/dev/null 2>&1 &',
+);
+await cli('user add me --role admin');
+await cli('user password me', { input: 'correct horse\n' });
+await untilIdle();
+for (const name of Object.keys(VMS)) await untilProtected(name);
+
+const browser = await launch();
+const page = await visitor(browser);
+const shoot = (name) => page.screenshot({ path: `${directory}/${name}.png` });
+const healthy = page.getByText(`All ${Object.keys(VMS).length} VMs running. The cluster tolerates a host failure.`);
+await page.logsIn(`https://${lab.servers[1]}`, 'me', 'correct horse');
+await page.follows('New VM');
+await page.fills({ Name: 'paperless' });
+await shoot('new-vm');
+await page.opens('nextcloud', 'Hardware');
+await shoot('hardware');
+await page.opensView('Backups');
+await page.row('router').waitFor();
+await shoot('backups');
+await page.opensView('Tasks');
+await page.row('router').first().waitFor();
+await shoot('tasks');
+await page.opens('nextcloud', 'Console');
+await page.locator('.xterm-rows').getByText(/\S/).first().waitFor();
+await shoot('console');
+await page.opensView('Overview');
+await healthy.waitFor();
+await page
+  .getByTitle(/% used/)
+  .nth(11)
+  .waitFor();
+await shoot('overview');
+await page.setViewportSize(PHONE);
+await page.emulateMedia({ colorScheme: 'dark' });
+await shoot('phone');
+await page.setViewportSize(DESKTOP);
+await page.opens('cellar');
+await page.row('pihole').waitFor();
+await page.sees('% used');
+await shoot('host');
+await page.emulateMedia({ colorScheme: 'light' });
+await page.opens('nextcloud');
+await page.sees('% used');
+await shoot('vm');
+
+// The animation runs in real time.
+await page.setViewportSize({ width: 1280, height: 540 });
+await page.opensView('Overview');
+const frames = [];
+let isFilming = true;
+const film = (async () => {
+  while (isFilming)
+    frames.push(
+      ...(await Promise.all([page.screenshot().then((png) => [{ png, atMs: Date.now() }]), pause(FRAME_MS)]))[0],
+    );
+})();
+await pause(1000);
+await page.getByRole('region', { name: 'Host attic' }).hover();
+await page.sees('If attic fails');
+await pause(2500);
+await page.mouse.move(0, 0);
+await ask('power-cut', 0);
+await page.sees('attic is unreachable');
+await page.getByRole('region', { name: 'Host attic' }).getByText('No VMs').waitFor();
+await page.sees(`All ${Object.keys(VMS).length} VMs running. Quorum at risk`);
+await pause(3000);
+isFilming = false;
+await film;
 await browser.close();
+
+/** Each frame has only the pixels that differ from the one before. */
+function encodeGif() {
+  const gif = gifenc.GIFEncoder();
+  const images = frames.map(({ png }) => PNG.sync.read(png));
+  const samples = [0, 0.2, 0.6, 0.99].map((at) => images[Math.floor(at * images.length)].data);
+  const palette = gifenc.quantize(new Uint8Array(Buffer.concat(samples)), 255);
+  let before;
+  images.forEach(({ data, width, height }, index) => {
+    const pixels = gifenc.applyPalette(new Uint8Array(data), palette);
+    const changed = before ? pixels.map((color, at) => (color === before[at] ? 255 : color)) : pixels;
+    const delay = (frames[index + 1]?.atMs ?? frames[index].atMs + FRAME_MS) - frames[index].atMs;
+    const colors = index ? undefined : [...palette, ...Array(256 - palette.length).fill([0, 0, 0])];
+    gif.writeFrame(changed, width, height, {
+      palette: colors,
+      delay,
+      transparent: index > 0,
+      transparentIndex: 255,
+      dispose: 1,
+    });
+    before = pixels;
+  });
+  gif.finish();
+  return gif.bytes();
+}
+
+const animation = encodeGif();
+assert(animation.length < 2e6, `the animation has ${animation.length} bytes`);
+writeFileSync(`${directory}/failover.gif`, animation);

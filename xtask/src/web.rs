@@ -56,6 +56,10 @@ fn build(checkout: &Checkout, format: &str, into: &Path) -> Result<()> {
             .args(SOURCES),
     )?;
     step::run("check the types of the page", &mut node("node_modules/.bin/tsc"))?;
+    step::run(
+        "check that the page covers the API",
+        node("--test-reporter=dot").arg("tests/coverage.test.mjs"),
+    )?;
     step::run("bundle the page", node("build.mjs").arg(into))
 }
 

@@ -66,6 +66,8 @@ enum Command {
     Debian(debian::Options),
     /// Updates of Debian guests: one fails, and the server is killed meanwhile.
     Patch(patch::Options),
+    /// Everyday tasks and bad input on the web page, in a real browser; certificates from an ACME server.
+    Page(plasmavmc_tests::page::Options),
     /// One file is applied again and again, while the client, a server or a host dies.
     Apply(environments::torture::Options),
     /// The examples of the documentation, with Debian guests that install their packages and containers.
@@ -136,6 +138,9 @@ fn main() -> ExitCode {
             block_on(debian::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Patch(options) => patch::run(&options).and_then(|report| print_figures(&report, report.is_success())),
+        Command::Page(options) => {
+            plasmavmc_tests::page::run(&options).and_then(|report| print_figures(&report, report.failed.is_empty()))
+        }
         Command::Apply(options) => {
             environments::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }

@@ -1,85 +1,148 @@
 // What a VM or a host has used in the last hour, day, month or year.
-import { signal } from '@preact/signals';
-import { api, sentence } from '../api';
+import { signal, useSignal } from '@preact/signals';
+import { useEffect, useRef } from 'preact/hooks';
+import Plot from 'uplot';
+import { api } from '../api';
 import { bytes, percent, time } from '../format';
 import type { Period } from '../gen/agent_pb';
 import type { Vm } from '../gen/vm_pb';
+import { sentence } from '../words';
 import { Waiting, useLoaded } from './load';
+import { Switch } from './show';
 
-const SPANS = { Hour: 3600, Day: 86_400, Month: 30 * 86_400, Year: 365 * 86_400 };
+const DAY_S = 86_400;
+const SPANS = { Hour: 3600, Day: DAY_S, Week: 7 * DAY_S, Month: 30 * DAY_S, Year: 365 * DAY_S };
+const HEIGHT_PX = 140;
 const spanS = signal(SPANS.Hour);
 
 interface Kind {
   title: string;
   lines: Record<string, (period: Period) => number | bigint>;
-  isRate?: boolean;
+  format: (value: number) => string;
+  /** The top of the axis for a peak. */
+  top: (peak: number) => number;
   needsAgent?: boolean;
-  /** For values that are neither rates nor shares. Such a chart is hidden while all are 0. */
-  format?: (value: number) => string;
+  /** It is hidden while all values are 0. */
+  isOptional?: boolean;
 }
 
+const SHARE = { format: percent, top: () => 1000 };
+const RATE = {
+  format: (value: number) => `${bytes(value)}/s`,
+  top: (peak: number) => 2 ** Math.ceil(Math.log2(Math.max(peak, 2048))),
+};
+const OTHER = { top: (peak: number) => Math.ceil(Math.max(1, peak) / 100) * 100, isOptional: true };
+
 const KINDS: Kind[] = [
-  { title: 'CPU', lines: { used: (it) => it.cpuPermille } },
-  { title: 'Memory', lines: { used: (it) => it.memoryPermille } },
-  { title: 'Disk', lines: { read: (it) => it.readBytesPerS, written: (it) => it.writtenBytesPerS }, isRate: true },
+  { title: 'CPU', lines: { used: (it) => it.cpuPermille }, ...SHARE },
+  { title: 'Memory', lines: { used: (it) => it.memoryPermille }, ...SHARE },
+  { title: 'Disk', lines: { read: (it) => it.readBytesPerS, written: (it) => it.writtenBytesPerS }, ...RATE },
   {
     title: 'Network',
     lines: { in: (it) => it.receivedBytesPerS, out: (it) => it.sentBytesPerS },
-    isRate: true,
     needsAgent: true,
+    ...RATE,
   },
-  { title: 'Fullest file system', lines: { used: (it) => it.diskPermille }, needsAgent: true },
-  { title: 'Load', lines: { average: (it) => it.loadPercent }, format: (value) => (value / 100).toFixed(2) },
-  { title: 'Temperature', lines: { CPU: (it) => it.temperatureC }, format: (value) => `${value} °C` },
+  { title: 'Fullest file system', lines: { used: (it) => it.diskPermille }, needsAgent: true, ...SHARE },
+  { title: 'Load', lines: { average: (it) => it.loadPercent }, format: (value) => (value / 100).toFixed(2), ...OTHER },
+  { title: 'Temperature', lines: { CPU: (it) => it.temperatureC }, format: (value) => `${value} °C`, ...OTHER },
 ];
 
-/** Steps in a box of 1000 by 100, with gaps where nothing was measured. */
-function path(periods: Period[], shownS: number, height: (period: Period) => number): string {
-  const x = (ageS: number) => Math.max(0, 1000 - (1000 * ageS) / shownS).toFixed(1);
-  const steps = periods.map((period, index) => {
-    const [endS, beginS] = [Number(period.ageS), Number(period.ageS) + period.seconds];
-    const follows = Number(periods[index - 1]?.ageS ?? Infinity) - beginS <= Math.max(30, period.seconds);
-    return `${follows ? 'L' : 'M'}${x(beginS)} ${(99 - 98 * height(period)).toFixed(1)}H${x(endS)}`;
-  });
-  return steps.join('');
+interface Point {
+  atS: number;
+  /** None: nothing was measured here. */
+  period?: Period;
 }
 
-function Chart({ kind, periods, current }: { kind: Kind; periods: Period[]; current?: Period }) {
+function pointsOf(periods: Period[], nowS: number): Point[] {
+  return periods.flatMap((period, index) => {
+    const atS = nowS - Number(period.ageS);
+    const gapS = Number(periods[index - 1]?.ageS ?? 0) - Number(period.ageS) - period.seconds;
+    return [...(gapS > Math.max(30, period.seconds) ? [{ atS: atS - period.seconds }] : []), { atS, period }];
+  });
+}
+
+function tickLabel(atS: number, stepS: number): string {
+  const clock = { hour: '2-digit', minute: '2-digit', ...(stepS < 60 && { second: '2-digit' as const }) } as const;
+  return new Date(atS * 1000).toLocaleString(undefined, stepS < DAY_S ? clock : { day: 'numeric', month: 'short' });
+}
+
+function createPlot(element: HTMLElement, kind: Kind, onPointer: (index?: number) => void): Plot {
+  // A canvas does not know the variables of the style sheet.
+  function color(name: string, percent = 100) {
+    element.style.color = `color-mix(in srgb, var(--${name}) ${percent}%, transparent)`;
+    return getComputedStyle(element).color;
+  }
+  const axis = { stroke: () => color('muted'), font: '11px system-ui', ticks: { show: false }, gap: 4 };
+  const options: Plot.Options = {
+    width: element.clientWidth,
+    height: HEIGHT_PX,
+    padding: [8, 14, 0, 0],
+    legend: { show: false },
+    cursor: { y: false, drag: { x: false }, points: { size: 7 } },
+    scales: { y: { range: (_, __, peak) => [0, kind.top(peak ?? 0)] } },
+    axes: [
+      {
+        ...axis,
+        size: 22,
+        space: 80,
+        grid: { show: false },
+        values: (_, ticks, __, ___, step) => ticks.map((at) => tickLabel(at, step)),
+      },
+      {
+        ...axis,
+        size: 64,
+        grid: { stroke: () => color('line'), width: 1 },
+        splits: (_, __, ___, top) => [0, top / 2, top],
+        values: (_, ticks) => ticks.map(kind.format),
+      },
+    ],
+    series: [
+      {},
+      ...Object.keys(kind.lines).map((_, index) => {
+        const name = index ? 'good' : 'accent';
+        return { stroke: () => color(name), fill: () => color(name, 12), width: 1.5, points: { show: false } };
+      }),
+    ],
+    hooks: { setCursor: [({ cursor }) => onPointer(cursor.idx ?? undefined)] },
+  };
+  return new Plot(options, [[]], element);
+}
+
+function Chart({ kind, points, range }: { kind: Kind; points: Point[]; range: [number, number] }) {
+  const [element, plot, pointer] = [useRef<HTMLDivElement>(null), useRef<Plot>(null), useSignal<number>()];
   const lines = Object.entries(kind.lines);
-  // A short history gets the whole width.
-  const shownS = Math.min(spanS.value, Math.max(60, ...periods.map(({ ageS, seconds }) => Number(ageS) + seconds)));
-  const text = (value: number | bigint) =>
-    kind.format?.(Number(value)) ?? (kind.isRate ? `${bytes(value)}/s` : percent(value));
-  const peak = Math.max(0, ...lines.flatMap(([, value]) => periods.map((period) => Number(value(period)))));
-  const top = kind.isRate ? 2 ** Math.ceil(Math.log2(Math.max(peak, 1024))) : kind.format ? Math.max(100, peak) : 1000;
-  if (kind.format && peak === 0) return null;
+  useEffect(() => {
+    const [target, dark] = [element.current as HTMLElement, matchMedia('(prefers-color-scheme: dark)')];
+    const created = (plot.current = createPlot(target, kind, (index) => (pointer.value = index)));
+    const resizes = new ResizeObserver(() => created.setSize({ width: target.clientWidth, height: HEIGHT_PX }));
+    resizes.observe(target);
+    dark.onchange = () => created.redraw(false);
+    return () => {
+      dark.onchange = null;
+      resizes.disconnect();
+      created.destroy();
+    };
+  }, []);
+  useEffect(() => {
+    const values = lines.map(([, value]) => points.map(({ period }) => (period ? Number(value(period)) : null)));
+    plot.current?.setData([points.map(({ atS }) => atS), ...values], false);
+    plot.current?.setScale('x', { min: range[0], max: range[1] });
+  }, [points]);
+  const { atS = 0, period } = points.at(pointer.value ?? -1) ?? {};
   return (
     <figure class="chart card">
       <figcaption>
         <strong>{kind.title}</strong>
-        {current &&
+        {pointer.value !== undefined && <time class="muted">{time(atS * 1000)}</time>}
+        {period &&
           lines.map(([name, value], index) => (
             <span class={`legend line${index}`}>
-              {text(value(current))} {name}
+              {kind.format(Number(value(period)))} {name}
             </span>
           ))}
       </figcaption>
-      <small class="muted">{text(top)}</small>
-      <svg
-        viewBox="0 0 1000 100"
-        preserveAspectRatio="none"
-        role="img"
-        aria-label={`${kind.title}: peak ${text(peak)}`}
-      >
-        <path class="grid" d="M0 1H1000M0 50H1000M0 99H1000" />
-        {lines.map(([, value], index) => (
-          <path class={`line${index}`} d={path(periods, shownS, (period) => Number(value(period)) / top)} />
-        ))}
-      </svg>
-      <small class="axis muted">
-        <span>{time(Date.now() - shownS * 1000)}</span>
-        <span>now</span>
-      </small>
+      <div ref={element} role="img" aria-label={`Chart: ${kind.title}`} style={{ height: `${HEIGHT_PX}px` }} />
     </figure>
   );
 }
@@ -90,25 +153,26 @@ export function Charts({ vm, host }: { vm?: Vm; host?: string }) {
   const loaded = useLoaded(load, [vm?.pid], 5000);
   const { history = [], current, latest } = loaded.data ?? {};
   // The history lacks the step that has not ended yet.
-  const unfinished = current ? [{ ...current, seconds: Math.min(10, Number(history.at(-1)?.ageS ?? 10)) }] : [];
-  const periods = [...history.filter(({ ageS }) => ageS < spanS.value), ...unfinished];
+  const periods = [
+    ...history.filter(({ ageS }) => ageS > 0 && ageS < spanS.value),
+    ...(current ? [{ ...current, ageS: 0n }] : []),
+  ];
+  const nowS = Date.now() / 1000;
+  const points = pointsOf(periods, nowS);
+  // In the first hour, what there is gets the whole width.
+  const shownS = spanS.value === SPANS.Hour ? Math.max(60, Number(periods[0]?.ageS ?? 0)) : spanS.value;
+  const hasValues = ({ lines }: Kind) => Object.values(lines).some((value) => periods.some((period) => value(period)));
   return (
     <section aria-label="Charts">
       <div class="toolbar">
-        <div class="switch" role="group" aria-label="Time range">
-          {Object.entries(SPANS).map(([name, seconds]) => (
-            <button aria-pressed={spanS.value === seconds} onClick={() => (spanS.value = seconds)}>
-              {name}
-            </button>
-          ))}
-        </div>
+        <Switch label="Time range" options={SPANS} chosen={spanS} />
         {vm && loaded.data && (
           <span class="muted">
             {latest ? (
               'Reported by the guest.'
             ) : (
               <>
-                Measured by the host. For guest metrics, run <code>plasmavmc guest ensure {vm.name}</code>
+                Measured by the host. <a href={`#/vms/${vm.id}/guest`}>Get exact values from the guest</a>
               </>
             )}
           </span>
@@ -117,8 +181,8 @@ export function Charts({ vm, host }: { vm?: Vm; host?: string }) {
       <Waiting {...loaded} />
       {loaded.data?.historyError && <p class="banner warn">{sentence(loaded.data.historyError)}</p>}
       <div class="charts">
-        {KINDS.filter((kind) => latest || !kind.needsAgent).map((kind) => (
-          <Chart key={kind.title} kind={kind} periods={periods} current={current} />
+        {KINDS.filter((kind) => (latest || !kind.needsAgent) && (!kind.isOptional || hasValues(kind))).map((kind) => (
+          <Chart key={kind.title} kind={kind} points={points} range={[nowS - shownS, nowS]} />
         ))}
       </div>
     </section>

@@ -1,13 +1,17 @@
 // Dialogs. The browser keeps the focus in them, and closes them with Escape.
 import { signal } from '@preact/signals';
-import type { ComponentChildren } from 'preact';
+import { type ComponentChildren, Fragment } from 'preact';
 import { useEffect, useId, useRef } from 'preact/hooks';
 import { route } from '../route';
 import { Form, type FormState, useForm } from './form';
 
 const shown = signal<ComponentChildren>(null);
 
-export const open = (dialog: ComponentChildren) => void (shown.value = dialog);
+let opened = 0;
+
+/** The key gives each dialog a state of its own, also after one of the same kind. */
+export const open = (dialog: ComponentChildren) =>
+  void (shown.value = dialog && <Fragment key={++opened}>{dialog}</Fragment>);
 export const close = () => open(null);
 export const OpenDialog = () => <>{shown.value}</>;
 
@@ -15,12 +19,13 @@ route.subscribe(close);
 
 interface Props {
   title: string;
-  /** The user cannot close it. */
+  /** Escape does not close it. */
   isForced?: boolean;
+  isWide?: boolean;
   children?: ComponentChildren;
 }
 
-export function Dialog({ title, isForced, children }: Props) {
+export function Dialog({ title, isForced, isWide, children }: Props) {
   const [element, id] = [useRef<HTMLDialogElement>(null), useId()];
   useEffect(() => {
     const before = document.activeElement as HTMLElement | null;
@@ -28,7 +33,12 @@ export function Dialog({ title, isForced, children }: Props) {
     return () => void setTimeout(() => document.querySelector('dialog') ?? before?.focus());
   }, []);
   return (
-    <dialog ref={element} aria-labelledby={id} onClose={() => (isForced ? element.current?.showModal() : close())}>
+    <dialog
+      ref={element}
+      class={isWide ? 'wide' : ''}
+      aria-labelledby={id}
+      onClose={() => (isForced ? element.current?.showModal() : close())}
+    >
       <h2 id={id}>{title}</h2>
       {children}
     </dialog>
@@ -40,23 +50,31 @@ interface FormProps<T extends Record<string, string>> extends Props {
   action: string;
   send: (values: T) => Promise<unknown>;
   isDangerous?: boolean;
+  closeLabel?: string;
 }
 
 /** It closes once it is sent, unless sending opens another one. */
-export function FormDialog<T extends Record<string, string>>({ title, send, ...form }: FormProps<T>) {
+export function FormDialog<T extends Record<string, string>>({
+  title,
+  isWide,
+  isForced,
+  closeLabel = 'Cancel',
+  send,
+  ...form
+}: FormProps<T>) {
   async function sendAndClose(values: T) {
     const own = shown.peek();
     await send(values);
     if (shown.peek() === own) close();
   }
   return (
-    <Dialog title={title}>
+    <Dialog title={title} isWide={isWide} isForced={isForced}>
       <Form
         {...form}
         send={sendAndClose}
         buttons={
           <button type="button" onClick={close}>
-            Cancel
+            {closeLabel}
           </button>
         }
       />
@@ -64,10 +82,26 @@ export function FormDialog<T extends Record<string, string>>({ title, send, ...f
   );
 }
 
-/** Asks before something that cannot be undone. */
-export function confirm(title: string, consequence: string, action: string, send: () => Promise<unknown>) {
+/** A dialog that only shows something. */
+export function Report({ children, ...dialog }: Props) {
+  return (
+    <Dialog {...dialog}>
+      {children}
+      <button onClick={close}>Close</button>
+    </Dialog>
+  );
+}
+
+/** Asks before something that interrupts or cannot be undone. */
+export function confirm(
+  title: string,
+  consequence: string,
+  action: string,
+  send: () => Promise<unknown>,
+  { isDangerous = true } = {},
+) {
   const Question = () => (
-    <FormDialog title={title} form={useForm({})} action={action} send={send} isDangerous>
+    <FormDialog title={title} form={useForm({})} action={action} send={send} isDangerous={isDangerous}>
       <p>{consequence}</p>
     </FormDialog>
   );

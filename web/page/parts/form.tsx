@@ -2,7 +2,8 @@
 import { type Signal, signal, useSignal } from '@preact/signals';
 import type { ComponentChildren } from 'preact';
 import { useEffect, useId, useRef } from 'preact/hooks';
-import { explain, sentence, violations } from '../api';
+import { sentence, violations } from '../words';
+import { Failure } from './show';
 
 type Values = Record<string, string>;
 
@@ -30,13 +31,19 @@ export type FormState<T extends Values> = ReturnType<typeof useForm<T>>;
  */
 export function useForm<T extends Values>(
   initial: T,
-  fieldOf: (path: string) => string | undefined = (path) => path,
+  fieldOf: (path: string) => string | undefined = (path) =>
+    path
+      .replace(/\[.*?\]/g, '')
+      .split('.')
+      .pop(),
   draft?: Signal<Partial<T>>,
 ) {
   const own = useSignal<Partial<T>>({});
   const typed = draft ?? own;
   const problems = useSignal<Values>({});
-  const failure = useSignal('');
+  const failure = useSignal<unknown>();
+  /** What was stored when the user began to change a field. */
+  const seen = useRef<Values>({});
   const values = { ...initial, ...typed.value };
   const isDirty = Object.keys(typed.value).length > 0;
   useEffect(() => {
@@ -46,16 +53,28 @@ export function useForm<T extends Values>(
   }, [isDirty]);
   return {
     values,
+    isDirty,
     failure,
     field: (name: keyof T & string) => ({
       value: `${values[name] ?? ''}`,
       problem: problems.value[name],
       set(value: string) {
+        if (!(name in typed.value)) seen.current[name] = initial[name] ?? '';
         typed.value = { ...typed.value, [name]: value };
         problems.value = { ...problems.value, [name]: '' };
       },
     }),
     reset: () => void (typed.value = {}),
+    /** Throws once if somebody else has changed a field that the user has changed, too. */
+    checkConflicts() {
+      const conflicts = Object.keys(typed.value).filter(
+        (name) => initial[name] !== seen.current[name] && initial[name] !== values[name],
+      );
+      const now = (name: string) => (/^(\d|yes|)$/.test(initial[name] ?? '') ? '' : ` to “${initial[name]}”`);
+      const text = (name: string) => `Somebody else has just changed this${now(name)}. Save again to overwrite it.`;
+      for (const name of conflicts) seen.current[name] = initial[name] ?? '';
+      Mistakes.check(Object.fromEntries(conflicts.map((name) => [name, text(name)])));
+    },
     /** Shows an error at the fields that it names, or else below the form. Without one, shows that all is well. */
     show(error?: unknown) {
       const named = error
@@ -70,7 +89,7 @@ export function useForm<T extends Values>(
       const placed = named.filter(([name]) => name in values);
       problems.value = error instanceof Mistakes ? error.problems : Object.fromEntries(placed);
       const isPlaced = error instanceof Mistakes || (named.length > 0 && placed.length === named.length);
-      failure.value = error && !isPlaced ? explain(error) : '';
+      failure.value = isPlaced ? undefined : error;
     },
   };
 }
@@ -112,11 +131,7 @@ export function Form<T extends Values>({ form, action, send, isDangerous, button
   return (
     <form ref={element} onSubmit={submit} onInput={() => (done.value = '')} noValidate>
       {children}
-      {form.failure.value && (
-        <p role="alert" class="banner bad">
-          {form.failure}
-        </p>
-      )}
+      <Failure error={form.failure.value} />
       <div class="buttons">
         <button class={isDangerous ? 'danger' : 'primary'} aria-busy={isSending.value}>
           {action}
@@ -136,7 +151,18 @@ interface Bound {
   hint?: string;
 }
 
-type Option = readonly [value: string, text: string];
+export type Option = readonly [value: string, text: string];
+
+export const asOptions = (names: string[], empty?: string): Option[] => [
+  ...(empty ? [['', empty] as const] : []),
+  ...names.map((name) => [name, name] as const),
+];
+
+/** The options for an enum of the API. */
+export const numbered = (texts: Record<number, string>): Option[] => Object.entries(texts);
+
+export const wrongNumber = (text: string, max: number, min = 0) =>
+  !(/^\d*$/.test(text.trim()) && Number(text) >= min && Number(text) <= max) && `Enter a number from ${min} to ${max}.`;
 
 interface FieldProps extends Bound {
   options?: readonly Option[];
@@ -195,15 +221,67 @@ export function Field({
 }
 
 /** Its value is `yes` or empty. */
-export function Check({ label, value, set, problem }: Bound) {
+export function Check({ label, value, set, problem, hint }: Bound) {
   return (
-    <label class="check">
+    <div class="check">
+      <label>
+        <input
+          type="checkbox"
+          checked={!!value}
+          onChange={({ currentTarget }) => set(currentTarget.checked ? 'yes' : '')}
+        />
+        {label}
+      </label>
+      {(problem || hint) && <small class={problem ? 'problem' : 'muted'}>{problem || hint}</small>}
+    </div>
+  );
+}
+
+/** A checkbox for each name. Its value is the checked ones, separated by commas. */
+export function Checks({ label, names, value, set, problem, hint }: Bound & { names: string[] }) {
+  const checked = value.split(',').filter(Boolean);
+  const toggle = (name: string) =>
+    set((checked.includes(name) ? checked.filter((it) => it !== name) : [...checked, name]).join());
+  return (
+    <fieldset class="field">
+      <legend>{label}</legend>
+      <div class="checks">
+        {[...new Set([...names, ...checked])].map((name) => (
+          <Check key={name} label={name} value={checked.includes(name) ? 'yes' : ''} set={() => toggle(name)} />
+        ))}
+      </div>
+      <small class={problem ? 'problem' : ''}>{problem || hint}</small>
+    </fieldset>
+  );
+}
+
+interface FileProps {
+  label: string;
+  file: Signal<File | undefined>;
+  problem?: string;
+  hint?: string;
+}
+
+export function FileField({ label, file, problem, hint }: FileProps) {
+  const [id, input] = [useId(), useRef<HTMLInputElement>(null)];
+  // A dialog that is opened again shows the file that was chosen before.
+  useEffect(() => {
+    const chosen = new DataTransfer();
+    if (file.value) chosen.items.add(file.value);
+    if (input.current && !input.current.files?.length) input.current.files = chosen.files;
+  }, []);
+  const shown = file.value ? undefined : problem;
+  return (
+    <div class="field">
+      <label for={id}>{label}</label>
       <input
-        type="checkbox"
-        checked={!!value}
-        onChange={({ currentTarget }) => set(currentTarget.checked ? 'yes' : '')}
+        ref={input}
+        id={id}
+        type="file"
+        aria-invalid={!!shown}
+        onChange={() => (file.value = input.current?.files?.[0])}
       />
-      {label} {problem && <small class="problem">{problem}</small>}
-    </label>
+      <small class={shown ? 'problem' : ''}>{shown || hint}</small>
+    </div>
   );
 }

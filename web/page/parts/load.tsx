@@ -1,21 +1,21 @@
 // Data that is not in the stream of the overview.
 import { useSignal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
-import { explain } from '../api';
 import { wantsStreams } from '../cluster';
+import { Failure } from './show';
 
 /** Asks when the view opens, when one of `keys` changes, and every few seconds while somebody looks. */
 export function useLoaded<T>(load: () => Promise<T>, keys: unknown[] = [], everyMs = 3000) {
-  const [data, failure, turn] = [useSignal<T>(), useSignal(''), useSignal(0)];
+  const [data, failure, turn] = [useSignal<T>(), useSignal<unknown>(), useSignal(0)];
   useEffect(() => {
     if (!wantsStreams.value) return;
     let [isWanted, timer] = [true, 0];
     async function ask() {
       try {
         const answer = await load();
-        if (isWanted) [data.value, failure.value] = [answer, ''];
+        if (isWanted) [data.value, failure.value] = [answer, undefined];
       } catch (error) {
-        if (isWanted) failure.value = explain(error);
+        if (isWanted) failure.value = error;
       }
       if (isWanted) timer = setTimeout(ask, everyMs);
     }
@@ -29,7 +29,7 @@ export function useLoaded<T>(load: () => Promise<T>, keys: unknown[] = [], every
 }
 
 /** Says why there is no data, or why it may be old. */
-export function Waiting({ data, failure }: { data: unknown; failure: string }) {
-  if (failure) return <p class="banner warn">{failure}</p>;
+export function Waiting({ data, failure }: { data: unknown; failure: unknown }) {
+  if (failure) return <Failure error={failure} tone="warn" />;
   return data ? null : <p class="muted">Loading…</p>;
 }

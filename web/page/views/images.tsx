@@ -1,116 +1,220 @@
+// Disk images and ISOs: those of the cluster, and the catalog.
+import { signal, useSignal } from '@preact/signals';
+import { Disc3, Download, HardDrive, Link, Plus, Trash2, Upload } from 'lucide';
 import { api } from '../api';
 import { isUnderWay, operations } from '../cluster';
-import { mebibytes, some, time } from '../format';
-import { type Image, ImageFormat, type Offer } from '../gen/image_pb';
-import { attempt } from '../notices';
+import { mebibytes, osIn, some, time } from '../format';
+import { type Image, ImageFormat, ImageService, type Offer } from '../gen/image_pb';
+import { announce, attempt, notify } from '../notices';
 import { FormDialog, confirm, open } from '../parts/dialog';
-import { Field, Mistakes, useForm } from '../parts/form';
+import { Field, FileField, Mistakes, type Option, useForm } from '../parts/form';
+import { OsLogo } from '../parts/icons';
 import { Waiting, useLoaded } from '../parts/load';
-import { Heading, Table } from '../parts/show';
+import { Menu } from '../parts/menu';
+import { Button, Empty, Heading, Table } from '../parts/show';
 import { isAdmin, isOperator } from '../session';
-import { Activity } from './activity';
+import { sendFile, uploads } from '../transfer';
+import { PageError, explain } from '../words';
+import { createVmFrom } from './new-vm';
+import { Activity } from './tasks/activity';
 
-export function Images() {
-  const pulls = operations.value.filter((operation) => operation.image && isUnderWay(operation));
-  const loaded = useLoaded(() => api.images.listImages({}), [pulls.length]);
-  const offers = useLoaded(() => api.images.listOffers({}), [], 60_000).data?.offers;
-  const has = (offered: string) => loaded.data?.images.some(({ name }) => name === offered);
-  const remove = (name: string) =>
-    confirm(`Delete image ${name}?`, 'VMs created from this image keep their disks.', 'Delete', () =>
-      api.images.deleteImage({ name }).then(loaded.reload),
-    );
+const FORMATS = ['QCOW2', 'ISO', 'RAW', 'VMDK', 'VHDX', 'VDI'] as const;
+const FORMAT_OPTIONS: Option[] = FORMATS.map((name) => [
+  `${ImageFormat[name]}`,
+  name === 'ISO' ? 'ISO (for a CD drive)' : `${name.toLowerCase()} disk`,
+]);
+const NAME_RULE = 'Lowercase letters, digits, dots and hyphens, starting with a letter.';
+
+const wrongName = (name: string) => !/^[a-z][a-z0-9.-]{0,62}$/.test(name) && NAME_RULE;
+
+/** The name and the format that a file's name or address suggests. */
+function suggestionsFor(path: string) {
+  const [, base = '', ending = ''] = /([^/]*?)(?:\.(\w+))?(?:\.(?:gz|xz|zst))?(?:[?#].*)?$/.exec(path.trim()) ?? [];
+  const format = FORMATS.find((name) => name === ending.toUpperCase()) ?? 'QCOW2';
+  const name = base
+    .toLowerCase()
+    .replace(/[^a-z0-9.]+/g, '-')
+    .replace(/^[^a-z]+/, '')
+    .slice(0, 63)
+    .replace(/[-.]+$/, '');
+  return { name, format: `${ImageFormat[format]}` };
+}
+
+/** They stay until an upload has succeeded, so that the dialog opens with them after a failure. */
+const [chosenFile, uploadDraft] = [signal<File>(), signal({})];
+
+export function UploadImage() {
+  const form = useForm(
+    { file: '', sha256: '', ...suggestionsFor(chosenFile.value?.name ?? '') },
+    undefined,
+    uploadDraft,
+  );
+  const upload = uploads.value.find(({ label }) => label === chosenFile.value?.name);
+  async function send({ name, format, sha256 }: typeof form.values) {
+    Mistakes.check({ file: !chosenFile.value && 'Choose a file.', name: wrongName(name) });
+    const file = chosenFile.value as File;
+    const described = {
+      name,
+      format: Number(format),
+      sha256: sha256.trim(),
+      fileBytes: BigInt(file.size),
+      source: file.name,
+    };
+    const dialog = document.querySelector('dialog');
+    try {
+      const { id } = await sendFile(ImageService.method.importImage, { file: described }, file);
+      for await (const task of api.operations.watchOperation({ id })) {
+        if (task.error) throw task.error;
+        if (task.cancelRequested) throw new PageError('The upload was cancelled.');
+      }
+    } catch (error) {
+      const { text, details } = explain(error);
+      if (!dialog?.isConnected) notify({ text: `Could not upload ${file.name}. ${text}`, details });
+      throw error;
+    }
+    if (chosenFile.value === file) chosenFile.value = undefined;
+    announce(`Image ${name} is ready.`);
+  }
   return (
-    <>
-      <Heading title="Images">
-        {isAdmin.value && (
-          <button class="primary" onClick={() => open(<FromAddress />)}>
-            Download from URL
-          </button>
-        )}
-      </Heading>
-      <Activity isMeant={({ image }) => !!image} />
-      <Waiting {...loaded} />
-      <Table<Image>
-        label="Images"
-        items={loaded.data?.images}
-        empty="No images yet."
-        columns={{
-          Name: ({ name }) => name,
-          Type: ({ iso }) => (iso ? 'ISO' : 'disk'),
-          Size: ({ sizeMb }) => mebibytes(sizeMb),
-          'Used by': ({ vms }) => some(vms),
-          Added: ({ createdAtMs }) => time(createdAtMs),
-          Source: ({ source }) => <span class="muted breaks">{source}</span>,
-          ...(isAdmin.value && {
-            Actions: ({ name }) => (
-              <button aria-label={`Delete ${name}`} onClick={() => remove(name)}>
-                Delete…
-              </button>
-            ),
-          }),
-        }}
+    <FormDialog
+      title="Upload an image"
+      form={form}
+      action="Upload"
+      send={send}
+      closeLabel={upload && 'Continue in the background'}
+    >
+      <FileField
+        label="File"
+        file={chosenFile}
+        problem={form.field('file').problem}
+        hint="An installer ISO, or a disk image."
       />
-      <p class="muted">
-        To upload a local file, run <code>plasmavmc image import FILE</code>.
-      </p>
-      <h2>Image catalog</h2>
-      <Table<Offer>
-        label="Image catalog"
-        items={offers}
-        columns={{
-          Name: ({ name }) => name,
-          'Operating system': ({ title }) => title,
-          'Default user': ({ user }) => user,
-          ...(isOperator.value && {
-            Actions: ({ name }) => {
-              const verb = has(name) ? 'Update' : 'Download';
-              return (
-                <button
-                  aria-label={`${verb} ${name}`}
-                  onClick={() => attempt(`download ${name}`, () => api.images.pullImage({ name }))}
-                >
-                  {verb}
-                </button>
-              );
-            },
-          }),
-        }}
-      />
-    </>
+      <Field label="Name" {...form.field('name')} />
+      <Field label="Format" options={FORMAT_OPTIONS} {...form.field('format')} />
+      <Field label="SHA-256" hint="Optional. The upload is rejected if it does not match." {...form.field('sha256')} />
+      {upload && (
+        <p class="toolbar">
+          <progress class="grows" aria-label="Upload" value={upload.sentBytes.value} max={upload.totalBytes} />
+        </p>
+      )}
+    </FormDialog>
   );
 }
 
 function FromAddress() {
-  const form = useForm({ name: '', url: '', format: '', sha256: '' });
-  const known = ['QCOW2', 'ISO', 'RAW', 'VMDK', 'VHDX', 'VDI'] as const;
-  const ending = /\.(\w+)(\.(gz|xz|zst))?([?#].*)?$/.exec(form.values.url.trim())?.[1]?.toUpperCase();
-  const guessed = known.find((name) => name === ending) ?? 'QCOW2';
-  const formats = [
-    ['', `from file extension: ${guessed.toLowerCase()}`] as const,
-    ...known.map((name) => [`${ImageFormat[name]}`, name.toLowerCase()] as const),
-  ];
+  const draft = useSignal<{ url?: string }>({});
+  const form = useForm({ url: '', sha256: '', ...suggestionsFor(draft.value.url ?? '') }, undefined, draft);
   function send({ name, url, format, sha256 }: typeof form.values) {
     Mistakes.check({
-      name: !name && 'Enter a name.',
+      name: wrongName(name),
       url: !/^https?:\/\/./.test(url.trim()) && 'Enter a URL that starts with https://.',
     });
-    return api.images.pullImage({
-      name,
-      url: url.trim(),
-      format: format ? Number(format) : ImageFormat[guessed],
-      sha256: sha256.trim(),
-    });
+    return api.images.pullImage({ name, url: url.trim(), format: Number(format), sha256: sha256.trim() });
   }
   return (
     <FormDialog title="Download an image" form={form} action="Download" send={send}>
-      <Field label="Name" {...form.field('name')} />
       <Field label="URL" {...form.field('url')} />
-      <Field label="Format" options={formats} {...form.field('format')} />
+      <Field label="Name" {...form.field('name')} />
+      <Field label="Format" options={FORMAT_OPTIONS} {...form.field('format')} />
       <Field
         label="SHA-256"
         hint="The checksum from the publisher. The download is rejected if it does not match."
         {...form.field('sha256')}
       />
     </FormDialog>
+  );
+}
+
+export function Images() {
+  const pulls = operations.value.filter((operation) => operation.image && isUnderWay(operation));
+  const loaded = useLoaded(() => api.images.listImages({}), [pulls.length]);
+  const offers = useLoaded(() => api.images.listOffers({}), [], 60_000).data?.offers;
+  const remove = (name: string) =>
+    confirm(`Delete image ${name}?`, 'VMs created from this image keep their disks.', 'Delete', () =>
+      api.images.deleteImage({ name }).then(loaded.reload),
+    );
+  const upload = (text: string) =>
+    isOperator.value && (
+      <Button kind="primary" icon={Upload} onClick={() => open(<UploadImage />)}>
+        {text}
+      </Button>
+    );
+  const pull = ({ name }: Offer) => {
+    const verb = loaded.data?.images.some((image) => image.name === name) ? 'Update' : 'Download';
+    return (
+      <Button
+        icon={Download}
+        label={`${verb} ${name}`}
+        onClick={() => attempt(`download ${name}`, () => api.images.pullImage({ name }))}
+      >
+        {verb}
+      </Button>
+    );
+  };
+  return (
+    <>
+      <Heading title="Images">
+        {isAdmin.value && (
+          <Button icon={Link} onClick={() => open(<FromAddress />)}>
+            Download from URL
+          </Button>
+        )}
+        {upload('Upload')}
+      </Heading>
+      <Activity isMeant={({ image }) => !!image} />
+      <Waiting {...loaded} />
+      <Table<Image>
+        label="Images"
+        items={loaded.data?.images}
+        keyOf={({ name }) => name}
+        empty={
+          <Empty icon={Disc3} text="No images yet. Upload one, or download one from the catalog.">
+            {upload('Upload an ISO or a disk')}
+          </Empty>
+        }
+        columns={{
+          Name: ({ name, iso }) => (
+            <>
+              <OsLogo os={osIn(name)} fallback={iso ? Disc3 : HardDrive} /> {name}
+            </>
+          ),
+          Type: ({ iso }) => (iso ? 'ISO' : 'disk'),
+          Size: ({ sizeMb }) => mebibytes(sizeMb),
+          'Used by': ({ vms }) => some(vms),
+          Added: ({ createdAtMs }) => time(createdAtMs),
+          Source: ({ source }) => <span class="muted breaks">{source}</span>,
+          Actions:
+            isOperator.value &&
+            (({ name }) => (
+              <>
+                <Button icon={Plus} label={`New VM from ${name}`} onClick={() => createVmFrom(name)}>
+                  New VM
+                </Button>
+                <Menu
+                  label={`Actions for ${name}`}
+                  actions={[
+                    isAdmin.value && { label: 'Delete…', icon: Trash2, run: () => remove(name), isDangerous: true },
+                  ]}
+                />
+              </>
+            )),
+        }}
+      />
+      <h2>Image catalog</h2>
+      <Table<Offer>
+        label="Image catalog"
+        items={offers}
+        columns={{
+          Name: ({ name }) => (
+            <>
+              <OsLogo os={osIn(name)} /> {name}
+            </>
+          ),
+          'Operating system': ({ title }) => title,
+          'Default user': ({ user }) => user,
+          Actions: isOperator.value && pull,
+        }}
+      />
+    </>
   );
 }

@@ -2,17 +2,20 @@
 import { Code, ConnectError } from '@connectrpc/connect';
 import { useSignal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
-import { api, explain, noteRefusal, pause, sentence } from '../api';
-import { wantsStreams } from '../cluster';
-import { time } from '../format';
+import { api, noteRefusal, pause } from '../api';
+import { findRow, wantsStreams } from '../cluster';
+import { type Tone, time } from '../format';
 import type { Event } from '../gen/event_pb';
 import { Waiting } from '../parts/load';
-import { Heading, Table, Tabs } from '../parts/show';
+import { Filter, Heading, State, Switch, Table, Tabs } from '../parts/show';
 import { route } from '../route';
 import { isAdmin } from '../session';
+import { sentence } from '../words';
+import { showTask } from './tasks/details';
 
 const KEPT = 5000;
 const SHOWN = 300;
+const UUID = /[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}/g;
 const DRAW_EVERY_MS = 150;
 
 interface Query {
@@ -21,17 +24,20 @@ interface Query {
 }
 
 /** Reports past events, oldest first, and then new ones, until `signal`. */
-async function follow(query: Query, signal: AbortSignal, each: (event: Event) => void, failed: (why: string) => void) {
-  let [fromRevision, lastMs] = [1n, 0n];
+async function follow(
+  query: Query,
+  signal: AbortSignal,
+  each: (event: Event) => void,
+  failed: (error?: unknown) => void,
+) {
+  let fromRevision = 1n;
   while (!signal.aborted) {
     try {
       for await (const event of api.events.watchEvents(
         { ...query, fromRevision },
-        { signal, onHeader: () => failed('') },
+        { signal, onHeader: () => failed() },
       )) {
-        // The store records no times. A past event without one of its own has that of the event before it.
-        each(event.atMs === lastMs ? { ...event, atMs: 0n } : event);
-        lastMs = event.atMs;
+        each(event);
         fromRevision = event.resumeFrom;
       }
     } catch (error) {
@@ -43,52 +49,107 @@ async function follow(query: Query, signal: AbortSignal, each: (event: Event) =>
         fromRevision += (now - fromRevision + 1n) / 2n;
         continue;
       }
-      if (!signal.aborted) failed(explain(error));
+      if (!signal.aborted) failed(error);
     }
     await pause(1000);
   }
 }
 
-/** Calls are stored in batches, later than they were made. An event without a time stays beside the one before it. */
-function newestFirst(events: Event[]): Event[] {
-  let lastMs = 0n;
-  const timed = events.map((event) => ({ event, atMs: (lastMs = event.atMs || lastMs) }));
-  timed.sort((one, other) => Number(one.atMs - other.atMs));
-  return timed.map(({ event }) => event).reverse();
+/** One action: its latest event, and the steps that led there. */
+interface Line {
+  event: Event;
+  steps: Event[];
+}
+
+/** While a task works on a VM, these events of that VM are its steps. */
+const STEP = /^vm\.(power|state|placed|moved|created|deleted|removed|agent)$/;
+
+/** Newest first, in the order of the store. Calls are stored in batches, so they go by their times. */
+function toLines(events: Event[]): Line[] {
+  const lines: Line[] = [];
+  const [byTask, byVm] = [new Map<string, Line>(), new Map<string, Line>()];
+  for (const transaction of Map.groupBy(events, ({ revision }) => revision).values()) {
+    for (const event of transaction.filter(({ operation }) => operation)) {
+      const earlier = byTask.get(event.operation);
+      const line = { event, steps: earlier ? [...earlier.steps, earlier.event] : [] };
+      if (earlier) lines.splice(lines.lastIndexOf(earlier), 1);
+      lines.push(line);
+      byTask.set(event.operation, line);
+      if (event.vmId) byVm.set(event.vmId, line);
+    }
+    for (const event of transaction.filter(({ operation }) => !operation)) {
+      const task = STEP.test(event.kind) ? byVm.get(event.vmId) : undefined;
+      if (task) task.steps.push(event);
+      else lines.push({ event, steps: [] });
+    }
+    for (const { kind, vmId } of transaction) if (kind === 'operation.ended') byVm.delete(vmId);
+  }
+  if (events[0]?.by) lines.sort((one, other) => Number(one.event.atMs - other.event.atMs));
+  return lines.reverse();
+}
+
+function toneOf({ kind, text }: Event): Tone {
+  if (/^(vm\.crashed|call\.(error|refused))$/.test(kind) || /\b(failed|offline|frozen)\b/.test(text)) return 'bad';
+  return kind === 'vm.waits' || /\bnot (protected|responding)/.test(text) ? 'warn' : 'off';
+}
+
+const SELECTIONS: Record<string, (event: Event) => boolean> = {
+  All: () => true,
+  Problems: (event) => toneOf(event) !== 'off',
+  VMs: ({ vmId }) => !!vmId,
+  Hosts: ({ kind }) => kind.startsWith('host.'),
+};
+
+function LineText({ line: { event, steps } }: { line: Line }) {
+  const text = event.by ? event.text.replace(UUID, (id) => findRow(id)?.vm.peek().name ?? id) : sentence(event.text);
+  if (!steps.length) return <>{text}</>;
+  return (
+    <details class="steps">
+      <summary>{text}</summary>
+      {steps.map((step) => (
+        <div class="muted">{sentence(step.text)}</div>
+      ))}
+      <button class="link" onClick={() => showTask(event.operation)}>
+        Show the task
+      </button>
+    </details>
+  );
 }
 
 export function Events(query: Query) {
-  const [events, failure, filter] = [useSignal<Event[]>(), useSignal(''), useSignal('')];
+  const [lines, failure, filter, selection] = [
+    useSignal<Line[]>(),
+    useSignal<unknown>(),
+    useSignal(''),
+    useSignal(SELECTIONS['All']),
+  ];
   useEffect(() => {
     if (!wantsStreams.value) return;
     const unwanted = new AbortController();
     let [all, isNew] = [[] as Event[], false];
     const timer = setInterval(() => {
-      if (isNew) events.value = newestFirst((all = all.slice(-KEPT)));
+      if (isNew) lines.value = toLines((all = all.slice(-KEPT)));
       isNew = false;
     }, DRAW_EVERY_MS);
     follow(
       query,
       unwanted.signal,
-      (event) => (isNew = all.push(event) > 0),
-      (why) => ([failure.value, isNew] = [why, !why]),
+      // Calls have a log of their own.
+      (event) => !!event.by === !!query.by && (isNew = all.push(event) > 0),
+      (error) => ([failure.value, isNew] = [error, !error]),
     );
     return () => {
       unwanted.abort();
       clearInterval(timer);
     };
   }, [query.vm, query.by, wantsStreams.value]);
-  const found = events.value?.filter(({ text }) => text.toLowerCase().includes(filter.value.toLowerCase()));
+  const matches = ({ text }: Event) => text.toLowerCase().includes(filter.value.toLowerCase());
+  const found = lines.value?.filter(({ event, steps }) => selection.value?.(event) && [event, ...steps].some(matches));
   return (
     <>
       <div class="toolbar">
-        <input
-          type="search"
-          aria-label="Filter the log"
-          placeholder="Filter"
-          value={filter}
-          onInput={({ currentTarget }) => (filter.value = currentTarget.value)}
-        />
+        {!query.vm && <Switch label="Kind" options={SELECTIONS} chosen={selection} />}
+        <Filter label="Filter the log" text={filter} />
         {found && found.length > SHOWN && (
           <span class="muted">
             Showing the latest {SHOWN} of {found.length}.
@@ -96,13 +157,14 @@ export function Events(query: Query) {
         )}
       </div>
       <Waiting data={found} failure={failure.value} />
-      <Table
+      <Table<Line>
         label="Log"
         items={found?.slice(0, SHOWN)}
+        keyOf={({ event }) => event.operation || `${event.revision} ${event.atMs} ${event.text}`}
         empty="No events found."
         columns={{
-          Time: ({ atMs }) => <span class="muted whole">{atMs > 0 && time(atMs)}</span>,
-          Event: ({ text, by }) => (by ? text : sentence(text)),
+          Time: ({ event }) => <State of={[time(event.atMs), toneOf(event)]} />,
+          Event: (line) => <LineText line={line} />,
         }}
       />
     </>

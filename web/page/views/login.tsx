@@ -1,17 +1,25 @@
+import { useSignal } from '@preact/signals';
 import { Field, Form, Mistakes, useForm } from '../parts/form';
+import { Copy } from '../parts/show';
 import { logIn, obstacle } from '../session';
+import { reasonOf } from '../words';
 
 export function Login() {
-  const form = useForm({ name: '', password: '', link: '' });
-  async function send({ name, password, link }: typeof form.values) {
+  const form = useForm({ name: '', password: '', link: '', totpCode: '' });
+  const needsCode = useSignal(false);
+  async function send({ name, password, link, totpCode }: typeof form.values) {
     const code = link.match(/login=([\w.-]+)/)?.[1];
     if (code) return logIn({ code });
     Mistakes.check(
       link
-        ? { link: 'Invalid login link. Create one with “sudo plasmavmc login --web”.' }
+        ? { link: 'This is not a login link. Paste the whole link.' }
         : { name: !name && 'Enter your user name.', password: !password && 'Enter your password.' },
     );
-    await logIn({ name: name.trim(), password });
+    await logIn({ name: name.trim(), password, totpCode }).catch((error) => {
+      if (reasonOf(error) !== 'TOTP_REQUIRED') throw error;
+      needsCode.value = true;
+      throw new Mistakes({ totpCode: 'Enter the code from your authenticator app.' });
+    });
   }
   return (
     <Form form={form} action="Log in" send={send}>
@@ -22,11 +30,12 @@ export function Login() {
       )}
       <Field label="Name" autocomplete="username" autofocus {...form.field('name')} />
       <Field label="Password" secret="current-password" {...form.field('password')} />
-      <Field
-        label="Or a login link"
-        hint="To get a link, run “sudo plasmavmc login --web” on any host."
-        {...form.field('link')}
-      />
+      {needsCode.value && <Field label="Code" autocomplete="one-time-code" {...form.field('totpCode')} />}
+      <details>
+        <summary>No password yet?</summary>
+        <Copy label="Run this on any host" text="sudo plasmavmc login --web" />
+        <Field label="Login link" hint="Open the link that it prints, or paste it here." {...form.field('link')} />
+      </details>
     </Form>
   );
 }

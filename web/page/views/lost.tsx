@@ -4,6 +4,7 @@ import { pause } from '../api';
 import { hosts, lost, status } from '../cluster';
 import { unsent } from '../parts/form';
 import { leaveFor, linkTo } from '../session';
+import { uploads } from '../transfer';
 
 /** A server that only restarts is back by then. */
 const PATIENCE_MS = 4000;
@@ -11,7 +12,10 @@ const ANSWERS_WITHIN_MS = 2000;
 
 function others() {
   const all = hosts.value.filter(({ name, addresses }) => name !== status.value?.answeredBy && addresses.length);
-  return all.map(({ name, version, addresses: [address = ''] }) => {
+  const usesName = !/^[\d.]+$|:|^localhost$/.test(location.hostname);
+  return all.map(({ name, version, webAddress, addresses }) => {
+    // A browser that was opened at an address may not be able to resolve the names of the certificate.
+    const address = (usesName && webAddress) || addresses[0] || '';
     // Only servers on the browser's own machine answer without TLS.
     const protocol = address.startsWith('127.') ? location.protocol : 'https:';
     // One with another version may have no page.
@@ -40,7 +44,7 @@ export function LostServer() {
         await pause(PATIENCE_MS);
         const fit = isWanted ? others().filter(({ hasPage }) => hasPage) : [];
         const origin = await Promise.any(fit.map(({ origin }) => answering(origin))).catch(() => '');
-        if (origin && isWanted && !unsent.value) return leaveFor(origin);
+        if (origin && isWanted && !unsent.value && !uploads.value.length) return leaveFor(origin);
       }
     })();
     return () => void (isWanted = false);
@@ -52,7 +56,7 @@ export function LostServer() {
     leaveFor(origin);
   };
   return (
-    <p class="banner bad" role="alert" title={lost.value}>
+    <p class="banner bad lost" role="alert" title={lost.value}>
       <span>
         {isLost ? `${name} is not responding.` : `${name} has no quorum.`} This page may be out of date.
         {unsent.value > 0 && ' Automatic redirect is paused to keep your unsaved input.'}

@@ -1,16 +1,18 @@
+import { Network as NetworkIcon, Pencil, Plus, Trash2 } from 'lucide';
 import { api } from '../api';
-import { rows } from '../cluster';
+import { hosts, rows } from '../cluster';
 import { some } from '../format';
 import type { Network } from '../gen/network_pb';
 import { FormDialog, confirm, open } from '../parts/dialog';
 import { Check, Field, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
-import { Heading, Table } from '../parts/show';
+import { Menu } from '../parts/menu';
+import { Button, Empty, Heading, Table } from '../parts/show';
 import { isAdmin } from '../session';
 
-function kindOf({ subnet, isolated, vlan, bridge, direct }: Network): string {
+export function kindOf({ subnet, isolated, vlan, bridge, direct }: Network): string {
   if (subnet) return `Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}`;
-  return vlan ? `VLAN ${vlan}` : `Bridged to ${bridge}${direct ? ' or the host’s network card' : ''}`;
+  return vlan ? `VLAN ${vlan}` : `Bridged to your LAN (${bridge}${direct ? ' or the host’s network card' : ''})`;
 }
 
 function vmsIn(name: string): string[] {
@@ -26,32 +28,39 @@ export function Networks() {
     confirm(`Delete network ${name}?`, 'A network can only be deleted if no VM uses it.', 'Delete', () =>
       api.networks.deleteNetwork({ name }).then(loaded.reload),
     );
+  const add = isAdmin.value && (
+    <Button kind="primary" icon={Plus} onClick={() => open(<NewNetwork done={loaded.reload} />)}>
+      New network
+    </Button>
+  );
+  const actions = (network: Network) => [
+    !network.subnet && {
+      label: 'Change bridges…',
+      icon: Pencil,
+      run: () => open(<Bridges network={network} done={loaded.reload} />),
+    },
+    { label: 'Delete…', icon: Trash2, run: () => remove(network.name), isDangerous: true },
+  ];
   return (
     <>
-      <Heading title="Networks">
-        {isAdmin.value && (
-          <button class="primary" onClick={() => open(<NewNetwork done={loaded.reload} />)}>
-            New network
-          </button>
-        )}
-      </Heading>
+      <Heading title="Networks">{add}</Heading>
       <Waiting {...loaded} />
       <Table<Network>
         label="Networks"
         items={loaded.data?.networks}
-        empty="No networks."
+        keyOf={({ name }) => name}
+        empty={
+          <Empty icon={NetworkIcon} text="No networks yet.">
+            {add}
+          </Empty>
+        }
         columns={{
           Name: ({ name }) => name,
           Type: kindOf,
           Hosts: ({ hosts }) => hosts.join(', ') || 'none',
           VMs: ({ name }) => some(vmsIn(name)),
-          ...(isAdmin.value && {
-            Actions: ({ name }) => (
-              <button aria-label={`Delete ${name}`} onClick={() => remove(name)}>
-                Delete…
-              </button>
-            ),
-          }),
+          Actions:
+            isAdmin.value && ((network) => <Menu label={`Actions for ${network.name}`} actions={actions(network)} />),
         }}
       />
     </>
@@ -59,9 +68,7 @@ export function Networks() {
 }
 
 function NewNetwork({ done }: { done: () => void }) {
-  const form = useForm({ name: '', kind: 'private', subnet: '', isolated: '', bridge: 'br0', vlan: '' }, (path) =>
-    path.split('.').pop(),
-  );
+  const form = useForm({ name: '', kind: 'private', subnet: '', isolated: '', bridge: 'br0', vlan: '' });
   const isPrivate = form.values.kind === 'private';
   function send({ name, subnet, isolated, bridge, vlan }: typeof form.values) {
     Mistakes.check({
@@ -95,6 +102,25 @@ function NewNetwork({ done }: { done: () => void }) {
         <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />
       )}
       {!isPrivate && <Field label="VLAN" hint="Leave empty for no VLAN." {...form.field('vlan')} />}
+    </FormDialog>
+  );
+}
+
+function Bridges({ network, done }: { network: Network; done: () => void }) {
+  const names = hosts.value.map(({ name }) => name);
+  const form = useForm<Record<string, string>>({
+    '': network.bridge,
+    ...Object.fromEntries(names.map((host) => [host, network.bridges[host] ?? ''])),
+  });
+  const send = ({ '': bridge, ...bridges }: typeof form.values) =>
+    api.networks.updateNetwork({ name: network.name, bridge, bridges }).then(done);
+  return (
+    <FormDialog title={`Bridges of ${network.name}`} form={form} action="Save" send={send}>
+      <p>Running VMs stay on the old bridge until their next start.</p>
+      <Field label="Default bridge" {...form.field('')} />
+      {names.map((host) => (
+        <Field key={host} label={`On ${host}`} hint="Leave empty for the default." {...form.field(host)} />
+      ))}
     </FormDialog>
   );
 }

@@ -2,15 +2,19 @@
 import { signal, useSignal } from '@preact/signals';
 import { useRef } from 'preact/hooks';
 import { api, pause } from '../api';
-import { hosts, isUnderWay, rows } from '../cluster';
-import { lines, parseSize } from '../format';
+import { hosts, isUnderWay, operations, rows } from '../cluster';
+import { lines, parseSize, typedSize } from '../format';
 import { type Operation, Operation_State } from '../gen/operation_pb';
 import { AgentPolicy, Firmware } from '../gen/spec_pb';
+import { open } from '../parts/dialog';
 import { Check, Field, Form, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Copy, Heading } from '../parts/show';
 import { go } from '../route';
-import { Progress } from './activity';
+import { explain } from '../words';
+import { UploadImage } from './images';
+import { kindOf } from './networks';
+import { Progress } from './tasks/details';
 import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongSize } from './vm/fields';
 
 const DEFAULTS = {
@@ -24,6 +28,7 @@ const DEFAULTS = {
   pool: 'default',
   replicas: '',
   uefi: '',
+  tpm: '',
   labels: '',
 };
 /** The field of the form for a field of the request. */
@@ -45,8 +50,13 @@ type Values = typeof DEFAULTS;
 
 const draft = signal<Partial<Values>>({});
 
+export function createVmFrom(image: string) {
+  draft.value = { ...draft.value, image };
+  go('new');
+}
+
 function requestFor(
-  { name, image, vcpus, memory, size, network, keys, pool, replicas, uefi, labels }: Values,
+  { name, image, vcpus, memory, size, network, keys, pool, replicas, uefi, tpm, labels }: Values,
   isIso: boolean,
 ) {
   const location = { location: { case: 'volume', value: { pool, volume: `${name}-root` } } } as const;
@@ -57,6 +67,7 @@ function requestFor(
     replicas: Number(replicas),
     labels: parseLabels(labels),
     firmware: uefi ? Firmware.UEFI : Firmware.BIOS,
+    tpm: !!tpm,
     disks: [{ name: 'root', location, sizeMb: parseSize(size), image: isIso ? '' : image }],
     cdroms: isIso ? [{ name: 'cd0', iso: image }] : [],
     nics: [{ name: 'net0', network: { case: 'named', value: network } as const }],
@@ -77,6 +88,7 @@ function commandFor(values: Values, defaults: Values, isIso: boolean): string {
     ...changed.map((name) => flag(name, values[name])),
     values.network !== defaults.network && flag('nic', `network=${values.network}`),
     values.uefi && '--uefi',
+    values.tpm && '--tpm',
     isIso && flag('agent', 'optional'),
     ...Object.entries(parseLabels(values.labels)).map((label) => flag('label', label.join('='))),
     ...lines(isIso ? '' : values.keys).map((key) => flag('ssh-key', key)),
@@ -95,6 +107,7 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
     `nics:\n      net0: {named: ${values.network}}`,
     values.replicas && `replicas: ${values.replicas}`,
     values.uefi && 'firmware: uefi',
+    values.tpm && 'tpm: true',
     isIso && 'agent: optional',
     lines(values.labels).length && `labels: ${JSON.stringify(labels)}`,
     keys.length && `cloud_init:\n      ssh_keys: ${JSON.stringify(keys)}`,
@@ -102,8 +115,6 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
   const images = isMissing ? `images:\n  ${values.image}: {}\n` : '';
   return `environment: ${name}\n${images}vms:\n  ${name}:\n    ${fields.filter(Boolean).join('\n    ')}`;
 }
-
-const typedSize = (mb: bigint) => (mb % 1024n ? `${mb}M` : `${mb / 1024n}G`);
 
 async function choices() {
   const [{ images }, { offers }, { networks }, { sshKeys }, defaults] = await Promise.all([
@@ -129,7 +140,7 @@ async function choices() {
 }
 
 export function NewVm() {
-  const loaded = useLoaded(choices, [], 30_000);
+  const loaded = useLoaded(choices, [operations.value.find((it) => it.image && !isUnderWay(it))?.id], 30_000);
   const { images = [], offers = [], networks = [], sshKeys = [], defaults = DEFAULTS } = loaded.data ?? {};
   const first = images.find(({ iso }) => !iso) ?? offers.find(({ name }) => name.startsWith('debian')) ?? offers[0];
   const network = networks.find(({ name }) => name === defaults.network) ?? networks[0];
@@ -156,7 +167,9 @@ export function NewVm() {
       } while (isUnderWay(pull.value) && !isCreated(pull.value));
       if (isCreated(pull.value)) return;
       sent.current.values = '';
-      Mistakes.check({ image: `The VM was not created: ${pull.value.error?.message ?? 'cancelled'}` });
+      Mistakes.check({
+        image: `The VM was not created. ${pull.value.error ? explain(pull.value.error).text : 'It was cancelled.'}`,
+      });
     } finally {
       pull.value = undefined;
     }
@@ -177,7 +190,7 @@ export function NewVm() {
     const { id, spec, operation } = await api.vms.createVm(request);
     if (!spec) await awaitImage(operation);
     for (let ms = 0; ms < SHOWN_WITHIN_MS && rows.value.every((row) => row.id !== id); ms += 25) await pause(25);
-    if (location.hash === '#/new') go(`vms/${id}`);
+    if (location.hash === '#/new') go(`vms/${id}${isIso ? '/console' : ''}`);
   }
 
   const keysHint = sshKeys.length
@@ -197,7 +210,7 @@ export function NewVm() {
                 hint={
                   image
                     ? isIso
-                      ? 'Run the installer from the VM’s Screen tab.'
+                      ? 'The VM starts the installer. Complete it on the Console tab.'
                       : ''
                     : 'The image is downloaded from its publisher first.'
                 }
@@ -207,19 +220,19 @@ export function NewVm() {
                   ...offers.map(({ name, title }) => [name, `${title} (download)`] as const),
                 ]}
               />
+              <p>
+                <button type="button" class="link" onClick={() => open(<UploadImage />)}>
+                  Upload an ISO or a disk image…
+                </button>
+              </p>
               <div class="row">
                 <Field label="vCPUs" {...form.field('vcpus')} />
-                <Field label="Memory" {...form.field('memory')} />
-                <Field label="Disk" {...form.field('size')} />
+                <Field label="Memory" hint="Such as 512M or 4G." {...form.field('memory')} />
+                <Field label="Disk" hint="Such as 32G." {...form.field('size')} />
               </div>
               <Field
                 label="Network"
-                options={networks.map(({ name, subnet, isolated }) => [
-                  name,
-                  subnet
-                    ? `${name}: Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}`
-                    : `${name}: Bridged to your LAN`,
-                ])}
+                options={networks.map((network) => [network.name, `${network.name}: ${kindOf(network)}`])}
                 {...form.field('network')}
               />
               {!isIso && <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />}
@@ -238,6 +251,7 @@ export function NewVm() {
                   />
                 </div>
                 <Check label="UEFI instead of BIOS" {...form.field('uefi')} />
+                <Check label="TPM 2.0" {...form.field('tpm')} />
                 <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
               </details>
               {pull.value && (

@@ -1,107 +1,146 @@
-import { api, explain } from '../api';
-import { time } from '../format';
-import { Role } from '../gen/user_pb';
-import { Dialog, FormDialog, close, confirm, open } from '../parts/dialog';
-import { Field, Mistakes, useForm } from '../parts/form';
+// Users, with their roles and limits, and how they log in.
+import { KeyRound, Pencil, Plus, ShieldOff, Trash2, Users as UsersIcon } from 'lucide';
+import { encode } from 'uqr';
+import { api } from '../api';
+import { count, mebibytes, parseSize, time, typedSize, words } from '../format';
+import { type Limits, Role, type User } from '../gen/user_pb';
+import { announce } from '../notices';
+import { FormDialog, Report, confirm, open } from '../parts/dialog';
+import { Checks, Field, type FormState, Mistakes, numbered, useForm, wrongNumber } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
-import { Copy, Heading, Table } from '../parts/show';
+import { Menu } from '../parts/menu';
+import { Button, Copy, Empty, Failure, Heading, State, Table } from '../parts/show';
 import { identify, me } from '../session';
+import { wrongSize } from './vm/fields';
 
-const ROLES = [
-  [`${Role.OPERATOR}`, 'operator: creates and uses VMs'],
-  [`${Role.VIEWER}`, 'viewer: read-only access'],
-  [`${Role.ADMIN}`, 'admin: full access'],
-] as const;
+const ROLES = numbered({
+  [Role.VIEWER]: 'viewer: read-only access',
+  [Role.OPERATOR]: 'operator: creates and uses VMs',
+  [Role.ADMIN]: 'admin: full access',
+});
+const VALIDITIES = numbered({ 0: 'never', 86_400: 'in a day', 2_592_000: 'in 30 days', 31_536_000: 'in a year' });
 
 const tooShort = (password: string) => password.length < 8 && 'Enter at least 8 characters.';
 
-export function Users() {
-  const loaded = useLoaded(() => api.users.listUsers({}));
-  const remove = (name: string) =>
-    confirm(`Remove ${name}?`, 'The user loses access immediately. Their VMs are kept.', 'Remove', () =>
-      api.users.deleteUser({ name }).then(loaded.reload),
-    );
+export function describeLimits(only?: Limits): string {
+  if (!only) return 'all';
+  const { key, value, maxVms, maxMemoryMb, maxDiskMb } = only;
+  const quotas = [
+    maxVms && count(Number(maxVms), 'VM'),
+    maxMemoryMb && `${mebibytes(maxMemoryMb)} memory`,
+    maxDiskMb && `${mebibytes(maxDiskMb)} disks`,
+  ].filter(Boolean);
+  return `${key}=${value}${quotas.length ? `, at most ${quotas.join(', ')}` : ''}`;
+}
+
+const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
+  role: `${role}`,
+  only: only ? `${only.key}=${only.value}` : '',
+  vms: `${only?.maxVms || ''}`,
+  memory: only?.maxMemoryMb ? typedSize(only.maxMemoryMb) : '',
+  disk: only?.maxDiskMb ? typedSize(only.maxDiskMb) : '',
+  networks: only?.networks.join() ?? '',
+});
+
+type Access = ReturnType<typeof accessValues>;
+
+function accessFrom({ role, only, vms, memory, disk, networks }: Access) {
+  if (Number(role) === Role.ADMIN || !only.trim()) return { role: Number(role) };
+  const [, key, value] = only.trim().match(/^([^=]+)=(.+)$/) ?? [];
+  Mistakes.check({
+    only: !key && 'Enter a label, such as owner=bob.',
+    vms: wrongNumber(vms, 100_000),
+    memory: memory && wrongSize(memory),
+    disk: disk && wrongSize(disk),
+  });
+  const quota = { maxVms: BigInt(vms), maxMemoryMb: parseSize(memory), maxDiskMb: parseSize(disk) };
+  return { role: Number(role), only: { key, value, networks: words(networks), ...quota } };
+}
+
+function AccessFields({ form }: { form: Pick<FormState<Access>, 'field' | 'values'> }) {
+  const networks = useLoaded(() => api.networks.listNetworks({})).data?.networks.map(({ name }) => name);
+  const mayBeLimited = form.values.role !== `${Role.ADMIN}`;
   return (
     <>
-      <Heading title="Users">
-        <button class="primary" onClick={() => open(<NewUser done={loaded.reload} />)}>
-          New user
-        </button>
-      </Heading>
-      <Waiting {...loaded} />
-      <Table
-        label="Users"
-        items={loaded.data?.users}
-        empty="No users yet. Add a user to log in with a password."
-        columns={{
-          Name: ({ name }) => name,
-          Role: ({ role }) => Role[role].toLowerCase(),
-          VMs: ({ only }) => (only ? `${only.key}=${only.value}` : 'all'),
-          Password: ({ hasPassword }) => (hasPassword ? 'set' : 'none'),
-          Expires: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'never'),
-          Actions: ({ name }) => (
-            <>
-              <button aria-label={`Set password for ${name}`} onClick={() => open(<Password name={name} />)}>
-                Password…
-              </button>{' '}
-              <button aria-label={`Remove ${name}`} onClick={() => remove(name)}>
-                Remove…
-              </button>
-            </>
-          ),
-        }}
-      />
+      <Field label="Role" options={ROLES} {...form.field('role')} />
+      {mayBeLimited && (
+        <Field
+          label="Restrict to VMs with label"
+          hint="For example, owner=bob. Required for quotas. Leave empty for all VMs."
+          {...form.field('only')}
+        />
+      )}
+      {mayBeLimited && form.values.only && (
+        <>
+          <div class="row">
+            <Field label="Maximum VMs" hint="Empty: no limit." {...form.field('vms')} />
+            <Field label="Total memory" hint="Such as 8G." {...form.field('memory')} />
+            <Field label="Total disk size" hint="Such as 200G." {...form.field('disk')} />
+          </div>
+          <Checks
+            label="Allowed networks"
+            names={networks ?? []}
+            hint="Select none for the network “private”."
+            {...form.field('networks')}
+          />
+        </>
+      )}
     </>
   );
 }
 
 function NewUser({ done }: { done: () => void }) {
-  const form = useForm({ name: '', role: `${Role.OPERATOR}`, password: '', only: '' }, (path) => path.split('.')[0]);
-  async function send({ name, role, password, only }: typeof form.values) {
-    const [, key, value] = only.trim().match(/^([^=]+)=(.+)$/) ?? [];
-    Mistakes.check({
-      name: !name && 'Enter a name.',
-      password: password && tooShort(password),
-      only: !!only && !key && 'Enter a label, such as owner=bob.',
-    });
-    const { invitation } = await api.users.createUser({
-      name,
-      role: Number(role),
-      only: key ? { key, value } : undefined,
-    });
+  const form = useForm({ name: '', password: '', validS: '0', ...accessValues({}) });
+  async function send({ name, password, validS, ...access }: typeof form.values) {
+    Mistakes.check({ name: !name && 'Enter a name.', password: password && tooShort(password) });
+    const { invitation } = await api.users.createUser({ name, validS: BigInt(validS), ...accessFrom(access) });
     // The user exists now, and the invitation must be shown whatever happens.
-    const failure = password && (await api.users.setPassword({ name, password }).then(() => '', explain));
+    const failure =
+      password &&
+      (await api.users.setPassword({ name, password }).then(
+        () => '',
+        (error) => error,
+      ));
     done();
     open(
-      <Dialog title={`${name} was added`}>
-        {failure ? (
-          <p class="banner warn">The password was not set. {failure}</p>
-        ) : (
-          password && <p>{name} can log in here with the password.</p>
-        )}
-        <Copy label="CLI login command (shown only once)" text={`plasmavmc login ${invitation}`} />
-        <button onClick={close}>Close</button>
-      </Dialog>,
+      <Report title={`${name} was added`}>
+        <Failure error={failure} tone="warn" />
+        <p>
+          {password && !failure
+            ? `${name} can log in here with the password, and turn on two-factor authentication under Settings.`
+            : `${name} has no password for this page yet.`}
+        </p>
+        <Copy label="Only for the command line (shown once)" text={`plasmavmc login ${invitation}`} />
+      </Report>,
     );
   }
   return (
     <FormDialog title="New user" form={form} action="Add" send={send}>
       <Field label="Name" {...form.field('name')} />
-      <Field label="Role" options={ROLES} {...form.field('role')} />
       <Field
         label="Password"
         secret="new-password"
-        hint="Only required to log in to this page."
+        hint="At least 8 characters. Only required to log in to this page."
         {...form.field('password')}
       />
-      <Field
-        label="Restrict to VMs with label"
-        hint="For example, owner=bob. Leave empty for all VMs."
-        {...form.field('only')}
-      />
+      <AccessFields form={form} />
+      <Field label="Expires" options={VALIDITIES} {...form.field('validS')} />
     </FormDialog>
   );
 }
+
+function EditUser({ user, done }: { user: User; done: () => void }) {
+  const form = useForm(accessValues(user));
+  const send = (access: Access) => api.users.updateUser({ name: user.name, ...accessFrom(access) }).then(done);
+  return (
+    <FormDialog title={`Role and limits of ${user.name}`} form={form} action="Save" send={send}>
+      <p>If the role or the label changes, the user has to log in again.</p>
+      <AccessFields form={form} />
+    </FormDialog>
+  );
+}
+
+const needsPassword = (name: string) => name === me.value?.name && me.value.hasPassword;
 
 export function Password({ name }: { name: string }) {
   const form = useForm({ current_password: '', password: '' });
@@ -112,7 +151,7 @@ export function Password({ name }: { name: string }) {
   }
   return (
     <FormDialog title={`Set password for ${name}`} form={form} action="Set" send={send}>
-      {name === me.value?.name && me.value.hasPassword && (
+      {needsPassword(name) && (
         <Field label="Current password" secret="current-password" {...form.field('current_password')} />
       )}
       <Field
@@ -122,5 +161,95 @@ export function Password({ name }: { name: string }) {
         {...form.field('password')}
       />
     </FormDialog>
+  );
+}
+
+function QrCode({ text }: { text: string }) {
+  const { size, data } = encode(text, { border: 4 });
+  const squares = data.flatMap((row, y) => row.map((isDark, x) => (isDark ? `M${x} ${y}h1v1h-1z` : '')));
+  return (
+    <svg class="qr" viewBox={`0 0 ${size} ${size}`} role="img" aria-label="QR code with the secret">
+      <path d={squares.join('')} />
+    </svg>
+  );
+}
+
+/** Turns two-factor authentication on with the proposed secret, or without one, off. */
+export function TwoFactor({ name, proposed }: { name: string; proposed?: { secret: string; uri: string } }) {
+  const form = useForm({ current_password: '', totp_code: '' });
+  async function send({ current_password: currentPassword, totp_code: totpCode }: typeof form.values) {
+    await api.users.setTotp({ name, secret: proposed?.secret, totpCode, currentPassword });
+    await identify();
+    announce(`Two-factor authentication is ${proposed ? 'on' : 'off'} for ${name}.`);
+  }
+  const action = proposed ? 'Turn on' : 'Turn off';
+  return (
+    <FormDialog
+      title={`${action} two-factor authentication for ${name}`}
+      form={form}
+      action={action}
+      send={send}
+      isDangerous={!proposed}
+    >
+      <p>
+        {proposed
+          ? 'Scan this with an authenticator app. If you lose the app, an admin can turn it off again.'
+          : 'The password alone will then be enough to log in.'}
+      </p>
+      {proposed && (
+        <>
+          <QrCode text={proposed.uri} />
+          <Copy label="Or type this secret into the app" text={proposed.secret} />
+          <Field label="Code from the app" autocomplete="one-time-code" {...form.field('totp_code')} />
+        </>
+      )}
+      {needsPassword(name) && (
+        <Field label="Current password" secret="current-password" {...form.field('current_password')} />
+      )}
+    </FormDialog>
+  );
+}
+
+export function Users() {
+  const loaded = useLoaded(() => api.users.listUsers({}));
+  const remove = (name: string) =>
+    confirm(`Remove ${name}?`, 'The user loses access immediately. Their VMs are kept.', 'Remove', () =>
+      api.users.deleteUser({ name }).then(loaded.reload),
+    );
+  const actions = (user: User) => [
+    { label: 'Role and limits…', icon: Pencil, run: () => open(<EditUser user={user} done={loaded.reload} />) },
+    { label: 'Set password…', icon: KeyRound, run: () => open(<Password name={user.name} />) },
+    user.hasTotp && { label: 'Turn off two-factor…', icon: ShieldOff, run: () => open(<TwoFactor name={user.name} />) },
+    { label: 'Remove…', icon: Trash2, run: () => remove(user.name), isDangerous: true },
+  ];
+  const add = (text: string) => (
+    <Button kind="primary" icon={Plus} onClick={() => open(<NewUser done={loaded.reload} />)}>
+      {text}
+    </Button>
+  );
+  return (
+    <>
+      <Heading title="Users">{add('New user')}</Heading>
+      <Waiting {...loaded} />
+      <Table<User>
+        label="Users"
+        items={loaded.data?.users}
+        keyOf={({ name }) => name}
+        empty={
+          <Empty icon={UsersIcon} text="No users yet. Add one to log in with a password.">
+            {add('Add the first user')}
+          </Empty>
+        }
+        columns={{
+          Name: ({ name }) => name,
+          Role: ({ role }) => Role[role].toLowerCase(),
+          VMs: ({ only }) => describeLimits(only),
+          Password: ({ hasPassword }) => (hasPassword ? 'set' : 'none'),
+          'Two-factor': ({ hasTotp }) => <State of={hasTotp ? ['on', 'good'] : ['off', 'off']} />,
+          Expires: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'never'),
+          Actions: (user) => <Menu label={`Actions for ${user.name}`} actions={actions(user)} />,
+        }}
+      />
+    </>
   );
 }

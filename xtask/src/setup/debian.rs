@@ -119,6 +119,26 @@ pub const BROWSER_TOOLS: &[Program] = &[
         package: "fonts-dejavu-core",
         used_for: "text in that browser",
     },
+    Program {
+        name: "/usr/share/fonts/opentype/inter/Inter-Regular.otf",
+        package: "fonts-inter",
+        used_for: "the screenshots of the web page",
+    },
+    Program {
+        name: "pebble",
+        package: "pebble",
+        used_for: "an ACME server",
+    },
+    Program {
+        name: "certutil",
+        package: "libnss3-tools",
+        used_for: "making the browser trust that server",
+    },
+    Program {
+        name: "openssl",
+        package: "openssl",
+        used_for: "the certificate of that server",
+    },
 ];
 
 /// Programs that build the guests of the tests.

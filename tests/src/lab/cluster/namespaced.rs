@@ -111,6 +111,15 @@ impl NamespaceCluster {
         Ok(cluster)
     }
 
+    /// Gives all servers an environment variable that names a file in the directory of the lab.
+    pub fn with_file_in_env(mut self, variable: &'static str, file: &str) -> Self {
+        let path = self.lab.directory().join(file).display().to_string();
+        self.nodes
+            .iter_mut()
+            .for_each(|node| node.env.push((variable, path.clone())));
+        self
+    }
+
     /// Lets the servers reboot and power off their hosts: see [`Self::obey_power_command`].
     pub fn with_power_command(mut self) -> Result<Self> {
         for (node, host) in self.nodes.iter_mut().zip(self.lab.hosts()) {

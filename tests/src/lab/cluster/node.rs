@@ -35,6 +35,8 @@ pub struct Node {
     host: Option<(Arc<Lab>, usize)>,
     /// More sections of its configuration file.
     pub(super) config: String,
+    /// Environment variables for every start.
+    pub(super) env: Vec<(&'static str, String)>,
     process: Mutex<Option<Process>>,
 }
 
@@ -49,6 +51,7 @@ impl Node {
             log: directory.join(format!("{name}.log")),
             host: None,
             config: String::new(),
+            env: Vec::new(),
             process: Mutex::new(None),
         }
     }
@@ -73,8 +76,9 @@ impl Node {
     /// Starts the server with extra arguments and environment variables.
     pub fn start(&self, programs: &Programs, arguments: &[&str], env: &[(&str, &str)]) -> Result<()> {
         let program = self.program(programs)?.args(arguments);
-        let program = env
-            .iter()
+        let always = self.env.iter().map(|(name, value)| (*name, value.as_str()));
+        let program = always
+            .chain(env.iter().copied())
             .fold(program, |program, (name, value)| program.env(name, value));
         let process = match &self.host {
             Some((lab, index)) => lab[*index].spawn(&program)?,

@@ -1,61 +1,116 @@
-// The buttons that act on one VM, or on several. Each concerns only the VMs whose state allows it.
+// The actions on one VM, or on several. Each concerns only the VMs whose state allows it.
+import {
+  ArrowRightLeft,
+  CopyPlus,
+  PackageCheck,
+  Pause,
+  Play,
+  Power,
+  PowerOff,
+  RefreshCw,
+  RotateCw,
+  Trash2,
+  Zap,
+} from 'lucide';
 import { api } from '../../api';
 import { hosts } from '../../cluster';
 import { hostState, some } from '../../format';
-import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { PatchGuestsRequest_Reboot as Reboot } from '../../gen/guest_pb';
+import { PowerVmsRequest_Action as PowerAction, type Vm, Vm_State } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
 import { FormDialog, confirm, open } from '../../parts/dialog';
-import { Check, Field, Mistakes, useForm } from '../../parts/form';
+import { Check, Field, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../parts/form';
 import { useLoaded } from '../../parts/load';
+import { type Action, Menu } from '../../parts/menu';
+import { Button } from '../../parts/show';
+import { go, route } from '../../route';
+import { reasonOf, sentence } from '../../words';
+import { showTask } from '../tasks/details';
 import { wrongName } from './fields';
+
+const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
 
 const namesOf = (vms: Vm[]) => some(vms.map(({ name }) => name));
 
-function each(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
+export function forEachVm(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
   return Promise.all(vms.map(({ id, name }) => attempt(`${verb} ${name}`, () => call(id))));
 }
 
+/** For a dialog: the refusal for one VM is shown there. */
+function forDialog(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
+  return vms.length === 1 && vms[0] ? call(vms[0].id) : forEachVm(vms, verb, call);
+}
+
+const now = (verb: string, call: (id: string) => Promise<unknown>) => (vms: Vm[]) => forEachVm(vms, verb, call);
+
+const asked = (verb: string, consequence: string, call: (id: string) => Promise<unknown>) => (vms: Vm[]) =>
+  confirm(`${verb} ${namesOf(vms)}?`, consequence, verb, () => forDialog(vms, verb.toLowerCase(), call));
+
+const UNPLUGGED = 'This is like pulling the plug: data that the guest has not written to disk is lost.';
+export const start = now('start', (id) => api.vms.startVm({ id }));
+const resume = now('resume', (id) => api.vms.resumeVm({ id }));
+const pause = now('pause', (id) => api.vms.pauseVm({ id }));
+const shutDown = now('shut down', (id) => api.vms.stopVm({ id }));
+const reboot = now('reboot', (id) => api.vms.rebootVm({ id }));
+const restart = now('restart', (id) => api.vms.restartVm({ id }));
+const reset = asked('Reset', UNPLUGGED, (id) => api.vms.resetVm({ id }));
+const powerOff = asked('Power off', UNPLUGGED, (id) => api.vms.stopVm({ id, force: true }));
+const rebootInTurn = (vms: Vm[]) =>
+  attempt(`reboot ${namesOf(vms)}`, () =>
+    api.vms.powerVms({ vms: vms.map(({ id }) => id), action: PowerAction.REBOOT }).then(showTask),
+  );
+
 export function VmActions({ vms }: { vms: Vm[] }) {
-  const inState = (...states: Vm_State[]) => vms.filter((vm) => states.includes(vm.state) && !vm.deleting);
-  const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
-  const single = vms.length === 1 ? inState(RUNNING, PAUSED, STOPPED) : [];
-  const actions: [label: string, vms: Vm[], act: (vms: Vm[]) => unknown][] = [
-    ['Start', inState(STOPPED, FAILED), (vms) => each(vms, 'start', (id) => api.vms.startVm({ id }))],
-    ['Resume', inState(PAUSED), (vms) => each(vms, 'resume', (id) => api.vms.resumeVm({ id }))],
-    ['Shut down', inState(RUNNING), (vms) => each(vms, 'shut down', (id) => api.vms.stopVm({ id }))],
-    ['Reboot', inState(RUNNING), (vms) => each(vms, 'reboot', (id) => api.vms.rebootVm({ id }))],
-    ['Migrate…', hosts.value.length > 1 ? inState(RUNNING, PAUSED, STOPPED) : [], (vms) => open(<Migrate vms={vms} />)],
-    ['Clone…', single, ([vm]) => vm && open(<Clone vm={vm} />)],
-    ['Move disks…', single.filter((vm) => poolsOf(vm).length > 1), ([vm]) => vm && open(<MoveDisks vm={vm} />)],
-    ['Power off…', vms.filter((vm) => vm.state !== STOPPED && !vm.deleting), powerOff],
-    ['Delete…', vms.filter((vm) => !vm.deleting), (vms) => open(<Delete vms={vms} />)],
+  const present = vms.filter((vm) => !vm.deleting);
+  const inState = (...states: Vm_State[]) => present.filter((vm) => states.includes(vm.state));
+  const offer = (label: string, icon: Action['icon'], those: Vm[], run: (vms: Vm[]) => unknown, isDangerous = false) =>
+    those.length > 0 && { label, icon, isDangerous, run: () => run(those) };
+  const [stopped, running, movable] = [inState(STOPPED, FAILED), inState(RUNNING), inState(RUNNING, PAUSED, STOPPED)];
+  const power = [
+    offer('Start', Play, stopped, start),
+    offer('Resume', Play, inState(PAUSED), resume),
+    offer('Shut down', Power, running, shutDown),
+    offer('Reboot', RotateCw, running, reboot),
+    running.length > 1 && offer('Reboot one at a time', RotateCw, running, rebootInTurn),
+    offer('Restart to apply changes', RefreshCw, running, restart),
+    offer('Pause', Pause, running, pause),
+    offer('Reset…', Zap, inState(RUNNING, PAUSED), reset, true),
+    offer(
+      'Power off…',
+      PowerOff,
+      present.filter((vm) => vm.state !== STOPPED),
+      powerOff,
+      true,
+    ),
+  ];
+  const more = [
+    vms.length === 1 && offer('Clone…', CopyPlus, movable, ([vm]) => vm && open(<Clone vm={vm} />)),
+    offer('Install updates…', PackageCheck, running, (vms) => open(<Patch vms={vms} />)),
+    offer('Delete…', Trash2, present, (vms) => open(<Delete vms={vms} />), true),
   ];
   return (
     <>
-      {actions.map(
-        ([label, vms, act]) =>
-          vms.length > 0 && (
-            <button key={label} onClick={() => act(vms)}>
-              {label}
-            </button>
-          ),
+      {stopped.length === vms.length && (
+        <Button kind="primary" icon={Play} onClick={() => start(stopped)}>
+          Start
+        </Button>
       )}
+      <Menu label="Power" icon={Power} actions={power} />
+      {movable.length > 0 && hosts.peek().length > 1 && (
+        <Button icon={ArrowRightLeft} onClick={() => open(<Migrate vms={movable} />)}>
+          Migrate…
+        </Button>
+      )}
+      <Menu label="More actions" actions={more} />
     </>
   );
 }
 
-function powerOff(vms: Vm[]) {
-  const consequence = 'This is like pulling the plug: data that the guest has not written to disk is lost.';
-  confirm(`Power off ${namesOf(vms)}?`, consequence, 'Power off', () =>
-    each(vms, 'power off', (id) => api.vms.stopVm({ id, force: true })),
-  );
-}
-
 export function Clone({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
-  const form = useForm({ name: '', start: 'on' });
-  function send({ name, start }: typeof form.values) {
-    Mistakes.check({ name: wrongName(name) });
-    return api.vms.cloneVm({ id: vm.id, name, snapshot, poweredOff: !start });
+  const form = useForm({ name: '', count: '1', start: 'yes' });
+  async function send({ name, count, start }: typeof form.values) {
+    Mistakes.check({ name: wrongName(name), count: wrongNumber(count, 100, 1) });
+    showTask(await api.vms.cloneVm({ id: vm.id, name, snapshot, count: Number(count), poweredOff: !start }));
   }
   return (
     <FormDialog
@@ -65,79 +120,126 @@ export function Clone({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
       send={send}
     >
       <p>The clone gets a copy of the disks and its own network addresses. A running VM keeps running.</p>
-      <Field label="Name" {...form.field('name')} />
+      <div class="row">
+        <Field label="Name" {...form.field('name')} />
+        <Field label="Number of clones" {...form.field('count')} />
+      </div>
       <Check label="Start the clone" {...form.field('start')} />
     </FormDialog>
   );
 }
 
-const poolsOf = (vm: Vm) => hosts.value.find(({ name }) => name === vm.host)?.pools ?? [];
-
-function MoveDisks({ vm }: { vm: Vm }) {
-  const form = useForm({ pool: '', disk: '' });
-  const options = (empty: string, names: string[]) => ['', ...names].map((name) => [name, name || empty] as const);
-  function send({ pool, disk }: typeof form.values) {
-    Mistakes.check({ pool: pool ? '' : 'Choose a pool.' });
-    return api.volumes.moveVmDisks({ id: vm.id, pool, disks: disk ? [disk] : [] });
-  }
-  return (
-    <FormDialog title={`Move the disks of ${vm.name}`} form={form} action="Move" send={send}>
-      <p>The VM keeps running. A replicated VM is not protected until its new replica is in sync.</p>
-      <Field
-        label="Disk"
-        options={options('all', vm.spec?.disks.map(({ name }) => name) ?? [])}
-        {...form.field('disk')}
-      />
-      <Field label="Destination pool" options={options('choose…', poolsOf(vm))} {...form.field('pool')} />
-    </FormDialog>
-  );
-}
-
 function Migrate({ vms }: { vms: Vm[] }) {
-  const form = useForm({ host: '' });
+  const form = useForm({ host: '', cold: '' });
   const only = vms.length === 1 ? vms[0] : undefined;
   const verdicts = useLoaded(async () => (only ? (await api.vms.explainVm({ id: only.id })).hosts : [])).data;
   const targets = hosts.value.filter(
     (host) => hostState(host)[1] === 'good' && vms.some((vm) => vm.host !== host.name),
   );
   const against = verdicts?.find(({ host, fits }) => host === form.values.host && !fits)?.reasons.join('; ');
-  function send({ host }: typeof form.values) {
-    const migrate = (id: string) =>
-      api.vms.migrateVm({ id, host, cold: vms.some((vm) => vm.id === id && vm.state === Vm_State.STOPPED) });
-    // The refusal for one VM is shown in the dialog, where another host can be chosen.
-    if (only) return migrate(only.id);
-    return each(
+  const isStopped = (id: string) => vms.some((vm) => vm.id === id && vm.state === STOPPED);
+  const isRunning = vms.some(({ id }) => !isStopped(id));
+  const send = ({ host, cold }: typeof form.values) =>
+    forDialog(
       vms.filter((vm) => vm.host !== host),
       'migrate',
-      migrate,
+      (id) => api.vms.migrateVm({ id, host, cold: !!cold || isStopped(id) }),
     );
-  }
+  const label = (host: string) => (only?.replication?.inSync.includes(host) ? `${host} (has a replica)` : host);
   return (
     <FormDialog title={`Migrate ${namesOf(vms)}`} form={form} action="Migrate" send={send}>
       <p>
-        Running VMs are live-migrated and keep their memory and connections. If migration fails, the VM keeps running on
-        the source host.
+        {isRunning
+          ? 'A running VM keeps its memory and its connections. If the migration fails, it keeps running where it is.'
+          : 'The disks are copied to the other host. The VM stays stopped.'}
       </p>
       <Field
         label="Destination host"
-        options={[['', 'automatic'], ...targets.map(({ name }) => [name, name] as const)]}
-        hint={against && `Currently not eligible: ${against}.`}
+        options={[['', 'automatic'], ...targets.map(({ name }) => [name, label(name)] as const)]}
+        hint={against && sentence(`as things are now: ${against}`)}
         {...form.field('host')}
       />
+      {isRunning && (
+        <Check label="With a restart" hint="For hosts with incompatible processors." {...form.field('cold')} />
+      )}
+    </FormDialog>
+  );
+}
+
+export function Patch({ vms }: { vms: Vm[] }) {
+  const form = useForm({ snapshot: 'yes', reboot: `${Reboot.IF_NEEDED}`, dryRun: '' });
+  const reboots = numbered({
+    [Reboot.IF_NEEDED]: 'if an update needs it',
+    [Reboot.NEVER]: 'never',
+    [Reboot.ALWAYS]: 'always',
+  });
+  const send = ({ snapshot, reboot, dryRun }: typeof form.values) =>
+    api.guests
+      .patchGuests({
+        vms: vms.map(({ id }) => id),
+        snapshot: !!snapshot && !dryRun,
+        reboot: Number(reboot),
+        dryRun: !!dryRun,
+      })
+      .then(showTask);
+  return (
+    <FormDialog
+      title={`Install updates in ${namesOf(vms)}`}
+      form={form}
+      action={form.values.dryRun ? 'Check' : 'Install'}
+      send={send}
+    >
+      <p>
+        Patches Linux guests with apt or dnf, one at a time, and stops at the first failure. It needs the guest agent.
+      </p>
+      <Check label="Only check for updates" {...form.field('dryRun')} />
+      {!form.values.dryRun && <Check label="Take a snapshot first" {...form.field('snapshot')} />}
+      {!form.values.dryRun && <Field label="Reboot afterwards" options={reboots} {...form.field('reboot')} />}
+    </FormDialog>
+  );
+}
+
+export function Recover({ vm }: { vm: Vm }) {
+  const candidates = vm.replication?.hosts.filter((host) => host !== vm.host) ?? [];
+  const form = useForm({ host: candidates[0] ?? '', accept: '' });
+  const request = { id: vm.id, fromReplica: form.values.host };
+  // Without consent, the call changes nothing, and its refusal says how old the replica is.
+  const refusal = useLoaded(() => api.vms.recoverVm(request).catch((error) => error), [form.values.host], 60_000).data;
+  const since = reasonOf(refusal) === 'LOSS_NOT_ACCEPTED' && `${refusal}`.match(/dates from (.*?): /)?.[1];
+  function send({ accept }: typeof form.values) {
+    Mistakes.check({ accept: !accept && 'Confirmation is required.' });
+    return api.vms.recoverVm({ ...request, acceptLoss: true });
+  }
+  return (
+    <FormDialog title={`Recover ${vm.name} from an older replica`} form={form} action="Recover" send={send} isDangerous>
+      <p>
+        Only do this if {vm.host} will not come back. Everything that the VM has written since the replica was last in
+        sync is lost.
+      </p>
+      <Field
+        label="Replica on"
+        options={asOptions(candidates)}
+        hint={since ? `Last in sync: ${since}.` : ''}
+        {...form.field('host')}
+      />
+      <Check label={`${vm.host} is powered off, and I accept the loss of data`} {...form.field('accept')} />
     </FormDialog>
   );
 }
 
 function Delete({ vms }: { vms: Vm[] }) {
   const form = useForm({ keep: '' });
-  const force = vms.some((vm) => vm.state !== Vm_State.STOPPED);
-  const send = ({ keep }: typeof form.values) =>
-    each(vms, 'delete', (id) => api.vms.deleteVm({ id, force, keepDisks: !!keep }));
+  const force = vms.some((vm) => vm.state !== STOPPED);
+  async function send({ keep }: typeof form.values) {
+    await forDialog(vms, 'delete', (id) => api.vms.deleteVm({ id, force, keepDisks: !!keep }));
+    if (route.value[0] === 'vms') go('');
+  }
   return (
     <FormDialog title={`Delete ${namesOf(vms)}?`} form={form} action="Delete" send={send} isDangerous>
       <p>
         {force && 'Running VMs are powered off first. '}
-        {form.values.keep ? 'The disks are kept in their pools.' : 'All data on the disks is permanently deleted.'}
+        {form.values.keep ? 'The disks are kept in their pools.' : 'All data on the disks is permanently deleted.'}{' '}
+        Backups are kept.
       </p>
       <Check label="Keep the disks" {...form.field('keep')} />
     </FormDialog>

@@ -1,36 +1,58 @@
 // The serial console and the screen. Their code is large, and is loaded on first use.
 import { useSignal } from '@preact/signals';
+import { ClipboardPaste, Ear, KeyRound, Keyboard, Maximize } from 'lucide';
 import { useEffect, useRef } from 'preact/hooks';
-import { consoleSocket, needsLogin, sentence } from '../../api';
+import { consoleSocket, needsLogin } from '../../api';
+import { Display as DisplayKind } from '../../gen/spec_pb';
 import type { Vm } from '../../gen/vm_pb';
-import { open } from '../../parts/dialog';
+import { FormDialog, open } from '../../parts/dialog';
+import { Field, useForm } from '../../parts/form';
+import { Menu } from '../../parts/menu';
+import { Button, Switch } from '../../parts/show';
+import { sentence } from '../../words';
 import { GuestPassword } from './password';
 
-const AGAIN_AFTER_MS = 3000;
+const RECONNECT_MS = 3000;
 
 export interface Display {
   close(): void;
+  paste(text: string): void;
   sendCtrlAltDel?(): void;
   readAloud?(): void;
 }
 
 const LOAD = { serial: () => import('./serial'), screen: () => import('./screen') };
 
+type Kind = keyof typeof LOAD;
+
 const whyEnded = (text: string) =>
   /protocol error|cannot be reached/.test(text) ? 'The host of this VM is unreachable. Reconnecting…' : sentence(text);
 
-export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
+function Paste({ kind, display }: { kind: Kind; display: Display }) {
+  const form = useForm({ text: '' });
+  const hint = kind === 'screen' ? 'It is typed key by key, for a US keyboard layout.' : '';
+  return (
+    <FormDialog title="Paste into the console" form={form} action="Send" send={async ({ text }) => display.paste(text)}>
+      <Field label="Text" rows={4} hint={hint} {...form.field('text')} />
+    </FormDialog>
+  );
+}
+
+export function Console({ vm }: { vm: Vm }) {
+  const hasScreen = vm.spec?.display !== DisplayKind.NONE;
+  // Cloud images show their login on the serial port, and installers on the screen.
+  const kind = useSignal<Kind>(hasScreen && !vm.spec?.cloudInit && !vm.spec?.directBoot ? 'screen' : 'serial');
   const element = useRef<HTMLDivElement>(null);
   const [display, problem, tries] = [useSignal<Display>(), useSignal(''), useSignal(0)];
-  useEffect(() => void (problem.value = ''), [vm.pid, vm.host]);
+  useEffect(() => void (problem.value = ''), [vm.pid, vm.host, kind.value]);
   // A new process is another console: after a restart, a migration or a failover.
   useEffect(() => {
-    if (!vm.pid || needsLogin.value) return;
+    if (needsLogin.value) return;
     let [isWanted, timer] = [true, 0];
-    LOAD[kind]().then(
+    LOAD[kind.value]().then(
       ({ attach }) => {
         if (!isWanted || !element.current) return;
-        const socket = consoleSocket(kind, vm.id);
+        const socket = consoleSocket(kind.value, vm.id);
         socket.addEventListener(
           'message',
           ({ data }) => (problem.value = typeof data === 'string' ? whyEnded(data) : ''),
@@ -38,7 +60,7 @@ export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
         socket.addEventListener('close', () => {
           if (!isWanted) return;
           problem.value ||= 'Connection closed.';
-          timer = setTimeout(() => tries.value++, AGAIN_AFTER_MS);
+          timer = setTimeout(() => tries.value++, RECONNECT_MS);
         });
         display.value = attach(element.current, socket);
       },
@@ -50,27 +72,40 @@ export function Console({ kind, vm }: { kind: 'serial' | 'screen'; vm: Vm }) {
       display.peek()?.close();
       display.value = undefined;
     };
-  }, [vm.pid, vm.host, tries.value, needsLogin.value]);
-  if (!vm.pid) return <p class="muted">The VM is not running. The console connects automatically when it starts.</p>;
+  }, [vm.pid, vm.host, kind.value, tries.value, needsLogin.value]);
+  const shown = display.value;
+  const hint = kind.value === 'serial' ? 'Press Enter if you see no prompt.' : 'Click the screen to type.';
   return (
     <>
       <div class="toolbar">
+        {hasScreen && <Switch<Kind> label="Console" options={{ Screen: 'screen', Serial: 'serial' }} chosen={kind} />}
         <span role="status" class={problem.value ? 'problem' : 'muted'}>
-          {problem.value ||
-            (kind === 'serial'
-              ? 'Press Enter if you see no prompt. Ctrl-] releases the keyboard.'
-              : 'Click the screen to type. Ctrl-] releases the keyboard.')}
+          {problem.value || `${hint} Ctrl-] releases the keyboard.`}
         </span>
         <div class="buttons">
-          {display.value?.sendCtrlAltDel && (
-            <button onClick={() => display.value?.sendCtrlAltDel?.()}>Send Ctrl-Alt-Del</button>
+          <Button icon={KeyRound} onClick={() => open(<GuestPassword vm={vm} />)}>
+            Set a password…
+          </Button>
+          {shown && (
+            <Button icon={ClipboardPaste} onClick={() => open(<Paste kind={kind.value} display={shown} />)}>
+              Paste…
+            </Button>
           )}
-          {display.value?.readAloud && <button onClick={() => display.value?.readAloud?.()}>Screen reader mode</button>}
-          <button onClick={() => open(<GuestPassword vm={vm} />)}>Set a password…</button>
-          <button onClick={() => element.current?.requestFullscreen()}>Full screen</button>
+          {shown?.sendCtrlAltDel && (
+            <Button icon={Keyboard} onClick={shown.sendCtrlAltDel}>
+              Ctrl-Alt-Del
+            </Button>
+          )}
+          <Button icon={Maximize} onClick={() => element.current?.requestFullscreen()}>
+            Full screen
+          </Button>
+          <Menu
+            label="Console options"
+            actions={[shown?.readAloud && { label: 'Screen reader mode', icon: Ear, run: shown.readAloud }]}
+          />
         </div>
       </div>
-      <div ref={element} class={`console ${kind}`} onKeyDownCapture={leave} />
+      <div ref={element} class={`console ${kind.value}`} onKeyDownCapture={leave} />
     </>
   );
 }

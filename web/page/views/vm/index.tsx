@@ -1,26 +1,39 @@
 // One VM.
-import { api, sentence } from '../../api';
-import { rows } from '../../cluster';
-import { addresses, count, labelsOf, mebibytes, time, vmState } from '../../format';
-import type { Disk, Nic } from '../../gen/spec_pb';
-import type { Vm } from '../../gen/vm_pb';
-import { Waiting, useLoaded } from '../../parts/load';
-import { Facts, Heading, State, Table, Tabs } from '../../parts/show';
-import { route } from '../../route';
-import { isOperator } from '../../session';
-import { Activity } from '../activity';
-import { Events } from '../log';
-import { VmActions } from './actions';
-import { Backups } from './backups';
+import { Info, PowerOff, SquareTerminal } from 'lucide';
+import { api } from '../../api';
+import { findRow, status } from '../../cluster';
+import { addresses, count, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
+import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { Charts } from '../../parts/charts';
+import { open } from '../../parts/dialog';
+import { Icon, OsLogo } from '../../parts/icons';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Button, Chips, Empty, Facts, Heading, Section, State, Table, Tabs } from '../../parts/show';
+import { route } from '../../route';
+import { isAdmin, isOperator } from '../../session';
+import { sentence } from '../../words';
+import { Events } from '../log';
+import { Protection } from '../overview/vm-table';
+import { TaskList } from '../tasks';
+import { Activity } from '../tasks/activity';
+import { Recover, VmActions, start } from './actions';
+import { Backups } from './backups';
 import { Console } from './console';
-import { Edit } from './edit';
+import { Guest } from './guest';
+import { Hardware } from './hardware';
+import { Options } from './options';
 import { Snapshots } from './snapshots';
+
+const AGENT_STATES: Record<string, string> = {
+  not_asked: 'no response yet',
+  not_responding: 'not responding',
+  not_installed: 'not installed',
+};
 
 export function VmView() {
   const [, id = '', asked = ''] = route.value;
-  const row = rows.value.find((row) => row.id === id || row.vm.peek().name === id);
-  if (!row) {
+  const vm = findRow(id)?.vm.value;
+  if (!vm) {
     return (
       <>
         <Heading title="VM not found" />
@@ -30,93 +43,133 @@ export function VmView() {
       </>
     );
   }
-  const vm = row.vm.value;
   const mayUse = isOperator.value;
   const tabs = {
     '': 'Summary',
-    serial: mayUse && 'Console',
-    screen: mayUse && 'Screen',
-    edit: mayUse && 'Edit',
+    console: mayUse && 'Console',
+    hardware: 'Hardware',
+    options: mayUse && 'Options',
     snapshots: 'Snapshots',
     backups: 'Backups',
-    why: 'Placement',
-    events: 'Events',
+    guest: 'Guest',
+    placement: 'Placement',
+    tasks: 'Tasks',
+    log: 'Log',
   };
   const tab = Object.hasOwn(tabs, asked) ? asked : '';
+  const place = vm.host && (
+    <>
+      {' '}
+      on <a href={`#/hosts/${vm.host}`}>{vm.host}</a>
+    </>
+  );
   return (
     <>
       <Heading
         title={vm.name}
+        icon={<OsLogo os={osOf(vm)} />}
         beside={
           <span role="status">
             <State of={vmState(vm)} />
-            {vm.host && (
-              <>
-                {' '}
-                on <a href={`#/hosts/${vm.host}`}>{vm.host}</a>
-              </>
-            )}
+            {place}
           </span>
         }
       >
+        {mayUse && vm.pid > 0 && (
+          <a class="button primary" href={`#/vms/${id}/console`}>
+            <Icon of={SquareTerminal} /> Console
+          </a>
+        )}
         {mayUse && <VmActions vms={[vm]} />}
       </Heading>
-      {vm.reason && vmState(vm)[1] !== 'good' && <p class="muted">{sentence(vm.reason)}</p>}
+      <Problems vm={vm} />
       <Activity isMeant={({ vmId }) => vmId === vm.id} />
       <Tabs base={`vms/${id}`} tabs={tabs} current={tab} />
       {tab === '' && <Summary vm={vm} />}
-      {(tab === 'serial' || tab === 'screen') && <Console key={tab} kind={tab} vm={vm} />}
-      {tab === 'edit' && <Edit vm={vm} />}
+      {tab === 'console' &&
+        (vm.pid ? <Console vm={vm} /> : <NotRunning vm={vm} text="The console connects when the VM runs." />)}
+      {tab === 'hardware' && <Hardware vm={vm} />}
+      {tab === 'options' && <Options vm={vm} />}
       {tab === 'snapshots' && <Snapshots vm={vm} />}
       {tab === 'backups' && <Backups vm={vm} />}
-      {tab === 'why' && <Why vm={vm} />}
-      {tab === 'events' && <Events vm={vm.id} />}
+      {tab === 'guest' &&
+        (vm.pid ? <Guest vm={vm} /> : <NotRunning vm={vm} text="The guest can be checked while the VM runs." />)}
+      {tab === 'placement' && <Placement vm={vm} />}
+      {tab === 'tasks' && <TaskList vm={vm.id} />}
+      {tab === 'log' && <Events vm={vm.id} />}
     </>
   );
 }
 
-function diskText({ name, sizeMb, location, image }: Disk): string {
-  const place = location?.location;
-  return `${name}: ${mebibytes(sizeMb)} in ${place?.case === 'volume' ? `pool ${place.value.pool}` : place?.value}${image && `, from ${image}`}`;
+function NotRunning({ vm, text }: { vm: Vm; text: string }) {
+  return (
+    <Empty icon={PowerOff} text={text}>
+      {isOperator.value && !vm.powerOn && <Button onClick={() => start([vm])}>Start {vm.name}</Button>}
+    </Empty>
+  );
 }
 
-const nicText = ({ name, network, mac }: Nic) =>
-  `${name}: ${network.case === 'user' ? 'user network' : network.value}, ${mac}`;
+function Problems({ vm }: { vm: Vm }) {
+  const tone = vmState(vm)[1];
+  const { hosts = [], inSync = [] } = vm.replication ?? {};
+  const isStuck =
+    [Vm_State.PENDING, Vm_State.UNKNOWN, Vm_State.FAILED].includes(vm.state) && !inSync.length && hosts.length > 1;
+  const warnings = [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])];
+  return (
+    <>
+      {vm.reason && (tone === 'bad' || tone === 'warn') && (
+        <p class={`banner ${tone}`}>
+          <span>{sentence(vm.reason)}</span>
+          {isStuck && isAdmin.value && (
+            <Button onClick={() => open(<Recover vm={vm} />)}>Recover from an older replica…</Button>
+          )}
+        </p>
+      )}
+      {warnings.map((text) => (
+        <p key={text} class="banner warn">
+          {sentence(text)}
+        </p>
+      ))}
+    </>
+  );
+}
 
 function Summary({ vm }: { vm: Vm }) {
-  const { spec } = vm;
-  const isProtected = vm.leased && (vm.replication?.inSync.length ?? 2) > 1 && !vm.replication?.damaged;
-  const failover = isProtected
-    ? 'restarts on another host after a host failure'
-    : 'not protected against a host failure';
+  const { spec, replication } = vm;
+  const unprotected = status.value?.unprotected.find((entry) => entry.vm === vm.name)?.reason;
+  const replicas = replication?.inSync.filter((host) => host !== vm.host) ?? [];
   const facts = {
     Address: addresses(vm).join('\n'),
     'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
-    Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)}`,
-    Disks: spec?.disks.map(diskText).join('\n'),
-    Replica: vm.replication?.summary,
+    Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)} memory`,
+    Disks: spec?.disks.map(({ name, sizeMb }) => `${name}: ${mebibytes(sizeMb)}`).join('\n'),
+    Failover: vm.powerOn && (
+      <>
+        <Protection vm={vm} /> {unprotected && <div class="muted">{sentence(unprotected)}</div>}
+      </>
+    ),
+    Replica:
+      replication &&
+      (replicas.length && !replication.damaged ? `in sync on ${some(replicas)}` : sentence(replication.summary)),
     'Live restore': vm.liveRestore,
-    Failover: vm.pid > 0 && failover,
-    Network: spec?.nics.map(nicText).join('\n'),
-    'Port forwarding': spec?.exposedPorts.map(({ port, guestPort }) => `host ${port} to guest ${guestPort}`).join(', '),
-    'Guest agent': vm.pid > 0 && vm.agent.replace('not_asked', 'no response yet').replace('_', ' '),
-    Warnings: [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])].join('\n'),
-    Labels: labelsOf(vm).join('\n'),
+    Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${port} on the hosts to ${guestPort}`).join('\n'),
+    'Guest agent': vm.pid > 0 && (AGENT_STATES[vm.agent] ?? vm.agent),
+    Labels: labelsOf(vm).length > 0 && <Chips of={labelsOf(vm)} />,
     Notes: spec?.notes,
     Created: time(vm.createdAtMs),
     ID: vm.vmid,
   };
   return (
-    <div class="columns">
-      <div class="card">
+    <div class="columns summary">
+      <Section title="Details" icon={Info}>
         <Facts of={facts} />
-      </div>
-      {vm.pid > 0 ? <Charts vm={vm} /> : <p class="muted">Charts are available while the VM is running.</p>}
+      </Section>
+      {vm.pid > 0 ? <Charts vm={vm} /> : <NotRunning vm={vm} text="Charts are shown while the VM runs." />}
     </div>
   );
 }
 
-function Why({ vm }: { vm: Vm }) {
+function Placement({ vm }: { vm: Vm }) {
   const loaded = useLoaded(() => api.vms.explainVm({ id: vm.id }), [vm.state, vm.host]);
   const { summary, decisions, hosts } = loaded.data ?? {};
   return (
@@ -130,7 +183,7 @@ function Why({ vm }: { vm: Vm }) {
         columns={{
           Host: ({ host }) => host,
           Eligible: ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
-          Reason: ({ reasons }) => reasons.join('; '),
+          Reason: ({ reasons }) => reasons.length > 0 && sentence(reasons.join('; ')),
         }}
       />
       <h2>Decision history</h2>
@@ -145,7 +198,7 @@ function Why({ vm }: { vm: Vm }) {
               {sentence(text)}
               {evidence.length > 0 && (
                 <details class="muted">
-                  <summary>Evidence</summary>
+                  <summary>Details</summary>
                   {evidence.map((fact) => (
                     <div>{fact}</div>
                   ))}

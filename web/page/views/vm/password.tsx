@@ -1,7 +1,7 @@
 // The users of cloud images have no password, and so cannot log in on a console. This gives one to a user.
 import { api } from '../../api';
 import type { Vm } from '../../gen/vm_pb';
-import { Dialog, FormDialog, close, open } from '../../parts/dialog';
+import { FormDialog, Report, open } from '../../parts/dialog';
 import { Field, Mistakes, useForm } from '../../parts/form';
 
 /** The password comes on standard input, where other programs of the guest do not see it. */
@@ -29,12 +29,11 @@ export function GuestPassword({ vm }: { vm: Vm }) {
     }
     Mistakes.check({ user: !name && `Failed to set the password: ${complaint}` });
     open(
-      <Dialog title="Password set">
+      <Report title="Password set">
         <p>
           Log in as <code>{name}</code>.
         </p>
-        <button onClick={close}>Close</button>
-      </Dialog>,
+      </Report>,
     );
   }
   return (

@@ -24,6 +24,10 @@ export function attach(element: HTMLElement, socket: WebSocket): Display {
   );
   socket.addEventListener('message', ({ data }) => data instanceof ArrayBuffer && terminal.write(new Uint8Array(data)));
   return {
+    paste(text) {
+      hasTyped = true;
+      terminal.paste(text);
+    },
     // It is off at first, because the keyboards of phones do not work with it.
     readAloud() {
       terminal.options.screenReaderMode = true;

@@ -1,16 +1,67 @@
-// The snapshots of one VM.
+// The snapshots of one VM, as a tree.
+import { Camera, CopyPlus, History, MapPin, SearchCheck, Trash2 } from 'lucide';
 import { api } from '../../api';
 import { lastEnded } from '../../cluster';
-import { consistency, some, time } from '../../format';
+import { consistency, time } from '../../format';
 import type { Snapshot } from '../../gen/backup_pb';
 import type { Vm } from '../../gen/vm_pb';
+import { announce } from '../../notices';
 import { FormDialog, confirm, open } from '../../parts/dialog';
 import { Field, Mistakes, useForm } from '../../parts/form';
+import { Icon } from '../../parts/icons';
 import { Waiting, useLoaded } from '../../parts/load';
-import { State, Table } from '../../parts/show';
+import { Menu } from '../../parts/menu';
+import { Button, Empty, State, Table } from '../../parts/show';
 import { isOperator } from '../../session';
+import { sentence } from '../../words';
 import { Clone } from './actions';
 import { wrongName } from './fields';
+
+/** Deeper snapshots are not indented further. */
+const MAX_DEPTH = 12;
+
+/** Without a snapshot, it stands for the VM as it is now. */
+interface Node {
+  depth: number;
+  snapshot?: Snapshot;
+}
+
+/** Each snapshot, followed by its descendants. */
+function flatten(all: Snapshot[], parent: Snapshot | undefined, depth: number): Node[] {
+  const children = all.filter((snapshot) => snapshot.parent === (parent?.name ?? ''));
+  const isHere = parent ? parent.isCurrent : !all.some(({ isCurrent }) => isCurrent);
+  return [
+    ...children.flatMap((snapshot) => [{ depth, snapshot }, ...flatten(all, snapshot, depth + 1)]),
+    ...(isHere ? [{ depth }] : []),
+  ];
+}
+
+function Actions({ vm, snapshot, done }: { vm: Vm; snapshot: Snapshot; done: () => void }) {
+  const { name } = snapshot;
+  const remove = () =>
+    confirm(
+      `Delete snapshot ${name}?`,
+      'The current disks and other snapshots are not affected.',
+      'Delete',
+      async () => {
+        const { warning } = await api.snapshots.deleteSnapshot({ id: vm.id, snapshot: name });
+        if (warning) announce(`Deleted. ${sentence(warning)}`);
+        done();
+      },
+    );
+  const actions = [
+    name !== 'undo' && { label: 'Clone…', icon: CopyPlus, run: () => open(<Clone vm={vm} snapshot={name} />) },
+    { label: 'Delete…', icon: Trash2, run: remove, isDangerous: true },
+  ];
+  return (
+    <>
+      <Button icon={History} label={`Revert to ${name}`} onClick={() => revert(vm, snapshot)}>
+        Revert…
+      </Button>
+      <Menu label={`Actions for ${name}`} actions={actions} />
+    </>
+  );
+}
 
 export function Snapshots({ vm }: { vm: Vm }) {
   const loaded = useLoaded(
@@ -18,52 +69,51 @@ export function Snapshots({ vm }: { vm: Vm }) {
     [lastEnded(vm.id, 'snapshot', 'revert', 'restore')],
   );
   const snapshots = loaded.data?.snapshots;
-  const remove = (snapshot: string) =>
-    confirm(`Delete snapshot ${snapshot}?`, 'The current disk contents are not affected.', 'Delete', () =>
-      api.snapshots.deleteSnapshot({ id: vm.id, snapshot }).then(loaded.reload),
+  const take = (text: string) =>
+    isOperator.value && (
+      <Button kind="primary" icon={Camera} onClick={() => open(<Take vm={vm} />)}>
+        {text}
+      </Button>
     );
   return (
     <>
       <div class="toolbar">
-        <span class="muted">Snapshots are stored in the same pool as the disks and do not replace backups.</span>
-        {isOperator.value && (
-          <button class="primary end" onClick={() => open(<Take vm={vm} />)}>
-            Take a snapshot…
-          </button>
-        )}
-        {isOperator.value && vm.replication && <button onClick={() => scrub(vm)}>Scrub…</button>}
+        <span class="muted">Snapshots are stored with the disks, and do not replace backups.</span>
+        <div class="buttons">
+          {isOperator.value && vm.replication && (
+            <Button icon={SearchCheck} onClick={() => scrub(vm)}>
+              Verify the disks…
+            </Button>
+          )}
+          {take('Take a snapshot…')}
+        </div>
       </div>
       <Waiting {...loaded} />
-      <Table<Snapshot>
+      <Table<Node>
         label="Snapshots"
-        items={snapshots?.toReversed()}
-        empty="No snapshots."
+        items={snapshots && (snapshots.length ? flatten(snapshots, undefined, 0) : [])}
+        keyOf={({ snapshot }) => snapshot?.name ?? ''}
+        empty={
+          <Empty icon={Camera} text="No snapshots. Take one before a risky change, and revert if it goes wrong.">
+            {take('Take the first snapshot…')}
+          </Empty>
+        }
         columns={{
-          Name: ({ name }) => name,
-          Created: ({ createdAtMs }) => time(createdAtMs),
-          Consistency: (snapshot) => <State of={consistency(snapshot)} />,
-          Hosts: ({ hosts }) => some(hosts) || <State of={['none reachable', 'bad']} />,
-          Description: ({ description }) => <span class="breaks">{description}</span>,
-          ...(isOperator.value && {
-            Actions: (snapshot) => (
-              <>
-                <button aria-label={`Revert to ${snapshot.name}`} onClick={() => revert(vm, snapshot)}>
-                  Revert…
-                </button>{' '}
-                {snapshot.name !== 'undo' && (
-                  <button
-                    aria-label={`Clone ${snapshot.name}`}
-                    onClick={() => open(<Clone vm={vm} snapshot={snapshot.name} />)}
-                  >
-                    Clone…
-                  </button>
-                )}{' '}
-                <button aria-label={`Delete ${snapshot.name}`} onClick={() => remove(snapshot.name)}>
-                  Delete…
-                </button>
-              </>
-            ),
-          }),
+          Name: ({ depth, snapshot }) => (
+            <span
+              class={`node ${depth ? 'child' : ''} ${snapshot ? '' : 'here'}`}
+              style={{ '--depth': Math.min(depth, MAX_DEPTH) }}
+            >
+              <Icon of={snapshot ? Camera : MapPin} /> {snapshot?.name ?? 'Current state'}
+            </span>
+          ),
+          Created: ({ snapshot }) => snapshot && time(snapshot.createdAtMs),
+          Consistency: ({ snapshot }) =>
+            snapshot && <State of={snapshot.hosts.length ? consistency(snapshot) : ['its hosts are offline', 'bad']} />,
+          Description: ({ snapshot }) => <span class="breaks">{snapshot?.description}</span>,
+          Actions:
+            isOperator.value &&
+            (({ snapshot }) => snapshot && <Actions vm={vm} snapshot={snapshot} done={loaded.reload} />),
         }}
       />
     </>
@@ -72,7 +122,9 @@ export function Snapshots({ vm }: { vm: Vm }) {
 
 function scrub({ id, name }: Vm) {
   const consequence = 'Each host verifies its replica, and repairs damage from the other one. The VM keeps running.';
-  confirm(`Scrub the disks of ${name}?`, consequence, 'Scrub', () => api.snapshots.scrubVm({ id }));
+  confirm(`Verify the disks of ${name} (scrub)?`, consequence, 'Verify', () => api.snapshots.scrubVm({ id }), {
+    isDangerous: false,
+  });
 }
 
 function revert(vm: Vm, snapshot: Snapshot) {

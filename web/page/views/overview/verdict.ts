@@ -1,8 +1,9 @@
 // The state of the cluster in one sentence, and what to do about it.
-import { type Tone, count, hostState, some, vmState } from './format';
-import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
-import type { Host } from './gen/host_pb';
-import { type Vm, Vm_State } from './gen/vm_pb';
+import { type Tone, count, hostState, some, unprotected, vmState } from '../../format';
+import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
+import type { Host } from '../../gen/host_pb';
+import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { sentence } from '../../words';
 
 export interface Verdict {
   text: string;
@@ -23,7 +24,7 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
   // The cluster waits some seconds before it gives a host up. The user need not.
   const isLate = (host: Host) => hostState(host)[1] === 'good' && host.heartbeatAgeMs > status.heartbeatMs * 2n + 500n;
   const dead = hosts.filter((host) => hostState(host)[1] === 'bad' || isLate(host)).map(({ name }) => name);
-  const [obstacle, advice] = againstFailover(status, dead);
+  const [obstacle, advice] = againstFailover(status, dead, unprotected(wanted, status));
   const isBad = dead.length > 0 || missing.some((vm) => vmState(vm)[1] === 'bad');
   return {
     text: `${running(vms, wanted, missing)} ${obstacle || 'The cluster tolerates a host failure'}.`,
@@ -45,12 +46,20 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
 }
 
 /** Why the loss of a host would leave VMs off, and the remedy. Empty: it would not. */
-function againstFailover(status: ClusterStatus, dead: string[]): [obstacle: string, advice: string] {
+function againstFailover(status: ClusterStatus, dead: string[], exposed: Vm[]): [obstacle: string, advice: string] {
   const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
   const silent = (names: string[]) => `${some(names)} ${names.length > 1 ? 'are' : 'is'} unreachable`;
   switch (verdict) {
     case Tolerance.TOLERANT:
-      return ['', dead.length ? `However, ${silent(dead)}.` : ''];
+    case Tolerance.UNPROTECTED_VMS: {
+      const names = exposed.map(({ name }) => name);
+      if (!names.length) return ['', dead.length ? `However, ${silent(dead)}.` : ''];
+      const known = status.unprotected.find(({ vm }) => vm === names[0]);
+      return [
+        `${count(names.length, 'VM')} ${names.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(names)}`,
+        known ? `${known.vm}: ${sentence(known.reason)}` : '',
+      ];
+    }
     case Tolerance.TOO_FEW_VOTERS:
       return [
         'Failover requires 3 hosts',
@@ -60,11 +69,6 @@ function againstFailover(status: ClusterStatus, dead: string[]): [obstacle: stri
       return [
         `Quorum at risk: ${silent(hosts)}`,
         `Bring ${some(hosts)} back online. If another host fails, the cluster loses quorum.`,
-      ];
-    case Tolerance.UNPROTECTED_VMS:
-      return [
-        `${count(vms.length, 'VM')} ${vms.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(vms)}`,
-        `${vms[0]}: ${status.unprotected[0]?.reason}. Failover requires an in-sync replica or shared storage.`,
       ];
     case Tolerance.NO_CAPACITY:
       return [

@@ -2,13 +2,17 @@
 //
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
-import { type Row, rows } from '../cluster';
-import { addresses, count, mebibytes, vmState } from '../format';
-import { type Vm, Vm_State } from '../gen/vm_pb';
-import { State } from '../parts/show';
-import { isOperator } from '../session';
-import { matches } from './search';
-import { VmActions } from './vm/actions';
+import { Monitor, Plus } from 'lucide';
+import { type Row, rows } from '../../cluster';
+import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
+import { HaPolicy } from '../../gen/spec_pb';
+import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { Icon, OsLogo } from '../../parts/icons';
+import { Bar, Chips, Empty, Filter, State } from '../../parts/show';
+import { isOperator } from '../../session';
+import { sentence } from '../../words';
+import { matches } from '../search';
+import { VmActions } from '../vm/actions';
 
 const filter = signal('');
 const ticked = signal<ReadonlySet<string>>(new Set());
@@ -24,26 +28,26 @@ function toggle(id: string) {
   ticked.value = next;
 }
 
-function Replica({ vm }: { vm: Vm }) {
-  if (!vm.replication || !vm.powerOn) return null;
-  if (vm.replication.damaged) return <State of={['damaged', 'bad']} />;
-  return <State of={vm.replication.inSync.length > 1 ? ['in sync', 'good'] : ['out of sync', 'warn']} />;
+export function Protection({ vm }: { vm: Vm }) {
+  if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
+  if (!vm.powerOn) return null;
+  if (isProtected(vm)) return <State of={['protected', 'good']} />;
+  return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 
 function problemOf(vm: Vm): string {
   const isPlain = vm.state === Vm_State.RUNNING || vm.state === Vm_State.STOPPED;
-  return (isPlain ? '' : vm.reason) || vm.conditions[0]?.text || vm.cloudInit?.errors[0] || '';
+  const text = (isPlain ? '' : vm.reason) || vm.conditions[0]?.text || vm.cloudInit?.errors[0];
+  return text ? sentence(text) : '';
 }
 
 function Use({ percent, of }: { percent: Row['cpu']; of: string }) {
   return (
-    <>
-      {percent.value}
-      <span class="muted">
-        {percent.value && ' of '}
-        {of}
-      </span>
-    </>
+    <span class="use" title={percent.value === undefined ? undefined : `${percent.value} % used`}>
+      {/* A guest that uses all of its memory as a cache is well. */}
+      <Bar percent={percent.value ?? 0} warnAt={Infinity} />
+      {of}
+    </span>
   );
 }
 
@@ -57,7 +61,7 @@ function VmRow({ row }: { row: Row }) {
         <input type="checkbox" aria-label={`Select ${vm.name}`} checked={isTicked} onChange={() => toggle(row.id)} />
       </td>
       <th role="rowheader">
-        <a href={`#/vms/${vm.id}`}>{vm.name}</a>
+        <OsLogo os={osOf(vm)} /> <a href={`#/vms/${vm.id}`}>{vm.name}</a>
       </th>
       <td role="cell">
         <State of={vmState(vm)} />
@@ -71,10 +75,10 @@ function VmRow({ row }: { row: Row }) {
         <Use percent={row.memory} of={mebibytes(vm.spec?.memoryMb ?? 0)} />
       </td>
       <td role="cell">
-        <Replica vm={vm} />
+        <Protection vm={vm} />
       </td>
       <td role="cell" class="muted" title={note}>
-        {note}
+        {note || <Chips of={labelsOf(vm)} />}
       </td>
     </tr>
   );
@@ -84,13 +88,7 @@ function Toolbar() {
   return (
     <div class="toolbar">
       <h2>{selected.value.length ? `${selected.value.length} selected` : count(shown.value.length, 'VM')}</h2>
-      <input
-        type="search"
-        aria-label="Filter VMs"
-        placeholder="Filter: name, host, state, label"
-        value={filter}
-        onInput={({ currentTarget }) => (filter.value = currentTarget.value)}
-      />
+      <Filter label="Filter VMs" text={filter} />
       {isOperator.value && selected.value.length > 0 && (
         <div class="buttons">
           <VmActions vms={selected.value.map((row) => row.vm.value)} />
@@ -115,7 +113,17 @@ const Body = () => (
 );
 
 export function VmTable() {
-  if (!rows.value.length) return null;
+  if (!rows.value.length) {
+    return (
+      <Empty icon={Monitor} text="Create a VM from a cloud image, or install one from an ISO.">
+        {isOperator.value && (
+          <a class="button primary" href="#/new">
+            <Icon of={Plus} /> Create your first VM
+          </a>
+        )}
+      </Empty>
+    );
+  }
   return (
     <section aria-label="VMs">
       <Toolbar />
@@ -125,7 +133,7 @@ export function VmTable() {
             <td role="cell">
               <SelectAll />
             </td>
-            {['Name', 'State', 'Host', 'Address', 'vCPUs', 'Memory', 'Replica', 'Note'].map((name) => (
+            {['Name', 'State', 'Host', 'Address', 'vCPUs', 'Memory', 'Failover', 'Labels and activity'].map((name) => (
               <th role="columnheader">{name}</th>
             ))}
           </tr>

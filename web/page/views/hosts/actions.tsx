@@ -1,0 +1,192 @@
+// What an admin does to one host, and to all of them.
+import { useSignal } from '@preact/signals';
+import { useRef } from 'preact/hooks';
+import { api } from '../../api';
+import { hosts, status } from '../../cluster';
+import { words } from '../../format';
+import { type Host, Host_State } from '../../gen/host_pb';
+import type { Operation } from '../../gen/operation_pb';
+import { HostPackage_State, UpgradeService } from '../../gen/upgrade_pb';
+import { attempt } from '../../notices';
+import { FormDialog, Report, confirm, open } from '../../parts/dialog';
+import { Check, Checks, FileField, Mistakes, useForm } from '../../parts/form';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Copy, State, Table } from '../../parts/show';
+import { go } from '../../route';
+import { sendFile } from '../../transfer';
+import { showTask } from '../tasks/details';
+
+const EVACUATION =
+  'VMs whose disks are available on another host are live-migrated. The others are shut down until their host is back.';
+
+export const inviteHost = () =>
+  attempt('invite a host', async () => open(<Invitation line={(await api.cluster.createToken({})).invitation} />));
+
+function Invitation({ line }: { line: string }) {
+  const before = useRef(hosts.value.map(({ id }) => id));
+  const joined = hosts.value.find(({ id }) => !before.current.includes(id));
+  return (
+    <Report title="Add a host">
+      <p>
+        Install PlasmaVMC on the new host and run this command there. The token can be used once and expires in 1 hour.
+        Keep it as secret as a root password.
+      </p>
+      <Copy label="On the new host" text={`sudo plasmavmc cluster join ${line}`} />
+      <p role="status">
+        <State of={joined ? [`${joined.name} has joined.`, 'good'] : ['Waiting for the host…', 'busy']} />
+      </p>
+    </Report>
+  );
+}
+
+function Power({
+  title,
+  action,
+  call,
+}: {
+  title: string;
+  action: string;
+  call: (force: boolean) => Promise<Operation>;
+}) {
+  const form = useForm({ force: '' });
+  return (
+    <FormDialog title={title} form={form} action={action} send={({ force }) => call(!!force)} isDangerous>
+      <p>{EVACUATION}</p>
+      <Check label="Continue even if a replica is out of sync, or too few hosts stay online" {...form.field('force')} />
+    </FormDialog>
+  );
+}
+
+export const rebootAll = () =>
+  open(
+    <Power
+      title="Reboot all hosts, one at a time?"
+      action="Reboot"
+      call={(force) => api.hosts.rebootCluster({ force })}
+    />,
+  );
+
+export function powerHost({ id, name }: Host, action: 'Reboot' | 'Power off') {
+  const call = (force: boolean) => api.hosts.powerHost({ id, force, powerOff: action === 'Power off' });
+  open(<Power title={`${action} ${name}?`} action={action} call={call} />);
+}
+
+export const shutDownAll = () =>
+  confirm(
+    'Shut down the cluster?',
+    'All VMs are shut down, and all hosts power off. You cannot power them on from this page. The VMs start again when the hosts are back.',
+    'Shut down',
+    () => api.hosts.shutDownCluster({}),
+  );
+
+export const drain = ({ id, name }: Host) =>
+  confirm(
+    `Drain ${name}?`,
+    'Its VMs move to other hosts without downtime. It then stays in maintenance, and gets no VMs until you activate it.',
+    'Drain',
+    () => api.hosts.drainHost({ id, maintenance: true }),
+    { isDangerous: false },
+  );
+
+export function RemoveHost({ host }: { host: Host }) {
+  const form = useForm({ dead: '' });
+  const isSilent = [Host_State.SILENT, Host_State.FENCED].includes(host.state);
+  async function send({ dead }: typeof form.values) {
+    Mistakes.check({ dead: isSilent && !dead && 'Confirmation is required.' });
+    await api.cluster.removeHost({ id: host.id, dead: !!dead });
+    go('hosts');
+  }
+  return (
+    <FormDialog title={`Remove ${host.name} from the cluster?`} form={form} action="Remove" send={send} isDangerous>
+      <p>
+        {isSilent
+          ? 'The VMs of this host restart on other hosts. If this host is still running them, they will run twice.'
+          : 'The host must have no VMs. Drain it first.'}
+      </p>
+      {(isSilent || host.state === Host_State.WITNESS) && (
+        <Check label="This host is permanently powered off" {...form.field('dead')} />
+      )}
+    </FormDialog>
+  );
+}
+
+export function Balance() {
+  const loaded = useLoaded(() => api.hosts.planBalance({}), [], 10_000);
+  const form = useForm({});
+  if (!loaded.data?.moves.length) {
+    return (
+      <Report title="Balance the hosts">
+        <Waiting {...loaded} />
+        {loaded.data && <p>No migration would improve the balance.</p>}
+      </Report>
+    );
+  }
+  return (
+    <FormDialog
+      title="Balance the hosts"
+      form={form}
+      action="Migrate these VMs"
+      send={() => api.hosts.balanceHosts({}).then(showTask)}
+      isWide
+    >
+      <Table
+        label="Proposed migrations"
+        items={loaded.data.moves}
+        columns={{ VM: ({ vm }) => vm, From: ({ from }) => from, To: ({ to }) => to, Benefit: ({ gain }) => gain }}
+      />
+    </FormDialog>
+  );
+}
+
+async function sha256Of(file: File): Promise<string> {
+  const digest = new Uint8Array(await crypto.subtle.digest('SHA-256', await file.arrayBuffer()));
+  return Array.from(digest, (byte) => byte.toString(16).padStart(2, '0')).join('');
+}
+
+export function Upgrade() {
+  const isReachable = (name: string) => status.value?.members.some((it) => it.name === name && it.isReachable);
+  const names = hosts.value.map(({ name }) => name);
+  const form = useForm({ file: '', hosts: names.filter(isReachable).join(), drain: '', force: '' });
+  const [file, step] = [useSignal<File>(), useSignal('')];
+  async function send({ drain, force, ...values }: typeof form.values) {
+    const selected = words(values.hosts);
+    Mistakes.check({
+      file: !file.value && 'Choose a package.',
+      hosts: !selected.length && 'Select at least one host.',
+    });
+    const chosen = file.value as File;
+    const sha256 = await sha256Of(chosen);
+    try {
+      for (const id of selected) {
+        const { state } = await api.upgrade.getPackage({ id, sha256 });
+        if (state === HostPackage_State.INSTALLING || state === HostPackage_State.RUNS) continue;
+        step.value = `Uploading to ${id}, which verifies the package…`;
+        await sendFile(
+          UpgradeService.method.sendPackage,
+          { package: { id, sha256 } },
+          chosen,
+          `${chosen.name} to ${id}`,
+        );
+      }
+    } finally {
+      step.value = '';
+    }
+    showTask(await api.upgrade.upgradeCluster({ sha256, hosts: selected, drain: !!drain, force: !!force }));
+  }
+  return (
+    <FormDialog title="Upgrade PlasmaVMC" form={form} action="Upgrade" send={send} isDangerous>
+      <p>
+        The package is installed as root on one host after the other. VMs keep running. An upgrade cannot be undone.
+      </p>
+      <FileField label="Debian package" file={file} problem={form.field('file').problem} />
+      <Checks label="Hosts" names={names} {...form.field('hosts')} />
+      <Check label="Migrate the VMs off each host first" {...form.field('drain')} />
+      <Check
+        label="Continue even if the cluster loses its quorum, or a VM its only replica"
+        hint="Needed while another host is offline. Without a quorum, HA VMs are frozen until the server is back."
+        {...form.field('force')}
+      />
+      <p role="status">{step}</p>
+    </FormDialog>
+  );
+}

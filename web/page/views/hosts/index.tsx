@@ -1,0 +1,179 @@
+// The hosts: all of them, and one in detail.
+import { Info, PackageCheck, Plus, Power, RotateCw, Scale, Server, Trash2, Unplug, Wrench } from 'lucide';
+import { api } from '../../api';
+import { hosts, status } from '../../cluster';
+import { duration, hostState, mebibytes, time } from '../../format';
+import { type Host, Host_Mode, Host_State, LeavingVm_State } from '../../gen/host_pb';
+import { attempt } from '../../notices';
+import { Charts } from '../../parts/charts';
+import { open } from '../../parts/dialog';
+import { Icon } from '../../parts/icons';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Menu } from '../../parts/menu';
+import { Bar, Button, Chips, Facts, Heading, Section, State, Table, share } from '../../parts/show';
+import { route } from '../../route';
+import { isAdmin, me } from '../../session';
+import { sentence } from '../../words';
+import { Activity } from '../tasks/activity';
+import { Balance, RemoveHost, Upgrade, drain, inviteHost, powerHost, rebootAll, shutDownAll } from './actions';
+import { Gauges, usageOf } from './usage';
+
+const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
+  [LeavingVm_State.WAITS]: 'queued',
+  [LeavingVm_State.MIGRATES]: 'migrating',
+  [LeavingVm_State.STAYS]: 'not migrated',
+};
+
+const bar = (percent?: number, text = `${percent} %`) =>
+  percent !== undefined && (
+    <span class="use">
+      <Bar percent={percent} />
+      {text}
+    </span>
+  );
+
+export function Hosts() {
+  const [, name] = route.value;
+  const host = hosts.value.find((host) => host.name === name);
+  if (name) return host ? <HostView key={host.id} host={host} /> : <Heading title={`Host ${name} not found`} />;
+  const actions = [
+    { label: 'Balance the hosts…', icon: Scale, run: () => open(<Balance />) },
+    { label: 'Upgrade PlasmaVMC…', icon: PackageCheck, run: () => open(<Upgrade />) },
+    { label: 'Reboot all hosts…', icon: RotateCw, run: rebootAll },
+    { label: 'Shut down the cluster…', icon: Power, run: shutDownAll, isDangerous: true },
+  ];
+  return (
+    <>
+      <Heading title="Hosts">
+        {isAdmin.value && <Menu label="Cluster" icon={Wrench} actions={actions} />}
+        {isAdmin.value && (
+          <Button kind="primary" icon={Plus} onClick={inviteHost}>
+            Add a host
+          </Button>
+        )}
+      </Heading>
+      <Activity isMeant={({ vmId, image, parameters }) => !vmId && !image && !parameters['target']} />
+      <Table<Host>
+        label="Hosts"
+        items={hosts.value}
+        columns={{
+          Name: ({ name }) => <a href={`#/hosts/${name}`}>{name}</a>,
+          State: (host) => <State of={hostState(host)} />,
+          VMs: ({ vms }) => vms,
+          'CPU used': (host) => bar(usageOf(host)?.cpu),
+          'Memory used': (host) => bar(usageOf(host)?.memory),
+          'Memory allocated': ({ memoryMb, memoryUsedMb }) =>
+            memoryMb > 0 && bar(share(memoryUsedMb, memoryMb), `${mebibytes(memoryUsedMb)} of ${mebibytes(memoryMb)}`),
+          Address: ({ addresses }) => addresses[0],
+          Role: (host) => status.value?.members.find(({ name }) => name === host.name)?.role,
+          Version: ({ version }) => version,
+        }}
+      />
+    </>
+  );
+}
+
+function HostActions({ host }: { host: Host }) {
+  const { id, name, state, mode } = host;
+  const isOn = state === Host_State.ALIVE || state === Host_State.WITNESS;
+  return (
+    <>
+      {state !== Host_State.WITNESS && mode === Host_Mode.ACTIVE && (
+        <Button icon={Wrench} onClick={() => drain(host)}>
+          Drain…
+        </Button>
+      )}
+      {mode !== Host_Mode.ACTIVE && (
+        <Button kind="primary" onClick={() => attempt(`activate ${name}`, () => api.hosts.activateHost({ id }))}>
+          Activate
+        </Button>
+      )}
+      <Menu
+        label="Power"
+        icon={Power}
+        actions={[
+          isOn && { label: 'Reboot…', icon: RotateCw, run: () => powerHost(host, 'Reboot') },
+          isOn && { label: 'Power off…', icon: Power, run: () => powerHost(host, 'Power off') },
+        ]}
+      />
+      <Menu
+        label="More actions"
+        actions={[
+          {
+            label: 'Remove from the cluster…',
+            icon: Trash2,
+            run: () => open(<RemoveHost host={host} />),
+            isDangerous: true,
+          },
+        ]}
+      />
+    </>
+  );
+}
+
+function Forecast({ host }: { host: Host }) {
+  const loaded = useLoaded(() => api.hosts.predictHostLoss({ id: host.id }), [host.vms]);
+  return (
+    <Section title="If this host fails" icon={Unplug}>
+      <Waiting {...loaded} />
+      {loaded.data?.warning && <p class="banner warn">{sentence(loaded.data.warning)}</p>}
+      <Table
+        label="If this host fails"
+        items={loaded.data?.vms}
+        empty="No VMs would be affected."
+        columns={{
+          VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
+          'Runs on': ({ host }) => host || <State of={['no host', 'bad']} />,
+          Outcome: ({ text }) => sentence(text),
+        }}
+      />
+    </Section>
+  );
+}
+
+function HostView({ host }: { host: Host }) {
+  const [isAlive, isWitness] = [host.state === Host_State.ALIVE, host.state === Host_State.WITNESS];
+  const facts = {
+    Address: host.addresses.join('\n'),
+    Version: host.version,
+    Virtualization:
+      host.accelerator && (host.accelerator.startsWith('kvm') ? 'Hardware (KVM)' : 'Emulated, so VMs are slow'),
+    'CPU model': host.cpuModel,
+    Networks: host.networks.length > 0 && <Chips of={host.networks} />,
+    Limitations: host.limitations.map(sentence).join('\n'),
+    'Last failure': host.fencedAtMs > 0 && time(host.fencedAtMs),
+  };
+  return (
+    <>
+      <Heading title={host.name} icon={<Icon of={Server} />} beside={<State of={hostState(host)} />}>
+        {isAdmin.value && <HostActions host={host} />}
+      </Heading>
+      {hostState(host)[1] === 'bad' && (
+        <p class="banner bad">
+          {host.name} has not responded for {duration(host.heartbeatAgeMs)}. Check its power and its network. It rejoins
+          by itself.
+        </p>
+      )}
+      {host.warnings.map((text) => (
+        <p class="banner warn">{sentence(text)}</p>
+      ))}
+      <Activity isMeant={({ subject }) => subject.split(' ').includes(host.name)} />
+      <Table
+        label="Drain progress"
+        items={host.leaving}
+        columns={{
+          VM: ({ vm }) => <a href={`#/vms/${vm}`}>{vm}</a>,
+          State: ({ state, text }) => sentence(`${DRAIN_STATES[state] ?? 'unknown'}${text && `: ${text}`}`),
+        }}
+      />
+      {isAlive && <Gauges host={host} />}
+      <div class="columns">
+        <Section title="Details" icon={Info}>
+          <Facts of={facts} />
+        </Section>
+        {(isAlive || isWitness) && <Forecast host={host} />}
+      </div>
+      {(isAlive || isWitness) && !me.value?.only && <Charts host={host.id} />}
+    </>
+  );
+}

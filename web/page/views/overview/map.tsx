@@ -1,0 +1,163 @@
+// The hosts, their VMs and replicas, and what would happen if one host failed.
+import { computed, signal } from '@preact/signals';
+import { Copy, Scale, Server, Unplug } from 'lucide';
+import { useLayoutEffect, useRef } from 'preact/hooks';
+import { api } from '../../api';
+import { hosts, outlines } from '../../cluster';
+import { count, hostState, osOf, some, vmState } from '../../format';
+import { type Host, Host_State, type PredictHostLossResponse } from '../../gen/host_pb';
+import type { Vm } from '../../gen/vm_pb';
+import { Icon, OsLogo } from '../../parts/icons';
+import { useLoaded } from '../../parts/load';
+import { State } from '../../parts/show';
+import { explain, sentence } from '../../words';
+import { HostMeters } from '../hosts/usage';
+
+/** A host with more VMs or replicas shows them as squares. */
+const MAX_NAMED = 18;
+const MOVE_MS = 900;
+
+/** The host whose failure is played: under the pointer, or chosen by its button. */
+const [hovered, pinned] = [signal(''), signal('')];
+const failing = computed(() => hovered.value || pinned.value);
+/** A text, so that heartbeats draw nothing. */
+const hostStates = computed(() => hosts.value.map((host) => `${host.name} ${hostState(host)}`).join());
+
+/** Where each VM would run afterwards, by its name. Empty: nowhere. */
+type Fates = Map<string, string>;
+
+function VmChip({ vm, fate }: { vm: Vm; fate?: string }) {
+  const [state, tone] = vmState(vm);
+  const outcome = fate === undefined || fate === vm.host || !vm.powerOn ? '' : fate ? 'leaves' : 'stranded';
+  return (
+    <a class={`vm ${tone} ${outcome}`} href={`#/vms/${vm.id}`} data-vm={vm.id} title={`${vm.name}: ${state}`}>
+      <OsLogo os={osOf(vm)} />
+      <span>{vm.name}</span>
+      {tone !== 'good' && tone !== 'off' && <small>{state}</small>}
+    </a>
+  );
+}
+
+function ReplicaChip({ vm, host, fate }: { vm: Vm; host: string; fate?: string }) {
+  const isInSync = vm.replication?.inSync.includes(host);
+  const takesOver = fate === host && vm.powerOn;
+  return (
+    <span
+      class={`vm replica ${takesOver ? 'takes-over' : isInSync ? '' : 'warn'}`}
+      title={`Replica of ${vm.name}: ${isInSync ? 'in sync' : 'out of sync'}`}
+    >
+      {takesOver ? <OsLogo os={osOf(vm)} /> : <Icon of={Copy} />}
+      <span>{vm.name}</span>
+      {!isInSync && <small>out of sync</small>}
+    </span>
+  );
+}
+
+function HostBox({ host, fates }: { host: Host; fates: Fates }) {
+  const { name } = host;
+  const vms = outlines.value.filter((vm) => vm.host === name);
+  const replicas = outlines.value.filter((vm) => vm.host !== name && vm.replication?.hosts.includes(name));
+  const [state, isWitness] = [hostState(host), host.state === Host_State.WITNESS];
+  const canFail = isWitness || host.state === Host_State.ALIVE;
+  const hover = (host: string) => (event: PointerEvent) => event.pointerType === 'mouse' && (hovered.value = host);
+  return (
+    <section
+      class={`host ${failing.value === name ? 'fails' : ''} ${state[1] === 'bad' ? 'down' : ''}`}
+      aria-label={`Host ${name}`}
+      onPointerEnter={hover(canFail ? name : '')}
+      onPointerLeave={hover('')}
+    >
+      <div class="toolbar">
+        <Icon of={isWitness ? Scale : Server} />
+        <a href={`#/hosts/${name}`}>{name}</a>
+        <State of={state} />
+        {canFail && (
+          <button
+            class="square end"
+            aria-label={`What if ${name} fails?`}
+            title="Preview a failure. Nothing is switched off."
+            aria-pressed={pinned.value === name}
+            onClick={() => (pinned.value = pinned.value === name ? '' : name)}
+          >
+            <Icon of={Unplug} />
+          </button>
+        )}
+      </div>
+      {host.state === Host_State.ALIVE && <HostMeters id={host.id} />}
+      <div class={`vms-here ${vms.length > MAX_NAMED ? 'dense' : ''}`}>
+        {vms.map((vm) => (
+          <VmChip key={vm.id} vm={vm} fate={fates.get(vm.name)} />
+        ))}
+        {!vms.length && <small class="muted">{isWitness ? 'Only votes, and runs no VMs' : 'No VMs'}</small>}
+      </div>
+      {replicas.length > 0 && (
+        <div class={`replicas ${replicas.length > MAX_NAMED ? 'dense' : ''}`}>
+          <small class="muted">Replicas</small>
+          {replicas.map((vm) => (
+            <ReplicaChip key={vm.id} vm={vm} host={name} fate={fates.get(vm.name)} />
+          ))}
+        </div>
+      )}
+    </section>
+  );
+}
+
+function describe(host: string, { vms, warning }: PredictHostLossResponse): string {
+  const running = new Set(outlines.peek().flatMap((vm) => (vm.host === host && vm.powerOn ? [vm.name] : [])));
+  const byHost = Map.groupBy(
+    vms.filter(({ vm }) => running.has(vm)),
+    (fate) => fate.host,
+  );
+  const parts = [...byHost].map(([to, fates]) => {
+    const [who, s] = [some(fates.map(({ vm }) => vm)), fates.length > 1 ? '' : 's'];
+    return to ? `${who} restart${s} on ${to}` : `${who} stay${s} down until it is back`;
+  });
+  const others = vms.filter(({ vm }) => outlines.peek().some((it) => it.name === vm && it.host !== host)).length;
+  if (others) parts.push(`${count(others, 'VM')} on other hosts lose${others > 1 ? '' : 's'} a replica`);
+  return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
+}
+
+/** Lets a VM that has changed its host glide there. */
+function useMoves() {
+  const element = useRef<HTMLDivElement>(null);
+  const places = useRef(new Map<string, { parent: Element | null; x: number; y: number }>());
+  useLayoutEffect(() => {
+    const chips = [...(element.current?.querySelectorAll<HTMLElement>('[data-vm]') ?? [])];
+    const before = places.current;
+    places.current = new Map(
+      chips.map((chip) => [
+        chip.dataset['vm'] ?? '',
+        { parent: chip.parentElement, x: chip.offsetLeft, y: chip.offsetTop },
+      ]),
+    );
+    if (matchMedia('(prefers-reduced-motion)').matches) return;
+    for (const chip of chips) {
+      const from = before.get(chip.dataset['vm'] ?? '');
+      if (!from || from.parent === chip.parentElement) continue;
+      const translate = `${from.x - chip.offsetLeft}px ${from.y - chip.offsetTop}px`;
+      chip.animate({ translate: [translate, '0 0'], zIndex: [1, 1] }, { duration: MOVE_MS, easing: 'ease-in-out' });
+    }
+  });
+  return element;
+}
+
+export function ClusterMap() {
+  const host = failing.value;
+  const predict = async () => (host ? { host, loss: await api.hosts.predictHostLoss({ id: host }) } : undefined);
+  const { data, failure } = useLoaded(predict, [host, outlines.value, hostStates.value]);
+  const loss = data?.host === host ? data?.loss : undefined;
+  const fates: Fates = new Map(loss?.vms.map(({ vm, host }) => [vm, host]));
+  const hint = 'Point at a host, or press its plug, to preview what happens if it fails.';
+  return (
+    <section class="map card" aria-label="Cluster map">
+      <div ref={useMoves()} class="hosts">
+        {hosts.peek().map((host) => (
+          <HostBox key={host.id} host={host} fates={fates} />
+        ))}
+      </div>
+      <p role="status" class={loss ? 'forecast' : 'muted'}>
+        {loss ? describe(host, loss) : host && failure ? explain(failure).text : hint}
+      </p>
+    </section>
+  );
+}

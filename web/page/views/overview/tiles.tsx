@@ -1,0 +1,154 @@
+// Running, Protected and Backed up: each with its number, and the button that mends it.
+import { useComputed } from '@preact/signals';
+import { Archive, type IconNode, Play, ShieldCheck } from 'lucide';
+import { api } from '../../api';
+import { hosts, now, rows, status } from '../../cluster';
+import { type Tone, age, count, hostState, isProtected, some, unprotected, vmState } from '../../format';
+import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
+import { HaPolicy } from '../../gen/spec_pb';
+import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { attempt } from '../../notices';
+import { confirm } from '../../parts/dialog';
+import { Icon } from '../../parts/icons';
+import { Ring, share } from '../../parts/show';
+import { go } from '../../route';
+import { isAdmin, isOperator } from '../../session';
+import { backUpNow, setUpBackups } from '../backups/actions';
+import { inviteHost } from '../hosts/actions';
+import { forEachVm } from '../vm/actions';
+
+interface Summary {
+  good: number;
+  all: number;
+  tone: Tone;
+  text: string;
+  remedy?: false | [label: string, run: () => unknown];
+}
+
+const names = (vms: Vm[]) => some(vms.map(({ name }) => name));
+const show = (vm: Vm, tab: string): Summary['remedy'] => [`Show ${vm.name}`, () => go(`vms/${vm.id}/${tab}`)];
+
+function running(vms: Vm[]): Summary {
+  const wanted = vms.filter((vm) => vm.powerOn);
+  const missing = wanted.filter(({ state }) => state !== Vm_State.RUNNING && state !== Vm_State.MIGRATING);
+  const failed = missing.filter(({ state }) => state === Vm_State.FAILED);
+  const [first] = missing;
+  const counts = { good: wanted.length - missing.length, all: wanted.length };
+  if (!first) {
+    const stopped = vms.length - wanted.length;
+    const text = stopped ? `${count(stopped, 'other VM')} turned off` : vms.length ? 'Every VM is up' : 'No VMs yet';
+    return { ...counts, tone: wanted.length ? 'good' : 'off', text };
+  }
+  const start = () => forEachVm(failed, 'start', (id) => api.vms.startVm({ id }));
+  return {
+    ...counts,
+    tone: missing.some((vm) => vmState(vm)[1] === 'bad') ? 'bad' : 'warn',
+    text: missing.length > 1 ? `Not running: ${names(missing)}` : `${first.name} is ${vmState(first)[0]}`,
+    remedy: failed.length && isOperator.value ? ['Start again', start] : show(first, ''),
+  };
+}
+
+function addReplicas(vms: Vm[]) {
+  const consequence =
+    'Another host gets a copy of the disks, and takes over if the VM’s host fails. The VMs keep running.';
+  const update = (id: string) => api.vms.updateVm({ id, spec: { replicas: 2 }, updateMask: { paths: ['replicas'] } });
+  confirm(`Replicate ${names(vms)}?`, consequence, 'Add replicas', () => forEachVm(vms, 'replicate', update), {
+    isDangerous: false,
+  });
+}
+
+function protection(vms: Vm[], status: ClusterStatus): Summary {
+  const { tolerance, losses, hasQuorum } = status;
+  const listed = new Set(unprotected(vms, status));
+  const wanted = vms.filter((vm) => listed.has(vm) || (vm.powerOn && vm.spec?.ha !== HaPolicy.OFF));
+  const homeless = new Set(losses.flatMap(({ unplaceable }) => unplaceable));
+  const exposed = wanted.filter((vm) => listed.has(vm) || !isProtected(vm) || homeless.has(vm.name));
+  const none = { good: 0, all: wanted.length };
+  const counts = { ...none, good: wanted.length - exposed.length };
+  const addHost: Summary['remedy'] = isAdmin.value && ['Add a host', inviteHost];
+  if (!hasQuorum)
+    return { ...none, tone: 'bad', text: 'No failover without a quorum', remedy: ['Show hosts', () => go('hosts')] };
+  switch (tolerance?.verdict) {
+    case Tolerance.TOO_FEW_VOTERS:
+      return { ...none, tone: 'warn', text: 'Failover requires 3 hosts', remedy: addHost };
+    case Tolerance.VOTERS_OFFLINE: {
+      const [host] = tolerance.hosts;
+      return {
+        ...none,
+        tone: 'warn',
+        text: `No other host may fail until ${host} is back`,
+        remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
+      };
+    }
+    case Tolerance.NO_CAPACITY:
+      return { ...counts, tone: 'warn', text: `No room to restart ${some(tolerance.vms)}`, remedy: addHost };
+  }
+  const [first] = exposed;
+  if (!first) {
+    const text = wanted.length ? 'They survive a host failure' : 'No running VM needs failover';
+    return { ...counts, tone: wanted.length ? 'good' : 'off', text };
+  }
+  const shared = new Set(hosts.peek().flatMap((host) => (hostState(host)[1] === 'good' ? host.sharedPools : [])));
+  const hasLocalDisk = ({ spec }: Vm) =>
+    spec?.disks.some(
+      ({ location }) => location?.location.case === 'volume' && !shared.has(location.location.value.pool),
+    );
+  const single = exposed.filter((vm) => !vm.replication && hasLocalDisk(vm));
+  const remedy: Summary['remedy'] =
+    single.length && isOperator.value ? ['Add replicas', () => addReplicas(single)] : show(first, '');
+  return { ...counts, tone: 'warn', text: `Not protected: ${names(exposed)}`, remedy };
+}
+
+function backups({ backups }: ClusterStatus): Summary {
+  const { vms: all = 0, backedUp: good = 0, restoreTested = 0, oldestAtMs = 0n, overdue = 0 } = backups ?? {};
+  const setUp: Summary['remedy'] = isAdmin.value && ['Set up backups', () => attempt('set up backups', setUpBackups)];
+  if (!all) return { good, all, tone: 'off', text: 'No VM has disks yet' };
+  if (!good) return { good, all, tone: 'warn', text: 'No backups yet', remedy: setUp };
+  const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
+  if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed`, remedy };
+  if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
+  const tested = `${restoreTested || 'none'} restore-tested`;
+  return { good, all, tone: 'good', text: `At most ${age(now.value, oldestAtMs)} old, ${tested}` };
+}
+
+function Tile({
+  title,
+  icon,
+  summarize,
+}: {
+  title: string;
+  icon: IconNode;
+  summarize: (vms: Vm[], status: ClusterStatus) => Summary;
+}) {
+  const summary = useComputed(() => {
+    const vms = rows.value.map((row) => row.vm.value).filter((vm) => !vm.deleting);
+    return status.value && summarize(vms, status.value);
+  });
+  // A text, so that nothing is drawn while it stays the same.
+  useComputed(() => JSON.stringify(summary.value)).value;
+  const { good = 0, all = 0, tone = 'off', text, remedy } = summary.peek() ?? {};
+  const mend = () => (summary.peek()?.remedy || undefined)?.[1]();
+  return (
+    <section class={`tile card ${tone}`} aria-label={title}>
+      <Ring percent={share(good, all)}>
+        <Icon of={icon} />
+      </Ring>
+      <h2>
+        {title}
+        <strong>
+          {good} <small>of {all}</small>
+        </strong>
+      </h2>
+      {remedy && <button onClick={mend}>{remedy[0]}</button>}
+      <p class="muted">{text}</p>
+    </section>
+  );
+}
+
+export const Tiles = () => (
+  <div class="tiles">
+    <Tile title="Running" icon={Play} summarize={running} />
+    <Tile title="Protected" icon={ShieldCheck} summarize={protection} />
+    <Tile title="Backed up" icon={Archive} summarize={(_, status) => backups(status)} />
+  </div>
+);

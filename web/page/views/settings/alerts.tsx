@@ -1,0 +1,77 @@
+import { Bell } from 'lucide';
+import { api } from '../../api';
+import { lines } from '../../format';
+import type { Alerts } from '../../gen/alert_pb';
+import { Field, Form, Mistakes, useForm } from '../../parts/form';
+import { Waiting, useLoaded } from '../../parts/load';
+import { Section } from '../../parts/show';
+import { sentence } from '../../words';
+
+export function AlertSettings() {
+  const loaded = useLoaded(() => api.alerts.getAlerts({}));
+  return (
+    <Section title="Alerts" icon={Bell}>
+      <p class="muted">
+        Sent on host failure, quorum loss, out-of-sync replicas, low pool space, VM failure and clock skew, and again
+        when the problem is resolved.
+      </p>
+      <Waiting {...loaded} />
+      {loaded.data && <AlertForm alerts={loaded.data} done={loaded.reload} />}
+    </Section>
+  );
+}
+
+function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
+  const { server = '', user = '', from = '', to = [] } = alerts.mail ?? {};
+  const stored = {
+    webhook: alerts.webhook && `${alerts.webhook}/…`,
+    server,
+    user,
+    password: '',
+    from,
+    to: to.join('\n'),
+  };
+  const form = useForm(stored, (path) => path.replace('mail.', ''));
+  async function send({ webhook, to, ...mail }: typeof stored) {
+    // The server does not show the whole address, so it is sent only if it was replaced.
+    const isNew = webhook !== stored.webhook;
+    Mistakes.check({ webhook: isNew && webhook.includes('…') && 'Enter the full URL.' });
+    const set = await api.alerts.setAlerts({
+      webhook: isNew ? webhook.trim() : undefined,
+      mail: { ...mail, to: lines(to) },
+    });
+    done();
+    if (!set.webhook && !set.mail) return 'Saved. No alert destination is configured.';
+    await api.alerts.testAlerts({});
+    return 'Saved, and a test message was sent.';
+  }
+  return (
+    <Form form={form} action="Save and send a test" send={send}>
+      {alerts.open.map((text) => (
+        <p class="banner warn">Open alert: {sentence(text)}</p>
+      ))}
+      {alerts.problem && <p class="banner warn">{sentence(alerts.problem)}</p>}
+      <Field
+        label="Webhook"
+        hint="Receives JSON compatible with Slack, Discord, Mattermost and Gotify."
+        {...form.field('webhook')}
+      />
+      <Field
+        label="Mail server"
+        hint="smtps://HOST, smtp://HOST:587?tls=required, or smtp://HOST without encryption."
+        {...form.field('server')}
+      />
+      <div class="row">
+        <Field label="Mail user" {...form.field('user')} />
+        <Field
+          label="Mail password"
+          secret="new-password"
+          hint={user && 'Leave empty to keep the current password.'}
+          {...form.field('password')}
+        />
+      </div>
+      <Field label="From" {...form.field('from')} />
+      <Field label="To" rows={2} hint="One address per line." {...form.field('to')} />
+    </Form>
+  );
+}

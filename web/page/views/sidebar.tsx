@@ -1,0 +1,144 @@
+// The views, and the hosts with their VMs. On a phone it is a drawer.
+import { computed, signal, useComputed } from '@preact/signals';
+import {
+  Archive,
+  ChevronDown,
+  ChevronRight,
+  Database,
+  Disc3,
+  type IconNode,
+  LayoutDashboard,
+  ListChecks,
+  LogOut,
+  Menu,
+  Network,
+  ScrollText,
+  Server,
+  Settings,
+  Users,
+} from 'lucide';
+import { hosts, isUnderWay, operations, outlines } from '../cluster';
+import { hostState, osOf, vmState } from '../format';
+import type { Vm } from '../gen/vm_pb';
+import { attempt } from '../notices';
+import { Icon, OsLogo } from '../parts/icons';
+import { route } from '../route';
+import { isAdmin, logOut, me } from '../session';
+import { Search } from './search';
+
+const VIEWS: [path: string, name: string, icon: IconNode][] = [
+  ['', 'Overview', LayoutDashboard],
+  ['hosts', 'Hosts', Server],
+  ['storage', 'Storage', Database],
+  ['images', 'Images', Disc3],
+  ['networks', 'Networks', Network],
+  ['backups', 'Backups', Archive],
+  ['tasks', 'Tasks', ListChecks],
+  ['log', 'Log', ScrollText],
+  ['users', 'Users', Users],
+  ['settings', 'Settings', Settings],
+];
+/** With more VMs, the hosts are collapsed at first. */
+const MAX_EXPANDED_VMS = 40;
+
+const isDrawerOpen = signal(false);
+const expanded = signal<Record<string, boolean>>({});
+const runningTasks = computed(() => operations.value.filter(isUnderWay).length || '');
+/** A text, so that heartbeats draw nothing. */
+const hostStates = computed(() => hosts.value.map((host) => `${host.name} ${hostState(host)}`).join());
+
+route.subscribe(() => (isDrawerOpen.value = false));
+
+function VmLink({ vm }: { vm: Vm }) {
+  const isCurrent = useComputed(() => route.value[0] === 'vms' && [vm.id, vm.name].includes(route.value[1] ?? ''));
+  const [state, tone] = vmState(vm);
+  return (
+    <a href={`#/vms/${vm.id}`} aria-current={isCurrent.value ? 'page' : undefined}>
+      <OsLogo os={osOf(vm)} />
+      <span class="grows">{vm.name}</span>
+      <span class={`state ${tone}`} title={state} />
+    </a>
+  );
+}
+
+function Tree() {
+  hostStates.value;
+  const vmsOn = (host: string) => outlines.value.filter((vm) => vm.host === host);
+  return (
+    <nav class="tree" aria-label="Hosts and VMs">
+      {hosts.peek().map((host) => {
+        const [name, vms, [state, tone]] = [host.name, vmsOn(host.name), hostState(host)];
+        const isOpen = expanded.value[name] ?? outlines.value.length <= MAX_EXPANDED_VMS;
+        return (
+          <div key={name}>
+            <div class="branch">
+              <button
+                aria-label={`VMs on ${name}`}
+                aria-expanded={isOpen}
+                onClick={() => (expanded.value = { ...expanded.value, [name]: !isOpen })}
+              >
+                <Icon of={isOpen ? ChevronDown : ChevronRight} />
+              </button>
+              <a href={`#/hosts/${name}`} aria-current={route.value.join('/') === `hosts/${name}` ? 'page' : undefined}>
+                <span class="grows">{name}</span>
+                {!isOpen && <small>{vms.length}</small>}
+                <span class={`state ${tone}`} title={state} />
+              </a>
+            </div>
+            <div class="leaves">{isOpen && vms.map((vm) => <VmLink key={vm.id} vm={vm} />)}</div>
+          </div>
+        );
+      })}
+      {vmsOn('')
+        .slice(0, MAX_EXPANDED_VMS)
+        .map((vm) => (
+          <VmLink key={vm.id} vm={vm} />
+        ))}
+    </nav>
+  );
+}
+
+export function Sidebar() {
+  const [current = '', object] = route.value;
+  const isCurrent = (path: string) => path === current && !(path === 'hosts' && object);
+  return (
+    <header class={isDrawerOpen.value ? 'open' : ''}>
+      <div class="top">
+        <button
+          class="square drawer"
+          aria-label="Menu"
+          aria-expanded={isDrawerOpen}
+          onClick={() => (isDrawerOpen.value = !isDrawerOpen.value)}
+        >
+          <Icon of={Menu} />
+        </button>
+        <span class="brand">PlasmaVMC</span>
+        <Search />
+      </div>
+      <div class="places" onClick={({ target }) => (target as Element).closest('a') && (isDrawerOpen.value = false)}>
+        <nav aria-label="Views">
+          {VIEWS.filter(([path]) => path !== 'users' || isAdmin.value).map(([path, name, icon]) => (
+            <a key={path} href={`#/${path}`} aria-current={isCurrent(path) ? 'page' : undefined}>
+              <Icon of={icon} />
+              <span class="grows">{name}</span>
+              {path === 'tasks' && (
+                <span class="count" aria-hidden="true">
+                  {runningTasks}
+                </span>
+              )}
+            </a>
+          ))}
+        </nav>
+        <Tree />
+      </div>
+      <div class="account">
+        <span class="muted grows">{me.value?.name}</span>
+        {localStorage.length > 0 && (
+          <button onClick={() => attempt('log out', logOut)}>
+            <Icon of={LogOut} /> Log out
+          </button>
+        )}
+      </div>
+    </header>
+  );
+}

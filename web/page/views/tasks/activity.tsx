@@ -1,0 +1,74 @@
+// Uploads, tasks that are under way, and those that have failed lately.
+import { signal } from '@preact/signals';
+import { isUnderWay, operations } from '../../cluster';
+import { bytes, time } from '../../format';
+import type { Operation } from '../../gen/operation_pb';
+import { Explained, State } from '../../parts/show';
+import { uploads } from '../../transfer';
+import { explain } from '../../words';
+import { taskName, taskSubject } from '../../words/fields';
+import { CancelTask, Progress, showTask } from './details';
+
+const FAILURES_SHOWN_MS = 3600_000;
+const MAX_LINES = 5;
+
+const dismissed = signal<string[]>([]);
+
+export function Uploads() {
+  if (!uploads.value.length) return null;
+  return (
+    <ul class="activity card" aria-label="Uploads">
+      {uploads.value.map((upload) => (
+        <li key={upload}>
+          <State of={['Uploading', 'busy']} />
+          <span class="breaks">{upload.label}</span>
+          <span class="muted grows">
+            {bytes(upload.sentBytes.value)} of {bytes(upload.totalBytes)}. Keep this tab open.
+          </span>
+          <progress aria-label={`Upload of ${upload.label}`} value={upload.sentBytes.value} max={upload.totalBytes} />
+          <button onClick={() => upload.cancel()}>Cancel upload</button>
+        </li>
+      ))}
+    </ul>
+  );
+}
+
+function Line({ operation }: { operation: Operation }) {
+  const { id, error } = operation;
+  return (
+    <li>
+      <State of={error ? [`${taskName(operation)} failed`, 'bad'] : [taskName(operation), 'busy']} />
+      <button class="link" onClick={() => showTask(operation)}>
+        {taskSubject(operation) || 'Show'}
+      </button>
+      {error ? <Explained {...explain(error)} /> : <Progress of={operation} />}
+      {error && <span class="muted">{time(operation.updatedAtMs)}</span>}
+      {error && <button onClick={() => (dismissed.value = [...dismissed.value, id])}>Dismiss</button>}
+      <CancelTask of={operation} />
+    </li>
+  );
+}
+
+/** Of the whole cluster, or only those that `isMeant`. */
+export function Activity({ isMeant = () => true }: { isMeant?: (operation: Operation) => boolean }) {
+  const all = operations.value.filter(isMeant);
+  // A failure counts until the same thing is tried again. The newest come first.
+  const isLatest = (one: Operation) =>
+    one === all.find((other) => other.kind === one.kind && taskSubject(other) === taskSubject(one));
+  const isRecent = ({ id, updatedAtMs }: Operation) =>
+    Date.now() - Number(updatedAtMs) < FAILURES_SHOWN_MS && !dismissed.value.includes(id);
+  const shown = [...all.filter(isUnderWay), ...all.filter((it) => it.error && isRecent(it) && isLatest(it))];
+  if (!shown.length) return null;
+  return (
+    <ul class="activity card" aria-label="Active and failed tasks">
+      {shown.slice(0, MAX_LINES).map((operation) => (
+        <Line key={operation.id} operation={operation} />
+      ))}
+      {shown.length > MAX_LINES && (
+        <li>
+          <a href="#/tasks">{shown.length - MAX_LINES} more</a>
+        </li>
+      )}
+    </ul>
+  );
+}

@@ -1,0 +1,75 @@
+// The page keeps up with the API. These tests read the sources, and need no cluster.
+import assert from 'node:assert/strict';
+import { readFileSync, readdirSync } from 'node:fs';
+import { test } from 'node:test';
+
+const OVERVIEW = 'WatchOverview sends the same';
+const BEFORE_CLUSTER = 'it happens on a host that is in no cluster yet, and so has no certificate and no page';
+const CONVERSION = 'the client converts disk files with qemu-img; the page uploads a disk as an image instead';
+const FILES = 'an environment is a directory of files, which the command line reads';
+
+/** Public calls that the page does not make, and why. */
+const UNUSED = {
+  Admit: BEFORE_CLUSTER,
+  ApplyEnvironment: FILES,
+  Connect: 'browsers cannot stream requests; the server makes this call for the WebSocket of the screen',
+  Console: 'browsers cannot stream requests; the server makes this call for the WebSocket of the serial console',
+  ExportVm: 'a browser cannot write sparse disk files; the page downloads single files instead',
+  GetHost: OVERVIEW,
+  GetVm: OVERVIEW,
+  ImportVm: CONVERSION,
+  Init: BEFORE_CLUSTER,
+  InstallPackage: 'UpgradeCluster does this for each host',
+  Join: BEFORE_CLUSTER,
+  ListHosts: OVERVIEW,
+  ListVms: OVERVIEW,
+  PlanEnvironment: FILES,
+  PrepareHostShutdown: 'PowerHost does this first',
+  WatchVms: OVERVIEW,
+};
+/** Texts in the servers that look like reasons. */
+const NOT_REASONS = /^(DEBIAN_FRONTEND|NEEDRESTART_SUSPEND|PATH|REACHABLE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
+
+function sources(directory, pattern) {
+  const names = readdirSync(directory, { recursive: true }).filter((name) => pattern.test(name));
+  return names.map((name) => ({ name, text: readFileSync(`${directory}/${name}`, 'utf8') }));
+}
+
+const page = sources('page', /^(?!gen\/).*\.tsx?$/);
+const pageText = page.map(({ text }) => text).join('\n');
+
+test('every public call is used, or listed with a reason', () => {
+  const clients = new Map(
+    [...pageText.matchAll(/(\w+): createClient\((\w+)/g)].map(([, client, service]) => [service, client]),
+  );
+  const protos = sources('../proto/plasmavmc', /^(?!node).*\.proto$/)
+    .map(({ text }) => text)
+    .join('\n');
+  const unused = [...protos.matchAll(/^service (\w+) \{(.*?)^\}/gms)].flatMap(([, service, body]) =>
+    [...body.matchAll(/^ +rpc (\w+)/gm)].flatMap(([, call]) => {
+      const use = new RegExp(
+        `(api\\.${clients.get(service)}|${service}\\.method)\\s*\\.${call[0].toLowerCase()}${call.slice(1)}\\b`,
+      );
+      return use.test(pageText) ? [] : [call];
+    }),
+  );
+  assert.deepEqual(unused.sort(), Object.keys(UNUSED));
+});
+
+test('every error reason has its own words, and no words are left over', () => {
+  const code = ['api', 'core', 'disks', 'host', 'server', 'store']
+    .flatMap((name) => sources(`../plasmavmc-${name}/src`, /^(?!.*(tests|samples|simulated)).*\.rs$/))
+    .map(({ text }) => text.split('#[cfg(test)]\nmod tests {')[0]);
+  const found = code.join('\n').matchAll(/(?<!value_name = |env!\(|var_os\(|var\()"([A-Z]{2,}(?:_[A-Z]+)*)"/g);
+  const reasons = new Set([...found].map(([, reason]) => reason).filter((reason) => !NOT_REASONS.test(reason)));
+  const table = readFileSync('page/words/reasons.ts', 'utf8');
+  const known = [...table.matchAll(/^ {2}'?([A-Z_ ]+)'?:/gm)].flatMap(([, key]) => key.split(' '));
+  assert.deepEqual(known.sort(), [...reasons].sort());
+});
+
+test('no text names a flag or a command, except the equivalent one', () => {
+  const [showsCommands, rewords] = [/<Copy |<code>|text=[{"]/, /^(views\/new-vm\.tsx|words\/index\.ts)$/];
+  const lines = page.filter(({ name }) => !rewords.test(name)).flatMap(({ text }) => text.split('\n'));
+  const naming = lines.filter((line) => /\s--[a-z]|plasmavmc [a-z]/.test(line) && !showsCommands.test(line));
+  assert.deepEqual(naming, []);
+});
