@@ -1,11 +1,8 @@
 //! The certificate that servers show to browsers: which names it covers, when it is renewed, and when it is a problem.
 
-use std::collections::BTreeMap;
-use std::fmt;
-
 use plasmavmc_types::HostRecord;
-use serde::{Deserialize, Serialize};
 
+pub use crate::certificate_record::{AcmeChallenge, AcmeSettings, CertificateRecord, IssuedCertificate, OrderFailure};
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem};
 use crate::stored::{Entry, Key, SingletonId};
 use crate::transaction::Transaction;
@@ -15,58 +12,6 @@ use crate::view::ClusterView;
 const RETRY_DELAY_MS: u64 = 15 * 60_000;
 const DAY_MS: u64 = 24 * 3_600_000;
 const EXPIRY_WARNING_MS: u64 = 21 * DAY_MS;
-
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct CertificateRecord {
-    pub issued: Option<IssuedCertificate>,
-    pub acme: Option<AcmeSettings>,
-    /// The credentials of the account at the authority of `acme`, as JSON.
-    pub account_key: Option<String>,
-    /// A user has asked for an order, and it has not ended yet.
-    pub is_requested: bool,
-    /// What all hosts answer during an order, by token.
-    pub http_challenges: BTreeMap<String, String>,
-    pub failure: Option<OrderFailure>,
-}
-
-#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct IssuedCertificate {
-    pub chain_pem: String,
-    pub key_pem: String,
-    /// In lower case; they may be wildcards.
-    pub names: Vec<String>,
-    pub issuer: String,
-    pub valid_from_ms: u64,
-    pub expires_at_ms: u64,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AcmeSettings {
-    pub names: Vec<String>,
-    pub directory_url: String,
-    pub email: String,
-    pub challenge: AcmeChallenge,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum AcmeChallenge {
-    Http { port: u16 },
-    Dns,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OrderFailure {
-    pub at_ms: u64,
-    pub message: String,
-}
-
-impl fmt::Debug for IssuedCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "certificate for {:?}", self.names)
-    }
-}
 
 impl IssuedCertificate {
     /// Whether it is valid for this lower-case name.
@@ -138,7 +83,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let failure = record(view).and_then(|record| record.failure.as_ref());
     // The reason is for admins only: the output of a DNS hook may contain its credentials.
     let failure =
-        failure.map(|_| "cannot get a certificate for the web page: 'plasmavmc certificate show' says why".to_owned());
+        failure.map(|_| "cannot get a certificate for the web page: the certificate settings show why".to_owned());
     let expiry = issued(view).and_then(|issued| match issued.expires_at_ms.saturating_sub(now_ms) {
         0 => Some("the certificate of the web page has expired: replace it".to_owned()),
         left_ms if left_ms < EXPIRY_WARNING_MS.min(issued.lifetime_ms() / 4) => Some(format!(

@@ -30,6 +30,7 @@ pub mod alerts;
 pub mod audit;
 pub mod backups;
 pub mod certificate;
+mod certificate_record;
 pub mod code;
 pub mod disk_space;
 pub mod environments;

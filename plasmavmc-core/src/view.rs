@@ -15,7 +15,7 @@ use plasmavmc_types::{
 };
 
 use crate::audit::AuditRecord;
-use crate::certificate::CertificateRecord;
+use crate::certificate_record::CertificateRecord;
 use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, PoolRecord, RequestRecord,
     SingletonId, User,

@@ -24,7 +24,7 @@ pub mod unknown;
 use table::{place, stored};
 
 pub use crate::audit::{AuditRecord, CallOutcome};
-pub use crate::certificate::CertificateRecord;
+pub use crate::certificate_record::CertificateRecord;
 pub use crate::values::{
     Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
     LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord,

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::cluster_pools::ClusterPools;
 use super::heartbeat::HeartbeatPayload;
+use super::instance::HostInstance;
 use super::limitations::Limitations;
 use super::prepare::Provisioner;
 use super::probe;
@@ -106,13 +107,14 @@ impl InventoryCollector {
     pub fn new(
         provisioner: Arc<Provisioner>,
         pools: ClusterPools,
-        probes: SharedPoolProbes,
+        host: HostId,
+        instance: &HostInstance,
         usage: watch::Receiver<HostUsage>,
     ) -> Self {
         Self {
+            probes: SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools()),
             provisioner,
             pools,
-            probes,
             files: ReferencedFiles::new(),
             limitations: Limitations::default(),
             usage,

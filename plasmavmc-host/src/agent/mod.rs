@@ -94,7 +94,6 @@ use plasmavmc_disks::pools::storage::StorageMonitor;
 use plasmavmc_store::{Cache, task};
 use pool_volumes::PoolVolumes;
 use prepare::{Provisioner, ProvisionerDeps};
-use probe::SharedPoolProbes;
 use vms::{HostUsage, VmManager};
 
 /// Configuration of the host agent.
@@ -215,8 +214,7 @@ impl HostAgent {
         let keepers = start_keepers(&deps, &disks, &rights_rx, &stop);
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
-        let probes = SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools());
-        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, probes, usage_rx);
+        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, host, &instance, usage_rx);
         let (load, load_rx) = watch::channel(inventory.initial_payload().await);
         let (guard, guard_rx) = watch::channel(GuardHealth::initial());
         let heartbeats = HeartbeatTask {

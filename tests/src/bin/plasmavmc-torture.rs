@@ -14,7 +14,7 @@ use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, environments, failover, hosts, networks};
+use plasmavmc_tests::{access, environments, failover, hosts, networks, page};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -67,7 +67,7 @@ enum Command {
     /// Updates of Debian guests: one fails, and the server is killed meanwhile.
     Patch(patch::Options),
     /// Everyday tasks and bad input on the web page, in a real browser; certificates from an ACME server.
-    Page(plasmavmc_tests::page::Options),
+    Page(page::Options),
     /// One file is applied again and again, while the client, a server or a host dies.
     Apply(environments::torture::Options),
     /// The examples of the documentation, with Debian guests that install their packages and containers.
@@ -138,9 +138,7 @@ fn main() -> ExitCode {
             block_on(debian::run(&options)).and_then(|report| print_figures(&report, report.is_success()))
         }
         Command::Patch(options) => patch::run(&options).and_then(|report| print_figures(&report, report.is_success())),
-        Command::Page(options) => {
-            plasmavmc_tests::page::run(&options).and_then(|report| print_figures(&report, report.failed.is_empty()))
-        }
+        Command::Page(options) => page::run(&options).and_then(|it| print_figures(&it, it.failed.is_empty())),
         Command::Apply(options) => {
             environments::torture::run(&options).and_then(|report| print_figures(&report, report.is_success()))
         }

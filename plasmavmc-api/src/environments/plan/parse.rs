@@ -9,8 +9,9 @@ use plasmavmc_core::environments::plan::{
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
+use plasmavmc_store::PoolRecord;
 use plasmavmc_types::{
-    DesiredPower, ImageName, Network, Nic, ShortName, ValidationError, Validator, VmId, VmName, VmRef, VmSpec,
+    DesiredPower, ImageName, Network, Nic, PoolName, ShortName, ValidationError, Validator, VmId, VmName, VmRef, VmSpec,
 };
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
@@ -106,18 +107,13 @@ pub fn parse(
     checks.require_unique(images.iter().map(|it| &it.name), |at| format!("images[{at}].name"));
     checks.require_unique(networks.iter().map(|it| &it.name), |at| format!("networks[{at}].name"));
     checks.require_unique(&names, |at| format!("vms[{at}].name"));
-    let pools = pools.iter().enumerate().filter_map(|(at, pool)| {
-        let (name, pool) = pools::parse(pool, &format!("pools[{at}]."), &mut checks)?;
-        Some((at, name, pool))
-    });
-    let pools = pools.collect();
     let network = |network: &api::Network| DeclaredNetwork {
         name: network.name.clone(),
         has_subnet: !network.subnet.is_empty(),
     };
     let mut declaration = Declaration {
         name,
-        pools,
+        pools: parse_pools(&pools, &mut checks),
         images: parse_images(&visible, &images, expected, &mut checks)?,
         networks: networks.iter().map(network).collect(),
         vms: Vec::new(),
@@ -153,6 +149,14 @@ pub fn parse(
         });
     }
     Ok((ApiRequests { images, networks, vms }, declaration, checks))
+}
+
+fn parse_pools(requests: &[api::PoolDefinition], checks: &mut Validator) -> Vec<(usize, PoolName, PoolRecord)> {
+    let pools = requests.iter().enumerate().filter_map(|(index, pool)| {
+        let (name, pool) = pools::parse(pool, &format!("pools[{index}]."), checks)?;
+        Some((index, name, pool))
+    });
+    pools.collect()
 }
 
 fn parse_images(

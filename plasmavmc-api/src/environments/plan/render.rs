@@ -79,10 +79,8 @@ impl PlanRenderer<'_> {
         Ok(match step {
             ApplyAction::CreatePool(name, pool) => {
                 self.hash.update(format!("{pool:?}"));
-                (
-                    planned_change("pool", &name, Action::Create),
-                    ApiAction::CreatePool(name, pool),
-                )
+                let change = planned_change("pool", &name, Action::Create);
+                (change, ApiAction::CreatePool(name, pool))
             }
             ApplyAction::PullImage { index, exists } => {
                 let request = self.requests.images[index].clone();
