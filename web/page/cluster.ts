@@ -3,12 +3,12 @@
 // Each VM is a signal of its own, so that a change draws one row again, and not five hundred.
 import { type ReadonlySignal, type Signal, batch, computed, effect, signal } from '@preact/signals';
 import { api, needsLogin, noteRefusal, pause } from './api';
-import { osOf, time } from './format';
+import { isProtected, osOf, time } from './format';
 import type { Period } from './gen/agent_pb';
 import type { ClusterStatus, Overview } from './gen/cluster_pb';
 import { type Host, Host_State } from './gen/host_pb';
 import { type Operation, Operation_State } from './gen/operation_pb';
-import type { Vm } from './gen/vm_pb';
+import { type Vm, Vm_State } from './gen/vm_pb';
 import { me } from './session';
 import { explain } from './words';
 import { taskName } from './words/fields';
@@ -20,7 +20,7 @@ const AGAIN_AFTER_MS = 500;
 export interface Row {
   id: string;
   vm: Signal<Vm>;
-  /** Changes only if the side bar and the map have to be drawn again. */
+  /** Changes only if the side bar, the tiles and the map have to be drawn again. */
   outline: ReadonlySignal<string>;
   /** In percent. */
   cpu: Signal<number | undefined>;
@@ -39,14 +39,14 @@ let isReordered = false;
 export const rows = signal<Row[]>([]);
 export const status = signal<ClusterStatus>();
 const reportedHosts = signal<Host[]>([]);
-const hasQuorum = computed(() => status.value?.hasQuorum ?? true);
-/** Without a quorum no heartbeat is stored, so the last known state of a host says nothing. */
 export const hosts = computed(() =>
-  hasQuorum.value
-    ? reportedHosts.value
-    : reportedHosts.value.map((host): Host =>
-        host.state === Host_State.ALIVE ? { ...host, state: Host_State.STATE_UNSPECIFIED } : host,
-      ),
+  reportedHosts.value.map((host): Host => {
+    if (!status.value || host.state !== Host_State.ALIVE) return host;
+    // Without a quorum no heartbeat is stored, so the last known state of a host says nothing.
+    if (!status.value.hasQuorum) return { ...host, state: Host_State.STATE_UNSPECIFIED };
+    // The cluster waits some seconds before it gives a host up. The user need not.
+    return host.heartbeatAgeMs > status.value.heartbeatMs * 2n + 500n ? { ...host, state: Host_State.SILENT } : host;
+  }),
 );
 /** What the hosts use, by their ids. */
 export const hostUsage = signal<Record<string, Period>>({});
@@ -58,19 +58,33 @@ export const isVisible = signal(!document.hidden);
 /** When the last message came. Ages that are computed from it stay current. */
 export const now = signal(Date.now());
 
+const lateHosts = computed(() =>
+  hosts.value.flatMap(({ name, state }) => (state === Host_State.SILENT ? [name] : [])).join(),
+);
+
+/** The VMs that the first screen counts. Those of restore tests are not the user's. */
+export const countedVms = computed(() => {
+  const late = lateHosts.value.split(',');
+  const own = outlines.value.filter((vm) => !vm.deleting && !vm.spec?.labels['backup-test']);
+  return own.map((vm): Vm =>
+    vm.powerOn && vm.host && late.includes(vm.host) ? { ...vm, state: Vm_State.UNKNOWN } : vm,
+  );
+});
+
 export const isUnderWay = ({ state }: Operation) => state <= Operation_State.RUNNING;
 
 export const findRow = (idOrName: string) =>
   rows.value.find((row) => row.id === idOrName) ?? rows.value.find((row) => row.vm.peek().name === idOrName);
 
-/** All VMs. Only their names, states, hosts, replicas and operating systems are current. */
+/** All VMs. Only their names, states, hosts, protection and operating systems are current. */
 export const outlines = computed(() => rows.value.map((row) => (row.outline.value, row.vm.peek())));
 
 function newRow(first: Vm): Row {
   const vm = signal(first);
   const outline = computed(() => {
-    const { name, state, host, deleting, replication } = vm.value;
-    return [name, state, host, deleting, replication?.hosts, replication?.inSync, osOf(vm.value)].join('/');
+    const { name, state, host, deleting, powerOn, spec, replication } = vm.value;
+    const protection = [isProtected(vm.value), spec?.ha, replication?.hosts, replication?.inSync];
+    return [name, state, host, deleting, powerOn, protection, osOf(vm.value)].join('/');
   });
   return { id: first.id, vm, outline, cpu: signal(), memory: signal(), move: signal(''), step: signal('') };
 }

@@ -7,7 +7,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import gifenc from 'gifenc';
 import { PNG } from 'pngjs';
 import { DESKTOP, PHONE, visitor } from './browser.mjs';
-import { ask, cli, guest, json, lab, launch, untilIdle, untilProtected } from './lab.mjs';
+import { ask, cli, guest, json, lab, launch, until, untilIdle, untilProtected } from './lab.mjs';
 
 const VMS = {
   home: ['haos', 'attic', 2, '2G', 'room=all'],
@@ -31,7 +31,8 @@ await cli('vm update nextcloud --expose 8443:443 --allow 22,443');
 const { key } = await json(`backup target add nas ${lab.directory}/nas`);
 await cli('backup target confirm nas', { input: `${key}\n` });
 await cli('backup plan set nightly --no-test');
-for (const name of Object.keys(VMS)) await cli(`backup create ${name}`);
+await until('the first backups', async () => (await json('backup list')).length === Object.keys(VMS).length);
+await untilIdle();
 for (const name of ['fresh-install', 'before-upgrade']) await cli(`vm snapshot create nextcloud ${name}`);
 await guest(
   'nextcloud',
@@ -52,15 +53,14 @@ await page.fills({ Name: 'paperless' });
 await shoot('new-vm');
 await page.opens('nextcloud', 'Hardware');
 await shoot('hardware');
-await page.opensView('Backups');
-await page.row('router').waitFor();
-await shoot('backups');
+await page.opensTab('Snapshots');
+await page.row('before-upgrade').waitFor();
+await shoot('snapshots');
 await page.opensView('Tasks');
 await page.row('router').first().waitFor();
 await shoot('tasks');
-await page.opens('nextcloud', 'Console');
-await page.locator('.xterm-rows').getByText(/\S/).first().waitFor();
-await shoot('console');
+// The charts need something to show.
+if (process.env.PLASMAVMC_SCREENSHOTS) await pause(100_000);
 await page.opensView('Overview');
 await healthy.waitFor();
 await page

@@ -67,7 +67,7 @@ step('change the boot order and the firmware', async () => {
   await page.opensTab('Hardware');
   await page.begins('Boot order…');
   await page.presses('Move cd0 up');
-  await page.sees('Restart to apply: boot order.');
+  await page.sees('Restart needed for: boot order.');
   await audit(page);
   await page.confirms('Save');
   await page.sees('cd0 (CD: installer), root (disk)');
@@ -191,7 +191,7 @@ step('add, grow and remove a disk', async () => {
   await page.begins('Add a disk');
   await page.fills({ Size: '100M' });
   await page.field('Pool').selectOption('fast');
-  await page.sees('Applies immediately: disks.');
+  await page.sees('No restart needed for: disks.');
   await audit(page);
   await page.confirms('Add');
   await until('the disk', async () => (await sectors()) === '204800');
@@ -289,17 +289,15 @@ step('a backup target and plan', async () => {
   await page.presses('Confirm');
   await page.sees('New backup plan');
   await page.field('shop').check();
-  await page.getByText('Advanced').click();
   await page.field('Restore test').selectOption('never');
   await audit(page);
   await page.confirms('Save');
   const [plan] = await json('backup plan list');
   assert.deepEqual([plan.vms, Number(plan.every_s), plan.keep_daily], [['shop'], 86_400, 7]);
   assert((await json('backup target list'))[0].is_key_confirmed);
-  await page.presses('Back up now: shop');
   await page
     .row('shop')
-    .getByText(/minutes? ago/)
+    .getByText(/just now|minutes? ago/)
     .waitFor(SLOW);
   await audit(page);
 });
@@ -326,7 +324,7 @@ step('restore a deleted VM', async () => {
   await page.follows('Browse and restore');
   await page.sees('deleted');
   await page.picks('Restore', 'Restore the deleted VM…');
-  await page.field('Start when it is restored').uncheck();
+  await page.field('Start the VM').selectOption('no');
   await page.confirms('Restore');
   await untilVm('shop', 'restored', ({ spec }) => spec.nics[0].mac === mac, SLOW.timeout);
   await untilIdle();
@@ -398,7 +396,7 @@ step('restore as new', async () => {
   await page.opensTab('Backups');
   await page.presses('Back up now');
   await page.picks('Restore', 'Restore as a new VM…');
-  await page.field('Start when it is restored').check();
+  await page.field('Start the VM').selectOption('after');
   await page.confirms('Restore');
   await untilReads('web-restored', 'new');
   await untilIdle();
@@ -457,7 +455,7 @@ step('a user with TOTP', async () => {
   await page.confirms('Close');
   const tess = await visitor(browser, { viewport: PHONE, hasTouch: true });
   await tess.logsIn(origins[1], 'tess', 'correct horse');
-  await tess.getByRole('button', { name: `What if ${(await vm('www')).host} fails?` }).tap();
+  await tess.getByRole('button', { name: `What if? ${(await vm('www')).host} fails` }).tap();
   await tess.sees(/If h\d fails: www restarts on h\d/);
   await audit(tess);
   await tess.presses('Menu');
@@ -515,10 +513,7 @@ step('a host dies and returns', async () => {
   await ask('power-cut', number);
   await box.getByRole('link', { name: 'www' }).waitFor({ state: 'detached' });
   await untilReads('www', 'new');
-  await page
-    .getByRole('region', { name: 'Protected' })
-    .getByText(`No other host may fail until ${host} is back`)
-    .waitFor();
+  await page.getByRole('region', { name: 'Protected' }).getByText(`No failover until ${host} is back`).waitFor();
   await audit(page);
   await until('the alert', () => hook.posts.some(({ begun }) => begun.includes(`host ${host} is offline`)));
   await assert.rejects(cli('pool remove nas'), /cannot check that pool nas is empty/);

@@ -77,8 +77,8 @@ function createPlot(element: HTMLElement, kind: Kind, onPointer: (index?: number
   const options: Plot.Options = {
     width: element.clientWidth,
     height: HEIGHT_PX,
-    padding: [8, 14, 0, 0],
     legend: { show: false },
+    padding: [8, 26, 0, 0],
     cursor: { y: false, drag: { x: false }, points: { size: 7 } },
     scales: { y: { range: (_, __, peak) => [0, kind.top(peak ?? 0)] } },
     axes: [

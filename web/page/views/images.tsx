@@ -1,6 +1,7 @@
 // Disk images and ISOs: those of the cluster, and the catalog.
 import { signal, useSignal } from '@preact/signals';
 import { Disc3, Download, HardDrive, Link, Plus, Trash2, Upload } from 'lucide';
+import { useEffect } from 'preact/hooks';
 import { api } from '../api';
 import { isUnderWay, operations } from '../cluster';
 import { mebibytes, osIn, some, time } from '../format';
@@ -41,15 +42,21 @@ function suggestionsFor(path: string) {
 }
 
 /** They stay until an upload has succeeded, so that the dialog opens with them after a failure. */
-const [chosenFile, uploadDraft] = [signal<File>(), signal({})];
+const [chosenFile, uploadDraft] = [signal<File>(), signal<Record<string, string>>({})];
+// A format that was chosen for one file must not stay for the next.
+chosenFile.subscribe(() => {
+  const { format: _, ...others } = uploadDraft.peek();
+  uploadDraft.value = others;
+});
 
-export function UploadImage() {
+export function UploadImage({ done }: { done?: (image: string) => void }) {
   const form = useForm(
     { file: '', sha256: '', ...suggestionsFor(chosenFile.value?.name ?? '') },
     undefined,
     uploadDraft,
   );
   const upload = uploads.value.find(({ label }) => label === chosenFile.value?.name);
+  useEffect(() => void (form.failure.value = undefined), [chosenFile.value]);
   async function send({ name, format, sha256 }: typeof form.values) {
     Mistakes.check({ file: !chosenFile.value && 'Choose a file.', name: wrongName(name) });
     const file = chosenFile.value as File;
@@ -74,6 +81,7 @@ export function UploadImage() {
     }
     if (chosenFile.value === file) chosenFile.value = undefined;
     announce(`Image ${name} is ready.`);
+    done?.(name);
   }
   return (
     <FormDialog

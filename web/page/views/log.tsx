@@ -67,6 +67,22 @@ const STEP = /^vm\.(power|state|placed|moved|created|deleted|removed|agent)$/;
 /** Newest first, in the order of the store. Calls are stored in batches, so they go by their times. */
 function toLines(events: Event[]): Line[] {
   const lines: Line[] = [];
+  // The server knows only the id of a VM that is gone.
+  const names = new Map(events.flatMap(({ vmId, vmName }) => (vmName ? [[vmId, vmName]] : [])));
+  const offline = new Set<string>();
+  for (const event of events) {
+    if (event.kind === 'host.session') offline[/ fenced/.test(event.text) ? 'add' : 'delete'](event.host);
+    event.text = event.text
+      .replace(UUID, (id) => names.get(id) ?? findRow(id)?.vm.peek().name ?? id)
+      .replace(/was moved from (\S+) to (\S+)$/, (all, from, to) =>
+        offline.has(from) ? `failed over to ${to}, because ${from} is offline` : all,
+      )
+      .replace(
+        /^unauthenticated client (\S+) called (LogIn|Admit)\b/i,
+        (_, at, call) =>
+          `a ${call === 'Admit' ? 'new host' : 'browser'} ${at} ${event.kind === 'call.error' || event.kind === 'call.refused' ? 'tried to log in' : 'logged in'}`,
+      );
+  }
   const [byTask, byVm] = [new Map<string, Line>(), new Map<string, Line>()];
   for (const transaction of Map.groupBy(events, ({ revision }) => revision).values()) {
     for (const event of transaction.filter(({ operation }) => operation)) {
@@ -101,7 +117,7 @@ const SELECTIONS: Record<string, (event: Event) => boolean> = {
 };
 
 function LineText({ line: { event, steps } }: { line: Line }) {
-  const text = event.by ? event.text.replace(UUID, (id) => findRow(id)?.vm.peek().name ?? id) : sentence(event.text);
+  const text = event.by ? event.text : sentence(event.text);
   if (!steps.length) return <>{text}</>;
   return (
     <details class="steps">

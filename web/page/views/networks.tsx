@@ -57,7 +57,7 @@ export function Networks() {
         columns={{
           Name: ({ name }) => name,
           Type: kindOf,
-          Hosts: ({ hosts }) => hosts.join(', ') || 'none',
+          Hosts: ({ hosts }) => hosts.join(', ') || 'Not usable yet: no host has a bridge for it',
           VMs: ({ name }) => some(vmsIn(name)),
           Actions:
             isAdmin.value && ((network) => <Menu label={`Actions for ${network.name}`} actions={actions(network)} />),

@@ -221,7 +221,7 @@ export function NewVm() {
                 ]}
               />
               <p>
-                <button type="button" class="link" onClick={() => open(<UploadImage />)}>
+                <button type="button" class="link" onClick={() => open(<UploadImage done={form.field('image').set} />)}>
                   Upload an ISO or a disk image…
                 </button>
               </p>

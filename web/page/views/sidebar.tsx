@@ -20,7 +20,10 @@ import {
 import { hosts, isUnderWay, operations, outlines } from '../cluster';
 import { hostState, osOf, vmState } from '../format';
 import type { Vm } from '../gen/vm_pb';
+import { api } from '../api';
+import { Role } from '../gen/user_pb';
 import { attempt } from '../notices';
+import { confirm } from '../parts/dialog';
 import { Icon, OsLogo } from '../parts/icons';
 import { route } from '../route';
 import { isAdmin, logOut, me } from '../session';
@@ -98,6 +101,20 @@ function Tree() {
   );
 }
 
+/** The login of a link belongs to no user, so its owner may have no password to come back with. */
+async function leave() {
+  const users = isAdmin.value
+    ? await api.users.listUsers({}).then(
+        ({ users }) => users,
+        () => undefined,
+      )
+    : undefined;
+  if (!users || users.some(({ role, hasPassword }) => role === Role.ADMIN && hasPassword)) return logOut();
+  const consequence =
+    'No admin has a password yet, so you would need a shell on a host to log in again. Add one under Users first.';
+  confirm('Log out?', consequence, 'Log out', logOut);
+}
+
 export function Sidebar() {
   const [current = '', object] = route.value;
   const isCurrent = (path: string) => path === current && !(path === 'hosts' && object);
@@ -134,7 +151,7 @@ export function Sidebar() {
       <div class="account">
         <span class="muted grows">{me.value?.name}</span>
         {localStorage.length > 0 && (
-          <button onClick={() => attempt('log out', logOut)}>
+          <button onClick={() => attempt('log out', leave)}>
             <Icon of={LogOut} /> Log out
           </button>
         )}

@@ -66,7 +66,7 @@ function AccessFields({ form }: { form: Pick<FormState<Access>, 'field' | 'value
       {mayBeLimited && (
         <Field
           label="Restrict to VMs with label"
-          hint="For example, owner=bob. Required for quotas. Leave empty for all VMs."
+          hint="With owner=bob, the user sees only VMs with this label, new VMs of theirs get it, and you can set quotas. Add the label to an existing VM on its Options tab. Leave empty for all VMs."
           {...form.field('only')}
         />
       )}

@@ -142,7 +142,7 @@ export function ConfirmKey({ name, shownKey }: { name: string; shownKey?: string
       form={form}
       action="Confirm"
       send={send}
-      closeLabel={shownKey ? 'Discard the key' : 'Later'}
+      closeLabel={shownKey ? 'Close, and never show the key again' : 'Later'}
       isForced={!!shownKey}
     >
       <p>
@@ -240,9 +240,9 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
         <Field label="Time zone" {...form.field('time_zone')} />
       </div>
       <Checks
-        label="Only these VMs"
+        label={form.values.vms || form.values.labels ? 'Only these VMs' : 'All VMs, also future ones'}
         names={rows.value.map((row) => row.vm.peek().name)}
-        hint="Select none for all VMs, also future ones."
+        hint="Select VMs to back up only those."
         {...form.field('vms')}
       />
       <fieldset class="row">
@@ -254,13 +254,14 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       <details open={lines(form.values.labels).length > 0 || undefined}>
         <summary>Advanced</summary>
         <Field label="Only VMs with these labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
-        <Field
-          label="Restore test"
-          options={[...intervalOptions(testEveryS), ['0', 'never']]}
-          hint="Boots the latest backup in a temporary VM without a network."
-          {...form.field('test_every_s')}
-        />
       </details>
+      <Field
+        label="Restore test"
+        options={[...intervalOptions(testEveryS), ['0', 'never']]}
+        hint="Boots the latest backup in a temporary VM without a network, named backup-test-…, and waits for its guest agent."
+        {...form.field('test_every_s')}
+      />
+      {!plan && <p class="muted">The first backups start now.</p>}
     </FormDialog>
   );
 }

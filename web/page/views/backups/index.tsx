@@ -21,7 +21,11 @@ const KINDS = ['backup', 'backup-test', 'restore', 'prune', 'check'];
 const REFRESH_MS = 1500;
 
 export const Age = ({ atMs }: { atMs?: bigint }) =>
-  atMs ? <span title={time(atMs)}>{age(now.value, atMs)} ago</span> : <State of={['never', 'warn']} />;
+  atMs ? (
+    <span title={time(atMs)}>{now.value - Number(atMs) < 60_000 ? 'just now' : `${age(now.value, atMs)} ago`}</span>
+  ) : (
+    <State of={['never', 'warn']} />
+  );
 
 function TargetState({ target: { name, problem, isKeyConfirmed } }: { target: BackupTarget }) {
   if (problem) return <span class="problem">{sentence(problem)}</span>;

@@ -64,15 +64,15 @@ function RestoreInPlace({ vm, backup }: { vm: Vm; backup: VmBackup }) {
 
 /** With `isDeleted`, the VM gets its old name and addresses back. */
 function RestoreAsVm({ backup, isDeleted }: { backup: VmBackup; isDeleted?: boolean }) {
-  const form = useForm({ name: `${backup.vmName}-restored`, start: isDeleted ? 'yes' : '', live: '' });
-  async function send({ name, start, live }: typeof form.values) {
+  const form = useForm({ name: `${backup.vmName}-restored`, start: isDeleted ? 'after' : '' });
+  async function send({ name, start }: typeof form.values) {
     Mistakes.check({ name: !isDeleted && wrongName(name) });
     await api.backups.restoreBackup({
       id: backup.id,
       target: backup.target,
       newName: isDeleted ? '' : name,
       start: !!start,
-      live: !!live,
+      live: start === 'now',
     });
     // The new VM has no page until the backup is read. The first screen shows the progress.
     go('');
@@ -91,8 +91,15 @@ function RestoreAsVm({ backup, isDeleted }: { backup: VmBackup; isDeleted?: bool
           : 'The new VM gets its own network addresses. The original VM is not changed.'}
       </p>
       {!isDeleted && <Field label="Name" {...form.field('name')} />}
-      <Check label="Start when it is restored" {...form.field('start')} />
-      <Check label={LIVE} {...form.field('live')} />
+      <Field
+        label="Start the VM"
+        options={[
+          ['', 'no'],
+          ['after', 'when it is restored'],
+          ['now', 'now, and copy the disks in the background'],
+        ]}
+        {...form.field('start')}
+      />
     </FormDialog>
   );
 }

@@ -18,7 +18,7 @@ export function HostMeters({ id }: { id: string }) {
     <div class="meters">
       {usage && <Meter label="CPU" percent={usage.cpu} text={`${usage.cpu} %`} />}
       {usage && <Meter label="Memory" percent={usage.memory} text={`${usage.memory} %`} />}
-      <Meter label="Allocated" percent={allocated} text={`${allocated} %`} />
+      <Meter label="RAM for VMs" percent={allocated} text={`${allocated} %`} />
     </div>
   );
 }
@@ -44,12 +44,12 @@ export function Gauges({ host }: { host: Host }) {
       <Gauge
         title="CPU used"
         percent={usage?.cpu}
-        lines={[`${count(host.vcpusUsed, 'vCPU')} allocated`, `Limit: ${host.vcpus}`]}
+        lines={[`${count(host.vcpusUsed, 'vCPU')} allocated`, `of at most ${host.vcpus}`]}
       />
       <Gauge
         title="Memory used"
         percent={usage?.memory}
-        lines={[`${mebibytes(host.memoryUsedMb)} allocated`, `Limit: ${mebibytes(host.memoryMb)}`]}
+        lines={[`${mebibytes(host.memoryUsedMb)} allocated`, `of at most ${mebibytes(host.memoryMb)}`]}
       />
       {host.poolPlaces.map(({ name, freeMb, sizeMb }) => (
         <Gauge

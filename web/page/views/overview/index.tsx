@@ -2,9 +2,9 @@
 import { computed } from '@preact/signals';
 import { Plus, TriangleAlert } from 'lucide';
 import { useEffect } from 'preact/hooks';
-import { hosts, rows, status } from '../../cluster';
+import { countedVms, hosts, status } from '../../cluster';
 import { Icon } from '../../parts/icons';
-import { isOperator } from '../../session';
+import { isOperator, me } from '../../session';
 import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
 import { ClusterMap } from './map';
@@ -12,15 +12,7 @@ import { Tiles } from './tiles';
 import { verdict } from './verdict';
 import { VmTable } from './vm-table';
 
-const current = computed(
-  () =>
-    status.value &&
-    verdict(
-      status.value,
-      hosts.value,
-      rows.value.map((row) => row.vm.value),
-    ),
-);
+const current = computed(() => status.value && verdict(status.value, hosts.value, countedVms.value));
 // Texts, so that nothing is drawn while they stay the same.
 const [text, advice, tone] = (['text', 'advice', 'tone'] as const).map((part) =>
   computed(() => current.value?.[part] ?? ''),
@@ -42,8 +34,12 @@ function Verdict() {
   );
 }
 
+/** The first sentence and the map say this already. */
+const IN_VERDICT = /^(no quorum|\d+ of \d+ voters are reachable|host \S+ (offline|unreachable))/i;
+
 function Warnings() {
-  const warnings = status.value?.warnings ?? [];
+  // A user who sees only some VMs cannot act on the state of the cluster.
+  const warnings = me.value?.only ? [] : (status.value?.warnings ?? []).filter((text) => !IN_VERDICT.test(text));
   if (!warnings.length) return null;
   return (
     <ul class="warnings card" aria-label="Warnings">
@@ -62,8 +58,8 @@ export function Overview() {
     <>
       <Verdict />
       <Tiles />
-      <ClusterMap />
       <Warnings />
+      <ClusterMap />
       <Activity />
       <VmTable />
     </>

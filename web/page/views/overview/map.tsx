@@ -1,6 +1,6 @@
 // The hosts, their VMs and replicas, and what would happen if one host failed.
 import { computed, signal } from '@preact/signals';
-import { Copy, Scale, Server, Unplug } from 'lucide';
+import { Copy, Scale, Server } from 'lucide';
 import { useLayoutEffect, useRef } from 'preact/hooks';
 import { api } from '../../api';
 import { hosts, outlines } from '../../cluster';
@@ -26,14 +26,18 @@ const hostStates = computed(() => hosts.value.map((host) => `${host.name} ${host
 /** Where each VM would run afterwards, by its name. Empty: nowhere. */
 type Fates = Map<string, string>;
 
-function VmChip({ vm, fate }: { vm: Vm; fate?: string }) {
+function VmChip({ vm, fate, isDense }: { vm: Vm; fate?: string; isDense: boolean }) {
   const [state, tone] = vmState(vm);
   const outcome = fate === undefined || fate === vm.host || !vm.powerOn ? '' : fate ? 'leaves' : 'stranded';
   return (
     <a class={`vm ${tone} ${outcome}`} href={`#/vms/${vm.id}`} data-vm={vm.id} title={`${vm.name}: ${state}`}>
-      <OsLogo os={osOf(vm)} />
-      <span>{vm.name}</span>
-      {tone !== 'good' && tone !== 'off' && <small>{state}</small>}
+      {!isDense && (
+        <>
+          <OsLogo os={osOf(vm)} />
+          <span>{vm.name}</span>
+          {tone !== 'good' && tone !== 'off' && <small>{state}</small>}
+        </>
+      )}
     </a>
   );
 }
@@ -73,20 +77,19 @@ function HostBox({ host, fates }: { host: Host; fates: Fates }) {
         <State of={state} />
         {canFail && (
           <button
-            class="square end"
-            aria-label={`What if ${name} fails?`}
-            title="Preview a failure. Nothing is switched off."
+            class="what-if end"
+            aria-label={`What if? ${name} fails`}
             aria-pressed={pinned.value === name}
             onClick={() => (pinned.value = pinned.value === name ? '' : name)}
           >
-            <Icon of={Unplug} />
+            What if?
           </button>
         )}
       </div>
       {host.state === Host_State.ALIVE && <HostMeters id={host.id} />}
       <div class={`vms-here ${vms.length > MAX_NAMED ? 'dense' : ''}`}>
         {vms.map((vm) => (
-          <VmChip key={vm.id} vm={vm} fate={fates.get(vm.name)} />
+          <VmChip key={vm.id} vm={vm} fate={fates.get(vm.name)} isDense={vms.length > MAX_NAMED} />
         ))}
         {!vms.length && <small class="muted">{isWitness ? 'Only votes, and runs no VMs' : 'No VMs'}</small>}
       </div>
@@ -99,6 +102,20 @@ function HostBox({ host, fates }: { host: Host; fates: Fates }) {
         </div>
       )}
     </section>
+  );
+}
+
+/** VMs that have never run, or that wait for a host. */
+function Unplaced() {
+  const vms = outlines.value.filter(({ host }) => !host);
+  if (!vms.length) return null;
+  return (
+    <div class={`replicas unplaced ${vms.length > MAX_NAMED ? 'dense' : ''}`}>
+      <small class="muted">Not on a host yet</small>
+      {vms.map((vm) => (
+        <VmChip key={vm.id} vm={vm} isDense={vms.length > MAX_NAMED} />
+      ))}
+    </div>
   );
 }
 
@@ -147,7 +164,7 @@ export function ClusterMap() {
   const { data, failure } = useLoaded(predict, [host, outlines.value, hostStates.value]);
   const loss = data?.host === host ? data?.loss : undefined;
   const fates: Fates = new Map(loss?.vms.map(({ vm, host }) => [vm, host]));
-  const hint = 'Point at a host, or press its plug, to preview what happens if it fails.';
+  const hint = 'Point at a host, or press “What if?”, to see what would happen if it failed. Nothing is switched off.';
   return (
     <section class="map card" aria-label="Cluster map">
       <div ref={useMoves()} class="hosts">
@@ -155,6 +172,7 @@ export function ClusterMap() {
           <HostBox key={host.id} host={host} fates={fates} />
         ))}
       </div>
+      <Unplaced />
       <p role="status" class={loss ? 'forecast' : 'muted'}>
         {loss ? describe(host, loss) : host && failure ? explain(failure).text : hint}
       </p>

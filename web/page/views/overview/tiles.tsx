@@ -2,7 +2,7 @@
 import { useComputed } from '@preact/signals';
 import { Archive, type IconNode, Play, ShieldCheck } from 'lucide';
 import { api } from '../../api';
-import { hosts, now, rows, status } from '../../cluster';
+import { countedVms, hosts, now, status } from '../../cluster';
 import { type Tone, age, count, hostState, isProtected, some, unprotected, vmState } from '../../format';
 import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
 import { HaPolicy } from '../../gen/spec_pb';
@@ -36,14 +36,18 @@ function running(vms: Vm[]): Summary {
   const counts = { good: wanted.length - missing.length, all: wanted.length };
   if (!first) {
     const stopped = vms.length - wanted.length;
-    const text = stopped ? `${count(stopped, 'other VM')} turned off` : vms.length ? 'Every VM is up' : 'No VMs yet';
+    const text = stopped
+      ? `${count(stopped, wanted.length ? 'other VM' : 'VM')} turned off`
+      : vms.length
+        ? 'Every VM is up'
+        : 'No VMs yet';
     return { ...counts, tone: wanted.length ? 'good' : 'off', text };
   }
   const start = () => forEachVm(failed, 'start', (id) => api.vms.startVm({ id }));
   return {
     ...counts,
     tone: missing.some((vm) => vmState(vm)[1] === 'bad') ? 'bad' : 'warn',
-    text: missing.length > 1 ? `Not running: ${names(missing)}` : `${first.name} is ${vmState(first)[0]}`,
+    text: `Not running: ${names(missing)}`,
     remedy: failed.length && isOperator.value ? ['Start again', start] : show(first, ''),
   };
 }
@@ -76,7 +80,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
       return {
         ...none,
         tone: 'warn',
-        text: `No other host may fail until ${host} is back`,
+        text: `No failover until ${host} is back`,
         remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
       };
     }
@@ -85,7 +89,12 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   }
   const [first] = exposed;
   if (!first) {
-    const text = wanted.length ? 'They survive a host failure' : 'No running VM needs failover';
+    const others = vms.filter((vm) => vm.powerOn).length - wanted.length;
+    const text = others
+      ? `${count(others, 'other VM')} with failover turned off`
+      : wanted.length
+        ? 'They survive a host failure'
+        : 'No running VM needs failover';
     return { ...counts, tone: wanted.length ? 'good' : 'off', text };
   }
   const shared = new Set(hosts.peek().flatMap((host) => (hostState(host)[1] === 'good' ? host.sharedPools : [])));
@@ -107,8 +116,8 @@ function backups({ backups }: ClusterStatus): Summary {
   const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
   if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed`, remedy };
   if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
-  const tested = `${restoreTested || 'none'} restore-tested`;
-  return { good, all, tone: 'good', text: `At most ${age(now.value, oldestAtMs)} old, ${tested}` };
+  const tested = `${restoreTested || 'none'} tested`;
+  return { good, all, tone: 'good', text: `Up to ${age(now.value, oldestAtMs)} old, ${tested}` };
 }
 
 function Tile({
@@ -120,10 +129,7 @@ function Tile({
   icon: IconNode;
   summarize: (vms: Vm[], status: ClusterStatus) => Summary;
 }) {
-  const summary = useComputed(() => {
-    const vms = rows.value.map((row) => row.vm.value).filter((vm) => !vm.deleting);
-    return status.value && summarize(vms, status.value);
-  });
+  const summary = useComputed(() => status.value && summarize(countedVms.value, status.value));
   // A text, so that nothing is drawn while it stays the same.
   useComputed(() => JSON.stringify(summary.value)).value;
   const { good = 0, all = 0, tone = 'off', text, remedy } = summary.peek() ?? {};

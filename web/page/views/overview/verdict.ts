@@ -19,11 +19,9 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
       tone: 'bad',
     };
   }
-  const wanted = vms.filter((vm) => vm.powerOn && !vm.deleting);
+  const wanted = vms.filter((vm) => vm.powerOn);
   const missing = wanted.filter(({ state }) => state !== Vm_State.RUNNING && state !== Vm_State.MIGRATING);
-  // The cluster waits some seconds before it gives a host up. The user need not.
-  const isLate = (host: Host) => hostState(host)[1] === 'good' && host.heartbeatAgeMs > status.heartbeatMs * 2n + 500n;
-  const dead = hosts.filter((host) => hostState(host)[1] === 'bad' || isLate(host)).map(({ name }) => name);
+  const dead = hosts.filter((host) => hostState(host)[1] === 'bad').map(({ name }) => name);
   const [obstacle, advice] = againstFailover(status, dead, unprotected(wanted, status));
   const isBad = dead.length > 0 || missing.some((vm) => vmState(vm)[1] === 'bad');
   return {
@@ -41,7 +39,9 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
   if (!first)
     return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
   const which =
-    missing.length === 1 ? `${first.name} is ${vmState(first)[0]}` : `${some(missing.map(({ name }) => name))} are not`;
+    missing.length === 1
+      ? `${first.name} is ${first.state === Vm_State.UNKNOWN ? 'unreachable' : vmState(first)[0]}`
+      : `${some(missing.map(({ name }) => name))} are not`;
   return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running: ${which}.`;
 }
 

@@ -104,13 +104,19 @@ function SelectAll() {
   return <input type="checkbox" aria-label="Select all" checked={isAll} onChange={tick} />;
 }
 
-const Body = () => (
-  <tbody role="rowgroup">
-    {shown.value.map((row) => (
-      <VmRow key={row.id} row={row} />
-    ))}
-  </tbody>
-);
+/** The browser skips groups that are out of sight. It checks each one in every frame, so rows would be too many. */
+const GROUP_ROWS = 20;
+
+function Body() {
+  const groups = Map.groupBy(shown.value, (_, index) => Math.floor(index / GROUP_ROWS));
+  return [...groups].map(([number, group]) => (
+    <tbody key={number} role="rowgroup" style={{ '--rows': group.length }}>
+      {group.map((row) => (
+        <VmRow key={row.id} row={row} />
+      ))}
+    </tbody>
+  ));
+}
 
 export function VmTable() {
   if (!rows.value.length) {

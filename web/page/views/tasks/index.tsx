@@ -62,7 +62,7 @@ export function TaskList({ vm = '' }: { vm?: string }) {
           ),
           Object: !vm && taskSubject,
           Status: (task) => <TaskState of={task} />,
-          'Started by': ({ requestedBy }) => requestedBy || <span class="muted">–</span>,
+          'Started by': ({ requestedBy }) => requestedBy || <span class="muted">the cluster</span>,
           Started: ({ createdAtMs }) => time(createdAtMs),
           Duration: taskDuration,
           Host: ({ host }) => host,

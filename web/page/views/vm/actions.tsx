@@ -3,6 +3,7 @@ import {
   ArrowRightLeft,
   CopyPlus,
   PackageCheck,
+  Pencil,
   Pause,
   Play,
   Power,
@@ -84,6 +85,7 @@ export function VmActions({ vms }: { vms: Vm[] }) {
     ),
   ];
   const more = [
+    vms.length === 1 && offer('Rename', Pencil, present, ([vm]) => go(`vms/${vm?.id}/options`)),
     vms.length === 1 && offer('Clone…', CopyPlus, movable, ([vm]) => vm && open(<Clone vm={vm} />)),
     offer('Install updates…', PackageCheck, running, (vms) => open(<Patch vms={vms} />)),
     offer('Delete…', Trash2, present, (vms) => open(<Delete vms={vms} />), true),

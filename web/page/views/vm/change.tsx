@@ -73,8 +73,8 @@ export function useChange<T extends Values>(vm: Vm, change: Change<T>) {
     form,
     preview: (
       <div role="status" class="preview">
-        {list(vm.pid ? 'Applies immediately' : 'Applies when the VM starts', effects.value?.now)}
-        {list('Restart to apply', effects.value?.later)}
+        {list(vm.pid ? 'No restart needed for' : 'Applies when the VM starts', effects.value?.now)}
+        {list('Restart needed for', effects.value?.later)}
       </div>
     ),
     async send(values: T) {

@@ -152,7 +152,7 @@ function Summary({ vm }: { vm: Vm }) {
       replication &&
       (replicas.length && !replication.damaged ? `in sync on ${some(replicas)}` : sentence(replication.summary)),
     'Live restore': vm.liveRestore,
-    Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${port} on the hosts to ${guestPort}`).join('\n'),
+    Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${location.hostname}:${port} → ${guestPort}`).join('\n'),
     'Guest agent': vm.pid > 0 && (AGENT_STATES[vm.agent] ?? vm.agent),
     Labels: labelsOf(vm).length > 0 && <Chips of={labelsOf(vm)} />,
     Notes: spec?.notes,

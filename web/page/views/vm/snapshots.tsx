@@ -5,7 +5,7 @@ import { lastEnded } from '../../cluster';
 import { consistency, time } from '../../format';
 import type { Snapshot } from '../../gen/backup_pb';
 import type { Vm } from '../../gen/vm_pb';
-import { announce } from '../../notices';
+import { announce, attempt } from '../../notices';
 import { FormDialog, confirm, open } from '../../parts/dialog';
 import { Field, Mistakes, useForm } from '../../parts/form';
 import { Icon } from '../../parts/icons';
@@ -55,7 +55,7 @@ function Actions({ vm, snapshot, done }: { vm: Vm; snapshot: Snapshot; done: () 
   ];
   return (
     <>
-      <Button icon={History} label={`Revert to ${name}`} onClick={() => revert(vm, snapshot)}>
+      <Button icon={History} label={`Revert to ${name}`} onClick={() => attempt('revert', () => revert(vm, snapshot))}>
         Revert…
       </Button>
       <Menu label={`Actions for ${name}`} actions={actions} />
@@ -127,11 +127,12 @@ function scrub({ id, name }: Vm) {
   });
 }
 
-function revert(vm: Vm, snapshot: Snapshot) {
+async function revert(vm: Vm, snapshot: Snapshot) {
+  const hasUndo = (await api.snapshots.listSnapshots({ id: vm.id })).snapshots.some(({ name }) => name === 'undo');
   const consequence =
-    `The disks return to ${time(snapshot.createdAtMs)}, and data that is in no snapshot is discarded. ` +
-    'Later snapshots are kept. A running VM is powered off and restarted. ' +
-    'To recover the discarded data, revert to the snapshot “undo” within 24 hours.';
+    `The disks return to ${time(snapshot.createdAtMs)}. Later snapshots are kept. A running VM is powered off and restarted. ` +
+    'The current disks are kept as “undo” for 24 hours, or until the next revert. To keep them longer, take a snapshot first.' +
+    (hasUndo && snapshot.name !== 'undo' ? ' The “undo” of the previous revert is deleted now.' : '');
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
     api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),
   );

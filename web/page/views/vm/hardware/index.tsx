@@ -176,7 +176,7 @@ export function Hardware({ vm }: { vm: Vm }) {
     Firmware: FIRMWARES[spec.firmware],
     TPM: spec.tpm ? '2.0' : 'none',
     'Boot order': spec.directBoot
-      ? 'a kernel of the host'
+      ? 'direct kernel boot'
       : bootOrder(spec)
           .map((name) => deviceText(spec, name))
           .join(', '),

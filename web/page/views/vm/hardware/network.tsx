@@ -137,7 +137,7 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
         </p>
         <div class="row">
           <Field label="Port on the hosts" hint="Such as 8080." {...form.field('port')} />
-          <Field label="Port in the VM" hint="Empty: the same." {...form.field('guest_port')} />
+          <Field label="Port in the VM" hint="Leave empty for the same port." {...form.field('guest_port')} />
         </div>
         {vm.spec?.allowedPorts && (
           <p class="muted">The VM’s firewall must allow the port, too. It now allows {vm.spec.allowedPorts}.</p>
