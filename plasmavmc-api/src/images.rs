@@ -5,6 +5,7 @@ pub mod create;
 use std::time::Duration;
 
 use plasmavmc_core::access::scope::Scope;
+pub use plasmavmc_core::pools::DEFAULT_POOL;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_core::vms::volumes::drop_image;
@@ -25,8 +26,6 @@ use crate::caller::Caller;
 use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member};
 
-/// The pool for images whose caller names none.
-pub const DEFAULT_POOL: &str = "default";
 const MAX_FILE_NAME_BYTES: usize = 255;
 /// How long a host may take to begin a pull.
 const PEER_TIMEOUT: Duration = Duration::from_secs(20);

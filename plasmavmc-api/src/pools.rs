@@ -10,7 +10,7 @@ use plasmavmc_proto::api::pool_service_server::PoolService;
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse, ListVolumesRequest,
-    ListVolumesResponse, PoolDefinition,
+    PoolDefinition,
 };
 use plasmavmc_store::PoolRecord;
 use plasmavmc_types::{HostName, PoolName, Validator};
@@ -114,11 +114,7 @@ impl PoolService for Api {
         };
         let pool = backend.read_view(|view| Some(view.pools.get(&name)?.value.clone()));
         let pool = pool.unwrap_or_default();
-        let listed = match self.list_volumes(Request::new(listing)).await {
-            // No host has ever offered it.
-            Err(status) if status.code() == tonic::Code::NotFound => ListVolumesResponse::default(),
-            listed => listed?.into_inner(),
-        };
+        let listed = self.list_volumes(Request::new(listing)).await?.into_inner();
         let refusal = |reason, message| ApiError::from(rejection(Code::FailedPrecondition, reason, message)).into();
         if let Some(volume) = listed.volumes.first() {
             let message = format!("pool {name} still contains volume {}: delete it first", volume.name);

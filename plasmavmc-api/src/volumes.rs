@@ -48,7 +48,7 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
     backend.catch_up().await?;
     if !request.pool.is_empty() {
         let pool = PoolName::new(request.pool.as_str())?;
-        if !backend.read_view(|view| pool_exists(view, &pool)) {
+        if !backend.read_view(|view| view.has_pool(&pool)) {
             return Err(ApiError::PoolNotFound(pool));
         }
     }
@@ -72,11 +72,6 @@ async fn list(member: &Member, scope: &Scope, request: ListVolumesRequest) -> Re
             .for_each(|volume| annotate_owner(view, volume));
     });
     Ok(listed)
-}
-
-fn pool_exists(view: &ClusterView, pool: &PoolName) -> bool {
-    let mut heartbeats = view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
-    heartbeats.any(|it| it.value.facts.pools.contains(pool) || it.value.facts.absent_pools.contains(pool))
 }
 
 /// Combines the answers of all hosts. Hosts that share a pool all report its volumes.

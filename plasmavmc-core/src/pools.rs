@@ -11,6 +11,7 @@ use crate::admission::AdmissionError;
 use crate::code::Code;
 use crate::stored::{Entry, Key, PoolRecord};
 use crate::transaction::Transaction;
+pub use crate::values::DEFAULT_POOL;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
 
@@ -71,9 +72,14 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         ));
     }
     for (host, facts) in host_reports(view, pool) {
-        let host = view.host_name(host);
+        let (is_online, host) = (view.open_session_epoch(host).is_some(), view.host_name(host));
         if facts.pools.contains(name) || facts.absent_pools.contains(name) {
-            return taken(format!("host {host} already has a pool {name}: choose another name"));
+            return taken(match is_online {
+                true => format!("host {host} already has a pool {name}: choose another name"),
+                false => {
+                    format!("host {host} had a pool {name} when it went offline: bring it back, or choose another name")
+                }
+            });
         }
         let mut places = facts.pool_places.iter();
         if let Some((other, _)) = places.find(|(_, place)| Some(&place.directory) == pool.directory.as_ref()) {

@@ -12,6 +12,8 @@ use plasmavmc_types::{
 };
 use serde::{Deserialize, Serialize};
 
+/// Every host has this pool.
+pub const DEFAULT_POOL: &str = "default";
 /// The kind of a decision that says what a VM waits for.
 pub const WAIT_DECISION_KIND: &str = "wait";
 

@@ -265,6 +265,15 @@ impl ClusterView {
         Some(&self.vms.get(&vm)?.record.as_ref()?.value)
     }
 
+    /// Whether the cluster defines this pool, or a host has reported it, also as unavailable.
+    pub fn has_pool(&self, pool: &PoolName) -> bool {
+        let mut reports = self
+            .hosts
+            .values()
+            .filter_map(|host| Some(&host.heartbeat.as_ref()?.value.facts));
+        self.pools.contains_key(pool) || reports.any(|it| it.pools.contains(pool) || it.absent_pools.contains(pool))
+    }
+
     pub fn host_record(&self, host: HostId) -> Option<&HostRecord> {
         Some(&self.hosts.get(&host)?.record.as_ref()?.value)
     }

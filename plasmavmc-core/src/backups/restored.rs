@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore, MacAddress,
-    NicNetwork, ObservedState, OperationId, Placement, ReadyCondition, RestartPolicy, RestorePoints, ValidationError,
-    VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition, RestartPolicy, RestorePoints,
+    ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -20,6 +20,7 @@ use crate::placement::{ClusterLoad, Scheduler};
 use crate::snapshots;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
+use crate::values::DEFAULT_POOL;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, rejection};
@@ -60,6 +61,7 @@ pub fn adapt_spec(
     let spec = old.edit(|fields| {
         fields.name = name.clone();
         adapt_disks(view, fields, saved, mode, &mut notes);
+        replace_removed_pools(view, fields, saved, &mut notes);
         if mode != RestoreMode::Original {
             assign_new_identity(fields, vm);
         }
@@ -136,6 +138,40 @@ fn adapt_disks(
             drive.image = None;
         }
     }
+}
+
+/// A backup outlives the pool that its VM was in.
+fn replace_removed_pools(
+    view: &ClusterView,
+    fields: &mut VmSpecFields,
+    saved: &BTreeSet<String>,
+    notes: &mut Vec<String>,
+) {
+    let Some(default) = PoolName::new(DEFAULT_POOL).ok().filter(|pool| view.has_pool(pool)) else {
+        return;
+    };
+    let disks = fields
+        .disks
+        .iter_mut()
+        .filter(|disk| saved.contains(disk.name.as_str()));
+    let disks = disks.flat_map(|disk| {
+        let images = disk.backing.iter_mut().map(|image| &mut image.location);
+        images.chain([&mut disk.location])
+    });
+    let drives = fields.cdroms.iter_mut().filter(|drive| drive.iso.is_some());
+    let mut removed = BTreeSet::new();
+    for location in disks.chain(drives.filter_map(|drive| drive.image.as_mut())) {
+        if let DiskLocation::Volume { pool, .. } = location
+            && !view.has_pool(pool)
+        {
+            removed.insert(std::mem::replace(pool, default.clone()));
+        }
+    }
+    notes.extend(
+        removed
+            .iter()
+            .map(|pool| format!("pool {default} is used, because no host has pool {pool}")),
+    );
 }
 
 fn assign_new_identity(fields: &mut VmSpecFields, vm: VmId) {

@@ -53,6 +53,26 @@ fn only_the_vm_itself_gets_its_addresses_and_its_devices() {
 }
 
 #[test]
+fn a_disk_from_a_removed_pool_is_restored_into_the_default_pool() {
+    let pool = |name| PoolName::new(name).unwrap();
+    let old = original().edit(|fields| {
+        let volume = name("root");
+        fields.disks[0].location = DiskLocation::Volume {
+            pool: pool("fast"),
+            volume,
+        };
+    });
+    let (old, saved) = (old.unwrap(), ["root".to_owned()].into());
+    for (unmounted, expected) in [("fast", "fast"), ("other", "default")] {
+        let cluster = Cluster::with_hosts(0).with_host(1, |heartbeat| {
+            (heartbeat.facts.pools, heartbeat.facts.absent_pools) = (vec![pool("default")], vec![pool(unmounted)]);
+        });
+        let adapted = adapt_spec(&cluster.view, (&old, &saved), (vm_id(9), &old.name), RestoreMode::Copy).unwrap();
+        assert_eq!(adapted.spec.disks[0].own_volume().unwrap().pool, pool(expected));
+    }
+}
+
+#[test]
 fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     let mut view = Cluster::with_hosts(2).view;
     let spec = restored(RestoreMode::Copy);
