@@ -211,7 +211,7 @@ async fn a_declared_pool_is_added_before_its_vms_and_never_pruned() {
         location: Some(api::DiskLocation {
             location: Some(api::disk_location::Location::Volume(api::Volume {
                 pool: "fast".to_owned(),
-                volume: String::new(),
+                volume: "root".to_owned(),
             })),
         }),
         ..Default::default()

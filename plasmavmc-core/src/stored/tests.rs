@@ -101,7 +101,7 @@ fn what_is_written_in_another_form_is_no_key() {
         "/decisions/1-0000",
         "/decisions/00000001700000000000-00FF",
         "/decisions/99999999999999999999-00ff",
-        "/pools/default",
+        "/pools/Default",
     ];
     for text in table {
         assert_eq!(Key::parse(text.as_bytes()), None, "{text}");

@@ -220,7 +220,9 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 18] = [
+    const WHOLE: [&str; 20] = [
+        "SetCertificate",
+        "RenewCertificate",
         "CreateLoginLink",
         "LogOut",
         "PatchGuests",
