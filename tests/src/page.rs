@@ -68,7 +68,14 @@ fn build_cluster() -> Result<NamespaceCluster> {
     let offers = IMAGES
         .map(|name| catalogue_entry(name, &format!("{name}.qcow2")))
         .concat();
-    Ok(NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?
+    let cluster = NamespaceCluster::build_with_images(MEMBERS + 1, &offers)?;
+    // So that a host knows itself again after a power cut.
+    cluster
+        .lab()
+        .hosts()
+        .iter()
+        .try_for_each(|host| host.assign_identity())?;
+    Ok(cluster
         .with_power_command()?
         .with_file_in_env("SSL_CERT_FILE", "trusted.pem")
         .with_file_in_env("PLASMAVMC_ACME_DNS_HOOK", "dns-hook"))
