@@ -58,7 +58,7 @@ export const isVisible = signal(!document.hidden);
 /** When the last message came. Ages that are computed from it stay current. */
 export const now = signal(Date.now());
 
-const lateHosts = computed(() =>
+export const lateHosts = computed(() =>
   hosts.value.flatMap(({ name, state }) => (state === Host_State.SILENT ? [name] : [])).join(),
 );
 
@@ -93,6 +93,8 @@ function newRow(first: Vm): Row {
 export const lastEnded = (vmId: string, ...kinds: string[]) =>
   operations.value.find((it) => it.vmId === vmId && kinds.includes(it.kind) && !isUnderWay(it))?.id;
 
+const isOffline = (name: string) => hosts.peek().some((host) => host.name === name && host.state !== Host_State.ALIVE);
+
 const names = new Intl.Collator('en', { numeric: true });
 
 /** `stale` has the VMs of an earlier stream that this one has not named yet. */
@@ -103,7 +105,7 @@ function learn(message: Overview, stale: Set<string>) {
     isReordered ||= known?.vm.peek().name !== vm.name;
     const before = known?.vm.peek().host;
     if (known && before && vm.host && before !== vm.host)
-      known.move.value = `moved from ${before} at ${time(Date.now())}`;
+      known.move.value = `${isOffline(before) ? 'failed over' : 'moved'} from ${before} at ${time(Date.now())}`;
     if (known) known.vm.value = vm;
     else byId.set(vm.id, newRow(vm));
   }
@@ -159,6 +161,9 @@ async function follow(unwanted: AbortSignal) {
     await pause(AGAIN_AFTER_MS);
   }
 }
+
+// A server ends the streams of a login that has ended. It is not lost.
+effect(() => void (needsLogin.value && lost.value && (lost.value = '')));
 
 // Without TLS, all tabs together get six connections. So a tab that nobody sees gives up its streams.
 document.addEventListener('visibilitychange', () => (isVisible.value = !document.hidden));

@@ -81,7 +81,7 @@ step('an edit says what happens now, and what at the next start', async () => {
   await page.fills({ Size: '32M' });
   await page.sees('disks cannot shrink');
   await page.fills({ Size: '80M' });
-  await page.sees('No restart needed for: disks.');
+  await page.sees('Applies immediately.');
   await page.confirms('Save');
   await page.begins('Edit processor and memory');
   await page.fills({ Memory: '96M' });
@@ -90,7 +90,7 @@ step('an edit says what happens now, and what at the next start', async () => {
   await audit(page);
   await page.opensTab('Options');
   await page.fills({ Labels: 'env=prod', Notes: 'Orders of the <b>shop</b>.' });
-  await page.sees('No restart needed for: labels and notes.');
+  await page.sees('Applies immediately.');
   await page.presses('Save');
   await untilVm('db', 'changed', ({ spec }) => spec.labels.env && spec.memory_mb == 96 && spec.disks[0].size_mb == 80);
   await page.opensTab('Summary');
@@ -417,11 +417,7 @@ step('settings are saved, and a test alert arrives by webhook and by mail', asyn
   await page.getByText('Saved.', { exact: true }).waitFor();
   assert.match(await cli('cluster ssh-keys'), /me@laptop/);
   await page.presses('Save timings');
-  await page
-    .getByRole('alert')
-    .getByText(/failover/i)
-    .first()
-    .waitFor();
+  await page.sees('Enter at least 75.');
   await audit(page);
 });
 

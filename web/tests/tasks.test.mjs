@@ -191,7 +191,7 @@ step('add, grow and remove a disk', async () => {
   await page.begins('Add a disk');
   await page.fills({ Size: '100M' });
   await page.field('Pool').selectOption('fast');
-  await page.sees('No restart needed for: disks.');
+  await page.sees('Applies immediately.');
   await audit(page);
   await page.confirms('Add');
   await until('the disk', async () => (await sectors()) === '204800');
@@ -359,7 +359,9 @@ step('snapshot, back and forward', async () => {
 });
 
 step('add a removed disk again', async () => {
-  await cli('vm create spare --stopped --memory 64M --image debian --disk name=data,pool=default,size=8M,format=raw');
+  await cli(
+    'vm create spare --stopped --replicas 1 --memory 64M --image debian --disk name=data,pool=default,size=8M,format=raw',
+  );
   const { disks } = (await vm('spare')).spec;
   await cli('vm start spare');
   await cli('vm stop spare --force');
@@ -367,7 +369,6 @@ step('add a removed disk again', async () => {
   for (const { name, location, image } of disks) {
     await page.picks(`Actions for ${name}`, 'Remove…');
     await page.confirms('Remove');
-    await untilApplied('spare');
     await page.begins('Add a disk');
     const unused = page.field('Content').getByText(`unused volume ${location.volume.volume} `);
     await page.field('Content').selectOption(await unused.getAttribute('value'));
@@ -427,8 +428,10 @@ step('two people edit one VM', async () => {
 
 step('rename', async () => {
   const { id } = await vm('web');
+  await page.goto(`${origins[0]}/#/vms/web`);
+  await page.picks('More actions', 'Rename…');
   await page.fills({ Name: 'www' });
-  await page.presses('Save');
+  await page.confirms('Save');
   await page.getByRole('heading', { name: 'www' }).waitFor();
   assert.equal((await vm('www')).id, id);
 });
@@ -484,6 +487,7 @@ step('a user with TOTP', async () => {
   await audit(page);
   await page.confirms('Save');
   await tess.sees('You have been logged out');
+  assert.equal(await tess.getByText('is not responding').count(), 0);
   assert.equal(Number((await json('user list'))[0].only.max_vms), 2);
   await page.picks('Actions for tess', 'Turn off two-factor…');
   await page.confirms('Turn off');
@@ -513,12 +517,14 @@ step('a host dies and returns', async () => {
   await ask('power-cut', number);
   await box.getByRole('link', { name: 'www' }).waitFor({ state: 'detached' });
   await untilReads('www', 'new');
-  await page.getByRole('region', { name: 'Protected' }).getByText(`No failover until ${host} is back`).waitFor();
+  await page.getByRole('region', { name: 'Protected' }).getByText('A second host failure would stop them').waitFor();
+  await page.row('www').getByText(`failed over from ${host}`).waitFor();
   await audit(page);
   await until('the alert', () => hook.posts.some(({ begun }) => begun.includes(`host ${host} is offline`)));
   await assert.rejects(cli('pool remove nas'), /cannot check that pool nas is empty/);
   await cli('pool remove nas --force');
   await ask('power-on', number);
+  await box.getByText('online').waitFor();
   await page.sees('The cluster tolerates a host failure.');
   await untilProtected('www');
 });
@@ -543,8 +549,7 @@ step('an upgrade with a file that is no package', async () => {
   await page.presses('Upgrade');
   await dialog
     .getByRole('alert')
-    .getByText(/package/)
-    .first()
+    .filter({ hasText: /package/ })
     .waitFor();
   await audit(page);
   await page.confirms('Cancel');

@@ -172,7 +172,8 @@ export function Charts({ vm, host }: { vm?: Vm; host?: string }) {
               'Reported by the guest.'
             ) : (
               <>
-                Measured by the host. <a href={`#/vms/${vm.id}/guest`}>Get exact values from the guest</a>
+                Measured by the host, which counts the guest’s cache as used.{' '}
+                <a href={`#/vms/${vm.id}/guest`}>Get exact values from the guest</a>
               </>
             )}
           </span>

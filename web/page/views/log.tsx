@@ -16,6 +16,8 @@ import { showTask } from './tasks/details';
 const KEPT = 5000;
 const SHOWN = 300;
 const UUID = /[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}/g;
+/** A clone copies its disks through such an image. */
+const TEMPORARY_IMAGE = /^image copy-op-/;
 const DRAW_EVERY_MS = 150;
 
 interface Query {
@@ -64,7 +66,7 @@ interface Line {
 /** While a task works on a VM, these events of that VM are its steps. */
 const STEP = /^vm\.(power|state|placed|moved|created|deleted|removed|agent)$/;
 
-/** Newest first, in the order of the store. Calls are stored in batches, so they go by their times. */
+/** Newest first. Events with the same time stay in the order of the store. */
 function toLines(events: Event[]): Line[] {
   const lines: Line[] = [];
   // The server knows only the id of a VM that is gone.
@@ -100,7 +102,7 @@ function toLines(events: Event[]): Line[] {
     }
     for (const { kind, vmId } of transaction) if (kind === 'operation.ended') byVm.delete(vmId);
   }
-  if (events[0]?.by) lines.sort((one, other) => Number(one.event.atMs - other.event.atMs));
+  lines.sort((one, other) => Number(one.event.atMs - other.event.atMs));
   return lines.reverse();
 }
 
@@ -151,7 +153,7 @@ export function Events(query: Query) {
       query,
       unwanted.signal,
       // Calls have a log of their own.
-      (event) => !!event.by === !!query.by && (isNew = all.push(event) > 0),
+      (event) => !!event.by === !!query.by && !TEMPORARY_IMAGE.test(event.text) && (isNew = all.push(event) > 0),
       (error) => ([failure.value, isNew] = [error, !error]),
     );
     return () => {

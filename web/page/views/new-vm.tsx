@@ -12,6 +12,7 @@ import { Waiting, useLoaded } from '../parts/load';
 import { Copy, Heading } from '../parts/show';
 import { go } from '../route';
 import { explain } from '../words';
+import { me } from '../session';
 import { UploadImage } from './images';
 import { kindOf } from './networks';
 import { Progress } from './tasks/details';
@@ -124,10 +125,11 @@ async function choices() {
     api.cluster.setSshKeys({}),
     api.vms.getVmDefaults({}),
   ]);
+  const allowed = me.value?.only?.networks;
   return {
     images,
     offers: offers.filter((offer) => images.every(({ name }) => name !== offer.name)),
-    networks,
+    networks: networks.filter(({ name }) => !allowed || (allowed.length ? allowed : ['private']).includes(name)),
     sshKeys,
     defaults: {
       ...DEFAULTS,

@@ -111,7 +111,7 @@ async function leave() {
     : undefined;
   if (!users || users.some(({ role, hasPassword }) => role === Role.ADMIN && hasPassword)) return logOut();
   const consequence =
-    'No admin has a password yet, so you would need a shell on a host to log in again. Add one under Users first.';
+    'No admin has a password yet, so you would need a shell on a host to log in again. First add an admin with a password under Users.';
   confirm('Log out?', consequence, 'Log out', logOut);
 }
 

@@ -45,9 +45,9 @@ function NewPool({ done }: { done: () => void }) {
         {...form.field('shared')}
       />
       <Checks
-        label="Only on these hosts"
+        label={form.values.hosts ? 'Only on these hosts' : 'On all hosts, including new ones'}
         names={names}
-        hint="Select none for all hosts, also future ones."
+        hint="Select hosts to add it only there."
         {...form.field('hosts')}
       />
     </FormDialog>

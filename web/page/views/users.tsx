@@ -10,7 +10,7 @@ import { Checks, Field, type FormState, Mistakes, numbered, useForm, wrongNumber
 import { Waiting, useLoaded } from '../parts/load';
 import { Menu } from '../parts/menu';
 import { Button, Copy, Empty, Failure, Heading, State, Table } from '../parts/show';
-import { identify, me } from '../session';
+import { identify, isAdmin, me } from '../session';
 import { wrongSize } from './vm/fields';
 
 const ROLES = numbered({
@@ -110,7 +110,7 @@ function NewUser({ done }: { done: () => void }) {
             ? `${name} can log in here with the password, and turn on two-factor authentication under Settings.`
             : `${name} has no password for this page yet.`}
         </p>
-        <Copy label="Only for the command line (shown once)" text={`plasmavmc login ${invitation}`} />
+        <Copy label="Login for the command line (secret, shown once)" text={`plasmavmc login ${invitation}`} />
       </Report>,
     );
   }
@@ -229,7 +229,7 @@ export function Users() {
   );
   return (
     <>
-      <Heading title="Users">{add('New user')}</Heading>
+      <Heading title="Users">{isAdmin.value && add('New user')}</Heading>
       <Waiting {...loaded} />
       <Table<User>
         label="Users"

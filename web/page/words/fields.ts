@@ -12,6 +12,7 @@ const FIELDS: Record<string, string> = {
   cdroms: 'CD drives',
   chain_pem: 'certificate',
   cloud_init: 'cloud-init settings',
+  copies: 'replication',
   cpu: 'CPU model',
   depends_on: 'dependencies',
   direct_boot: 'direct kernel boot',

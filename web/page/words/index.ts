@@ -31,7 +31,7 @@ const REWORDINGS: [RegExp, string][] = [
     'with $1 hosts, no more of them may fail than with $2. To tolerate another failure,',
   ],
   [/(another failure, add a host or a witness), or remove a host/, '$1'],
-  [/no other host can access its disk (\S+)/, 'its disk “$1” is only on its own host'],
+  [/no other host can access its disk (\S+)/, 'it has no replica, so no other host has its disk “$1”'],
   [/its only in-sync replica is on (\S+)/, 'the only up-to-date copy of its disks is on $1'],
   [/HA is disabled \(ha = off\)/, 'failover is turned off for it'],
   [
@@ -40,6 +40,11 @@ const REWORDINGS: [RegExp, string][] = [
   ],
   [/(failed its restore test: the operation was cancelled)/, '$1. Test it again on the Backups tab of the VM'],
   [/is truncated: \d+ bytes is not a whole number of sectors/, 'is not a disk image, or is incomplete'],
+  [/the image was specified as \w+, but is in another format/, 'it is not an image, or not in that format'],
+  [
+    /^host \S+: replication of VM (\S+): the replica on host (\S+) cannot sync/,
+    'the replica of $1 on $2 is out of date',
+  ],
   [/^backup-test of /, 'restore test of '],
   [/^migrate of /, 'migration of '],
   [/^(creat|delet)e of /, '$1ion of '],
@@ -47,7 +52,10 @@ const REWORDINGS: [RegExp, string][] = [
   [/\b1 vCPUs/, '1 vCPU'],
   // Any other clause that names a command or a flag is left out.
   [/[:;,.] [^:;,.]*(plasmavmc [a-z]+|\s--[a-z])[^;]*/g, ''],
-  [/\b(memory_mb|vcpus|boot_order|direct_boot|cloud_init|(disks|nics|cdroms)\.[\w-]+)\b/g, '\0$1\0'],
+  [
+    /\b(memory_mb|vcpus|boot_order|exposed_ports|allowed_ports|cdroms(?!\.)|(?<=updated: .*)copies|direct_boot|cloud_init|(disks|nics|cdroms)\.[\w-]+)\b/g,
+    '\0$1\0',
+  ],
 ];
 
 /** A text of the server, as a sentence for the page. */

@@ -90,7 +90,10 @@ export function NewTarget() {
   }
   return (
     <FormDialog title="Add a backup target" form={form} action="Add" send={send}>
-      <p>A target is where backups are stored. They are encrypted and deduplicated.</p>
+      <p>
+        A target is where backups are stored. They are encrypted and deduplicated. Next, you save its key, and choose a
+        schedule.
+      </p>
       <Field label="Name" hint="Such as nas." {...form.field('name')} />
       <Field
         label="Type"
@@ -169,7 +172,7 @@ export function ConfirmKey({ name, shownKey }: { name: string; shownKey?: string
 }
 
 const RETENTION = {
-  keepLast: 'Newest',
+  keepLast: 'Most recent',
   keepDaily: 'Daily',
   keepWeekly: 'Weekly',
   keepMonthly: 'Monthly',
@@ -240,7 +243,9 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
         <Field label="Time zone" {...form.field('time_zone')} />
       </div>
       <Checks
-        label={form.values.vms || form.values.labels ? 'Only these VMs' : 'All VMs, also future ones'}
+        label={
+          form.values.vms || form.values.labels ? 'Backs up only these VMs' : 'Backs up all VMs, including new ones'
+        }
         names={rows.value.map((row) => row.vm.peek().name)}
         hint="Select VMs to back up only those."
         {...form.field('vms')}

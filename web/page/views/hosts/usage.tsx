@@ -17,8 +17,8 @@ export function HostMeters({ id }: { id: string }) {
   return (
     <div class="meters">
       {usage && <Meter label="CPU" percent={usage.cpu} text={`${usage.cpu} %`} />}
-      {usage && <Meter label="Memory" percent={usage.memory} text={`${usage.memory} %`} />}
-      <Meter label="RAM for VMs" percent={allocated} text={`${allocated} %`} />
+      {usage && <Meter label="RAM used" percent={usage.memory} text={`${usage.memory} %`} />}
+      <Meter label="RAM allocated" percent={allocated} text={`${allocated} %`} />
     </div>
   );
 }

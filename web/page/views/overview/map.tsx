@@ -164,7 +164,7 @@ export function ClusterMap() {
   const { data, failure } = useLoaded(predict, [host, outlines.value, hostStates.value]);
   const loss = data?.host === host ? data?.loss : undefined;
   const fates: Fates = new Map(loss?.vms.map(({ vm, host }) => [vm, host]));
-  const hint = 'Point at a host, or press “What if?”, to see what would happen if it failed. Nothing is switched off.';
+  const hint = 'Point at a host, or press “What if?”, to simulate its failure.';
   return (
     <section class="map card" aria-label="Cluster map">
       <div ref={useMoves()} class="hosts">

@@ -80,7 +80,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
       return {
         ...none,
         tone: 'warn',
-        text: `No failover until ${host} is back`,
+        text: `A second host failure would stop them`,
         remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
       };
     }
@@ -116,8 +116,8 @@ function backups({ backups }: ClusterStatus): Summary {
   const remedy: Summary['remedy'] = isOperator.value && ['Back up now', () => attempt('start the backups', backUpNow)];
   if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed`, remedy };
   if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
-  const tested = `${restoreTested || 'none'} tested`;
-  return { good, all, tone: 'good', text: `Up to ${age(now.value, oldestAtMs)} old, ${tested}` };
+  const tested = restoreTested ? `; ${restoreTested} restore-tested` : '';
+  return { good, all, tone: 'good', text: `Oldest: ${age(now.value, oldestAtMs)}${tested}` };
 }
 
 function Tile({

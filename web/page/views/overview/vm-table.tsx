@@ -3,7 +3,7 @@
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
 import { Monitor, Plus } from 'lucide';
-import { type Row, rows } from '../../cluster';
+import { type Row, lateHosts, rows } from '../../cluster';
 import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
@@ -52,7 +52,8 @@ function Use({ percent, of }: { percent: Row['cpu']; of: string }) {
 }
 
 function VmRow({ row }: { row: Row }) {
-  const vm = row.vm.value;
+  const isLate = lateHosts.value.split(',').includes(row.vm.value.host || '-') && row.vm.value.powerOn;
+  const vm: Vm = isLate ? { ...row.vm.value, state: Vm_State.UNKNOWN } : row.vm.value;
   const isTicked = useComputed(() => ticked.value.has(row.id));
   const note = row.step.value || problemOf(vm) || row.move.value;
   return (

@@ -62,6 +62,8 @@ function Timings() {
       ),
     );
     const ms = (text: string) => BigInt(Math.round(Number(text) * 1000));
+    const least = Number(values.freeze) + Math.max(1, Number(values.freeze) / 4);
+    Mistakes.check({ failover: Number(values.failover) < least && `Enter at least ${least}.` });
     await api.cluster.setTimings({
       heartbeatMs: ms(values.heartbeat),
       freezeAfterMs: ms(values.freeze),

@@ -7,6 +7,7 @@ import { time } from '../../format';
 import type { Operation } from '../../gen/operation_pb';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Empty, Filter, Heading, Switch, Table } from '../../parts/show';
+import { isAdmin } from '../../session';
 import { taskName, taskSubject } from '../../words/fields';
 import { TaskState, showTask, taskDuration } from './details';
 
@@ -62,7 +63,8 @@ export function TaskList({ vm = '' }: { vm?: string }) {
           ),
           Object: !vm && taskSubject,
           Status: (task) => <TaskState of={task} />,
-          'Started by': ({ requestedBy }) => requestedBy || <span class="muted">the cluster</span>,
+          'Started by': ({ requestedBy }) =>
+            requestedBy || <span class="muted">{isAdmin.value ? 'the cluster' : '–'}</span>,
           Started: ({ createdAtMs }) => time(createdAtMs),
           Duration: taskDuration,
           Host: ({ host }) => host,

@@ -27,6 +27,7 @@ import { Button } from '../../parts/show';
 import { go, route } from '../../route';
 import { reasonOf, sentence } from '../../words';
 import { showTask } from '../tasks/details';
+import { openChange } from './change';
 import { wrongName } from './fields';
 
 const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
@@ -85,7 +86,7 @@ export function VmActions({ vms }: { vms: Vm[] }) {
     ),
   ];
   const more = [
-    vms.length === 1 && offer('Rename', Pencil, present, ([vm]) => go(`vms/${vm?.id}/options`)),
+    vms.length === 1 && offer('Rename…', Pencil, present, ([vm]) => vm && rename(vm)),
     vms.length === 1 && offer('Clone…', CopyPlus, movable, ([vm]) => vm && open(<Clone vm={vm} />)),
     offer('Install updates…', PackageCheck, running, (vms) => open(<Patch vms={vms} />)),
     offer('Delete…', Trash2, present, (vms) => open(<Delete vms={vms} />), true),
@@ -107,6 +108,17 @@ export function VmActions({ vms }: { vms: Vm[] }) {
     </>
   );
 }
+
+const rename = (vm: Vm) =>
+  openChange(vm, {
+    title: `Rename ${vm.name}`,
+    read: ({ name }) => ({ name }),
+    write(spec, { name }) {
+      Mistakes.check({ name: wrongName(name) });
+      spec.name = name;
+    },
+    Fields: ({ form }) => <Field label="Name" {...form.field('name')} />,
+  });
 
 export function Clone({ vm, snapshot }: { vm: Vm; snapshot?: string }) {
   const form = useForm({ name: '', count: '1', start: 'yes' });
@@ -158,11 +170,20 @@ function Migrate({ vms }: { vms: Vm[] }) {
       <Field
         label="Destination host"
         options={[['', 'automatic'], ...targets.map(({ name }) => [name, label(name)] as const)]}
-        hint={against && sentence(`as things are now: ${against}`)}
+        hint={
+          against &&
+          (/no in-sync replica/.test(against)
+            ? `${form.values.host} has no replica, so the disks are copied first.`
+            : sentence(`host ${form.values.host} ${against}`))
+        }
         {...form.field('host')}
       />
       {isRunning && (
-        <Check label="With a restart" hint="For hosts with incompatible processors." {...form.field('cold')} />
+        <Check
+          label="Shut down, move and start again"
+          hint="For hosts with incompatible processors."
+          {...form.field('cold')}
+        />
       )}
     </FormDialog>
   );
@@ -239,7 +260,7 @@ function Delete({ vms }: { vms: Vm[] }) {
   return (
     <FormDialog title={`Delete ${namesOf(vms)}?`} form={form} action="Delete" send={send} isDangerous>
       <p>
-        {force && 'Running VMs are powered off first. '}
+        {force && `${vms.length > 1 ? 'Running VMs are' : 'It is'} powered off first. `}
         {form.values.keep ? 'The disks are kept in their pools.' : 'All data on the disks is permanently deleted.'}{' '}
         Backups are kept.
       </p>

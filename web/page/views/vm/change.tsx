@@ -73,7 +73,13 @@ export function useChange<T extends Values>(vm: Vm, change: Change<T>) {
     form,
     preview: (
       <div role="status" class="preview">
-        {list(vm.pid ? 'No restart needed for' : 'Applies when the VM starts', effects.value?.now)}
+        {!!effects.value?.now.length && !effects.value.later.length ? (
+          <p>
+            <strong>{vm.pid ? 'Applies immediately.' : 'Applies when the VM starts.'}</strong>
+          </p>
+        ) : (
+          list('Applies immediately', effects.value?.now)
+        )}
         {list('Restart needed for', effects.value?.later)}
       </div>
     ),

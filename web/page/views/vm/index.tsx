@@ -1,5 +1,6 @@
 // One VM.
 import { Info, PowerOff, SquareTerminal } from 'lucide';
+import { useEffect } from 'preact/hooks';
 import { api } from '../../api';
 import { findRow, status } from '../../cluster';
 import { addresses, count, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
@@ -9,7 +10,7 @@ import { open } from '../../parts/dialog';
 import { Icon, OsLogo } from '../../parts/icons';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Button, Chips, Empty, Facts, Heading, Section, State, Table, Tabs } from '../../parts/show';
-import { route } from '../../route';
+import { go, route } from '../../route';
 import { isAdmin, isOperator } from '../../session';
 import { sentence } from '../../words';
 import { Events } from '../log';
@@ -33,6 +34,8 @@ const AGENT_STATES: Record<string, string> = {
 export function VmView() {
   const [, id = '', asked = ''] = route.value;
   const vm = findRow(id)?.vm.value;
+  // An address with the name would break when the VM is renamed.
+  useEffect(() => void (vm && vm.id !== id && go(`vms/${vm.id}/${asked}`, { replace: true })), [vm?.id]);
   if (!vm) {
     return (
       <>
@@ -89,7 +92,7 @@ export function VmView() {
       {tab === 'console' &&
         (vm.pid ? <Console vm={vm} /> : <NotRunning vm={vm} text="The console connects when the VM runs." />)}
       {tab === 'hardware' && <Hardware vm={vm} />}
-      {tab === 'options' && <Options vm={vm} />}
+      {tab === 'options' && (mayUse ? <Options vm={vm} /> : <p>Your role does not allow this.</p>)}
       {tab === 'snapshots' && <Snapshots vm={vm} />}
       {tab === 'backups' && <Backups vm={vm} />}
       {tab === 'guest' &&

@@ -14,7 +14,11 @@ const AGENT_POLICIES = numbered({
   [AgentPolicy.OPTIONAL]: 'guest agent, or ACPI power button as fallback',
   [AgentPolicy.NONE]: 'ACPI power button (no guest agent)',
 });
-const HA_POLICIES = numbered({ [HaPolicy.AUTO]: 'if possible', [HaPolicy.ON]: 'always', [HaPolicy.OFF]: 'never' });
+const HA_POLICIES = numbered({
+  [HaPolicy.AUTO]: 'on, if possible',
+  [HaPolicy.ON]: 'required: refuse changes that prevent it',
+  [HaPolicy.OFF]: 'off',
+});
 const REPLICAS = numbered({ 1: 'none', 2: 'on one other host', 3: 'on two other hosts' });
 const DEFAULT_PRIORITY = 100;
 
@@ -108,7 +112,7 @@ export function Options({ vm }: { vm: Vm }) {
           <Field
             label="Replica of the disks"
             options={REPLICAS}
-            hint="Failover needs one, or shared storage."
+            hint="Failover needs a replica or shared storage."
             {...form.field('replicas')}
           />
         </div>

@@ -191,7 +191,7 @@ export function Ports({ vm }: { vm: Vm }) {
         items={vm.spec?.exposedPorts}
         keyOf={({ port }) => `${port}`}
         columns={{
-          'Port on the hosts': ({ port }) => port,
+          'Connect to (on any host)': ({ port }) => `${location.hostname}:${port}`,
           'Port in the VM': ({ guestPort }) => guestPort,
           Actions:
             isOperator.value &&
