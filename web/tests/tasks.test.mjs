@@ -218,7 +218,7 @@ step('add a card', async () => {
   await page.begins('Add a network card');
   await page.confirms('Add');
   const { mac } = (await vm('shop')).spec.nics[1];
-  await until('the card', async () => (await guest('shop', 'cat /sys/class/net/*/address')).includes(mac));
+  await until('the card', async () => (await guest('shop', 'ip link')).includes(mac));
   await page.picks('Actions for net1', 'Remove…');
   await page.confirms('Remove');
   await untilApplied('shop');
