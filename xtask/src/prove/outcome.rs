@@ -73,6 +73,10 @@ impl ProofOutcome {
             outcome.add_failure("it printed no result".to_owned());
             return outcome;
         };
+        // A kind that lists what has passed is counted like tests.
+        if let Some(Value::Array(names)) = report.get("passed") {
+            outcome.passed = names.len() as u64;
+        }
         for figure in &kind.figures {
             let Some(value) = metric_value(&report, &figure.key) else {
                 if !quick || figure.bar.is_some() {
