@@ -7,7 +7,7 @@ import { setTimeout as pause } from 'node:timers/promises';
 import gifenc from 'gifenc';
 import { PNG } from 'pngjs';
 import { DESKTOP, PHONE, visitor } from './browser.mjs';
-import { ask, cli, guest, json, lab, launch, until, untilIdle, untilProtected } from './lab.mjs';
+import { ask, cli, json, lab, launch, until, untilIdle, untilProtected } from './lab.mjs';
 
 const VMS = {
   home: ['haos', 'attic', 2, '2G', 'room=all'],
@@ -34,10 +34,6 @@ await cli('backup plan set nightly --no-test');
 await until('the first backups', async () => (await json('backup list')).length === Object.keys(VMS).length);
 await untilIdle();
 for (const name of ['fresh-install', 'before-upgrade']) await cli(`vm snapshot create nextcloud ${name}`);
-await guest(
-  'nextcloud',
-  'setsid sh -c "while :; do dd if=/dev/urandom of=/dev/vda bs=64k count=$((RANDOM % 40)) conv=fsync; sleep 4; done" >/dev/null 2>&1 &',
-);
 await cli('user add me --role admin');
 await cli('user password me', { input: 'correct horse\n' });
 await untilIdle();
