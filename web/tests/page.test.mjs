@@ -141,7 +141,7 @@ step('search opens a VM, whose console and screen work from another host', async
   await page.locator('.xterm-rows').getByText(/\S/).first().waitFor();
   // The guest's kernel repeats it. The terminal shows nothing by itself.
   await page.keyboard.type('hello from the page\n');
-  await page.locator('.xterm-rows').getByText('hello from the page').waitFor();
+  await page.locator('.xterm-rows').getByText('hello from the page').first().waitFor();
   await audit(page);
   await page.keyboard.press('Control+]');
   assert.equal(await page.evaluate('document.activeElement.textContent'), 'Console');
@@ -170,6 +170,7 @@ step('a VM has charts, migrates and reboots', async () => {
   await audit(page);
   await page.confirms('Migrate');
   await page.sees('running on h3');
+  await untilIdle();
   await cli('vm start web --wait=agent');
   await page.picks('Power', 'Reboot');
   await activity.getByText('Reboot').first().waitFor();
@@ -214,6 +215,7 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.confirms('Delete');
   await page.goto(`${origins[0]}/#/vms/by-file`);
   await page.sees('VM not found');
+  await untilIdle();
   await cli('vm delete by-command --yes');
   await page.reload();
 });
@@ -244,7 +246,8 @@ step('images, networks and pools are added and deleted', async () => {
   await page.presses('Download alpine');
   await page.picks('Actions for alpine', 'Delete…');
   await page.confirms('Delete');
-  await page.getByRole('button', { name: 'Download alpine' }).waitFor();
+  await page.getByRole('button', { name: 'Download alpine', exact: true }).waitFor();
+  assert.doesNotMatch(await cli('image list'), /alpine/);
   await audit(page);
   await page.opensView('Networks');
   await page.begins('New network');
