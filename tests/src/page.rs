@@ -46,8 +46,7 @@ pub fn run(options: &Options) -> Result<Report> {
     for script in &options.scripts {
         let cluster = build_cluster()?;
         let outcome = run_on_cluster(&cluster, script);
-        let written = std::fs::read(cluster.lab().directory().join(REPORT_FILE)).unwrap_or_default();
-        let report: Report = serde_json::from_slice(&written).unwrap_or_default();
+        let report = read_report(&cluster);
         if let Err(error) = outcome
             && report.failed.is_empty()
         {
@@ -61,7 +60,18 @@ pub fn run(options: &Options) -> Result<Report> {
 
 /// Runs a script until it ends. It prints to this program's output.
 pub fn run_browser_script(script: &str) -> Result<()> {
-    run_on_cluster(&build_cluster()?, script)
+    let cluster = build_cluster()?;
+    let outcome = run_on_cluster(&cluster, script);
+    // The first failed task would otherwise be far up in a long output.
+    match read_report(&cluster).failed.first() {
+        Some(failure) => bail!("{failure}"),
+        None => outcome,
+    }
+}
+
+fn read_report(cluster: &NamespaceCluster) -> Report {
+    let written = std::fs::read(cluster.lab().directory().join(REPORT_FILE)).unwrap_or_default();
+    serde_json::from_slice(&written).unwrap_or_default()
 }
 
 fn build_cluster() -> Result<NamespaceCluster> {

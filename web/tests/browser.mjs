@@ -9,6 +9,8 @@ export const origins = lab.servers.map((server) => `https://${server}`);
 export const DESKTOP = { width: 1360, height: 820 };
 export const PHONE = { width: 390, height: 800 };
 
+const MAX_REPORTED_CHARS = 600;
+
 /** Errors of scripts, and whatever the content security policy has refused. */
 const faults = [];
 const pages = [];
@@ -103,7 +105,7 @@ export function step(name, run) {
       assert.deepEqual(faults, []);
       report.passed.push(name);
     } catch (error) {
-      report.failed.push(name);
+      report.failed.push(isFirstFailure ? `${name}: ${error.message.slice(0, MAX_REPORTED_CHARS)}` : name);
       for (const page of pages.filter((it) => isFirstFailure && !it.isClosed()))
         context.diagnostic(await page.innerText('body'));
       throw error;
