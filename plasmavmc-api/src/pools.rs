@@ -128,7 +128,8 @@ impl PoolService for Api {
         });
         let is_about_pool = |why: &&String| hosts.iter().any(|host| why.starts_with(host));
         if let Some(why) = listed.missing.iter().find(is_about_pool).filter(|_| !force) {
-            let message = format!("cannot check that pool {name} is empty ({why}): use --force to remove it anyway");
+            let message =
+                format!("cannot check that pool {name} is empty ({why}): try again later, or force the removal");
             return Err(refusal("POOL_NOT_CHECKED", message));
         }
         backend.change(|view| Ok(Some(pools::delete(view, &name)?))).await?;

@@ -22,7 +22,7 @@ const CACHED_CHUNKS: usize = 128;
 const MAX_PARTITIONS: usize = 128;
 /// Ends a directory whose index has a cycle.
 const MAX_ENTRIES: usize = 1_000_000;
-const REMEDY: &str = "boot the backup with 'plasmavmc backup open' instead";
+const REMEDY: &str = "open the backup in a temporary VM instead";
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 

@@ -75,9 +75,12 @@ impl AuditRecord {
 
     /// A human-readable line.
     pub fn text(&self) -> String {
-        let who = match self.who.as_str() {
-            "" => "unauthenticated client",
-            who => who,
+        // Nobody has a login yet when these calls arrive.
+        let who = match (self.who.as_str(), self.call.as_str()) {
+            ("", "LogIn") => "a browser",
+            ("", "Admit") => "a new host",
+            ("", _) => "unauthenticated client",
+            (who, _) => who,
         };
         let mut text = format!("{who} ({}) called {}", self.from, self.call);
         if !self.target.is_empty() {

@@ -1,15 +1,16 @@
 //! Turns changes in the store into events that people and programs want to see.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     Decision, DeparturePolicy, DesiredPower, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Network,
     ObservedState, Operation, OperationId, OperationState, Placement, ReplicaRecord, ReplicaState, Session, ShortName,
     VmId, VmRecord, VmRef, VmSpec, VmStatus,
 };
+use serde_json::Value;
 
 use crate::audit::{AuditRecord, CallOutcome};
-use crate::replicas::MIN_REPLICAS;
+use crate::replicas::{MIN_REPLICAS, join_with_and};
 use crate::stored::Changed;
 use crate::view::ClusterView;
 use crate::vms::conditions::no_space_reason;
@@ -98,7 +99,11 @@ fn vm_record_event(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>
     let event = match (before, after) {
         (None, Some(record)) => {
             let spec = record.spec();
-            let text = format!("VM {name} was created: {} vCPUs, {} MiB", spec.vcpus, spec.memory_mb);
+            let plural = if spec.vcpus == 1 { "" } else { "s" };
+            let text = format!(
+                "VM {name} was created: {} vCPU{plural}, {} MiB",
+                spec.vcpus, spec.memory_mb
+            );
             Event::new("vm.created", text)
         }
         (_, None) => Event::new("vm.removed", format!("VM {name} was deleted")),
@@ -124,22 +129,58 @@ fn vm_record_event(vm: VmId, before: Option<&VmRecord>, after: Option<&VmRecord>
     Some(event.with_vm(vm))
 }
 
-/// Lists the fields that differ. Only sizes are shown with their values, because other fields can hold secrets.
+/// Lists what differs. Only sizes are shown with their values, because other fields can hold secrets.
 fn describe_changes(before: &VmSpec, after: &VmSpec) -> String {
     let [old, new] = [before, after].map(|spec| serde_json::to_value(spec).unwrap_or_default());
     let fields: BTreeSet<&str> = [&old, &new]
         .into_iter()
-        .filter_map(serde_json::Value::as_object)
+        .filter_map(Value::as_object)
         .flat_map(|object| object.keys().map(String::as_str))
-        .filter(|field| old.get(*field) != new.get(*field))
+        .filter(|field| old[*field] != new[*field])
         .collect();
     let texts = fields.into_iter().map(|field| match field {
         "vcpus" => format!("vCPUs {} to {}", before.vcpus, after.vcpus),
         "memory_mb" => format!("memory {} MiB to {} MiB", before.memory_mb, after.memory_mb),
-        "nics" => "network cards".to_owned(),
-        other => other.to_owned(),
+        "name" => format!("renamed from {}", before.name),
+        "disks" => describe_devices("disk", &old[field], &new[field]),
+        "cdroms" => describe_devices("CD drive", &old[field], &new[field]),
+        "nics" => describe_devices("network card", &old[field], &new[field]),
+        "copies" => format!("replicas {} to {}", before.replicas, after.replicas),
+        "allowed_ports" => "firewall changed".to_owned(),
+        "exposed_ports" => "port forwarding changed".to_owned(),
+        other => format!("{} changed", other.replace('_', " ")),
     });
     texts.collect::<Vec<_>>().join(", ")
+}
+
+/// Compares two lists of devices by their names.
+fn describe_devices(kind: &str, before: &Value, after: &Value) -> String {
+    fn by_name(list: &Value) -> BTreeMap<&str, &Value> {
+        let devices = list.as_array().into_iter().flatten();
+        devices
+            .filter_map(|device| Some((device["name"].as_str()?, device)))
+            .collect()
+    }
+    let (old, new) = (by_name(before), by_name(after));
+    let names: BTreeSet<&str> = old.keys().chain(new.keys()).copied().collect();
+    let changes = names.into_iter().filter_map(|name| {
+        let what = match (old.get(name), new.get(name)) {
+            (None, _) => "added".to_owned(),
+            (_, None) => "removed".to_owned(),
+            (Some(old), Some(new)) if old == new => return None,
+            (Some(old), Some(new)) => match (old["size_mb"].as_u64(), new["size_mb"].as_u64()) {
+                (Some(from), Some(to)) if from != to => format!("resized from {from} MiB to {to} MiB"),
+                _ => "changed".to_owned(),
+            },
+        };
+        Some(format!("{kind} {name} {what}"))
+    });
+    let text = changes.collect::<Vec<_>>().join(", ");
+    if text.is_empty() {
+        format!("{kind}s reordered")
+    } else {
+        text
+    }
 }
 
 fn placement_event(
@@ -225,11 +266,11 @@ fn replica_event(view: &ClusterView, vm: VmId, before: &ReplicaRecord, after: &R
         return None;
     }
     let hosts: Vec<String> = has.iter().map(|host| view.host_name(*host)).collect();
-    let (name, hosts) = (view.vm_name(vm), hosts.join(" and "));
+    let (name, hosts) = (view.vm_name(vm), join_with_and(&hosts));
     let text = if has.len() >= MIN_REPLICAS {
         format!("the replicas of VM {name} are in sync on {hosts}")
     } else {
-        format!("VM {name} is not protected: its only in-sync replica is on {hosts}")
+        format!("VM {name} is not protected: the only up-to-date copy of its disks is on {hosts}")
     };
     Some(Event::new("vm.replicas", text).with_vm(vm))
 }

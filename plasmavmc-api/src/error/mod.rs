@@ -250,7 +250,7 @@ pub enum ClusterError {
     },
     #[error("host {host} is online: stop its server before removing it from the cluster")]
     HostAlive { host: String },
-    #[error("host {host} is unreachable: bring it back online first, or confirm that it is permanently lost (`dead`)")]
+    #[error("host {host} is unreachable: bring it back online first, or confirm that it is permanently lost")]
     HostUnreachable { host: String },
     #[error("host {host} cannot remove itself: send the request to another server of the cluster")]
     CannotRemoveSelf { host: String },
@@ -498,6 +498,7 @@ impl ApiError {
             | ApiError::Cluster(
                 ClusterError::HostIdTaken { host, .. }
                 | ClusterError::HostAddressTaken { host, .. }
+                | ClusterError::HostHasVms { host, .. }
                 | ClusterError::HostUnconfirmed { host }
                 | ClusterError::HostUnreachable { host },
             ) => vec![fact("host", host)],

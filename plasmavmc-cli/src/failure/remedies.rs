@@ -26,6 +26,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
         "URL_NOT_FOUND" => &["from another URL: plasmavmc image pull {image} --url URL"],
         "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
         "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
+        "POOL_NOT_CHECKED" => &["to remove it without this check, add --force"],
         "OPERATION_IN_PROGRESS" | "STILL_IN_PROGRESS" | "IN_PROGRESS" => &[
             "wait for it: plasmavmc op wait {operation}",
             "or cancel it: plasmavmc op cancel {operation}",
@@ -82,6 +83,10 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
         "HOST_ID_TAKEN" | "HOST_ADDRESS_TAKEN" | "HOST_UNCONFIRMED" | "HOST_UNRESPONSIVE" => {
             &["if the host is permanently lost: plasmavmc cluster remove {host} --dead"]
         }
+        "HOST_HAS_VMS" => &[
+            "move its VMs away: plasmavmc host drain {host}",
+            "if the host is permanently lost: plasmavmc cluster remove {host} --dead",
+        ],
         "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
             "remove a permanently lost host: plasmavmc cluster remove {host} --dead",
             "then: plasmavmc cluster rotate-ca",

@@ -23,9 +23,14 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(300);
 pub async fn run(context: &Context, command: GuestCommand) -> Result<(), Failure> {
     match command {
         GuestCommand::Status { vm } => {
-            let (health, screen) = (fetch_health(context, vm).await?, &context.screen);
+            let (health, screen) = (fetch_health(context, vm.clone()).await?, &context.screen);
             screen.print_message(&health, || health_text(&health, screen.colours, screen.now_ms))?;
-            require_healthy(&health)
+            require_healthy(&health).inspect_err(|_| {
+                screen.print_note(&format!("to repair the guest: plasmavmc guest ensure {vm}"));
+                screen.print_note(&format!(
+                    "to log in: plasmavmc vm ssh {vm}, or plasmavmc vm console {vm}"
+                ));
+            })
         }
         GuestCommand::Ensure { vm } => repair_guest(context, vm).await,
         GuestCommand::Info { vm } => {

@@ -15,9 +15,8 @@ use crate::snapshots::{self, VmDisks};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
+pub use crate::vms::lifecycle::RESTORE_TEST_LABEL;
 
-/// The label of a VM that exists only to boot a backup. Its value is the VM's id, which is also that of the job.
-pub const RESTORE_TEST_LABEL: &str = "backup-test";
 /// The same for a VM from which people copy files. It is deleted after a day.
 pub const OPENED_BACKUP_LABEL: &str = "backup-open";
 /// A backup that has failed is tried again after this time, unless the next one is due earlier.
@@ -338,7 +337,7 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
             }
             if let Some(failure) = state.test_failure {
                 let text = format!(
-                    "the backup of VM {name} in {target} failed its restore test: {}",
+                    "the backup of VM {name} in {target} failed its restore test: {}. Run the test again to clear this",
                     failure.text
                 );
                 add(format!("test {vm} {target}"), LONG_DELAY_MS, text);

@@ -26,7 +26,7 @@ fn a_vm_is_created_changed_and_removed() {
     let event = of_record(
         None,
         Some(&record),
-        Some(("vm.created", "VM vm1 was created: 1 vCPUs, 1024 MiB")),
+        Some(("vm.created", "VM vm1 was created: 1 vCPU, 1024 MiB")),
     );
     assert_eq!(event.unwrap().vm, Some(id));
     let off = record.with_desired_power(DesiredPower::Off).unwrap();
@@ -50,6 +50,21 @@ fn a_vm_is_created_changed_and_removed() {
     );
     of_record(Some(&deleted), None, Some(("vm.removed", "VM vm1 was deleted")));
     of_record(Some(&record), Some(&record), None);
+}
+
+#[test]
+fn a_change_of_devices_names_them() {
+    let disk = |name: &str, size_mb: u64| serde_json::json!({"name": name, "size_mb": size_mb});
+    let describe = |before: &[Value], after: &[Value]| describe_devices("disk", &before.into(), &after.into());
+    let (root, data) = (disk("root", 32), disk("data", 8));
+    assert_eq!(
+        describe(&[root.clone(), data.clone()], &[disk("root", 64), disk("logs", 8)]),
+        "disk data removed, disk logs added, disk root resized from 32 MiB to 64 MiB"
+    );
+    assert_eq!(
+        describe(&[root.clone(), data.clone()], &[data, root]),
+        "disks reordered"
+    );
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl LeaseDecision {
 pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters: usize) -> LeaseDecision {
     let spec = record.spec();
     if spec.ha == HaPolicy::Off {
-        return LeaseDecision::Ineligible("HA is disabled (ha = off)".to_owned());
+        return LeaseDecision::Ineligible("HA is turned off for this VM".to_owned());
     }
     if view.vms.get(&record.id()).is_some_and(|vm| vm.is_switching_pools()) {
         return LeaseDecision::Ineligible("its disks are being moved to another pool".to_owned());
@@ -154,7 +154,10 @@ fn check_storage(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>],
     };
     let can = |other: &Heartbeat, opened: &RequiredFile<'_>| opened.can_be_opened_by(other, Some(shared));
     if let Some(blocker) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
-        return Some(format!("no other host can access {blocker}"));
+        return Some(match blocker.is_disk_in_pool() && !spec.is_replicated() {
+            true => format!("it has no replica, and no other host can access {blocker}"),
+            false => format!("no other host can access {blocker}"),
+        });
     }
     let can_all = |other: &Heartbeat| opened.iter().all(|opened| can(other, opened));
     let is_spread = !opened.is_empty() && !others().any(can_all);

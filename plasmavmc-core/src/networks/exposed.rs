@@ -38,8 +38,7 @@ pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpe
     let mut refusals = Vec::new();
     let is_private = requested.nics.iter().any(|nic| nic.address.is_some());
     if !requested.exposed_ports.is_empty() && !is_private {
-        let problem = "requires a network card in a private network, such as `--nic network=private`: other \
-             network cards are reachable without port forwarding";
+        let problem = "requires a network card in a private network: other cards are reachable without port forwarding";
         refusals.push(("exposed_ports".to_owned(), problem.to_owned()));
     }
     let had = before.map_or(&[][..], |before| before.exposed_ports.as_slice());
@@ -162,6 +161,6 @@ mod tests {
         let requested = spec(&view, 1).edit(|fields| fields.nics.clear()).unwrap();
         let found = check_ports(&view, &requested, Some(&spec(&view, 1)));
         assert_eq!(found.len(), 1);
-        assert!(found[0].1.contains("--nic network=private"), "{found:?}");
+        assert!(found[0].1.contains("in a private network"), "{found:?}");
     }
 }

@@ -43,9 +43,7 @@ impl<'a> ControlPlanner<'a> {
                 continue;
             }
             if record.value.spec().ha == HaPolicy::Off {
-                let text = "its host was fenced and HA is disabled (ha = off): waiting for the host to \
-                     return"
-                    .to_owned();
+                let text = "its host was fenced and HA is turned off: waiting for the host to return".to_owned();
                 self.record_waiting(id, vm, text, Vec::new());
                 continue;
             }

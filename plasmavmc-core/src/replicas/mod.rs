@@ -36,7 +36,7 @@ pub mod record;
 pub mod replica;
 mod summary;
 
-pub use summary::describe_replication;
+pub use summary::{describe_replication, join_with_and};
 
 /// The number of replicas needed to survive the loss of a host.
 pub const MIN_REPLICAS: usize = 2;

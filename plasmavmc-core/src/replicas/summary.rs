@@ -4,8 +4,12 @@ use plasmavmc_types::{HostId, Replica, ReplicaState};
 
 use super::{MIN_REPLICAS, ReplicaSet};
 
-fn join_with_and(names: &[String]) -> String {
-    names.join(" and ")
+/// `a, b and c`.
+pub fn join_with_and(names: &[String]) -> String {
+    match names {
+        [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
+        _ => names.concat(),
+    }
 }
 
 /// Whether the disks would survive the loss of a host, and what the VM waits for if it cannot run. `clock` formats the

@@ -582,7 +582,7 @@ fn an_event_says_when_a_single_host_has_all_data() {
         let changed = Changed::Replicas(&vm, Some(before), Some(after));
         events::from_change(&cluster.view, changed).map(|event| event.text)
     };
-    let alone = "VM vm1 is not protected: its only in-sync replica is on h1";
+    let alone = "VM vm1 is not protected: the only up-to-date copy of its disks is on h1";
     assert_eq!(text(&both, &one).as_deref(), Some(alone));
     assert_eq!(
         text(&one, &both).as_deref(),

@@ -90,6 +90,10 @@ pub fn unreplicated_files(spec: &VmSpec, is_replicated: bool) -> impl Iterator<I
 }
 
 impl RequiredFile<'_> {
+    pub fn is_disk_in_pool(&self) -> bool {
+        matches!((self.role, self.location), (FileRole::Disk(_), FileLocation::Pool(_)))
+    }
+
     /// Whether the host of this heartbeat can open the same as the VM's current host. `shared` are the pools that the
     /// current host reports as shared; `None`: that host is permanently gone and cannot be asked.
     pub fn can_be_opened_by(&self, heartbeat: &Heartbeat, shared: Option<&[PoolName]>) -> bool {

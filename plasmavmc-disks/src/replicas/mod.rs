@@ -295,7 +295,7 @@ impl Keepers {
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
         let describe = |(vm, problem)| {
             let name = self.deps.cache.read(|view| view.vm_name(vm));
-            format!("replication of VM {name}: {problem}")
+            format!("VM {name}: {problem}")
         };
         problems.into_iter().map(describe).collect()
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+const REPAIR_HINT: &str = "a repair of the guest fixes this";
+
 /// A component that is needed to control a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GuestComponent {
@@ -117,13 +119,10 @@ pub enum UnresponsiveReason {
     Busy,
 }
 
-pub fn describe_unresponsive(vm: &str, reason: UnresponsiveReason) -> GuestProblem {
-    let log_in = format!("log in with 'plasmavmc vm ssh {vm}' or 'plasmavmc vm console {vm}', and run");
+pub fn describe_unresponsive(reason: UnresponsiveReason) -> GuestProblem {
+    let log_in = "log in to the guest with SSH or on its console, and run";
     match reason {
-        UnresponsiveReason::Paused => GuestProblem::new(
-            "the guest is not running",
-            format!("'plasmavmc vm explain {vm}' shows why"),
-        ),
+        UnresponsiveReason::Paused => GuestProblem::new("the guest is not running", "the state of the VM shows why"),
         UnresponsiveReason::PortClosed => GuestProblem::new(
             "no process in the guest has opened the guest agent port",
             format!(
@@ -133,21 +132,17 @@ pub fn describe_unresponsive(vm: &str, reason: UnresponsiveReason) -> GuestProbl
         ),
         UnresponsiveReason::Hung => GuestProblem::new(
             "the guest agent has opened its port but is not responding",
-            format!(
-                "{log_in} 'systemctl restart qemu-guest-agent'. If the whole guest hangs, 'plasmavmc vm reset {vm}' \
-                 restarts it"
-            ),
+            format!("{log_in} 'systemctl restart qemu-guest-agent'. If the whole guest hangs, reset the VM"),
         ),
-        UnresponsiveReason::Busy => GuestProblem::new(
-            "the guest agent is busy with another command",
-            format!("try again in a moment; 'plasmavmc guest doctor {vm}' shows the command"),
-        ),
+        UnresponsiveReason::Busy => {
+            GuestProblem::new("the guest agent is busy with another command", "try again in a moment")
+        }
     }
 }
 
 /// Only the port can be judged without the agent.
-pub fn unresponsive_report(vm: &str, reason: UnresponsiveReason) -> GuestHealthReport {
-    let problem = describe_unresponsive(vm, reason);
+pub fn unresponsive_report(reason: UnresponsiveReason) -> GuestHealthReport {
+    let problem = describe_unresponsive(reason);
     let unknown = || ComponentHealth::Unknown(GuestProblem::new("cannot be checked without the guest agent", ""));
     let port = match reason {
         UnresponsiveReason::Hung | UnresponsiveReason::Busy => ComponentHealth::Healthy,
@@ -246,15 +241,15 @@ impl GuestScriptOutput {
 }
 
 /// Evaluates the health of a guest whose agent can run programs.
-pub fn evaluate_health(vm: &str, report: &GuestScriptOutput, can_shut_down: bool) -> GuestHealthReport {
+pub fn evaluate_health(report: &GuestScriptOutput, can_shut_down: bool) -> GuestHealthReport {
     let mut repairs = Vec::new();
     let findings = [
         ComponentHealth::Healthy,
         ComponentHealth::Healthy,
         check_agent_package(report),
-        check_agent_service(vm, report, &mut repairs),
-        check_shutdown(vm, report, can_shut_down, &mut repairs),
-        check_systemd(vm, report, &mut repairs),
+        check_agent_service(report, &mut repairs),
+        check_shutdown(report, can_shut_down, &mut repairs),
+        check_systemd(report, &mut repairs),
     ];
     GuestHealthReport::new(report.get("boot_id"), findings, repairs)
 }
@@ -277,10 +272,6 @@ fn health_without_systemd() -> ComponentHealth {
     ComponentHealth::Unknown(GuestProblem::new("this check requires systemd in the guest", ""))
 }
 
-fn repair_hint(vm: &str) -> String {
-    format!("'plasmavmc guest ensure {vm}' repairs it")
-}
-
 fn systemctl_repair(verb: &str, unit: &str, message: String) -> GuestRepair {
     let arguments = [verb, unit].into_iter().filter(|word| !word.is_empty());
     GuestRepair {
@@ -289,7 +280,7 @@ fn systemctl_repair(verb: &str, unit: &str, message: String) -> GuestRepair {
     }
 }
 
-fn check_agent_service(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
+fn check_agent_service(report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
     if report.get("init") != "systemd" {
         return health_without_systemd();
     }
@@ -313,16 +304,11 @@ fn check_agent_service(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<G
     repairs.push(systemctl_repair(verb, service, message));
     ComponentHealth::Broken(GuestProblem::new(
         format!("service {service} is {word}, so the agent will not start at the next boot"),
-        repair_hint(vm),
+        REPAIR_HINT,
     ))
 }
 
-fn check_shutdown(
-    vm: &str,
-    report: &GuestScriptOutput,
-    can_shut_down: bool,
-    repairs: &mut Vec<GuestRepair>,
-) -> ComponentHealth {
+fn check_shutdown(report: &GuestScriptOutput, can_shut_down: bool, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
     if !can_shut_down {
         return ComponentHealth::Broken(shutdown_blocked_problem());
     }
@@ -343,13 +329,13 @@ fn check_shutdown(
         repairs.push(systemctl_repair("unmask", "poweroff.target", message));
         return ComponentHealth::Broken(GuestProblem::new(
             "poweroff.target is masked, so the guest cannot shut down",
-            repair_hint(vm),
+            REPAIR_HINT,
         ));
     }
     ComponentHealth::Healthy
 }
 
-fn check_systemd(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
+fn check_systemd(report: &GuestScriptOutput, repairs: &mut Vec<GuestRepair>) -> ComponentHealth {
     if report.get("init") != "systemd" {
         return health_without_systemd();
     }
@@ -361,11 +347,11 @@ fn check_systemd(vm: &str, report: &GuestScriptOutput, repairs: &mut Vec<GuestRe
     match (report.failed_units.first(), needs_reload) {
         (Some(first), _) => ComponentHealth::Broken(GuestProblem::new(
             format!("failed units: {}", report.failed_units.join(", ")),
-            format!("'plasmavmc guest exec {vm} -- systemctl status {first}' shows why"),
+            format!("run 'systemctl status {first}' in the guest to see why"),
         )),
         (None, true) => ComponentHealth::Broken(GuestProblem::new(
             "unit files have changed since systemd loaded them",
-            repair_hint(vm),
+            REPAIR_HINT,
         )),
         (None, false) => ComponentHealth::Healthy,
     }
@@ -379,7 +365,7 @@ mod tests {
                         service=qemu-guest-agent.service\nenabled=static\npoweroff=disabled\n";
 
     fn judged(output: &str, can_shut_down: bool) -> GuestHealthReport {
-        evaluate_health("web", &GuestScriptOutput::parse(output.as_bytes()), can_shut_down)
+        evaluate_health(&GuestScriptOutput::parse(output.as_bytes()), can_shut_down)
     }
 
     fn broken(health: &GuestHealthReport) -> Vec<GuestComponent> {
@@ -463,31 +449,25 @@ mod tests {
             );
         };
         check(
-            unresponsive_report("web", UnresponsiveReason::PortClosed),
+            unresponsive_report(UnresponsiveReason::PortClosed),
             &[GuestComponent::Port, GuestComponent::Agent],
         );
+        check(unresponsive_report(UnresponsiveReason::Hung), &[GuestComponent::Agent]);
+        check(unresponsive_report(UnresponsiveReason::Busy), &[GuestComponent::Agent]);
         check(
-            unresponsive_report("web", UnresponsiveReason::Hung),
-            &[GuestComponent::Agent],
-        );
-        check(
-            unresponsive_report("web", UnresponsiveReason::Busy),
-            &[GuestComponent::Agent],
-        );
-        check(
-            unresponsive_report("web", UnresponsiveReason::Paused),
+            unresponsive_report(UnresponsiveReason::Paused),
             &[GuestComponent::Agent],
         );
         check(exec_blocked_report(true), &[]);
         check(exec_blocked_report(false), &[GuestComponent::Shutdown]);
-        let hangs = describe_unresponsive("web", UnresponsiveReason::Hung);
-        assert!(hangs.remedy.contains("'plasmavmc vm reset web'"), "{hangs:?}");
+        let hangs = describe_unresponsive(UnresponsiveReason::Hung);
+        assert!(hangs.remedy.contains("reset the VM"), "{hangs:?}");
     }
 
     #[test]
     fn the_name_of_a_unit_cannot_add_a_command_to_the_advice() {
         let report = GuestScriptOutput::parse(b"init=systemd\nfailed=a;reboot $(id).service\n");
-        let found = format!("{:?}", check_systemd("web", &report, &mut Vec::new()));
+        let found = format!("{:?}", check_systemd(&report, &mut Vec::new()));
         assert!(found.contains("systemctl status a_reboot___id_.service"), "{found}");
     }
 }

@@ -29,7 +29,7 @@ const MAX_REPAIR_ROUNDS: usize = 3;
 
 /// Checks a guest now.
 pub async fn check_health(machine: &Machine) -> GuestHealthReport {
-    let (agent, vm) = (machine.agent(), vm_name(machine));
+    let agent = machine.agent();
     let info = match agent.ping(AGENT_TIMEOUT).await {
         Ok(()) => agent.agent_info(AGENT_TIMEOUT).await,
         Err(error) => Err(error),
@@ -37,9 +37,9 @@ pub async fn check_health(machine: &Machine) -> GuestHealthReport {
     let info = match info {
         Ok(info) => info,
         Err(QgaError::Busy { .. }) if !agent.activity().command.is_empty() => {
-            return diagnose::unresponsive_report(&vm, UnresponsiveReason::Busy);
+            return diagnose::unresponsive_report(UnresponsiveReason::Busy);
         }
-        Err(_) => return diagnose::unresponsive_report(&vm, unresponsive_reason(machine)),
+        Err(_) => return diagnose::unresponsive_report(unresponsive_reason(machine)),
     };
     let allows = |name: &str| {
         info.supported_commands
@@ -51,7 +51,7 @@ pub async fn check_health(machine: &Machine) -> GuestHealthReport {
         return diagnose::exec_blocked_report(can_shut_down);
     }
     match run_script(agent, HEALTH_SCRIPT, &[], SCRIPT_TIMEOUT).await {
-        Ok(outcome) => diagnose::evaluate_health(&vm, &GuestScriptOutput::parse(&outcome.stdout.bytes), can_shut_down),
+        Ok(outcome) => diagnose::evaluate_health(&GuestScriptOutput::parse(&outcome.stdout.bytes), can_shut_down),
         Err(error) => diagnose::script_failed_report(&error.to_string(), can_shut_down),
     }
 }
@@ -97,11 +97,7 @@ pub async fn shutdown_blocker(machine: &Machine, known: Option<&GuestHealthRepor
 
 /// Why an agent does not respond, as far as the host can see. Does not contact the agent.
 pub fn diagnose_unresponsive(machine: &Machine) -> GuestProblem {
-    diagnose::describe_unresponsive(&vm_name(machine), unresponsive_reason(machine))
-}
-
-fn vm_name(machine: &Machine) -> String {
-    machine.state().borrow().spec.name.to_string()
+    diagnose::describe_unresponsive(unresponsive_reason(machine))
 }
 
 fn unresponsive_reason(machine: &Machine) -> UnresponsiveReason {

@@ -31,7 +31,7 @@ pub enum MachineError {
     /// The action was not begun.
     #[error(
         "{action} requires the guest agent, which is not responding: check that it is running in the guest. If the \
-         guest hangs, 'plasmavmc vm reset' restarts it. Or use force, or set the VM's agent policy to none"
+         guest hangs, reset the VM. Or use force, or set the VM's agent policy to none"
     )]
     AgentUnresponsive {
         action: MachineAction,

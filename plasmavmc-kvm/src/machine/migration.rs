@@ -66,7 +66,7 @@ impl MachineDescription {
         if self.vendor != other.vendor {
             let (from, to) = (&self.vendor, &other.vendor);
             return Some(format!(
-                "the CPU vendors differ ({from} and {to}), which could crash the guest: migrate it with --cold"
+                "the CPU vendors differ ({from} and {to}), which could crash the guest: use a cold migration, which restarts it"
             ));
         }
         let lacking = self.features.iter().filter_map(|(word, bits)| {

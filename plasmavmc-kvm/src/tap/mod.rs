@@ -52,7 +52,7 @@ pub enum TapError {
         #[source]
         source: std::io::Error,
     },
-    #[error("network {network} not found: create it with 'plasmavmc network create'")]
+    #[error("network {network} not found: create it, or remove the network card")]
     NoSuchNetwork { network: ShortName },
     #[error("bridge {bridge} not found on this host: create it (ip link add {bridge} type bridge)")]
     NoSuchBridge { bridge: BridgeName },

@@ -137,7 +137,7 @@ impl ObservedLinks {
         if let Some(Link { name, .. }) = self.links.iter().find(other) {
             return Err(format!(
                 "VLAN {vlan} on {card} already exists as {name}: create the network with the \
-                 bridge of {name} instead of --vlan"
+                 bridge of {name} instead of a VLAN"
             ));
         }
         let stays = before == Some(card);

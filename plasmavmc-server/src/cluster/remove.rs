@@ -105,7 +105,7 @@ fn check_removable(
             HostState::Alive => "first stop the VMs and drain the host, or delete them",
             _ => {
                 "bring the host back online so that it can report their state; or, if it is permanently powered off, \
-                 confirm this (`dead`): the VMs then start on other hosts that can access their disks"
+                 remove it as dead: the VMs then start on other hosts that can access their disks"
             }
         };
         return Err(ClusterError::HostHasVms { host, vms, remedy }.into());

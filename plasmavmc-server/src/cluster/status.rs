@@ -270,11 +270,11 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
     }
     if voters.len() % 2 == 0 && !voters.is_empty() {
         let remedy = match voters.iter().any(|member| member.is_witness) {
-            true => "add a host, or remove the witness",
-            false => "add a host or a witness, or remove a host",
+            true => "add a host",
+            false => "add a host or a witness",
         };
         warnings.push(format!(
-            "{} voters tolerate no more failures than {}: {remedy}",
+            "{} voting hosts tolerate no more failures than {}: to tolerate another one, {remedy}",
             voters.len(),
             voters.len() - 1
         ));
@@ -362,8 +362,8 @@ mod tests {
         check(
             &[true, true],
             true,
-            &["2 of 2 voters are reachable", "2 voters tolerate"],
+            &["2 of 2 voters are reachable", "2 voting hosts tolerate"],
         );
-        check(&[true; 4], true, &["4 voters tolerate no more failures than 3"]);
+        check(&[true; 4], true, &["4 voting hosts tolerate no more failures than 3"]);
     }
 }

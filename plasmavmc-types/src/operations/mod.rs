@@ -215,7 +215,15 @@ impl Operation {
 
     /// For display: `backup of VM web`.
     pub fn title(&self) -> String {
-        format!("{} of {}", self.task.verb(), self.task.subject())
+        let noun = match self.task.verb() {
+            "backup-test" => "restore test",
+            "create" => "creation",
+            "delete" => "deletion",
+            "disk-move" => "disk move",
+            "migrate" => "migration",
+            same => same,
+        };
+        format!("{noun} of {}", self.task.subject())
     }
 
     pub fn is_finished(&self) -> bool {

@@ -4,7 +4,9 @@
 use super::Violation;
 use super::source::SourceFile;
 
-const CHECKED_CRATES: [&str; 7] = ["types", "core", "store", "api", "disks", "host", "server"];
+const CHECKED_CRATES: [&str; 10] = [
+    "types", "core", "store", "api", "disks", "host", "server", "kvm", "storage", "backup",
+];
 /// What `plasmavmc-server` itself prints on a terminal.
 const TERMINAL_MODULES: [&str; 5] = ["bridge/", "config/", "program.rs", "recover/", "serve/mod.rs"];
 

@@ -59,7 +59,7 @@ fn what_another_host_can_start_is_leased() {
 #[test]
 fn what_nobody_else_can_start_is_not() {
     check(&cluster(|_| ()), 1, 2, "3 voters, but the cluster has 2");
-    check(&cluster(|fields| fields.ha = HaPolicy::Off), 1, 3, "ha = off");
+    check(&cluster(|fields| fields.ha = HaPolicy::Off), 1, 3, "HA is turned off");
     check(&cluster(|fields| on_pool(fields, "local")), 1, 3, "disk data");
     check(&cluster(|fields| on_pool(fields, "shared")), 3, 3, "disk data");
     check(

@@ -57,7 +57,7 @@ fn what_is_meant_to_stay_is_no_news() {
     );
     assert_eq!(unprotected_vms(&cluster.view, 3), []);
     let why = unprotected_reason(&cluster.view, vm_id(1), 3);
-    assert_eq!(why.as_deref(), Some("HA is disabled (ha = off)"));
+    assert_eq!(why.as_deref(), Some("HA is turned off for this VM"));
 }
 
 #[test]

@@ -128,7 +128,7 @@ impl UntrustedFile {
             (Some("vhdx"), SourceFormat::Vhdx) => vhdx::check_header(self),
             (Some("vdi"), SourceFormat::Vdi) => vdi::check_header(self),
             (found, _) => {
-                let found = found.unwrap_or("in another format");
+                let found = found.unwrap_or("in another format, or not an image");
                 Err(refusal_error(format!("was specified as {format}, but is {found}")))
             }
         }
@@ -136,7 +136,10 @@ impl UntrustedFile {
 
     fn check_raw(&self) -> Result<(), ImportError> {
         if !self.bytes.is_multiple_of(SECTOR_BYTES) {
-            let problem = format!("is truncated: {} bytes is not a whole number of sectors", self.bytes);
+            let problem = format!(
+                "is incomplete or not a disk image: {} bytes is not a whole number of sectors",
+                self.bytes
+            );
             return Err(refusal_error(problem));
         }
         check_virtual_size(self.bytes)

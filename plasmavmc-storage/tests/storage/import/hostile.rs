@@ -203,7 +203,7 @@ async fn an_iso_image_has_the_file_system_of_a_disc_and_nothing_else() {
     let files = [
         ("has no CD (ISO 9660)", vec![0; 20 * 2048]),
         ("has no CD (ISO 9660)", disc[..32_772].to_vec()),
-        ("is truncated", disc[..disc.len() - 1].to_vec()),
+        ("is incomplete", disc[..disc.len() - 1].to_vec()),
         ("was specified as iso, but is qcow2", spoilt(&disc, 0, b"QFI\xfb")),
     ];
     check(SourceFormat::Iso, files).await;

@@ -26,7 +26,7 @@ for path in gpt.1/etc/data dos.2/report.DOC ext/link; do plasmavmc backup cp db 
 plasmavmc backup cp db /ext/database .; cmp database root/database
 plasmavmc backup cp db /gpt.2/short root
 refuses 'is a directory' plasmavmc backup cp db /ext/etc root/short; cmp short root/short
-refuses 'backup open' plasmavmc backup files db /gpt.3
+refuses 'open the backup' plasmavmc backup files db /gpt.3
 refuses 'corrupt' plasmavmc backup files db /bad
 "#;
 

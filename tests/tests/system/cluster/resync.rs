@@ -158,7 +158,7 @@ mod slow {
                 request.set_ha(HaPolicy::Auto);
                 request.affinity.get_or_insert_default().hosts = ["h1", "h2", "h3"].map(String::from).into();
                 cluster.client(0)?.create_running(request).await?;
-                let whole = "soon says 'protected: in sync on h. and h. and h.$' plasmavmc vm get db";
+                let whole = "soon says 'protected: in sync on h., h. and h.$' plasmavmc vm get db";
                 script(
                     &cluster,
                     4,
