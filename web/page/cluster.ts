@@ -5,7 +5,7 @@ import { type ReadonlySignal, type Signal, batch, computed, effect, signal } fro
 import { api, needsLogin, noteRefusal, pause } from './api';
 import { isProtected, osOf, time } from './format';
 import type { Period } from './gen/agent_pb';
-import type { ClusterStatus, Overview } from './gen/cluster_pb';
+import { type ClusterStatus, type Overview, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
 import { type Host, Host_State } from './gen/host_pb';
 import { type Operation, Operation_State } from './gen/operation_pb';
 import { type Vm, Vm_State } from './gen/vm_pb';
@@ -58,18 +58,33 @@ export const isVisible = signal(!document.hidden);
 /** When the last message came. Ages that are computed from it stay current. */
 export const now = signal(Date.now());
 
-export const lateHosts = computed(() =>
+const lateHosts = computed(() =>
   hosts.value.flatMap(({ name, state }) => (state === Host_State.SILENT ? [name] : [])).join(),
 );
 
+/** A VM is unreachable as soon as its host is shown as offline. */
+export const asShown = (vm: Vm): Vm =>
+  vm.powerOn && vm.host && lateHosts.value.split(',').includes(vm.host) ? { ...vm, state: Vm_State.UNKNOWN } : vm;
+
 /** The VMs that the first screen counts. Those of restore tests are not the user's. */
-export const countedVms = computed(() => {
-  const late = lateHosts.value.split(',');
-  const own = outlines.value.filter((vm) => !vm.deleting && !vm.spec?.labels['backup-test']);
-  return own.map((vm): Vm =>
-    vm.powerOn && vm.host && late.includes(vm.host) ? { ...vm, state: Vm_State.UNKNOWN } : vm,
-  );
+export const countedVms = computed(() =>
+  outlines.value.filter((vm) => !vm.deleting && !vm.spec?.labels['backup-test']),
+);
+
+/** Whether the cluster would keep its quorum if one more host failed. */
+const canFailOver = computed(() => {
+  const verdict = status.value?.tolerance?.verdict;
+  return !!verdict && verdict !== Tolerance.TOO_FEW_VOTERS && verdict !== Tolerance.VOTERS_OFFLINE;
 });
+/** A text, so that no row is drawn while it stays the same. */
+const strandedNames = computed(() => {
+  const { tolerance, losses = [] } = status.value ?? {};
+  return [...(tolerance?.vms ?? []), ...losses.flatMap(({ unplaceable }) => unplaceable)].join();
+});
+const stranded = computed(() => new Set(strandedNames.value.split(',')));
+
+/** Whether a VM would restart on another host if its host failed now. */
+export const wouldFailOver = (vm: Vm) => canFailOver.value && isProtected(vm) && !stranded.value.has(vm.name);
 
 export const isUnderWay = ({ state }: Operation) => state <= Operation_State.RUNNING;
 
@@ -77,7 +92,7 @@ export const findRow = (idOrName: string) =>
   rows.value.find((row) => row.id === idOrName) ?? rows.value.find((row) => row.vm.peek().name === idOrName);
 
 /** All VMs. Only their names, states, hosts, protection and operating systems are current. */
-export const outlines = computed(() => rows.value.map((row) => (row.outline.value, row.vm.peek())));
+export const outlines = computed(() => rows.value.map((row) => asShown((row.outline.value, row.vm.peek()))));
 
 function newRow(first: Vm): Row {
   const vm = signal(first);

@@ -56,6 +56,13 @@ export const lines = (text: string) =>
     .map((line) => line.trim())
     .filter(Boolean);
 
+/** `a is`, `a and b are`. */
+export const namesAre = (names: string[]) => `${some(names)} ${names.length > 1 ? 'are' : 'is'}`;
+
+export const namesOf = (items: { name: string }[]) => some(items.map(({ name }) => name));
+
+export const isUp = ({ state }: Vm) => state === Vm_State.RUNNING || state === Vm_State.MIGRATING;
+
 export function vmState(vm: Vm): [word: string, tone: Tone] {
   if (vm.deleting) return ['deleting', 'busy'];
   const tones: Partial<Record<Vm_State, Tone>> = {
@@ -67,7 +74,8 @@ export function vmState(vm: Vm): [word: string, tone: Tone] {
     [Vm_State.FAILED]: 'bad',
     [Vm_State.UNKNOWN]: 'bad',
   };
-  return [(Vm_State[vm.state] ?? 'unknown').toLowerCase(), tones[vm.state] ?? 'busy'];
+  const word = vm.state === Vm_State.UNKNOWN ? 'unreachable' : (Vm_State[vm.state] ?? 'unknown').toLowerCase();
+  return [word, tones[vm.state] ?? 'busy'];
 }
 
 export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
@@ -77,13 +85,13 @@ export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
   if (mode === Host_Mode.MAINTENANCE) return ['maintenance', 'off'];
   if (mode === Host_Mode.SHUTTING_DOWN)
     return state === Host_State.ALIVE ? ['shutting down', 'busy'] : ['powered off', 'off'];
-  if (state !== Host_State.ALIVE) return [state === Host_State.FENCED ? 'offline' : 'unreachable', 'bad'];
+  if (state !== Host_State.ALIVE) return ['offline', 'bad'];
   return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['online', 'good'];
 }
 
 /** The state of the file systems in a snapshot or a backup. */
 export function consistency({ consistency }: { consistency: string }): [word: string, tone: Tone] {
-  if (consistency === 'crash') return ['crash-consistent (not flushed by the guest)', 'warn'];
+  if (consistency === 'crash') return ['as after a power cut (crash-consistent)', 'warn'];
   if (consistency === 'frozen') return ['consistent', 'good'];
   return [consistency === 'off' ? 'consistent (VM stopped)' : consistency, 'good'];
 }

@@ -117,7 +117,7 @@ step('the page goes on at another host without a warning', async () => {
   await page.waitForFunction('localStorage.spare');
   await ask('power-cut', 0);
   await page.waitForURL((url) => hosts.slice(1).some(({ name }) => name === url.hostname));
-  await page.sees('Quorum at risk: h1 is unreachable.');
+  await page.sees('Host h1 is offline.');
 });
 
 step('a wildcard is issued by DNS-01, also without the first leader', async () => {

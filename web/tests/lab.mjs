@@ -45,6 +45,11 @@ export const untilProtected = (name) =>
   untilVm(name, 'protected', (it) => it.leased && it.replication.in_sync.length > 1);
 export const untilIdle = () => until('the end of all tasks', async () => !(await json('op list')).length);
 
+/** Stores a word on the disk of a small guest. `sync` would not flush a disk that has no file system. */
+export const write = (name, word) => guest(name, `printf %-8s ${word} | dd of=/dev/vda conv=fsync`);
+export const untilReads = (name, word) =>
+  until(`${word} in ${name}`, async () => (await guest(name, 'head -c 8 /dev/vda').catch(String)) === word);
+
 /** By default, as a user who has clicked the warning about the certificate away. */
 export function launch(args = ['--ignore-certificate-errors']) {
   const executablePath = process.env.PATH.split(':')

@@ -328,7 +328,8 @@ step('snapshots form a tree, and a backup is made', async () => {
 step('a viewer only looks, and a limited user sees only its own VMs', async () => {
   await page.opensView('Users');
   await page.begins('New user');
-  await page.fills({ Name: 'vera', Password: 'correct horse', 'Restrict to VMs with label': 'env=prod' });
+  await page.field('Only their own VMs, with quotas').check();
+  await page.fills({ Name: 'vera', Password: 'correct horse', 'Label of their VMs': 'env=prod' });
   await page.field('Role').selectOption({ label: 'viewer: read-only access' });
   await page.presses('Add');
   await page.sees('plasmavmc login vera.');
@@ -450,7 +451,7 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
   await ask('power-cut', 0);
   await page.sees('h1 is not responding.');
   await page.waitForURL((url) => origins.slice(1).includes(url.origin));
-  await page.sees('All 2 VMs running. Quorum at risk: h1 is unreachable.');
+  await page.sees('Host h1 is offline. All 2 VMs running.');
   await page
     .row('web')
     .getByText(/^h[23]$/)

@@ -6,7 +6,21 @@ import { connect } from 'node:net';
 import { after } from 'node:test';
 import { PHONE, audit, origins, step, visitor } from './browser.mjs';
 import { ISO_GREETING, bootableIso, totpCode } from './fixtures.mjs';
-import { ask, cli, guest, json, lab, launch, until, untilIdle, untilProtected, untilVm, vm } from './lab.mjs';
+import {
+  ask,
+  cli,
+  guest,
+  json,
+  lab,
+  launch,
+  until,
+  untilIdle,
+  untilProtected,
+  untilReads,
+  untilVm,
+  vm,
+  write,
+} from './lab.mjs';
 import { webhook } from './receivers.mjs';
 
 /** For what a Debian guest does without hardware virtualization, and for large files. */
@@ -288,6 +302,9 @@ step('a backup target and plan', async () => {
   await page.fills({ 'Your saved copy of the key': await dialog.locator('pre').innerText() });
   await page.presses('Confirm');
   await page.sees('New backup plan');
+  await page.getByRole('radio', { name: 'Only some VMs' }).check();
+  await page.presses('Save');
+  await page.sees('Select at least one.');
   await page.field('shop').check();
   await page.field('Restore test').selectOption('never');
   await audit(page);
@@ -330,11 +347,7 @@ step('restore a deleted VM', async () => {
   await untilIdle();
 });
 
-// From here on, a guest that boots in seconds. It keeps a word on its disk.
-const write = (name, word) => guest(name, `printf %-8s ${word} >/dev/vda; sync`);
-const untilReads = (name, word) =>
-  until(`${word} in ${name}`, async () => (await guest(name, 'head -c 8 /dev/vda').catch(String)) === word);
-
+// From here on, a guest that boots in seconds.
 step('snapshot, back and forward', async () => {
   await cli('vm create web --vcpus 1 --memory 128M --disk pool=fast,size=16M,format=qcow2 --replicas 2 --wait=agent', {
     more: lab.micro,
@@ -483,7 +496,8 @@ step('a user with TOTP', async () => {
   await tess.row('setup').waitFor();
 
   await page.picks('Actions for tess', 'Role and limits…');
-  await page.fills({ 'Restrict to VMs with label': 'team=blue', 'Maximum VMs': '2' });
+  await page.field('Only their own VMs, with quotas').check();
+  await page.fills({ 'Label of their VMs': 'team=blue', 'Maximum VMs': '2' });
   await audit(page);
   await page.confirms('Save');
   await tess.sees('You have been logged out');
@@ -517,7 +531,10 @@ step('a host dies and returns', async () => {
   await ask('power-cut', number);
   await box.getByRole('link', { name: 'www' }).waitFor({ state: 'detached' });
   await untilReads('www', 'new');
-  await page.getByRole('region', { name: 'Protected' }).getByText('A second host failure would stop them').waitFor();
+  await page
+    .getByRole('region', { name: 'Protected' })
+    .getByText(`No further failover until ${host} is back`)
+    .waitFor();
   await page.row('www').getByText(`failed over from ${host}`).waitFor();
   await audit(page);
   await until('the alert', () => hook.posts.some(({ begun }) => begun.includes(`host ${host} is offline`)));

@@ -15,7 +15,8 @@ export const open = (dialog: ComponentChildren) =>
 export const close = () => open(null);
 export const OpenDialog = () => <>{shown.value}</>;
 
-route.subscribe(close);
+// What must be answered stays, also if the user presses the browser's Back button.
+route.subscribe(() => document.querySelector('dialog[data-forced]') || close());
 
 interface Props {
   title: string;
@@ -37,6 +38,7 @@ export function Dialog({ title, isForced, isWide, children }: Props) {
       ref={element}
       class={isWide ? 'wide' : ''}
       aria-labelledby={id}
+      data-forced={isForced || undefined}
       onClose={() => (isForced ? element.current?.showModal() : close())}
     >
       <h2 id={id}>{title}</h2>

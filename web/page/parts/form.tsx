@@ -238,13 +238,21 @@ export function Check({ label, value, set, problem, hint }: Bound) {
 }
 
 /** A checkbox for each name. Its value is the checked ones, separated by commas. */
-export function Checks({ label, names, value, set, problem, hint }: Bound & { names: string[] }) {
+export function Checks({
+  label,
+  isLabelHidden,
+  names,
+  value,
+  set,
+  problem,
+  hint,
+}: Bound & { names: string[]; isLabelHidden?: boolean }) {
   const checked = value.split(',').filter(Boolean);
   const toggle = (name: string) =>
     set((checked.includes(name) ? checked.filter((it) => it !== name) : [...checked, name]).join());
   return (
     <fieldset class="field">
-      <legend>{label}</legend>
+      <legend hidden={isLabelHidden}>{label}</legend>
       <div class="checks">
         {[...new Set([...names, ...checked])].map((name) => (
           <Check key={name} label={name} value={checked.includes(name) ? 'yes' : ''} set={() => toggle(name)} />
@@ -252,6 +260,35 @@ export function Checks({ label, names, value, set, problem, hint }: Bound & { na
       </div>
       <small class={problem ? 'problem' : ''}>{problem || hint}</small>
     </fieldset>
+  );
+}
+
+/** The value of a `Subset` in which nothing is checked yet. */
+const NONE = ',';
+
+export const wrongSubset = (value: string) => value === NONE && 'Select at least one.';
+
+/** All, or only some names. Its value is that of `Checks`; empty means all. */
+export function Subset({
+  all,
+  only,
+  ...checks
+}: Omit<Bound, 'label'> & { all: string; only: string; names: string[] }) {
+  const [group, { value, set }] = [useId(), checks];
+  const choice = (text: string, checked: boolean, next: string) => (
+    <label>
+      <input type="radio" name={group} checked={checked} onChange={() => set(next)} />
+      {text}
+    </label>
+  );
+  return (
+    <>
+      <div class="check choices">
+        {choice(all, !value, '')}
+        {choice(only, !!value, NONE)}
+      </div>
+      {value && <Checks {...checks} label={only} isLabelHidden set={(next) => set(next || NONE)} />}
+    </>
   );
 }
 

@@ -78,11 +78,6 @@ function toLines(events: Event[]): Line[] {
       .replace(UUID, (id) => names.get(id) ?? findRow(id)?.vm.peek().name ?? id)
       .replace(/was moved from (\S+) to (\S+)$/, (all, from, to) =>
         offline.has(from) ? `failed over to ${to}, because ${from} is offline` : all,
-      )
-      .replace(
-        /^unauthenticated client (\S+) called (LogIn|Admit)\b/i,
-        (_, at, call) =>
-          `a ${call === 'Admit' ? 'new host' : 'browser'} ${at} ${event.kind === 'call.error' || event.kind === 'call.refused' ? 'tried to log in' : 'logged in'}`,
       );
   }
   const [byTask, byVm] = [new Map<string, Line>(), new Map<string, Line>()];

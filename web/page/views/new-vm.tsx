@@ -4,10 +4,11 @@ import { useRef } from 'preact/hooks';
 import { api, pause } from '../api';
 import { hosts, isUnderWay, operations, rows } from '../cluster';
 import { lines, parseSize, typedSize } from '../format';
+import { Host_State } from '../gen/host_pb';
 import { type Operation, Operation_State } from '../gen/operation_pb';
 import { AgentPolicy, Firmware } from '../gen/spec_pb';
 import { open } from '../parts/dialog';
-import { Check, Field, Form, Mistakes, useForm } from '../parts/form';
+import { Check, Field, Form, Mistakes, asOptions, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Copy, Heading } from '../parts/show';
 import { go } from '../route';
@@ -27,6 +28,7 @@ const DEFAULTS = {
   network: '',
   keys: '',
   pool: 'default',
+  host: '',
   replicas: '',
   uefi: '',
   tpm: '',
@@ -43,6 +45,7 @@ const FIELDS: [RegExp, keyof Values][] = [
   [/^nics/, 'network'],
   [/^cloud_init/, 'keys'],
   [/^replicas/, 'replicas'],
+  [/^affinity/, 'host'],
   [/^labels/, 'labels'],
 ];
 const SHOWN_WITHIN_MS = 5000;
@@ -57,7 +60,7 @@ export function createVmFrom(image: string) {
 }
 
 function requestFor(
-  { name, image, vcpus, memory, size, network, keys, pool, replicas, uefi, tpm, labels }: Values,
+  { name, image, vcpus, memory, size, network, keys, pool, host, replicas, uefi, tpm, labels }: Values,
   isIso: boolean,
 ) {
   const location = { location: { case: 'volume', value: { pool, volume: `${name}-root` } } } as const;
@@ -66,6 +69,7 @@ function requestFor(
     vcpus: Number(vcpus),
     memoryMb: parseSize(memory),
     replicas: Number(replicas),
+    affinity: host ? { preferHosts: [host] } : undefined,
     labels: parseLabels(labels),
     firmware: uefi ? Firmware.UEFI : Firmware.BIOS,
     tpm: !!tpm,
@@ -88,6 +92,7 @@ function commandFor(values: Values, defaults: Values, isIso: boolean): string {
     flag('size', values.size),
     ...changed.map((name) => flag(name, values[name])),
     values.network !== defaults.network && flag('nic', `network=${values.network}`),
+    values.host && flag('prefer-host', values.host),
     values.uefi && '--uefi',
     values.tpm && '--tpm',
     isIso && flag('agent', 'optional'),
@@ -107,6 +112,7 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
     isIso && `cdroms:\n      cd0: {iso: ${values.image}}`,
     `nics:\n      net0: {named: ${values.network}}`,
     values.replicas && `replicas: ${values.replicas}`,
+    values.host && `affinity: {prefer_hosts: [${values.host}]}`,
     values.uefi && 'firmware: uefi',
     values.tpm && 'tpm: true',
     isIso && 'agent: optional',
@@ -154,6 +160,7 @@ export function NewVm() {
   const image = images.find(({ name }) => name === form.values.image);
   const isIso = !!image?.iso;
   const pools = new Set(hosts.value.flatMap((host) => host.pools));
+  const hostNames = hosts.value.flatMap(({ name, state }) => (state === Host_State.WITNESS ? [] : [name]));
   const pull = useSignal<Operation>();
   // If the answer is lost, the same request does not make a second VM.
   const sent = useRef({ values: '', requestId: '' });
@@ -252,6 +259,12 @@ export function NewVm() {
                     {...form.field('replicas')}
                   />
                 </div>
+                <Field
+                  label="Preferred host"
+                  options={asOptions(hostNames, 'automatic')}
+                  hint="The VM still fails over to other hosts."
+                  {...form.field('host')}
+                />
                 <Check label="UEFI instead of BIOS" {...form.field('uefi')} />
                 <Check label="TPM 2.0" {...form.field('tpm')} />
                 <Field label="Labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />

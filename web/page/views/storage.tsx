@@ -8,7 +8,7 @@ import { Host_State } from '../gen/host_pb';
 import type { PoolDefinition } from '../gen/pool_pb';
 import type { PoolVolume } from '../gen/volume_pb';
 import { FormDialog, confirm, open } from '../parts/dialog';
-import { Check, Checks, Field, Mistakes, useForm } from '../parts/form';
+import { Check, Field, Mistakes, Subset, useForm, wrongSubset } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Menu } from '../parts/menu';
 import { Button, Filter, Heading, Meter, Section, State, Table, share } from '../parts/show';
@@ -25,7 +25,7 @@ export const volumeName = ({ name }: PoolVolume) => name.split('.')[0] ?? name;
 function NewPool({ done }: { done: () => void }) {
   const form = useForm({ name: '', directory: '', shared: '', hosts: '' });
   async function send({ name, directory, shared, hosts }: typeof form.values) {
-    Mistakes.check({ name: wrongName(name) });
+    Mistakes.check({ name: wrongName(name), hosts: wrongSubset(hosts) });
     await api.pools.createPool({ pool: { name, directory: directory.trim(), shared: !!shared, hosts: words(hosts) } });
     done();
   }
@@ -44,12 +44,7 @@ function NewPool({ done }: { done: () => void }) {
         hint="All hosts mount the same file system there, such as an NFS export."
         {...form.field('shared')}
       />
-      <Checks
-        label={form.values.hosts ? 'Only on these hosts' : 'On all hosts, including new ones'}
-        names={names}
-        hint="Select hosts to add it only there."
-        {...form.field('hosts')}
-      />
+      <Subset all="On all hosts, including new ones" only="Only on some hosts" names={names} {...form.field('hosts')} />
     </FormDialog>
   );
 }
@@ -136,8 +131,8 @@ function Volumes() {
         items={loaded.data?.volumes.filter((it) => [it.name, it.vm, it.pool, it.hosts].join().includes(filter.value))}
         empty="No volumes found. They are created with the disks of VMs."
         columns={{
-          Name: volumeName,
-          'Used by': (volume) => <User volume={volume} />,
+          'VM and disk': (volume) => <User volume={volume} />,
+          Volume: (volume) => <span class="muted">{volumeName(volume)}</span>,
           Pool: ({ pool }) => pool,
           Hosts: ({ hosts }) => hosts.join(', '),
           Size: ({ sizeMb }) => mebibytes(sizeMb),

@@ -6,7 +6,7 @@ import { count, mebibytes, parseSize, time, typedSize, words } from '../format';
 import { type Limits, Role, type User } from '../gen/user_pb';
 import { announce } from '../notices';
 import { FormDialog, Report, confirm, open } from '../parts/dialog';
-import { Checks, Field, type FormState, Mistakes, numbered, useForm, wrongNumber } from '../parts/form';
+import { Check, Checks, Field, type FormState, Mistakes, numbered, useForm, wrongNumber } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Menu } from '../parts/menu';
 import { Button, Copy, Empty, Failure, Heading, State, Table } from '../parts/show';
@@ -35,6 +35,7 @@ export function describeLimits(only?: Limits): string {
 
 const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
   role: `${role}`,
+  isLimited: only ? 'yes' : '',
   only: only ? `${only.key}=${only.value}` : '',
   vms: `${only?.maxVms || ''}`,
   memory: only?.maxMemoryMb ? typedSize(only.maxMemoryMb) : '',
@@ -44,9 +45,11 @@ const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
 
 type Access = ReturnType<typeof accessValues>;
 
-function accessFrom({ role, only, vms, memory, disk, networks }: Access) {
-  if (Number(role) === Role.ADMIN || !only.trim()) return { role: Number(role) };
-  const [, key, value] = only.trim().match(/^([^=]+)=(.+)$/) ?? [];
+const ownLabel = (name: string) => `owner=${name || 'NAME'}`;
+
+function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, networks }: Access) {
+  if (Number(role) === Role.ADMIN || !isLimited) return { role: Number(role) };
+  const [, key, value] = (only.trim() || ownLabel(name)).match(/^([^=]+)=(.+)$/) ?? [];
   Mistakes.check({
     only: !key && 'Enter a label, such as owner=bob.',
     vms: wrongNumber(vms, 100_000),
@@ -57,21 +60,20 @@ function accessFrom({ role, only, vms, memory, disk, networks }: Access) {
   return { role: Number(role), only: { key, value, networks: words(networks), ...quota } };
 }
 
-function AccessFields({ form }: { form: Pick<FormState<Access>, 'field' | 'values'> }) {
+function AccessFields({ name, form }: { name: string; form: Pick<FormState<Access>, 'field' | 'values'> }) {
   const networks = useLoaded(() => api.networks.listNetworks({})).data?.networks.map(({ name }) => name);
   const mayBeLimited = form.values.role !== `${Role.ADMIN}`;
   return (
     <>
       <Field label="Role" options={ROLES} {...form.field('role')} />
-      {mayBeLimited && (
-        <Field
-          label="Restrict to VMs with label"
-          hint="With owner=bob, the user sees only VMs with this label, new VMs of theirs get it, and you can set quotas. Add the label to an existing VM on its Options tab. Leave empty for all VMs."
-          {...form.field('only')}
-        />
-      )}
-      {mayBeLimited && form.values.only && (
+      {mayBeLimited && <Check label="Only their own VMs, with quotas" {...form.field('isLimited')} />}
+      {mayBeLimited && form.values.isLimited && (
         <>
+          <Field
+            label="Label of their VMs"
+            hint={`Leave empty for ${ownLabel(name)}. VMs that they create get this label. To give them an existing VM, add the label on its Options tab.`}
+            {...form.field('only')}
+          />
           <div class="row">
             <Field label="Maximum VMs" hint="Empty: no limit." {...form.field('vms')} />
             <Field label="Total memory" hint="Such as 8G." {...form.field('memory')} />
@@ -93,7 +95,7 @@ function NewUser({ done }: { done: () => void }) {
   const form = useForm({ name: '', password: '', validS: '0', ...accessValues({}) });
   async function send({ name, password, validS, ...access }: typeof form.values) {
     Mistakes.check({ name: !name && 'Enter a name.', password: password && tooShort(password) });
-    const { invitation } = await api.users.createUser({ name, validS: BigInt(validS), ...accessFrom(access) });
+    const { invitation } = await api.users.createUser({ name, validS: BigInt(validS), ...accessFrom(name, access) });
     // The user exists now, and the invitation must be shown whatever happens.
     const failure =
       password &&
@@ -123,7 +125,7 @@ function NewUser({ done }: { done: () => void }) {
         hint="At least 8 characters. Only required to log in to this page."
         {...form.field('password')}
       />
-      <AccessFields form={form} />
+      <AccessFields name={form.values.name} form={form} />
       <Field label="Expires" options={VALIDITIES} {...form.field('validS')} />
     </FormDialog>
   );
@@ -131,11 +133,12 @@ function NewUser({ done }: { done: () => void }) {
 
 function EditUser({ user, done }: { user: User; done: () => void }) {
   const form = useForm(accessValues(user));
-  const send = (access: Access) => api.users.updateUser({ name: user.name, ...accessFrom(access) }).then(done);
+  const send = (access: Access) =>
+    api.users.updateUser({ name: user.name, ...accessFrom(user.name, access) }).then(done);
   return (
     <FormDialog title={`Role and limits of ${user.name}`} form={form} action="Save" send={send}>
       <p>If the role or the label changes, the user has to log in again.</p>
-      <AccessFields form={form} />
+      <AccessFields name={user.name} form={form} />
     </FormDialog>
   );
 }

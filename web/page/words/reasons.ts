@@ -159,7 +159,7 @@ const WORDS: Record<string, string> = {
   VM_MIGRATING: 'The VM is being migrated. Try again when it has arrived.',
   VM_NOT_RUNNING: 'The VM is not running. Start it first.',
   VM_PAUSED: 'The VM is paused. Resume it first.',
-  VM_RESTORING: 'The VM still reads its disks from a backup. Try again when they are copied.',
+  VM_RESTORING: '%',
   VM_RUNNING: 'The VM is running. Shut it down first.',
   VM_STOPPING: 'The VM is shutting down. Try again when it has stopped.',
   VOLUME_NOT_DELETABLE: 'The volume is still in use. %',

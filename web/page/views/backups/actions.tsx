@@ -5,7 +5,17 @@ import { count, lines, words } from '../../format';
 import type { BackupPlan, BackupTarget, RestoreSettingsResponse } from '../../gen/backup_pb';
 import { announce, attempt } from '../../notices';
 import { FormDialog, Report, confirm, open } from '../../parts/dialog';
-import { Check, Checks, Field, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../parts/form';
+import {
+  Check,
+  Field,
+  Mistakes,
+  Subset,
+  asOptions,
+  numbered,
+  useForm,
+  wrongNumber,
+  wrongSubset,
+} from '../../parts/form';
 import { Button, Copy } from '../../parts/show';
 import { go } from '../../route';
 import { saveFile } from '../../transfer';
@@ -214,6 +224,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
     Mistakes.check({
       name: isTaken ? 'A plan with this name already exists.' : wrongName(values.name),
       at_s: !hours && 'Enter a time, such as 02:00.',
+      vms: wrongSubset(values.vms),
       labels: wrongLabels(values.labels),
       ...Object.fromEntries(KEPT.map((name) => [name, wrongNumber(values[name], 10_000)])),
     });
@@ -242,12 +253,10 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
         <Field label="At" {...form.field('at_s')} />
         <Field label="Time zone" {...form.field('time_zone')} />
       </div>
-      <Checks
-        label={
-          form.values.vms || form.values.labels ? 'Backs up only these VMs' : 'Backs up all VMs, including new ones'
-        }
+      <Subset
+        all={form.values.labels ? 'All VMs with the labels below' : 'All VMs, including new ones'}
+        only="Only some VMs"
         names={rows.value.map((row) => row.vm.peek().name)}
-        hint="Select VMs to back up only those."
         {...form.field('vms')}
       />
       <fieldset class="row">

@@ -144,7 +144,8 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
   );
 }
 
-function States({ fallback }: { fallback?: string }) {
+function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPlan[] }) {
+  const isTested = (plan: string) => plans.some(({ name, testEveryS }) => name === plan && testEveryS > 0);
   const loaded = useLoaded(() => api.backups.listBackupStates({}), [operations.value.filter(isUnderWay).length]);
   const backUp = ({ vmId, vmName, target }: BackupState) =>
     attempt(`back up ${vmName}`, () => api.backups.createBackup({ id: vmId, target: target || fallback }));
@@ -162,8 +163,8 @@ function States({ fallback }: { fallback?: string }) {
               <Age atMs={lastAtMs} /> {problem && <div class="problem">{sentence(problem)}</div>}
             </>
           ),
-          'Restore-tested': ({ bootedAtMs }) =>
-            bootedAtMs ? <Age atMs={bootedAtMs} /> : <span class="muted">not yet</span>,
+          'Restore-tested': ({ bootedAtMs, plan }) =>
+            bootedAtMs ? <Age atMs={bootedAtMs} /> : <span class="muted">{isTested(plan) ? 'not yet' : 'never'}</span>,
           Plan: ({ plan }) => plan || <span class="muted">none</span>,
           Target: ({ target }) => target,
           Actions:
@@ -200,7 +201,7 @@ function Configuration() {
         <>
           <Targets targets={targets} />
           <Plans plans={plans} targets={targets} />
-          <States fallback={targets[0]?.name} />
+          <States fallback={targets[0]?.name} plans={plans} />
         </>
       )}
     </>

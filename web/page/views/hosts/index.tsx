@@ -24,6 +24,8 @@ const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
   [LeavingVm_State.STAYS]: 'not migrated',
 };
 
+const VOTES: Record<string, string> = { leader: 'votes, and coordinates', voter: 'votes', learner: 'does not vote' };
+
 const bar = (percent?: number, text = `${percent} %`) =>
   percent !== undefined && (
     <span class="use">
@@ -65,7 +67,7 @@ export function Hosts() {
           'Memory allocated': ({ memoryMb, memoryUsedMb }) =>
             memoryMb > 0 && bar(share(memoryUsedMb, memoryMb), `${mebibytes(memoryUsedMb)} of ${mebibytes(memoryMb)}`),
           Address: ({ addresses }) => addresses[0],
-          Role: (host) => status.value?.members.find(({ name }) => name === host.name)?.role,
+          Quorum: (host) => VOTES[status.value?.members.find(({ name }) => name === host.name)?.role ?? ''],
           Version: ({ version }) => version,
         }}
       />

@@ -3,6 +3,7 @@ import { computed } from '@preact/signals';
 import { Plus, TriangleAlert } from 'lucide';
 import { useEffect } from 'preact/hooks';
 import { countedVms, hosts, status } from '../../cluster';
+import { lines } from '../../format';
 import { Icon } from '../../parts/icons';
 import { isOperator, me } from '../../session';
 import { sentence } from '../../words';
@@ -23,7 +24,9 @@ function Verdict() {
     <section class={`verdict ${tone?.value}`}>
       <div aria-live="polite">
         <h1>{text?.value || 'Loading cluster status…'}</h1>
-        {advice?.value && <p>{advice}</p>}
+        {lines(advice?.value ?? '').map((line) => (
+          <p>{line}</p>
+        ))}
       </div>
       {isOperator.value && (
         <a class="button primary" href="#/new">
@@ -35,7 +38,7 @@ function Verdict() {
 }
 
 /** The first sentence and the map say this already. */
-const IN_VERDICT = /^(no quorum|\d+ of \d+ voters are reachable|host \S+ (offline|unreachable))/i;
+const IN_VERDICT = /^(no quorum|\d+ of \d+ voters are reachable|host \S+ (offline|last seen))/;
 
 function Warnings() {
   // A user who sees only some VMs cannot act on the state of the cluster.

@@ -2,8 +2,8 @@
 import { useComputed } from '@preact/signals';
 import { Archive, type IconNode, Play, ShieldCheck } from 'lucide';
 import { api } from '../../api';
-import { countedVms, hosts, now, status } from '../../cluster';
-import { type Tone, age, count, hostState, isProtected, some, unprotected, vmState } from '../../format';
+import { countedVms, hosts, now, status, wouldFailOver } from '../../cluster';
+import { type Tone, age, count, hostState, isUp, namesOf, some, vmState } from '../../format';
 import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
@@ -25,12 +25,11 @@ interface Summary {
   remedy?: false | [label: string, run: () => unknown];
 }
 
-const names = (vms: Vm[]) => some(vms.map(({ name }) => name));
 const show = (vm: Vm, tab: string): Summary['remedy'] => [`Show ${vm.name}`, () => go(`vms/${vm.id}/${tab}`)];
 
 function running(vms: Vm[]): Summary {
   const wanted = vms.filter((vm) => vm.powerOn);
-  const missing = wanted.filter(({ state }) => state !== Vm_State.RUNNING && state !== Vm_State.MIGRATING);
+  const missing = wanted.filter((vm) => !isUp(vm));
   const failed = missing.filter(({ state }) => state === Vm_State.FAILED);
   const [first] = missing;
   const counts = { good: wanted.length - missing.length, all: wanted.length };
@@ -47,7 +46,9 @@ function running(vms: Vm[]): Summary {
   return {
     ...counts,
     tone: missing.some((vm) => vmState(vm)[1] === 'bad') ? 'bad' : 'warn',
-    text: `Not running: ${names(missing)}`,
+    text: [...Map.groupBy(missing, (vm) => vmState(vm)[0])]
+      .map(([state, vms]) => `${namesOf(vms)}: ${state}`)
+      .join('; '),
     remedy: failed.length && isOperator.value ? ['Start again', start] : show(first, ''),
   };
 }
@@ -56,31 +57,28 @@ function addReplicas(vms: Vm[]) {
   const consequence =
     'Another host gets a copy of the disks, and takes over if the VM’s host fails. The VMs keep running.';
   const update = (id: string) => api.vms.updateVm({ id, spec: { replicas: 2 }, updateMask: { paths: ['replicas'] } });
-  confirm(`Replicate ${names(vms)}?`, consequence, 'Add replicas', () => forEachVm(vms, 'replicate', update), {
+  confirm(`Replicate ${namesOf(vms)}?`, consequence, 'Add replicas', () => forEachVm(vms, 'replicate', update), {
     isDangerous: false,
   });
 }
 
 function protection(vms: Vm[], status: ClusterStatus): Summary {
-  const { tolerance, losses, hasQuorum } = status;
-  const listed = new Set(unprotected(vms, status));
-  const wanted = vms.filter((vm) => listed.has(vm) || (vm.powerOn && vm.spec?.ha !== HaPolicy.OFF));
-  const homeless = new Set(losses.flatMap(({ unplaceable }) => unplaceable));
-  const exposed = wanted.filter((vm) => listed.has(vm) || !isProtected(vm) || homeless.has(vm.name));
-  const none = { good: 0, all: wanted.length };
-  const counts = { ...none, good: wanted.length - exposed.length };
+  const { tolerance, hasQuorum } = status;
+  const wanted = vms.filter((vm) => vm.powerOn && vm.spec?.ha !== HaPolicy.OFF);
+  const exposed = wanted.filter((vm) => !wouldFailOver(vm));
+  const counts = { good: wanted.length - exposed.length, all: wanted.length };
   const addHost: Summary['remedy'] = isAdmin.value && ['Add a host', inviteHost];
   if (!hasQuorum)
-    return { ...none, tone: 'bad', text: 'No failover without a quorum', remedy: ['Show hosts', () => go('hosts')] };
+    return { ...counts, tone: 'bad', text: 'No failover without a quorum', remedy: ['Show hosts', () => go('hosts')] };
   switch (tolerance?.verdict) {
     case Tolerance.TOO_FEW_VOTERS:
-      return { ...none, tone: 'warn', text: 'Failover requires 3 hosts', remedy: addHost };
+      return { ...counts, tone: 'warn', text: 'Failover requires 3 hosts', remedy: addHost };
     case Tolerance.VOTERS_OFFLINE: {
       const [host] = tolerance.hosts;
       return {
-        ...none,
+        ...counts,
         tone: 'warn',
-        text: `A second host failure would stop them`,
+        text: `No further failover until ${some(tolerance.hosts)} is back`,
         remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
       };
     }
@@ -93,7 +91,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
     const text = others
       ? `${count(others, 'other VM')} with failover turned off`
       : wanted.length
-        ? 'They survive a host failure'
+        ? 'Each restarts elsewhere if its host fails'
         : 'No running VM needs failover';
     return { ...counts, tone: wanted.length ? 'good' : 'off', text };
   }
@@ -105,7 +103,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   const single = exposed.filter((vm) => !vm.replication && hasLocalDisk(vm));
   const remedy: Summary['remedy'] =
     single.length && isOperator.value ? ['Add replicas', () => addReplicas(single)] : show(first, '');
-  return { ...counts, tone: 'warn', text: `Not protected: ${names(exposed)}`, remedy };
+  return { ...counts, tone: 'warn', text: `Not protected: ${namesOf(exposed)}`, remedy };
 }
 
 function backups({ backups }: ClusterStatus): Summary {
@@ -117,7 +115,12 @@ function backups({ backups }: ClusterStatus): Summary {
   if (overdue) return { good, all, tone: 'warn', text: `${count(overdue, 'backup')} overdue or failed`, remedy };
   if (good < all) return { good, all, tone: 'warn', text: `${count(all - good, 'VM')} without a backup`, remedy };
   const tested = restoreTested ? `; ${restoreTested} restore-tested` : '';
-  return { good, all, tone: 'good', text: `Oldest: ${age(now.value, oldestAtMs)}${tested}` };
+  return {
+    good,
+    all,
+    tone: 'good',
+    text: `Each VM within the last ${age(now.value, oldestAtMs).replace(/^1 /, '')}${tested}`,
+  };
 }
 
 function Tile({

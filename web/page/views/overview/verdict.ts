@@ -1,15 +1,20 @@
-// The state of the cluster in one sentence, and what to do about it.
-import { type Tone, count, hostState, some, unprotected, vmState } from '../../format';
+// The state of the cluster in a headline, what happens next, and what to do about it.
+import { type Tone, count, hostState, isProtected, isUp, namesAre, some, unprotected, vmState } from '../../format';
 import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
-import type { Host } from '../../gen/host_pb';
+import { type Host, Host_State } from '../../gen/host_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { sentence } from '../../words';
 
+const MAX_EXPLAINED_VMS = 3;
+
 export interface Verdict {
   text: string;
+  /** One line for each thought. */
   advice: string;
   tone: Tone;
 }
+
+const toNames = (items: { name: string }[]) => items.map(({ name }) => name);
 
 export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdict {
   if (!status.hasQuorum) {
@@ -20,62 +25,79 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
     };
   }
   const wanted = vms.filter((vm) => vm.powerOn);
-  const missing = wanted.filter(({ state }) => state !== Vm_State.RUNNING && state !== Vm_State.MIGRATING);
-  const dead = hosts.filter((host) => hostState(host)[1] === 'bad').map(({ name }) => name);
-  const [obstacle, advice] = againstFailover(status, dead, unprotected(wanted, status));
-  const isBad = dead.length > 0 || missing.some((vm) => vmState(vm)[1] === 'bad');
+  const missing = wanted.filter((vm) => !isUp(vm));
+  const offline = hosts.filter((host) => hostState(host)[1] === 'bad');
+  const [obstacle, remedies] = againstFailover(status, unprotected(wanted, status));
+  const outlook = describeMissing(missing, offline);
+  if (offline.length) {
+    const risk = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE || !obstacle ? remedies : [`${obstacle}.`];
+    return {
+      text: `${offline.length > 1 ? 'Hosts' : 'Host'} ${namesAre(toNames(offline))} offline. ${running(vms, wanted, missing)}`,
+      advice: [...outlook, ...risk].join('\n'),
+      tone: 'bad',
+    };
+  }
   return {
     text: `${running(vms, wanted, missing)} ${obstacle || 'The cluster tolerates a host failure'}.`,
-    advice,
-    tone: isBad ? 'bad' : obstacle || missing.length ? 'warn' : 'good',
+    advice: [...outlook, ...remedies].join('\n'),
+    tone: missing.some((vm) => vmState(vm)[1] === 'bad') ? 'bad' : obstacle || missing.length ? 'warn' : 'good',
   };
 }
 
 function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
   const off = all.length > wanted.length ? `, ${all.length - wanted.length} stopped` : '';
-  const [first] = missing;
   if (!all.length) return 'No VMs yet.';
   if (!wanted.length) return 'All VMs are stopped.';
-  if (!first)
-    return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
-  const which =
-    missing.length === 1
-      ? `${first.name} is ${first.state === Vm_State.UNKNOWN ? 'unreachable' : vmState(first)[0]}`
-      : `${some(missing.map(({ name }) => name))} are not`;
-  return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running: ${which}.`;
+  if (missing.length) return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running.`;
+  return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
 }
 
-/** Why the loss of a host would leave VMs off, and the remedy. Empty: it would not. */
-function againstFailover(status: ClusterStatus, dead: string[], exposed: Vm[]): [obstacle: string, advice: string] {
+/** What becomes of the VMs that should run and do not. */
+function describeMissing(missing: Vm[], offline: Host[]): string[] {
+  function outlook(vm: Vm): string {
+    const host = offline.find(({ name }) => name === vm.host);
+    if (!host || vm.state !== Vm_State.UNKNOWN) return vmState(vm)[0];
+    if (!isProtected(vm)) return `not protected, and will stay down until ${host.name} is back`;
+    return host.state === Host_State.FENCED
+      ? 'waiting to restart on another host'
+      : 'about to restart on another host, within seconds';
+  }
+  return [...Map.groupBy(missing, outlook)].map(([text, vms]) => `${namesAre(toNames(vms))} ${text}.`);
+}
+
+/** Why the loss of a host would leave VMs off, and the remedies. Empty: it would not. */
+function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: string, remedies: string[]] {
   const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
-  const silent = (names: string[]) => `${some(names)} ${names.length > 1 ? 'are' : 'is'} unreachable`;
   switch (verdict) {
     case Tolerance.TOLERANT:
     case Tolerance.UNPROTECTED_VMS: {
-      const names = exposed.map(({ name }) => name);
-      if (!names.length) return ['', dead.length ? `However, ${silent(dead)}.` : ''];
-      const known = status.unprotected.find(({ vm }) => vm === names[0]);
+      const names = toNames(exposed);
+      if (!names.length) return ['', []];
+      const known = status.unprotected.filter(({ vm }) => names.includes(vm));
+      const byReason = [...Map.groupBy(known, ({ reason }) => reason)].slice(0, MAX_EXPLAINED_VMS);
       return [
         `${count(names.length, 'VM')} ${names.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(names)}`,
-        known ? `${known.vm}: ${sentence(known.reason)}` : '',
+        byReason.map(([reason, entries]) => `${some(entries.map(({ vm }) => vm))}: ${sentence(reason)}`),
       ];
     }
     case Tolerance.TOO_FEW_VOTERS:
       return [
         'Failover requires 3 hosts',
-        'Add hosts until there are 3. The third can be a witness, which runs no VMs.',
+        ['Add hosts until there are 3. The third can be a witness, which runs no VMs.'],
       ];
     case Tolerance.VOTERS_OFFLINE:
       return [
-        `Quorum at risk: ${silent(hosts)}`,
-        `Bring ${some(hosts)} back online. If another host fails, the cluster loses quorum.`,
+        `No failover while ${namesAre(hosts)} away`,
+        [
+          `Bring ${some(hosts)} back online. Until then no VM is protected: if one more host fails, the cluster loses its majority (quorum).`,
+        ],
       ];
     case Tolerance.NO_CAPACITY:
       return [
         `Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`,
-        'Stop or shrink some VMs, or add a host.',
+        ['Stop or shrink some VMs, or add a host.'],
       ];
     default:
-      return ['Failover status is unknown', 'Reload the page.'];
+      return ['Failover status is unknown', ['Reload the page.']];
   }
 }

@@ -3,8 +3,8 @@
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
 import { Monitor, Plus } from 'lucide';
-import { type Row, lateHosts, rows } from '../../cluster';
-import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
+import { type Row, asShown, rows, wouldFailOver } from '../../cluster';
+import { addresses, count, labelsOf, mebibytes, osOf, vmState } from '../../format';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
@@ -30,12 +30,13 @@ function toggle(id: string) {
 
 export function Protection({ vm }: { vm: Vm }) {
   if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
-  if (!vm.powerOn) return null;
-  if (isProtected(vm)) return <State of={['protected', 'good']} />;
+  if (!vm.powerOn || vm.state === Vm_State.UNKNOWN) return null;
+  if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 
 function problemOf(vm: Vm): string {
+  if (vm.state === Vm_State.UNKNOWN) return `Its host ${vm.host} does not respond.`;
   const isPlain = vm.state === Vm_State.RUNNING || vm.state === Vm_State.STOPPED;
   const text = (isPlain ? '' : vm.reason) || vm.conditions[0]?.text || vm.cloudInit?.errors[0];
   return text ? sentence(text) : '';
@@ -52,8 +53,7 @@ function Use({ percent, of }: { percent: Row['cpu']; of: string }) {
 }
 
 function VmRow({ row }: { row: Row }) {
-  const isLate = lateHosts.value.split(',').includes(row.vm.value.host || '-') && row.vm.value.powerOn;
-  const vm: Vm = isLate ? { ...row.vm.value, state: Vm_State.UNKNOWN } : row.vm.value;
+  const vm = asShown(row.vm.value);
   const isTicked = useComputed(() => ticked.value.has(row.id));
   const note = row.step.value || problemOf(vm) || row.move.value;
   return (
@@ -79,7 +79,7 @@ function VmRow({ row }: { row: Row }) {
         <Protection vm={vm} />
       </td>
       <td role="cell" class="muted" title={note}>
-        {note || <Chips of={labelsOf(vm)} />}
+        {note ? <span class="note">{note}</span> : <Chips of={labelsOf(vm)} />}
       </td>
     </tr>
   );

@@ -1,7 +1,7 @@
 import { Boxes, Download, KeyRound, Scale, ShieldCheck, Timer } from 'lucide';
 import { api } from '../../api';
 import { status } from '../../cluster';
-import { lines, some, time } from '../../format';
+import { lines, namesOf, time } from '../../format';
 import type { Environment } from '../../gen/environment_pb';
 import { announce, attempt } from '../../notices';
 import { confirm } from '../../parts/dialog';
@@ -152,7 +152,7 @@ function Environments() {
         items={data.environments}
         columns={{
           Name: ({ name }) => name,
-          Objects: ({ objects }) => some(objects.map(({ name }) => name)),
+          Objects: ({ objects }) => namesOf(objects),
           Applied: ({ appliedAtMs, appliedBy }) => `${time(appliedAtMs)} by ${appliedBy}`,
           Actions: ({ name }) => (
             <Button label={`Forget ${name}`} onClick={() => forget(name)}>

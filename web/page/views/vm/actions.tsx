@@ -15,7 +15,7 @@ import {
 } from 'lucide';
 import { api } from '../../api';
 import { hosts } from '../../cluster';
-import { hostState, some } from '../../format';
+import { hostState, namesOf } from '../../format';
 import { PatchGuestsRequest_Reboot as Reboot } from '../../gen/guest_pb';
 import { PowerVmsRequest_Action as PowerAction, type Vm, Vm_State } from '../../gen/vm_pb';
 import { attempt } from '../../notices';
@@ -31,8 +31,6 @@ import { openChange } from './change';
 import { wrongName } from './fields';
 
 const { RUNNING, PAUSED, STOPPED, FAILED } = Vm_State;
-
-const namesOf = (vms: Vm[]) => some(vms.map(({ name }) => name));
 
 export function forEachVm(vms: Vm[], verb: string, call: (id: string) => Promise<unknown>) {
   return Promise.all(vms.map(({ id, name }) => attempt(`${verb} ${name}`, () => call(id))));
@@ -173,7 +171,7 @@ function Migrate({ vms }: { vms: Vm[] }) {
         hint={
           against &&
           (/no in-sync replica/.test(against)
-            ? `${form.values.host} has no replica, so the disks are copied first.`
+            ? `${form.values.host} has no replica, so the disks are copied first.${only?.replication ? ' The VM may be unprotected for a moment while its replicas change.' : ''}`
             : sentence(`host ${form.values.host} ${against}`))
         }
         {...form.field('host')}

@@ -40,7 +40,7 @@ function Target({ vm, target, state }: { vm: Vm; target: string; state?: BackupS
   const request = { id: vm.id, target };
   const facts = {
     'Last backup': <Age atMs={state?.lastAtMs} />,
-    'Restore-tested': <Age atMs={state?.bootedAtMs} />,
+    'Restore-tested': state?.bootedAtMs ? <Age atMs={state.bootedAtMs} /> : 'never',
     Plan: <a href="#/backups">{state?.plan || 'none, so it is not backed up automatically'}</a>,
     Problem: state?.problem && <span class="problem">{sentence(state.problem)}</span>,
   };

@@ -2,7 +2,7 @@
 import { Info, PowerOff, SquareTerminal } from 'lucide';
 import { useEffect } from 'preact/hooks';
 import { api } from '../../api';
-import { findRow, status } from '../../cluster';
+import { asShown, findRow, status } from '../../cluster';
 import { addresses, count, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { Charts } from '../../parts/charts';
@@ -33,7 +33,8 @@ const AGENT_STATES: Record<string, string> = {
 
 export function VmView() {
   const [, id = '', asked = ''] = route.value;
-  const vm = findRow(id)?.vm.value;
+  const stored = findRow(id)?.vm.value;
+  const vm = stored && asShown(stored);
   // An address with the name would break when the VM is renamed.
   useEffect(() => void (vm && vm.id !== id && go(`vms/${vm.id}/${asked}`, { replace: true })), [vm?.id]);
   if (!vm) {
@@ -62,8 +63,8 @@ export function VmView() {
   const tab = Object.hasOwn(tabs, asked) ? asked : '';
   const place = vm.host && (
     <>
-      {' '}
-      on <a href={`#/hosts/${vm.host}`}>{vm.host}</a>
+      {vm.state === Vm_State.MIGRATING ? ', now on ' : ' on '}
+      <a href={`#/hosts/${vm.host}`}>{vm.host}</a>
     </>
   );
   return (
@@ -146,14 +147,16 @@ function Summary({ vm }: { vm: Vm }) {
     'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
     Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)} memory`,
     Disks: spec?.disks.map(({ name, sizeMb }) => `${name}: ${mebibytes(sizeMb)}`).join('\n'),
-    Failover: vm.powerOn && (
+    Failover: vm.powerOn && vm.state !== Vm_State.UNKNOWN && (
       <>
         <Protection vm={vm} /> {unprotected && <div class="muted">{sentence(unprotected)}</div>}
       </>
     ),
-    Replica:
-      replication &&
-      (replicas.length && !replication.damaged ? `in sync on ${some(replicas)}` : sentence(replication.summary)),
+    Replica: replication
+      ? replicas.length && !replication.damaged
+        ? `in sync on ${some(replicas)}`
+        : sentence(replication.summary)
+      : !!spec?.disks.length && 'none (add one under Options)',
     'Live restore': vm.liveRestore,
     Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${location.hostname}:${port} → ${guestPort}`).join('\n'),
     'Guest agent': vm.pid > 0 && (AGENT_STATES[vm.agent] ?? vm.agent),

@@ -82,7 +82,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
         <div class="buttons">
           {isOperator.value && vm.replication && (
             <Button icon={SearchCheck} onClick={() => scrub(vm)}>
-              Verify the disks…
+              Check for damage…
             </Button>
           )}
           {take('Take a snapshot…')}
@@ -121,8 +121,9 @@ export function Snapshots({ vm }: { vm: Vm }) {
 }
 
 function scrub({ id, name }: Vm) {
-  const consequence = 'Each host verifies its replica, and repairs damage from the other one. The VM keeps running.';
-  confirm(`Verify the disks of ${name} (scrub)?`, consequence, 'Verify', () => api.snapshots.scrubVm({ id }), {
+  const consequence =
+    'Each host reads its copy of the disks and snapshots, and repairs damage from the other copy. The VM keeps running.';
+  confirm(`Check the disks of ${name} for damage (scrub)?`, consequence, 'Check', () => api.snapshots.scrubVm({ id }), {
     isDangerous: false,
   });
 }

@@ -1,6 +1,11 @@
 // What disks, CD drives and network cards have in common.
+import { type IconNode, Plus, Trash2 } from 'lucide';
+import type { ComponentChildren } from 'preact';
 import type { VmSpec } from '../../../gen/spec_pb';
 import type { Vm } from '../../../gen/vm_pb';
+import { type Action, Menu } from '../../../parts/menu';
+import { Button, Section, Table } from '../../../parts/show';
+import { isOperator } from '../../../session';
 import { fieldName } from '../../../words/fields';
 import { openChange } from '../change';
 
@@ -29,4 +34,55 @@ export function removeDevice(vm: Vm, list: 'disks' | 'cdroms' | 'nics', name: st
     },
     Fields: () => <p>{consequence}</p>,
   });
+}
+
+export const removal = (run: () => unknown): Action => ({ label: 'Remove…', icon: Trash2, run, isDangerous: true });
+
+interface DevicesProps<T> {
+  title: string;
+  icon: IconNode;
+  add: [label: string, run: () => unknown];
+  items: T[] | undefined;
+  columns: Record<string, (item: T) => ComponentChildren>;
+  buttons: (item: T) => ComponentChildren;
+  menu: (item: T) => (Action | false)[];
+}
+
+/** The devices of one kind. Only operators see the buttons. */
+export function Devices<T extends { name: string }>({
+  title,
+  icon,
+  add,
+  items,
+  columns,
+  buttons,
+  menu,
+}: DevicesProps<T>) {
+  const actions = (item: T) => (
+    <>
+      {buttons(item)}
+      <Menu label={`Actions for ${item.name}`} actions={menu(item)} />
+    </>
+  );
+  return (
+    <Section
+      title={title}
+      icon={icon}
+      actions={
+        isOperator.value && (
+          <Button icon={Plus} onClick={add[1]}>
+            {add[0]}
+          </Button>
+        )
+      }
+    >
+      <Table<T>
+        label={title}
+        items={items}
+        keyOf={({ name }) => name}
+        empty="None."
+        columns={{ Name: ({ name }) => name, ...columns, Actions: isOperator.value && actions }}
+      />
+    </Section>
+  );
 }

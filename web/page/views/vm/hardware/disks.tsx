@@ -1,6 +1,6 @@
 // The disks and CD drives of a VM.
 import { create } from '@bufbuild/protobuf';
-import { ArrowRightLeft, Disc3, HardDrive, ImagePlus, Plus, Trash2 } from 'lucide';
+import { ArrowRightLeft, Disc3, HardDrive, ImagePlus } from 'lucide';
 import { api } from '../../../api';
 import { hosts } from '../../../cluster';
 import { mebibytes, parseSize, typedSize } from '../../../format';
@@ -19,13 +19,12 @@ import { attempt } from '../../../notices';
 import { FormDialog, open } from '../../../parts/dialog';
 import { Field, type FormState, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../../parts/form';
 import { useLoaded } from '../../../parts/load';
-import { Menu } from '../../../parts/menu';
-import { Button, Section, Table } from '../../../parts/show';
-import { isOperator, me } from '../../../session';
+import { Button } from '../../../parts/show';
+import { me } from '../../../session';
 import { volumeName } from '../../storage';
 import { openChange } from '../change';
 import { wrongSize } from '../fields';
-import { freeName, named, removeDevice, typedLimit } from './devices';
+import { Devices, freeName, named, removal, removeDevice, typedLimit } from './devices';
 
 const BUSES = { [DiskBus.VIRTIO_BLK]: 'VirtIO', [DiskBus.VIRTIO_SCSI]: 'SCSI', [DiskBus.SATA]: 'SATA' };
 const CACHES = {
@@ -231,44 +230,27 @@ export function Disks({ vm }: { vm: Vm }) {
         run: () => open(<MoveDisk vm={vm} disk={disk} />),
       },
     { label: 'Save as an image…', icon: ImagePlus, run: () => open(<SaveAsImage vm={vm} disk={disk.name} />) },
-    { label: 'Remove…', icon: Trash2, run: () => removeDevice(vm, 'disks', disk.name, kept), isDangerous: true },
+    removal(() => removeDevice(vm, 'disks', disk.name, kept)),
   ];
   return (
-    <Section
+    <Devices<Disk>
       title="Disks"
       icon={HardDrive}
-      actions={
-        isOperator.value && (
-          <Button icon={Plus} onClick={() => addDisk(vm)}>
-            Add a disk
-          </Button>
-        )
-      }
-    >
-      <Table<Disk>
-        label="Disks"
-        items={vm.spec?.disks}
-        keyOf={({ name }) => name}
-        empty="No disks."
-        columns={{
-          Name: ({ name }) => name,
-          Size: ({ sizeMb }) => mebibytes(sizeMb),
-          Pool: (disk) => poolOf(disk) || pathOf(disk.location),
-          Bus: ({ bus }) => BUSES[bus],
-          Image: ({ image }) => image,
-          Actions:
-            isOperator.value &&
-            ((disk) => (
-              <>
-                <Button label={`Resize or edit ${disk.name}`} onClick={() => editDisk(vm, disk.name)}>
-                  Resize or edit…
-                </Button>
-                <Menu label={`Actions for ${disk.name}`} actions={actions(disk)} />
-              </>
-            )),
-        }}
-      />
-    </Section>
+      add={['Add a disk', () => addDisk(vm)]}
+      items={vm.spec?.disks}
+      columns={{
+        Size: ({ sizeMb }) => mebibytes(sizeMb),
+        Pool: (disk) => poolOf(disk) || pathOf(disk.location),
+        Bus: ({ bus }) => BUSES[bus],
+        Image: ({ image }) => image,
+      }}
+      buttons={({ name }) => (
+        <Button label={`Resize or edit ${name}`} onClick={() => editDisk(vm, name)}>
+          Resize or edit…
+        </Button>
+      )}
+      menu={actions}
+    />
   );
 }
 
@@ -306,46 +288,26 @@ export function CdDrives({ vm }: { vm: Vm }) {
     const request = { id: vm.id, spec: { cdroms }, updateMask: { paths: ['cdroms'] }, generation: vm.generation };
     return attempt(`eject the disc in ${name}`, () => api.vms.updateVm(request));
   }
-  const remove = (name: string) => removeDevice(vm, 'cdroms', name, 'The ISO image is kept.');
   return (
-    <Section
+    <Devices<Cdrom>
       title="CD drives"
       icon={Disc3}
-      actions={
-        isOperator.value && (
-          <Button icon={Plus} onClick={() => insertDisc(vm)}>
-            Add a CD drive
+      add={['Add a CD drive', () => insertDisc(vm)]}
+      items={vm.spec?.cdroms}
+      columns={{ Disc: ({ iso, image }) => iso || pathOf(image) || <span class="muted">empty</span> }}
+      buttons={({ name, image }) => (
+        <>
+          {image && (
+            <Button label={`Eject ${name}`} onClick={() => eject(name)}>
+              Eject
+            </Button>
+          )}
+          <Button label={`Insert a disc into ${name}`} onClick={() => insertDisc(vm, name)}>
+            Insert a disc…
           </Button>
-        )
-      }
-    >
-      <Table<Cdrom>
-        label="CD drives"
-        items={vm.spec?.cdroms}
-        keyOf={({ name }) => name}
-        columns={{
-          Name: ({ name }) => name,
-          Disc: ({ iso, image }) => iso || pathOf(image) || <span class="muted">empty</span>,
-          Actions:
-            isOperator.value &&
-            (({ name, image }) => (
-              <>
-                {image && (
-                  <Button label={`Eject ${name}`} onClick={() => eject(name)}>
-                    Eject
-                  </Button>
-                )}
-                <Button label={`Insert a disc into ${name}`} onClick={() => insertDisc(vm, name)}>
-                  Insert a disc…
-                </Button>
-                <Menu
-                  label={`Actions for ${name}`}
-                  actions={[{ label: 'Remove…', icon: Trash2, run: () => remove(name), isDangerous: true }]}
-                />
-              </>
-            )),
-        }}
-      />
-    </Section>
+        </>
+      )}
+      menu={({ name }) => [removal(() => removeDevice(vm, 'cdroms', name, 'The ISO image is kept.'))]}
+    />
   );
 }

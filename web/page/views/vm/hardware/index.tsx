@@ -176,7 +176,7 @@ export function Hardware({ vm }: { vm: Vm }) {
     Firmware: FIRMWARES[spec.firmware],
     TPM: spec.tpm ? '2.0' : 'none',
     'Boot order': spec.directBoot
-      ? 'direct kernel boot'
+      ? 'none: the VM starts from a kernel file on its host'
       : bootOrder(spec)
           .map((name) => deviceText(spec, name))
           .join(', '),

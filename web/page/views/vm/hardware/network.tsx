@@ -1,6 +1,6 @@
 // The network cards of a VM, its forwarded ports, and its firewall.
 import { create } from '@bufbuild/protobuf';
-import { BrickWall, Network, Plus, Trash2 } from 'lucide';
+import { BrickWall, Network, Plus } from 'lucide';
 import { api } from '../../../api';
 import { type ExposedPort, ExposedPortSchema, type Nic, NicModel, NicSchema } from '../../../gen/spec_pb';
 import type { Vm } from '../../../gen/vm_pb';
@@ -11,7 +11,7 @@ import { Button, Section, Table } from '../../../parts/show';
 import { isOperator } from '../../../session';
 import { kindOf } from '../../networks';
 import { openChange } from '../change';
-import { freeName, named, removeDevice, typedLimit } from './devices';
+import { Devices, freeName, named, removal, removeDevice, typedLimit } from './devices';
 
 const MODELS = { [NicModel.VIRTIO]: 'VirtIO', [NicModel.E1000]: 'Intel E1000' };
 
@@ -73,45 +73,26 @@ const editCard = (vm: Vm, name?: string) =>
   });
 
 export function NetworkCards({ vm }: { vm: Vm }) {
-  const remove = (name: string) => removeDevice(vm, 'nics', name, 'The guest loses its connections through this card.');
+  const consequence = 'The guest loses its connections through this card.';
   return (
-    <Section
+    <Devices<Nic>
       title="Network cards"
       icon={Network}
-      actions={
-        isOperator.value && (
-          <Button icon={Plus} onClick={() => editCard(vm)}>
-            Add a network card
-          </Button>
-        )
-      }
-    >
-      <Table<Nic>
-        label="Network cards"
-        items={vm.spec?.nics}
-        keyOf={({ name }) => name}
-        columns={{
-          Name: ({ name }) => name,
-          Network: networkText,
-          'IP address': ({ address }) => address,
-          'MAC address': ({ mac }) => <code>{mac}</code>,
-          Model: ({ model }) => MODELS[model],
-          Actions:
-            isOperator.value &&
-            (({ name }) => (
-              <>
-                <Button label={`Edit ${name}`} onClick={() => editCard(vm, name)}>
-                  Edit…
-                </Button>
-                <Menu
-                  label={`Actions for ${name}`}
-                  actions={[{ label: 'Remove…', icon: Trash2, run: () => remove(name), isDangerous: true }]}
-                />
-              </>
-            )),
-        }}
-      />
-    </Section>
+      add={['Add a network card', () => editCard(vm)]}
+      items={vm.spec?.nics}
+      columns={{
+        Network: networkText,
+        'IP address': ({ address }) => address,
+        'MAC address': ({ mac }) => <code>{mac}</code>,
+        Model: ({ model }) => MODELS[model],
+      }}
+      buttons={({ name }) => (
+        <Button label={`Edit ${name}`} onClick={() => editCard(vm, name)}>
+          Edit…
+        </Button>
+      )}
+      menu={({ name }) => [removal(() => removeDevice(vm, 'nics', name, consequence))]}
+    />
   );
 }
 
@@ -191,8 +172,9 @@ export function Ports({ vm }: { vm: Vm }) {
         items={vm.spec?.exposedPorts}
         keyOf={({ port }) => `${port}`}
         columns={{
-          'Connect to (on any host)': ({ port }) => `${location.hostname}:${port}`,
+          'Port on every host': ({ port }) => port,
           'Port in the VM': ({ guestPort }) => guestPort,
+          'Connect to, for example': ({ port }) => `${location.hostname}:${port}`,
           Actions:
             isOperator.value &&
             ((known) => (
@@ -200,12 +182,7 @@ export function Ports({ vm }: { vm: Vm }) {
                 <Button label={`Edit port ${known.port}`} onClick={() => forwardPort(vm, known)}>
                   Edit…
                 </Button>
-                <Menu
-                  label={`Actions for port ${known.port}`}
-                  actions={[
-                    { label: 'Remove…', icon: Trash2, run: () => closePort(vm, known.port), isDangerous: true },
-                  ]}
-                />
+                <Menu label={`Actions for port ${known.port}`} actions={[removal(() => closePort(vm, known.port))]} />
               </>
             )),
         }}
