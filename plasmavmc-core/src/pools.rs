@@ -65,10 +65,14 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         other.hosts.is_empty() || pool.hosts.is_empty() || other.hosts.iter().any(|host| pool.hosts.contains(host))
     };
     let mut others = view.pools.iter().filter(|(_, other)| shares_a_host(&other.value));
-    if let Some((other, _)) = others.find(|(_, it)| pool.directory.is_some() && it.value.directory == pool.directory) {
+    let overlaps = |other: &PoolRecord| {
+        let both = pool.directory.as_ref().zip(other.directory.as_ref());
+        both.is_some_and(|(own, other)| own.starts_with(other) || other.starts_with(own))
+    };
+    if let Some((other, _)) = others.find(|(_, it)| overlaps(&it.value)) {
         return Err(AdmissionError::field(
             "directory",
-            format!("is already used by pool {other}"),
+            format!("overlaps with that of pool {other}"),
         ));
     }
     for (host, facts) in host_reports(view, pool) {
@@ -209,8 +213,10 @@ mod tests {
         let created = create(&cluster.view, &fast(), &pool).unwrap().unwrap();
         assert!(created.apply_to(&mut cluster.view, 900));
         assert_eq!(create(&cluster.view, &fast(), &pool), Ok(None));
-        let twin = create(&cluster.view, &PoolName::new("twin").unwrap(), &pool).unwrap_err();
-        assert!(twin.to_string().contains("already used by pool fast"), "{twin}");
+        for directory in ["/mnt/ssd", "/mnt/ssd/inner", "/mnt"] {
+            let twin = create(&cluster.view, &PoolName::new("twin").unwrap(), &at(directory)).unwrap_err();
+            assert!(twin.to_string().contains("overlaps with that of pool fast"), "{twin}");
+        }
         let current = desired_on_host(&cluster.view, host_id(1), &BTreeMap::new());
         assert_eq!(current, [(fast(), pool)].into());
 
