@@ -140,7 +140,7 @@ fn adapt_disks(
     }
 }
 
-/// A backup outlives the pool that its VM was in.
+/// A backup outlives the pool that its VM was in, and the only host that had that pool.
 fn replace_removed_pools(
     view: &ClusterView,
     fields: &mut VmSpecFields,
@@ -159,10 +159,23 @@ fn replace_removed_pools(
         images.chain([&mut disk.location])
     });
     let drives = fields.cdroms.iter_mut().filter(|drive| drive.iso.is_some());
+    let online = view
+        .hosts
+        .iter()
+        .filter(|(id, _)| view.open_session_epoch(**id).is_some());
+    let reports: Vec<_> = online
+        .filter_map(|(_, host)| Some(&host.heartbeat.as_ref()?.value.facts))
+        .collect();
+    let is_offered = |pool: &PoolName| {
+        view.pools.contains_key(pool)
+            || reports
+                .iter()
+                .any(|it| it.pools.contains(pool) || it.absent_pools.contains(pool))
+    };
     let mut removed = BTreeSet::new();
     for location in disks.chain(drives.filter_map(|drive| drive.image.as_mut())) {
         if let DiskLocation::Volume { pool, .. } = location
-            && !view.has_pool(pool)
+            && !is_offered(pool)
         {
             removed.insert(std::mem::replace(pool, default.clone()));
         }
@@ -170,7 +183,7 @@ fn replace_removed_pools(
     notes.extend(
         removed
             .iter()
-            .map(|pool| format!("pool {default} is used, because no host has pool {pool}")),
+            .map(|pool| format!("pool {default} is used, because no online host has pool {pool}")),
     );
 }
 

@@ -67,6 +67,9 @@ fn a_disk_from_a_removed_pool_is_restored_into_the_default_pool() {
         let cluster = Cluster::with_hosts(0).with_host(1, |heartbeat| {
             (heartbeat.facts.pools, heartbeat.facts.absent_pools) = (vec![pool("default")], vec![pool(unmounted)]);
         });
+        let mut cluster = cluster.with_host(2, |heartbeat| heartbeat.facts.pools = vec![pool("fast")]);
+        // The last report of an offline host does not count.
+        cluster.view.hosts.get_mut(&host_id(2)).unwrap().session = None;
         let adapted = adapt_spec(&cluster.view, (&old, &saved), (vm_id(9), &old.name), RestoreMode::Copy).unwrap();
         assert_eq!(adapted.spec.disks[0].own_volume().unwrap().pool, pool(expected));
     }
