@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
 use plasmavmc_core::migration::cpu::common_model;
-use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
+use plasmavmc_core::replicas::{ReplicaSet, describe_replication, leader};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
@@ -51,6 +51,13 @@ impl<'a> VmPresenter<'a> {
         Some(self.vm_from_record(&record.value))
     }
 
+    /// Why a VM whose host has lost its data does not start on another one. The host itself reports only "starting".
+    fn failover_obstacle(&self, id: VmId, state: VmState) -> Option<String> {
+        let replicas = ReplicaSet::for_vm(self.view, id).filter(|_| state == VmState::Starting)?;
+        let obstacle = leader::has_lost_primary(&replicas).then(|| visible::recorded_wait(self.view, id))?;
+        obstacle.map(str::to_owned)
+    }
+
     /// The VM with this record, whatever has changed since: callers get back what they wrote.
     pub fn vm_from_record(&self, record: &VmRecord) -> api::Vm {
         let id = record.id();
@@ -62,7 +69,7 @@ impl<'a> VmPresenter<'a> {
         api::Vm {
             state: vm_state(shown.state).into(),
             host: shown.host_name,
-            reason: shown.reason,
+            reason: self.failover_obstacle(id, shown.state).unwrap_or(shown.reason),
             incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
             agent: agent_health_name(shown.agent).to_owned(),
             heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),

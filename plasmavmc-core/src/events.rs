@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     Decision, DeparturePolicy, DesiredPower, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Network,
-    ObservedState, Operation, OperationId, OperationState, Placement, ReplicaRecord, ReplicaState, Session, ShortName,
-    VmId, VmRecord, VmRef, VmSpec, VmStatus,
+    ObservedState, Operation, OperationId, OperationState, Placement, QemuExit, ReplicaRecord, ReplicaState, Session,
+    ShortName, VmId, VmRecord, VmRef, VmSpec, VmStatus,
 };
 use serde_json::Value;
 
@@ -168,6 +168,10 @@ fn describe_devices(kind: &str, before: &Value, after: &Value) -> String {
             (None, _) => "added".to_owned(),
             (_, None) => "removed".to_owned(),
             (Some(old), Some(new)) if old == new => return None,
+            (Some(old), Some(new)) if old["iso"] != new["iso"] => match new["iso"].as_str() {
+                Some(iso) => format!("holds {iso}"),
+                None => "ejected".to_owned(),
+            },
             (Some(old), Some(new)) => match (old["size_mb"].as_u64(), new["size_mb"].as_u64()) {
                 (Some(from), Some(to)) if from != to => format!("resized from {from} MiB to {to} MiB"),
                 _ => "changed".to_owned(),
@@ -209,7 +213,9 @@ fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: 
     let crashes = |status: Option<&VmStatus>| status.and_then(|status| status.crashes_at_ms.last().copied());
     let has_crashed = before.is_some() && crashes(before) < crashes(Some(after));
     let is_same = before.is_some_and(|before| before.state == after.state);
-    let event = if has_crashed {
+    let event = if has_crashed && after.last_exit == Some(QemuExit::Unseen) {
+        Event::new("vm.crashed", format!("VM {name} went down while its host was away"))
+    } else if has_crashed {
         let texts: Vec<&str> = after
             .conditions
             .iter()
@@ -334,7 +340,7 @@ fn image_event(name: &ImageName, before: Option<&Image>, after: Option<&Image>) 
 fn session_event(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
-        format!("host {name} is offline and was fenced")
+        format!("host {name} is offline and was fenced: its protected VMs may now restart elsewhere")
     } else if before.is_some_and(|before| before.epoch == after.epoch && before.is_open()) {
         return None;
     } else {

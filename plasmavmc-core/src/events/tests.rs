@@ -99,6 +99,11 @@ fn a_status_tells_states_crashes_and_the_agent() {
         fields.crashes_at_ms = vec![NOW_MS];
     });
     of_status(Some(&running), &crashed, Some(("vm.crashed", "VM vm1 crashed: ")));
+    let vanished = crashed
+        .edit(|fields| fields.last_exit = Some(QemuExit::Unseen))
+        .unwrap();
+    let text = "VM vm1 went down while its host was away";
+    of_status(Some(&running), &vanished, Some(("vm.crashed", text)));
     let answering = edited(|fields| fields.agent = plasmavmc_types::AgentHealth::Responding);
     of_status(
         Some(&running),
@@ -218,7 +223,8 @@ fn hosts_join_change_and_report_for_duty() {
     check(&view, opened, Some(("host.session", "host h1 is online")));
     let fenced = session.fenced();
     let over = Changed::Session(&id, Some(&session), Some(&fenced));
-    check(&view, over, Some(("host.session", "host h1 is offline and was fenced")));
+    let fenced = "host h1 is offline and was fenced: its protected VMs may now restart elsewhere";
+    check(&view, over, Some(("host.session", fenced)));
     check(&view, Changed::Session(&id, Some(&session), Some(&session)), None);
 }
 

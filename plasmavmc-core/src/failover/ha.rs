@@ -155,7 +155,10 @@ fn check_storage(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>],
     let can = |other: &Heartbeat, opened: &RequiredFile<'_>| opened.can_be_opened_by(other, Some(shared));
     if let Some(blocker) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
         return Some(match blocker.is_disk_in_pool() && !spec.is_replicated() {
-            true => format!("it has no replica, and no other host can access {blocker}"),
+            true => format!(
+                "it has no replica, so only {} has all of its disks",
+                view.host_name(host)
+            ),
             false => format!("no other host can access {blocker}"),
         });
     }

@@ -66,7 +66,9 @@ impl ControlPlanner<'_> {
         let mut verdicts = query.evaluate_hosts();
         let candidate = verdicts.find(|verdict| replicas.is_in_sync(verdict.host) && !verdict.reasons.is_empty())?;
         let (name, reasons) = (candidate.host_name, candidate.reasons.join(", "));
-        Some(format!("the in-sync replica is on {name}: {reasons}"))
+        Some(format!(
+            "the in-sync replica is on {name}: {reasons}. The VM starts there once that is resolved"
+        ))
     }
 
     fn place_replicas(&mut self, replicas: &ReplicaSet<'_>, record: &VmRecord) {

@@ -60,8 +60,18 @@ fn what_another_host_can_start_is_leased() {
 fn what_nobody_else_can_start_is_not() {
     check(&cluster(|_| ()), 1, 2, "3 voters, but the cluster has 2");
     check(&cluster(|fields| fields.ha = HaPolicy::Off), 1, 3, "HA is turned off");
-    check(&cluster(|fields| on_pool(fields, "local")), 1, 3, "disk data");
-    check(&cluster(|fields| on_pool(fields, "shared")), 3, 3, "disk data");
+    check(
+        &cluster(|fields| on_pool(fields, "local")),
+        1,
+        3,
+        "no replica, so only h1",
+    );
+    check(
+        &cluster(|fields| on_pool(fields, "shared")),
+        3,
+        3,
+        "no replica, so only h3",
+    );
     check(
         &cluster(|fields| on_bridge(fields, "br1")),
         1,
