@@ -3,7 +3,7 @@
 // Each VM is a signal of its own, so that a change draws one row again, and not five hundred.
 import { type ReadonlySignal, type Signal, batch, computed, effect, signal } from '@preact/signals';
 import { api, needsLogin, noteRefusal, pause } from './api';
-import { isProtected, osOf, time } from './format';
+import { isProtected, osOf, strandedIn, time } from './format';
 import type { Period } from './gen/agent_pb';
 import { type ClusterStatus, type Overview, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
 import { type Host, Host_State } from './gen/host_pb';
@@ -77,10 +77,7 @@ const canFailOver = computed(() => {
   return !!verdict && verdict !== Tolerance.TOO_FEW_VOTERS && verdict !== Tolerance.VOTERS_OFFLINE;
 });
 /** A text, so that no row is drawn while it stays the same. */
-const strandedNames = computed(() => {
-  const { tolerance, losses = [] } = status.value ?? {};
-  return [...(tolerance?.vms ?? []), ...losses.flatMap(({ unplaceable }) => unplaceable)].join();
-});
+const strandedNames = computed(() => (status.value ? strandedIn(status.value).join() : ''));
 const stranded = computed(() => new Set(strandedNames.value.split(',')));
 
 /** Whether a VM would restart on another host if its host failed now. */

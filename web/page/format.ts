@@ -1,5 +1,5 @@
 // Numbers, times and states, for people.
-import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
+import type { ClusterStatus } from './gen/cluster_pb';
 import { HaPolicy } from './gen/spec_pb';
 import { type Host, Host_Mode, Host_State } from './gen/host_pb';
 import { type Vm, Vm_State } from './gen/vm_pb';
@@ -115,9 +115,15 @@ export const words = (text: string) => text.split(/[\s,]+/).filter(Boolean);
 export const isProtected = ({ leased, replication }: Vm) =>
   leased && (replication?.inSync.length ?? 2) > 1 && !replication?.damaged;
 
+/** The names of the VMs for which the status knows of no other host. */
+export const strandedIn = ({ tolerance, losses }: ClusterStatus) => [
+  ...(tolerance?.vms ?? []),
+  ...losses.flatMap(({ unplaceable }) => unplaceable),
+];
+
 /** The VMs that need failover and would not get it now. The status lags behind the VMs, and knows more reasons. */
-export function unprotected(vms: Vm[], { tolerance }: ClusterStatus): Vm[] {
-  const listed = new Set(tolerance?.verdict === Tolerance.UNPROTECTED_VMS ? tolerance.vms : []);
+export function unprotected(vms: Vm[], status: ClusterStatus): Vm[] {
+  const listed = new Set(strandedIn(status));
   const isExposed = (vm: Vm) => vm.state === Vm_State.RUNNING && vm.spec?.ha !== HaPolicy.OFF && !isProtected(vm);
   return vms.filter((vm) => listed.has(vm.name) || isExposed(vm));
 }

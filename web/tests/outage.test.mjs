@@ -77,6 +77,10 @@ step('a viewer has no buttons, and a limited user gets its label, its network an
   await page.fills({ Name: 'bob', Password: 'correct horse' });
   await page.field('Only their own VMs, with quotas').check();
   await page.field('backend').check();
+  await page.fills({ 'Maximum VMs': '0' });
+  await page.presses('Add');
+  await page.sees('Enter a number from 1');
+  await page.fills({ 'Maximum VMs': '2' });
   await page.presses('Add');
   await page.confirms('Close');
   await other.logsIn(origins[1], 'bob', 'correct horse');
@@ -94,6 +98,35 @@ step('a viewer has no buttons, and a limited user gets its label, its network an
   await cli('vm delete mine --force --yes');
 });
 
+step('a plan does not accept a VM that its labels would leave out', async () => {
+  await page.opensView('Backups');
+  await page.begins('New plan');
+  await page.getByRole('radio', { name: 'Only some VMs' }).check();
+  await page.field('db').check();
+  await page.getByText('Advanced').click();
+  await page.fills({ 'Only VMs with these labels': 'owner=bob' });
+  await page.presses('Save');
+  await page.sees('db would not be backed up');
+  await audit(page);
+  await page.confirms('Cancel');
+});
+
+step('a VM that may not run where its data is says so, and starts when that is allowed', async () => {
+  await cli(`vm create bound ${SMALL} --replicas 2 --host h2 --host h3 --prefer-host h3`, { more: lab.micro });
+  await untilProtected('bound');
+  await cli('vm update bound --host h3');
+  await untilVm('bound', 'without a lease', ({ leased }) => !leased);
+  await page.opens('bound');
+  await ask('power-cut', 2);
+  await page.sees('offline (fenced)');
+  await ask('power-on', 2);
+  await page.sees(/the in-sync replica is on h2: .*The VM starts there once that is resolved/);
+  await cli('vm update bound --host h2 --host h3');
+  await page.sees('running on h2');
+  await cli('vm delete bound --force --yes');
+  await untilIdle();
+});
+
 step('in an outage, the headline says what becomes of each VM, and tiles and rows agree', async () => {
   await cli(`vm create solo ${SMALL} --replicas 1 --prefer-host h2`, { more: lab.micro });
   await write('solo', 'saved');
@@ -104,10 +137,21 @@ step('in an outage, the headline says what becomes of each VM, and tiles and row
   await page.sees('solo: It has no replica');
   await page.row('db').getByText('protected', { exact: true }).waitFor();
   await ask('power-cut', 1);
+  // Each text that the headline has from here on.
+  await page.evaluate(() => {
+    const verdict = document.querySelector('.verdict');
+    window.said = [];
+    new MutationObserver(() => said.push(verdict.textContent)).observe(verdict, {
+      subtree: true,
+      childList: true,
+      characterData: true,
+    });
+  });
   await page.sees('Host h2 is offline. 0 of 2 VMs running.');
   await page.sees(/db is (about|waiting) to restart on another host/);
   await page.sees('solo is not protected, and will stay down until h2 is back.');
   await page.sees('Host h2 is offline. 1 of 2 VMs running.');
+  assert.doesNotMatch((await page.evaluate('said')).join('\n'), /db( and solo)? (is|are) not protected, and/);
   await page.row('db').getByText('unprotected').waitFor();
   await page.row('solo').getByText('unreachable').waitFor();
   await page.getByRole('region', { name: 'Protected' }).getByText('0 of 2').waitFor();

@@ -268,7 +268,7 @@ step('images, networks and pools are added and deleted', async () => {
   await page.fills({ Name: 'fast' });
   await page.confirms('Add');
   await until('the pool', async () => (await json('pool list')).filter(({ name }) => name === 'fast').length === 3);
-  await page.row('db-root').first().waitFor();
+  await page.row('db').getByText('root').first().waitFor();
   await audit(page);
 });
 

@@ -369,6 +369,8 @@ step('snapshot, back and forward', async () => {
     assert.equal((await json('vm snapshot list web')).find(({ is_current }) => is_current).name, name);
   }
   await audit(page);
+  await page.opensTab('Log');
+  await page.sees('The replica of VM web was synced again');
 });
 
 step('add a removed disk again', async () => {

@@ -2,6 +2,7 @@
 import { signal } from '@preact/signals';
 import { type ComponentChildren, Fragment } from 'preact';
 import { useEffect, useId, useRef } from 'preact/hooks';
+import { lines } from '../format';
 import { route } from '../route';
 import { Form, type FormState, useForm } from './form';
 
@@ -104,7 +105,9 @@ export function confirm(
 ) {
   const Question = () => (
     <FormDialog title={title} form={useForm({})} action={action} send={send} isDangerous={isDangerous}>
-      <p>{consequence}</p>
+      {lines(consequence).map((line) => (
+        <p>{line}</p>
+      ))}
     </FormDialog>
   );
   open(<Question />);

@@ -4,7 +4,7 @@ import { useSignal } from '@preact/signals';
 import { useEffect } from 'preact/hooks';
 import { api, noteRefusal, pause } from '../api';
 import { findRow, wantsStreams } from '../cluster';
-import { type Tone, time } from '../format';
+import { type Tone, duration, time } from '../format';
 import type { Event } from '../gen/event_pb';
 import { Waiting } from '../parts/load';
 import { Filter, Heading, State, Switch, Table, Tabs } from '../parts/show';
@@ -19,6 +19,7 @@ const UUID = /[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}/g;
 /** A clone copies its disks through such an image. */
 const TEMPORARY_IMAGE = /^image copy-op-/;
 const DRAW_EVERY_MS = 150;
+const SHORT_RESYNC_MS = 15_000;
 
 interface Query {
   vm?: string;
@@ -98,7 +99,23 @@ function toLines(events: Event[]): Line[] {
     for (const { kind, vmId } of transaction) if (kind === 'operation.ended') byVm.delete(vmId);
   }
   lines.sort((one, other) => Number(one.event.atMs - other.event.atMs));
-  return lines.reverse();
+  return joinShortResyncs(lines).reverse();
+}
+
+/** Changes of disks, reverts and migrations interrupt the protection for a moment. That is one line, and no problem. */
+function joinShortResyncs(lines: Line[]): Line[] {
+  const lost = new Map<string, Line>();
+  return lines.filter((line) => {
+    const { kind, vmId, vmName, atMs } = line.event;
+    if (kind !== 'vm.replicas') return true;
+    const [earlier, isLoss] = [lost.get(vmId), toneOf(line.event) === 'warn'];
+    if (isLoss) lost.set(vmId, earlier ?? line);
+    else lost.delete(vmId);
+    if (isLoss || !earlier || atMs - earlier.event.atMs > SHORT_RESYNC_MS) return true;
+    const text = `the replica of VM ${vmName} was synced again, which took ${duration(atMs - earlier.event.atMs)}`;
+    earlier.event = { ...earlier.event, text };
+    return false;
+  });
 }
 
 function toneOf({ kind, text }: Event): Tone {

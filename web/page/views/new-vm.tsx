@@ -159,7 +159,7 @@ export function NewVm() {
   );
   const image = images.find(({ name }) => name === form.values.image);
   const isIso = !!image?.iso;
-  const pools = new Set(hosts.value.flatMap((host) => host.pools));
+  const pools = new Set(hosts.value.flatMap(({ state, pools }) => (state === Host_State.FENCED ? [] : pools)));
   const hostNames = hosts.value.flatMap(({ name, state }) => (state === Host_State.WITNESS ? [] : [name]));
   const pull = useSignal<Operation>();
   // If the answer is lost, the same request does not make a second VM.

@@ -98,7 +98,8 @@ function PoolCard({ name, definition, done }: { name: string; definition?: PoolD
   );
 }
 
-function User({ volume: { vm, disk, keptAtMs } }: { volume: PoolVolume }) {
+function User({ volume }: { volume: PoolVolume }) {
+  const { vm, disk, keptAtMs } = volume;
   if (disk)
     return (
       <>
@@ -106,7 +107,7 @@ function User({ volume: { vm, disk, keptAtMs } }: { volume: PoolVolume }) {
       </>
     );
   const why = keptAtMs ? `, kept when ${vm} was deleted (${time(keptAtMs)})` : vm && `, removed from ${vm}`;
-  return <State of={[`unused${why}`, 'warn']} />;
+  return <State of={[`unused volume ${volumeName(volume)}${why}`, 'warn']} />;
 }
 
 function Volumes() {
@@ -132,7 +133,6 @@ function Volumes() {
         empty="No volumes found. They are created with the disks of VMs."
         columns={{
           'VM and disk': (volume) => <User volume={volume} />,
-          Volume: (volume) => <span class="muted">{volumeName(volume)}</span>,
           Pool: ({ pool }) => pool,
           Hosts: ({ hosts }) => hosts.join(', '),
           Size: ({ sizeMb }) => mebibytes(sizeMb),
@@ -153,7 +153,10 @@ function Volumes() {
 
 export function Storage() {
   const { data, failure, reload } = useLoaded(() => api.pools.listPools({}));
-  const names = new Set([...hosts.value.flatMap(({ pools }) => pools), ...(data?.pools.map(({ name }) => name) ?? [])]);
+  const names = new Set([
+    ...hosts.value.flatMap(({ state, pools }) => (state === Host_State.FENCED ? [] : pools)),
+    ...(data?.pools.map(({ name }) => name) ?? []),
+  ]);
   return (
     <>
       <Heading title="Storage">

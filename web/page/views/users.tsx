@@ -52,7 +52,7 @@ function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, ne
   const [, key, value] = (only.trim() || ownLabel(name)).match(/^([^=]+)=(.+)$/) ?? [];
   Mistakes.check({
     only: !key && 'Enter a label, such as owner=bob.',
-    vms: wrongNumber(vms, 100_000),
+    vms: vms && wrongNumber(vms, 100_000, 1),
     memory: memory && wrongSize(memory),
     disk: disk && wrongSize(disk),
   });
@@ -82,7 +82,7 @@ function AccessFields({ name, form }: { name: string; form: Pick<FormState<Acces
           <Checks
             label="Allowed networks"
             names={networks ?? []}
-            hint="Select none for the network “private”."
+            hint="If none is selected, only “private” is allowed."
             {...form.field('networks')}
           />
         </>

@@ -1,7 +1,7 @@
 // Dialogs for backup targets and plans.
 import { api } from '../../api';
-import { rows } from '../../cluster';
-import { count, lines, words } from '../../format';
+import { findRow, rows } from '../../cluster';
+import { count, some, words } from '../../format';
 import type { BackupPlan, BackupTarget, RestoreSettingsResponse } from '../../gen/backup_pb';
 import { announce, attempt } from '../../notices';
 import { FormDialog, Report, confirm, open } from '../../parts/dialog';
@@ -190,6 +190,14 @@ const RETENTION = {
 };
 const KEPT = Object.keys(RETENTION) as (keyof typeof RETENTION)[];
 
+/** A plan with names and labels covers only the VMs that match both. */
+function lackLabels(names: string, labels: string) {
+  const wanted = Object.entries(parseLabels(labels));
+  const lacks = (name: string) => wanted.some(([key, value]) => findRow(name)?.vm.peek().spec?.labels[key] !== value);
+  const left = words(names).filter(lacks);
+  return left.length > 0 && `${some(left)} would not be backed up: this plan also requires the labels under Advanced.`;
+}
+
 export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: BackupPlan }) {
   const {
     everyS = BigInt(DAY_S),
@@ -224,7 +232,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
     Mistakes.check({
       name: isTaken ? 'A plan with this name already exists.' : wrongName(values.name),
       at_s: !hours && 'Enter a time, such as 02:00.',
-      vms: wrongSubset(values.vms),
+      vms: wrongSubset(values.vms) || lackLabels(values.vms, values.labels),
       labels: wrongLabels(values.labels),
       ...Object.fromEntries(KEPT.map((name) => [name, wrongNumber(values[name], 10_000)])),
     });
@@ -265,7 +273,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
           <Field key={name} label={RETENTION[name]} {...form.field(name)} />
         ))}
       </fieldset>
-      <details open={lines(form.values.labels).length > 0 || undefined}>
+      <details open={Object.keys(plan?.labels ?? {}).length > 0 || undefined}>
         <summary>Advanced</summary>
         <Field label="Only VMs with these labels" rows={2} hint={LABELS_HINT} {...form.field('labels')} />
       </details>

@@ -118,7 +118,10 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
         empty="No plan yet, so nothing is backed up automatically."
         columns={{
           Name: ({ name }) => name,
-          VMs: ({ vms, labels }) => some([...vms, ...Object.entries(labels).map((label) => label.join('='))]) || 'all',
+          VMs: ({ vms, labels }) =>
+            [some(vms) || 'all', some(Object.entries(labels).map((label) => label.join('=')))]
+              .filter(Boolean)
+              .join(' with '),
           Schedule: ({ everyS, atS, timeZone }) => `${intervalText(everyS)}, at ${clockText(atS)} ${timeZone || 'UTC'}`,
           Target: ({ target }) => target,
           Keeps: kept,
@@ -146,7 +149,13 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
 
 function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPlan[] }) {
   const isTested = (plan: string) => plans.some(({ name, testEveryS }) => name === plan && testEveryS > 0);
-  const loaded = useLoaded(() => api.backups.listBackupStates({}), [operations.value.filter(isUnderWay).length]);
+  const loaded = useLoaded(
+    () => api.backups.listBackupStates({}),
+    [
+      operations.value.filter(isUnderWay).length,
+      plans.map(({ name, vms, labels }) => JSON.stringify([name, vms, labels])).join(),
+    ],
+  );
   const backUp = ({ vmId, vmName, target }: BackupState) =>
     attempt(`back up ${vmName}`, () => api.backups.createBackup({ id: vmId, target: target || fallback }));
   return (

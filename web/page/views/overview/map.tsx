@@ -44,15 +44,18 @@ function VmChip({ vm, fate, isDense }: { vm: Vm; fate?: string; isDense: boolean
 
 function ReplicaChip({ vm, host, fate }: { vm: Vm; host: string; fate?: string }) {
   const isInSync = vm.replication?.inSync.includes(host);
+  // After a migration, or while a replica moves.
+  const isExtra = (vm.replication?.inSync.length ?? 0) >= Math.max(2, vm.spec?.replicas ?? 0);
+  const state = isInSync ? 'in sync' : isExtra ? 'extra copy' : 'out of sync';
   const takesOver = fate === host && vm.powerOn;
   return (
     <span
-      class={`vm replica ${takesOver ? 'takes-over' : isInSync ? '' : 'warn'}`}
-      title={`Replica of ${vm.name}: ${isInSync ? 'in sync' : 'out of sync'}`}
+      class={`vm replica ${takesOver ? 'takes-over' : isInSync || isExtra ? '' : 'warn'}`}
+      title={`Replica of ${vm.name}: ${state}`}
     >
       {takesOver ? <OsLogo os={osOf(vm)} /> : <Icon of={Copy} />}
       <span>{vm.name}</span>
-      {!isInSync && <small>out of sync</small>}
+      {!isInSync && <small>{state}</small>}
     </span>
   );
 }

@@ -35,11 +35,7 @@ function running(vms: Vm[]): Summary {
   const counts = { good: wanted.length - missing.length, all: wanted.length };
   if (!first) {
     const stopped = vms.length - wanted.length;
-    const text = stopped
-      ? `${count(stopped, wanted.length ? 'other VM' : 'VM')} turned off`
-      : vms.length
-        ? 'Every VM is up'
-        : 'No VMs yet';
+    const text = stopped ? `${count(stopped, 'stopped VM')} not counted` : vms.length ? 'Every VM is up' : 'No VMs yet';
     return { ...counts, tone: wanted.length ? 'good' : 'off', text };
   }
   const start = () => forEachVm(failed, 'start', (id) => api.vms.startVm({ id }));

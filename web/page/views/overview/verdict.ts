@@ -1,5 +1,16 @@
 // The state of the cluster in a headline, what happens next, and what to do about it.
-import { type Tone, count, hostState, isProtected, isUp, namesAre, some, unprotected, vmState } from '../../format';
+import {
+  type Tone,
+  count,
+  hostState,
+  isProtected,
+  isUp,
+  namesAre,
+  some,
+  strandedIn,
+  unprotected,
+  vmState,
+} from '../../format';
 import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
 import { type Host, Host_State } from '../../gen/host_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
@@ -28,7 +39,7 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
   const missing = wanted.filter((vm) => !isUp(vm));
   const offline = hosts.filter((host) => hostState(host)[1] === 'bad');
   const [obstacle, remedies] = againstFailover(status, unprotected(wanted, status));
-  const outlook = describeMissing(missing, offline);
+  const outlook = describeMissing(missing, offline, strandedIn(status));
   if (offline.length) {
     const risk = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE || !obstacle ? remedies : [`${obstacle}.`];
     return {
@@ -53,14 +64,14 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
 }
 
 /** What becomes of the VMs that should run and do not. */
-function describeMissing(missing: Vm[], offline: Host[]): string[] {
+function describeMissing(missing: Vm[], offline: Host[], stranded: string[]): string[] {
   function outlook(vm: Vm): string {
     const host = offline.find(({ name }) => name === vm.host);
     if (!host || vm.state !== Vm_State.UNKNOWN) return vmState(vm)[0];
-    if (!isProtected(vm)) return `not protected, and will stay down until ${host.name} is back`;
-    return host.state === Host_State.FENCED
-      ? 'waiting to restart on another host'
-      : 'about to restart on another host, within seconds';
+    if (!vm.leased) return `not protected, and will stay down until ${host.name} is back`;
+    return host.state !== Host_State.FENCED && isProtected(vm) && !stranded.includes(vm.name)
+      ? 'about to restart on another host, within seconds'
+      : 'waiting to restart on another host. If this lasts, the Placement tab of the VM says why';
   }
   return [...Map.groupBy(missing, outlook)].map(([text, vms]) => `${namesAre(toNames(vms))} ${text}.`);
 }
@@ -73,7 +84,10 @@ function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: strin
     case Tolerance.UNPROTECTED_VMS: {
       const names = toNames(exposed);
       if (!names.length) return ['', []];
-      const known = status.unprotected.filter(({ vm }) => names.includes(vm));
+      const noRoom = status.losses.flatMap(({ host, unplaceable }) =>
+        unplaceable.map((vm) => ({ vm, reason: `no other host could run it if ${host} failed` })),
+      );
+      const known = [...status.unprotected, ...noRoom].filter(({ vm }) => names.includes(vm));
       const byReason = [...Map.groupBy(known, ({ reason }) => reason)].slice(0, MAX_EXPLAINED_VMS);
       return [
         `${count(names.length, 'VM')} ${names.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(names)}`,

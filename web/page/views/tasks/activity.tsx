@@ -11,6 +11,8 @@ import { CancelTask, Progress, showTask } from './details';
 
 const FAILURES_SHOWN_MS = 3600_000;
 const MAX_LINES = 5;
+/** A task fails when its VM is deleted, which needs no attention. */
+const WAS_DELETED = ['VM_DELETED', 'VM_NOT_FOUND'];
 
 const dismissed = signal<string[]>([]);
 
@@ -57,7 +59,10 @@ export function Activity({ isMeant = () => true }: { isMeant?: (operation: Opera
     one === all.find((other) => other.kind === one.kind && taskSubject(other) === taskSubject(one));
   const isRecent = ({ id, updatedAtMs }: Operation) =>
     Date.now() - Number(updatedAtMs) < FAILURES_SHOWN_MS && !dismissed.value.includes(id);
-  const shown = [...all.filter(isUnderWay), ...all.filter((it) => it.error && isRecent(it) && isLatest(it))];
+  const shown = [
+    ...all.filter(isUnderWay),
+    ...all.filter((it) => it.error && !WAS_DELETED.includes(it.error.reason) && isRecent(it) && isLatest(it)),
+  ];
   if (!shown.length) return null;
   return (
     <ul class="activity card" aria-label="Active and failed tasks">

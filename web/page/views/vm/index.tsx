@@ -119,10 +119,15 @@ function Problems({ vm }: { vm: Vm }) {
   const isStuck =
     [Vm_State.PENDING, Vm_State.UNKNOWN, Vm_State.FAILED].includes(vm.state) && !inSync.length && hosts.length > 1;
   const warnings = [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])];
+  const isBlocked =
+    vm.state === Vm_State.STARTING &&
+    inSync.length > 0 &&
+    !inSync.includes(vm.host) &&
+    vm.reason !== warnings.join('; ');
   return (
     <>
-      {vm.reason && (tone === 'bad' || tone === 'warn') && (
-        <p class={`banner ${tone}`}>
+      {vm.reason && (tone === 'bad' || tone === 'warn' || isBlocked) && (
+        <p class={`banner ${isBlocked ? 'warn' : tone}`}>
           <span>{sentence(vm.reason)}</span>
           {isStuck && isAdmin.value && (
             <Button onClick={() => open(<Recover vm={vm} />)}>Recover from an older replica…</Button>
@@ -188,7 +193,7 @@ function Placement({ vm }: { vm: Vm }) {
         items={hosts}
         columns={{
           Host: ({ host }) => host,
-          Eligible: ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
+          'Can take over now': ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
           Reason: ({ reasons }) => reasons.length > 0 && sentence(reasons.join('; ')),
         }}
       />

@@ -131,8 +131,8 @@ function scrub({ id, name }: Vm) {
 async function revert(vm: Vm, snapshot: Snapshot) {
   const hasUndo = (await api.snapshots.listSnapshots({ id: vm.id })).snapshots.some(({ name }) => name === 'undo');
   const consequence =
-    `The disks return to snapshot ${snapshot.name} of ${time(snapshot.createdAtMs)}. Later snapshots are kept. A running VM is powered off and restarted. ` +
-    'The current disks are saved as a snapshot named “undo” for 24 hours, or until the next revert. To keep them longer, take a snapshot first.' +
+    `The disks return to snapshot ${snapshot.name} of ${time(snapshot.createdAtMs)}. Later snapshots are kept. A running VM is powered off and restarted.\n` +
+    'You can undo this for 24 hours, or until the next revert: revert to the snapshot “undo”.' +
     (hasUndo && snapshot.name !== 'undo' ? ' The “undo” of the previous revert is deleted now.' : '');
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
     api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),
