@@ -54,8 +54,13 @@ impl<'a> VmPresenter<'a> {
     /// Why a VM whose host has lost its data does not start on another one. The host itself reports only "starting".
     fn failover_obstacle(&self, id: VmId, state: VmState) -> Option<String> {
         let replicas = ReplicaSet::for_vm(self.view, id).filter(|_| state == VmState::Starting)?;
-        let obstacle = leader::has_lost_primary(&replicas).then(|| visible::recorded_wait(self.view, id))?;
-        obstacle.map(str::to_owned)
+        let hosts = replicas.replicas.value.replicas.keys().copied();
+        let mut complete = hosts.filter(|host| leader::has_lost_primary(&replicas) && replicas.is_in_sync(*host));
+        let other = self.view.host_name(complete.next()?);
+        Some(format!(
+            "its host might have lost disk writes, so it has to start on {other}, which has the in-sync replica. If it \
+             does not, make sure that {other} is active, has room, and is allowed for this VM"
+        ))
     }
 
     /// The VM with this record, whatever has changed since: callers get back what they wrote.

@@ -274,7 +274,7 @@ fn replica_event(view: &ClusterView, vm: VmId, before: &ReplicaRecord, after: &R
     let hosts: Vec<String> = has.iter().map(|host| view.host_name(*host)).collect();
     let (name, hosts) = (view.vm_name(vm), join_with_and(&hosts));
     let text = if has.len() >= MIN_REPLICAS {
-        format!("the replicas of VM {name} are in sync on {hosts}")
+        format!("the disks of VM {name} are in sync on {hosts}")
     } else {
         format!("VM {name} is not protected: the only up-to-date copy of its disks is on {hosts}")
     };

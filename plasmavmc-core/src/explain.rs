@@ -23,11 +23,11 @@ pub fn vm_state_summary(
         (false, DesiredPower::On) => "running",
         (false, DesiredPower::Off) => "stopped",
     };
-    let mut text = format!(
-        "VM {} (desired state: {desired}) is {}",
-        record.spec().name,
-        status.state
-    );
+    let (name, state) = (&record.spec().name, status.state.to_string());
+    let mut text = match state == desired {
+        true => format!("VM {name} is {state}"),
+        false => format!("VM {name} (desired state: {desired}) is {state}"),
+    };
     if !status.host_name.is_empty() {
         text.push_str(&format!(" on {}", status.host_name));
     }

@@ -65,11 +65,11 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         other.hosts.is_empty() || pool.hosts.is_empty() || other.hosts.iter().any(|host| pool.hosts.contains(host))
     };
     let mut others = view.pools.iter().filter(|(_, other)| shares_a_host(&other.value));
-    let overlaps = |other: &PoolRecord| {
-        let both = pool.directory.as_ref().zip(other.directory.as_ref());
-        both.is_some_and(|(own, other)| own.starts_with(other) || other.starts_with(own))
+    let overlaps = |other: &Path| {
+        let own = pool.directory.as_deref();
+        own.is_some_and(|own| own.starts_with(other) || other.starts_with(own))
     };
-    if let Some((other, _)) = others.find(|(_, it)| overlaps(&it.value)) {
+    if let Some((other, _)) = others.find(|(_, it)| it.value.directory.as_deref().is_some_and(overlaps)) {
         return Err(AdmissionError::field(
             "directory",
             format!("overlaps with that of pool {other}"),
@@ -86,8 +86,8 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
             });
         }
         let mut places = facts.pool_places.iter();
-        if let Some((other, _)) = places.find(|(_, place)| Some(&place.directory) == pool.directory.as_ref()) {
-            let problem = format!("is already used by pool {other} on {host}");
+        if let Some((other, _)) = places.find(|(_, place)| overlaps(&place.directory)) {
+            let problem = format!("overlaps with that of pool {other} on {host}");
             return Err(AdmissionError::field("directory", problem));
         }
     }

@@ -120,7 +120,7 @@ step('a VM that may not run where its data is says so, and starts when that is a
   await ask('power-cut', 2);
   await page.sees('offline (fenced)');
   await ask('power-on', 2);
-  await page.sees(/the in-sync replica is on h2: .*The VM starts there once that is resolved/);
+  await page.sees('so it has to start on h2, which has the in-sync replica');
   await cli('vm update bound --host h2 --host h3');
   await page.sees('running on h2');
   await cli('vm delete bound --force --yes');

@@ -535,7 +535,7 @@ step('a host dies and returns', async () => {
   await untilReads('www', 'new');
   await page
     .getByRole('region', { name: 'Protected' })
-    .getByText(`No further failover until ${host} is back`)
+    .getByText(`A second host failure is not covered until ${host} is back`)
     .waitFor();
   await page.row('www').getByText(`failed over from ${host}`).waitFor();
   await audit(page);

@@ -16,7 +16,7 @@ fn one_sentence_says_what_is_wanted_what_is_and_why() {
     let cluster = Cluster::with_hosts(1).with_vm(1);
     check(&cluster, "VM vm1 (desired state: running) is pending: not placed yet.");
     let running = cluster.with_placement(1, 1).with_vm_state(1, ObservedState::Running);
-    check(&running, "VM vm1 (desired state: running) is running on h1.");
+    check(&running, "VM vm1 is running on h1.");
     check(
         &running.clone().with_silent_host(1, 12_000),
         "VM vm1 (desired state: running) is unknown on h1: host h1 last seen 12 s ago; last known state: running.",
@@ -26,7 +26,7 @@ fn one_sentence_says_what_is_wanted_what_is_and_why() {
     });
     check(
         &stopping,
-        "VM vm1 (desired state: running) is running on h1. Operation in progress (stop): contacting the guest agent.",
+        "VM vm1 is running on h1. Operation in progress (stop): contacting the guest agent.",
     );
     check(&Cluster::with_hosts(1), &format!("VM {} not found", vm_id(1)));
 }

@@ -110,7 +110,8 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     let blocker =
         unreplicated_files(spec, spec.is_replicated()).find(|opened| !opened.is_probed() && !can_open(opened))?;
     Some(format!(
-        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, or set ha to auto"
+        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, or set ha to auto. \
+         New VMs are replicated by default only if two hosts have free space for their disks"
     ))
 }
 
@@ -155,10 +156,7 @@ fn check_storage(view: &ClusterView, spec: &VmSpec, opened: &[RequiredFile<'_>],
     let can = |other: &Heartbeat, opened: &RequiredFile<'_>| opened.can_be_opened_by(other, Some(shared));
     if let Some(blocker) = opened.iter().find(|opened| !others().any(|other| can(other, opened))) {
         return Some(match blocker.is_disk_in_pool() && !spec.is_replicated() {
-            true => format!(
-                "it has no replica, so only {} has all of its disks",
-                view.host_name(host)
-            ),
+            true => format!("it has no replica, so it can run only on {}", view.host_name(host)),
             false => format!("no other host can access {blocker}"),
         });
     }

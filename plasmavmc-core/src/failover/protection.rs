@@ -63,7 +63,11 @@ pub fn unprotected_reason(view: &ClusterView, vm: VmId, voters: usize) -> Option
     Some(match decide_lease(view, placement.value.host, &record.value, voters) {
         LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => why,
         LeaseDecision::Leased if lacks_replica(view, vm) => {
-            "its replica is still syncing, or on an offline host".to_owned()
+            let hosts = known.replicas.iter().flat_map(|record| record.value.replicas.keys());
+            match hosts.copied().find(|host| view.open_session_epoch(*host).is_none()) {
+                Some(host) => format!("the replica is on {}, which is offline", view.host_name(host)),
+                None => "the replica is not in sync yet, and catches up by itself".to_owned(),
+            }
         }
         LeaseDecision::Leased => "its host is about to activate HA".to_owned(),
     })

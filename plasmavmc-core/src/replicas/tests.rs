@@ -586,7 +586,7 @@ fn an_event_says_when_a_single_host_has_all_data() {
     assert_eq!(text(&both, &one).as_deref(), Some(alone));
     assert_eq!(
         text(&one, &both).as_deref(),
-        Some("the replicas of VM vm1 are in sync on h1 and h2")
+        Some("the disks of VM vm1 are in sync on h1 and h2")
     );
     assert_eq!(text(&one, &one), None);
 }

@@ -236,14 +236,15 @@ fn waiting_reason(view: &ClusterView, id: VmId, vm: &VmView) -> String {
     if let Some(step) = start_operation_step(view, id) {
         return step;
     }
-    recorded_wait(view, id).unwrap_or("not placed yet").to_owned()
-}
-
-/// What the controller waits for, if that is its latest decision about a VM.
-pub fn recorded_wait(view: &ClusterView, id: VmId) -> Option<&str> {
-    let mut decisions = view.decisions.values().rev().map(|stored| &stored.value);
-    let latest = decisions.find(|decision| decision.vm == Some(id))?;
-    (latest.kind == crate::values::WAIT_DECISION_KIND).then_some(latest.text.as_str())
+    let last_decision = view
+        .decisions
+        .values()
+        .rev()
+        .find(|decision| decision.value.vm == Some(id));
+    match last_decision {
+        Some(decision) if decision.value.kind == crate::values::WAIT_DECISION_KIND => decision.value.text.clone(),
+        _ => "not placed yet".to_owned(),
+    }
 }
 
 fn start_operation_step(view: &ClusterView, id: VmId) -> Option<String> {

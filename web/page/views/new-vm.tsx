@@ -262,7 +262,7 @@ export function NewVm() {
                 <Field
                   label="Preferred host"
                   options={asOptions(hostNames, 'automatic')}
-                  hint="The VM still fails over to other hosts."
+                  hint="It starts there if it fits. If that host fails, it restarts on another one."
                   {...form.field('host')}
                 />
                 <Check label="UEFI instead of BIOS" {...form.field('uefi')} />

@@ -122,7 +122,7 @@ function NewUser({ done }: { done: () => void }) {
       <Field
         label="Password"
         secret="new-password"
-        hint="At least 8 characters. Only required to log in to this page."
+        hint="At least 8 characters. Leave empty if they use only the command line."
         {...form.field('password')}
       />
       <AccessFields name={form.values.name} form={form} />

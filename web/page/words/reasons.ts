@@ -26,7 +26,8 @@ const WORDS: Record<string, string> = {
     'Another task is using it. Wait for that one to finish, or cancel it under Tasks.',
   DISKS_DIFFER: 'The VM’s disks differ from those in the backup. Restore it as a new VM.',
   DISKS_ELSEWHERE: 'The disks are on a host that cannot do this now. %',
-  'DISKS_FAIL DISK_NOT_READ': 'The host could not read or write the disks. %',
+  DISKS_FAIL: 'The host cannot do this with the disks. %',
+  DISK_NOT_READ: 'The host could not read the disk. %',
   DISK_DAMAGED: 'The scrub found damaged data that it could not repair. Restore a backup. %',
   DISK_FULL: 'A host’s system disk is full, so the cluster cannot store changes. Free up space on that host.',
   DISK_IS_RAW:

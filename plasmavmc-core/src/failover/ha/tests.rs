@@ -64,13 +64,13 @@ fn what_nobody_else_can_start_is_not() {
         &cluster(|fields| on_pool(fields, "local")),
         1,
         3,
-        "no replica, so only h1",
+        "no replica, so it can run only on h1",
     );
     check(
         &cluster(|fields| on_pool(fields, "shared")),
         3,
         3,
-        "no replica, so only h3",
+        "no replica, so it can run only on h3",
     );
     check(
         &cluster(|fields| on_bridge(fields, "br1")),

@@ -4,7 +4,7 @@ import { Copy, Scale, Server } from 'lucide';
 import { useLayoutEffect, useRef } from 'preact/hooks';
 import { api } from '../../api';
 import { hosts, outlines } from '../../cluster';
-import { count, hostState, osOf, some, vmState } from '../../format';
+import { hostState, namesAre, osOf, some, vmState } from '../../format';
 import { type Host, Host_State, type PredictHostLossResponse } from '../../gen/host_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
@@ -130,10 +130,12 @@ function describe(host: string, { vms, warning }: PredictHostLossResponse): stri
   );
   const parts = [...byHost].map(([to, fates]) => {
     const [who, s] = [some(fates.map(({ vm }) => vm)), fates.length > 1 ? '' : 's'];
-    return to ? `${who} restart${s} on ${to}` : `${who} stay${s} down until it is back`;
+    return to ? `${who} restart${s} on ${to}` : `${who} stay${s} down until ${host} is back`;
   });
-  const others = vms.filter(({ vm }) => outlines.peek().some((it) => it.name === vm && it.host !== host)).length;
-  if (others) parts.push(`${count(others, 'VM')} on other hosts lose${others > 1 ? '' : 's'} a replica`);
+  const others = vms
+    .map(({ vm }) => vm)
+    .filter((vm) => outlines.peek().some((it) => it.name === vm && it.host !== host));
+  if (others.length) parts.push(`${namesAre(others)} not interrupted, but without a replica`);
   return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
 }
 

@@ -74,7 +74,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
       return {
         ...counts,
         tone: 'warn',
-        text: `No further failover until ${some(tolerance.hosts)} is back`,
+        text: `A second host failure is not covered until ${some(tolerance.hosts)} is back`,
         remedy: [`Show ${host}`, () => go(`hosts/${host}`)],
       };
     }

@@ -103,7 +103,7 @@ function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: strin
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. Until then no VM is protected: if one more host fails, the cluster loses its majority (quorum).`,
+          `Bring ${some(hosts)} back online. Until then a second host failure is not covered: the cluster would lose its majority (quorum).`,
         ],
       ];
     case Tolerance.NO_CAPACITY:

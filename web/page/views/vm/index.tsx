@@ -187,13 +187,17 @@ function Placement({ vm }: { vm: Vm }) {
     <>
       <Waiting {...loaded} />
       {summary && <p class="lead">{sentence(summary)}</p>}
-      <h2>Candidate hosts</h2>
+      <h2>Where it could restart</h2>
+      {vm.replication && (
+        <p class="muted">A migration also works to a host without a replica: it copies the disks first.</p>
+      )}
       <Table
         label="Hosts"
         items={hosts}
         columns={{
           Host: ({ host }) => host,
-          'Can take over now': ({ fits }) => <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
+          'Failover target': ({ host, fits }) =>
+            host === vm.host ? 'its current host' : <State of={fits ? ['yes', 'good'] : ['no', 'off']} />,
           Reason: ({ reasons }) => reasons.length > 0 && sentence(reasons.join('; ')),
         }}
       />

@@ -82,7 +82,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
         <div class="buttons">
           {isOperator.value && vm.replication && (
             <Button icon={SearchCheck} onClick={() => scrub(vm)}>
-              Check for damage…
+              Check disks and snapshots for damage…
             </Button>
           )}
           {take('Take a snapshot…')}

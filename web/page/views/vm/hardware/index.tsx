@@ -176,7 +176,7 @@ export function Hardware({ vm }: { vm: Vm }) {
     Firmware: FIRMWARES[spec.firmware],
     TPM: spec.tpm ? '2.0' : 'none',
     'Boot order': spec.directBoot
-      ? 'none: the VM starts from a kernel file on its host'
+      ? 'not used: the VM boots a Linux kernel directly'
       : bootOrder(spec)
           .map((name) => deviceText(spec, name))
           .join(', '),
