@@ -82,7 +82,10 @@ impl AuditRecord {
             ("", _) => "unauthenticated client",
             (who, _) => who,
         };
-        let mut text = format!("{who} ({}) called {}", self.from, self.call);
+        let mut text = match (self.call.as_str(), &self.outcome) {
+            ("LogIn", CallOutcome::Done) => format!("{who} ({}) logged in", self.from),
+            (call, _) => format!("{who} ({}) called {call}", self.from),
+        };
         if !self.target.is_empty() {
             text.push_str(&format!(" {}", self.target));
         }

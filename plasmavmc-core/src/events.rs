@@ -214,7 +214,10 @@ fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: 
     let has_crashed = before.is_some() && crashes(before) < crashes(Some(after));
     let is_same = before.is_some_and(|before| before.state == after.state);
     let event = if has_crashed && after.last_exit == Some(QemuExit::Unseen) {
-        Event::new("vm.crashed", format!("VM {name} went down while its host was away"))
+        Event::new(
+            "vm.crashed",
+            format!("VM {name} had been down since its host went offline; the host is back"),
+        )
     } else if has_crashed {
         let texts: Vec<&str> = after
             .conditions
@@ -340,7 +343,7 @@ fn image_event(name: &ImageName, before: Option<&Image>, after: Option<&Image>) 
 fn session_event(view: &ClusterView, host: HostId, before: Option<&Session>, after: &Session) -> Option<Event> {
     let name = view.host_name(host);
     let text = if !after.is_open() {
-        format!("host {name} is offline and was fenced: its protected VMs may now restart elsewhere")
+        format!("host {name} is offline and was fenced: its protected VMs fail over, and the others stay down")
     } else if before.is_some_and(|before| before.epoch == after.epoch && before.is_open()) {
         return None;
     } else {

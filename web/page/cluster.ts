@@ -72,7 +72,7 @@ export const countedVms = computed(() =>
 );
 
 /** Whether the cluster would keep its quorum if one more host failed. */
-const canFailOver = computed(() => {
+export const canFailOver = computed(() => {
   const verdict = status.value?.tolerance?.verdict;
   return !!verdict && verdict !== Tolerance.TOO_FEW_VOTERS && verdict !== Tolerance.VOTERS_OFFLINE;
 });

@@ -370,7 +370,7 @@ step('snapshot, back and forward', async () => {
   }
   await audit(page);
   await page.opensTab('Log');
-  await page.sees('The replica of VM web was synced again');
+  await page.sees('The replica of VM web caught up');
 });
 
 step('add a removed disk again', async () => {

@@ -102,7 +102,7 @@ fn a_status_tells_states_crashes_and_the_agent() {
     let vanished = crashed
         .edit(|fields| fields.last_exit = Some(QemuExit::Unseen))
         .unwrap();
-    let text = "VM vm1 went down while its host was away";
+    let text = "VM vm1 had been down since its host went offline; the host is back";
     of_status(Some(&running), &vanished, Some(("vm.crashed", text)));
     let answering = edited(|fields| fields.agent = plasmavmc_types::AgentHealth::Responding);
     of_status(
@@ -223,7 +223,7 @@ fn hosts_join_change_and_report_for_duty() {
     check(&view, opened, Some(("host.session", "host h1 is online")));
     let fenced = session.fenced();
     let over = Changed::Session(&id, Some(&session), Some(&fenced));
-    let fenced = "host h1 is offline and was fenced: its protected VMs may now restart elsewhere";
+    let fenced = "host h1 is offline and was fenced: its protected VMs fail over, and the others stay down";
     check(&view, over, Some(("host.session", fenced)));
     check(&view, Changed::Session(&id, Some(&session), Some(&session)), None);
 }

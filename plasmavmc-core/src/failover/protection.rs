@@ -64,7 +64,10 @@ pub fn unprotected_reason(view: &ClusterView, vm: VmId, voters: usize) -> Option
         LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => why,
         LeaseDecision::Leased if lacks_replica(view, vm) => {
             let hosts = known.replicas.iter().flat_map(|record| record.value.replicas.keys());
-            match hosts.copied().find(|host| view.open_session_epoch(*host).is_none()) {
+            match hosts
+                .copied()
+                .find(|host| *host != placement.value.host && view.open_session_epoch(*host).is_none())
+            {
                 Some(host) => format!("the replica is on {}, which is offline", view.host_name(host)),
                 None => "the replica is not in sync yet, and catches up by itself".to_owned(),
             }

@@ -221,6 +221,7 @@ impl Operation {
             "delete" => "deletion",
             "disk-move" => "disk move",
             "migrate" => "migration",
+            "pull" if matches!(&self.task, Task::PullImage { source, .. } if !source.contains("://")) => "upload",
             same => same,
         };
         format!("{noun} of {}", self.task.subject())

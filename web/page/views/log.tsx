@@ -112,7 +112,7 @@ function joinShortResyncs(lines: Line[]): Line[] {
     if (isLoss) lost.set(vmId, earlier ?? line);
     else lost.delete(vmId);
     if (isLoss || !earlier || atMs - earlier.event.atMs > SHORT_RESYNC_MS) return true;
-    const text = `the replica of VM ${vmName} was synced again, which took ${duration(atMs - earlier.event.atMs)}`;
+    const text = `the replica of VM ${vmName} caught up within ${duration(atMs - earlier.event.atMs + 500n)}`;
     earlier.event = { ...earlier.event, text };
     return false;
   });

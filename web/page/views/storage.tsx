@@ -107,7 +107,7 @@ function User({ volume }: { volume: PoolVolume }) {
       </>
     );
   const why = keptAtMs ? `, kept when ${vm} was deleted (${time(keptAtMs)})` : vm && `, removed from ${vm}`;
-  return <State of={[`unused volume ${volumeName(volume)}${why}`, 'warn']} />;
+  return <State of={[`unused volume “${volumeName(volume)}”${why}`, 'warn']} />;
 }
 
 function Volumes() {

@@ -4,7 +4,7 @@ import { Copy, Scale, Server } from 'lucide';
 import { useLayoutEffect, useRef } from 'preact/hooks';
 import { api } from '../../api';
 import { hosts, outlines } from '../../cluster';
-import { hostState, namesAre, osOf, some, vmState } from '../../format';
+import { hostState, osOf, some, vmState } from '../../format';
 import { type Host, Host_State, type PredictHostLossResponse } from '../../gen/host_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
@@ -135,7 +135,8 @@ function describe(host: string, { vms, warning }: PredictHostLossResponse): stri
   const others = vms
     .map(({ vm }) => vm)
     .filter((vm) => outlines.peek().some((it) => it.name === vm && it.host !== host));
-  if (others.length) parts.push(`${namesAre(others)} not interrupted, but without a replica`);
+  if (others.length)
+    parts.push(`${some(others)} on other hosts ${others.length > 1 ? 'lose their replicas' : 'loses its replica'}`);
   return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
 }
 
@@ -169,7 +170,7 @@ export function ClusterMap() {
   const { data, failure } = useLoaded(predict, [host, outlines.value, hostStates.value]);
   const loss = data?.host === host ? data?.loss : undefined;
   const fates: Fates = new Map(loss?.vms.map(({ vm, host }) => [vm, host]));
-  const hint = 'Point at a host, or press “What if?”, to simulate its failure.';
+  const hint = 'Point at a host, or press “What if?”, to see what would happen if it failed.';
   return (
     <section class="map card" aria-label="Cluster map">
       <div ref={useMoves()} class="hosts">

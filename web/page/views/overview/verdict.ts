@@ -103,7 +103,7 @@ function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: strin
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. Until then a second host failure is not covered: the cluster would lose its majority (quorum).`,
+          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over, and VMs with a replica are paused.`,
         ],
       ];
     case Tolerance.NO_CAPACITY:

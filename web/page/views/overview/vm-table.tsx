@@ -3,8 +3,8 @@
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
 import { Monitor, Plus } from 'lucide';
-import { type Row, asShown, rows, wouldFailOver } from '../../cluster';
-import { addresses, count, labelsOf, mebibytes, osOf, vmState } from '../../format';
+import { type Row, asShown, canFailOver, rows, wouldFailOver } from '../../cluster';
+import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
@@ -32,6 +32,8 @@ export function Protection({ vm }: { vm: Vm }) {
   if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
   if (!vm.powerOn || vm.state === Vm_State.UNKNOWN) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
+  // The VM itself is ready for a failover, but the cluster is not.
+  if (isProtected(vm) && !canFailOver.value) return <State of={['a host is missing', 'warn']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 

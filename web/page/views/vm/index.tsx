@@ -189,7 +189,9 @@ function Placement({ vm }: { vm: Vm }) {
       {summary && <p class="lead">{sentence(summary)}</p>}
       <h2>Where it could restart</h2>
       {vm.replication && (
-        <p class="muted">A migration also works to a host without a replica: it copies the disks first.</p>
+        <p class="muted">
+          Failover needs an in-sync replica. You can still migrate to a host without one; the disks are copied first.
+        </p>
       )}
       <Table
         label="Hosts"

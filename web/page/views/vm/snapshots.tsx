@@ -110,7 +110,13 @@ export function Snapshots({ vm }: { vm: Vm }) {
           Created: ({ snapshot }) => snapshot && time(snapshot.createdAtMs),
           Consistency: ({ snapshot }) =>
             snapshot && <State of={snapshot.hosts.length ? consistency(snapshot) : ['its hosts are offline', 'bad']} />,
-          Description: ({ snapshot }) => <span class="breaks">{snapshot?.description}</span>,
+          Description: ({ snapshot }) => (
+            <span class="breaks">
+              {snapshot?.name === 'undo'
+                ? 'Taken automatically before the last revert or restore. Kept for 24 hours.'
+                : snapshot?.description}
+            </span>
+          ),
           Actions:
             isOperator.value &&
             (({ snapshot }) => snapshot && <Actions vm={vm} snapshot={snapshot} done={loaded.reload} />),
