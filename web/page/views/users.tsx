@@ -30,7 +30,7 @@ export function describeLimits(only?: Limits): string {
     maxMemoryMb && `${mebibytes(maxMemoryMb)} memory`,
     maxDiskMb && `${mebibytes(maxDiskMb)} disks`,
   ].filter(Boolean);
-  return `only their own (label ${key}=${value})${quotas.length ? `, at most ${quotas.join(', ')}` : ''}`;
+  return `only those labelled ${key}=${value}${quotas.length ? `, at most ${quotas.join(', ')}` : ''}`;
 }
 
 const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
