@@ -214,10 +214,7 @@ fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: 
     let has_crashed = before.is_some() && crashes(before) < crashes(Some(after));
     let is_same = before.is_some_and(|before| before.state == after.state);
     let event = if has_crashed && after.last_exit == Some(QemuExit::Unseen) {
-        Event::new(
-            "vm.crashed",
-            format!("VM {name} had been down since its host went offline; the host is back"),
-        )
+        Event::new("vm.crashed", format!("VM {name} was down while its host was offline"))
     } else if has_crashed {
         let texts: Vec<&str> = after
             .conditions

@@ -91,7 +91,7 @@ export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
 
 /** The state of the file systems in a snapshot or a backup. */
 export function consistency({ consistency }: { consistency: string }): [word: string, tone: Tone] {
-  if (consistency === 'crash') return ['like after a power cut', 'warn'];
+  if (consistency === 'crash') return ['crash-consistent', 'warn'];
   if (consistency === 'frozen') return ['consistent', 'good'];
   return [consistency === 'off' ? 'consistent (VM stopped)' : consistency, 'good'];
 }

@@ -102,7 +102,7 @@ fn a_status_tells_states_crashes_and_the_agent() {
     let vanished = crashed
         .edit(|fields| fields.last_exit = Some(QemuExit::Unseen))
         .unwrap();
-    let text = "VM vm1 had been down since its host went offline; the host is back";
+    let text = "VM vm1 was down while its host was offline";
     of_status(Some(&running), &vanished, Some(("vm.crashed", text)));
     let answering = edited(|fields| fields.agent = plasmavmc_types::AgentHealth::Responding);
     of_status(

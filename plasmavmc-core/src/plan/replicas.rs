@@ -88,7 +88,10 @@ impl ControlPlanner<'_> {
         let keeping: Vec<HostId> = replica_hosts(&change).collect();
         keeping.iter().for_each(|host| self.loads.place_disks(record, *host));
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
-        let text = format!("its disks are kept on {}", crate::replicas::join_with_and(&names));
+        let text = format!(
+            "it now has copies of its disks on {}",
+            crate::replicas::join_with_and(&names)
+        );
         let mut decision = self.new_decision(ControlActionKind::Replicas, replicas.vm, None, text);
         decision.evidence = keeping.into_iter().map(|host| self.host_evidence(host)).collect();
         self.push_action(

@@ -106,8 +106,12 @@ function User({ volume }: { volume: PoolVolume }) {
         <a href={`#/vms/${vm}/hardware`}>{vm}</a> <span class="muted">{disk}</span>
       </>
     );
-  const why = keptAtMs ? `, kept when ${vm} was deleted (${time(keptAtMs)})` : vm && `, removed from ${vm}`;
-  return <State of={[`unused volume “${volumeName(volume)}”${why}`, 'warn']} />;
+  const why = keptAtMs ? `, kept when ${vm} was deleted (${time(keptAtMs)})` : vm && `, was a disk of ${vm}`;
+  return (
+    <>
+      <State of={[`unused${why}`, 'warn']} /> <div class="muted">File: {volumeName(volume)}</div>
+    </>
+  );
 }
 
 function Volumes() {

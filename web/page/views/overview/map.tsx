@@ -1,7 +1,7 @@
 // The hosts, their VMs and replicas, and what would happen if one host failed.
 import { computed, signal } from '@preact/signals';
 import { Copy, Scale, Server } from 'lucide';
-import { useLayoutEffect, useRef } from 'preact/hooks';
+import { useEffect, useLayoutEffect, useRef } from 'preact/hooks';
 import { api } from '../../api';
 import { hosts, outlines } from '../../cluster';
 import { hostState, osOf, some, vmState } from '../../format';
@@ -136,7 +136,7 @@ function describe(host: string, { vms, warning }: PredictHostLossResponse): stri
     .map(({ vm }) => vm)
     .filter((vm) => outlines.peek().some((it) => it.name === vm && it.host !== host));
   if (others.length)
-    parts.push(`${some(others)} on other hosts ${others.length > 1 ? 'lose their replicas' : 'loses its replica'}`);
+    parts.push(`${some(others)} ${others.length > 1 ? 'lose only their replicas' : 'loses only its replica'}`);
   return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
 }
 
@@ -165,6 +165,7 @@ function useMoves() {
 }
 
 export function ClusterMap() {
+  useEffect(() => () => void (pinned.value = hovered.value = ''), []);
   const host = failing.value;
   const predict = async () => (host ? { host, loss: await api.hosts.predictHostLoss({ id: host }) } : undefined);
   const { data, failure } = useLoaded(predict, [host, outlines.value, hostStates.value]);

@@ -38,7 +38,7 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
   const wanted = vms.filter((vm) => vm.powerOn);
   const missing = wanted.filter((vm) => !isUp(vm));
   const offline = hosts.filter((host) => hostState(host)[1] === 'bad');
-  const [obstacle, remedies] = againstFailover(status, unprotected(wanted, status));
+  const [obstacle, remedies] = againstFailover(status, wanted);
   const outlook = describeMissing(missing, offline, strandedIn(status));
   if (offline.length) {
     const risk = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE || !obstacle ? remedies : [`${obstacle}.`];
@@ -77,12 +77,12 @@ function describeMissing(missing: Vm[], offline: Host[], stranded: string[]): st
 }
 
 /** Why the loss of a host would leave VMs off, and the remedies. Empty: it would not. */
-function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: string, remedies: string[]] {
+function againstFailover(status: ClusterStatus, wanted: Vm[]): [obstacle: string, remedies: string[]] {
   const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
   switch (verdict) {
     case Tolerance.TOLERANT:
     case Tolerance.UNPROTECTED_VMS: {
-      const names = toNames(exposed);
+      const names = toNames(unprotected(wanted, status));
       if (!names.length) return ['', []];
       const noRoom = status.losses.flatMap(({ host, unplaceable }) =>
         unplaceable.map((vm) => ({ vm, reason: `no other host could run it if ${host} failed` })),
@@ -99,13 +99,15 @@ function againstFailover(status: ClusterStatus, exposed: Vm[]): [obstacle: strin
         'Failover requires 3 hosts',
         ['Add hosts until there are 3. The third can be a witness, which runs no VMs.'],
       ];
-    case Tolerance.VOTERS_OFFLINE:
+    case Tolerance.VOTERS_OFFLINE: {
+      const frozen = toNames(wanted.filter(({ leased }) => leased));
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over, and VMs with a replica are paused.`,
+          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over${frozen.length ? `, and ${namesAre(frozen)} paused` : ''}.`,
         ],
       ];
+    }
     case Tolerance.NO_CAPACITY:
       return [
         `Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`,

@@ -33,7 +33,7 @@ export function Protection({ vm }: { vm: Vm }) {
   if (!vm.powerOn || vm.state === Vm_State.UNKNOWN) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   // The VM itself is ready for a failover, but the cluster is not.
-  if (isProtected(vm) && !canFailOver.value) return <State of={['a host is missing', 'warn']} />;
+  if (isProtected(vm) && !canFailOver.value) return <State of={['not during outage', 'warn']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 

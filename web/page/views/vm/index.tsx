@@ -2,14 +2,14 @@
 import { Info, PowerOff, SquareTerminal } from 'lucide';
 import { useEffect } from 'preact/hooks';
 import { api } from '../../api';
-import { asShown, findRow, status } from '../../cluster';
-import { addresses, count, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
-import { type Vm, Vm_State } from '../../gen/vm_pb';
+import { asShown, findRow, hosts, status } from '../../cluster';
+import { addresses, count, hostState, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
+import { type Replication, type Vm, Vm_State } from '../../gen/vm_pb';
 import { Charts } from '../../parts/charts';
 import { open } from '../../parts/dialog';
 import { Icon, OsLogo } from '../../parts/icons';
 import { Waiting, useLoaded } from '../../parts/load';
-import { Button, Chips, Empty, Facts, Heading, Section, State, Table, Tabs } from '../../parts/show';
+import { Button, Chips, Empty, Explained, Facts, Heading, Section, State, Table, Tabs } from '../../parts/show';
 import { go, route } from '../../route';
 import { isAdmin, isOperator } from '../../session';
 import { sentence } from '../../words';
@@ -143,6 +143,13 @@ function Problems({ vm }: { vm: Vm }) {
   );
 }
 
+function ReplicaProblem({ vm, replication }: { vm: Vm; replication: Replication }) {
+  const { summary, damaged, inSync } = replication;
+  const isOnline = (name: string) => hosts.value.some((host) => host.name === name && hostState(host)[1] === 'good');
+  if (damaged || !inSync.includes(vm.host) || !replication.hosts.every(isOnline)) return <>{sentence(summary)}</>;
+  return <Explained text="not in sync yet; the VM is protected again when it is" details={summary} />;
+}
+
 function Summary({ vm }: { vm: Vm }) {
   const { spec, replication } = vm;
   const unprotected = status.value?.unprotected.find((entry) => entry.vm === vm.name)?.reason;
@@ -157,11 +164,15 @@ function Summary({ vm }: { vm: Vm }) {
         <Protection vm={vm} /> {unprotected && <div class="muted">{sentence(unprotected)}</div>}
       </>
     ),
-    Replica: replication
-      ? replicas.length && !replication.damaged
-        ? `in sync on ${some(replicas)}`
-        : sentence(replication.summary)
-      : !!spec?.disks.length && 'none (add one under Options)',
+    Replica: replication ? (
+      replicas.length && !replication.damaged ? (
+        `in sync on ${some(replicas)}`
+      ) : (
+        <ReplicaProblem vm={vm} replication={replication} />
+      )
+    ) : (
+      !!spec?.disks.length && 'none (add one under Options)'
+    ),
     'Live restore': vm.liveRestore,
     Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${location.hostname}:${port} → ${guestPort}`).join('\n'),
     'Guest agent': vm.pid > 0 && (AGENT_STATES[vm.agent] ?? vm.agent),

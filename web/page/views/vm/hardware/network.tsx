@@ -113,8 +113,8 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
     Fields: ({ form, vm }) => (
       <>
         <p>
-          TCP connections to this port of any host reach the VM, wherever it runs. The VM needs a card in a private
-          network.
+          TCP connections to this port of any host reach the VM, wherever it runs.
+          {!vm.spec?.nics.some(({ address }) => address) && ' The VM needs a card in a private network.'}
         </p>
         <div class="row">
           <Field label="Port on the hosts" hint="Such as 8080." {...form.field('port')} />
