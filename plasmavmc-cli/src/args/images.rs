@@ -28,7 +28,7 @@ pub enum ImageCommand {
     Pull(PullArgs),
     /// Import an image from a local file or a URL
     #[command(
-        after_help = "Examples:\n  plasmavmc image import ./router.qcow2\n  plasmavmc image import old-server.img --format raw --name old-server\n  plasmavmc image import https://nas/mine.vmdk\n  plasmavmc image import ./debian-12-netinst.iso"
+        after_help = "Examples:\n  plasmavmc image import ./router.qcow2\n  plasmavmc image import old-server.img --format raw --name old-server\n  plasmavmc image import ./openwrt.img.gz\n  plasmavmc image import https://nas/mine.vmdk\n  plasmavmc image import ./debian-12-netinst.iso"
     )]
     Import(ImportArgs),
     /// Create an image from a disk of a stopped VM, or of a snapshot

@@ -14,7 +14,7 @@ const FORMATS: &[(&str, ImageFormat)] = &[
 /// Used for files of any format.
 const GENERIC_EXTENSION: &str = "img";
 /// Extensions of compressed files.
-const COMPRESSED_EXTENSIONS: [&str; 3] = ["gz", "xz", "zst"];
+const COMPRESSED_EXTENSIONS: [&str; 5] = ["gz", "xz", "zst", "bz2", "zip"];
 
 /// Parses the name of a cluster image. Users sometimes pass a path or URL by mistake.
 pub fn parse_image(text: &str) -> Result<String, String> {
@@ -41,10 +41,12 @@ fn format_names() -> String {
 /// it is read.
 pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
     let name = file_name(source);
-    let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
+    let content = without_compression(name);
+    let extension = content.rsplit_once('.').map_or("", |(_, extension)| extension);
     let extension = extension.to_ascii_lowercase();
-    if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
-        return Err(format!("{name:?} is compressed; unpack it first"));
+    // Such as openwrt.img.gz. The server refuses it if it has another format.
+    if extension == GENERIC_EXTENSION && content != name {
+        return Ok(ImageFormat::Raw);
     }
     let refusal = |_| {
         format!(
@@ -57,7 +59,7 @@ pub fn format_of_file(source: &str) -> Result<ImageFormat, String> {
 
 /// The file name without extensions: `debian-12` for `/srv/debian-12.qcow2`.
 pub fn image_name_of_file(source: &str) -> Result<String, String> {
-    let mut name = file_name(source);
+    let mut name = without_compression(file_name(source));
     while let Some((stem, extension)) = name.rsplit_once('.')
         && (extension == GENERIC_EXTENSION || FORMATS.iter().any(|(word, _)| *word == extension))
     {
@@ -65,6 +67,17 @@ pub fn image_name_of_file(source: &str) -> Result<String, String> {
     }
     let name = ImageName::new(name).map(String::from);
     name.map_err(|invalid| format!("cannot derive an image name from the file name: {invalid}; add --name"))
+}
+
+/// `disk.raw` for `disk.raw.xz`.
+fn without_compression(name: &str) -> &str {
+    let is_known = |extension: &str| {
+        COMPRESSED_EXTENSIONS
+            .iter()
+            .any(|known| known.eq_ignore_ascii_case(extension))
+    };
+    let parts = name.rsplit_once('.').filter(|(_, extension)| is_known(extension));
+    parts.map_or(name, |(stem, _)| stem)
 }
 
 /// The last component of a path or URL.
@@ -86,6 +99,9 @@ mod tests {
             ("debian-12.qcow2", ImageFormat::Qcow2, "debian-12"),
             ("/srv/a.b/alpine-3.24.raw", ImageFormat::Raw, "alpine-3.24"),
             ("old.img.vmdk", ImageFormat::Vmdk, "old"),
+            ("haos.qcow2.XZ", ImageFormat::Qcow2, "haos"),
+            ("https://nas/chr-7.20.img.zip?key=1", ImageFormat::Raw, "chr-7.20"),
+            ("opnsense.iso.bz2", ImageFormat::Iso, "opnsense"),
             ("https://nas/x/mine.vhdx?key=a/b.raw", ImageFormat::Vhdx, "mine"),
             ("debian-12.7.0-netinst.iso", ImageFormat::Iso, "debian-12.7.0-netinst"),
         ];
@@ -97,16 +113,12 @@ mod tests {
 
     #[test]
     fn what_a_name_does_not_say_has_to_be_given() {
-        for source in ["ubuntu.img", "disk", ""] {
+        for source in ["ubuntu.img", "disk", "disk.zst", ""] {
             let error = format_of_file(source).unwrap_err();
             assert!(
                 error.contains("add --format with one of qcow2, raw"),
                 "{source}: {error}"
             );
-        }
-        for source in ["disk.qcow2.gz", "disk.raw.XZ", "https://nas/disk.zst?key=1"] {
-            let error = format_of_file(source).unwrap_err();
-            assert!(error.contains("unpack it first"), "{source}: {error}");
         }
         for source in ["Debian.qcow2", "/srv/", "12.raw"] {
             let error = image_name_of_file(source).unwrap_err();

@@ -179,7 +179,7 @@ async fn what_is_wrong_on_the_command_line_reaches_nobody() {
         "vm get Web/1",
         "cluster set-timings",
         "image import disk.img",
-        "image import disk.qcow2.gz",
+        "image import disk.gz",
         "image pull mine --url https://nas/mine",
         "cluster join 3f2a.secret",
         "login 3f2a.secret",

@@ -23,7 +23,7 @@ use super::check::{UntrustedFile, refusal_error};
 use super::partial::{IMAGE_FILE, PartialImage};
 use super::{ImportError, SourceFormat};
 
-const MAX_MEMORY_BYTES: u64 = 4 << 30;
+pub(super) const MAX_MEMORY_BYTES: u64 = 4 << 30;
 /// Enough of an error message to understand it.
 const MAX_STDERR_BYTES: u64 = 16 << 10;
 /// An import takes at most this long, and a second more for every MiB of its file.
@@ -37,6 +37,8 @@ const MIN_SIZE_LIMIT_BYTES: u64 = 64 << 20;
 /// A validated source file, and the destination of the converted image.
 pub(super) struct Conversion {
     pub source: UntrustedFile,
+    /// The size of the file as it has arrived, which may have been compressed.
+    pub received_bytes: u64,
     pub format: SourceFormat,
     pub partial: PartialImage,
     /// `None`: this process cannot choose another user.
@@ -49,6 +51,17 @@ pub(super) struct Conversion {
 /// Even a slow disk has converted this much by then.
 pub(super) fn conversion_timeout(bytes: u64) -> Duration {
     BASE_TIMEOUT + Duration::from_secs(bytes >> 20)
+}
+
+/// How much data a file of this size may expand to.
+pub(super) fn max_image_bytes(file_bytes: u64) -> u64 {
+    file_bytes.saturating_mul(MAX_GROWTH_FACTOR).max(MIN_SIZE_LIMIT_BYTES)
+}
+
+pub(super) fn bomb_error() -> ImportError {
+    refusal_error(format!(
+        "unpacks to more than {MAX_GROWTH_FACTOR} times its size: possible decompression bomb"
+    ))
 }
 
 impl Conversion {
@@ -73,19 +86,10 @@ impl Conversion {
         stderr.map_or(Ok(()), |stderr| Err(self.classify_error(stderr)))
     }
 
-    fn max_output_bytes(&self) -> u64 {
-        self.source
-            .bytes
-            .saturating_mul(MAX_GROWTH_FACTOR)
-            .max(MIN_SIZE_LIMIT_BYTES)
-    }
-
     fn classify_error(&self, stderr: String) -> ImportError {
         let is_too_large = stderr.contains("File too large");
-        if is_too_large && self.max_output_bytes() <= self.available_bytes {
-            return refusal_error(format!(
-                "unpacks to more than {MAX_GROWTH_FACTOR} times its size: possible decompression bomb"
-            ));
+        if is_too_large && max_image_bytes(self.received_bytes) <= self.available_bytes {
+            return bomb_error();
         }
         if is_too_large || stderr.contains("No space left") {
             let pool = self.pool.clone();
@@ -96,7 +100,7 @@ impl Conversion {
 
     /// The command that starts `qemu-img`. Its arguments are missing.
     async fn qemu_img_command(&self, qemu_img: &Path) -> io::Result<Command> {
-        let file_bytes = self.max_output_bytes().min(self.available_bytes);
+        let file_bytes = max_image_bytes(self.received_bytes).min(self.available_bytes);
         Tool::job(qemu_img)
             .uid(self.user)
             .allow(format!("/proc/self/fd/{}", self.source.file.as_raw_fd()), Access::Read)

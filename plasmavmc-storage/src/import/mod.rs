@@ -1,9 +1,9 @@
 //! Makes an image of a pool from an untrusted file, or from the disk of a VM ([`flatten()`]).
 //!
 //! ```text
-//!   file --checked--> POOL/.import-N/image --converted, hashed, on the disk, published--> POOL/image-DIGEST
-//!     |                    |
-//!     +-- refused          +-- failed, stopped: removed. After a crash, the next import removes it
+//!   file --unpacked, checked--> POOL/.import-N/image --converted, hashed, on the disk, published--> POOL/image-DIGEST
+//!     |                              |
+//!     +-- refused                    +-- failed, stopped: removed. After a crash, the next import removes it
 //! ```
 //! Must never happen here: a program of QEMU's opens a file that names others; `qemu-img` reads an untrusted file with
 //! the rights of this process; the pool fills up; an incomplete image has its final name.
@@ -12,6 +12,7 @@ mod check;
 mod convert;
 mod flatten;
 mod partial;
+mod unpack;
 
 use std::fs::File;
 use std::ops::ControlFlow;
@@ -29,9 +30,10 @@ use tokio::sync::oneshot;
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep, timeout};
 
-use check::UntrustedFile;
+use check::{UntrustedFile, refusal_error};
 use convert::{Conversion, conversion_timeout};
 use partial::{MAX_CONCURRENT_IMPORTS, PartialImage, free_bytes};
+use unpack::{Compression, Unpacking};
 
 pub(crate) use convert::read_stderr;
 pub use flatten::flatten;
@@ -130,6 +132,12 @@ pub enum ImportError {
     Failed { stderr: String },
     #[error("cannot run qemu-img: choom, prlimit and setpriv are required (package util-linux)")]
     Program { source: io::Error },
+    #[error("cannot run {program} to unpack the image: install the package {package} on this host")]
+    Unpacker {
+        program: &'static str,
+        package: &'static str,
+        source: io::Error,
+    },
     #[error("cannot {what} {}", path.display())]
     Io {
         what: &'static str,
@@ -145,7 +153,7 @@ impl ImportError {
     }
 }
 
-/// Checks a file and converts it to a plain qcow2 image in the pool, without a backing file; an ISO image stays what it
+/// Unpacks a file if it is compressed, checks it, and converts it to a plain qcow2 image in the pool, without a backing file; an ISO image stays what it
 /// is. The caller publishes it.
 ///
 /// The file has to be the caller's own, because its owner changes: the program that reads it has no rights. `progress`
@@ -155,11 +163,23 @@ pub async fn import(
     source: &Path,
     format: SourceFormat,
     pool: TargetPool<'_>,
-    progress: impl Fn(Progress) -> ControlFlow<()> + Send,
+    progress: impl Fn(Progress) -> ControlFlow<()> + Send + Sync,
 ) -> Result<ConvertedImage, ImportError> {
-    let (path, directory, keep_free_bytes) = (source.to_owned(), pool.directory.to_owned(), pool.keep_free_bytes);
+    let (path, directory) = (source.to_owned(), pool.directory.to_owned());
+    let (source, head, partial) = blocking_with_timeout(pool.directory, move || {
+        let source = UntrustedFile::open(&path)?;
+        let head = source.head()?;
+        Ok((source, head, acquire_import_slot(&directory)?))
+    })
+    .await?;
+    let received_bytes = source.bytes;
+    let (source, partial) = match Compression::detect(&head) {
+        Some(compression) => unpack(source, compression, partial, pool, &progress).await?,
+        None => (source, partial),
+    };
+    let (directory, keep_free_bytes) = (pool.directory.to_owned(), pool.keep_free_bytes);
     let conversion = blocking_with_timeout(pool.directory, move || {
-        prepare_conversion(&path, format, directory, keep_free_bytes)
+        prepare_conversion((source, received_bytes), format, partial, directory, keep_free_bytes)
     })
     .await?;
     let total_bytes = conversion.source.bytes;
@@ -174,19 +194,55 @@ pub async fn import(
     supervise_conversion(work, &percent, total_bytes, pool, progress).await
 }
 
+/// Returns the content of a compressed file, which is kept in the directory of the partial image.
+async fn unpack(
+    source: UntrustedFile,
+    compression: Compression,
+    partial: PartialImage,
+    pool: TargetPool<'_>,
+    progress: impl Fn(Progress) -> ControlFlow<()>,
+) -> Result<(UntrustedFile, PartialImage), ImportError> {
+    let (file, directory) = (source.file.clone(), pool.directory.to_owned());
+    let (output, user, partial) = blocking_with_timeout(pool.directory, move || {
+        let in_pool = |source| ImportError::io("create an image in", &directory, source);
+        let user = partial.chown_to_sandbox(&file).map_err(in_pool)?;
+        Ok((Arc::new(partial.create_unpacked().map_err(in_pool)?), user, partial))
+    })
+    .await?;
+    let unpacking = Unpacking {
+        source: &source,
+        compression,
+        output: output.clone(),
+        user,
+        pool,
+    };
+    let percent = AtomicU64::new(0);
+    supervise_conversion(unpacking.run(&percent), &percent, source.bytes, pool, progress).await?;
+    blocking_with_timeout(pool.directory, move || {
+        let content = UntrustedFile::new(output, &partial.directory)?;
+        match Compression::detect(&content.head()?) {
+            Some(_) => Err(refusal_error(
+                "is compressed twice: unpack it once, and import the result",
+            )),
+            None => Ok((content, partial)),
+        }
+    })
+    .await
+}
+
 fn timeout_error(pool: &Path, waited: Duration) -> ImportError {
     let pool = pool.to_owned();
     ImportError::TimedOut { pool, waited }
 }
 
 /// Limits the time of a conversion, shows its progress, and ends it when the caller says so.
-async fn supervise_conversion(
-    work: impl Future<Output = Result<ConvertedImage, ImportError>>,
+async fn supervise_conversion<T>(
+    work: impl Future<Output = Result<T, ImportError>>,
     percent: &AtomicU64,
     total_bytes: u64,
     pool: TargetPool<'_>,
     progress: impl Fn(Progress) -> ControlFlow<()>,
-) -> Result<ConvertedImage, ImportError> {
+) -> Result<T, ImportError> {
     let limit = conversion_timeout(total_bytes);
     let mut work = pin!(timeout(limit, work));
     let mut ticks = interval(PROGRESS_INTERVAL);
@@ -204,17 +260,16 @@ async fn supervise_conversion(
     }
 }
 
-/// Validates the file, and takes an import slot in the pool.
+/// Validates the file, and checks that the pool has room for it.
 fn prepare_conversion(
-    path: &Path,
+    (source, received_bytes): (UntrustedFile, u64),
     format: SourceFormat,
+    partial: PartialImage,
     pool: PathBuf,
     keep_free_bytes: u64,
 ) -> Result<Conversion, ImportError> {
-    let source = UntrustedFile::open(path)?;
     source.check_format(format)?;
     let in_pool = |source| ImportError::io("create an image in", &pool, source);
-    let partial = acquire_import_slot(&pool)?;
     let user = partial.chown_to_sandbox(&source.file).map_err(in_pool)?;
     let free_bytes = free_bytes(&partial.image).map_err(in_pool)?;
     let available_bytes = free_bytes.saturating_sub(keep_free_bytes);
@@ -223,6 +278,7 @@ fn prepare_conversion(
     }
     Ok(Conversion {
         source,
+        received_bytes,
         format,
         partial,
         user,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use rustix::process::{getegid, geteuid};
 
 pub(super) const IMAGE_FILE: &str = "image";
+const UNPACKED_FILE: &str = "unpacked";
 const LOCK_FILE: &str = "lock";
 /// How many images may be imported into a pool at the same time.
 pub(super) const MAX_CONCURRENT_IMPORTS: u32 = 8;
@@ -76,19 +77,18 @@ impl PartialImage {
         if lock.metadata()?.nlink() == 0 {
             return Ok(None);
         }
-        let path = directory.join(IMAGE_FILE);
-        let _ = fs::remove_file(&path);
-        let image = File::options()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
+        let _ = fs::remove_file(directory.join(UNPACKED_FILE));
+        let image = create_private(&directory.join(IMAGE_FILE))?;
         Ok(Some(Self {
             directory,
             image: Arc::new(image),
             _lock: lock,
         }))
+    }
+
+    /// Creates the file for the content of a compressed source. It is removed with this value.
+    pub fn create_unpacked(&self) -> io::Result<File> {
+        create_private(&self.directory.join(UNPACKED_FILE))
     }
 
     /// Lets a user without any rights write the image and read the source, if we may. Returns that user.
@@ -122,6 +122,16 @@ impl PartialImage {
     }
 }
 
+fn create_private(path: &Path) -> io::Result<File> {
+    let _ = fs::remove_file(path);
+    File::options()
+        .read(true)
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+}
+
 /// The free space of the file system that a file is on.
 pub(super) fn free_bytes(file: &File) -> io::Result<u64> {
     let free = rustix::fs::fstatvfs(file)?;
@@ -131,8 +141,9 @@ pub(super) fn free_bytes(file: &File) -> io::Result<u64> {
 impl Drop for PartialImage {
     fn drop(&mut self) {
         // What stays is removed by the next import.
-        let _ = fs::remove_file(self.directory.join(IMAGE_FILE));
-        let _ = fs::remove_file(self.directory.join(LOCK_FILE));
+        for name in [UNPACKED_FILE, IMAGE_FILE, LOCK_FILE] {
+            let _ = fs::remove_file(self.directory.join(name));
+        }
         let _ = fs::remove_dir(&self.directory);
     }
 }
@@ -154,7 +165,7 @@ mod tests {
         // The kernel releases the lock of a process that ends.
         let crashed = pool.path().join(".import-3");
         fs::create_dir(&crashed).unwrap();
-        for name in [LOCK_FILE, IMAGE_FILE] {
+        for name in [LOCK_FILE, IMAGE_FILE, UNPACKED_FILE] {
             fs::write(crashed.join(name), "left").unwrap();
         }
         remove_leftovers(pool.path()).unwrap();

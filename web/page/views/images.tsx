@@ -30,8 +30,9 @@ const wrongName = (name: string) => !/^[a-z][a-z0-9.-]{0,62}$/.test(name) && NAM
 
 /** The name and the format that a file's name or address suggests. */
 function suggestionsFor(path: string) {
-  const [, base = '', ending = ''] = /([^/]*?)(?:\.(\w+))?(?:\.(?:gz|xz|zst))?(?:[?#].*)?$/.exec(path.trim()) ?? [];
-  const format = FORMATS.find((name) => name === ending.toUpperCase()) ?? 'QCOW2';
+  const [, base = '', ending = '', compression] =
+    /([^/]*?)(?:\.(\w+))?(\.(?:gz|xz|zst|bz2|zip))?(?:[?#].*)?$/.exec(path.trim()) ?? [];
+  const format = FORMATS.find((name) => name === ending.toUpperCase()) ?? (compression ? 'RAW' : 'QCOW2');
   const name = base
     .toLowerCase()
     .replace(/[^a-z0-9.]+/g, '-')

@@ -198,6 +198,16 @@ pub const GUEST_BUILD_TOOLS: &[Program] = &[
         package: "gzip",
         used_for: "packing an initramfs",
     },
+    Program {
+        name: "bzip2",
+        package: "bzip2",
+        used_for: "compressed images",
+    },
+    Program {
+        name: "zip",
+        package: "zip",
+        used_for: "compressed images",
+    },
 ];
 
 /// libvirt, which VMs are benchmarked against. Absolute paths are checked as they are.

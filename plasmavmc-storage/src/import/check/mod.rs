@@ -28,7 +28,7 @@ const SELF_CONTAINED_HINT: &str = "An image must be self-contained: run `qemu-im
      files are available";
 
 /// File signatures: offset, magic bytes, and description.
-const FILE_SIGNATURES: [(usize, &[u8], &str); 17] = [
+const FILE_SIGNATURES: [(usize, &[u8], &str); 12] = [
     (0, b"QFI\xfb", "qcow2"),
     (0, b"KDMV", "vmdk"),
     (0, b"vhdxfile", "vhdx"),
@@ -50,11 +50,6 @@ const FILE_SIGNATURES: [(usize, &[u8], &str); 17] = [
         "a QED: convert it to qcow2 with `qemu-img convert -f qed -O qcow2 OLD NEW`",
     ),
     (0, b"LUKS\xba\xbe", "encrypted"),
-    (0, b"\x1f\x8b", "compressed with gzip: unpack it first"),
-    (0, b"\xfd7zXZ\0", "compressed with xz: unpack it first"),
-    (0, b"\x28\xb5\x2f\xfd", "compressed with zstd: unpack it first"),
-    (0, b"BZh", "compressed with bzip2: unpack it first"),
-    (0, b"PK\x03\x04", "a zip archive: unpack it first"),
     (257, b"ustar", "a tar archive, such as an OVA: unpack it first"),
     (0, b"<", "a web page: the URL does not point to the image"),
     (0, b"version https://git-lfs", "a Git LFS pointer, not the image itself"),
@@ -114,12 +109,17 @@ impl UntrustedFile {
         Ok(HeaderBytes(bytes))
     }
 
+    /// The first sector, or less of a short file.
+    pub fn head(&self) -> Result<Vec<u8>, ImportError> {
+        Ok(self.read(0, SECTOR_BYTES as usize)?.0)
+    }
+
     /// Refuses the file unless it is a complete image of this format.
     pub fn check_format(&self, format: SourceFormat) -> Result<(), ImportError> {
-        let head = self.read(0, SECTOR_BYTES as usize)?;
+        let head = self.head()?;
         let kind = FILE_SIGNATURES
             .iter()
-            .find(|(at, magic, _)| head.0.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
+            .find(|(at, magic, _)| head.get(*at..).is_some_and(|rest| rest.starts_with(magic)));
         match (kind.map(|(_, _, name)| *name), format) {
             (None, SourceFormat::Raw) => self.check_raw(),
             (None, SourceFormat::Iso) => self.check_iso(),

@@ -178,8 +178,6 @@ async fn what_is_no_image_or_another_one_than_was_said_is_refused() {
         ("not a whole number of sectors", vec![7; 513]),
         ("was specified as raw, but is qcow2", created(&["-f", "qcow2"])),
         ("is vhdx", created(&["-f", "vhdx"])),
-        ("compressed with gzip: unpack it first", b"\x1f\x8b\x08".to_vec()),
-        ("compressed with xz: unpack it first", b"\xfd7zXZ\0".to_vec()),
         ("a tar archive, such as an OVA", archive),
         ("is a web page", b"<!DOCTYPE html><title>Please log in</title>".to_vec()),
     ];

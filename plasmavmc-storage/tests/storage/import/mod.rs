@@ -1,5 +1,6 @@
 //! Imports, with the real qemu-img.
 
+mod compressed;
 mod disks;
 mod hostile;
 
@@ -44,7 +45,7 @@ impl ImportFixture {
         &self,
         file: &Path,
         format: SourceFormat,
-        progress: impl Fn(Progress) -> ControlFlow<()> + Send,
+        progress: impl Fn(Progress) -> ControlFlow<()> + Send + Sync,
     ) -> Result<ImportedImage, ImportError> {
         let pool = TargetPool {
             directory: &self.pool(),

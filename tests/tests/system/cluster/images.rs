@@ -12,6 +12,7 @@ use plasmavmc_tests::lab::cluster::{
     Client, NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare_vm_request, catalogue_entry, pool_disk, small_images,
     until,
 };
+use plasmavmc_tests::snapshots::run_script;
 
 use super::{SOON, done};
 
@@ -46,6 +47,36 @@ fn an_image_is_copied_to_the_host_of_a_vm_and_stays_there_as_long_as_the_vm() {
         }
         Ok(())
     });
+}
+
+/// Each image is a boot sector that writes the text behind it to the serial port.
+const COMPRESSED_STEPS: &str = r"
+console() { timeout 2 $(command -v plasmavmc) vm console $1 </dev/null || true; }
+for kind in gz xz zst bz2 zip; do
+    printf '\350\0\0\136\203\306\23\272\370\3\56\254\204\300\164\3\356\353\367\364\353\375booted-%s\r\n' $kind >disk
+    truncate -s 510 disk; printf '\125\252' >>disk; truncate -s 4M disk
+    case $kind in
+        gz) gzip <disk ;; xz) xz <disk ;; zst) zstd <disk ;; bz2) bzip2 <disk ;; zip) zip -q - disk | cat ;;
+    esac >$LAB/publisher/from-$kind.img.$kind
+    plasmavmc image import http://$PUBLISHER/from-$kind.img.$kind
+    plasmavmc vm create $kind --image from-$kind --vcpus 1 --memory 64M --size 8M --agent none
+    soon says booted-$kind console $kind
+    plasmavmc vm delete $kind --force --yes
+done
+head -c 100 $LAB/publisher/from-xz.img.xz >cut.img.xz
+refuses 'incomplete or damaged' plasmavmc image import cut.img.xz
+";
+
+#[test]
+fn an_image_of_each_kind_of_compression_is_pulled_and_boots() {
+    let cluster = NamespaceCluster::build(1).unwrap();
+    let run = cluster.run(async || {
+        let files = small_images(cluster.lab().directory(), &["plain"])?;
+        let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
+        cluster.form().await?;
+        run_script(&cluster, 0, &COMPRESSED_STEPS.replace("$PUBLISHER", PUBLISHER_ADDRESS)).await
+    });
+    run.unwrap();
 }
 
 /// A VM on this host, with a disk that is made from an image.
