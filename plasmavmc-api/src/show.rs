@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
+use plasmavmc_core::failover::protection;
 use plasmavmc_core::migration::cpu::common_model;
-use plasmavmc_core::replicas::{ReplicaSet, describe_replication, leader};
+use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
@@ -51,18 +52,6 @@ impl<'a> VmPresenter<'a> {
         Some(self.vm_from_record(&record.value))
     }
 
-    /// Why a VM whose host has lost its data does not start on another one. The host itself reports only "starting".
-    fn failover_obstacle(&self, id: VmId, state: VmState) -> Option<String> {
-        let replicas = ReplicaSet::for_vm(self.view, id).filter(|_| state == VmState::Starting)?;
-        let hosts = replicas.replicas.value.replicas.keys().copied();
-        let mut complete = hosts.filter(|host| leader::has_lost_primary(&replicas) && replicas.is_in_sync(*host));
-        let other = self.view.host_name(complete.next()?);
-        Some(format!(
-            "its host might have lost disk writes, so it has to start on {other}, which has the in-sync replica. If it \
-             does not, make sure that {other} is active, has room, and is allowed for this VM"
-        ))
-    }
-
     /// The VM with this record, whatever has changed since: callers get back what they wrote.
     pub fn vm_from_record(&self, record: &VmRecord) -> api::Vm {
         let id = record.id();
@@ -71,10 +60,11 @@ impl<'a> VmPresenter<'a> {
         let placement = vm.and_then(|vm| vm.placement.as_ref()).map(|placement| placement.value);
         let status = vm.and_then(VmView::current_status).map(|status| &status.value);
         let operation = self.operations.get(&id).map(|operation| operation.id.to_string());
+        let obstacle = (shown.state == VmState::Starting).then(|| protection::start_obstacle(self.view, id));
         api::Vm {
             state: vm_state(shown.state).into(),
             host: shown.host_name,
-            reason: self.failover_obstacle(id, shown.state).unwrap_or(shown.reason),
+            reason: obstacle.flatten().unwrap_or(shown.reason),
             incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
             agent: agent_health_name(shown.agent).to_owned(),
             heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),

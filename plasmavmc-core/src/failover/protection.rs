@@ -122,6 +122,17 @@ pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -
     simulated.filter(|loss| !loss.unplaceable.is_empty()).collect()
 }
 
+/// Why a VM whose host has lost its data does not start there. The host itself reports only "starting".
+pub fn start_obstacle(view: &ClusterView, vm: VmId) -> Option<String> {
+    let set = ReplicaSet::for_vm(view, vm).filter(leader::has_lost_primary)?;
+    let mut hosts = set.replicas.value.replicas.keys().copied();
+    let other = view.host_name(hosts.find(|host| set.is_in_sync(*host))?);
+    Some(format!(
+        "its host might have lost disk writes, so it has to start on {other}, which has the in-sync replica. If it \
+         does not, make sure that {other} is active, has room, and is allowed for this VM"
+    ))
+}
+
 /// What would become of one VM if a host died now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverOutcome {
