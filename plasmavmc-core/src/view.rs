@@ -267,10 +267,13 @@ impl ClusterView {
 
     /// Whether the cluster defines this pool, or a host has reported it, also as unavailable.
     pub fn has_pool(&self, pool: &PoolName) -> bool {
-        let mut reports = self
-            .hosts
-            .values()
-            .filter_map(|host| Some(&host.heartbeat.as_ref()?.value.facts));
+        self.has_pool_on(pool, |_| true)
+    }
+
+    /// Like [`Self::has_pool`], with the reports of some hosts only.
+    pub fn has_pool_on(&self, pool: &PoolName, counts: impl Fn(HostId) -> bool) -> bool {
+        let hosts = self.hosts.iter().filter(|(id, _)| counts(**id));
+        let mut reports = hosts.filter_map(|(_, host)| Some(&host.heartbeat.as_ref()?.value.facts));
         self.pools.contains_key(pool) || reports.any(|it| it.pools.contains(pool) || it.absent_pools.contains(pool))
     }
 

@@ -159,23 +159,11 @@ fn replace_removed_pools(
         images.chain([&mut disk.location])
     });
     let drives = fields.cdroms.iter_mut().filter(|drive| drive.iso.is_some());
-    let online = view
-        .hosts
-        .iter()
-        .filter(|(id, _)| view.open_session_epoch(**id).is_some());
-    let reports: Vec<_> = online
-        .filter_map(|(_, host)| Some(&host.heartbeat.as_ref()?.value.facts))
-        .collect();
-    let is_offered = |pool: &PoolName| {
-        view.pools.contains_key(pool)
-            || reports
-                .iter()
-                .any(|it| it.pools.contains(pool) || it.absent_pools.contains(pool))
-    };
+    let is_online = |host| view.open_session_epoch(host).is_some();
     let mut removed = BTreeSet::new();
     for location in disks.chain(drives.filter_map(|drive| drive.image.as_mut())) {
         if let DiskLocation::Volume { pool, .. } = location
-            && !is_offered(pool)
+            && !view.has_pool_on(pool, is_online)
         {
             removed.insert(std::mem::replace(pool, default.clone()));
         }
