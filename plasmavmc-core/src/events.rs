@@ -214,7 +214,10 @@ fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: 
     let has_crashed = before.is_some() && crashes(before) < crashes(Some(after));
     let is_same = before.is_some_and(|before| before.state == after.state);
     let event = if has_crashed && after.last_exit == Some(QemuExit::Unseen) {
-        Event::new("vm.crashed", format!("VM {name} was down while its host was offline"))
+        Event::new(
+            "vm.crashed",
+            format!("VM {name} stopped while its host or its server was down"),
+        )
     } else if has_crashed {
         let texts: Vec<&str> = after
             .conditions

@@ -102,7 +102,7 @@ fn a_status_tells_states_crashes_and_the_agent() {
     let vanished = crashed
         .edit(|fields| fields.last_exit = Some(QemuExit::Unseen))
         .unwrap();
-    let text = "VM vm1 was down while its host was offline";
+    let text = "VM vm1 stopped while its host or its server was down";
     of_status(Some(&running), &vanished, Some(("vm.crashed", text)));
     let answering = edited(|fields| fields.agent = plasmavmc_types::AgentHealth::Responding);
     of_status(
