@@ -66,10 +66,10 @@ const lateHosts = computed(() =>
 export const asShown = (vm: Vm): Vm =>
   vm.powerOn && vm.host && lateHosts.value.split(',').includes(vm.host) ? { ...vm, state: Vm_State.UNKNOWN } : vm;
 
+export const isRestoreTest = (vm: Vm) => !!vm.spec?.labels['backup-test'];
+
 /** The VMs that the first screen counts. Those of restore tests are not the user's. */
-export const countedVms = computed(() =>
-  outlines.value.filter((vm) => !vm.deleting && !vm.spec?.labels['backup-test']),
-);
+export const countedVms = computed(() => outlines.value.filter((vm) => !vm.deleting && !isRestoreTest(vm)));
 
 /** Whether the cluster would keep its quorum if one more host failed. */
 export const canFailOver = computed(() => {

@@ -89,13 +89,6 @@ export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
   return mode === Host_Mode.DRAINING ? ['draining', 'warn'] : ['online', 'good'];
 }
 
-/** The state of the file systems in a snapshot or a backup. */
-export function consistency({ consistency }: { consistency: string }): [word: string, tone: Tone] {
-  if (consistency === 'crash') return ['crash-consistent', 'warn'];
-  if (consistency === 'frozen') return ['consistent', 'good'];
-  return [consistency === 'off' ? 'consistent (VM stopped)' : consistency, 'good'];
-}
-
 export function addresses(vm: Vm): string[] {
   const given = vm.spec?.nics.map((nic) => nic.address) ?? [];
   return [...new Set([...given, ...vm.guestAddresses])].filter(Boolean);

@@ -136,6 +136,8 @@ step('in an outage, the headline says what becomes of each VM, and tiles and row
   await page.opensView('Overview');
   await page.sees('solo: It has no replica');
   await page.row('db').getByText('protected', { exact: true }).waitFor();
+  await page.presses('What if? h3 fails');
+  await page.sees('db keeps running, but loses the replica on h3');
   await ask('power-cut', 1);
   // Each text that the headline has from here on.
   await page.evaluate(() => {
@@ -165,6 +167,16 @@ step('in an outage, the headline says what becomes of each VM, and tiles and row
   await audit(page);
   await page.opensView('Log');
   await page.sees('VM db failed over to h3, because h2 is offline.');
+});
+
+step('the forecast names the VMs that a lost quorum would pause', async () => {
+  await cli('vm create cache --vcpus 1 --memory 128M --prefer-host h3 --wait=agent', { more: lab.micro });
+  await untilVm('cache', 'with a lease', ({ leased }) => leased);
+  await page.opensView('Overview');
+  await page.row('cache').getByText('needs all hosts online').waitFor();
+  await page.presses('What if? h1 fails');
+  await page.sees(/If h1 fails: cache( and db)? (is|are) paused until a host is back/);
+  await cli('vm delete cache --force --yes');
 });
 
 step('an upgrade leaves the offline host out', async () => {

@@ -306,7 +306,7 @@ step('snapshots form a tree, and a backup is made', async () => {
   await page.sees('Backups need a target');
   await cli(`backup target add nas ${lab.directory}/nas`);
   await page.presses('Back up now');
-  await page.row('manual').getByText('consistent (VM stopped)').waitFor();
+  await page.row('manual').getByText('the VM was stopped').waitFor();
   await page.begins('Browse files');
   await page.presses('disk0');
   await page.sees(/cannot be read here.*NTFS/);

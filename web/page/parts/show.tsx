@@ -40,6 +40,22 @@ export function State({ of: [word, tone] }: { of: [string, Tone] }) {
   return <span class={`state ${tone}`}>{word}</span>;
 }
 
+const CONSISTENCY: Record<string, [word: string, tone: Tone, meaning: string]> = {
+  crash: ['crash-consistent', 'warn', 'like the disk after a power cut'],
+  frozen: ['consistent', 'good', 'the guest had written out its files'],
+  off: ['consistent', 'good', 'the VM was stopped'],
+};
+
+/** The state of the file systems in a snapshot or a backup. */
+export function Consistency({ of: { consistency } }: { of: { consistency: string } }) {
+  const [word, tone, meaning] = CONSISTENCY[consistency] ?? [consistency, 'off', ''];
+  return (
+    <>
+      <State of={[word, tone]} /> <small class="muted">{meaning}</small>
+    </>
+  );
+}
+
 export function Explained({ text, details }: Explanation) {
   return (
     <div class="explained">

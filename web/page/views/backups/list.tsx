@@ -2,14 +2,14 @@
 import { CopyPlus, FolderOpen, History, Play, Trash2 } from 'lucide';
 import { api } from '../../api';
 import { findRow, isUnderWay, operations } from '../../cluster';
-import { bytes, consistency, time } from '../../format';
+import { bytes, time } from '../../format';
 import type { VmBackup } from '../../gen/backup_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
 import { FormDialog, confirm, open } from '../../parts/dialog';
 import { Check, Field, Mistakes, useForm } from '../../parts/form';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Menu } from '../../parts/menu';
-import { Button, State, Table } from '../../parts/show';
+import { Consistency, Button, Table } from '../../parts/show';
 import { go } from '../../route';
 import { isAdmin } from '../../session';
 import { wrongName } from '../vm/fields';
@@ -173,7 +173,7 @@ export function BackupList({ target, vm, filter = '' }: { target: string; vm?: V
               </>
             )),
           Created: (backup) => <span title={`ID ${shortId(backup)}`}>{time(backup.createdAtMs)}</span>,
-          Consistency: (backup) => <State of={consistency(backup)} />,
+          Consistency: (backup) => <Consistency of={backup} />,
           Plan: ({ plan }) => plan || 'manual',
           Size: ({ dataBytes }) => bytes(dataBytes),
           'New data': ({ addedBytes }) => bytes(addedBytes),

@@ -3,8 +3,8 @@ import { computed, signal } from '@preact/signals';
 import { Copy, Scale, Server } from 'lucide';
 import { useEffect, useLayoutEffect, useRef } from 'preact/hooks';
 import { api } from '../../api';
-import { hosts, outlines } from '../../cluster';
-import { hostState, osOf, some, vmState } from '../../format';
+import { countedVms, hosts, outlines } from '../../cluster';
+import { hostState, namesAre, osOf, some, vmState } from '../../format';
 import { type Host, Host_State, type PredictHostLossResponse } from '../../gen/host_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { Icon, OsLogo } from '../../parts/icons';
@@ -123,20 +123,17 @@ function Unplaced() {
 }
 
 function describe(host: string, { vms, warning }: PredictHostLossResponse): string {
-  const running = new Set(outlines.peek().flatMap((vm) => (vm.host === host && vm.powerOn ? [vm.name] : [])));
-  const byHost = Map.groupBy(
-    vms.filter(({ vm }) => running.has(vm)),
-    (fate) => fate.host,
+  const running = new Map(countedVms.peek().flatMap((vm) => (vm.powerOn ? [[vm.name, vm.host]] : [])));
+  const affected = vms.filter(({ vm }) => running.has(vm));
+  const byOutcome = Map.groupBy(affected, (fate) =>
+    running.get(fate.vm) !== host ? (fate.host ? 'replica' : 'paused') : `to ${fate.host}`,
   );
-  const parts = [...byHost].map(([to, fates]) => {
-    const [who, s] = [some(fates.map(({ vm }) => vm)), fates.length > 1 ? '' : 's'];
-    return to ? `${who} restart${s} on ${to}` : `${who} stay${s} down until ${host} is back`;
+  const parts = [...byOutcome].map(([outcome, fates]) => {
+    const [names, s, to] = [fates.map(({ vm }) => vm), fates.length > 1 ? '' : 's', fates[0]?.host];
+    if (outcome === 'replica') return `${some(names)} keep${s} running, but lose${s} the replica on ${host}`;
+    if (outcome === 'paused') return `${namesAre(names)} paused until a host is back`;
+    return to ? `${some(names)} restart${s} on ${to}` : `${some(names)} stay${s} down until ${host} is back`;
   });
-  const others = vms
-    .map(({ vm }) => vm)
-    .filter((vm) => outlines.peek().some((it) => it.name === vm && it.host !== host));
-  if (others.length)
-    parts.push(`${some(others)} ${others.length > 1 ? 'lose only their replicas' : 'loses only its replica'}`);
   return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
 }
 

@@ -104,7 +104,7 @@ function againstFailover(status: ClusterStatus, wanted: Vm[]): [obstacle: string
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over${frozen.length ? `, and ${namesAre(frozen)} paused` : ''}.`,
+          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over${frozen.length ? `, and ${namesAre(frozen)} paused. VMs that can fail over are paused without a quorum, so that none ever runs on two hosts; the others keep running` : ''}.`,
         ],
       ];
     }

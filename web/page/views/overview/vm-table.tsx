@@ -3,7 +3,8 @@
 // Rows are grids, and browsers may then no longer take the table for one. So its roles are written out.
 import { computed, signal, useComputed } from '@preact/signals';
 import { Monitor, Plus } from 'lucide';
-import { type Row, asShown, canFailOver, rows, wouldFailOver } from '../../cluster';
+import { type Row, asShown, canFailOver, isRestoreTest, rows, wouldFailOver, status } from '../../cluster';
+import { FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
 import { addresses, count, isProtected, labelsOf, mebibytes, osOf, vmState } from '../../format';
 import { HaPolicy } from '../../gen/spec_pb';
 import { type Vm, Vm_State } from '../../gen/vm_pb';
@@ -28,17 +29,21 @@ function toggle(id: string) {
   ticked.value = next;
 }
 
+const isOutage = () => status.peek()?.tolerance?.verdict === Tolerance.VOTERS_OFFLINE;
+
 export function Protection({ vm }: { vm: Vm }) {
   if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
-  if (!vm.powerOn || vm.state === Vm_State.UNKNOWN) return null;
+  if (!vm.powerOn || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   // The VM itself is ready for a failover, but the cluster is not.
-  if (isProtected(vm) && !canFailOver.value) return <State of={['not during outage', 'warn']} />;
+  if (isProtected(vm) && !canFailOver.value)
+    return <State of={[isOutage() ? 'needs all hosts online' : 'needs 3 hosts', 'warn']} />;
   return <State of={vm.spec?.ha === HaPolicy.OFF ? ['HA off', 'off'] : ['unprotected', 'warn']} />;
 }
 
 function problemOf(vm: Vm): string {
   if (vm.state === Vm_State.UNKNOWN) return `Its host ${vm.host} does not respond.`;
+  if (isRestoreTest(vm)) return 'Temporary VM of a restore test. It is deleted when the test ends.';
   const isPlain = vm.state === Vm_State.RUNNING || vm.state === Vm_State.STOPPED;
   const text = (isPlain ? '' : vm.reason) || vm.conditions[0]?.text || vm.cloudInit?.errors[0];
   return text ? sentence(text) : '';
@@ -88,9 +93,10 @@ function VmRow({ row }: { row: Row }) {
 }
 
 function Toolbar() {
+  const counted = shown.value.filter((row) => !isRestoreTest(row.vm.peek()));
   return (
     <div class="toolbar">
-      <h2>{selected.value.length ? `${selected.value.length} selected` : count(shown.value.length, 'VM')}</h2>
+      <h2>{selected.value.length ? `${selected.value.length} selected` : count(counted.length, 'VM')}</h2>
       <Filter label="Filter VMs" text={filter} />
       {isOperator.value && selected.value.length > 0 && (
         <div class="buttons">

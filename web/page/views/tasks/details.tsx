@@ -7,7 +7,7 @@ import { attempt } from '../../notices';
 import { Report, open } from '../../parts/dialog';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Explained, Facts, Failure, State, Table } from '../../parts/show';
-import { isOperator } from '../../session';
+import { isAdmin, isOperator } from '../../session';
 import { explain, sentence } from '../../words';
 import { taskName, taskSubject } from '../../words/fields';
 
@@ -65,6 +65,12 @@ function Outcome({ item: { error, patch, result } }: { item: OperationItem }) {
   );
 }
 
+/** Why a task began that nobody asked for. */
+const SCHEDULED: Record<string, string> = {
+  backup: 'the schedule of a backup plan',
+  'backup-test': 'a backup plan, which tests from time to time that the latest backup boots',
+};
+
 function TaskDialog({ id, known }: { id: string; known?: Operation }) {
   const loaded = useLoaded(() => api.operations.getOperation({ id }), [], REFRESH_MS);
   const task = loaded.data ?? known;
@@ -76,7 +82,7 @@ function TaskDialog({ id, known }: { id: string; known?: Operation }) {
     );
   const facts = {
     Status: <TaskState of={task} />,
-    'Started by': task.requestedBy,
+    'Started by': task.requestedBy || (isAdmin.value && SCHEDULED[task.kind]),
     Started: time(task.createdAtMs),
     Duration: taskDuration(task),
     Host: task.host,

@@ -158,6 +158,14 @@ function Migrate({ vms }: { vms: Vm[] }) {
       (id) => api.vms.migrateVm({ id, host, cold: !!cold || isStopped(id) }),
     );
   const label = (host: string) => (only?.replication?.inSync.includes(host) ? `${host} (has a replica)` : host);
+  function hint(): string {
+    const { host } = form.values;
+    const unprotected = only?.replication && isRunning ? ' The VM may be unprotected for a moment after the move.' : '';
+    if (!against) return only?.replication?.inSync.includes(host) ? `No disks have to be copied.${unprotected}` : '';
+    if (/no in-sync replica/.test(against))
+      return `${host} has no replica, so the disks are copied first.${unprotected}`;
+    return sentence(`host ${host} ${against}`);
+  }
   return (
     <FormDialog title={`Migrate ${namesOf(vms)}`} form={form} action="Migrate" send={send}>
       <p>
@@ -168,12 +176,7 @@ function Migrate({ vms }: { vms: Vm[] }) {
       <Field
         label="Destination host"
         options={[['', 'automatic'], ...targets.map(({ name }) => [name, label(name)] as const)]}
-        hint={
-          against &&
-          (/no in-sync replica/.test(against)
-            ? `${form.values.host} has no replica, so the disks are copied first.${only?.replication ? ' The VM may be unprotected for a moment while its replicas change.' : ''}`
-            : sentence(`host ${form.values.host} ${against}`))
-        }
+        hint={hint()}
         {...form.field('host')}
       />
       {isRunning && (

@@ -147,7 +147,7 @@ function ReplicaProblem({ vm, replication }: { vm: Vm; replication: Replication 
   const { summary, damaged, inSync } = replication;
   const isOnline = (name: string) => hosts.value.some((host) => host.name === name && hostState(host)[1] === 'good');
   if (damaged || !inSync.includes(vm.host) || !replication.hosts.every(isOnline)) return <>{sentence(summary)}</>;
-  return <Explained text="not in sync yet; the VM is protected again when it is" details={summary} />;
+  return <Explained text="copying the disks; the VM is protected when that is done" details={summary} />;
 }
 
 function Summary({ vm }: { vm: Vm }) {

@@ -2,7 +2,7 @@
 import { Camera, CopyPlus, History, MapPin, SearchCheck, Trash2 } from 'lucide';
 import { api } from '../../api';
 import { lastEnded } from '../../cluster';
-import { consistency, time } from '../../format';
+import { time } from '../../format';
 import type { Snapshot } from '../../gen/backup_pb';
 import type { Vm } from '../../gen/vm_pb';
 import { announce, attempt } from '../../notices';
@@ -11,7 +11,7 @@ import { Field, Mistakes, useForm } from '../../parts/form';
 import { Icon } from '../../parts/icons';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Menu } from '../../parts/menu';
-import { Button, Empty, State, Table } from '../../parts/show';
+import { Consistency, Button, Empty, State, Table } from '../../parts/show';
 import { isOperator } from '../../session';
 import { sentence } from '../../words';
 import { Clone } from './actions';
@@ -109,7 +109,8 @@ export function Snapshots({ vm }: { vm: Vm }) {
           ),
           Created: ({ snapshot }) => snapshot && time(snapshot.createdAtMs),
           Consistency: ({ snapshot }) =>
-            snapshot && <State of={snapshot.hosts.length ? consistency(snapshot) : ['its hosts are offline', 'bad']} />,
+            snapshot &&
+            (snapshot.hosts.length ? <Consistency of={snapshot} /> : <State of={['its hosts are offline', 'bad']} />),
           Description: ({ snapshot }) => (
             <span class="breaks">
               {snapshot?.name === 'undo'
