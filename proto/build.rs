@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
 
-const PROTO_FILES: [&str; 19] = [
+const PROTO_FILES: [&str; 20] = [
     "plasmavmc/spec.proto",
     "plasmavmc/vm.proto",
     "plasmavmc/operation.proto",
@@ -15,6 +15,7 @@ const PROTO_FILES: [&str; 19] = [
     "plasmavmc/image.proto",
     "plasmavmc/volume.proto",
     "plasmavmc/pool.proto",
+    "plasmavmc/device.proto",
     "plasmavmc/cluster.proto",
     "plasmavmc/event.proto",
     "plasmavmc/user.proto",

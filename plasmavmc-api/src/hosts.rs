@@ -2,12 +2,12 @@
 
 use std::num::NonZeroU32;
 
+use plasmavmc_core::devices;
 use plasmavmc_core::failover::protection::{FailoverOutcome, has_quorum, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::{plans, shutdown};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::lifecycle::Rejection;
-use plasmavmc_core::vms::visible;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::host_service_server::HostService;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
@@ -17,6 +17,7 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
+use plasmavmc_types::VmId;
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator, WorkflowKind};
 use tonic::{Request, Response, Status};
 
@@ -62,19 +63,7 @@ async fn predict_host_loss(
         let fates = simulate_failure(view, heartbeat_ages, lost, (voters.len(), online)).into_iter();
         let predictions = fates
             .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
-            .map(|(vm, fate)| {
-                let (host, text) = match fate {
-                    FailoverOutcome::StartsOn(host) => (view.host_name(host), "restarts within seconds".to_owned()),
-                    FailoverOutcome::Waits(why) => (String::new(), format!("waits for its host: {why}")),
-                    FailoverOutcome::NoQuorum => (String::new(), "does not run until quorum is restored".to_owned()),
-                    FailoverOutcome::LosesReplica => (
-                        visible::vm(view, heartbeat_ages, vm).host_name,
-                        "stays on its host, but loses its replica".to_owned(),
-                    ),
-                };
-                let vm = view.vm_name(vm);
-                api::VmFate { vm, host, text }
-            });
+            .map(|(vm, fate)| fate_to_api(view, lost, vm, fate));
         let mut vms: Vec<_> = predictions.collect();
         vms.sort_by(|one, other| one.vm.cmp(&other.vm));
         let warning = if has_quorum(voters.len(), online) {
@@ -85,6 +74,28 @@ async fn predict_host_loss(
         .to_owned();
         Ok(api::PredictHostLossResponse { vms, warning })
     })
+}
+
+fn fate_to_api(view: &ClusterView, lost: HostId, vm: VmId, fate: FailoverOutcome) -> api::VmFate {
+    let own = view.vms.get(&vm).and_then(|vm| vm.host());
+    let (host, text) = match fate {
+        FailoverOutcome::StartsOn(host) => (Some(host), "restarts within seconds".to_owned()),
+        FailoverOutcome::Waits(why) => (None, format!("waits for its host: {why}")),
+        FailoverOutcome::NoQuorum => (None, "does not run until quorum is restored".to_owned()),
+        FailoverOutcome::LosesReplica => (own, "stays on its host, but loses its replica".to_owned()),
+        FailoverOutcome::LosesDevices => (own, "stays on its host".to_owned()),
+    };
+    let devices = host.zip(view.vm_record(vm));
+    let devices = devices.map(|(host, record)| devices::lost_with_host(view, record.spec(), lost, host));
+    let lost_devices: Vec<String> = devices.into_iter().flatten().map(String::from).collect();
+    api::VmFate {
+        vm: view.vm_name(vm),
+        host: host.map(|host| view.host_name(host)).unwrap_or_default(),
+        text: lost_devices
+            .iter()
+            .fold(text, |text, name| format!("{text}, without device {name}")),
+        lost_devices,
+    }
 }
 
 /// The host as the caller sees it. The texts meant for its operators may name any VM.

@@ -33,6 +33,7 @@ pub mod caller;
 pub mod certificate;
 pub mod connect;
 pub mod console;
+mod devices;
 pub mod environments;
 pub mod error;
 mod events;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use plasmavmc_core::backups::live_restore;
+use plasmavmc_core::devices;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
 use plasmavmc_core::failover::protection;
 use plasmavmc_core::migration::cpu::common_model;
@@ -60,11 +61,16 @@ impl<'a> VmPresenter<'a> {
         let placement = vm.and_then(|vm| vm.placement.as_ref()).map(|placement| placement.value);
         let status = vm.and_then(VmView::current_status).map(|status| &status.value);
         let operation = self.operations.get(&id).map(|operation| operation.id.to_string());
-        let obstacle = (shown.state == VmState::Starting).then(|| protection::start_obstacle(self.view, id));
-        api::Vm {
+        let obstacle = match (shown.state, placement) {
+            (VmState::Starting, _) => protection::start_obstacle(self.view, id),
+            (VmState::Unknown, Some(placement)) => devices::failover_obstacle(self.view, record.spec(), placement.host)
+                .map(|why| format!("{}. It waits for its host, because {why}", shown.reason)),
+            _ => None,
+        };
+        let mut presented = api::Vm {
             state: vm_state(shown.state).into(),
             host: shown.host_name,
-            reason: obstacle.flatten().unwrap_or(shown.reason),
+            reason: obstacle.unwrap_or(shown.reason),
             incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
             agent: agent_health_name(shown.agent).to_owned(),
             heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),
@@ -77,7 +83,16 @@ impl<'a> VmPresenter<'a> {
                 .and_then(VmView::live_restore)
                 .map(|restore| live_restore::describe(record, restore)),
             ..with_status(record_to_api(record), status)
-        }
+        };
+        presented
+            .conditions
+            .extend(devices::attachments(self.view, id).filter_map(|(name, problem)| {
+                Some(api::Condition {
+                    name: "no-device".to_owned(),
+                    text: format!("runs without device {name}: {}", problem?),
+                })
+            }));
+        presented
     }
 
     fn replication(&self, record: &VmRecord) -> Option<api::Replication> {

@@ -23,6 +23,7 @@ mod client;
 mod cluster;
 mod context;
 mod convert;
+mod devices;
 mod doctor;
 mod environments;
 mod events;

@@ -96,6 +96,7 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         Command::Backup(command) => crate::backups::run(&context, command).await,
         Command::Import(command) => crate::import::run(&context, command).await,
         Command::Pool(command) => crate::pools::run(&context, command).await,
+        Command::Device(command) => crate::devices::run(&context, command).await,
         Command::Network(command) => networks::run(&context, command).await,
         Command::Cluster(command) => cluster::run(&context, command).await,
         Command::User(command) => user::run(&context, command).await,

@@ -28,6 +28,7 @@ pub fn current_problems(
 ) -> BySubject<Problem> {
     let mut found = crate::backups::problems(view, now_ms);
     found.extend(crate::snapshots::problems(view));
+    found.extend(crate::devices::problems(view));
     found.extend(crate::certificate::problems(view, now_ms));
     let mut add = |subject: String, delay_ms: u64, text: String| found.insert(subject, Problem { text, delay_ms });
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    Decision, DeparturePolicy, DesiredPower, HostId, HostMode, HostRecord, Image, ImageName, InstanceNonce, Network,
-    ObservedState, Operation, OperationId, OperationState, Placement, QemuExit, ReplicaRecord, ReplicaState, Session,
-    ShortName, VmId, VmRecord, VmRef, VmSpec, VmStatus,
+    Decision, DeparturePolicy, DesiredPower, DeviceReport, HostId, HostMode, HostRecord, Image, ImageName,
+    InstanceNonce, Network, ObservedState, Operation, OperationId, OperationState, Placement, QemuExit, ReplicaRecord,
+    ReplicaState, Session, ShortName, VmId, VmRecord, VmRef, VmSpec, VmStatus,
 };
 use serde_json::Value;
 
@@ -63,6 +63,11 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         Changed::Network(name, before, after) => network_event(name, before, after),
         Changed::Pool(name, _, Some(_)) => Some(Event::new("pool.created", format!("pool {name} was added"))),
         Changed::Pool(name, _, None) => Some(Event::new("pool.deleted", format!("pool {name} was removed"))),
+        Changed::Device(name, _, Some(_)) => Some(Event::new("device.created", format!("device {name} was added"))),
+        Changed::Device(name, _, None) => Some(Event::new("device.deleted", format!("device {name} was removed"))),
+        Changed::DeviceReport(host, before, after) => {
+            attachment_event(view, before, after?).map(|it| it.with_host(*host))
+        }
         Changed::Certificate(_, before, after) => {
             let issued = after?.issued.as_ref()?;
             let text = format!("a new certificate for {} is in use", issued.names.join(", "));
@@ -145,6 +150,7 @@ fn describe_changes(before: &VmSpec, after: &VmSpec) -> String {
         "disks" => describe_devices("disk", &old[field], &new[field]),
         "cdroms" => describe_devices("CD drive", &old[field], &new[field]),
         "nics" => describe_devices("network card", &old[field], &new[field]),
+        "usb_devices" | "pci_devices" => describe_devices("device", &old[field], &new[field]),
         "copies" => format!("replicas {} to {}", before.replicas, after.replicas),
         "allowed_ports" => "firewall changed".to_owned(),
         "exposed_ports" => "port forwarding changed".to_owned(),
@@ -206,6 +212,19 @@ fn placement_event(
         }
     };
     Some(event.with_vm(vm).with_host(placement.host))
+}
+
+/// The first device that a VM has got or lost.
+fn attachment_event(view: &ClusterView, before: Option<&DeviceReport>, after: &DeviceReport) -> Option<Event> {
+    let mut attachments = after.attachments.iter();
+    let (name, attachment) =
+        attachments.find(|(name, it)| before.and_then(|it| it.attachments.get(name)) != Some(it))?;
+    let vm = view.vm_name(attachment.vm);
+    let text = match &attachment.problem {
+        None => format!("device {name} was attached to VM {vm}"),
+        Some(problem) => format!("VM {vm} runs without device {name}: {problem}"),
+    };
+    Some(Event::new("vm.device", text).with_vm(attachment.vm))
 }
 
 fn status_event(view: &ClusterView, vm: VmId, before: Option<&VmStatus>, after: &VmStatus) -> Option<Event> {

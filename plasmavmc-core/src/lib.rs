@@ -32,6 +32,7 @@ pub mod backups;
 pub mod certificate;
 mod certificate_record;
 pub mod code;
+pub mod devices;
 pub mod disk_space;
 pub mod environments;
 pub mod events;

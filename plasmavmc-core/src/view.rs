@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, DiskCopy, DiskMove, DiskMovePhase,
-    Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest, ImageName,
-    InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState, Operation,
-    OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, Timings,
-    TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy, DiskMove,
+    DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
+    ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState,
+    Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session,
+    ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -165,6 +165,8 @@ pub struct ClusterView {
     pub hosts: BTreeMap<HostId, HostView>,
     pub pool_stamps: BTreeMap<HostId, Stored<PoolStamps>>,
     pub pools: BTreeMap<PoolName, Stored<PoolRecord>>,
+    pub devices: BTreeMap<ShortName, Stored<Device>>,
+    pub device_reports: BTreeMap<HostId, Stored<DeviceReport>>,
     pub networks: BTreeMap<ShortName, Stored<Network>>,
     pub addresses: BTreeMap<NetworkAddress, Stored<VmId>>,
     pub exposed_ports: BTreeMap<NonZeroU16, Stored<VmId>>,

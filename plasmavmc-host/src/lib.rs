@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   agent    the session, the loop of the VMs, networks, guests, migration
+//!   devices  USB and PCI devices, also on a witness
 //!   node     the service Node: what this host does for the API of any server
 //!   package  checks and installs a new version
 //! ```
@@ -10,5 +11,6 @@
 #![forbid(unsafe_code)]
 
 pub mod agent;
+pub mod devices;
 pub mod node;
 pub mod package;

@@ -33,6 +33,11 @@ pub const HALTED_MARKER: &str = "halted";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
 pub const QUIESCED_MARKER: &str = "quiesced";
 
+/// QEMU listens for the device in a USB port.
+pub(crate) fn usb_socket(port: usize) -> String {
+    format!("usb{port}.sock")
+}
+
 /// Returns the mode for a new file that QEMU has to open. The group gets its part of `mode` only if the directory passes
 /// QEMU's group on to its files.
 pub(crate) fn mode_for_qemu(file: &Path, mode: u32) -> io::Result<u32> {

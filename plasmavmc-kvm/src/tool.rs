@@ -72,6 +72,11 @@ impl Tool {
         self
     }
 
+    pub fn with_network(mut self) -> Self {
+        self.policy.has_network = true;
+        self
+    }
+
     pub fn limit(mut self, resource: Resource, value: u64) -> Self {
         self.setup.limits.push((resource, value));
         self

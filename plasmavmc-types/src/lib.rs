@@ -13,6 +13,7 @@ mod address;
 mod backups;
 mod conversions;
 mod cpu_features;
+mod devices;
 mod environments;
 mod guests;
 mod host;
@@ -38,6 +39,7 @@ pub use access::Role;
 pub use address::{Address, local_socket_name};
 pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
 pub use cpu_features::CpuFeatureSet;
+pub use devices::{Attachment, Device, DeviceBus, DeviceReport, HardwareId, HostDevice, MAX_DEVICES_PER_BUS, VmDevice};
 pub use environments::{CompletedScript, Environment, EnvironmentObject};
 pub use guests::ReportedGuestInfo;
 pub use host::{

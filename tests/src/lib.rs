@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod bench;
+pub mod devices;
 pub mod environments;
 pub mod failover;
 pub mod guests;

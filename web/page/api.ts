@@ -13,6 +13,7 @@ import { HostService } from './gen/host_pb';
 import { ImageService } from './gen/image_pb';
 import { NetworkService } from './gen/network_pb';
 import { OperationService } from './gen/operation_pb';
+import { DeviceService } from './gen/device_pb';
 import { PoolService } from './gen/pool_pb';
 import { UpgradeService } from './gen/upgrade_pb';
 import { UserService } from './gen/user_pb';
@@ -64,6 +65,7 @@ export const api = {
   networks: createClient(NetworkService, transport),
   operations: createClient(OperationService, transport),
   pools: createClient(PoolService, transport),
+  devices: createClient(DeviceService, transport),
   snapshots: createClient(SnapshotService, transport),
   upgrade: createClient(UpgradeService, transport),
   users: createClient(UserService, transport),

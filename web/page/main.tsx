@@ -20,6 +20,7 @@ import { NewVm } from './views/new-vm';
 import { Overview } from './views/overview';
 import { Settings } from './views/settings';
 import { Sidebar } from './views/sidebar';
+import { Devices } from './views/devices';
 import { Storage } from './views/storage';
 import { Tasks } from './views/tasks';
 import { Uploads } from './views/tasks/activity';
@@ -36,6 +37,7 @@ const VIEWS = {
   new: NewVm,
   settings: Settings,
   storage: Storage,
+  devices: Devices,
   tasks: Tasks,
   users: Users,
   vms: VmView,

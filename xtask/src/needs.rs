@@ -18,6 +18,8 @@ pub enum Prerequisite {
     Mirror,
     /// Chromium, and the scripts that drive it.
     Browser,
+    /// The disk of one emulated machine.
+    Machine,
     /// The disks of emulated machines, and the release package for them.
     Machines,
     Libvirt,
@@ -29,6 +31,7 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Lab => setup::ensure_tools(checkout, ToolGroup::Lab).and_then(|()| guest::ensure_micro(checkout)),
         Prerequisite::Debian => guest::ensure_debian(checkout),
         Prerequisite::Mirror => guest::ensure_mirror(checkout),
+        Prerequisite::Machine => guest::ensure_host(checkout),
         Prerequisite::Machines => {
             guest::ensure_hosts(checkout).and_then(|()| crate::package::build_for_users(checkout))
         }

@@ -99,6 +99,8 @@ fn request_from_spec<'a>(
         nic.address.clear();
     }
     cloned.exposed_ports.clear();
+    cloned.usb_devices.clear();
+    cloned.pci_devices.clear();
     cloned.deletion_protection = false;
     // The API specification omits the password hash.
     let hash = spec

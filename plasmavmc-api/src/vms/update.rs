@@ -74,6 +74,8 @@ fields!(
     ready_when,
     replicas,
     notes,
+    usb_devices,
+    pci_devices,
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {

@@ -144,6 +144,7 @@ async fn deploy_app(context: &Context, app: App, args: &AppArgs) -> Result<(), F
     let declared = DeclaredEnvironment {
         name: environment_name(&app.name),
         pools: Vec::new(),
+        devices: Vec::new(),
         images: images.collect(),
         networks: Vec::new(),
         vms: vec![DeclaredVm {

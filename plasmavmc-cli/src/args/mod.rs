@@ -10,6 +10,7 @@ mod backups;
 mod certificate;
 mod cluster;
 mod convert;
+mod devices;
 mod environments;
 mod guests;
 mod images;
@@ -40,6 +41,7 @@ pub use cluster::{
     ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};
+pub use devices::{DEVICE_EXAMPLES, DeviceCommand};
 pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
 pub use guests::GuestCommand;
 pub use images::{ImageArgs, ImageCommand, ImportArgs};
@@ -178,6 +180,9 @@ pub enum Command {
     /// Manage storage pools
     #[command(subcommand, after_help = "Example:\n  plasmavmc pool list")]
     Pool(PoolCommand),
+    /// Manage USB and PCI devices for VMs
+    #[command(subcommand, after_help = DEVICE_EXAMPLES)]
+    Device(DeviceCommand),
     /// Manage networks
     #[command(subcommand, after_help = "Example:\n  plasmavmc network list")]
     Network(NetworkCommand),

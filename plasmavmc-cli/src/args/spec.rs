@@ -4,8 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use plasmavmc_proto::api::{AgentPolicy, Dependency, Display, ExposedPort, HaPolicy, Nic, ReadyWhen, RestartPolicy};
+use plasmavmc_proto::api::{
+    AgentPolicy, Dependency, Display, ExposedPort, HaPolicy, Nic, ReadyWhen, RestartPolicy, VmDevice,
+};
 
+use super::devices::parse_vm_device;
 use super::{MilestoneArgs, WaitArgs};
 use crate::parse::{
     DiskArg, integer_parser, parse_allowed_ports, parse_dependency, parse_disk, parse_duration, parse_exposed_port,
@@ -157,6 +160,12 @@ pub struct HardwareArgs {
     /// Add a TPM 2.0 (required by Windows 11)
     #[arg(long)]
     pub tpm: bool,
+    /// USB device of the cluster: NAME, or NAME,optional to start without it if it is missing (repeatable)
+    #[arg(long, value_name = "DEVICE", value_parser = parse_vm_device)]
+    pub usb: Vec<VmDevice>,
+    /// PCI device of the cluster: NAME, or NAME,optional to run without it on other hosts (repeatable)
+    #[arg(long, value_name = "DEVICE", value_parser = parse_vm_device)]
+    pub pci: Vec<VmDevice>,
     /// Machine type: q35, pc, or a specific version such as pc-q35-7.2 [default: the newest q35 that all hosts have]
     #[arg(long, value_name = "TYPE")]
     pub machine: Option<String>,

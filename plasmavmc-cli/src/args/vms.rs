@@ -421,7 +421,7 @@ pub struct UpdateArgs {
     /// Add a network card, such as network=lan; hot-plugged if the VM is running
     #[arg(short, long = "nic", value_name = "SPEC", value_parser = parse_nic)]
     pub nics: Vec<Nic>,
-    /// Remove the disk, network card or CD-ROM with this name; a disk's volume is kept until
+    /// Remove the disk, network card, CD-ROM or device with this name; a disk's volume is kept until
     /// `volume delete`
     #[arg(long, value_name = "NAME")]
     pub remove: Vec<String>,

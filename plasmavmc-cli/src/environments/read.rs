@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::{
-    Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, GuestScript, Network,
+    Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, Device, GuestScript, Network,
     PoolDefinition, PullImageRequest,
 };
 use plasmavmc_types::VmDefaults;
@@ -19,17 +19,18 @@ use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::apply_defaults;
 
-const SECTIONS: [&str; 7] = [
+const SECTIONS: [&str; 8] = [
     "environment",
     "defaults",
     "templates",
     "pools",
+    "devices",
     "images",
     "networks",
     "vms",
 ];
 /// Lists of a VM whose entries have names.
-pub const NAMED_LISTS: [&str; 4] = ["disks", "cdroms", "nics", "scripts"];
+pub const NAMED_LISTS: [&str; 6] = ["disks", "cdroms", "nics", "usb_devices", "pci_devices", "scripts"];
 /// Fields of a VM that are only in files.
 pub const FILE_ONLY_FIELDS: [&str; 3] = ["template", "count", "scripts"];
 /// Request fields that concern the call, not the VM. In files, the name is the VM's key.
@@ -38,6 +39,8 @@ pub const REQUEST_ONLY_FIELDS: [&str; 3] = ["name", "wait", "request_id"];
 pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
 /// What servers report about a pool.
 pub const POOL_OUTPUT_FIELDS: [&str; 2] = ["ready_hosts", "problems"];
+/// What servers report about a device.
+pub const DEVICE_OUTPUT_FIELDS: [&str; 4] = ["vm", "found_on", "attached", "problem"];
 /// Sets of mutually exclusive fields.
 const EXCLUSIVE_FIELDS: [&[&str]; 2] = [&["named", "bridge", "user"], &["volume", "path"]];
 /// A map whose keys the user chooses.
@@ -96,6 +99,7 @@ struct Sections {
     name: Option<(String, SourceLocation)>,
     templates: Vec<TreeEntry>,
     pools: Vec<TreeEntry>,
+    devices: Vec<TreeEntry>,
     images: Vec<TreeEntry>,
     networks: Vec<TreeEntry>,
     vms: Vec<TreeEntry>,
@@ -149,6 +153,7 @@ impl EnvironmentReader {
                 "defaults" => {}
                 "templates" => self.add_section("templates", tree, &mut sections.templates),
                 "pools" => self.add_section("pools", tree, &mut sections.pools),
+                "devices" => self.add_section("devices", tree, &mut sections.devices),
                 "images" => self.add_section("images", tree, &mut sections.images),
                 "networks" => self.add_section("networks", tree, &mut sections.networks),
                 "vms" => {
@@ -281,6 +286,11 @@ impl EnvironmentReader {
             environment
                 .pools
                 .extend(self.node_to_message::<PoolDefinition>(&node, &path));
+        }
+        for entry in &sections.devices {
+            let path = format!("devices[{}]", environment.devices.len());
+            let node = self.entry_node(entry, &path, "devices", &DEVICE_OUTPUT_FIELDS);
+            environment.devices.extend(self.node_to_message::<Device>(&node, &path));
         }
         for entry in &sections.images {
             environment

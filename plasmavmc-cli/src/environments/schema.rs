@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_proto::api::{CreateVmRequest, GuestScript, Network, PoolDefinition, PullImageRequest};
+use plasmavmc_proto::api::{CreateVmRequest, Device, GuestScript, Network, PoolDefinition, PullImageRequest};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
-use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS};
+use super::read::{DEVICE_OUTPUT_FIELDS, NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS};
 use crate::failure::Failure;
 use crate::fields::{ApiMessage, descriptor, enum_names};
 use crate::show::print;
@@ -22,6 +22,7 @@ pub fn schema() -> Value {
     let mut messages = SchemaBuilder::default();
     let vm = messages.vm_schema();
     let pool = messages.named_entry_schema::<PoolDefinition>(&POOL_OUTPUT_FIELDS);
+    let device = messages.named_entry_schema::<Device>(&DEVICE_OUTPUT_FIELDS);
     let image = messages.named_entry_schema::<PullImageRequest>(&[]);
     let network = messages.named_entry_schema::<Network>(&OUTPUT_ONLY_FIELDS);
     messages.definitions.insert("Vm".to_owned(), vm);
@@ -37,6 +38,7 @@ pub fn schema() -> Value {
             "defaults": {"$ref": "#/$defs/Vm", "description": "Default values for all VMs in this file."},
             "templates": {"type": "object", "additionalProperties": {"$ref": "#/$defs/Vm"}},
             "pools": map_or_list_schema(&pool),
+            "devices": map_or_list_schema(&device),
             "images": map_or_list_schema(&image),
             "networks": map_or_list_schema(&network),
             "vms": map_or_list_schema(&json!({"$ref": "#/$defs/Vm"})),

@@ -35,7 +35,7 @@ described! {
     Alerts LoginLink AddBackupTargetResponse BackupPlan BackupState BackupTarget Snapshot VmBackup BackupFile
     BalancePlan Certificate ClusterMember ClusterStatus CreateTokenResponse CreateUserResponse CreateVmRequest Event ExplainVmResponse
     Environment EnvironmentPlan GuestScript PullImageRequest
-    GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool PoolDefinition RepairGuestResponse
+    GuestHealth GuestInfo Host HostPackage Image ListVolumesResponse Network Offer Operation Pool PoolDefinition Device ListDevicesResponse RepairGuestResponse
     SetSshKeysResponse SetTimingsResponse User Vm VmFate VmSpec WatchVmsResponse WhoAmIResponse
 }
 

@@ -1,6 +1,6 @@
 //! Hosts, and the pools and networks on them.
 
-use plasmavmc_proto::api::{BalanceMove, Host, LeavingVm, Network, Pool, host, leaving_vm};
+use plasmavmc_proto::api::{BalanceMove, Host, LeavingVm, ListDevicesResponse, Network, Pool, host, leaving_vm};
 
 use super::detail::DetailView;
 use super::format_duration_ms;
@@ -84,6 +84,46 @@ pub fn pools_table(pools: &[Pool], colours: bool) -> String {
         .column("SIZE", |pool| space_cell(pool, pool.size_mb))
         .column("DIRECTORY", |pool| &pool.directory)
         .render(colours)
+}
+
+/// The devices that have a name, and all hardware.
+pub fn devices_text(list: &ListDevicesResponse, colours: bool) -> String {
+    let id = |usb: &str, pci: &str| {
+        if usb.is_empty() {
+            format!("pci {pci}")
+        } else {
+            format!("usb {usb}")
+        }
+    };
+    let devices = Table::new(&list.devices)
+        .column("NAME", |device| &device.name)
+        .column("ID", |device| id(&device.usb, &device.pci))
+        .column("FOUND ON", |device| device.found_on.join(", "))
+        .column("VM", |device| &device.vm)
+        .column("STATE", |device| match (device.problem.as_str(), device.attached) {
+            ("", true) => Cell::to_styled_cell("attached", CellStyle::Good),
+            ("", false) => Cell::to_styled_cell("available", CellStyle::Good),
+            (problem, _) => Cell::to_styled_cell(problem, CellStyle::Bad),
+        })
+        .render_or_placeholder(
+            colours,
+            "no devices yet; 'plasmavmc device add --help' shows how to add one",
+        );
+    let hardware = Table::new(&list.hardware)
+        .column("HOST", |found| &found.host)
+        .column("ID", |found| id(&found.usb, &found.pci))
+        .column("ADDRESS", |found| &found.address)
+        .column("SERIAL", |found| &found.serial)
+        .column("DESCRIPTION", |found| &found.description)
+        .column("STATE", |found| {
+            match (found.obstacle.as_str(), found.device.as_str()) {
+                ("", "") => "free".to_owned(),
+                ("", name) => format!("device {name}"),
+                (obstacle, _) => obstacle.to_owned(),
+            }
+        })
+        .render_or_placeholder(colours, "no hardware found");
+    format!("{}\n\n{hardware}", devices.trim_end())
 }
 
 pub fn networks_table(networks: &[Network], colours: bool) -> String {

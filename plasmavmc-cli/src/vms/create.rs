@@ -328,6 +328,13 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: HardwareArgs) {
         request.set_firmware(Firmware::Uefi);
     }
     request.tpm |= args.tpm;
+    for (devices, given) in [
+        (&mut request.usb_devices, args.usb),
+        (&mut request.pci_devices, args.pci),
+    ] {
+        devices.retain(|device| given.iter().all(|new| new.name != device.name));
+        devices.extend(given);
+    }
     set_if_given(&mut request.machine, args.machine);
     if args.cpu.is_some() || args.sockets.is_some() || !args.cpu_flags.is_empty() {
         let cpu = request.cpu.get_or_insert_with(Cpu::default);

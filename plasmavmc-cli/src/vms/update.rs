@@ -149,7 +149,7 @@ fn change_settings(changed: &mut SpecUpdate, args: &UpdateArgs) {
         };
     }
     change!(
-        cpu machine firmware direct_boot boot_order display tpm
+        cpu machine firmware direct_boot boot_order display tpm usb_devices pci_devices
         agent ha priority restart depends_on start_delay_s ready_when affinity start_paused
         deletion_protection replicas notes
     );
@@ -170,6 +170,14 @@ fn change_devices(changed: &mut SpecUpdate, args: &UpdateArgs, generation: u64) 
         let lists = [
             ("disks", remove_matching(&mut spec.disks, |disk| disk.name == *name)),
             ("nics", remove_matching(&mut spec.nics, |nic| nic.name == *name)),
+            (
+                "usb_devices",
+                remove_matching(&mut spec.usb_devices, |it| it.name == *name),
+            ),
+            (
+                "pci_devices",
+                remove_matching(&mut spec.pci_devices, |it| it.name == *name),
+            ),
             ("cdroms", remove_matching(&mut spec.cdroms, |cdrom| cdrom.name == *name)),
             (
                 "boot_order",

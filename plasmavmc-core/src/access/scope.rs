@@ -115,6 +115,7 @@ impl Scope {
             vms: view.vms.clone(),
             hosts: view.hosts.clone(),
             networks: view.networks.clone(),
+            devices: view.devices.clone(),
             addresses: view.addresses.clone(),
             exposed_ports: view.exposed_ports.clone(),
             images: view.images.clone(),

@@ -1,4 +1,4 @@
-//! Access to host resources: only an admin may give a VM host files, kernels, bridges or privileged ports.
+//! Access to host resources: only an admin may give a VM host files, kernels, bridges, devices or privileged ports.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,9 @@ fn host_resources(spec: &VmSpec) -> BTreeSet<String> {
     });
     let ports = spec.exposed_ports.iter().filter(|exposed| exposed.requires_admin());
     let ports = ports.map(|exposed| format!("port {}", exposed.port));
+    let devices = spec.host_devices().map(|(_, device)| format!("device {}", device.name));
     files
+        .chain(devices)
         .chain(written)
         .chain(kernels)
         .chain(bridges)

@@ -5,9 +5,11 @@
 //!   host_access  what only an admin may give a VM
 //!   limited   the rules for users who see only the VMs with one label
 //!   disks     which changes an existing disk allows
+//!   devices   which USB and PCI devices a VM may have
 //! ```
 //! `visible` is the part of the view that the caller may see. Errors must name nothing outside of it.
 
+pub mod devices;
 mod disks;
 mod host_access;
 mod limited;
@@ -213,6 +215,7 @@ impl AdmissionControl<'_> {
             old.ha != spec.ha
                 || old.disks != spec.disks
                 || old.nics != spec.nics
+                || old.pci_devices != spec.pci_devices
                 || old.affinity.hosts != spec.affinity.hosts
         });
         let no_ha = affects_ha
@@ -233,6 +236,7 @@ fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmS
     let mut problems = unknown_hosts(view, requested, before);
     problems.extend(unknown_resources(view, requested, before));
     problems.extend(exposed::check_ports(view, requested, before));
+    problems.extend(devices::check(view, requested, before));
     problems.extend(check_size(view, requested, before));
     for (index, flag) in requested.cpu.flags.iter().enumerate() {
         if !flag.is_known() && before.is_none_or(|before| !before.cpu.flags.contains(flag)) {

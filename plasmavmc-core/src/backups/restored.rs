@@ -8,9 +8,10 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore, MacAddress,
-    NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition, RestartPolicy, RestorePoints,
-    ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore,
+    MacAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition, RestartPolicy,
+    RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
+    VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -71,6 +72,7 @@ pub fn adapt_spec(
             RestoreMode::Original | RestoreMode::Copy => {}
         }
         drop_unknown_hosts(view, fields, &mut notes);
+        drop_unavailable_devices(view, fields, (vm, mode), &mut notes);
         for flag in fields.cpu.flags.extract_if(.., |flag| !flag.is_known()) {
             notes.push(format!("the unknown CPU flag {flag} was removed"));
         }
@@ -173,6 +175,28 @@ fn replace_removed_pools(
             .iter()
             .map(|pool| format!("pool {default} is used, because no online host has pool {pool}")),
     );
+}
+
+/// A device belongs to one VM.
+fn drop_unavailable_devices(
+    view: &ClusterView,
+    fields: &mut VmSpecFields,
+    (vm, mode): (VmId, RestoreMode),
+    notes: &mut Vec<String>,
+) {
+    for (bus, list) in [
+        (DeviceBus::Usb, &mut fields.usb_devices),
+        (DeviceBus::Pci, &mut fields.pci_devices),
+    ] {
+        let is_available = |name: &ShortName| {
+            mode == RestoreMode::Original
+                && view.devices.get(name).is_some_and(|device| device.value.bus == bus)
+                && crate::devices::owner(view, name).is_none_or(|owner| owner == vm)
+        };
+        for device in list.extract_if(.., |device| !is_available(&device.name)) {
+            notes.push(format!("device {} is left out", device.name));
+        }
+    }
 }
 
 fn assign_new_identity(fields: &mut VmSpecFields, vm: VmId) {

@@ -8,6 +8,7 @@
 
 use plasmavmc_types::{HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
 
+use crate::devices;
 use crate::replicas::{MIN_REPLICAS, ReplicaSet, record};
 use crate::view::{ClusterView, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
@@ -45,7 +46,8 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
     if voters == 0 {
         return LeaseDecision::Deferred("the number of voters is not known yet".to_owned());
     }
-    if let Some(why) = check_voters(voters).or_else(|| check_other_hosts(view, spec, host)) {
+    let obstacle = check_voters(voters).or_else(|| devices::failover_obstacle(view, spec, host));
+    if let Some(why) = obstacle.or_else(|| check_other_hosts(view, spec, host)) {
         return LeaseDecision::Ineligible(why);
     }
     let replicas = ReplicaSet::for_vm(view, record.id());
@@ -83,6 +85,15 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     }
     if let Some(obstacle) = check_voters(voters) {
         return Some(obstacle);
+    }
+    let mut excluded = view
+        .hosts
+        .keys()
+        .filter_map(|host| devices::excluding_device(view, spec, *host));
+    if let Some(name) = excluded.next().filter(|_| eligible_hosts(view, spec).count() < 2) {
+        return Some(format!(
+            "only one host has device {name}: make it optional, or set ha to auto"
+        ));
     }
     if eligible_hosts(view, spec).count() < 2 {
         return Some(
@@ -201,7 +212,8 @@ fn eligible_hosts<'a>(view: &'a ClusterView, spec: &'a VmSpec) -> impl Iterator<
     let names = &spec.affinity.hosts;
     view.hosts.iter().filter_map(move |(id, host_view)| {
         let record = host_view.record.as_ref().filter(|record| !record.value.is_witness())?;
-        (names.is_empty() || names.contains(record.value.name())).then_some((*id, host_view))
+        let is_allowed = names.is_empty() || names.contains(record.value.name());
+        (is_allowed && devices::excluding_device(view, spec, *id).is_none()).then_some((*id, host_view))
     })
 }
 

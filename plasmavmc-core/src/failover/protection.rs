@@ -141,6 +141,8 @@ pub enum FailoverOutcome {
     Waits(String),
     /// It keeps running, without a replica of its disks.
     LosesReplica,
+    /// It keeps running, without the USB devices that are plugged into the host.
+    LosesDevices,
     /// It is leased, so it cannot execute anywhere.
     NoQuorum,
 }
@@ -167,7 +169,13 @@ pub fn simulate_failure(
         let why = || unprotected_reason(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
         waits.then(|| (*id, FailoverOutcome::Waits(why())))
     });
-    let mut outcomes: BTreeMap<_, _> = moved.chain(others).collect();
+    let unplugged = view.vm_records().filter_map(|record| {
+        let vm = view.vms.get(&record.id()).filter(|vm| !is_confirmed_stopped(vm))?;
+        let host = vm.host().filter(|host| *host != lost)?;
+        let devices = crate::devices::lost_with_host(view, record.spec(), lost, host);
+        (!devices.is_empty()).then_some((record.id(), FailoverOutcome::LosesDevices))
+    });
+    let mut outcomes: BTreeMap<_, _> = unplugged.chain(moved).chain(others).collect();
     if !has_quorum(voters, online_without_it) {
         let leased = view
             .vms

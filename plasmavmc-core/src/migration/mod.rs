@@ -18,11 +18,12 @@ pub mod drain;
 use std::num::NonZeroU64;
 
 use plasmavmc_types::{
-    AttemptId, HostId, Migration, MigrationSide, Operation, OperationId, OperationKind, OperationState, VmId, VmRecord,
-    VmSpec,
+    AttemptId, DeviceBus, HostId, Migration, MigrationSide, Operation, OperationId, OperationKind, OperationState,
+    VmId, VmRecord, VmSpec,
 };
 
 use crate::code::Code;
+use crate::devices;
 use crate::placement::{ClusterLoad, PlacementQuery, Scheduler};
 use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
@@ -94,6 +95,11 @@ impl<'a> MigrationPlanner<'a> {
         };
         check_disks_settled(vm)?;
         let copies_disks = needs_disk_replica(view, &record.value);
+        if let Some(device) = devices::attached(view, request.vm, DeviceBus::Pci).next() {
+            return Err(refused(format!(
+                "it runs with PCI device {device}, whose state cannot be copied. A cold migration restarts it elsewhere"
+            )));
+        }
         let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
         let to = to.map_err(|why| refused(why + disk_requirements_hint(record.value.spec(), copies_disks)))?;
@@ -268,10 +274,13 @@ pub fn begin(write: Transaction, vm: VmId, migration: Migration) -> Transaction 
 /// The first step of its operation, for display.
 pub fn first_step_text(view: &ClusterView, vm: VmId, migration: &Migration) -> String {
     let to = migration.to.placement.host;
-    match !sends_disks(view, vm, migration) {
+    let step = match !sends_disks(view, vm, migration) {
         true => format!("preparing host {}", view.host_name(to)),
         false => format!("copying disks to {}", view.host_name(to)),
-    }
+    };
+    devices::attached(view, vm, DeviceBus::Usb).fold(step, |step, device| {
+        format!("{step}; USB device {device} will be unplugged and plugged in again")
+    })
 }
 
 /// Nothing is written if one of the two hosts was fenced or has rebooted since the migration began.

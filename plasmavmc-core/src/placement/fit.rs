@@ -9,12 +9,13 @@ use std::fmt;
 
 use plasmavmc_types::{
     CpuFeatureSet, CpuFlag, DiskMovePhase, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork,
-    PoolName, VmId, VmRecord,
+    PoolName, ShortName, VmId, VmRecord,
 };
 
 use super::ClusterLoad;
 use super::load::LoadExcludingVm;
 
+use crate::devices;
 use crate::replicas::{ReplicaSet, leader};
 use crate::view::{ClusterView, HeartbeatAges, HostView};
 use crate::vms::files::{RequiredFile, unreplicated_files};
@@ -97,6 +98,7 @@ pub(super) enum UnfitReason<'a> {
     Vcpus { needs: u32, free: u64, of: u32 },
     MissingPool(&'a PoolName),
     MissingNetwork(&'a NicNetwork),
+    MissingDevice(&'a ShortName, String),
 }
 
 impl fmt::Display for UnfitReason<'_> {
@@ -134,6 +136,7 @@ impl fmt::Display for UnfitReason<'_> {
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::MissingPool(pool) => write!(f, "has no pool {pool}"),
             Self::MissingNetwork(network) => write!(f, "has no {network}"),
+            Self::MissingDevice(name, why) => write!(f, "the required device {name} {why}"),
         }
     }
 }
@@ -224,6 +227,7 @@ impl<'a> VmConstraints<'a> {
         let away = |(_, other_host): &&(VmId, HostId)| *other_host != candidate.host;
         usize::from(candidate.record.is_some_and(is_other))
             + self.prefer_apart.iter().filter(here).count()
+            + devices::missing_pci(self.view, self.record.spec(), candidate.host).count()
             + self.prefer_together.iter().filter(away).count()
     }
 
@@ -249,6 +253,7 @@ impl<'a> VmConstraints<'a> {
         let is_active = candidate.record.is_some_and(|host| host.mode() == HostMode::Active);
         let mut pools = self.record.spec().own_pools().into_iter();
         let mut may = is_active
+            && devices::excluding_device(self.view, self.record.spec(), candidate.host).is_none()
             && candidate.silent_ms < REPLACE_REPLICA_AFTER_MS
             && !pools.any(|pool| heartbeat.facts.shared_pools.contains(&pool));
         self.check_host(candidate, &mut |reason| {
@@ -274,6 +279,11 @@ impl<'a> VmConstraints<'a> {
         let Some(host) = candidate.record else { return };
         self.check_affinity(host, report);
         self.check_storage(candidate, report);
+        for (device, why) in devices::missing_pci(self.view, self.record.spec(), candidate.host) {
+            if !device.optional {
+                report(UnfitReason::MissingDevice(&device.name, why));
+            }
+        }
         if let Some(kept_on) = self.kept_disks_host.filter(|kept_on| *kept_on != candidate.host) {
             report(UnfitReason::KeptDisksElsewhere(self.view.host_name(kept_on)));
         }

@@ -11,9 +11,10 @@ use std::mem;
 use std::num::NonZeroU16;
 
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, Decision, Environment, Heartbeat, HostId, HostRecord, Image, ImageDigest, ImageName,
-    Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord,
-    RequestId, RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmStatus,
+    BackupPlan, BackupTarget, Decision, Device, DeviceReport, Environment, Heartbeat, HostId, HostRecord, Image,
+    ImageDigest, ImageName, Migration, Network, NetworkAddress, Operation, OperationId, Placement, PoolName,
+    PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session, ShortName, TokenId, UserName, VmId, VmName, VmNumber,
+    VmRecord, VmStatus,
 };
 
 use crate::view::{ClusterView, Stored};
@@ -84,6 +85,10 @@ stored! {
     Pool(PoolName) = PoolRecord, "/pools/", "", in pools;
     /// The certificate for browsers, with its key.
     Certificate(SingletonId) = CertificateRecord, "/certificate/", "", in certificate;
+    /// A USB or PCI device that VMs can have.
+    Device(ShortName) = Device, "/devices/", "", in devices;
+    /// Not part of the heartbeat, because a witness has devices, too.
+    DeviceReport(HostId) = DeviceReport, "/host-devices/", "", in device_reports;
 }
 
 impl Key {
@@ -115,6 +120,7 @@ impl Key {
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
             | Self::Pool(_)
+            | Self::Device(_)
             | Self::Certificate(_)
             | Self::Environment(_) => true,
             Self::Session(_)
@@ -124,6 +130,7 @@ impl Key {
             | Self::Replicas(_)
             | Self::Migration(_)
             | Self::PoolStamps(_)
+            | Self::DeviceReport(_)
             | Self::Name(_)
             | Self::Number(_)
             | Self::Address(_)

@@ -5,7 +5,7 @@
 //!
 //! Must never: remove the disk that the guest boots from, or one that was only renamed.
 
-use plasmavmc_types::{Cdrom, Disk, DiskBus, Nic, NicModel, ShortName, VmSpec, VmSpecFields};
+use plasmavmc_types::{Cdrom, Disk, DiskBus, Nic, NicModel, ShortName, VmDevice, VmSpec, VmSpecFields};
 
 /// One device that is to change.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -167,6 +167,9 @@ impl SpecDiff {
             cloud_init,
             tpm,
             replicas,
+            pci_devices,
+            // Plugged in and out by their own task, if QEMU has USB ports.
+            usb_devices,
             // Compared device by device, above.
             disks: _,
             nics: _,
@@ -188,6 +191,7 @@ impl SpecDiff {
             exposed_ports: _,
             ready_when: _,
         } = &**desired;
+        let names = |devices: &[VmDevice]| devices.iter().map(|it| it.name.clone()).collect::<Vec<_>>();
         let is_new = [
             ("vcpus", *vcpus != running.vcpus),
             ("memory_mb", *memory_mb != running.memory_mb),
@@ -203,6 +207,8 @@ impl SpecDiff {
             ("watchdog", *watchdog != running.watchdog),
             ("cloud_init", *cloud_init != running.cloud_init),
             ("tpm", *tpm != running.tpm),
+            ("usb_devices", !usb_devices.is_empty() && !running.has_usb_ports()),
+            ("pci_devices", names(pci_devices) != names(&running.pci_devices)),
             // Replicas can be detached from any QEMU, but attached only to one that was started with replication
             // support.
             ("replicas", *replicas > running.replicas && !running.can_be_replicated()),

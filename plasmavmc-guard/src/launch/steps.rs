@@ -29,7 +29,14 @@ pub fn set_limits(order: &SpawnRequest, original: OriginalLimits) -> io::Result<
         maximum: Some(0),
     };
     setrlimit(Resource::Core, none)?;
-    setrlimit(Resource::Memlock, original.locked_memory.into())?;
+    let locked_memory = order.locked_memory.map(|bytes| Rlimit {
+        current: Some(bytes),
+        maximum: Some(bytes),
+    });
+    setrlimit(
+        Resource::Memlock,
+        locked_memory.unwrap_or(original.locked_memory.into()),
+    )?;
     let mut open_files: Rlimit = original.open_files.into();
     if let Some(requested) = order.open_files {
         open_files.current = Some(requested);

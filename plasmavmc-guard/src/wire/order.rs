@@ -50,6 +50,9 @@ pub struct SpawnRequest {
     pub sandbox: Option<Policy>,
     /// The limit on open descriptors. If absent, the limit that the guard was started with applies.
     pub open_files: Option<u64>,
+    /// The limit on locked memory in bytes, if it differs from the one that the guard was started with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub locked_memory: Option<u64>,
     pub cgroup: Option<Cgroup>,
     /// From -1000 (never killed) to 1000 (killed first).
     pub oom_score_adj: i16,
@@ -187,6 +190,7 @@ impl SpawnRequest {
             owner: None,
             sandbox: None,
             open_files: None,
+            locked_memory: None,
             cgroup: None,
             oom_score_adj: 0,
             death_signal: None,

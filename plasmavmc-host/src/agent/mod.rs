@@ -24,6 +24,7 @@
 mod claims;
 mod cluster_pools;
 mod console;
+mod devices;
 mod disk_ownership;
 mod disk_space;
 mod hardware;

@@ -53,7 +53,7 @@ pub struct Provisioner {
     pub disks: Arc<DiskContext>,
     pub config: AgentConfig,
     pub(super) uefi: UefiFirmwares,
-    claimant: Arc<Claimant>,
+    pub(super) claimant: Arc<Claimant>,
     pub(super) networks: HostNetworks,
 }
 
@@ -164,6 +164,8 @@ pub enum StartError {
         from: String,
         why: &'static str,
     },
+    #[error("the required device {name} {why}")]
+    Device { name: ShortName, why: String },
     #[error("disk replication: {0}")]
     Replication(String),
     #[error(transparent)]
@@ -206,6 +208,7 @@ impl StartError {
             Self::StorageUnresponsive(_)
             | Self::TimedOut { .. }
             | Self::Networks(_)
+            | Self::Device { .. }
             | Self::ImageCopy(_)
             | Self::Replication(_) => false,
             // QEMU may have opened its monitor briefly before it refused to start.
@@ -385,6 +388,7 @@ impl Provisioner {
         resources.iothread = !resources.copies && !spec.disks.is_empty();
         let features = self.detect_features(capabilities.accelerator).await;
         resources.default_aio = features.map(|it| it.default_aio()).unwrap_or_default();
+        let device_locks = self.take_devices(start, &mut resources).await?;
         self.networks.wait_until_ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;
         let tpm = self.start_tpm(start, resources.incoming.is_some()).await?;
@@ -397,6 +401,7 @@ impl Provisioner {
             taps,
             seed: self.networks.cloud_init_seed(*id, spec),
             tpm,
+            device_locks,
             lease,
         })
     }

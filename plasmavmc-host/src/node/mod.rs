@@ -45,6 +45,7 @@ pub struct LocalNodeInner {
     pub keys: Arc<Keyring>,
     pub consoles: ConsoleHub,
     pub installer: GuestAgentInstaller,
+    pub devices: crate::devices::HostDevices,
     /// `None` on a witness.
     pub images: Option<ImageManager>,
     /// `None` on a witness.

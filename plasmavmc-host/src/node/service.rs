@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use chainfire::transport::PeerInfo;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use plasmavmc_api::console::{ConsoleOutputStream, read_first_message};
@@ -10,6 +11,7 @@ use plasmavmc_api::guests::ResponseStream as Messages;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::operations::transfer;
+use plasmavmc_identity::certificate_host_id;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
     DescribeGuestRequest, ExecInGuestRequest, ExecInGuestResponse, ExportVmRequest, ExportVmResponse,
@@ -26,7 +28,7 @@ use plasmavmc_proto::node::{
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    ReadClustersRequest, ReadClustersResponse, StoreFirmwareStateRequest, StoreFirmwareStateResponse,
+    ReadClustersRequest, ReadClustersResponse, StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
 };
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -77,6 +79,16 @@ impl Node for NodeService {
     async fn connect(&self, request: Request<Streaming<ConnectRequest>>) -> RpcResult<Self::ConnectStream> {
         let permit = self.client_permit(&request)?;
         to_rpc_result(connect::connect_to_guest(&self.local, permit, request.into_inner()).await)
+    }
+
+    type RedirectUsbStream = Messages<UsbData>;
+
+    async fn redirect_usb(&self, request: Request<Streaming<UsbData>>) -> RpcResult<Self::RedirectUsbStream> {
+        let peer = request.extensions().get::<PeerInfo>();
+        let caller = peer.and_then(|peer| certificate_host_id(peer.certificate.as_ref()?));
+        Ok(Response::new(
+            self.local.devices.redirect_usb(caller, request.into_inner()).await?,
+        ))
     }
 
     type FetchImageStream = BoxStream<'static, Result<FetchImageResponse, Status>>;

@@ -234,7 +234,7 @@ pub(super) fn write_replication_monitor(arguments: &mut ArgvBuilder) {
 }
 
 /// `-chardev` is the only option we use that does not accept JSON; all its values are constants of ours.
-fn chardev(id: &str, pairs: &[(&str, &str)]) -> String {
+pub(super) fn chardev(id: &str, pairs: &[(&str, &str)]) -> String {
     let pairs: Vec<String> = pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
     format!("socket,id={id},{}", pairs.join(","))
 }

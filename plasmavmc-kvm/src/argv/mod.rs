@@ -13,6 +13,7 @@
 //! ```
 
 mod board;
+mod devices;
 mod disk;
 mod hotplug;
 mod names;
@@ -35,6 +36,7 @@ use option::ArgvBuilder;
 
 pub use crate::accel::Accelerator;
 pub use board::{cpu_model, parse_vm_id};
+pub(crate) use devices::USB_BUS;
 pub use disk::{drive_node, is_replicable};
 pub(crate) use disk::{layer_nodes, merge_target_options, sealed_layer_nodes, top_node_options};
 pub(crate) use hotplug::image_nodes;
@@ -107,6 +109,18 @@ pub struct VmResources {
     /// The volumes whose backing layer is still being restored. QEMU reads it through [`crate::file::RESTORE_SOCKET`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restoring: Vec<DiskLocation>,
+    /// An optional device may be missing.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pci: BTreeMap<ShortName, VfioDevice>,
+}
+
+/// A PCI device of the host that is bound to vfio-pci.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VfioDevice {
+    /// The file of its IOMMU group.
+    pub group: PathBuf,
+    /// The addresses of its functions on the host.
+    pub functions: Vec<String>,
 }
 
 /// Properties of a running QEMU that its specification does not determine. The migration destination must match them.
@@ -244,6 +258,8 @@ pub fn command_line(
     write_controllers(spec, &mut arguments);
     write_disks(spec, resources, &slots, &mut arguments)?;
     write_nics(spec, resources, &slots, &mut arguments)?;
+    devices::write_usb_ports(spec, &mut arguments);
+    devices::write_pci_devices(spec, resources, &mut arguments);
     if let Some(serial) = &resources.seed {
         board::write_seed_disk(spec, serial, &mut arguments);
     }

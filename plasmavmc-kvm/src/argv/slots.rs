@@ -18,6 +18,8 @@
 //!   10-11     16 ports for NICs          disks
 //!   14-17     32 ports for disks         disks, up to 1e
 //!   18        the seed disk's port
+//!   19        the USB controller         (at 01.2)
+//!   1a-1e, 0f ports for host devices
 //!   1f                                   the seed disk
 //! ```
 

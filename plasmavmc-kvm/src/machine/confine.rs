@@ -16,6 +16,9 @@ use crate::runtime::StartRecord;
 use crate::{file, tool};
 
 const KVM_DEVICE: &str = "/dev/kvm";
+const VFIO_CONTAINER: &str = "/dev/vfio/vfio";
+/// For firmware and video memory, which are pinned like the rest.
+const PINNED_OVERHEAD_MB: u64 = 1024;
 const RESOLVER_CONFIG: &str = "/etc/resolv.conf";
 
 /// Why QEMU runs as the server's user.
@@ -63,6 +66,10 @@ pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
         .allow(RESOLVER_CONFIG, Access::Read);
     if record.host.accelerator == Accelerator::Kvm {
         policy.allow(KVM_DEVICE, Access::Write);
+    }
+    // libusb looks at the buses, also if it gets its device as a descriptor.
+    if record.spec.has_usb_ports() {
+        policy.allow("/sys/bus/usb", Access::Read);
     }
     // User-mode networking has to see a new version of the file. Its directory may have secrets that root can read.
     if request.owner.is_some()
@@ -114,4 +121,18 @@ pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
     }
     request.arguments.extend(fd_sets);
     request.sandbox = Some(policy);
+}
+
+/// Lets a confined QEMU open the IOMMU groups of its devices, and pin the guest's memory for them. The file of a group
+/// disappears when the host gets the device back.
+pub(super) fn grant_pci_devices(request: &mut SpawnRequest, record: &StartRecord) -> std::io::Result<()> {
+    for device in record.placed.pci.values() {
+        let policy = request.sandbox.get_or_insert_default();
+        policy
+            .allow(VFIO_CONTAINER, Access::Write)
+            .allow(&device.group, Access::Write);
+        std::os::unix::fs::chown(&device.group, request.owner.as_ref().map(|user| user.uid), None)?;
+        request.locked_memory = Some((record.spec.memory_mb + PINNED_OVERHEAD_MB) << 20);
+    }
+    Ok(())
 }

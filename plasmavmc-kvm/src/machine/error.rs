@@ -12,6 +12,8 @@ use crate::runtime::RuntimeError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
+    #[error("cannot give QEMU a device of the host")]
+    Device(#[source] std::io::Error),
     #[error(transparent)]
     Layers(#[from] crate::layers::LayerError),
     /// The specification or the host does not allow it; nothing was created.

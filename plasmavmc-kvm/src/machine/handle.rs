@@ -1,6 +1,7 @@
 //! The handle by which the rest of the program uses a machine.
 
 use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -262,13 +263,16 @@ impl Machine {
 
     /// Connects to the screen, which is a VNC server in QEMU.
     pub fn connect_vnc(&self) -> Result<UnixStream, SocketError> {
-        let (path, qemu) = (&self.channels.vnc_socket, self.state.borrow().pid);
-        let screen = socket::connect(path)?;
-        let peer_pid = screen.peer_cred().ok().and_then(|peer| peer.pid());
+        self.connect_socket(&self.channels.vnc_socket)
+    }
+
+    pub(super) fn connect_socket(&self, path: &Path) -> Result<UnixStream, SocketError> {
+        let (stream, qemu) = (socket::connect(path)?, self.state.borrow().pid);
+        let peer_pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
         // A guest that controls its QEMU could put the socket of another program there.
         match peer_pid == Some(qemu) {
-            true => Ok(screen),
-            false => Err(SocketError::Refused { path: path.clone() }),
+            true => Ok(stream),
+            false => Err(SocketError::Refused { path: path.to_owned() }),
         }
     }
 

@@ -171,7 +171,12 @@ pub(super) async fn execute_migration_step(
     match step {
         MigrationCommand::Describe => done.description = Some(Box::new(describe(qmp, record).await?)),
         MigrationCommand::Receive(socket) => start_migration(qmp, "migrate-incoming", socket).await?,
-        MigrationCommand::Send(outgoing) => send_memory(qmp, outgoing).await?,
+        MigrationCommand::Send(outgoing) => {
+            if record.spec.has_usb_ports() {
+                super::usb::unplug_all(qmp).await?;
+            }
+            send_memory(qmp, outgoing).await?;
+        }
         MigrationCommand::Resume { from, stays_paused } => resume_guest(context, from, stays_paused).await?,
     }
     Ok(done)

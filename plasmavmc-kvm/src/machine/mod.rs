@@ -29,6 +29,7 @@ pub mod phase;
 mod quiesce;
 mod start;
 mod task;
+mod usb;
 mod vhost;
 
 use std::path::PathBuf;

@@ -15,7 +15,7 @@ use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, Lease, OutputTarge
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
-use super::confine::{confine, qemu_user};
+use super::confine::{confine, grant_pci_devices, qemu_user};
 use super::context::{GuestChannels, log_tail, query_status};
 use super::devices::{RecordEditor, prune_missing_devices};
 use super::error::MachineError;
@@ -70,6 +70,8 @@ pub struct StartPlan {
     /// Sets up the guest, if it has cloud-init.
     pub seed: Option<SeedDisk>,
     pub tpm: Option<Tpm>,
+    /// QEMU inherits them, so that its PCI devices stay locked as long as it runs.
+    pub device_locks: Vec<OwnedFd>,
     /// Set if the VM may be started elsewhere once this host's lease has expired: the guard holds the process under
     /// that lease.
     pub lease: Option<Lease>,
@@ -118,7 +120,8 @@ async fn prepare_and_spawn(
 ) -> Result<(StartRecord, GuestChannels, ChildInfo), MachineError> {
     let StartPlan { id, attempt, spec, .. } = plan;
     let mut resources = plan.resources;
-    let descriptors = assign_inherited_fds(lock, &plan.taps, tpm, &mut resources);
+    let mut descriptors = assign_inherited_fds(lock, &plan.taps, tpm, &mut resources);
+    descriptors.extend(plan.device_locks.iter().map(AsFd::as_fd));
     if let Some(seed) = plan.seed {
         directory.write_seed(&seed.image)?;
         resources.seed = Some(seed.serial);
@@ -157,6 +160,7 @@ async fn prepare_and_spawn(
     order.lease = plan.lease;
     order.cgroup = cgroups::for_vm(id, &record.spec);
     confine(&mut order, &record);
+    grant_pci_devices(&mut order, &record).map_err(MachineError::Device)?;
     let supervised = host.guard_client.spawn(&order, &descriptors).await?;
     Ok((record, channels, supervised))
 }

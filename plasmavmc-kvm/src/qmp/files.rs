@@ -1,5 +1,7 @@
 //! Passes the files of block nodes to QEMU as descriptors, because it may not open them itself.
 
+use std::os::fd::OwnedFd;
+
 use plasmavmc_guard::wire::{InheritedFile, OpenMode};
 use serde_json::{Value, json};
 
@@ -16,8 +18,7 @@ pub(crate) fn node_file(node: &Value) -> Option<InheritedFile> {
 
 impl Qmp {
     /// Executes `blockdev-add`.
-    pub(crate) async fn add_block_node(&self, mut node: Value) -> Result<(), QmpError> {
-        let mut set = None;
+    pub(crate) async fn add_block_node(&self, node: Value) -> Result<(), QmpError> {
         // A storage daemon has no descriptor sets, and opens the file by its name.
         if let Some(file) = node_file(&node)
             && self.fd_sets().await?.is_some()
@@ -26,17 +27,26 @@ impl Qmp {
                 tokio::time::timeout(DISK_COMMAND_TIMEOUT, tokio::task::spawn_blocking(move || file.open())).await??
             };
             let file = opened.await.map_err(|error| QmpError::File(error.to_string()))?;
-            let added = self
-                .send_and_await_reply("add-fd", json!({}), Some(file), false, DISK_COMMAND_TIMEOUT)
-                .await?;
-            node["filename"] = format!("/dev/fdset/{}", added["fdset-id"]).into();
-            set = Some(added);
+            return self.execute_with_file("blockdev-add", node, "filename", file).await;
         }
-        let added = self.execute_io("blockdev-add", node).await;
-        if let Some(set) = set {
-            self.remove_fd_set(&set).await?;
-        }
-        added.map(drop)
+        self.execute_io("blockdev-add", node).await.map(drop)
+    }
+
+    /// Executes a command in which the argument `key` names a file.
+    pub(crate) async fn execute_with_file(
+        &self,
+        command: &str,
+        mut arguments: Value,
+        key: &str,
+        file: OwnedFd,
+    ) -> Result<(), QmpError> {
+        let set = self
+            .send_and_await_reply("add-fd", json!({}), Some(file), false, DISK_COMMAND_TIMEOUT)
+            .await?;
+        arguments[key] = format!("/dev/fdset/{}", set["fdset-id"]).into();
+        let done = self.execute_io(command, arguments).await;
+        self.remove_fd_set(&set).await?;
+        done.map(drop)
     }
 
     /// Leaves each file open only in its block node, so that a deleted layer frees its space.

@@ -92,6 +92,7 @@ fn plan(host: &Hypervisor) -> StartPlan {
         },
         resources: VmResources::default(),
         taps: Default::default(),
+        device_locks: Vec::new(),
         seed: None,
         tpm: None,
         lease: None,

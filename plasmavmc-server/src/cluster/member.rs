@@ -28,10 +28,11 @@ use plasmavmc_api::{ApiError, Backend, Member, MemberInner, workflows};
 use plasmavmc_disks::layers::DiskManager;
 use plasmavmc_disks::operations;
 use plasmavmc_host::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool, OvercommitPolicy};
+use plasmavmc_host::devices::HostDevices;
 use plasmavmc_host::node;
 use plasmavmc_host::node::{LocalNodeInner, NodeService};
 use plasmavmc_host::package::PackageInstaller;
-use plasmavmc_identity::{Keyring, certificate_host_id};
+use plasmavmc_identity::certificate_host_id;
 use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_proto::node::add_node;
 use plasmavmc_store::{Cache, CommitLatency, ForwardCompatKv, TimedKv, task};
@@ -207,7 +208,7 @@ impl MemberStarter {
         );
         let endpoint = joined.endpoint;
         let (members, accepted) = watch::channel(Some(Arc::clone(&endpoint.tls.cluster_port)));
-        let host = self.build_local_node(&backend, &joined.node, &endpoint.keys, agent.as_ref());
+        let host = self.build_local_node(&backend, &joined.node, &endpoint, agent.as_ref());
         let service = Arc::new(NodeService::new(Arc::clone(&host)));
         let member = Arc::new(Member::from(MemberInner {
             backend,
@@ -294,14 +295,18 @@ impl MemberStarter {
         &self,
         backend: &Backend,
         node: &Node,
-        keys: &Arc<Keyring>,
+        endpoint: &MemberEndpoint,
         agent: Option<&HostAgent>,
     ) -> Arc<node::LocalNode> {
+        let tls = Arc::clone(&endpoint.tls.client_config);
+        let devices = HostDevices::new(backend.clone(), tls, agent.map(HostAgent::disks));
+        backend.engine.spawn(devices.clone().run());
         let local = Arc::new(node::LocalNode::from(LocalNodeInner {
             recorder: node::UsageRecorder::new(&self.config.directories.state),
             backend: backend.clone(),
             node: node.clone(),
-            keys: Arc::clone(keys),
+            keys: Arc::clone(&endpoint.keys),
+            devices,
             images: agent.map(HostAgent::images),
             volumes: agent.map(HostAgent::volumes),
             departure: agent.map(HostAgent::local_shutdown),

@@ -46,6 +46,7 @@ pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<()
         },
         evidence: Vec::new(),
     };
+    let report = backend.read_view(|view| view.device_reports.get(&id).cloned());
     // Compare with the state in which the host was found dead, since that may have changed.
     let write = Transaction::new()
         .with_decision(decision)
@@ -53,7 +54,9 @@ pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<()
         .expect_unchanged(Key::Session(id), candidate.session.as_ref())
         .delete(Key::HostRecord(id))
         .delete(Key::Session(id))
-        .delete(Key::Heartbeat(id));
+        .delete(Key::Heartbeat(id))
+        .expect_unchanged(Key::DeviceReport(id), report.as_ref())
+        .delete(Key::DeviceReport(id));
     let committed = commit(&*backend.kv, write).await?;
     backend.wait_for_revision(committed.revision).await?;
     tracing::info!(host = %record.name(), %id, "removed from the cluster");

@@ -96,6 +96,8 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.TransferService", "ImportVm") => ADMIN,
         ("plasmavmc.PoolService", "ListPools") => VIEWER,
         ("plasmavmc.PoolService", "CreatePool" | "DeletePool") => ADMIN,
+        ("plasmavmc.DeviceService", "ListDevices") => VIEWER,
+        ("plasmavmc.DeviceService", "CreateDevice" | "DeleteDevice") => ADMIN,
         ("plasmavmc.VolumeService", "ListVolumes") => VIEWER,
         ("plasmavmc.VolumeService", "MoveVmDisks") => OPERATOR,
         ("plasmavmc.VolumeService", "DeleteVolume") => ADMIN,

@@ -46,7 +46,7 @@ pub struct ClientPort {
 /// This service also answers outside of a cluster.
 const CLUSTER_SERVICE: &str = api::cluster_service_server::SERVICE_NAME;
 
-const SERVICE_NAMES: [&str; 19] = [
+const SERVICE_NAMES: [&str; 20] = [
     api::alert_service_server::SERVICE_NAME,
     api::certificate_service_server::SERVICE_NAME,
     api::vm_service_server::SERVICE_NAME,
@@ -56,6 +56,7 @@ const SERVICE_NAMES: [&str; 19] = [
     api::image_service_server::SERVICE_NAME,
     api::volume_service_server::SERVICE_NAME,
     api::pool_service_server::SERVICE_NAME,
+    api::device_service_server::SERVICE_NAME,
     api::operation_service_server::SERVICE_NAME,
     api::event_service_server::SERVICE_NAME,
     api::environment_service_server::SERVICE_NAME,
@@ -131,6 +132,7 @@ fn service_routes(service: Arc<Api>) -> Routes {
     let routes = api::add_image_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_volume_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_pool_service(routes, service.clone(), MAX_REQUEST_BYTES);
+    let routes = api::add_device_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_operation_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_user_service(routes, service.clone(), MAX_REQUEST_BYTES);
     let routes = api::add_upgrade_service(routes, service.clone(), MAX_REQUEST_BYTES);

@@ -7,6 +7,7 @@ use plasmavmc_core::stored::{KeptDisks, PlacementMode, QuorumRecovery, StoreForm
 use plasmavmc_types::*;
 use uuid::Uuid;
 
+mod devices;
 mod points;
 mod random;
 
@@ -503,7 +504,7 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         at_ms: 17,
         salt: 0xbeef,
     };
-    vec![
+    let mut entries = vec![
         cluster_config().into(),
         host_record().into(),
         Entry::Session(host, session(3).fenced()),
@@ -543,7 +544,9 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         Entry::BackupPlan(points::short_name("nightly"), points::backup_plan()),
         Entry::Pool(PoolName::new("nas").unwrap(), pool_record()),
         Entry::Certificate(super::SingletonId, certificate()),
-    ]
+    ];
+    entries.extend(devices::entries(host, vm));
+    entries
 }
 
 fn login() -> super::Login {

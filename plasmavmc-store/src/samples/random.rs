@@ -164,6 +164,8 @@ prop_compose! {
             start_paused,
             deletion_protection,
             notes: String::new(),
+            usb_devices: Vec::new(),
+            pci_devices: Vec::new(),
             tpm,
             cloud_init,
             exposed_ports: exposed.map(exposed_port).into_iter().collect(),

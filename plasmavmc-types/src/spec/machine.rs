@@ -111,6 +111,16 @@ pub(super) fn validate(fields: &VmSpecFields, checks: &mut Validator) {
     fields.cpu.validate(fields.vcpus, checks);
     let is_secure = fields.firmware == Firmware::Uefi { secure_boot: true };
     let family = fields.machine.family();
+    checks.require(
+        fields.pci_devices.is_empty() || family == MachineFamily::Q35,
+        "pci_devices",
+        || {
+            format!(
+                "requires PCI Express, which machine type {} lacks; use q35",
+                fields.machine
+            )
+        },
+    );
     checks.require(!is_secure || family == MachineFamily::Q35, "firmware", || {
         format!(
             "enables secure boot, which machine type {} does not support; use q35",

@@ -17,7 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::conversions::checked_fields;
 use crate::invalid::Validator;
-use crate::{LabelKey, LabelValue, PoolName, ShortName, ValidationError, VmId, VmName};
+use crate::{
+    DeviceBus, LabelKey, LabelValue, MAX_DEVICES_PER_BUS, PoolName, ShortName, ValidationError, VmDevice, VmId, VmName,
+};
 
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
 pub use disk::{BackingImage, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume};
@@ -130,6 +132,12 @@ pub struct VmSpecFields {
     /// Free text that describes the VM.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub notes: String,
+    /// USB devices of the cluster. They may be plugged into any host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub usb_devices: Vec<VmDevice>,
+    /// PCI devices of the cluster. The VM has them only on their hosts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pci_devices: Vec<VmDevice>,
 }
 
 fn default_priority() -> u8 {
@@ -179,6 +187,8 @@ impl VmSpecFields {
             ready_when: None,
             replicas: replicas::one(),
             notes: String::new(),
+            usb_devices: Vec::new(),
+            pci_devices: Vec::new(),
         }
     }
 }
@@ -203,6 +213,8 @@ impl VmSpec {
         sort_like(&mut fields.disks, &other.disks, |disk| &disk.name);
         sort_like(&mut fields.cdroms, &other.cdroms, |cdrom| &cdrom.name);
         sort_like(&mut fields.nics, &other.nics, |nic| &nic.name);
+        sort_like(&mut fields.usb_devices, &other.usb_devices, |device| &device.name);
+        sort_like(&mut fields.pci_devices, &other.pci_devices, |device| &device.name);
         sort_like(&mut fields.depends_on, &other.depends_on, |needed| &needed.vm);
         sort_like(&mut fields.exposed_ports, &other.exposed_ports, |exposed| &exposed.port);
         let (affinity, known) = (&mut fields.affinity, &other.affinity);
@@ -243,6 +255,15 @@ impl VmSpec {
         exposed::validate_ports(&fields.exposed_ports, &mut checks);
         ready::validate_condition(&fields, &mut checks);
         replicas::validate_replicas(&fields, &mut checks);
+        for (field, devices) in [
+            ("usb_devices", &fields.usb_devices),
+            ("pci_devices", &fields.pci_devices),
+        ] {
+            checks.require_max_entries(field, devices.len(), MAX_DEVICES_PER_BUS);
+            checks.require_unique(devices.iter().map(|it| &it.name), |index| {
+                format!("{field}[{index}].name")
+            });
+        }
         checks.into_result(Self(fields))
     }
 
@@ -265,6 +286,17 @@ impl VmSpec {
     /// Whether it has UEFI variables or a TPM.
     pub fn has_firmware_state(&self) -> bool {
         self.tpm || self.firmware != Firmware::Bios
+    }
+
+    /// Its USB and PCI devices.
+    pub fn host_devices(&self) -> impl Iterator<Item = (DeviceBus, &VmDevice)> {
+        let usb = self.0.usb_devices.iter().map(|device| (DeviceBus::Usb, device));
+        usb.chain(self.0.pci_devices.iter().map(|device| (DeviceBus::Pci, device)))
+    }
+
+    /// Whether its QEMU has USB ports, into which devices can be plugged while it runs.
+    pub fn has_usb_ports(&self) -> bool {
+        !self.usb_devices.is_empty()
     }
 
     /// The disks that the guest can change.

@@ -48,6 +48,8 @@ enum Command {
     Resync(plasmavmc_tests::resync::Options),
     /// Every kind of VM through every action.
     Matrix(matrix::Options),
+    /// USB and PCI devices through migrations, failovers and replugs.
+    Devices(plasmavmc_tests::devices::Options),
     /// A live restore whose server is killed, and whose repository goes away.
     Restore(live_restore::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
@@ -91,8 +93,9 @@ enum Command {
     },
 }
 
-fn main() -> ExitCode {
-    let done = match Arguments::parse().command {
+/// Whether the run has succeeded.
+fn run(command: Command) -> anyhow::Result<bool> {
+    match command {
         Command::Kv(options) => kv::run(&options).and_then(|report| print_figures(&report, report.is_success())),
         Command::Corrupt(options) => run_corrupt(&options),
         Command::Follower(options) => {
@@ -117,6 +120,9 @@ fn main() -> ExitCode {
             plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
         }
         Command::Matrix(options) => matrix::run(&options).and_then(|it| print_figures(&it, it.broken == 0)),
+        Command::Devices(options) => {
+            plasmavmc_tests::devices::run(&options).and_then(|it| print_figures(&it, it.failed == 0))
+        }
         Command::Restore(options) => live_restore::run(&options).and_then(|it| print_figures(&it, it.lost_writes == 0)),
         Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),
@@ -151,8 +157,11 @@ fn main() -> ExitCode {
         Command::VmOwner(at) => block_on(adopt::run_owner(&at)).map(|()| true),
         Command::VmHeir(at) => block_on(adopt::run_heir(&at)).map(|()| true),
         Command::Lab { hosts, disk_mib } => hold_lab(hosts, disk_mib).map(|()| true),
-    };
-    match done {
+    }
+}
+
+fn main() -> ExitCode {
+    match run(Arguments::parse().command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {

@@ -76,7 +76,7 @@ pub fn run(options: &Options) -> Result<Report> {
     Ok(report)
 }
 
-fn read_document(path: &str) -> Result<String> {
+pub(crate) fn read_document(path: &str) -> Result<String> {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path)).context(path.to_owned())
 }
 

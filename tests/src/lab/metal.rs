@@ -5,6 +5,7 @@
 //! reached their disk.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1500);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(400);
 
 pub struct MetalLab {
-    pub lab: Lab,
+    pub lab: Arc<Lab>,
     image: PathBuf,
     machines: Mutex<[Option<Process>; ALL.len()]>,
     script_count: AtomicUsize,
@@ -30,8 +31,15 @@ pub struct MetalLab {
 impl MetalLab {
     /// `image` is a kind of `cargo xtask guest-image`.
     pub fn boot(image: &str) -> Result<Self> {
+        let metal = Self::in_lab(Arc::new(Lab::with_hosts(CLIENT + 1)?), image)?;
+        metal.power_on(&ALL)?;
+        Ok(metal)
+    }
+
+    /// Switches no machine on. The lab needs four hosts, and those without a machine are free for other uses.
+    pub fn in_lab(lab: Arc<Lab>, image: &str) -> Result<Self> {
         let metal = Self {
-            lab: Lab::with_hosts(CLIENT + 1)?,
+            lab,
             image: guest_dir(image)?,
             machines: Mutex::default(),
             script_count: AtomicUsize::new(0),
@@ -52,7 +60,6 @@ impl MetalLab {
             "to log in: nsenter -t {client} -n ssh -F {}/ssh alpha",
             directory.display()
         );
-        metal.power_on(&ALL)?;
         Ok(metal)
     }
 

@@ -6,7 +6,7 @@ cd "$DISK"
 if [ ! -e disk.qcow2 ]; then
     qemu-img create -q -f qcow2 -F raw -b "$IMAGE/disk.raw" disk.qcow2
     mkfifo monitor.in
-    touch monitor.out kernel-arguments
+    touch monitor.out kernel-arguments devices
     ip address flush dev eth0
     ip tuntap add cable mode tap
     ip link add wire up type bridge
@@ -24,4 +24,5 @@ QEMU_MODULE_DIR=$libraries/qemu exec "$libraries/ld-linux-x86-64.so.2" --library
     -device "virtio-net-pci,netdev=net,addr=$(printf %x "1$INDEX"),romfile=,mac=52:54:00:77:00:0$INDEX" \
     -drive if=none,id=disk,format=qcow2,cache=unsafe,discard=unmap,file=disk.qcow2 \
     -device virtio-blk-pci,drive=disk,addr=3 -device virtio-rng-pci,addr=4 \
-    -drive "if=none,id=image,format=raw,readonly=on,file=$GUEST/disk.qcow2" -device virtio-blk-pci,drive=image,addr=5
+    -drive "if=none,id=image,format=raw,readonly=on,file=$GUEST/disk.qcow2" -device virtio-blk-pci,drive=image,addr=5 \
+    $(cat devices)

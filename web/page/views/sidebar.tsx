@@ -15,6 +15,7 @@ import {
   ScrollText,
   Server,
   Settings,
+  Usb,
   Users,
 } from 'lucide';
 import { hosts, isUnderWay, operations, outlines } from '../cluster';
@@ -35,6 +36,7 @@ const VIEWS: [path: string, name: string, icon: IconNode][] = [
   ['storage', 'Storage', Database],
   ['images', 'Images', Disc3],
   ['networks', 'Networks', Network],
+  ['devices', 'Devices', Usb],
   ['backups', 'Backups', Archive],
   ['tasks', 'Tasks', ListChecks],
   ['log', 'Log', ScrollText],

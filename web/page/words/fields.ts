@@ -29,6 +29,7 @@ const FIELDS: Record<string, string> = {
   memory_mb: 'memory',
   nics: 'network cards',
   only: 'limits',
+  pci_devices: 'PCI devices',
   pvpanic: 'panic device',
   ready_when: 'readiness check',
   replicas: 'replication',
@@ -42,6 +43,7 @@ const FIELDS: Record<string, string> = {
   totp_code: 'code',
   tpm: 'TPM',
   url: 'address',
+  usb_devices: 'USB devices',
   vcpus: 'vCPUs',
   vlan: 'VLAN',
   vmid: 'ID',
@@ -50,8 +52,8 @@ const DEVICES: Record<string, string> = { disks: 'disk', nics: 'network card', c
 
 /** `memory_mb`, `disks.root` or `nics[0].mac`, in words. */
 export function fieldName(path: string): string {
-  const [, list = '', device] = path.match(/^(disks|nics|cdroms)\.(.+)/) ?? [];
-  if (device) return `${DEVICES[list]} ${device}`;
+  const [, list = '', device] = path.match(/^(disks|nics|cdroms|usbDevices|pciDevices)\.(.+)/) ?? [];
+  if (device) return `${DEVICES[list] ?? 'device'} ${device}`;
   const last = path.replace(/\[.*?\]/g, '').replace(/.*\./, '');
   return FIELDS[last] ?? last.replace(/_(mb|ms|s)$/, '').replaceAll('_', ' ');
 }

@@ -24,6 +24,9 @@ const WORDS: Record<string, string> = {
   DEPENDENCY_NOT_READY: 'A VM that this one depends on is not ready. Start that one first.',
   'DISKS_BUSY VM_BUSY OPERATION_IN_PROGRESS IN_PROGRESS':
     'Another task is using it. Wait for that one to finish, or cancel it under Tasks.',
+  DEVICE_IN_USE: 'A VM has this device. Remove it on the Hardware tab of that VM first.',
+  DEVICE_NOT_FOUND: 'This device does not exist.',
+  DEVICE_UNAVAILABLE: 'The hardware is gone, in use, or cannot be told apart from another piece.',
   DISKS_DIFFER: 'The VM’s disks differ from those in the backup. Restore it as a new VM.',
   DISKS_ELSEWHERE: 'The disks are on a host that cannot do this now. %',
   DISKS_FAIL: 'The host cannot do this with the disks. %',

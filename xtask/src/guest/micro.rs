@@ -46,6 +46,20 @@ const LATE_MODULES: &[&str] = &[
     "ext4",
 ];
 
+/// For USB and PCI devices, routers, and what Windows would see. Only `initrd-drivers` has them, because they would slow
+/// every boot down.
+const DRIVER_MODULES: &[&str] = &[
+    "xhci_pci",
+    "cdc_acm",
+    "usb_storage",
+    "nvme",
+    "e1000e",
+    "8021q",
+    "macvlan",
+    "cpuid",
+    "qemu_fw_cfg",
+];
+
 /// Programs of ours in the guest: where, and what.
 const SCRIPTS: &[(&str, &str)] = &[
     ("init", include_str!("files/micro/init")),
@@ -90,7 +104,7 @@ pub fn build(scratch: &Path, output: &Path) -> Result<()> {
     let mut archive = Archive::default();
     add_shell(&mut archive, &root)?;
     add_agent(&mut archive, &root)?;
-    add_modules(&mut archive, &root)?;
+    add_modules(&mut archive, &root, LATE_MODULES)?;
     for (path, content) in SCRIPTS {
         archive.add_executable(path, *content);
     }
@@ -102,7 +116,9 @@ pub fn build(scratch: &Path, output: &Path) -> Result<()> {
     archive.add_symlink("var/run", "../run");
     // The kernel opens it for process 1 before anything is mounted.
     archive.add_char_device("dev/console", 5, 1);
-    write_compressed(&archive.to_bytes(), &output.join("initrd"))
+    write_compressed(&archive.to_bytes(), &output.join("initrd"))?;
+    add_modules(&mut archive, &root, &[LATE_MODULES, DRIVER_MODULES].concat())?;
+    write_compressed(&archive.to_bytes(), &output.join("initrd-drivers"))
 }
 
 fn package_list() -> Result<Vec<String>> {
@@ -195,13 +211,13 @@ fn shared_libraries(loader: &Path, folders: &[PathBuf], program: &Path) -> Resul
         .collect())
 }
 
-fn add_modules(archive: &mut Archive, root: &Path) -> Result<()> {
+fn add_modules(archive: &mut Archive, root: &Path, late: &[&str]) -> Result<()> {
     let folder = first_existing(root, &["lib/modules", "usr/lib/modules"])
         .with_context(|| format!("the package {KERNEL_PACKAGE} has no modules"))?;
     let modules = Modules::scan(&folder)?;
     let early = modules.in_load_order(EARLY_MODULES, &BTreeSet::new())?;
     let inserted = early.iter().map(|module| module.name.clone()).collect();
-    let late = modules.in_load_order(LATE_MODULES, &inserted)?;
+    let late = modules.in_load_order(late, &inserted)?;
     for (list, modules) in [("etc/modules.early", early), ("etc/modules.late", late)] {
         archive.add_file(list, module_file_list(&modules));
         for Module { name, content } in modules {

@@ -74,7 +74,7 @@ impl GuestKind {
 
     fn files(self) -> &'static [&'static str] {
         match self {
-            GuestKind::Micro => &["kernel", "bzimage", "initrd", "cmdline"],
+            GuestKind::Micro => &["kernel", "bzimage", "initrd", "initrd-drivers", "cmdline"],
             GuestKind::Debian => &["kernel", "initrd", "cmdline", "disk.qcow2", debian::PACKAGE_LIST_FILE],
             GuestKind::Mirror => &["debian/Packages", "busybox"],
             GuestKind::Host13 | GuestKind::Host12 => &["kernel", "initrd", "disk.raw", "key"],
@@ -107,8 +107,12 @@ pub fn ensure_mirror(checkout: &Checkout) -> Result<()> {
     ensure_built(checkout, GuestKind::Mirror).map(drop)
 }
 
+pub fn ensure_host(checkout: &Checkout) -> Result<()> {
+    ensure_built(checkout, GuestKind::Host13).map(drop)
+}
+
 pub fn ensure_hosts(checkout: &Checkout) -> Result<()> {
-    ensure_built(checkout, GuestKind::Host13)?;
+    ensure_host(checkout)?;
     ensure_built(checkout, GuestKind::Host12).map(drop)
 }
 

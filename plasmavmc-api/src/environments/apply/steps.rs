@@ -25,7 +25,7 @@ use crate::error::ApiError;
 use crate::requests::IdempotencyKey;
 use crate::vms::action::{VmActionRequest, run_action};
 use crate::vms::{create, update};
-use crate::{images, networks, pools};
+use crate::{devices, images, networks, pools};
 
 /// How long a call is retried while there is no quorum or its outcome is unknown.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -74,6 +74,7 @@ impl ApplyRun {
                     .collect();
                 return Ok(problems.join("; "));
             }
+            ApiAction::CreateDevice(name, device) => self.with_retry(|| devices::create(backend, name, device)).await?,
             ApiAction::PullImage(request) => {
                 let pull = self.effects.pull_image(request.clone()).await?;
                 // Another server may have stored it.

@@ -17,7 +17,7 @@ use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, PlanEnvironmentRequest, PlannedChange, PullImageRequest, UpdateNetworkRequest,
 };
 use plasmavmc_store::PoolRecord;
-use plasmavmc_types::{EnvironmentObject, ImageName, PoolName, Role, ShortName, Validator, VmId};
+use plasmavmc_types::{Device, EnvironmentObject, ImageName, PoolName, Role, ShortName, Validator, VmId};
 
 use super::effects::ApplyEffects;
 use crate::backend::Backend;
@@ -50,6 +50,7 @@ pub struct RenderedChange {
 /// What is to be done.
 pub enum ApiAction {
     CreatePool(PoolName, PoolRecord),
+    CreateDevice(ShortName, Device),
     PullImage(PullImageRequest),
     CreateNetwork(api::Network),
     UpdateNetwork(UpdateNetworkRequest),
@@ -106,7 +107,11 @@ fn missing_field_error(field: &str) -> ApiError {
 
 fn check_size_limits(declared: &DeclaredEnvironment) -> Result<(), ApiError> {
     let mut checks = Validator::new("environment");
-    let objects = declared.pools.len() + declared.images.len() + declared.networks.len() + declared.vms.len();
+    let objects = declared.pools.len()
+        + declared.devices.len()
+        + declared.images.len()
+        + declared.networks.len()
+        + declared.vms.len();
     checks.require_max_entries("vms", objects, MAX_OBJECTS);
     let scripts = declared.vms.iter().map(|vm| vm.scripts.len()).sum();
     checks.require_max_entries("scripts", scripts, MAX_SCRIPTS);

@@ -9,9 +9,8 @@ use plasmavmc_core::environments::plan::{
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateVmRequest, PlanEnvironmentRequest, PullImageRequest};
-use plasmavmc_store::PoolRecord;
 use plasmavmc_types::{
-    DesiredPower, ImageName, Network, Nic, PoolName, ShortName, ValidationError, Validator, VmId, VmName, VmRef, VmSpec,
+    DesiredPower, ImageName, Network, Nic, ShortName, ValidationError, Validator, VmId, VmName, VmRef, VmSpec,
 };
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
@@ -20,7 +19,7 @@ use crate::error::ApiError;
 use crate::images::ExpectedImage;
 use crate::vms::create::{add_scope_label, parse_new_vm, request_spec};
 use crate::vms::update::parse_update;
-use crate::{networks, pools};
+use crate::{devices, networks, pools};
 
 const DEFAULT_SCRIPT_TRIES: u32 = 3;
 const MAX_SCRIPT_TRIES: u32 = 100;
@@ -92,6 +91,7 @@ pub fn parse(
 ) -> Result<(ApiRequests, Declaration, Validator), ApiError> {
     let api::DeclaredEnvironment {
         pools,
+        devices,
         images,
         networks,
         vms,
@@ -113,7 +113,8 @@ pub fn parse(
     };
     let mut declaration = Declaration {
         name,
-        pools: parse_pools(&pools, &mut checks),
+        pools: parse_named("pools", &pools, pools::parse, &mut checks),
+        devices: parse_named("devices", &devices, devices::parse, &mut checks),
         images: parse_images(&visible, &images, expected, &mut checks)?,
         networks: networks.iter().map(network).collect(),
         vms: Vec::new(),
@@ -151,12 +152,18 @@ pub fn parse(
     Ok((ApiRequests { images, networks, vms }, declaration, checks))
 }
 
-fn parse_pools(requests: &[api::PoolDefinition], checks: &mut Validator) -> Vec<(usize, PoolName, PoolRecord)> {
-    let pools = requests.iter().enumerate().filter_map(|(index, pool)| {
-        let (name, pool) = pools::parse(pool, &format!("pools[{index}]."), checks)?;
-        Some((index, name, pool))
+/// The valid entries of a list, with their positions.
+fn parse_named<M, N, T>(
+    list: &str,
+    entries: &[M],
+    parse: fn(&M, &str, &mut Validator) -> Option<(N, T)>,
+    checks: &mut Validator,
+) -> Vec<(usize, N, T)> {
+    let parsed = entries.iter().enumerate().filter_map(|(at, entry)| {
+        let (name, value) = parse(entry, &format!("{list}[{at}]."), checks)?;
+        Some((at, name, value))
     });
-    pools.collect()
+    parsed.collect()
 }
 
 fn parse_images(

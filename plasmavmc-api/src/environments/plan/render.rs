@@ -74,6 +74,13 @@ fn planned_change(kind: &str, name: impl ToString, action: Action) -> PlannedCha
     }
 }
 
+fn render_update_network(old: &plasmavmc_types::Network, new: &plasmavmc_types::Network) -> (PlannedChange, ApiAction) {
+    let mut change = planned_change("network", &new.name, Action::Update);
+    let old = change.network_before.insert(old.into());
+    let request = update_request(old, change.network_after.insert(new.into()));
+    (change, ApiAction::UpdateNetwork(request))
+}
+
 impl PlanRenderer<'_> {
     fn render_step(&mut self, step: ApplyAction) -> Result<(PlannedChange, ApiAction), ApiError> {
         Ok(match step {
@@ -82,15 +89,18 @@ impl PlanRenderer<'_> {
                 let change = planned_change("pool", &name, Action::Create);
                 (change, ApiAction::CreatePool(name, pool))
             }
+            ApplyAction::CreateDevice(name, device) => {
+                self.hash.update(format!("{device:?}"));
+                let change = planned_change("device", &name, Action::Create);
+                (change, ApiAction::CreateDevice(name, device))
+            }
             ApplyAction::PullImage { index, exists } => {
                 let request = self.requests.images[index].clone();
                 self.hash.update(&request.sha256);
                 self.pulled.push(request.name.clone());
                 let action = if exists { Action::Update } else { Action::Create };
-                (
-                    planned_change("image", &request.name, action),
-                    ApiAction::PullImage(request),
-                )
+                let change = planned_change("image", &request.name, action);
+                (change, ApiAction::PullImage(request))
             }
             ApplyAction::CreateNetwork(network) => {
                 let mut change = planned_change("network", &network.name, Action::Create);
@@ -99,10 +109,7 @@ impl PlanRenderer<'_> {
             }
             ApplyAction::UpdateNetwork(old, new) => {
                 self.hash.update(old.revision.to_le_bytes());
-                let mut change = planned_change("network", &new.name, Action::Update);
-                let old = change.network_before.insert((&old.value).into());
-                let request = update_request(old, change.network_after.insert((&new).into()));
-                (change, ApiAction::UpdateNetwork(request))
+                render_update_network(&old.value, &new)
             }
             ApplyAction::CreateVm {
                 index,
@@ -123,10 +130,8 @@ impl PlanRenderer<'_> {
             ApplyAction::RunScript(script) => {
                 self.hash.update(&script.declared.sha256);
                 let name = format!("{}/{}", self.draft.vm_name(script.vm), script.declared.name);
-                (
-                    planned_change("script", name, Action::Run),
-                    ApiAction::RunScript(Box::new(script)),
-                )
+                let change = planned_change("script", name, Action::Run);
+                (change, ApiAction::RunScript(Box::new(script)))
             }
             ApplyAction::DeleteVm(deletion, spec) => {
                 self.hash.update(deletion.generation.to_le_bytes());

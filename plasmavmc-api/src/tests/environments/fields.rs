@@ -103,7 +103,26 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
                 ..Default::default()
             });
         }
+        "usb_devices" => vm.usb_devices = ["usb", "usb-other"].map(optional_device).into(),
+        "pci_devices" => vm.pci_devices = ["pci", "pci-other"].map(optional_device).into(),
         _ => panic!("field {field} has no sample"),
+    }
+}
+
+pub(super) fn optional_device(name: &str) -> api::VmDevice {
+    api::VmDevice {
+        name: name.to_owned(),
+        optional: true,
+    }
+}
+
+/// Stores two devices for each bus. The simulated hosts have no hardware for them.
+pub(super) async fn add_devices(backend: &Backend) {
+    for name in ["usb", "usb-other", "pci", "pci-other"] {
+        let device = serde_json::json!({ "bus": name[..3], "id": "10c4:ea60", "serial": name });
+        let entry = plasmavmc_store::Entry::Device(name.parse().unwrap(), serde_json::from_value(device).unwrap());
+        let write = plasmavmc_store::Transaction::new().create(entry);
+        backend.change(|_| Ok(Some(write.clone()))).await.unwrap();
     }
 }
 
@@ -114,6 +133,8 @@ fn reordered(mut vm: api::CreateVmRequest) -> api::CreateVmRequest {
     vm.cdroms.reverse();
     vm.depends_on.reverse();
     vm.exposed_ports.reverse();
+    vm.usb_devices.reverse();
+    vm.pci_devices.reverse();
     if let Some(affinity) = &mut vm.affinity {
         affinity.hosts.reverse();
         affinity.prefer_hosts.reverse();
@@ -140,6 +161,7 @@ pub(super) fn differences(change: &api::PlannedChange) -> Vec<&'static str> {
 async fn a_field_that_is_declared_stays_and_one_that_is_removed_is_the_only_change() {
     let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
+    add_devices(backend).await;
     create_network(backend, private("blue", "")).await.unwrap();
     for name in ["db", "cache"] {
         made(&cluster, name).await;

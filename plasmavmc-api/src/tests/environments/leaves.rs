@@ -4,7 +4,7 @@
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
 
-use super::fields::{base, differences};
+use super::fields::{add_devices, base, differences, optional_device};
 use super::*;
 
 /// The ways from a message to each of its values.
@@ -56,6 +56,8 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         "cloud_init.password_hash" => "$6$other$hash",
         "cloud_init.user_data" => "#cloud-config\n",
         "exposed_ports.port" => "9090",
+        "usb_devices.name" => "usb-other",
+        "pci_devices.name" => "pci-other",
         "depends_on.vm" => "cache",
         "affinity.hosts" | "affinity.prefer_hosts" => "h2",
         _ if path.starts_with("affinity.") => "cache",
@@ -102,6 +104,8 @@ fn before(path: &str) -> api::CreateVmRequest {
             }]
         }
         ["direct_boot", ..] => vm.direct_boot.get_or_insert_default().kernel = "/srv/kernel".to_owned(),
+        ["usb_devices", ..] => vm.usb_devices = vec![optional_device("usb")],
+        ["pci_devices", ..] => vm.pci_devices = vec![optional_device("pci")],
         ["depends_on", ..] => vm.depends_on = needs("db"),
         ["exposed_ports", ..] => {
             vm.exposed_ports = vec![api::ExposedPort {
@@ -131,6 +135,7 @@ async fn change(name: &str, path: &[FieldDescriptor], [request, spec]: &[Message
 
     let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
+    add_devices(backend).await;
     for network in ["blue", "green"] {
         create_network(backend, private(network, "")).await.unwrap();
     }

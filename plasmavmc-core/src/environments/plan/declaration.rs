@@ -1,7 +1,7 @@
 //! What an environment declares. `index` is the position of an object in its list of the request.
 
 use plasmavmc_types::{
-    Image, ImageName, Network, NetworkAddress, PoolName, ShortName, ValidationError, VmId, VmName, VmSpec,
+    Device, Image, ImageName, Network, NetworkAddress, PoolName, ShortName, ValidationError, VmId, VmName, VmSpec,
 };
 
 use super::PlannedUpdate;
@@ -13,6 +13,7 @@ pub struct Declaration {
     pub name: ShortName,
     /// With the position in the request.
     pub pools: Vec<(usize, PoolName, PoolRecord)>,
+    pub devices: Vec<(usize, ShortName, Device)>,
     pub images: Vec<DeclaredImage>,
     pub networks: Vec<DeclaredNetwork>,
     pub vms: Vec<DeclaredVm>,

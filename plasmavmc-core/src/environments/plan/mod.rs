@@ -19,13 +19,13 @@ pub use declaration::{
     VmRelation,
 };
 use plasmavmc_types::{
-    Environment, EnvironmentObject, ImageName, Network, NetworkKind, PoolName, Role, ShortName, Validator, VmId,
-    VmRecord, VmSpec,
+    Device, Environment, EnvironmentObject, ImageName, Network, NetworkKind, PoolName, Role, ShortName, Validator,
+    VmId, VmRecord, VmSpec,
 };
 
 use super::{ScriptRunReason, script_run_reason};
 use crate::admission::subnets::{check_conflicts, check_hosts_exist};
-use crate::admission::{AdmissionControl, AdmissionError};
+use crate::admission::{AdmissionControl, AdmissionError, devices};
 use crate::pools;
 use crate::stored::{Entry, PoolRecord};
 use crate::view::{ClusterView, Stored};
@@ -63,6 +63,7 @@ impl From<ApplyAction> for ApplyChange {
 /// `index` is the position of the object in the request.
 pub enum ApplyAction {
     CreatePool(PoolName, PoolRecord),
+    CreateDevice(ShortName, Device),
     PullImage {
         index: usize,
         exists: bool,
@@ -169,11 +170,7 @@ pub fn plan(
         creates: BTreeSet::new(),
         notes: Vec::new(),
     };
-    for (index, name, pool) in &declared.pools {
-        if let Err(error) = planner.plan_pool(name, pool) {
-            error.collect_field_error(&mut planner.checks, &format!("pools[{index}]"))?;
-        }
-    }
+    planner.plan_pools_and_devices()?;
     declared.images.iter().for_each(|image| planner.plan_image(image));
     let mut networks: Vec<usize> = (0..declared.networks.len()).collect();
     // Explicit subnets first, so that none of them is assigned automatically to another network.
@@ -234,6 +231,34 @@ impl EnvironmentPlanner<'_> {
         if self.admission.role < Role::Admin {
             return Err(Rejection::needs_admin(action));
         }
+        Ok(())
+    }
+
+    fn plan_pools_and_devices(&mut self) -> Result<(), AdmissionError> {
+        for (index, name, pool) in &self.declared.pools {
+            if let Err(error) = self.plan_pool(name, pool) {
+                error.collect_field_error(&mut self.checks, &format!("pools[{index}]"))?;
+            }
+        }
+        for (index, name, device) in &self.declared.devices {
+            if let Err(error) = self.plan_device(name, device) {
+                error.collect_field_error(&mut self.checks, &format!("devices[{index}]"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn plan_device(&mut self, name: &ShortName, device: &Device) -> Result<(), AdmissionError> {
+        // The hardware of hosts is none of the others' business, so they learn nothing from the refusal.
+        if !self.draft.devices.contains_key(name) {
+            self.require_admin(format!("create device {name}"))?;
+        }
+        let Some(device) = devices::admit(&self.draft, name, device)? else {
+            self.unchanged += 1;
+            return Ok(());
+        };
+        self.draft.put(Entry::Device(name.clone(), device.clone()), 0);
+        self.add_change("device", name, ApplyAction::CreateDevice(name.clone(), device));
         Ok(())
     }
 

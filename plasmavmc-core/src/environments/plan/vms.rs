@@ -249,6 +249,12 @@ impl EnvironmentPlanner<'_> {
         let pools = self.declared.pools.iter();
         let mut after: Vec<Prerequisite> = pools
             .map(|(_, name, _)| self.change_index("pool", name))
+            .chain(
+                self.declared
+                    .devices
+                    .iter()
+                    .map(|(_, name, _)| self.change_index("device", name)),
+            )
             .chain(images)
             .chain(networks)
             .flatten()

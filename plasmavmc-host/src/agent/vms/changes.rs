@@ -36,6 +36,8 @@ impl VmManager {
                 }
                 // Other hosts matter too: they have the replicas, and decide whether VMs are leased.
                 Key::Session(_) | Key::HostRecord(_) => self.mark_all_dirty(),
+                // Whether a VM is leased depends on where its devices are.
+                Key::DeviceReport(_) => self.mark_all_dirty(),
                 Key::Heartbeat(_) if storage_access_changed(change) => self.mark_all_dirty(),
                 _ => {}
             }

@@ -100,6 +100,7 @@ fn read(path: &Path, images: &str) -> ArgvCase {
     let file: CaseFile = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     let placed = VmResources {
         restoring: Vec::new(),
+        pci: Default::default(),
         features: Default::default(),
         default_aio: Default::default(),
         iothread: false,

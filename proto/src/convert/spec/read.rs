@@ -10,7 +10,7 @@ use plasmavmc_types::{
     Affinity, AgentPolicy, AllowedPorts, CloudInit, Cpu, CpuFlag, CpuModel, Dependency, DependencyCondition,
     DirectBoot, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue, MacAddress,
     MachineType, PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError, Validator,
-    VmId, VmName, VmSpec, VmSpecFields,
+    VmDevice, VmId, VmName, VmSpec, VmSpecFields,
 };
 use uuid::Uuid;
 
@@ -108,6 +108,8 @@ impl SpecReader<'_> {
             exposed_ports: self.read_list("exposed_ports", spec.exposed_ports, Self::read_exposed_port),
             allowed_ports: self.read_allowed_ports(&spec.allowed_ports),
             ready_when: self.read_ready_when(spec.ready_when.unwrap_or_default()),
+            usb_devices: self.read_list("usb_devices", spec.usb_devices, Self::read_device),
+            pci_devices: self.read_list("pci_devices", spec.pci_devices, Self::read_device),
             ..VmSpecFields::new(name, 0, 0)
         })
     }
@@ -156,6 +158,13 @@ impl SpecReader<'_> {
             Some((key, self.checks.ok_or_record(&field, LabelValue::new(value))?))
         };
         labels.into_iter().filter_map(read).collect()
+    }
+
+    fn read_device(&mut self, field: &str, device: api::VmDevice) -> Option<VmDevice> {
+        Some(VmDevice {
+            name: self.read_short_name(&format!("{field}.name"), device.name)?,
+            optional: device.optional,
+        })
     }
 
     fn read_exposed_port(&mut self, field: &str, exposed: api::ExposedPort) -> Option<ExposedPort> {

@@ -6,7 +6,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 use plasmavmc_types::{
     Affinity, AgentPolicy, BackingImage, Cdrom, CloudInit, Dependency, DependencyCondition, DirectBoot, Disk, DiskAio,
     DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy,
-    Nic, NicModel, NicNetwork, ReadyCondition, RestartPolicy, VmSpec,
+    Nic, NicModel, NicNetwork, ReadyCondition, RestartPolicy, VmDevice, VmSpec,
 };
 
 use crate::api;
@@ -63,7 +63,16 @@ impl From<&VmSpec> for api::VmSpec {
             exposed_ports: spec.exposed_ports.iter().map(exposed_port_to_api).collect(),
             allowed_ports: spec.allowed_ports.as_ref().map(ToString::to_string).unwrap_or_default(),
             ready_when: spec.ready_when.as_ref().map(ready_when_to_api),
+            usb_devices: spec.usb_devices.iter().map(device_to_api).collect(),
+            pci_devices: spec.pci_devices.iter().map(device_to_api).collect(),
         }
+    }
+}
+
+fn device_to_api(device: &VmDevice) -> api::VmDevice {
+    api::VmDevice {
+        name: device.name.to_string(),
+        optional: device.optional,
     }
 }
 

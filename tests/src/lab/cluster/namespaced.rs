@@ -161,7 +161,7 @@ impl NamespaceCluster {
         Ok(())
     }
 
-    pub fn lab(&self) -> &Lab {
+    pub fn lab(&self) -> &Arc<Lab> {
         &self.lab
     }
 

@@ -119,6 +119,7 @@ impl TestHost {
             },
             resources: plasmavmc_kvm::argv::VmResources::default(),
             taps: Default::default(),
+            device_locks: Vec::new(),
             seed: None,
             tpm: None,
             lease: None,

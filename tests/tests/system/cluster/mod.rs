@@ -3,6 +3,7 @@
 pub mod access;
 mod backup_files;
 mod backups;
+mod devices;
 mod disk_move;
 mod environments;
 mod failover;

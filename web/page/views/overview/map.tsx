@@ -124,7 +124,14 @@ function Unplaced() {
 
 function describe(host: string, { vms, warning }: PredictHostLossResponse): string {
   const running = new Map(countedVms.peek().flatMap((vm) => (vm.powerOn ? [[vm.name, vm.host]] : [])));
-  const affected = vms.filter(({ vm }) => running.has(vm));
+  const hasCopy = (vm: string) =>
+    countedVms
+      .peek()
+      .find(({ name }) => name === vm)
+      ?.replication?.inSync.includes(host);
+  const counted = vms.filter(({ vm }) => running.has(vm));
+  // The others lose only devices.
+  const affected = counted.filter((fate) => running.get(fate.vm) !== fate.host || hasCopy(fate.vm));
   const byOutcome = Map.groupBy(affected, (fate) =>
     running.get(fate.vm) !== host ? (fate.host ? 'replica' : 'paused') : `to ${fate.host}`,
   );
@@ -134,6 +141,8 @@ function describe(host: string, { vms, warning }: PredictHostLossResponse): stri
     if (outcome === 'paused') return `${namesAre(names)} paused until a host is back`;
     return to ? `${some(names)} restart${s} on ${to}` : `${some(names)} stay${s} down until ${host} is back`;
   });
+  for (const { vm, lostDevices } of counted)
+    if (lostDevices.length) parts.push(`${vm} runs without the device ${some(lostDevices)}`);
   return `If ${host} fails: ${parts.join('; ') || 'no running VM is affected'}. ${warning && sentence(warning)}`;
 }
 

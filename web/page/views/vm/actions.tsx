@@ -172,6 +172,7 @@ function Migrate({ vms }: { vms: Vm[] }) {
         {isRunning
           ? 'A running VM keeps its memory and its connections. If the migration fails, it keeps running where it is.'
           : 'The disks are copied to the other host. The VM stays stopped.'}
+        {isRunning && vms.some(({ spec }) => spec?.usbDevices.length) && ' USB devices are unplugged for a moment.'}
       </p>
       <Field
         label="Destination host"

@@ -23,8 +23,9 @@ if [[ $suite == bookworm ]]; then
     install_packages --download-only -t "$suite-backports" qemu-system-x86 qemu-utils
     mv "$root"/var/cache/apt/archives/*.deb "$root/srv/qemu"
 else
-    install_packages stress-ng ufw docker.io xfsprogs btrfs-progs nut-server nut-client dhcpcd-base
-    inside systemctl -q --root / disable docker.service docker.socket containerd.service ufw.service nut.target
+    install_packages stress-ng ufw docker.io xfsprogs btrfs-progs nut-server nut-client dhcpcd-base \
+        usbredirect pci.ids ovmf keepalived
+    inside systemctl -q --root / disable docker.service docker.socket containerd.service ufw.service nut.target keepalived.service
     rm -f "$root"/etc/systemd/system/multi-user.target.wants/{nut,xfs}*
 fi
 inside sh -ec 'apt-get clean; rm -r /var/lib/apt/lists/* /usr/sbin/policy-rc.d /etc/hostname /var/lib/dbus/machine-id'

@@ -22,7 +22,12 @@ export const named = <T extends { name: string }>(devices: T[], name?: string) =
 /** A limit as it is typed: empty for none. */
 export const typedLimit = (limit?: number | bigint) => `${limit || ''}`;
 
-export function removeDevice(vm: Vm, list: 'disks' | 'cdroms' | 'nics', name: string, consequence: string) {
+export function removeDevice(
+  vm: Vm,
+  list: 'disks' | 'cdroms' | 'nics' | 'usbDevices' | 'pciDevices',
+  name: string,
+  consequence: string,
+) {
   openChange(vm, {
     title: `Remove ${fieldName(`${list}.${name}`)}?`,
     action: 'Remove',

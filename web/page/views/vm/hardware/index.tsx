@@ -13,6 +13,7 @@ import { wrongSize } from '../fields';
 import { deviceNames } from './devices';
 import { CdDrives, Disks } from './disks';
 import { NetworkCards, Ports } from './network';
+import { Passthrough } from './passthrough';
 
 const FIRMWARES = {
   [Firmware.BIOS]: 'BIOS',
@@ -206,6 +207,7 @@ export function Hardware({ vm }: { vm: Vm }) {
       <CdDrives vm={vm} />
       <NetworkCards vm={vm} />
       <Ports vm={vm} />
+      <Passthrough vm={vm} />
     </>
   );
 }

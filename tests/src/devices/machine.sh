@@ -1,0 +1,97 @@
+# The cases on the machine gamma. $GUEST is the directory of the micro guest.
+set -E
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+soon() {
+    local end=$((SECONDS + 240)) output
+    until output=$("$@" 2>&1); do
+        ((SECONDS < end)) || { echo "timed out: $*: $output"; return 1; }
+        sleep 2
+    done
+}
+says() { local output; output=$("${@:2}" 2>&1) || true; [[ $output =~ $1 ]] || { echo "not '$1' in: $output"; return 1; }; }
+guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
+qemu_of() { pgrep -f "^[^ ]*qemu-system.*guest=plasmavmc/[^ ]*/$1,"; }
+driver() { basename "$(readlink /sys/bus/$1/driver)"; }
+micro() {
+    plasmavmc vm create "$@" --vcpus 1 --memory 192M --display none --wait=agent --timeout 10min \
+        --kernel $GUEST/${KERNEL:-kernel} --initrd $GUEST/initrd-drivers --cmdline "$(cat $GUEST/cmdline)"
+    soon guest $1 'ls /run/booted'
+}
+bare() { plasmavmc vm create "$@" --vcpus 1 --memory 32M --agent none --display none; }
+clean_up() {
+    plasmavmc vm list; plasmavmc device list; tail -n 5 /run/plasmavmc/vms/*/qemu.log || true; journalctl -n 25 -u server
+    plasmavmc vm list --quiet | xargs -rn 1 plasmavmc vm delete --force --yes
+}
+start_server() {
+    systemd-run --unit server -p KillMode=process plasmavmc-server --accel kvm --allow-files / "$@"
+    soon says 'gamma +online' plasmavmc host list
+    sync
+}
+NVME=pci/devices/0000:01:00.0 CARD=pci/devices/0000:02:00.0 STICK='usb/devices/*-1:1.0'
+host_has_all() {
+    soon says 'nvme e1000e usb-storage' eval 'echo $(driver $NVME) $(driver $CARD) $(driver $STICK)'
+    soon says "$1" head -c 20 /dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_lab
+    soon says "$2" eval 'head -c 20 /dev/disk/by-id/usb-QEMU*'
+}
+
+list() {
+    soon says 'gamma +pci 1b36:0010 +0000:01:00.0[^'$'\n'']* free' plasmavmc device list
+    says 'is used by the host \(disk vda' plasmavmc device add root --pci 1af4:1001 --host gamma --address 00:03.0
+    says 'is used by the host \(network interface' plasmavmc device add lan --pci 1af4:1000 --host gamma
+    plasmavmc device add disk --pci 1b36:0010
+    plasmavmc device add card --pci 8086:10d3
+    plasmavmc device add stick --usb 46f4:0001
+    says 'only one host has the required device disk' bare big --pci disk --replicas 2 --disk pool=default,size=8M
+    # The host begins to use the disk after it was added.
+    mkfs.ext4 -q /dev/nvme0n1; mount /dev/nvme0n1 /mnt
+    bare thief --pci disk --no-wait
+    soon says 'is used by the host \(disk nvme0n1' plasmavmc vm get thief
+    plasmavmc vm delete thief --force --yes
+    umount /mnt
+    echo nvme-of-host | dd of=/dev/nvme0n1 conv=fsync; echo stick-of-host | dd of=/dev/sda conv=fsync
+    soon says 'disk [^'$'\n'']*available' plasmavmc device list
+}
+
+passthrough() {
+    micro nas --pci disk --pci card --usb stick
+    local pid=$(qemu_of nas)
+    says 'kvm-vcpu' ls -l /proc/$pid/fd
+    says '/dev/vfio/[0-9]' ls -l /proc/$pid/fd
+    says 'Uid:.[12][0-9]{9}.*CapEff:.0{16}.*Seccomp:.2' cat /proc/$pid/status
+    soon says 'nvme-of-host.*stick-of-host' guest nas 'head -qn 1 /dev/nvme0n1 /dev/sda'
+    says '/dev/bus/usb/' ls -l /proc/$pid/fd
+    says 'e1000e' guest nas 'ip link set eth0 up && readlink /sys/class/net/eth0/device/driver'
+    says 'runs with PCI device' plasmavmc vm migrate nas
+    # The guest keeps all three while the server restarts.
+    systemctl restart server
+    soon says '(attached.*){3}' plasmavmc device list
+    soon guest nas 'echo nvme-of-guest | dd of=/dev/nvme0n1 conv=fsync; echo stick-of-guest | dd of=/dev/sda conv=fsync'
+    [[ $(qemu_of nas) == $pid ]]
+    guest nas '! dmesg | grep "USB disconnect"'
+    plasmavmc vm delete nas --force --yes
+    host_has_all nvme-of-guest stick-of-guest
+}
+
+usb_elsewhere() {
+    micro far --usb stick --host h1
+    soon says 'stick-of-' guest far 'head -n 1 /dev/sda'
+    says 'Uid:.[12][0-9]{9}.*CapEff:.0{16}.*Seccomp:.2' cat /proc/$(pgrep usbredirect)/status
+    guest far 'echo stick-of-far | dd of=/dev/sda conv=fsync'
+    plasmavmc vm delete far --force --yes
+    host_has_all nvme-of- stick-of-far
+}
+
+before_power_cut() {
+    bare wants --pci card,optional --host gamma --host h1
+    bare needs --pci disk
+    soon says 'card [^'$'\n'']*gamma +wants +attached' plasmavmc device list
+    soon says 'needs .*requires device disk.*wants +h1 .*without device card' plasmavmc whatif --lose gamma
+}
+after_power_cut() {
+    soon says 'running.*runs without device card: it is not in host h1' plasmavmc vm get wants
+    says 'requires device disk' plasmavmc vm get needs
+}
+after_return() {
+    soon says 'disk [^'$'\n'']*gamma +needs +attached' plasmavmc device list
+    [[ $(driver $CARD) == e1000e ]]
+}
