@@ -69,7 +69,7 @@ async fn predict_host_loss(
         let warning = if has_quorum(voters.len(), online) {
             ""
         } else {
-            "Quorum would be lost: no changes and no failover. Running VMs that are not listed keep running."
+            "Quorum would be lost: no changes and no failover. Only unprotected VMs on the other hosts would keep running."
         }
         .to_owned();
         Ok(api::PredictHostLossResponse { vms, warning })

@@ -1,6 +1,7 @@
 // Turns what the server reports into the page's own words.
 import { BinaryReader } from '@bufbuild/protobuf/wire';
 import { Code, ConnectError } from '@connectrpc/connect';
+import { time } from '../format';
 import type { OperationError } from '../gen/operation_pb';
 import { fieldName } from './fields';
 import { REASONS } from './reasons';
@@ -18,9 +19,11 @@ export interface Explanation {
 const FIELD =
   /\b(memory_mb|vcpus|boot_order|exposed_ports|allowed_ports|direct_boot|cloud_init|(disks|nics|cdroms)\.[\w-]+|cdroms)\b/g;
 
+const TIMESTAMP = /\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ/g;
+
 /** A text of the server, as a sentence for the page. */
 export function sentence(text: string): string {
-  const named = text.replace(FIELD, fieldName);
+  const named = text.replace(FIELD, fieldName).replace(TIMESTAMP, (at) => time(BigInt(Date.parse(at))));
   // A name or an address at the beginning stays as it is.
   return named.replace(/^[a-z](?=[a-z]*([ ,]|$))/, (first) => first.toUpperCase()) + (/[.!?]$/.test(named) ? '' : '.');
 }

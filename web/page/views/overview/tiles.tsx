@@ -51,7 +51,7 @@ function running(vms: Vm[]): Summary {
 
 function addReplicas(vms: Vm[]) {
   const consequence =
-    'Another host gets a copy of the disks, and takes over if the VM’s host fails. The VMs keep running.';
+    'Another host gets a copy of the disks, and takes over if the VM’s host fails. No restart is needed.';
   const update = (id: string) => api.vms.updateVm({ id, spec: { replicas: 2 }, updateMask: { paths: ['replicas'] } });
   confirm(`Replicate ${namesOf(vms)}?`, consequence, 'Add replicas', () => forEachVm(vms, 'replicate', update), {
     isDangerous: false,

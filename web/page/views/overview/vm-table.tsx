@@ -94,9 +94,11 @@ function VmRow({ row }: { row: Row }) {
 
 function Toolbar() {
   const counted = shown.value.filter((row) => !isRestoreTest(row.vm.peek()));
+  const temporary = shown.value.length - counted.length;
   return (
     <div class="toolbar">
       <h2>{selected.value.length ? `${selected.value.length} selected` : count(counted.length, 'VM')}</h2>
+      {temporary > 0 && <span class="muted">and {count(temporary, 'temporary VM')}</span>}
       <Filter label="Filter VMs" text={filter} />
       {isOperator.value && selected.value.length > 0 && (
         <div class="buttons">

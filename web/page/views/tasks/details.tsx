@@ -65,11 +65,12 @@ function Outcome({ item: { error, patch, result } }: { item: OperationItem }) {
   );
 }
 
-/** Why a task began that nobody asked for. */
-const SCHEDULED: Record<string, string> = {
-  backup: 'the schedule of a backup plan',
-  'backup-test': 'a backup plan, which tests from time to time that the latest backup boots',
-};
+/** Limited users are not told who else has asked for a task. */
+export function startedBy({ requestedBy, kind }: Operation): string {
+  // Root on a host has no user name.
+  if (requestedBy) return requestedBy.replace(/^host (?=\S+$)/, 'root on ');
+  return !isAdmin.value ? '–' : kind.startsWith('backup') ? 'a backup plan' : 'the cluster';
+}
 
 function TaskDialog({ id, known }: { id: string; known?: Operation }) {
   const loaded = useLoaded(() => api.operations.getOperation({ id }), [], REFRESH_MS);
@@ -82,7 +83,7 @@ function TaskDialog({ id, known }: { id: string; known?: Operation }) {
     );
   const facts = {
     Status: <TaskState of={task} />,
-    'Started by': task.requestedBy || (isAdmin.value && SCHEDULED[task.kind]),
+    'Started by': startedBy(task),
     Started: time(task.createdAtMs),
     Duration: taskDuration(task),
     Host: task.host,

@@ -7,9 +7,8 @@ import { time } from '../../format';
 import type { Operation } from '../../gen/operation_pb';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Empty, Filter, Heading, Switch, Table } from '../../parts/show';
-import { isAdmin } from '../../session';
 import { taskName, taskSubject } from '../../words/fields';
-import { TaskState, showTask, taskDuration } from './details';
+import { TaskState, showTask, startedBy, taskDuration } from './details';
 
 const PAGE_SIZE = 100;
 const SELECTIONS = { All: () => true, Running: isUnderWay, Failed: ({ error }: Operation) => !!error };
@@ -33,7 +32,7 @@ export function TaskList({ vm = '' }: { vm?: string }) {
   ];
   const loaded = useLoaded(() => list(vm, pages.value), [pages.value, operations.value.filter(isUnderWay).length]);
   const textOf = (task: Operation) =>
-    [taskName(task), taskSubject(task), task.requestedBy, task.host].join(' ').toLowerCase();
+    [taskName(task), taskSubject(task), startedBy(task), task.host].join(' ').toLowerCase();
   const found = loaded.data?.tasks.filter(
     (task) => selection.value(task) && textOf(task).includes(filter.value.toLowerCase()),
   );
@@ -63,8 +62,7 @@ export function TaskList({ vm = '' }: { vm?: string }) {
           ),
           Object: !vm && taskSubject,
           Status: (task) => <TaskState of={task} />,
-          'Started by': ({ requestedBy }) =>
-            requestedBy || <span class="muted">{isAdmin.value ? 'the cluster' : '–'}</span>,
+          'Started by': startedBy,
           Started: ({ createdAtMs }) => time(createdAtMs),
           Duration: taskDuration,
           Host: ({ host }) => host,

@@ -147,12 +147,14 @@ function ReplicaProblem({ vm, replication }: { vm: Vm; replication: Replication 
   const { summary, damaged, inSync } = replication;
   const isOnline = (name: string) => hosts.value.some((host) => host.name === name && hostState(host)[1] === 'good');
   if (damaged || !inSync.includes(vm.host) || !replication.hosts.every(isOnline)) return <>{sentence(summary)}</>;
-  return <Explained text="copying the disks; the VM is protected when that is done" details={summary} />;
+  return <Explained text="catching up; the VM is protected when that is done" details={summary} />;
 }
 
 function Summary({ vm }: { vm: Vm }) {
   const { spec, replication } = vm;
-  const unprotected = status.value?.unprotected.find((entry) => entry.vm === vm.name)?.reason;
+  const reason = status.value?.unprotected.find((entry) => entry.vm === vm.name)?.reason;
+  // The row of the replica says that, and its source is more recent.
+  const unprotected = replication && /replica\b/.test(reason ?? '') ? '' : reason;
   const replicas = replication?.inSync.filter((host) => host !== vm.host) ?? [];
   const facts = {
     Address: addresses(vm).join('\n'),
