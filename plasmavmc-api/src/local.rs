@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use plasmavmc_proto::api;
-use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmId};
+use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
 use crate::images::ExpectedImage;
@@ -26,6 +26,8 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
     fn http_client(&self, url: &str, timeout: Duration) -> Option<ureq::Agent>;
     fn has_pool(&self, pool: &PoolName) -> bool;
     fn image_catalogue(&self) -> Result<Vec<api::Offer>, ApiError>;
+    /// What the catalogue says about VMs from this image, or else the general defaults.
+    fn image_defaults(&self, image: &str) -> VmDefaults;
     /// Refuses what a pull would refuse, as far as this host can tell.
     fn expected_image(&self, request: &api::PullImageRequest) -> Result<ExpectedImage, ApiError>;
     async fn import_image(

@@ -69,9 +69,9 @@ pub use snapshots::{
 pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,
     Dependency, DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
-    DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, InterfaceName, MacAddress,
-    MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition, RestartPolicy,
-    SshKey, VmDefaults, VmSpec, VmSpecFields, Volume,
+    DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestOs, GuestWatchdog, HaPolicy, InterfaceName,
+    MacAddress, MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition,
+    RestartPolicy, SshKey, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};

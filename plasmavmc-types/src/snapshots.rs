@@ -23,6 +23,9 @@ pub struct RestorePoints {
     /// What the last restore or revert has replaced. It is kept for a day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replaced: Option<ReplacedDisks>,
+    /// What has last taken the disks of a Windows VM back in time. Its generation id follows from this.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rolled_back_by: Option<OperationId>,
     /// The ids that this VM had before it was restored under a new one, oldest first. Their backups are its own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub former_ids: Vec<VmId>,

@@ -23,7 +23,7 @@ pub async fn pull_and_create_vm(
     mut request: api::CreateVmRequest,
     caller: Caller,
 ) -> Result<api::Vm, ApiError> {
-    if request.disks.iter().all(|disk| disk.image.is_empty()) {
+    if request.disks.iter().all(|disk| disk.image.is_empty()) && request.cdroms.iter().all(|it| it.iso.is_empty()) {
         return create::create(backend, request, caller).await;
     }
     add_scope_label(&backend.scope, &mut request);
@@ -77,22 +77,35 @@ fn missing_images(
     role: Role,
     request: &api::CreateVmRequest,
 ) -> Result<Vec<(Image, PoolName)>, ApiError> {
+    let pool_of = |disk: &api::Disk| match disk.location.as_ref()?.location.as_ref()? {
+        Location::Volume(volume) => Some(volume.pool.clone()),
+        Location::Path(_) => None,
+    };
+    let disks = request.disks.iter().filter(|disk| disk.backing.is_empty());
+    let disks = disks.filter_map(|disk| Some((&disk.image, pool_of(disk)?)));
+    let offers = member.local.image_catalogue().unwrap_or_default();
+    let drives = request.cdroms.iter().filter(|drive| drive.image.is_none());
+    let isos = drives
+        .map(|drive| &drive.iso)
+        .filter(|iso| offers.iter().any(|it| it.iso && it.name == **iso));
+    let iso_pool = request
+        .disks
+        .iter()
+        .find_map(pool_of)
+        .unwrap_or_else(|| images::DEFAULT_POOL.to_owned());
     let mut missing = Vec::new();
-    for disk in request.disks.iter().filter(|disk| disk.backing.is_empty()) {
-        let location = disk.location.as_ref().and_then(|it| it.location.as_ref());
+    for (image, pool) in disks.chain(isos.map(|iso| (iso, iso_pool.clone()))) {
         // The checks of the request report all other cases.
-        if let (Ok(name), Some(Location::Volume(volume))) = (ImageName::new(disk.image.as_str()), location)
+        if let Ok(name) = ImageName::new(image.as_str())
             && !member.backend.read_view(|view| view.images.contains_key(&name))
         {
             let pull = api::PullImageRequest {
-                name: disk.image.clone(),
-                pool: volume.pool.clone(),
+                name: image.clone(),
+                pool: pool.clone(),
                 ..Default::default()
             };
-            missing.push((
-                images::preview_pull(member, role, pull)?.placeholder(name, String::new()),
-                PoolName::new(volume.pool.as_str())?,
-            ));
+            let placeholder = images::preview_pull(member, role, pull)?.placeholder(name, String::new());
+            missing.push((placeholder, PoolName::new(pool)?));
         }
     }
     Ok(missing)

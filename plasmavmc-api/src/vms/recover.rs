@@ -5,13 +5,14 @@ use std::time::Duration;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::accept::accept_stale_replica;
+use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::api;
 use plasmavmc_proto::node::FindCopyRequest;
 use plasmavmc_store::clock::{format_time, wall_ms};
 use plasmavmc_store::{Transaction, peers};
-use plasmavmc_types::{Decision, ReplicaEpoch, VmId};
+use plasmavmc_types::{Decision, GuestOs, OperationId, ReplicaEpoch, VmId};
 
 use super::current_vm;
 use crate::Member;
@@ -87,7 +88,14 @@ fn recovery_transaction(
         );
         return Err(rejection("LOSS_NOT_ACCEPTED", message));
     }
-    Ok(write.with_decision(Decision {
+    let rollback = view
+        .vm_record(vm)
+        .filter(|it| it.spec().os == GuestOs::Windows)
+        .and_then(|record| {
+            let by = OperationId::from_revision(vm, view.revision);
+            snapshots::edit_restore_points(view, vm, |points| snapshots::note_rollback(points, record.spec(), by))
+        });
+    Ok(write.merge(rollback.unwrap_or_default()).with_decision(Decision {
         at_ms: wall_ms(),
         kind: "recover".to_owned(),
         vm: Some(vm),

@@ -16,6 +16,7 @@ use plasmavmc_proto::api::{
     RebootVmRequest, ResetVmRequest, RestartVmRequest, ResumeVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest,
     Vm, WatchVmsRequest, WatchVmsResponse, power_vms_request,
 };
+use plasmavmc_types::{GuestOs, VmDefaults};
 use plasmavmc_types::{OperationKind, ReadinessProbe, Role, Validator};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -85,13 +86,13 @@ impl VmService for Api {
 
     async fn get_vm_defaults(&self, request: Request<api::GetVmDefaultsRequest>) -> RpcResult<api::VmDefaults> {
         let backend = self.backend(&request)?;
-        let defaults = backend.read_view(|view| backend.scope.vm_defaults(view));
-        Ok(Response::new(api::VmDefaults {
-            vcpus: defaults.vcpus,
-            memory_mb: defaults.memory_mb,
-            disk_mb: defaults.disk_mb,
-            network: defaults.network,
-        }))
+        let asked = request.into_inner();
+        let defaults = match asked.os() {
+            api::GuestOs::Windows => VmDefaults::for_os(GuestOs::Windows),
+            api::GuestOs::Other => self.member()?.local.image_defaults(&asked.image),
+        };
+        let defaults = backend.read_view(|view| backend.scope.vm_defaults(view, defaults));
+        Ok(Response::new(defaults.into()))
     }
 
     async fn get_vm(&self, request: Request<GetVmRequest>) -> RpcResult<Vm> {

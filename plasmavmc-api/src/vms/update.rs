@@ -76,6 +76,7 @@ fields!(
     notes,
     usb_devices,
     pci_devices,
+    os,
 );
 
 pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Caller) -> Result<api::Vm, ApiError> {

@@ -1,7 +1,6 @@
 //! What an application needs of the cluster: its VM, as a message and as an environment file.
 
 use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript};
-use plasmavmc_types::VmDefaults;
 
 use super::compose::{ComposeFile, exposed_ports};
 use crate::args::AppArgs;
@@ -35,7 +34,7 @@ pub fn new_vm(name: &str, image: Option<&str>) -> CreateVmRequest {
         cloud_init: Some(CloudInit::default()),
         ..CreateVmRequest::default()
     };
-    crate::vms::apply_defaults(&mut vm, &VmDefaults::default());
+    crate::vms::apply_defaults(&mut vm, &crate::vms::general_defaults());
     vm
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use plasmavmc_proto::api::{
-    AgentPolicy, Dependency, Display, ExposedPort, HaPolicy, Nic, ReadyWhen, RestartPolicy, VmDevice,
+    AgentPolicy, Dependency, Display, ExposedPort, GuestOs, HaPolicy, Nic, ReadyWhen, RestartPolicy, VmDevice,
 };
 
 use super::devices::parse_vm_device;
@@ -25,12 +25,14 @@ Examples:
   plasmavmc vm create db --image debian-12 --ready-when port:5432
   plasmavmc vm create shop --image debian-12 --depends-on db
   plasmavmc vm create old --iso debian-12-netinst --size 20G
+  plasmavmc vm create home --image haos --usb zigbee
+  plasmavmc vm create win --iso win11 --os windows
   plasmavmc vm create db --vcpus 4 --memory 8G --disk path=/srv/db.qcow2,size=20G --nic bridge=br0
   plasmavmc vm create tiny --vcpus 1 --memory 512M --kernel /srv/vmlinuz --initrd /srv/initrd
   plasmavmc vm create web --file web.yaml --vmid 101 --stopped
 
 With --image or --iso, the defaults are a first disk named root, 2 vCPUs, 2G of memory and a network card in the \
-network private. With --image, log in with `vm ssh`. With --iso, install the operating system manually using \
+network private; appliances such as haos have their own. With --image, log in with `vm ssh`. With --iso, install the operating system manually using \
 `vm screen`.
 
 --disk options (comma-separated):
@@ -151,6 +153,10 @@ pub struct HardwareArgs {
     /// Kernel command line
     #[arg(long, value_name = "TEXT", requires = "kernel")]
     pub cmdline: Option<String>,
+    /// Operating system, if it needs special virtual hardware. A new Windows VM with an image or an
+    /// ISO also gets Secure Boot, a TPM, 4G of memory, a disk of 64G, and a disc with drivers
+    #[arg(long, value_enum)]
+    pub os: Option<OsWord>,
     /// Use UEFI instead of BIOS
     #[arg(long)]
     pub uefi: bool,
@@ -294,4 +300,10 @@ words!(DisplayWord is Display {
     Vnc,
     /// Serial console only
     None,
+});
+words!(OsWord is GuestOs {
+    /// Linux, BSD, and all others
+    Other,
+    /// Hyper-V enlightenments, local time, a tablet, and a generation ID
+    Windows,
 });

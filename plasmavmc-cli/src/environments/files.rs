@@ -11,7 +11,7 @@ const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 const STDIN: &str = "-";
 
 /// The contents of all files, and the environment's default name if none of them sets one.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct ParsedFiles {
     pub documents: Vec<YamlTree>,
     pub errors: Vec<SourceError>,

@@ -45,7 +45,7 @@ const MAX_ERRORS: usize = 20;
 const MAX_ENVIRONMENT_BYTES: usize = 1000 * 1024;
 
 pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
-    let declared = read_files(context, &args.source.files, args.prune)?;
+    let declared = read_files(context, &args.source.files, args.prune).await?;
     let doing = format!("compare environment {}", declared.environment.name);
     let request = PlanEnvironmentRequest {
         environment: Some(declared.environment),
@@ -63,7 +63,7 @@ pub async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
 }
 
 pub async fn apply(context: &Context, args: ApplyFilesArgs) -> Result<(), Failure> {
-    let declared = read_files(context, &args.source.files, args.options.prune)?;
+    let declared = read_files(context, &args.source.files, args.options.prune).await?;
     let applied = apply_declared(context, declared.environment, &args.options).await;
     applied.map_err(|failure| with_source_locations(failure, &declared.source_map))
 }
@@ -190,9 +190,28 @@ fn pending_restart_text(plan: &EnvironmentPlan) -> String {
     }
 }
 
-fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<ParsedEnvironment, Failure> {
-    let source = files::read_all(files)?;
-    let declared = read::parse_environment(source).map_err(|errors| Failure::Usage(format_errors(&errors)))?;
+async fn read_files(context: &Context, files: &[PathBuf], prunes: bool) -> Result<ParsedEnvironment, Failure> {
+    let (source, invalid) = (files::read_all(files)?, |errors: Vec<_>| {
+        Failure::Usage(format_errors(&errors))
+    });
+    // The first reading only finds the images.
+    let mut defaults = read::ImageDefaults::new();
+    for declared in read::parse_environment(source.clone())
+        .map_err(invalid)?
+        .environment
+        .vms
+    {
+        if let Some(key) = declared
+            .vm
+            .as_ref()
+            .and_then(read::boot_image)
+            .filter(|it| !defaults.contains_key(it))
+        {
+            let found = crate::vms::fetch_vm_defaults(context, &key, 0).await?;
+            defaults.insert(key, found);
+        }
+    }
+    let declared = read::parse_with_defaults(source, defaults).map_err(invalid)?;
     let size = declared.environment.encoded_len();
     if size > MAX_ENVIRONMENT_BYTES {
         return Err(Failure::Usage(format!(

@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 
 use plasmavmc_proto::api::{
     Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, Device, GuestScript, Network,
-    PoolDefinition, PullImageRequest,
+    PoolDefinition, PullImageRequest, VmDefaults,
 };
-use plasmavmc_types::VmDefaults;
 
 use super::check;
 use super::files::ParsedFiles;
@@ -17,7 +16,7 @@ use super::source_map::SourceMap;
 use super::yaml::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
 use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use crate::parse::{DiskArg, format_of_file};
-use crate::vms::apply_defaults;
+use crate::vms::{apply_defaults, general_defaults};
 
 const SECTIONS: [&str; 8] = [
     "environment",
@@ -57,8 +56,29 @@ pub struct ParsedEnvironment {
     pub source_map: SourceMap,
 }
 
+/// The defaults for VMs by their [`boot_image`], where they differ from the general ones.
+pub type ImageDefaults = BTreeMap<String, VmDefaults>;
+
+/// The image or ISO that a VM boots from.
+pub fn boot_image(vm: &CreateVmRequest) -> Option<String> {
+    let mut images = vm
+        .disks
+        .iter()
+        .map(|disk| &disk.image)
+        .chain(vm.cdroms.iter().map(|drive| &drive.iso));
+    images.find(|image| !image.is_empty()).cloned()
+}
+
 pub fn parse_environment(source: ParsedFiles) -> Result<ParsedEnvironment, Vec<SourceError>> {
+    parse_with_defaults(source, ImageDefaults::new())
+}
+
+pub fn parse_with_defaults(
+    source: ParsedFiles,
+    defaults: ImageDefaults,
+) -> Result<ParsedEnvironment, Vec<SourceError>> {
     let mut reader = EnvironmentReader {
+        defaults,
         errors: source.errors,
         source_map: SourceMap::default(),
     };
@@ -108,6 +128,7 @@ struct Sections {
 }
 
 struct EnvironmentReader {
+    defaults: ImageDefaults,
     errors: Vec<SourceError>,
     source_map: SourceMap,
 }
@@ -418,15 +439,24 @@ impl EnvironmentReader {
             .collect();
         let has_image = vm.disks.iter().any(|disk| !disk.image.is_empty());
         // As `vm create` does for --image and --iso.
-        if has_image || vm.cdroms.iter().any(|drive| !drive.iso.is_empty()) {
-            let has_no_card = vm.nics.is_empty() && tree.get("nics").is_some();
-            apply_defaults(&mut vm, &VmDefaults::default());
-            if has_no_card {
-                vm.nics.clear();
+        if let Some(key) = boot_image(&vm) {
+            let defaults = self.defaults.get(&key).cloned().unwrap_or_else(general_defaults);
+            let declared = vm.clone();
+            apply_defaults(&mut vm, &defaults);
+            // The file may name the value that an absent field has.
+            macro_rules! keep {
+                ($($field:ident)*) => {$(if tree.get(stringify!($field)).is_some() {
+                    vm.$field = declared.$field;
+                })*};
             }
-        }
-        if has_image && tree.get("cloud_init").is_none() {
-            vm.cloud_init = Some(CloudInit::default());
+            keep!(nics firmware tpm agent);
+            let root = vm.disks.iter_mut().find(|disk| disk.image == key && disk.size_mb == 0);
+            if let Some(root) = root.filter(|_| defaults.disk_mb != general_defaults().disk_mb) {
+                root.size_mb = defaults.disk_mb;
+            }
+            if has_image && !defaults.lacks_cloud_init && tree.get("cloud_init").is_none() {
+                vm.cloud_init = Some(CloudInit::default());
+            }
         }
         Some(DeclaredVm { vm: Some(vm), scripts })
     }

@@ -8,7 +8,6 @@ use std::{fs, io};
 
 use plasmavmc_proto::api::nic::Network;
 use plasmavmc_proto::api::{CreateVmRequest, DiskBus, Firmware, NicModel};
-use plasmavmc_types::VmDefaults;
 
 use super::definition::{DiskFile, VmDefinition};
 use super::image::{SEGMENT_BYTES, SourceImage};
@@ -174,7 +173,7 @@ async fn open_disks(paths: &[PathBuf]) -> Result<(VmDefinition, SourceImages), F
         definition.add_disk(bus, 0, Some(DiskFile { path, format }));
         images.push(Some(image));
     }
-    apply_defaults(&mut definition.vm, &VmDefaults::default());
+    apply_defaults(&mut definition.vm, &crate::vms::general_defaults());
     let note = "disk images contain no VM configuration: set it with --memory, --vcpus and --uefi";
     definition.add_note(note);
     Ok((definition, images))

@@ -174,6 +174,7 @@ fn spec_lines(detail: &mut DetailView, spec: &VmSpec) {
         let label = match name.as_str().unwrap_or_default() {
             // Keys and scripts are too long for a line.
             "name" | "vcpus" | "memory_mb" | "cloud_init" => continue,
+            "os" if spec.os == 0 => continue,
             // `agent` above is the current state; this is the policy.
             "agent" => "agent policy",
             name => name,

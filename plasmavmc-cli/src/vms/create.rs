@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
     Affinity, Cdrom, CloudInit, Cpu, CreateVmRequest, DirectBoot, DiskLocation, Firmware, GetOperationRequest,
-    GetVmDefaultsRequest, Nic, Vm, VmSpec, disk_location, nic,
+    GetVmDefaultsRequest, Nic, Vm, VmDefaults, VmSpec, disk_location, nic,
 };
-use plasmavmc_types::{AllowedPorts, VmDefaults};
+use plasmavmc_types::AllowedPorts;
 
 use super::file::merge_file;
 use super::inspect::fetch_vm;
@@ -29,18 +29,28 @@ const ROOT_DISK_FLAGS: [(&str, &str); 3] = [
     ("image= of root", "--image"),
 ];
 
-pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+pub async fn run(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
     let (no_wait, until) = (args.wait.no_wait, args.until.until);
     // Authors of files and programs know the fields by their names in the specification.
     let uses_flags = args.file.is_none() && context.screen.format == OutputFormat::Table;
     let has_root = args.image.is_some() || !args.isos.is_empty();
     let mut files = args.guest.ssh_keys.iter().map(Path::new);
     let private_key = files.find_map(guest::private_key_path);
-    let defaults = if has_root {
-        fetch_vm_defaults(context).await?
-    } else {
-        VmDefaults::default()
+    let defaults = match args.image.as_ref().or(args.isos.first()) {
+        Some(image) => fetch_vm_defaults(context, image, args.board.os.map_or(0, i32::from)).await?,
+        None => general_defaults(),
     };
+    let has_devices = !args.board.usb.is_empty() || !args.board.pci.is_empty();
+    if let Some(image) = args
+        .image
+        .as_mut()
+        .filter(|_| has_devices && !defaults.image_with_drivers.is_empty())
+    {
+        image.clone_from(&defaults.image_with_drivers);
+        context.print_note(&format!(
+            "using image {image}, whose kernel has drivers for USB and PCI devices"
+        ));
+    }
     let mut request = CreateVmRequest {
         request_id: context.request_id(),
         wait: false,
@@ -62,27 +72,30 @@ pub async fn run(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         of_root.fold(typed, |text, (disk, flag)| text.replace(disk, flag))
     };
     let made = create_and_wait(context, request, (no_wait, until), private_key).await;
+    if made.is_ok() && !defaults.next_step.is_empty() {
+        context.print_note(&format!("next: {}", defaults.next_step));
+    }
     made.map_err(|failure| match uses_flags {
         true => failure.map_message(words),
         false => failure,
     })
 }
 
-async fn fetch_vm_defaults(context: &Context) -> Result<VmDefaults, Failure> {
-    let answer = context.call("get the VM defaults", GetVmDefaultsRequest {}).await;
-    let answer = match answer {
+pub fn general_defaults() -> VmDefaults {
+    plasmavmc_types::VmDefaults::default().into()
+}
+
+/// The defaults for a VM that boots from this image or ISO.
+pub async fn fetch_vm_defaults(context: &Context, image: &str, os: i32) -> Result<VmDefaults, Failure> {
+    let image = image.to_owned();
+    match context
+        .call("get the VM defaults", GetVmDefaultsRequest { image, os })
+        .await
+    {
         // A server that has not been upgraded yet.
-        Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::Unimplemented => {
-            return Ok(VmDefaults::default());
-        }
-        answer => answer?,
-    };
-    Ok(VmDefaults {
-        vcpus: answer.vcpus,
-        memory_mb: answer.memory_mb,
-        disk_mb: answer.disk_mb,
-        network: answer.network,
-    })
+        Err(Failure::Rejected { answer, .. }) if answer.code == tonic::Code::Unimplemented => Ok(general_defaults()),
+        answer => answer,
+    }
 }
 
 async fn create_and_wait(
@@ -232,8 +245,9 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
     let (has_image, has_iso) = (args.image.is_some(), !args.isos.is_empty());
     let has_disk = !request.disks.is_empty() || !args.disks.is_empty();
     if has_image || args.size.is_some() || args.pool.is_some() || (has_iso && !has_disk) {
-        // Without an image, the disk needs a size.
-        let size_mb = args.size.or((!has_image).then_some(defaults.disk_mb));
+        // The server knows only the general size, and that of the image.
+        let is_special = defaults.disk_mb != general_defaults().disk_mb;
+        let size_mb = args.size.or((!has_image || is_special).then_some(defaults.disk_mb));
         let root = DiskArg::root_disk(args.image.unwrap_or_default(), size_mb, args.pool);
         request.disks.insert(0, root.into_disk(&request.name, 0, None));
     }
@@ -252,8 +266,9 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
     add_cdroms(&mut request, args.isos, args.cdroms);
     if has_image || has_iso {
         apply_defaults(&mut request, defaults);
+        add_drivers_disc(&mut request, defaults);
     }
-    if has_image || args.guest != GuestArgs::default() {
+    if has_image && !defaults.lacks_cloud_init || args.guest != GuestArgs::default() {
         let cloud_init = request.cloud_init.get_or_insert_with(CloudInit::default);
         guest::apply_cloud_init_flags(cloud_init, args.guest)?;
     }
@@ -285,6 +300,14 @@ fn add_cdroms(request: &mut CreateVmRequest, isos: Vec<String>, files: Vec<Strin
     }
 }
 
+/// Only for an installation.
+fn add_drivers_disc(request: &mut CreateVmRequest, defaults: &VmDefaults) {
+    let iso = &defaults.drivers_iso;
+    if !iso.is_empty() && request.cdroms.len() == 1 && request.cdroms[0].iso != *iso {
+        add_cdroms(request, vec![iso.clone()], Vec::new());
+    }
+}
+
 /// Fills in what neither flags nor the file specify, for a VM with an image or an ISO.
 pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     if request.vcpus == 0 {
@@ -293,6 +316,18 @@ pub fn apply_defaults(request: &mut CreateVmRequest, defaults: &VmDefaults) {
     if request.memory_mb == 0 {
         request.memory_mb = defaults.memory_mb;
     }
+    request.tpm |= defaults.tpm;
+    // Zero is BIOS, and a required agent.
+    request.firmware = if request.firmware == 0 {
+        defaults.firmware
+    } else {
+        request.firmware
+    };
+    request.agent = if request.agent == 0 {
+        defaults.agent
+    } else {
+        request.agent
+    };
     if request.nics.is_empty() {
         request.nics.push(Nic {
             name: "net0".to_owned(),
@@ -328,6 +363,7 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: HardwareArgs) {
         request.set_firmware(Firmware::Uefi);
     }
     request.tpm |= args.tpm;
+    set_if_given(&mut request.os, args.os.map(i32::from));
     for (devices, given) in [
         (&mut request.usb_devices, args.usb),
         (&mut request.pci_devices, args.pci),
@@ -407,7 +443,7 @@ mod tests {
 
     fn made(line: &str) -> Result<CreateVmRequest, String> {
         let (_, args) = parsed(line)?;
-        build_request(args, &VmDefaults::default()).map_err(|failure| failure.to_string())
+        build_request(args, &general_defaults()).map_err(|failure| failure.to_string())
     }
 
     fn minimal() -> CreateVmRequest {

@@ -26,7 +26,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 pub use confirm::{confirm, is_interactive};
-pub use create::apply_defaults;
+pub use create::{apply_defaults, fetch_vm_defaults, general_defaults};
 pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
 pub use guest::{choose_ssh_keys, key_comment, keys_from_arg};

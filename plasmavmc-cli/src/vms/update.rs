@@ -149,7 +149,7 @@ fn change_settings(changed: &mut SpecUpdate, args: &UpdateArgs) {
         };
     }
     change!(
-        cpu machine firmware direct_boot boot_order display tpm usb_devices pci_devices
+        cpu machine firmware direct_boot boot_order display tpm os usb_devices pci_devices
         agent ha priority restart depends_on start_delay_s ready_when affinity start_paused
         deletion_protection replicas notes
     );

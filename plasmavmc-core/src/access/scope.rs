@@ -54,8 +54,7 @@ impl Scope {
     }
 
     /// The defaults for a new VM of the caller, who may not be allowed to use the default network.
-    pub fn vm_defaults(&self, view: &ClusterView) -> VmDefaults {
-        let mut defaults = VmDefaults::default();
+    pub fn vm_defaults(&self, view: &ClusterView, mut defaults: VmDefaults) -> VmDefaults {
         if let Self::Limited { user, .. } = self
             && let Some(limits) = view.users.get(user).and_then(|user| user.value.only.as_ref())
             && !limits.network_names().contains(&defaults.network.as_str())

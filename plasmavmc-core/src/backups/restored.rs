@@ -421,6 +421,7 @@ pub fn create_restored_vm(
         live_restore,
         ..RestorePoints::default()
     };
+    snapshots::note_rollback(&mut points, record.spec(), job);
     let mut write = Transaction::new();
     if let Some(old) = predecessor {
         let forgotten = (old.former_ids.len() + 1).saturating_sub(MAX_FORMER_IDS);

@@ -15,8 +15,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
-    DesiredPower, Disk, DiskFormat, DiskTask, HostId, LiveRestore, ObservedState, Operation, OperationId,
-    OperationKind, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord,
+    DesiredPower, Disk, DiskFormat, DiskTask, GuestOs, HostId, LiveRestore, ObservedState, Operation, OperationId,
+    OperationKind, ReplacedDisks, ReplicaState, RestorePoints, ShortName, Snapshot, Task, VmId, VmRecord, VmSpec,
 };
 
 use crate::code::Code;
@@ -347,6 +347,7 @@ impl<'a> VmDisks<'a> {
         });
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
+            note_rollback(points, self.record.value.spec(), job);
             // The last whole disks are worth more than those of an unfinished live restore.
             let is_restore = disk_jobs(self.view, self.id())
                 .any(|(it, work)| it.id == job && matches!(work, DiskTask::Restore { .. }));
@@ -394,6 +395,13 @@ fn jobs_conflict(one: &DiskTask, other: &DiskTask) -> bool {
     let is_same =
         std::mem::discriminant(one) == std::mem::discriminant(other) && one.backup_target() == other.backup_target();
     is_same || replaces(one) && !only_reads(other) || replaces(other) && !only_reads(one)
+}
+
+/// Gives a Windows guest a new generation id, by which a domain controller learns that it has lost changes.
+pub fn note_rollback(points: &mut RestorePoints, spec: &VmSpec, by: OperationId) {
+    if spec.os == GuestOs::Windows {
+        points.rolled_back_by = Some(by);
+    }
 }
 
 /// Changes the restore points of a VM. `None`: it is deleted.

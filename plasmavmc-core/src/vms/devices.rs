@@ -166,6 +166,7 @@ impl SpecDiff {
             watchdog,
             cloud_init,
             tpm,
+            os,
             replicas,
             pci_devices,
             // Plugged in and out by their own task, if QEMU has USB ports.
@@ -207,10 +208,10 @@ impl SpecDiff {
             ("watchdog", *watchdog != running.watchdog),
             ("cloud_init", *cloud_init != running.cloud_init),
             ("tpm", *tpm != running.tpm),
+            ("os", *os != running.os),
             ("usb_devices", !usb_devices.is_empty() && !running.has_usb_ports()),
             ("pci_devices", names(pci_devices) != names(&running.pci_devices)),
-            // Replicas can be detached from any QEMU, but attached only to one that was started with replication
-            // support.
+            // Only a QEMU that was started with replication support can get a replica.
             ("replicas", *replicas > running.replicas && !running.can_be_replicated()),
         ];
         let names = is_new.into_iter().filter(|(_, is_new)| *is_new);

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::migration::cpu::common_model;
+use plasmavmc_core::snapshots::restore_points;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::context::{DiskContext, StorageError, join_refusals};
 use plasmavmc_disks::files::HostFilePolicy as NamedFiles;
@@ -35,7 +36,7 @@ use plasmavmc_kvm::{accel, preflight};
 use plasmavmc_net::NetError;
 use plasmavmc_store::Cache;
 use plasmavmc_types::{
-    AttemptId, Cdrom, Disk, Firmware, Generation, Incarnation, InterfaceName, ShortName, VmId, VmSpec, Volume,
+    AttemptId, Cdrom, Disk, Firmware, Generation, GuestOs, Incarnation, InterfaceName, ShortName, VmId, VmSpec, Volume,
 };
 
 use super::claims::{ClaimError, Claimant};
@@ -388,6 +389,10 @@ impl Provisioner {
         resources.iothread = !resources.copies && !spec.disks.is_empty();
         let features = self.detect_features(capabilities.accelerator).await;
         resources.default_aio = features.map(|it| it.default_aio()).unwrap_or_default();
+        if spec.os == GuestOs::Windows {
+            let rollback = self.cache.read(|view| restore_points(view, *id).rolled_back_by);
+            resources.generation_id = Some(rollback.map_or(id.as_uuid(), |by| by.as_uuid()).to_string());
+        }
         let device_locks = self.take_devices(start, &mut resources).await?;
         self.networks.wait_until_ready(*id, spec).await?;
         let taps = self.networks.open_taps(*id, spec).await?;

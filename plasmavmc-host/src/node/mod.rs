@@ -23,7 +23,9 @@ use std::time::Duration;
 use plasmavmc_identity::Keyring;
 use plasmavmc_proto::api;
 use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
-use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmId};
+use plasmavmc_storage::catalogue::Catalogue;
+use plasmavmc_storage::import::SourceFormat;
+use plasmavmc_types::{Backup, BackupManifest, PoolName, Repository, Role, VmDefaults, VmId};
 use tonic::Streaming;
 
 use crate::agent::pool_volumes::PoolVolumes;
@@ -124,8 +126,16 @@ impl LocalHost for LocalNode {
                 title: offer.title.clone(),
                 url: offer.url.clone(),
                 user: offer.user.to_string(),
+                iso: offer.format == SourceFormat::Iso,
             })
             .collect())
+    }
+
+    fn image_defaults(&self, image: &str) -> VmDefaults {
+        let built_in = || Catalogue::load(None).ok();
+        let catalogue = self.images.as_ref().map(|it| it.catalogue().clone()).or_else(built_in);
+        let defaults = || Some(catalogue?.find(&image.parse().ok()?)?.vm.clone());
+        defaults().unwrap_or_default()
     }
 
     fn expected_image(&self, request: &api::PullImageRequest) -> Result<ExpectedImage, ApiError> {

@@ -1,6 +1,8 @@
 //! The parts that a VM has only one of: its identity, processors, memory, firmware, channels and single devices.
 
-use plasmavmc_types::{CpuFlag, CpuModel, DirectBoot, Display, Firmware, GuestWatchdog, MachineFamily, VmId, VmSpec};
+use plasmavmc_types::{
+    CpuFlag, CpuModel, DirectBoot, Display, Firmware, GuestOs, GuestWatchdog, MachineFamily, VmId, VmSpec,
+};
 
 use super::disk::SCSI_CONTROLLER_ID;
 use super::option::{ArgvBuilder, QemuObject, path_text};
@@ -12,6 +14,9 @@ use crate::version::QemuVersion;
 
 /// Forbids QEMU everything that it does not need, in case a guest takes control of it.
 const SANDBOX_OPTIONS: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+/// Only those that do not depend on the host's processor, so that the VM can migrate.
+const HYPER_V_FLAGS: &str = ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-time=on,hv-reset=on,hv-vpindex=on,\
+    hv-runtime=on,hv-synic=on,hv-stimer=on,hv-ipi=on";
 /// The prefix of the name of every QEMU that we start; the VM's id and name follow.
 const NAME_PREFIX: &str = "plasmavmc";
 /// The number of the seed disk's root port. Those of disks end below it.
@@ -48,6 +53,9 @@ pub fn cpu_model<'a>(spec: &'a VmSpec, default: Option<&'a CpuModel>, accelerato
 
 fn cpu_option(spec: &VmSpec, host: &QemuCapabilities) -> String {
     let mut option = cpu_model(spec, host.cpu_model.as_ref(), host.accelerator).to_owned();
+    if spec.os == GuestOs::Windows && host.accelerator == Accelerator::Kvm {
+        option.push_str(HYPER_V_FLAGS);
+    }
     for flag in &spec.cpu.flags {
         option.extend([",", flag.feature(), if flag.is_enabled() { "=on" } else { "=off" }]);
     }
@@ -98,6 +106,7 @@ pub(super) fn write_machine(
             }
         }
     }
+    machine.extend((spec.os == GuestOs::Windows).then_some(("hpet", "off")));
     arguments.push_key_values("-machine", &machine);
     match host.accelerator {
         Accelerator::Kvm => arguments.push_option("-accel", "kvm"),
@@ -116,7 +125,7 @@ pub(super) fn write_machine(
         ],
     );
     arguments.push_key_values("-m", &[("size", &memory_size(spec, host.accelerator))]);
-    arguments.push_key_values("-rtc", &[("base", "utc"), ("driftfix", "slew")]);
+    write_clock(spec, host.accelerator, arguments);
     // A guest that suspended itself would look like one that hangs.
     let power = match spec.machine.family() {
         MachineFamily::Q35 => "ICH9-LPC",
@@ -130,6 +139,18 @@ pub(super) fn write_machine(
     spec.direct_boot
         .as_ref()
         .map_or(Ok(()), |boot| write_kernel(boot, arguments))
+}
+
+fn write_clock(spec: &VmSpec, accelerator: Accelerator, arguments: &mut ArgvBuilder) {
+    let base = if spec.os == GuestOs::Windows {
+        "localtime"
+    } else {
+        "utc"
+    };
+    arguments.push_key_values("-rtc", &[("base", base), ("driftfix", "slew")]);
+    if spec.os == GuestOs::Windows && accelerator == Accelerator::Kvm {
+        arguments.push_option("-global", "kvm-pit.lost_tick_policy=discard");
+    }
 }
 
 /// Under TCG, QEMU 7.2 misses writes of the guest during a live migration if the size of the memory is a multiple of
@@ -271,6 +292,12 @@ pub(super) fn write_singleton_devices(spec: &VmSpec, resources: &VmResources, ar
     }
     if spec.watchdog == GuestWatchdog::I6300esb {
         device("0x07", QemuObject::device("i6300esb", "watchdog"));
+    }
+    if let Some(guid) = &resources.generation_id {
+        arguments.push_json(
+            "-device",
+            &QemuObject::device("vmgenid", "generation").with("guid", &**guid),
+        );
     }
     if spec.pvpanic {
         arguments.push_json("-device", &QemuObject::device("pvpanic", "panic"));

@@ -1,6 +1,6 @@
 //! The USB ports of a VM, and the PCI devices that it gets from its host.
 
-use plasmavmc_types::{MAX_DEVICES_PER_BUS, MachineFamily, VmSpec};
+use plasmavmc_types::{GuestOs, MAX_DEVICES_PER_BUS, MachineFamily, VmSpec};
 
 use super::VmResources;
 use super::board::chardev;
@@ -26,6 +26,11 @@ pub(super) fn write_usb_ports(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     };
     let controller = QemuObject::device("qemu-xhci", "usb").with("p2", 15).with("p3", 15);
     arguments.push_json("-device", &PciAddress::fixed(family, addr).apply_to_device(controller));
+    // Without it, the pointer drifts away from that of the VNC client.
+    if spec.os == GuestOs::Windows {
+        let tablet = QemuObject::device("usb-tablet", "tablet").with("bus", USB_BUS);
+        arguments.push_json("-device", &tablet.with("port", (MAX_DEVICES_PER_BUS + 1).to_string()));
+    }
     for port in 0..MAX_DEVICES_PER_BUS {
         let id = format!("redir{port}");
         let socket = [("path", &*file::usb_socket(port)), ("server", "on"), ("wait", "off")];

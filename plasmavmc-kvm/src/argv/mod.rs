@@ -112,6 +112,9 @@ pub struct VmResources {
     /// An optional device may be missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub pci: BTreeMap<ShortName, VfioDevice>,
+    /// A UUID, for Windows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation_id: Option<String>,
 }
 
 /// A PCI device of the host that is bound to vfio-pci.

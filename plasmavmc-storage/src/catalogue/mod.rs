@@ -5,7 +5,7 @@ use std::env::consts::ARCH;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{ImageName, UserName};
+use plasmavmc_types::{ImageName, UserName, VmDefaults};
 use serde::Deserialize;
 
 use crate::fetch::Checksum;
@@ -31,6 +31,8 @@ pub struct CatalogueImage {
     pub checksums: Option<String>,
     pub sha256: Option<Checksum>,
     pub format: SourceFormat,
+    #[serde(default)]
+    pub vm: VmDefaults,
     /// Maps our architecture names to the publisher's. If absent, the image is for all architectures.
     arch: Option<BTreeMap<String, String>>,
 }
@@ -145,16 +147,18 @@ mod tests {
     #[test]
     fn the_built_in_list_has_an_address_and_a_checksum_for_every_image() {
         for (arch, count, debian) in [
-            ("x86_64", 12, "debian-13-genericcloud-amd64.qcow2"),
-            ("aarch64", 11, "debian-13-genericcloud-arm64.qcow2"),
+            ("x86_64", 21, "debian-13-genericcloud-amd64.qcow2"),
+            ("aarch64", 13, "debian-13-genericcloud-arm64.qcow2"),
         ] {
             let offers = parse_catalogue(Path::new("images.toml"), BUILT_IN_CATALOGUE, arch).unwrap();
             assert_eq!(offers.len(), count, "{arch}");
             assert!(offers[&ImageName::new("debian-13").unwrap()].url.ends_with(debian));
             for offer in offers.values() {
-                let addresses = [Some(&offer.url), offer.checksums.as_ref()];
-                for address in addresses {
-                    let address = address.expect("every image has both");
+                let has_none = ["haos", "talos", "truenas", "virtio-win"].contains(&offer.name.as_str());
+                assert_eq!(offer.checksums.is_none(), has_none, "{}", offer.name);
+                let other = ImageName::new(offer.vm.image_with_drivers.as_str());
+                assert!(other.ok().is_none_or(|other| offers.contains_key(&other)));
+                for address in offer.checksums.iter().chain([&offer.url]) {
                     assert!(address.starts_with("https://") && !address.contains('{'), "{address}");
                 }
             }

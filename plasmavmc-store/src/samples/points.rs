@@ -52,6 +52,7 @@ pub fn restore_points() -> RestorePoints {
         replacing: Some(job),
         stopped_by: Some(job),
         replaced: None,
+        rolled_back_by: None,
         former_ids: Vec::new(),
         merge_problems: [].into(),
         disk_copy: None,

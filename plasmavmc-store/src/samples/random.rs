@@ -166,6 +166,7 @@ prop_compose! {
             notes: String::new(),
             usb_devices: Vec::new(),
             pci_devices: Vec::new(),
+            os: Default::default(),
             tpm,
             cloud_init,
             exposed_ports: exposed.map(exposed_port).into_iter().collect(),

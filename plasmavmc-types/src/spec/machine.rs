@@ -58,6 +58,22 @@ pub enum Firmware {
     },
 }
 
+/// The operating system, if it needs other virtual hardware than the usual.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GuestOs {
+    #[default]
+    Other,
+    /// Hyper-V enlightenments, a clock in local time, a tablet, and a generation id.
+    Windows,
+}
+
+impl GuestOs {
+    pub(super) fn is_other(&self) -> bool {
+        *self == Self::Other
+    }
+}
+
 /// A kernel that the host passes to the firmware, instead of one read from a disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectBoot {

@@ -1,6 +1,7 @@
 //! The specification of a VM: the part of its record that its owner decides.
 
 mod cloud_init;
+mod defaults;
 mod disk;
 mod exposed;
 mod identifiers;
@@ -22,12 +23,13 @@ use crate::{
 };
 
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
+pub use defaults::VmDefaults;
 pub use disk::{BackingImage, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume};
 pub use exposed::ExposedPort;
 pub use identifiers::{
     BridgeName, CpuFlag, CpuModel, DiskSerial, InterfaceName, MachineFamily, MachineType, MachineVersion,
 };
-pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestWatchdog};
+pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestOs, GuestWatchdog};
 pub use nic::{MacAddress, Nic, NicModel, NicNetwork};
 pub use policy::{Affinity, AgentPolicy, Dependency, DependencyCondition, HaPolicy, RestartPolicy};
 pub use ports::AllowedPorts;
@@ -138,6 +140,8 @@ pub struct VmSpecFields {
     /// PCI devices of the cluster. The VM has them only on their hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pci_devices: Vec<VmDevice>,
+    #[serde(default, skip_serializing_if = "GuestOs::is_other")]
+    pub os: GuestOs,
 }
 
 fn default_priority() -> u8 {
@@ -189,6 +193,7 @@ impl VmSpecFields {
             notes: String::new(),
             usb_devices: Vec::new(),
             pci_devices: Vec::new(),
+            os: GuestOs::default(),
         }
     }
 }
@@ -296,7 +301,7 @@ impl VmSpec {
 
     /// Whether its QEMU has USB ports, into which devices can be plugged while it runs.
     pub fn has_usb_ports(&self) -> bool {
-        !self.usb_devices.is_empty()
+        !self.usb_devices.is_empty() || self.os == GuestOs::Windows
     }
 
     /// The disks that the guest can change.
@@ -410,27 +415,6 @@ fn check_boot_order(fields: &VmSpecFields, checks: &mut Validator) {
         });
     }
     checks.require_unique(&fields.boot_order, field);
-}
-
-/// The defaults for a new VM with an image or an ISO. They suffice for every image in the catalogue.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VmDefaults {
-    pub vcpus: u32,
-    pub memory_mb: u64,
-    /// A disk is never smaller than its image.
-    pub disk_mb: u64,
-    pub network: String,
-}
-
-impl Default for VmDefaults {
-    fn default() -> Self {
-        Self {
-            vcpus: 2,
-            memory_mb: 2048,
-            disk_mb: 10 * 1024,
-            network: "private".to_owned(),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 qemu_of() { pgrep -f "^[^ ]*qemu-system.*guest=plasmavmc/[^ ]*/$1,"; }
 driver() { basename "$(readlink /sys/bus/$1/driver)"; }
 micro() {
-    plasmavmc vm create "$@" --vcpus 1 --memory 192M --display none --wait=agent --timeout 10min \
+    plasmavmc vm create "$@" --vcpus 1 --memory ${MEMORY:-192M} --display none --wait=agent --timeout 10min \
         --kernel $GUEST/${KERNEL:-kernel} --initrd $GUEST/initrd-drivers --cmdline "$(cat $GUEST/cmdline)"
     soon guest $1 'ls /run/booted'
 }
@@ -79,6 +79,25 @@ usb_elsewhere() {
     guest far 'echo stick-of-far | dd of=/dev/sda conv=fsync'
     plasmavmc vm delete far --force --yes
     host_has_all nvme-of- stick-of-far
+}
+
+# A Linux guest stands in, so Secure Boot is off.
+windows() {
+    generation() { soon guest win 'ls /run/booted'; guest win 'xxd -p -s 40 -l 16 /sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw'; }
+    KERNEL=bzimage MEMORY=320M micro win --os windows --uefi --tpm --host gamma --replicas 1 --disk pool=default,size=8M
+    says 'Microsoft Hv' guest win 'dd if=/dev/cpu/0/cpuid bs=16 skip=$((0x4000000)) count=1 | tail -c 12'
+    says '^2$' guest win 'cat /sys/class/tpm/tpm0/tpm_version_major'
+    says 'QEMU USB Tablet' guest win 'cat /sys/bus/usb/devices/*/product'
+    says 'base=localtime' eval "tr '\0' ' ' </proc/$(qemu_of win)/cmdline"
+    local first=$(generation)
+    [[ $first =~ ^[0-9a-f]{32}$ ]]
+    plasmavmc vm snapshot create win before
+    plasmavmc vm stop win --force; plasmavmc vm start win
+    [[ $(generation) == $first ]]
+    plasmavmc vm snapshot revert win before
+    local second=$(generation)
+    [[ $second =~ ^[0-9a-f]{32}$ && $second != $first ]]
+    plasmavmc vm delete win --force --yes
 }
 
 before_power_cut() {

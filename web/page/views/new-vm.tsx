@@ -6,13 +6,14 @@ import { hosts, isUnderWay, operations, rows } from '../cluster';
 import { lines, parseSize, typedSize } from '../format';
 import { Host_State } from '../gen/host_pb';
 import { type Operation, Operation_State } from '../gen/operation_pb';
-import { AgentPolicy, Firmware } from '../gen/spec_pb';
+import { AgentPolicy, Firmware, GuestOs } from '../gen/spec_pb';
+import type { VmDefaults } from '../gen/vm_pb';
 import { open } from '../parts/dialog';
 import { Check, Field, Form, Mistakes, asOptions, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
 import { Copy, Heading } from '../parts/show';
 import { go } from '../route';
-import { explain } from '../words';
+import { explain, sentence } from '../words';
 import { me } from '../session';
 import { UploadImage } from './images';
 import { kindOf } from './networks';
@@ -32,6 +33,7 @@ const DEFAULTS = {
   replicas: '',
   uefi: '',
   tpm: '',
+  windows: '',
   labels: '',
 };
 /** The field of the form for a field of the request. */
@@ -60,8 +62,9 @@ export function createVmFrom(image: string) {
 }
 
 function requestFor(
-  { name, image, vcpus, memory, size, network, keys, pool, host, replicas, uefi, tpm, labels }: Values,
+  { name, image, vcpus, memory, size, network, keys, pool, host, replicas, uefi, tpm, windows, labels }: Values,
   isIso: boolean,
+  advice?: VmDefaults,
 ) {
   const location = { location: { case: 'volume', value: { pool, volume: `${name}-root` } } } as const;
   return {
@@ -71,14 +74,15 @@ function requestFor(
     replicas: Number(replicas),
     affinity: host ? { preferHosts: [host] } : undefined,
     labels: parseLabels(labels),
-    firmware: uefi ? Firmware.UEFI : Firmware.BIOS,
+    os: windows ? GuestOs.WINDOWS : GuestOs.OTHER,
+    firmware: uefi ? advice?.firmware || Firmware.UEFI : Firmware.BIOS,
     tpm: !!tpm,
     disks: [{ name: 'root', location, sizeMb: parseSize(size), image: isIso ? '' : image }],
-    cdroms: isIso ? [{ name: 'cd0', iso: image }] : [],
+    cdroms: isIso ? [image, advice?.driversIso].flatMap((iso, at) => (iso ? [{ name: `cd${at}`, iso }] : [])) : [],
     nics: [{ name: 'net0', network: { case: 'named', value: network } as const }],
     // What is installed from an ISO has no agent, and has to be shut down all the same.
-    agent: isIso ? AgentPolicy.OPTIONAL : undefined,
-    cloudInit: isIso ? undefined : { sshKeys: lines(keys) },
+    agent: isIso ? AgentPolicy.OPTIONAL : advice?.agent,
+    cloudInit: isIso || advice?.lacksCloudInit ? undefined : { sshKeys: lines(keys) },
   };
 }
 
@@ -93,8 +97,9 @@ function commandFor(values: Values, defaults: Values, isIso: boolean): string {
     ...changed.map((name) => flag(name, values[name])),
     values.network !== defaults.network && flag('nic', `network=${values.network}`),
     values.host && flag('prefer-host', values.host),
-    values.uefi && '--uefi',
-    values.tpm && '--tpm',
+    values.windows && '--os windows',
+    values.uefi && !defaults.uefi && '--uefi',
+    values.tpm && !defaults.tpm && '--tpm',
     isIso && flag('agent', 'optional'),
     ...Object.entries(parseLabels(values.labels)).map((label) => flag('label', label.join('='))),
     ...lines(isIso ? '' : values.keys).map((key) => flag('ssh-key', key)),
@@ -109,27 +114,28 @@ function fileFor(values: Values, isIso: boolean, isMissing: boolean): string {
     `vcpus: ${values.vcpus}`,
     `memory_mb: ${parseSize(values.memory) ?? values.memory}`,
     `disks:\n      root: {${isIso ? '' : `image: ${values.image}, `}size_mb: ${parseSize(values.size) ?? values.size}${location}}`,
-    isIso && `cdroms:\n      cd0: {iso: ${values.image}}`,
+    isIso && `cdroms:\n      cd0: {iso: ${values.image}}${values.windows && '\n      cd1: {iso: virtio-win}'}`,
     `nics:\n      net0: {named: ${values.network}}`,
     values.replicas && `replicas: ${values.replicas}`,
     values.host && `affinity: {prefer_hosts: [${values.host}]}`,
-    values.uefi && 'firmware: uefi',
+    values.windows && 'os: windows',
+    values.uefi && `firmware: ${values.windows ? 'uefi_secure_boot' : 'uefi'}`,
     values.tpm && 'tpm: true',
     isIso && 'agent: optional',
     lines(values.labels).length && `labels: ${JSON.stringify(labels)}`,
     keys.length && `cloud_init:\n      ssh_keys: ${JSON.stringify(keys)}`,
   ];
-  const images = isMissing ? `images:\n  ${values.image}: {}\n` : '';
+  const pulled = [isMissing && values.image, isIso && values.windows && 'virtio-win'].filter(Boolean);
+  const images = pulled.length ? `images:\n${pulled.map((image) => `  ${image}: {}\n`).join('')}` : '';
   return `environment: ${name}\n${images}vms:\n  ${name}:\n    ${fields.filter(Boolean).join('\n    ')}`;
 }
 
 async function choices() {
-  const [{ images }, { offers }, { networks }, { sshKeys }, defaults] = await Promise.all([
+  const [{ images }, { offers }, { networks }, { sshKeys }] = await Promise.all([
     api.images.listImages({}),
     api.images.listOffers({}),
     api.networks.listNetworks({}),
     api.cluster.setSshKeys({}),
-    api.vms.getVmDefaults({}),
   ]);
   const allowed = me.value?.only?.networks;
   return {
@@ -137,20 +143,30 @@ async function choices() {
     offers: offers.filter((offer) => images.every(({ name }) => name !== offer.name)),
     networks: networks.filter(({ name }) => !allowed || (allowed.length ? allowed : ['private']).includes(name)),
     sshKeys,
-    defaults: {
-      ...DEFAULTS,
-      vcpus: `${defaults.vcpus}`,
-      memory: typedSize(defaults.memoryMb),
-      size: typedSize(defaults.diskMb),
-      network: defaults.network,
-    },
   };
 }
 
+const valuesFor = (advice?: VmDefaults): Values =>
+  !advice
+    ? DEFAULTS
+    : {
+        ...DEFAULTS,
+        vcpus: `${advice.vcpus}`,
+        memory: typedSize(advice.memoryMb),
+        size: typedSize(advice.diskMb),
+        network: advice.network,
+        uefi: advice.firmware ? 'yes' : '',
+        tpm: advice.tpm ? 'yes' : '',
+      };
+
 export function NewVm() {
   const loaded = useLoaded(choices, [operations.value.find((it) => it.image && !isUnderWay(it))?.id], 30_000);
-  const { images = [], offers = [], networks = [], sshKeys = [], defaults = DEFAULTS } = loaded.data ?? {};
+  const { images = [], offers = [], networks = [], sshKeys = [] } = loaded.data ?? {};
   const first = images.find(({ iso }) => !iso) ?? offers.find(({ name }) => name.startsWith('debian')) ?? offers[0];
+  const asked = { image: draft.value.image ?? first?.name, os: draft.value.windows ? GuestOs.WINDOWS : GuestOs.OTHER };
+  const advised = useLoaded(() => api.vms.getVmDefaults(asked), [asked.image, asked.os]);
+  const advice = advised.data;
+  const defaults = valuesFor(advice);
   const network = networks.find(({ name }) => name === defaults.network) ?? networks[0];
   const form = useForm(
     { ...defaults, image: first?.name ?? '', network: network?.name ?? '' },
@@ -158,7 +174,7 @@ export function NewVm() {
     draft,
   );
   const image = images.find(({ name }) => name === form.values.image);
-  const isIso = !!image?.iso;
+  const isIso = !!(image ?? offers.find(({ name }) => name === form.values.image))?.iso;
   const pools = new Set(hosts.value.flatMap(({ state, pools }) => (state === Host_State.FENCED ? [] : pools)));
   const hostNames = hosts.value.flatMap(({ name, state }) => (state === Host_State.WITNESS ? [] : [name]));
   const pull = useSignal<Operation>();
@@ -195,7 +211,10 @@ export function NewVm() {
       keys: wrongKey && 'Expected one SSH public key per line, such as “ssh-ed25519 AAAA…”.',
     });
     if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };
-    const request = { ...requestFor(values, isIso), requestId: sent.current.requestId };
+    const request = {
+      ...requestFor(values, isIso, await api.vms.getVmDefaults(asked)),
+      requestId: sent.current.requestId,
+    };
     const { id, spec, operation } = await api.vms.createVm(request);
     if (!spec) await awaitImage(operation);
     for (let ms = 0; ms < SHOWN_WITHIN_MS && rows.value.every((row) => row.id !== id); ms += 25) await pause(25);
@@ -208,8 +227,8 @@ export function NewVm() {
   return (
     <>
       <Heading title="New VM" />
-      <Waiting {...loaded} />
-      {loaded.data && (
+      <Waiting {...(loaded.data ? advised : loaded)} />
+      {loaded.data && advice && (
         <div class="columns even">
           <div class="card">
             <Form form={form} action="Create and start" send={send}>
@@ -234,6 +253,14 @@ export function NewVm() {
                   Upload an ISO or a disk image…
                 </button>
               </p>
+              {(image || form.values.windows) && (
+                <Check
+                  label="Windows"
+                  hint="With Secure Boot, a TPM, and for an installation, a disc with drivers."
+                  {...form.field('windows')}
+                />
+              )}
+              {advice.nextStep && <p class="muted">When it runs: {sentence(advice.nextStep)}</p>}
               <div class="row">
                 <Field label="vCPUs" {...form.field('vcpus')} />
                 <Field label="Memory" hint="Such as 512M or 4G." {...form.field('memory')} />
@@ -244,7 +271,9 @@ export function NewVm() {
                 options={networks.map((network) => [network.name, `${network.name}: ${kindOf(network)}`])}
                 {...form.field('network')}
               />
-              {!isIso && <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />}
+              {!isIso && !advice.lacksCloudInit && (
+                <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />
+              )}
               <details>
                 <summary>Advanced</summary>
                 <div class="row">

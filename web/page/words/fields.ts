@@ -29,6 +29,7 @@ const FIELDS: Record<string, string> = {
   memory_mb: 'memory',
   nics: 'network cards',
   only: 'limits',
+  os: 'operating system',
   pci_devices: 'PCI devices',
   pvpanic: 'panic device',
   ready_when: 'readiness check',

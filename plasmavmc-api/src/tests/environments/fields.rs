@@ -103,6 +103,7 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
                 ..Default::default()
             });
         }
+        "os" => vm.set_os(api::GuestOs::Windows),
         "usb_devices" => vm.usb_devices = ["usb", "usb-other"].map(optional_device).into(),
         "pci_devices" => vm.pci_devices = ["pci", "pci-other"].map(optional_device).into(),
         _ => panic!("field {field} has no sample"),

@@ -14,6 +14,7 @@ pub fn convert_guest(vm: &mut ConvertedVm, config: &mut ProxmoxConfig) {
         .take_setting("ostype")
         .filter(|setting| setting.value.starts_with('w'))
     {
+        vm.set_field("os", "windows");
         let why = "Windows guests are untested; install the virtio drivers before importing";
         setting.report_unsupported(vm, why);
     }

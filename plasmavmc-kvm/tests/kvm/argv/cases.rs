@@ -101,6 +101,7 @@ fn read(path: &Path, images: &str) -> ArgvCase {
     let placed = VmResources {
         restoring: Vec::new(),
         pci: Default::default(),
+        generation_id: None,
         features: Default::default(),
         default_aio: Default::default(),
         iothread: false,

@@ -8,9 +8,9 @@ use std::num::NonZeroU16;
 
 use plasmavmc_types::{
     Affinity, AgentPolicy, AllowedPorts, CloudInit, Cpu, CpuFlag, CpuModel, Dependency, DependencyCondition,
-    DirectBoot, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue, MacAddress,
-    MachineType, PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError, Validator,
-    VmDevice, VmId, VmName, VmSpec, VmSpecFields,
+    DirectBoot, Display, ExposedPort, Firmware, GuestOs, GuestWatchdog, HaPolicy, HostName, LabelKey, LabelValue,
+    MacAddress, MachineType, PasswordHash, ReadyCondition, RestartPolicy, ShortName, SshKey, UserName, ValidationError,
+    Validator, VmDevice, VmId, VmName, VmSpec, VmSpecFields,
 };
 use uuid::Uuid;
 
@@ -110,6 +110,10 @@ impl SpecReader<'_> {
             ready_when: self.read_ready_when(spec.ready_when.unwrap_or_default()),
             usb_devices: self.read_list("usb_devices", spec.usb_devices, Self::read_device),
             pci_devices: self.read_list("pci_devices", spec.pci_devices, Self::read_device),
+            os: match read_enum(&mut self.checks, "os", spec.os) {
+                None | Some(api::GuestOs::Other) => GuestOs::Other,
+                Some(api::GuestOs::Windows) => GuestOs::Windows,
+            },
             ..VmSpecFields::new(name, 0, 0)
         })
     }

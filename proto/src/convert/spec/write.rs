@@ -5,8 +5,8 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_types::{
     Affinity, AgentPolicy, BackingImage, Cdrom, CloudInit, Dependency, DependencyCondition, DirectBoot, Disk, DiskAio,
-    DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Display, ExposedPort, Firmware, GuestWatchdog, HaPolicy,
-    Nic, NicModel, NicNetwork, ReadyCondition, RestartPolicy, VmDevice, VmSpec,
+    DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Display, ExposedPort, Firmware, GuestOs, GuestWatchdog,
+    HaPolicy, Nic, NicModel, NicNetwork, ReadyCondition, RestartPolicy, VmDefaults, VmDevice, VmSpec,
 };
 
 use crate::api;
@@ -65,6 +65,33 @@ impl From<&VmSpec> for api::VmSpec {
             ready_when: spec.ready_when.as_ref().map(ready_when_to_api),
             usb_devices: spec.usb_devices.iter().map(device_to_api).collect(),
             pci_devices: spec.pci_devices.iter().map(device_to_api).collect(),
+            os: match spec.os {
+                GuestOs::Other => api::GuestOs::Other,
+                GuestOs::Windows => api::GuestOs::Windows,
+            }
+            .into(),
+        }
+    }
+}
+
+impl From<VmDefaults> for api::VmDefaults {
+    fn from(defaults: VmDefaults) -> Self {
+        let firmware = match (defaults.uefi, defaults.secure_boot) {
+            (false, false) => Firmware::Bios,
+            (_, secure_boot) => Firmware::Uefi { secure_boot },
+        };
+        Self {
+            vcpus: defaults.vcpus,
+            memory_mb: defaults.memory_mb,
+            disk_mb: defaults.disk_mb,
+            network: defaults.network,
+            firmware: firmware_to_api(firmware).into(),
+            tpm: defaults.tpm,
+            agent: agent_policy_to_api(defaults.agent).into(),
+            lacks_cloud_init: !defaults.cloud_init,
+            drivers_iso: defaults.drivers_iso,
+            image_with_drivers: defaults.image_with_drivers,
+            next_step: defaults.next_step,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Whole clusters: real servers, real QEMUs, and clients that know only the public API.
 
 pub mod access;
+mod appliances;
 mod backup_files;
 mod backups;
 mod devices;

@@ -2,7 +2,7 @@
 import { create } from '@bufbuild/protobuf';
 import { ArrowDown, ArrowUp, CircuitBoard, Cpu } from 'lucide';
 import { mebibytes, parseSize, typedSize, words } from '../../../format';
-import { CpuSchema, Display, Firmware, GuestWatchdog, type VmSpec } from '../../../gen/spec_pb';
+import { CpuSchema, Display, Firmware, GuestOs, GuestWatchdog, type VmSpec } from '../../../gen/spec_pb';
 import type { Vm } from '../../../gen/vm_pb';
 import { Check, Field, Mistakes, numbered, wrongNumber } from '../../../parts/form';
 import { Icon } from '../../../parts/icons';
@@ -66,15 +66,17 @@ const editSize = (vm: Vm) =>
 const editFirmware = (vm: Vm) =>
   openChange(vm, {
     title: 'Firmware',
-    read: ({ firmware, tpm, display, watchdog, machine }) => ({
+    read: ({ firmware, tpm, display, watchdog, machine, os }) => ({
+      os: os ? 'yes' : '',
       firmware: `${firmware}`,
       tpm: tpm ? 'yes' : '',
       display: display === Display.VNC ? 'yes' : '',
       watchdog: watchdog ? 'yes' : '',
       machine,
     }),
-    write: (spec, { firmware, tpm, display, watchdog, machine }) =>
+    write: (spec, { firmware, tpm, display, watchdog, machine, os }) =>
       Object.assign(spec, {
+        os: os ? GuestOs.WINDOWS : GuestOs.OTHER,
         firmware: Number(firmware),
         tpm: !!tpm,
         display: display ? Display.VNC : Display.NONE,
@@ -90,6 +92,7 @@ const editFirmware = (vm: Vm) =>
           {...form.field('firmware')}
         />
         <Check label="TPM 2.0" {...form.field('tpm')} />
+        <Check label="Windows" hint="Hyper-V enlightenments, local time, and a tablet." {...form.field('os')} />
         <Check label="Screen" {...form.field('display')} />
         <Check label="Watchdog device" {...form.field('watchdog')} />
         <details>
