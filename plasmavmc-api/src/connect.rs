@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
-use plasmavmc_core::networks::exposed::ForwardTarget as Exposed;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
 use plasmavmc_store::peers::NodeRpcClient;
+use plasmavmc_types::VmId;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -35,6 +35,7 @@ pub type ConnectOutputStream = BoxStream<'static, Result<ConnectResponse, Status
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectTarget {
     Port(u16),
+    UdpPort(u16),
     Screen,
 }
 
@@ -60,12 +61,12 @@ pub async fn open(
 pub async fn open_exposed_port(
     member: &Member,
     client: Option<SocketAddr>,
-    exposed: Exposed,
+    (vm, target): (VmId, connect_request::Target),
     input: ReceiverStream<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
     let first = ConnectRequest {
-        id: exposed.vm.to_string(),
-        target: Some(connect_request::Target::Port(exposed.port.get().into())),
+        id: vm.to_string(),
+        target: Some(target),
         data: Vec::new(),
     };
     let location = VmLocation {
@@ -82,13 +83,14 @@ pub async fn read_connect_target(
     input: &mut Streaming<ConnectRequest>,
 ) -> Result<(ConnectRequest, ConnectTarget), ApiError> {
     let first = console::read_first_message(input, |first| &first.id).await?;
-    let port = match first.target {
+    let (port, target): (_, fn(u16) -> ConnectTarget) = match first.target {
         Some(connect_request::Target::Screen(true)) => return Ok((first, ConnectTarget::Screen)),
-        Some(connect_request::Target::Port(port)) => port,
-        Some(connect_request::Target::Screen(false)) | None => 0,
+        Some(connect_request::Target::Port(port)) => (port, ConnectTarget::Port),
+        Some(connect_request::Target::UdpPort(port)) => (port, ConnectTarget::UdpPort),
+        Some(connect_request::Target::Screen(false)) | None => (0, ConnectTarget::Port),
     };
     match u16::try_from(port) {
-        Ok(port) if port > 0 => Ok((first, ConnectTarget::Port(port))),
+        Ok(port) if port > 0 => Ok((first, target(port))),
         _ => Err(ApiError::invalid_field(
             "port",
             format!("must be between 1 and 65535, not {port}"),

@@ -33,6 +33,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             direct,
             subnet,
             isolated,
+            block_lan,
         } => {
             let action = format!("create network {name}");
             let network = Network {
@@ -43,6 +44,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 direct,
                 subnet: subnet.unwrap_or_default(),
                 isolated,
+                blocks_lan: block_lan,
                 ..Network::default()
             };
             let request = CreateNetworkRequest { network: Some(network) };

@@ -9,9 +9,9 @@ use std::num::NonZeroU16;
 use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy, DiskMove,
     DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
-    ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, NicNetwork, ObservedState,
-    Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints, Session,
-    ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, Nic, NicNetwork,
+    ObservedState, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints,
+    Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -338,6 +338,17 @@ impl ClusterView {
                 })
             }
         }
+    }
+
+    /// Whether a host could attach a card that needs a bridge only directly to its own card.
+    pub fn lacks_bridge_for(&self, host: &HostName, facts: &HostInfo, nic: &Nic) -> bool {
+        let is_direct = |network| self.direct_uplink(host, facts, network).is_some();
+        nic.needs_bridge() && matches!(&nic.network, NicNetwork::Named(network) if is_direct(network))
+    }
+
+    /// Whether a host can connect a card.
+    pub fn can_connect(&self, host: &HostName, facts: &HostInfo, nic: &Nic) -> bool {
+        self.has_network(host, facts, &nic.network) && !self.lacks_bridge_for(host, facts, nic)
     }
 
     /// The host NIC to which a network's VMs are attached directly, because the host lacks the bridge.

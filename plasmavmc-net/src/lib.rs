@@ -36,7 +36,7 @@ use plasmavmc_types::{AllowedPorts, BridgeName, InterfaceName, MacAddress, Priva
 
 pub use error::NetError;
 pub use host::HostNetwork;
-pub use links::vlan_batch;
+pub use links::{connect_trunk, vlan_batch};
 pub use macvtap::Macvtap;
 pub use uplink::uplink;
 
@@ -87,6 +87,11 @@ pub struct GuestNic {
     pub bandwidth_mb: Option<NonZeroU64>,
     /// The only ports at which the guest accepts connections. `None`: all.
     pub ports: Option<AllowedPorts>,
+    pub any_mac: bool,
+    /// The VLANs of a trunk.
+    pub vlans: Vec<VlanId>,
+    /// More addresses that the guest may use in its private network.
+    pub extra_addresses: Vec<Ipv4Addr>,
 }
 
 /// The result of [`HostNetwork::apply`].
@@ -151,6 +156,9 @@ mod tests {
             address,
             bandwidth_mb: None,
             ports: None,
+            any_mac: false,
+            vlans: Vec::new(),
+            extra_addresses: Vec::new(),
         };
         DesiredNetworks {
             local_address: Some("10.77.0.1".parse().unwrap()),

@@ -21,7 +21,7 @@ use plasmavmc_types::PrivateNetwork;
 use serde::Deserialize;
 use serde_json::Value;
 
-pub use self::vlans::{connect_vlans, vlan_batch};
+pub use self::vlans::{connect_trunk, connect_vlans, trunk_link_name, vlan_batch};
 use crate::program::{BRIDGE, IP};
 use crate::{DesiredNetworks, NetError};
 

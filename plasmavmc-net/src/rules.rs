@@ -13,7 +13,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use crate::limits::limit_chains;
-use crate::links::{gateway_mac, tunnel_name};
+use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
 use crate::ports::port_filter_chain;
 use crate::routing::Routing;
 use crate::{DesiredNetworks, GuestNic, PrivateNet};
@@ -25,6 +25,9 @@ delete table inet plasmavmc
 table bridge plasmavmc
 delete table bridge plasmavmc
 ";
+
+/// Private and link-local addresses, and those that carriers and VPNs use.
+const LAN_RANGES: &str = "10.0.0.0/8, 100.64.0.0/10, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16";
 
 /// What a guest may send. The sets and the map that these chains use depend on the guests.
 const ANTI_SPOOFING: &str = "    chain from_guest {
@@ -118,6 +121,11 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
             // A host accepts the packets of tunnels at all its addresses, and only one of them is known here.
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" udp dport 4789 counter drop\n");
             forward += &block_nfs_servers(bridge.as_str(), routing);
+            if network.blocks_lan {
+                forward += &format!(
+                    "        iifname \"{bridge}\" oifname != \"{bridge}\" ip daddr {{ {LAN_RANGES} }} counter drop\n"
+                );
+            }
         } else {
             forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
         }
@@ -207,15 +215,24 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
         true => "from_private_guest",
         false => "from_lan_guest",
     };
-    let guests = desired.guests.iter();
+    let all: Vec<GuestNic> = desired.guests.iter().flat_map(with_trunk_links).collect();
+    let guests = all.iter();
     let chains = guests
         .clone()
+        .filter(|guest| guest.is_private || !guest.any_mac)
         .map(|guest| format!("\"{}\" : goto {}", guest.tap, chain_of(guest)));
     let macs = guests.clone().map(|guest| format!("\"{}\" . {}", guest.tap, guest.mac));
-    let addresses = guests.filter_map(|guest| Some(format!("\"{}\" . {}", guest.tap, guest.address?.1)));
+    let addresses = guests.flat_map(|guest| {
+        let all = guest.address.iter().map(|(_, own)| own).chain(&guest.extra_addresses);
+        all.map(|address| format!("\"{}\" . {address}", guest.tap))
+    });
     // Each host has the gateway of a network, with the same addresses, and answers the DHCP requests of its own guests.
     // So nothing from a gateway and no request may get to other hosts.
-    let (limits, ports) = (limit_chains(&desired.guests), port_filter_chain(&desired.guests));
+    let (limits, ports, trunks) = (
+        limit_chains(&all),
+        port_filter_chain(&all),
+        trunk_chains(&desired.guests),
+    );
     let mut to_hosts = String::new();
     for PrivateNet { network, .. } in &desired.private_networks {
         let (tunnel, mac) = (tunnel_name(network), gateway_mac(network));
@@ -233,7 +250,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     set addresses {{
         type ifname . ipv4_addr
 {}    }}
-{ANTI_SPOOFING}{limits}{ports}    chain to_hosts {{
+{ANTI_SPOOFING}{limits}{ports}{trunks}    chain to_hosts {{
         type filter hook postrouting priority filter; policy accept;
 {to_hosts}    }}
 }}
@@ -242,6 +259,31 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
         set_elements_clause(macs),
         set_elements_clause(addresses),
     )
+}
+
+/// A card, and its link into each VLAN of its trunk. They have the same rules.
+fn with_trunk_links(guest: &GuestNic) -> impl Iterator<Item = GuestNic> {
+    let links = guest.vlans.iter().map(|vlan| trunk_link_name(&guest.tap, *vlan));
+    std::iter::once(guest.tap.clone())
+        .chain(links)
+        .map(|tap| GuestNic { tap, ..guest.clone() })
+}
+
+/// The VLANs of a trunk have links of their own, so a tagged frame at its tap belongs to another VLAN.
+fn trunk_chains(guests: &[GuestNic]) -> String {
+    let trunks = guests.iter().filter(|guest| !guest.vlans.is_empty());
+    let taps = comma_separated(trunks.map(|guest| format!("\"{}\"", guest.tap)));
+    let chain = |(hook, side)| {
+        format!(
+            "    chain trunks_{hook} {{
+        type filter hook {hook} priority filter; policy accept;
+        {side} {{ {taps} }} ether type {{ 0x8100, 0x88a8 }} counter drop
+    }}
+"
+        )
+    };
+    let hooks = [("prerouting", "iifname"), ("postrouting", "oifname")];
+    hooks.into_iter().filter(|_| !taps.is_empty()).map(chain).collect()
 }
 
 /// The elements of a set. nft refuses an empty list.

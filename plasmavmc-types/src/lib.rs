@@ -71,7 +71,7 @@ pub use spec::{
     Dependency, DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
     DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestOs, GuestWatchdog, HaPolicy, InterfaceName,
     MacAddress, MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition,
-    RestartPolicy, SshKey, VmDefaults, VmSpec, VmSpecFields, Volume,
+    RestartPolicy, SshKey, StaticIp, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};

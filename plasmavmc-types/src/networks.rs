@@ -69,6 +69,9 @@ pub struct PrivateNetwork {
     pub subnet: Ipv4Net,
     /// Whether the VMs can reach external networks.
     pub internet: bool,
+    /// The VMs reach no private addresses outside of this network.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub blocks_lan: bool,
 }
 
 #[derive(Deserialize)]
@@ -76,13 +79,18 @@ struct PrivateNetworkFields {
     number: u16,
     subnet: Ipv4Net,
     internet: bool,
+    #[serde(default)]
+    blocks_lan: bool,
 }
 
 impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
     type Error = ValidationError;
 
     fn try_from(fields: PrivateNetworkFields) -> Result<Self, ValidationError> {
-        Self::new(fields.number, fields.subnet, fields.internet)
+        Ok(Self {
+            blocks_lan: fields.blocks_lan,
+            ..Self::new(fields.number, fields.subnet, fields.internet)?
+        })
     }
 }
 
@@ -112,6 +120,7 @@ impl PrivateNetwork {
             number,
             subnet,
             internet,
+            blocks_lan: false,
         })
     }
 

@@ -12,13 +12,14 @@ use std::time::Duration;
 use std::{io, mem};
 
 use chainfire::transport;
-use chainfire::transport::{Address as Listen, BindError};
+use chainfire::transport::Address as Listen;
 use futures::{Stream, StreamExt, future};
 use plasmavmc_core::networks::exposed::{ForwardTarget, forward_targets};
+use plasmavmc_proto::api::connect_request::Target;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -106,9 +107,16 @@ impl PortForwarder {
             if self.open.contains_key(number) {
                 continue;
             }
-            match self.bind(*number).await {
-                Ok(listener) => {
+            match self.bind(*number, target.udp).await {
+                Ok((listener, udp)) => {
                     let mut task = JoinSet::new();
+                    if let Some(socket) = udp {
+                        task.spawn(task::boxed(super::udp::forward(
+                            Arc::clone(&self.member),
+                            socket,
+                            *target,
+                        )));
+                    }
                     task.spawn(task::boxed(accept_clients(Arc::clone(&self.member), listener, *target)));
                     self.open.insert(*number, PortListener { target: *target, task });
                 }
@@ -121,9 +129,14 @@ impl PortForwarder {
         warnings
     }
 
-    async fn bind(&self, port: NonZeroU16) -> Result<TcpListener, BindError> {
+    async fn bind(&self, port: NonZeroU16, with_udp: bool) -> Result<(TcpListener, Option<UdpSocket>), String> {
         let address = self.listen.with_port(port.get()).to_string();
-        transport::bind(&address).await
+        let listener = transport::bind(&address).await.map_err(|error| error.to_string())?;
+        if !with_udp {
+            return Ok((listener, None));
+        }
+        let udp = async { UdpSocket::bind(listener.local_addr()?).await }.await;
+        Ok((listener, Some(udp.map_err(|error| format!("UDP: {error}"))?)))
     }
 
     fn set_warnings(&self, warnings: Vec<String>) {
@@ -165,8 +178,9 @@ async fn accept_clients(member: Arc<Member>, listener: TcpListener, target: Forw
 async fn serve_client(member: Arc<Member>, _permit: ClientPermit, target: ForwardTarget, client: TcpStream) {
     transport::set_socket_options(&client);
     let (sender, input) = mpsc::channel(QUEUE_DEPTH);
+    let guest = (target.vm, Target::Port(target.port.get().into()));
     let ended =
-        match connect::open_exposed_port(&member, client.peer_addr().ok(), target, ReceiverStream::new(input)).await {
+        match connect::open_exposed_port(&member, client.peer_addr().ok(), guest, ReceiverStream::new(input)).await {
             Ok(output) => copy_both_ways(client, sender, output)
                 .await
                 .map_err(|error| error.to_string()),

@@ -1,6 +1,7 @@
 //! `plasmavmc.NetworkService`.
 
 pub mod exposed;
+mod udp;
 
 use std::collections::BTreeMap;
 

@@ -15,7 +15,11 @@ use crate::simulated::TxnFault;
 use crate::vms::update::update;
 
 fn exposed(port: u32) -> Vec<api::ExposedPort> {
-    vec![api::ExposedPort { port, guest_port: 80 }]
+    vec![api::ExposedPort {
+        port,
+        guest_port: 80,
+        udp: false,
+    }]
 }
 
 async fn create_exposing(backend: &Backend, name: &str, port: u32) -> Result<api::Vm, ApiError> {

@@ -97,6 +97,7 @@ fn request_from_spec<'a>(
     for nic in &mut cloned.nics {
         nic.mac.clear();
         nic.address.clear();
+        nic.static_ip = None;
     }
     cloned.exposed_ports.clear();
     cloned.usb_devices.clear();

@@ -53,12 +53,20 @@ impl PublishedPort {
     }
 }
 
-/// The TCP ports as ports of every host, under the same numbers.
+/// The ports as ports of every host, under the same numbers.
 pub fn exposed_ports(ports: &[PublishedPort]) -> Vec<ExposedPort> {
-    let tcp = ports.iter().filter(|port| port.protocol == "tcp");
-    let numbers: BTreeSet<u16> = tcp.flat_map(|port| port.first..=port.last).collect();
-    let exposed = numbers.into_iter().map(u32::from);
-    exposed.map(|port| ExposedPort { port, guest_port: port }).collect()
+    let numbers = |protocol: &str| -> BTreeSet<u32> {
+        let ports = ports.iter().filter(|port| port.protocol == protocol);
+        ports.flat_map(|port| port.first..=port.last).map(u32::from).collect()
+    };
+    let (tcp, udp) = (numbers("tcp"), numbers("udp"));
+    tcp.union(&udp)
+        .map(|&port| ExposedPort {
+            port,
+            guest_port: port,
+            udp: udp.contains(&port),
+        })
+        .collect()
 }
 
 /// Reads a Compose file. The error has everything that makes it impossible to run it in a VM.
@@ -260,10 +268,17 @@ mod tests {
     }
 
     #[test]
-    fn tcp_ports_are_exposed_once_under_their_own_numbers() {
+    fn ports_are_exposed_once_under_their_own_numbers() {
         let compose = read_with("    ports: [\"81:80\", \"80-81:80-81\", \"53:53/udp\"]\n").unwrap();
-        let pair = |port| ExposedPort { port, guest_port: port };
-        assert_eq!(exposed_ports(&compose.ports), [pair(80), pair(81)]);
+        let pair = |port, udp| ExposedPort {
+            port,
+            guest_port: port,
+            udp,
+        };
+        assert_eq!(
+            exposed_ports(&compose.ports),
+            [pair(53, true), pair(80, false), pair(81, false)]
+        );
     }
 
     #[test]

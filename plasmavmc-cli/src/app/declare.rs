@@ -124,6 +124,7 @@ mod tests {
         let port = ExposedPort {
             port: 8080,
             guest_port: 8080,
+            udp: false,
         };
         assert_eq!(vm.exposed_ports, [port]);
 

@@ -204,7 +204,9 @@ fn endpoint_lines(vm: &Vm, ports: &[PublishedPort]) -> Vec<String> {
         .into_iter()
         .filter(|port| !open.contains(&port.guest_port));
     let options: Vec<String> = hidden
-        .map(|ExposedPort { port, guest_port }| format!(" --expose {port}:{guest_port}"))
+        .map(|ExposedPort { port, guest_port, udp }| {
+            format!(" --expose {port}:{guest_port}{}", if udp { "/udp" } else { "" })
+        })
         .collect();
     if private.is_some() && !options.is_empty() {
         let options = options.concat();

@@ -100,6 +100,7 @@ fn services_are_shown_with_the_address_where_they_answer() {
                 .map(|port| ExposedPort {
                     port: *port,
                     guest_port: *port,
+                    udp: false,
                 })
                 .collect(),
             ..VmSpec::default()
@@ -108,11 +109,11 @@ fn services_are_shown_with_the_address_where_they_answer() {
     };
     let at = |address: &str| ["web", "web", "dns"].map(|service| format!("{service}: {address}:"));
     let table = [
-        (vm("10.90.1.5", &[], &[443, 8080]), "10.90.1.5", ""),
+        (vm("10.90.1.5", &[], &[53, 443, 8080]), "10.90.1.5", ""),
         (
             vm("10.90.1.5", &[], &[443]),
             "10.90.1.5",
-            "vm update shop --expose 8080:8080",
+            "vm update shop --expose 53:53/udp --expose 8080:8080",
         ),
         (vm("", &["fd00::1", "192.168.1.7"], &[]), "192.168.1.7", ""),
     ];

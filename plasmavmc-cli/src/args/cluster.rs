@@ -201,6 +201,9 @@ pub enum NetworkCommand {
         /// Isolate a private network: VMs can reach only each other and their host
         #[arg(long, conflicts_with = "bridge")]
         isolated: bool,
+        /// Let the VMs of a private network reach the internet, but not your LAN
+        #[arg(long, conflicts_with_all = ["bridge", "vlan", "isolated"])]
+        block_lan: bool,
     },
     /// Change the bridges of a network; running VMs keep the old bridge until they are restarted
     #[command(

@@ -57,6 +57,11 @@ network private; appliances such as haos have their own. With --image, log in wi
   bridge=BRIDGE           a bridge on the host, or
   user                    QEMU user-mode networking; no inbound connections
   bandwidth=SIZE          maximum bytes per second in each direction: 10M is 10 MiB/s
+  ip=192.168.1.2/24       a fixed address outside of private networks, set by cloud-init;
+                          gateway=192.168.1.1 dns=192.168.1.1+9.9.9.9
+  vlans=10+20             a trunk with these tagged VLANs
+  any-mac                 the guest may use other MAC addresses, as for CARP, VRRP or macvlan
+  extra-addresses=A+B     more addresses that the guest may use in a private network
   mac= model=virtio|e1000 queues= name=
 
 --file takes the fields of `plasmavmc vm get VM -o yaml` under `spec`; flags override the file.";
@@ -90,7 +95,7 @@ pub struct CreateArgs {
     #[arg(long = "iso", value_name = "IMAGE", value_parser = parse_image)]
     pub isos: Vec<String>,
     /// Forward PORT on every host to a port of this VM; requires a network card in a private
-    /// network (repeatable)
+    /// network. With /udp at the end, UDP is forwarded, too (repeatable)
     #[arg(long, value_name = "PORT:GUEST_PORT", value_parser = parse_exposed_port)]
     pub expose: Vec<ExposedPort>,
     /// Allow inbound connections only to these ports, such as 22,80,8000-8100, and to forwarded

@@ -434,7 +434,7 @@ pub struct UpdateArgs {
     /// Eject the disc from this CD-ROM drive (repeatable)
     #[arg(long, value_name = "DRIVE")]
     pub eject: Vec<String>,
-    /// Forward PORT on every host to a port of this VM (repeatable)
+    /// Forward PORT on every host to a port of this VM; with /udp at the end, also UDP (repeatable)
     #[arg(long, value_name = "PORT:GUEST_PORT", conflicts_with = "file", value_parser = parse_exposed_port)]
     pub expose: Vec<ExposedPort>,
     /// Stop forwarding this host port (repeatable)

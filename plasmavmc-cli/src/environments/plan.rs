@@ -231,6 +231,7 @@ mod tests {
             exposed_ports: vec![ExposedPort {
                 port: 8080,
                 guest_port: 80,
+                udp: false,
             }],
             depends_on: vec![Dependency {
                 vm: "db".to_owned(),
@@ -255,6 +256,7 @@ mod tests {
             exposed_ports: vec![ExposedPort {
                 port: 8081,
                 guest_port: 80,
+                udp: false,
             }],
             ..web.clone()
         };

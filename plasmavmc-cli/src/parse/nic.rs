@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use plasmavmc_proto::api::{Nic, NicModel, nic};
+use plasmavmc_proto::api::{Nic, NicModel, StaticIp, nic};
 use plasmavmc_types::MacAddress;
 
 use super::pairs::OptionList;
@@ -23,8 +23,13 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
             "queues",
             "name",
             "bandwidth",
+            "vlans",
+            "extra-addresses",
+            "ip",
+            "gateway",
+            "dns",
         ],
-        &["user"],
+        &["user", "any-mac"],
     )?;
     let is_user = pairs.take_flag("user")?;
     let network = match (is_user, pairs.take("bridge"), pairs.take("network")) {
@@ -45,6 +50,18 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
             "address is {address:?}; expected an IPv4 address such as 10.90.1.20"
         ));
     }
+    let mut list = |key| {
+        pairs
+            .take(key)
+            .map_or_else(Vec::new, |it| it.split('+').map(str::to_owned).collect())
+    };
+    let (vlans, extra_addresses, name_servers) = (list("vlans"), list("extra-addresses"), list("dns"));
+    let vlans: Result<_, _> = vlans.iter().map(|vlan| vlan.parse()).collect();
+    let ip = StaticIp {
+        address: pairs.take("ip").unwrap_or_default().to_owned(),
+        gateway: pairs.take("gateway").unwrap_or_default().to_owned(),
+        name_servers,
+    };
     Ok(Nic {
         name: pairs.take("name").unwrap_or_default().to_owned(),
         mac: mac
@@ -56,6 +73,10 @@ pub fn parse_nic(text: &str) -> Result<Nic, String> {
         queues: queues.parse().map_err(invalid_queues)?,
         address: address.to_owned(),
         bandwidth_mb: parse_bandwidth_mb(pairs.take("bandwidth"))?,
+        any_mac: pairs.take_flag("any-mac")?,
+        vlans: vlans.map_err(|_| "vlans is not a list of numbers such as 10+20")?,
+        extra_addresses,
+        static_ip: (ip != StaticIp::default()).then_some(ip),
     })
 }
 

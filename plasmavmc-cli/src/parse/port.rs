@@ -8,10 +8,12 @@ use plasmavmc_types::AllowedPorts;
 /// Parses a port forwarding: host port and guest port.
 pub fn parse_exposed_port(text: &str) -> Result<ExposedPort, String> {
     let number = |text: &str| text.parse::<NonZeroU16>().ok().map(|port| port.get().into());
-    let exposed = text.split_once(':').and_then(|(port, guest_port)| {
+    let ports = text.strip_suffix("/udp");
+    let exposed = ports.unwrap_or(text).split_once(':').and_then(|(port, guest_port)| {
         Some(ExposedPort {
             port: number(port)?,
             guest_port: number(guest_port)?,
+            udp: ports.is_some(),
         })
     });
     exposed.ok_or_else(|| {
@@ -54,7 +56,14 @@ mod tests {
     #[test]
     fn an_exposed_port_names_both_ports() {
         let (port, guest_port) = (8080, 80);
-        assert_eq!(parse_exposed_port("8080:80"), Ok(ExposedPort { port, guest_port }));
+        assert_eq!(
+            parse_exposed_port("8080:80"),
+            Ok(ExposedPort {
+                port,
+                guest_port,
+                udp: false
+            })
+        );
         for bad in ["8080", "8080:", ":80", "0:80", "8080:65536", "8080:80:tcp", "http:80"] {
             assert!(
                 parse_exposed_port(bad).unwrap_err().contains("such as 8080:80"),

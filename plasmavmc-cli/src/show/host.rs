@@ -131,7 +131,8 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
         .column("NAME", |network| &network.name)
         .column("SUBNET", |network| {
             let isolated = if network.isolated { ", isolated" } else { "" };
-            format!("{}{isolated}", network.subnet)
+            let blocks_lan = if network.blocks_lan { ", LAN blocked" } else { "" };
+            format!("{}{isolated}{blocks_lan}", network.subnet)
         })
         .column("BRIDGE", |network| {
             let others = network

@@ -98,6 +98,17 @@ pub async fn fetch_vm_defaults(context: &Context, image: &str, os: i32) -> Resul
     }
 }
 
+/// Returns when the VM runs. Its image is pulled first, if necessary.
+pub async fn create_and_start(context: &Context, mut request: CreateVmRequest) -> Result<Vm, Failure> {
+    let action = format!("create vm {}", request.name);
+    request.request_id = context.request_id();
+    let vm = context.call(&action, request).await?;
+    if let Some(operation) = find_start_operation(context, &vm).await? {
+        progress::wait_for_operation(context, operation).await?;
+    }
+    fetch_vm(context, &action, &vm.id).await
+}
+
 async fn create_and_wait(
     context: &Context,
     request: CreateVmRequest,
@@ -563,6 +574,7 @@ mod tests {
             let exposed = exposed.iter().map(|port| ExposedPort {
                 port: 2022,
                 guest_port: *port,
+                udp: false,
             });
             ssh_blocked_hint(&VmSpec {
                 name: "web".to_owned(),

@@ -62,6 +62,7 @@ mod tests {
             let exposed = ports.iter().map(|port| ExposedPort {
                 port: *port,
                 guest_port: 80,
+                udp: false,
             });
             let spec = VmSpec {
                 exposed_ports: exposed.collect(),

@@ -113,6 +113,7 @@ mod tests {
             exposed_ports: vec![ExposedPort {
                 port: 8080,
                 guest_port: 80,
+                udp: false,
             }],
             allowed_ports: "22,80".to_owned(),
             cloud_init: Some(CloudInit {

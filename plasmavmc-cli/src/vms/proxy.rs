@@ -119,7 +119,7 @@ pub async fn open_tunnel(client: &Client, vm: &str, target: Target) -> Result<Gu
         Ok(GuestTunnel { to_guest, from_guest })
     };
     let what = match target {
-        Target::Port(port) => format!("port {port}"),
+        Target::Port(port) | Target::UdpPort(port) => format!("port {port}"),
         Target::Screen(_) => "the screen".to_owned(),
     };
     client

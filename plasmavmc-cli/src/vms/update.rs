@@ -509,7 +509,11 @@ mod tests {
     }
 
     fn exposed_port((port, guest_port): (u32, u32)) -> plasmavmc_proto::api::ExposedPort {
-        plasmavmc_proto::api::ExposedPort { port, guest_port }
+        plasmavmc_proto::api::ExposedPort {
+            port,
+            guest_port,
+            udp: false,
+        }
     }
 
     #[test]

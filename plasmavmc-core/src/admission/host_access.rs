@@ -48,9 +48,21 @@ fn host_resources(spec: &VmSpec) -> BTreeSet<String> {
     });
     let ports = spec.exposed_ports.iter().filter(|exposed| exposed.requires_admin());
     let ports = ports.map(|exposed| format!("port {}", exposed.port));
+    let privileges = spec.nics.iter().flat_map(|nic| {
+        let vlans = nic.vlans.iter().map(|vlan| format!("VLAN {vlan}"));
+        let addresses = nic
+            .extra_addresses
+            .iter()
+            .map(|address| format!("the address {address}"));
+        let all = vlans
+            .chain(addresses)
+            .chain(nic.any_mac.then(|| "any MAC address".to_owned()));
+        all.map(|what| format!("{what} in {}", nic.network))
+    });
     let devices = spec.host_devices().map(|(_, device)| format!("device {}", device.name));
     files
         .chain(devices)
+        .chain(privileges)
         .chain(written)
         .chain(kernels)
         .chain(bridges)
@@ -100,7 +112,13 @@ mod tests {
         let exposes = |port| {
             let guest_port = NonZeroU16::MIN;
             let port = NonZeroU16::new(port).unwrap();
-            spec(|fields| fields.exposed_ports = vec![ExposedPort { port, guest_port }])
+            spec(|fields| {
+                fields.exposed_ports = vec![ExposedPort {
+                    port,
+                    guest_port,
+                    udp: false,
+                }]
+            })
         };
         for port in [80, 443, 1024, 8080] {
             assert_eq!(

@@ -1,10 +1,15 @@
 //! Which subnet and VLAN a new network may have.
 
+use std::collections::BTreeMap;
+
 use core::net::{Ipv4Addr, SocketAddrV4};
 use std::collections::BTreeSet;
 
 use ipnet::Ipv4Net;
-use plasmavmc_types::{HostName, HostRecord, Network, NetworkKind, PrivateNetwork, ShortName, ValidationError, VlanId};
+use plasmavmc_types::{
+    BridgeName, HostName, HostRecord, Network, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName,
+    ValidationError, VlanId,
+};
 
 use crate::admission::AdmissionError;
 use crate::view::ClusterView;
@@ -78,7 +83,13 @@ fn check_vlan_free(view: &ClusterView, network: &Network) -> Result<(), Admissio
         return Ok(());
     };
     match view.networks.values().find(|other| vlan_of(&other.value) == Some(vlan)) {
-        None => Ok(()),
+        None => match bridges_of(network).and_then(|bridges| user_of_vlan(view, vlan, &bridges)) {
+            None => Ok(()),
+            Some(user) => Err(AdmissionError::field(
+                "vlan",
+                format!("is {vlan}, which {user} has on another bridge"),
+            )),
+        },
         Some(other) => Err(AdmissionError::field(
             "vlan",
             format!(
@@ -87,6 +98,39 @@ fn check_vlan_free(view: &ClusterView, network: &Network) -> Result<(), Admissio
             ),
         )),
     }
+}
+
+/// The default bridge, and those of single hosts.
+type Bridges = (BridgeName, BTreeMap<HostName, BridgeName>);
+
+fn bridges_of(network: &Network) -> Option<Bridges> {
+    match &network.kind {
+        NetworkKind::Lan(lan) => Some((lan.bridge.clone(), lan.bridges.clone())),
+        NetworkKind::Private(_) => None,
+    }
+}
+
+pub(super) fn bridges_of_nic(view: &ClusterView, nic: &Nic) -> Option<Bridges> {
+    match &nic.network {
+        NicNetwork::Named(name) => bridges_of(&view.networks.get(name)?.value),
+        NicNetwork::Bridge(bridge) => Some((bridge.clone(), BTreeMap::new())),
+        NicNetwork::User => None,
+    }
+}
+
+/// A network or a trunk that has this VLAN on other bridges. A host would join the two.
+pub(super) fn user_of_vlan(view: &ClusterView, vlan: VlanId, bridges: &Bridges) -> Option<String> {
+    let is_other = |own: Option<Bridges>| own.as_ref() != Some(bridges);
+    let has_vlan = |network: &Network| matches!(&network.kind, NetworkKind::Lan(lan) if lan.vlan == Some(vlan));
+    let mut networks = view.networks.values().map(|it| &it.value);
+    if let Some(network) = networks.find(|it| has_vlan(it) && is_other(bridges_of(it))) {
+        return Some(format!("network {}", network.name));
+    }
+    let is_trunk = |nic: &Nic| nic.vlans.contains(&vlan) && is_other(bridges_of_nic(view, nic));
+    let mut specs = view.vm_records().map(|record| record.spec());
+    specs
+        .find(|spec| spec.nics.iter().any(is_trunk))
+        .map(|spec| format!("VM {}", spec.name))
 }
 
 /// A misspelt host would get the default bridge, which may be another network there.

@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore,
-    MacAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition, RestartPolicy,
-    RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields, VmStatus,
-    VmStatusFields,
+    MacAddress, NetworkAddress, Nic, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition,
+    RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields,
+    VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -73,6 +73,7 @@ pub fn adapt_spec(
         }
         drop_unknown_hosts(view, fields, &mut notes);
         drop_unavailable_devices(view, fields, (vm, mode), &mut notes);
+        adapt_nics(view, fields, mode, &mut notes);
         for flag in fields.cpu.flags.extract_if(.., |flag| !flag.is_known()) {
             notes.push(format!("the unknown CPU flag {flag} was removed"));
         }
@@ -199,12 +200,44 @@ fn drop_unavailable_devices(
     }
 }
 
+/// The original keeps its cards, so that a network that is not set up yet does not cost it its MAC address.
+fn adapt_nics(view: &ClusterView, fields: &mut VmSpecFields, mode: RestoreMode, notes: &mut Vec<String>) {
+    let hosts = || {
+        view.hosts
+            .values()
+            .filter_map(|it| it.record.as_ref().zip(it.heartbeat.as_ref()))
+    };
+    let is_usable = |nic: &Nic| hosts().any(|(host, last)| view.can_connect(host.value.name(), &last.value.facts, nic));
+    for nic in fields
+        .nics
+        .extract_if(.., |nic| mode == RestoreMode::Copy && !is_usable(nic))
+    {
+        notes.push(format!(
+            "network card {} is left out, because no host has its network",
+            nic.name
+        ));
+    }
+    for nic in &mut fields.nics {
+        let taken: Vec<_> = nic
+            .shared_addresses()
+            .filter(|it| view.addresses.contains_key(it))
+            .collect();
+        for NetworkAddress { address, .. } in taken {
+            nic.extra_addresses.retain(|extra| *extra != address);
+            notes.push(format!(
+                "the extra address {address} is left out, because another VM has it"
+            ));
+        }
+    }
+}
+
 fn assign_new_identity(fields: &mut VmSpecFields, vm: VmId) {
     // The MAC addresses are derived from the random VM id, so they are the same each time this restore is evaluated.
     let [.., a, b, c] = *vm.as_uuid().as_bytes();
     for (number, nic) in (0..).zip(&mut fields.nics) {
         nic.mac = MacAddress::in_qemu_range([a, b, c.wrapping_add(number)]);
-        nic.address = None;
+        (nic.address, nic.static_ip) = (None, None);
+        nic.extra_addresses.clear();
     }
     fields.exposed_ports.clear();
     fields.deletion_protection = false;

@@ -222,7 +222,7 @@ fn has_network(view: &ClusterView, host: &HostView, nic: &Nic) -> bool {
     let (Some(record), Some(heartbeat)) = (&host.record, last_heartbeat(host)) else {
         return true;
     };
-    view.has_network(record.value.name(), &heartbeat.facts, &nic.network)
+    view.can_connect(record.value.name(), &heartbeat.facts, nic)
 }
 
 fn last_heartbeat(host: &HostView) -> Option<&Heartbeat> {

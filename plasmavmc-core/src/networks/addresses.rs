@@ -31,6 +31,7 @@ pub fn assign_addresses(
         owner.filter(|owner| Some(*owner) != vm)
     };
     let mut taken: BTreeSet<NetworkAddress> = spec.nics.iter().filter_map(Nic::reserved_address).collect();
+    let shared = shared_addresses(view, spec);
     check_unique_macs(view, spec, vm, &mut checks);
     let mut nics = spec.nics.clone();
     for (index, nic) in nics.iter_mut().enumerate() {
@@ -52,14 +53,12 @@ pub fn assign_addresses(
         };
         match nic.reserved_address() {
             Some(address) => {
-                let is_repeated = spec.nics[..index]
-                    .iter()
-                    .any(|other| other.reserved_address().as_ref() == Some(&address));
-                let refusal = match is_repeated {
+                let (mut earlier, ip) = (spec.nics[..index].iter(), address.address);
+                let refusal = match earlier.any(|other| other.reserved_address().as_ref() == Some(&address)) {
                     true => Some(format!(
-                        "is {}, which is already used by another network card of the VM",
-                        address.address
+                        "is {ip}, which is already used by another network card of the VM"
                     )),
+                    false if shared.contains(&address) => Some(format!("is {ip}, an extra address of a VM")),
                     false => check_address(view, private, &address, owner(&address)),
                 };
                 checks.require(refusal.is_none(), field, || refusal.unwrap_or_default());
@@ -69,8 +68,9 @@ pub fn assign_addresses(
                     network: network.clone(),
                     address,
                 };
-                let is_free =
-                    |address: &NetworkAddress| !taken.contains(address) && !view.addresses.contains_key(address);
+                let is_free = |address: &NetworkAddress| {
+                    !taken.contains(address) && !shared.contains(address) && !view.addresses.contains_key(address)
+                };
                 let free = private.guest_addresses().map(address).filter(is_free);
                 match free.take(skipped + 1).last() {
                     Some(free) => {
@@ -87,6 +87,12 @@ pub fn assign_addresses(
     }
     checks.into_result(())?;
     spec.edit(|fields| fields.nics = nics)
+}
+
+/// The extra addresses of all VMs, which no network card may have as its own.
+fn shared_addresses(view: &ClusterView, spec: &VmSpec) -> BTreeSet<NetworkAddress> {
+    let nics = view.vm_records().flat_map(|record| &record.spec().nics);
+    nics.chain(&spec.nics).flat_map(Nic::shared_addresses).collect()
 }
 
 /// The VMs with a card that has this MAC address.

@@ -14,6 +14,7 @@ use crate::view::ClusterView;
 pub struct ForwardTarget {
     pub vm: VmId,
     pub port: NonZeroU16,
+    pub udp: bool,
 }
 
 /// The ports that every host listens on.
@@ -25,6 +26,7 @@ pub fn forward_targets(view: &ClusterView) -> BTreeMap<NonZeroU16, ForwardTarget
         let target = ForwardTarget {
             vm: owner,
             port: exposed.guest_port,
+            udp: exposed.udp,
         };
         Some((*port, target))
     };
@@ -93,6 +95,7 @@ mod tests {
         let exposed = ports.iter().map(|number| ExposedPort {
             port: port(*number),
             guest_port: port(80),
+            udp: false,
         });
         let exposed: Vec<ExposedPort> = exposed.collect();
         move |fields| {
@@ -118,6 +121,7 @@ mod tests {
         let target = ForwardTarget {
             vm: vm_id(1),
             port: port(80),
+            udp: false,
         };
         assert_eq!(forward_targets(&view), BTreeMap::from([(port(8080), target)]));
         view.put(Entry::ExposedPort(port(9090), vm_id(2)), 1);

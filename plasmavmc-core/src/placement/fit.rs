@@ -98,6 +98,7 @@ pub(super) enum UnfitReason<'a> {
     Vcpus { needs: u32, free: u64, of: u32 },
     MissingPool(&'a PoolName),
     MissingNetwork(&'a NicNetwork),
+    MissingBridge(&'a NicNetwork),
     MissingDevice(&'a ShortName, String),
 }
 
@@ -136,6 +137,7 @@ impl fmt::Display for UnfitReason<'_> {
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::MissingPool(pool) => write!(f, "has no pool {pool}"),
             Self::MissingNetwork(network) => write!(f, "has no {network}"),
+            Self::MissingBridge(network) => write!(f, "has no bridge for {network}, which a trunk or any_mac needs"),
             Self::MissingDevice(name, why) => write!(f, "the required device {name} {why}"),
         }
     }
@@ -263,6 +265,7 @@ impl<'a> VmConstraints<'a> {
                     | UnfitReason::StorageInaccessible(..)
                     | UnfitReason::MissingPool(_)
                     | UnfitReason::MissingNetwork(_)
+                    | UnfitReason::MissingBridge(_)
                     | UnfitReason::NoKvm
                     | UnfitReason::MissingCpuFeature(_)
                     | UnfitReason::MachineType { .. }
@@ -444,6 +447,10 @@ impl<'a> VmConstraints<'a> {
         let networks = self.record.spec().nics.iter().map(|nic| &nic.network);
         for network in networks.filter(|network| !self.view.has_network(host, &heartbeat.facts, network)) {
             report(UnfitReason::MissingNetwork(network));
+        }
+        let nics = self.record.spec().nics.iter();
+        for nic in nics.filter(|nic| self.view.lacks_bridge_for(host, &heartbeat.facts, nic)) {
+            report(UnfitReason::MissingBridge(&nic.network));
         }
     }
 }

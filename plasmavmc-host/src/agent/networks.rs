@@ -22,7 +22,7 @@ use plasmavmc_net::{DesiredNetworks, GuestNic, HostNetwork, NetworkReport, Priva
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Cache, peers, task};
 use plasmavmc_types::{
-    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName, VmId, VmSpec,
+    Address, HostId, NetworkAddress, NetworkKind, Nic, NicNetwork, PrivateNetwork, ShortName, VlanId, VmId, VmSpec,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -44,6 +44,8 @@ pub enum NetworkError {
     Refused { network: ShortName, why: String },
     #[error("this host has no bridge for network {0} and no other network card for its VLAN")]
     NoUplink(ShortName),
+    #[error("card {0} is a trunk or has any_mac, which needs a bridge on this host")]
+    NoBridge(ShortName),
     #[error("cannot set up the networks of this host: {0}")]
     Failed(String),
     #[error("network setup on this host timed out after {} s", READY_TIMEOUT.as_secs())]
@@ -211,9 +213,15 @@ fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
         search: None,
         mtu: None,
     };
-    match private {
-        None => dhcp,
-        Some(((name, private), address)) => SeedNic {
+    match (private, &nic.static_ip) {
+        (None, None) => dhcp,
+        (None, Some(ip)) => SeedNic {
+            address: Some((ip.address.addr(), ip.address.prefix_len())),
+            gateway: ip.gateway,
+            name_servers: ip.name_servers.clone(),
+            ..dhcp
+        },
+        (Some(((name, private), address)), _) => SeedNic {
             address: Some((address, private.subnet.prefix_len())),
             gateway: private.internet.then(|| private.gateway()),
             name_servers: vec![private.gateway()],
@@ -237,19 +245,21 @@ fn private_network<'a>(view: &'a ClusterView, nic: &Nic) -> Option<(&'a ShortNam
 fn vlan_networks(view: &ClusterView, me: HostId, spec: &VmSpec) -> Vec<VlanNet> {
     let host = view.hosts.get(&me).and_then(|host| host.record.as_ref());
     let vlans = spec.nics.iter().filter_map(|nic| {
-        let NicNetwork::Named(name) = &nic.network else {
-            return None;
+        let (name, bridge, own) = match &nic.network {
+            NicNetwork::Named(name) => match &view.networks.get(name)?.value.kind {
+                NetworkKind::Lan(lan) => (name, lan.bridge_on_host(host?.value.name()), lan.vlan),
+                NetworkKind::Private(_) => return None,
+            },
+            NicNetwork::Bridge(bridge) => (&nic.name, bridge, None),
+            NicNetwork::User => return None,
         };
-        match &view.networks.get(name)?.value.kind {
-            NetworkKind::Lan(lan) => Some(VlanNet {
-                name: name.clone(),
-                vlan: lan.vlan?,
-                bridge: lan.bridge_on_host(host?.value.name()).clone(),
-            }),
-            NetworkKind::Private(_) => None,
-        }
+        Some(own.into_iter().chain(nic.vlans.iter().copied()).map(|vlan| VlanNet {
+            name: name.clone(),
+            vlan,
+            bridge: bridge.clone(),
+        }))
     });
-    vlans.collect()
+    vlans.flatten().collect()
 }
 
 /// Looks for a network card for each VLAN. Without one, the VM waits for it, unless another host has one.
@@ -346,7 +356,7 @@ fn desired_state(
     let records: Vec<_> = records.collect();
     let local = records.iter().filter(|(_, vm, _)| vm.involves_host(me));
     let mut privates: BTreeMap<ShortName, PrivateNet> = BTreeMap::new();
-    let mut vlans: BTreeMap<ShortName, VlanNet> = BTreeMap::new();
+    let mut vlans: BTreeMap<VlanId, VlanNet> = BTreeMap::new();
     let mut guests = Vec::new();
     let others = hosts.iter().filter(|(host, _)| **host != me);
     let peers: BTreeSet<IpAddr> = others.map(|(_, address)| *address).collect();
@@ -355,7 +365,7 @@ fn desired_state(
         // The networks of the next start are made in advance.
         for spec in [Some(record.spec()), running_spec].into_iter().flatten() {
             let used = vlan_networks(view, me, spec).into_iter();
-            vlans.extend(used.map(|network| (network.name.clone(), network)));
+            vlans.extend(used.map(|network| (network.vlan, network)));
             for (name, network) in spec.nics.iter().filter_map(|nic| private_network(view, nic)) {
                 privates.entry(name.clone()).or_insert_with(|| PrivateNet {
                     name: name.clone(),
@@ -444,6 +454,13 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
             .map(|((_, private), address)| (private.number, address)),
         bandwidth_mb: nic.bandwidth_mb,
         ports: spec.allowed_ports.as_ref().map(|allowed| allowed.union(exposed)),
+        any_mac: nic.any_mac,
+        vlans: nic.vlans.clone(),
+        extra_addresses: nic
+            .shared_addresses()
+            .filter(is_own)
+            .map(|shared| shared.address)
+            .collect(),
     }
 }
 

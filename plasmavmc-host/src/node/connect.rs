@@ -1,9 +1,11 @@
-//! TCP connections to the guests on this host, and to their screens.
+//! TCP and UDP connections to the guests on this host, and to their screens.
 //!
 //! Must never: read faster from one side than the other can accept.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future};
@@ -19,8 +21,8 @@ use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::task;
 use plasmavmc_types::{HostId, VmId};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -62,11 +64,53 @@ pub async fn connect_to_guest(
             let guest = connect_port(local, vm, &first.id, port).await?;
             Ok(relay_connection(guest, permit, first, input, end))
         }
+        ConnectTarget::UdpPort(port) => {
+            let address = local
+                .backend
+                .cache
+                .read(|view| private_address(view, local.backend.host, vm));
+            let address = address.map_err(|why| no_connection_error(&first.id, &why))?;
+            let guest = Datagrams::connect((address, port).into()).await;
+            let guest = guest.map_err(|error| no_connection_error(&first.id, &error.to_string()))?;
+            // UDP has no end, so the client's end of the stream ends both directions.
+            let input = input.chain(futures::stream::iter([Err(Status::cancelled("the client has gone"))]));
+            Ok(relay_connection(guest, permit, first, input, end))
+        }
         ConnectTarget::Screen => {
             let screen = local.consoles.connect_vnc(vm);
             let screen = screen.map_err(|error| no_connection_error(&first.id, &error_chain(&error)))?;
             Ok(relay_connection(screen, permit, first, input, end))
         }
+    }
+}
+
+/// Each read and each write is one datagram.
+struct Datagrams(UdpSocket);
+
+impl Datagrams {
+    async fn connect(guest: SocketAddr) -> io::Result<Self> {
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
+        socket.connect(guest).await.map(|()| Self(socket))
+    }
+}
+
+impl AsyncRead for Datagrams {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_recv(context, buffer)
+    }
+}
+
+impl AsyncWrite for Datagrams {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        self.0.poll_send(context, data)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -6,6 +6,8 @@
 //! ```
 //! The card may be in a bridge that people made. The kernel gives tagged frames to `pl30` before that bridge sees them,
 //! so nothing changes for the bridge.
+//!
+//! The tap of a trunk is treated like that card: each of its VLANs has a link into the bridge of the VLAN.
 
 use std::collections::BTreeMap;
 
@@ -40,6 +42,20 @@ fn setup_commands(vlan: VlanId, card: &str, has_link: bool, has_bridge: bool) ->
              link set dev {link} up\n\
              link set dev {bridge} up\n"
         )
+}
+
+/// The link for one VLAN of a trunk. It has at most 15 characters.
+pub fn trunk_link_name(tap: &str, vlan: VlanId) -> String {
+    format!("pt{}.{vlan}", tap.get(2..10).unwrap_or(tap))
+}
+
+/// Connects a new tap to the bridges of its VLANs. The links disappear with the tap.
+pub async fn connect_trunk(tap: &str, vlans: &[VlanId]) -> Result<(), NetError> {
+    let commands = vlans.iter().map(|&vlan| {
+        let (link, bridge) = (trunk_link_name(tap, vlan), vlan.bridge_name());
+        format!("link add link {tap} name {link} type vlan id {vlan}\nlink set dev {link} master {bridge} up\n")
+    });
+    IP.run(&["-batch", "-"], &commands.collect::<String>()).await.map(drop)
 }
 
 /// Connects this host to the desired VLANs. Returns those that failed, with the reasons.

@@ -217,6 +217,9 @@ impl NamespaceVm {
             address: network.map(|number| (number, format!("10.90.{number}.{last}").parse().unwrap())),
             bandwidth_mb: None,
             ports: None,
+            any_mac: false,
+            extra_addresses: Vec::new(),
+            vlans: Vec::new(),
         };
         Self {
             space: NetNamespace::new(name),

@@ -127,6 +127,7 @@ fn exposed_port((port, guest_port): (u16, u16)) -> ExposedPort {
     ExposedPort {
         port: port_of(port),
         guest_port: port_of(guest_port),
+        udp: false,
     }
 }
 

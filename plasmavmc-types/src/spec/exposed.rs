@@ -22,6 +22,9 @@ pub struct ExposedPort {
     /// Unique in the cluster.
     pub port: NonZeroU16,
     pub guest_port: NonZeroU16,
+    /// UDP is forwarded as well as TCP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub udp: bool,
 }
 
 impl ExposedPort {

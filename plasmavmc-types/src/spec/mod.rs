@@ -30,7 +30,7 @@ pub use identifiers::{
     BridgeName, CpuFlag, CpuModel, DiskSerial, InterfaceName, MachineFamily, MachineType, MachineVersion,
 };
 pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestOs, GuestWatchdog};
-pub use nic::{MacAddress, Nic, NicModel, NicNetwork};
+pub use nic::{MacAddress, Nic, NicModel, NicNetwork, StaticIp};
 pub use policy::{Affinity, AgentPolicy, Dependency, DependencyCondition, HaPolicy, RestartPolicy};
 pub use ports::AllowedPorts;
 pub use ready::ReadyCondition;

@@ -5,16 +5,20 @@ use std::fmt;
 use std::num::NonZeroU64;
 use std::str::FromStr;
 
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
 use super::BridgeName;
 use super::disk::check_bandwidth;
 use crate::conversions::stored_as_text;
 use crate::invalid::Validator;
-use crate::{NetworkAddress, ShortName, ValidationError};
+use crate::{NetworkAddress, ShortName, ValidationError, VlanId};
 
 /// More queues would only use up file descriptors.
 const MAX_QUEUES: u16 = 16;
+const MAX_VLANS: usize = 64;
+const MAX_EXTRA_ADDRESSES: usize = 32;
+const MAX_NAME_SERVERS: usize = 3;
 
 /// A network interface of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +38,51 @@ pub struct Nic {
     /// The limit in MiB per second, in each direction. `None`: no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_mb: Option<NonZeroU64>,
+    /// The guest may send with any MAC address, as CARP, VRRP, bridges and macvlan do.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub any_mac: bool,
+    /// Makes the card a trunk with these tagged VLANs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vlans: Vec<VlanId>,
+    /// More addresses of a private network that the guest may use. Several VMs may share them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub extra_addresses: Vec<Ipv4Addr>,
+    /// What cloud-init configures instead of DHCP, outside of private networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_ip: Option<StaticIp>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StaticIp {
+    pub address: Ipv4Net,
+    pub gateway: Option<Ipv4Addr>,
+    pub name_servers: Vec<Ipv4Addr>,
+}
+
+impl StaticIp {
+    /// `address` has the form 192.168.1.2/24.
+    pub fn new(address: &str, gateway: Option<Ipv4Addr>, name_servers: Vec<Ipv4Addr>) -> Result<Self, ValidationError> {
+        let invalid = |problem| ValidationError::new("static IP", problem);
+        let address: Ipv4Net = address.parse().map_err(|_| {
+            invalid(format!(
+                "{address:?} is not an address with its prefix, such as 192.168.1.2/24"
+            ))
+        })?;
+        if let Some(gateway) = gateway.filter(|it| !address.contains(it) || *it == address.addr()) {
+            return Err(invalid(format!(
+                "has gateway {gateway}, which is not another address in {}",
+                address.trunc()
+            )));
+        }
+        if name_servers.len() > MAX_NAME_SERVERS {
+            return Err(invalid(format!("has more than {MAX_NAME_SERVERS} name servers")));
+        }
+        Ok(Self {
+            address,
+            gateway,
+            name_servers,
+        })
+    }
 }
 
 fn one_queue() -> u16 {
@@ -75,6 +124,17 @@ impl Nic {
         }
     }
 
+    /// Its extra addresses, which no card gets as its own.
+    pub fn shared_addresses(&self) -> impl Iterator<Item = NetworkAddress> {
+        self.extra_addresses.iter().filter_map(|&address| match &self.network {
+            NicNetwork::Named(network) => Some(NetworkAddress {
+                network: network.clone(),
+                address,
+            }),
+            _ => None,
+        })
+    }
+
     /// A card with default values for all other fields.
     pub fn new(name: ShortName, mac: MacAddress, network: NicNetwork) -> Self {
         Self {
@@ -85,7 +145,16 @@ impl Nic {
             queues: one_queue(),
             address: None,
             bandwidth_mb: None,
+            any_mac: false,
+            vlans: Vec::new(),
+            extra_addresses: Vec::new(),
+            static_ip: None,
         }
+    }
+
+    /// Whether it cannot be attached directly to a network card of its host, which passes only frames for its own address.
+    pub fn needs_bridge(&self) -> bool {
+        self.any_mac || !self.vlans.is_empty()
     }
 
     pub(super) fn validate(&self, field: &str, checks: &mut Validator) {
@@ -100,6 +169,11 @@ impl Nic {
             "is not supported on a QEMU user-mode network".to_owned()
         });
         check_bandwidth(field, self.bandwidth_mb, checks);
+        checks.require_max_entries(format!("{field}.vlans"), self.vlans.len(), MAX_VLANS);
+        checks.require_unique(&self.vlans, |index| format!("{field}.vlans[{index}]"));
+        let extra = format!("{field}.extra_addresses");
+        checks.require_max_entries(&extra, self.extra_addresses.len(), MAX_EXTRA_ADDRESSES);
+        checks.require_unique(&self.extra_addresses, |index| format!("{extra}[{index}]"));
         let has_queues = self.model == NicModel::Virtio && self.network != NicNetwork::User;
         checks.require(self.queues <= 1 || has_queues, queues, || {
             format!(

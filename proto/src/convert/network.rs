@@ -31,6 +31,7 @@ impl From<&Network> for api::Network {
                 name,
                 subnet: private.subnet.to_string(),
                 isolated: !private.internet,
+                blocks_lan: private.blocks_lan,
                 ..Self::default()
             },
         }
@@ -49,7 +50,12 @@ pub fn network_from_api(
             checks.require(!network.direct, "direct", || {
                 "is set, but does not apply to a private network".to_owned()
             });
-            read_private_network(&mut checks, &network.subnet, network.isolated, free)
+            read_private_network(
+                &mut checks,
+                &network.subnet,
+                (network.isolated, network.blocks_lan),
+                free,
+            )
         }
         false => {
             checks.require(network.subnet.is_empty(), "subnet", || {
@@ -57,6 +63,9 @@ pub fn network_from_api(
             });
             checks.require(!network.isolated, "isolated", || {
                 "is set, but only a private network can be isolated".to_owned()
+            });
+            checks.require(!network.blocks_lan, "blocks_lan", || {
+                "is set, but a bridged network is a part of the LAN".to_owned()
             });
             let vlan = read_vlan(&mut checks, network.vlan, network.direct);
             let bridge = match network.bridge.is_empty() && network.vlan != 0 {
@@ -76,7 +85,7 @@ pub fn network_from_api(
 fn read_private_network(
     checks: &mut Validator,
     subnet: &str,
-    isolated: bool,
+    (isolated, blocks_lan): (bool, bool),
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Option<NetworkKind> {
     let free = checks.ok_or_record("", free())?;
@@ -88,7 +97,7 @@ fn read_private_network(
         }
     };
     let private = checks.ok_or_record("", PrivateNetwork::new(free.number, subnet, !isolated))?;
-    Some(NetworkKind::Private(private))
+    Some(NetworkKind::Private(PrivateNetwork { blocks_lan, ..private }))
 }
 
 fn read_vlan(checks: &mut Validator, number: u32, direct: bool) -> Option<VlanId> {

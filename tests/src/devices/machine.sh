@@ -13,7 +13,7 @@ guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 qemu_of() { pgrep -f "^[^ ]*qemu-system.*guest=plasmavmc/[^ ]*/$1,"; }
 driver() { basename "$(readlink /sys/bus/$1/driver)"; }
 micro() {
-    plasmavmc vm create "$@" --vcpus 1 --memory ${MEMORY:-192M} --display none --wait=agent --timeout 10min \
+    plasmavmc vm create "$@" --vcpus 1 --memory 192M --display none --wait=agent --timeout 10min \
         --kernel $GUEST/${KERNEL:-kernel} --initrd $GUEST/initrd-drivers --cmdline "$(cat $GUEST/cmdline)"
     soon guest $1 'ls /run/booted'
 }
@@ -35,6 +35,8 @@ host_has_all() {
 }
 
 list() {
+    # After it has joined, the store of this host restarts with the timings of the cluster.
+    soon says 'with new timings.*leader changed' journalctl -t plasmavmc-server
     soon says 'gamma +pci 1b36:0010 +0000:01:00.0[^'$'\n'']* free' plasmavmc device list
     says 'is used by the host \(disk vda' plasmavmc device add root --pci 1af4:1001 --host gamma --address 00:03.0
     says 'is used by the host \(network interface' plasmavmc device add lan --pci 1af4:1000 --host gamma
@@ -84,7 +86,10 @@ usb_elsewhere() {
 # A Linux guest stands in, so Secure Boot is off.
 windows() {
     generation() { soon guest win 'ls /run/booted'; guest win 'xxd -p -s 40 -l 16 /sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw'; }
-    KERNEL=bzimage MEMORY=320M micro win --os windows --uefi --tpm --host gamma --replicas 1 --disk pool=default,size=8M
+    # With BIOS: the emulator of this machine aborts when a KVM guest in it runs UEFI.
+    KERNEL=bzimage micro win --tpm --host gamma --replicas 1 --disk pool=default,size=8M
+    plasmavmc vm stop win --force; plasmavmc vm update win --os windows; plasmavmc vm start win
+    soon guest win 'ls /run/booted'
     says 'Microsoft Hv' guest win 'dd if=/dev/cpu/0/cpuid bs=16 skip=$((0x4000000)) count=1 | tail -c 12'
     says '^2$' guest win 'cat /sys/class/tpm/tpm0/tpm_version_major'
     says 'QEMU USB Tablet' guest win 'cat /sys/bus/usb/devices/*/product'
@@ -98,6 +103,52 @@ windows() {
     local second=$(generation)
     [[ $second =~ ^[0-9a-f]{32}$ && $second != $first ]]
     plasmavmc vm delete win --force --yes
+}
+
+# Two router guests on trunks share 192.168.30.1 in VLAN 30. The outside is a namespace in VLAN 40 of the "switch".
+routers() {
+    ip netns add switch
+    ip link add cable type veth peer port netns switch
+    # A bond is a network card, as far as a host can tell.
+    ip link add card type bond; ip link set cable master card
+    ip link add trunks up type bridge; ip link set card master trunks up
+    ip -n switch -batch - <<END
+link set port up
+link add link port name outside up type vlan id 40
+address add 192.168.40.9/24 dev outside
+route add default via 192.168.40.1
+link add link port name unlisted up type vlan id 50
+address add 192.168.50.9/24 dev unlisted
+END
+    plasmavmc network create switch --bridge trunks
+    plasmavmc network create inside --bridge trunks --vlan 30
+    soon says 'switch .*gamma' plasmavmc network list
+    tar -chf /srv/keepalived.tar /usr/sbin/keepalived /etc/keepalived $(ldd /usr/sbin/keepalived | grep -o '/[^ ]*'); truncate -s 32M /srv/keepalived.tar
+    router() {
+        micro router$1 --nic network=switch,vlans=30+40$2 --disk path=/srv/keepalived.tar,format=raw,size=32M,readonly
+        guest router$1 "set -e; mkdir /jail; cd /jail; tar -xf /dev/vda; mkdir dev proc sys run tmp
+            for it in dev proc sys; do mount -o bind /\$it \$it; done; sysctl -w net.ipv4.ip_forward=1
+            for id in 30 40 50; do ip link add link eth0 name v\$id type vlan id \$id; ifconfig v\$id 192.168.\$id.1$1 up; done
+            for id in 30 40; do printf 'vrrp_instance v%s {\ninterface v%s\nvirtual_router_id %s\npriority %s\nadvert_int 2\nuse_vmac\n
+                virtual_ipaddress {\n192.168.%s.1/24\n}\n}\n' \$id \$id \$id $((200 - $1)) \$id; done >routers.conf
+            chroot . /usr/sbin/keepalived --vrrp -f /routers.conf"
+    }
+    reaches_outside() { guest client 'ping -c 1 -W 5 192.168.40.9 && arp -n 192.168.30.1'; }
+    micro client --nic network=inside
+    guest client 'ifconfig eth0 192.168.30.20 up; route add default gw 192.168.30.1'
+    router 1 ,any-mac; router 2 ,any-mac
+    soon says 00:00:5e:00:01:1e reaches_outside
+    says '100% packet loss' guest router1 'ping -c 1 -W 5 192.168.50.9'
+    says '^$' guest router2 'ip address | grep "192.168.30.1/" || true'
+    plasmavmc vm delete router1 --force --yes
+    soon says 00:00:5e:00:01:1e reaches_outside
+    plasmavmc vm delete router2 --force --yes
+    # Without the permission, a router has its VLANs, but its virtual address is cut off.
+    router 3
+    soon guest router3 'ip address | grep "192.168.30.1/"'
+    soon guest client 'ping -c 1 -W 5 192.168.30.13'
+    says '100% packet loss' reaches_outside
+    plasmavmc vm delete router3 --force --yes; plasmavmc vm delete client --force --yes
 }
 
 before_power_cut() {

@@ -10,10 +10,16 @@ import { Menu } from '../parts/menu';
 import { Button, Empty, Heading, Table } from '../parts/show';
 import { isAdmin } from '../session';
 
-export function kindOf({ subnet, isolated, vlan, bridge, direct }: Network): string {
-  if (subnet) return `Private (${isolated ? 'isolated' : 'NAT'}), ${subnet}`;
+const NO_BRIDGE = 'Not usable yet: no host has a bridge for it';
+
+function kindOf({ subnet, isolated, blocksLan, vlan, bridge, direct }: Network): string {
+  if (subnet) return `Private (${isolated ? 'isolated' : blocksLan ? 'internet only' : 'NAT'}), ${subnet}`;
   return vlan ? `VLAN ${vlan}` : `Bridged to your LAN (${bridge}${direct ? ' or the host’s network card' : ''})`;
 }
+
+/** A network as an option of a form. */
+export const networkOption = (network: Network) =>
+  [network.name, `${network.name}: ${network.hosts.length ? kindOf(network) : NO_BRIDGE}`] as const;
 
 function vmsIn(name: string): string[] {
   const vms = rows.value.map((row) => row.vm.peek());
@@ -57,7 +63,7 @@ export function Networks() {
         columns={{
           Name: ({ name }) => name,
           Type: kindOf,
-          Hosts: ({ hosts }) => hosts.join(', ') || 'Not usable yet: no host has a bridge for it',
+          Hosts: ({ hosts }) => hosts.join(', ') || NO_BRIDGE,
           VMs: ({ name }) => some(vmsIn(name)),
           Actions:
             isAdmin.value && ((network) => <Menu label={`Actions for ${network.name}`} actions={actions(network)} />),
@@ -68,15 +74,25 @@ export function Networks() {
 }
 
 function NewNetwork({ done }: { done: () => void }) {
-  const form = useForm({ name: '', kind: 'private', subnet: '', isolated: '', bridge: 'br0', vlan: '' });
+  const form = useForm({
+    name: '',
+    kind: 'private',
+    subnet: '',
+    isolated: '',
+    blocks_lan: '',
+    bridge: 'br0',
+    vlan: '',
+  });
   const isPrivate = form.values.kind === 'private';
-  function send({ name, subnet, isolated, bridge, vlan }: typeof form.values) {
+  function send({ name, subnet, isolated, blocks_lan, bridge, vlan }: typeof form.values) {
     Mistakes.check({
       name: !name && 'Enter a name.',
       bridge: !isPrivate && !bridge && 'Enter a bridge name.',
       vlan: !isPrivate && !/^\d{0,4}$/.test(vlan) && 'Enter a number from 1 to 4094.',
     });
-    const network = isPrivate ? { name, subnet, isolated: !!isolated } : { name, bridge, vlan: Number(vlan) };
+    const network = isPrivate
+      ? { name, subnet, isolated: !!isolated, blocksLan: !isolated && !!blocks_lan }
+      : { name, bridge, vlan: Number(vlan) };
     return api.networks.createNetwork({ network }).then(done);
   }
   return (
@@ -98,6 +114,9 @@ function NewNetwork({ done }: { done: () => void }) {
         />
       )}
       {isPrivate && <Check label="Isolated (no outbound access)" {...form.field('isolated')} />}
+      {isPrivate && !form.values.isolated && (
+        <Check label="Internet only (no access to your LAN)" {...form.field('blocks_lan')} />
+      )}
       {!isPrivate && (
         <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />
       )}

@@ -16,7 +16,7 @@ import { go } from '../route';
 import { explain, sentence } from '../words';
 import { me } from '../session';
 import { UploadImage } from './images';
-import { kindOf } from './networks';
+import { networkOption } from './networks';
 import { Progress } from './tasks/details';
 import { LABELS_HINT, NAME_RULE, mistakesIn, parseLabels, wrongSize } from './vm/fields';
 
@@ -266,11 +266,7 @@ export function NewVm() {
                 <Field label="Memory" hint="Such as 512M or 4G." {...form.field('memory')} />
                 <Field label="Disk" hint="Such as 32G." {...form.field('size')} />
               </div>
-              <Field
-                label="Network"
-                options={networks.map((network) => [network.name, `${network.name}: ${kindOf(network)}`])}
-                {...form.field('network')}
-              />
+              <Field label="Network" options={networks.map(networkOption)} {...form.field('network')} />
               {!isIso && !advice.lacksCloudInit && (
                 <Field label="SSH keys" rows={3} hint={keysHint} {...form.field('keys')} />
               )}

@@ -7,6 +7,7 @@ const FIELDS: Record<string, string> = {
   agent: 'shutdown method',
   aio: 'I/O mode',
   allowed_ports: 'firewall',
+  any_mac: 'permission for other MAC addresses',
   at_s: 'time of day',
   bandwidth_mb: 'bandwidth limit',
   cdroms: 'CD drives',
@@ -40,6 +41,7 @@ const FIELDS: Record<string, string> = {
   size_mb: 'size',
   ssh_keys: 'SSH keys',
   start_delay_s: 'start delay',
+  static_ip: 'fixed address',
   test_every_s: 'restore test interval',
   totp_code: 'code',
   tpm: 'TPM',
@@ -47,6 +49,7 @@ const FIELDS: Record<string, string> = {
   usb_devices: 'USB devices',
   vcpus: 'vCPUs',
   vlan: 'VLAN',
+  vlans: 'list of VLANs',
   vmid: 'ID',
 };
 const DEVICES: Record<string, string> = { disks: 'disk', nics: 'network card', cdroms: 'CD drive' };

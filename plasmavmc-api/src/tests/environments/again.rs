@@ -248,7 +248,11 @@ async fn an_exposed_port_moves_to_another_vm_but_never_to_two() {
     create_network(backend, private("blue", "")).await.unwrap();
     let declared = |vms: &[(&str, &[u32])]| {
         shop(vms.iter().map(|(name, ports)| {
-            let ports = ports.iter().map(|&port| api::ExposedPort { port, guest_port: 80 });
+            let ports = ports.iter().map(|&port| api::ExposedPort {
+                port,
+                guest_port: 80,
+                udp: false,
+            });
             api::CreateVmRequest {
                 exposed_ports: ports.collect(),
                 ..plugged(name, "blue", "")

@@ -93,8 +93,7 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
         "notes" => vm.notes = text("The shop.\nAsk Alice."),
         "tpm" => vm.tpm = true,
         "exposed_ports" => {
-            let exposed = |port| api::ExposedPort { port, guest_port: 80 };
-            vm.exposed_ports = vec![exposed(8080), exposed(8081)];
+            vm.exposed_ports = vec![web_port(8080), web_port(8081)];
         }
         "allowed_ports" => vm.allowed_ports = text("80,22"),
         "ready_when" => {
@@ -210,7 +209,8 @@ async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
     let (cluster, _controller) = SimulatedCluster::with_leader(2).await;
     let backend = &cluster.backend;
     for (number, field) in fields_of("Network").iter().enumerate() {
-        let mut plain = private(&format!("with-{field}"), "");
+        let name = format!("with-{}", field.replace('_', "-"));
+        let mut plain = private(&name, "");
         if ["bridge", "bridges", "direct", "vlan"].contains(&field.as_str()) {
             plain.bridge = format!("br{number}");
         }
@@ -222,17 +222,18 @@ async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
             "bridges" => first.bridges = [("h1".to_owned(), "other".to_owned())].into(),
             "subnet" => (first.subnet, second.subnet) = ("10.7.0.0/24".to_owned(), "10.8.0.0/24".to_owned()),
             "isolated" => first.isolated = true,
+            "blocks_lan" => first.blocks_lan = true,
             "direct" => first.direct = true,
             "vlan" => (first.vlan, second.vlan) = (30, 40),
             _ => panic!("field {field} has no sample"),
         }
         let (first, second) = (with_network(first), with_network(second));
-        assert_eq!(done(backend, &first).await, [format!("create network with-{field}")]);
+        assert_eq!(done(backend, &first).await, [format!("create network {name}")]);
         let before = cluster.cache.read(written);
         assert_eq!(done(backend, &first).await, [""; 0], "{field}");
         if field.starts_with("bridge") {
             assert!(cluster.cache.read(written) == before, "{field}");
-            assert_eq!(done(backend, &second).await, [format!("update network with-{field}")]);
+            assert_eq!(done(backend, &second).await, [format!("update network {name}")]);
             assert_eq!(done(backend, &second).await, [""; 0], "{field}");
         } else {
             let refused = begun(backend, &Arc::default(), &second).await.map(drop);
@@ -286,5 +287,13 @@ async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
         left_out_text.clear();
         assert!(reasons(changed).await.ends_with(expected), "{field}");
         assert_eq!(reasons(left_out).await, "", "{field}");
+    }
+}
+
+fn web_port(port: u32) -> api::ExposedPort {
+    api::ExposedPort {
+        port,
+        guest_port: 80,
+        udp: false,
     }
 }

@@ -37,7 +37,8 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         // These come with the image, or name a deleted VM: other tests declare them.
         "disks.image" | "disks.kept_from" | "cdroms.iso" => return None,
         // The hosts of this test have no bridges, and only two voters.
-        "nics.bridge" => return None,
+        "nics.bridge" | "nics.any_mac" | "nics.vlans" => return None,
+        "nics.extra_addresses" => "10.90.1.201",
         "ha" => return Some(Value::EnumNumber(api::HaPolicy::Off.into())),
         "disks.aio" => return Some(Value::EnumNumber(api::DiskAio::IoUring.into())),
         "memory_mb" | "disks.size_mb" => "640",
@@ -111,6 +112,7 @@ fn before(path: &str) -> api::CreateVmRequest {
             vm.exposed_ports = vec![api::ExposedPort {
                 port: 8080,
                 guest_port: 80,
+                udp: false,
             }]
         }
         ["cloud_init", ..] => vm.cloud_init.get_or_insert_default().ssh_keys = vec!["ssh-ed25519 AAAA".to_owned()],
@@ -126,6 +128,10 @@ fn dynamic(descriptor: &MessageDescriptor, message: &impl Message) -> DynamicMes
 
 /// Applies a VM, and then the same with one other value.
 async fn change(name: &str, path: &[FieldDescriptor], [request, spec]: &[MessageDescriptor; 2]) {
+    // Only for bridged networks, which this cluster lacks.
+    if name.starts_with("nics.static_ip") {
+        return;
+    }
     let mut wanted = dynamic(request, &before(name));
     let Some(value) = other(name, path.last().unwrap(), at(&mut wanted, path)) else {
         return;

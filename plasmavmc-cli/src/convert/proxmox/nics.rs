@@ -74,6 +74,16 @@ fn convert_nic(
         Some(bridge) => set("named", environment.network_for_bridge(bridge, vlan).into()),
         None => set("user", true.into()),
     }
+    let trunks = given.take_value("trunks").unwrap_or_default();
+    match trunks
+        .split_terminator(';')
+        .map(str::parse)
+        .collect::<Result<Vec<u64>, _>>()
+    {
+        Ok(vlans) if vlans.is_empty() => {}
+        Ok(vlans) if vlan == 0 => set("vlans", vlans.into()),
+        _ => vm.report_unsupported(&format!("{name}: trunks={trunks}"), "set `vlans` of the card by hand"),
+    }
     if model != "virtio" {
         set("model", "e1000".into());
     }

@@ -74,7 +74,11 @@ fn a_limited_user_is_not_told_the_names_of_other_vms() {
     }
     assert_eq!(told.vm_name(vm_id(1)), "vm1");
     let exposing = spec(&view, 1).edit(|fields| {
-        fields.exposed_ports = vec![ExposedPort { port, guest_port: port }];
+        fields.exposed_ports = vec![ExposedPort {
+            port,
+            guest_port: port,
+            udp: false,
+        }];
     });
     let refused = format!("{:?}", exposed::check_ports(&told, &exposing.unwrap(), None));
     assert!(

@@ -1,4 +1,4 @@
-use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName, Nic};
+use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName};
 
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
@@ -186,4 +186,35 @@ fn hardware_that_this_cluster_does_not_know_is_replaced_with_a_note() {
     assert_eq!(new.spec.machine.as_str(), "pc-q35-7.2");
     assert_eq!(new.spec.cpu.flags, old.cpu.flags[..1]);
     assert_eq!(new.notes.len(), 2, "{:?}", new.notes);
+}
+
+#[test]
+fn a_restore_leaves_out_a_taken_address_and_a_copy_also_a_network_that_no_host_has() {
+    let card = |own: &str, network: &str, byte| {
+        Nic::new(
+            name(own),
+            MacAddress::in_qemu_range([byte; 3]),
+            NicNetwork::Named(name(network)),
+        )
+    };
+    let blue = Nic {
+        extra_addresses: vec![[10, 90, 1, 5].into(), [10, 90, 1, 6].into()],
+        ..card("eth", "blue", 1)
+    };
+    let mut view = Cluster::with_hosts(1)
+        .with_private_network("blue", "10.90.1.0/24")
+        .with_network("wan", "br9")
+        .view;
+    view.put(Entry::Address(blue.shared_addresses().next().unwrap(), vm_id(2)), 1);
+    let old = original()
+        .edit(|fields| fields.nics = vec![blue, card("up", "wan", 2)])
+        .unwrap();
+    let adapt = |mode| adapt_spec(&view, (&old, &["root".to_owned()].into()), (vm_id(9), &old.name), mode).unwrap();
+    let (same, copy) = (adapt(RestoreMode::Original).spec, adapt(RestoreMode::Copy));
+    assert_eq!(
+        (same.nics.len(), &same.nics[0].extra_addresses[..]),
+        (2, &old.nics[0].extra_addresses[1..])
+    );
+    assert_eq!((copy.spec.nics.len(), copy.spec.nics[0].extra_addresses.len()), (1, 0));
+    assert!(copy.notes.iter().any(|note| note.contains("card up is left out")));
 }

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 
 use plasmavmc_kvm::tap;
-use plasmavmc_net::Macvtap;
+use plasmavmc_net::{Macvtap, connect_trunk};
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{InterfaceName, Nic, NicNetwork, ShortName, VmId, VmSpec};
 
-use super::HostNetworks;
+use super::{HostNetworks, NetworkError};
 use crate::agent::inventory;
 use crate::agent::prepare::StartError;
 
@@ -28,8 +29,16 @@ impl HostNetworks {
     pub async fn open_nic(&self, vm: VmId, spec: &VmSpec, nic: &Nic) -> Result<Vec<OwnedFd>, StartError> {
         let Some(card) = self.direct_uplink(nic) else {
             let bridges = self.cache.read(|view| view.bridges_on(self.host));
-            return Ok(tap::open_nic(nic, vm, &bridges)?);
+            let queues = tap::open_nic(nic, vm, &bridges)?;
+            if !nic.vlans.is_empty() {
+                let connected = connect_trunk(&tap::tap_name(vm, &nic.name), &nic.vlans).await;
+                connected.map_err(|error| NetworkError::Failed(error_chain(&error)))?;
+            }
+            return Ok(queues);
         };
+        if nic.needs_bridge() {
+            return Err(NetworkError::NoBridge(nic.name.clone()).into());
+        }
         let direct = Macvtap {
             card: card.clone(),
             tap: tap::tap_name(vm, &nic.name),

@@ -29,6 +29,7 @@ fn place(view: &mut ClusterView, vm: u128, host: u128, card: Nic) {
         fields.exposed_ports = vec![ExposedPort {
             port: port(8080),
             guest_port: port(80),
+            udp: false,
         }];
     });
     let record = VmRecord::create(vm_id(vm), vm_record(vm).number(), spec.unwrap()).unwrap();
@@ -64,6 +65,9 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
         bandwidth_mb: NonZeroU64::new(10),
         // Connections to an exposed port come through the private network.
         ports: AllowedPorts::new(if address.is_some() { "22,80" } else { "22" }).ok(),
+        any_mac: false,
+        extra_addresses: Vec::new(),
+        vlans: Vec::new(),
     };
     let expected = DesiredNetworks {
         local_address: Some(host(1)),
@@ -167,4 +171,18 @@ fn of_two_cards_with_the_same_tap_name_only_the_one_that_has_the_tap_gets_rules(
     let running = RunningSpecs::from([(vm_id(1), Arc::new(runs))]);
     let guests = desired_state(&view, host_id(1), &running, &BTreeMap::new()).guests;
     assert!(guests.iter().map(|guest| guest.mac).eq([other.mac]), "{guests:?}");
+}
+
+#[test]
+fn a_running_guest_loses_an_extra_address_that_another_vm_has_got() {
+    let (mut view, address) = (ClusterView::default(), |last| Ipv4Addr::new(10, 90, 3, last));
+    let nic = Nic {
+        extra_addresses: vec![address(5), address(6)],
+        ..card("blue", None)
+    };
+    view.put(Entry::Address(nic.shared_addresses().next().unwrap(), vm_id(2)), 1);
+    assert_eq!(
+        nic_rules(&view, vm_id(1), vm_record(1).spec(), &nic).extra_addresses,
+        [address(6)]
+    );
 }

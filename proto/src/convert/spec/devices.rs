@@ -5,7 +5,7 @@ use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_types::{
     BackingImage, BridgeName, Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation,
-    DiskSerial, ImageName, MacAddress, Nic, NicModel, NicNetwork, PoolName, ValidationError,
+    DiskSerial, ImageName, MacAddress, Nic, NicModel, NicNetwork, PoolName, StaticIp, ValidationError, VlanId,
 };
 
 use super::super::read_enum;
@@ -67,8 +67,27 @@ impl SpecReader<'_> {
             queues: u16::try_from(nic.queues.max(1)).unwrap_or(u16::MAX),
             address: self.read_address(&format!("{field}.address"), &nic.address),
             bandwidth_mb: NonZeroU64::new(nic.bandwidth_mb),
+            any_mac: nic.any_mac,
+            vlans: self.read_list(&format!("{field}.vlans"), nic.vlans, |reader, field, vlan| {
+                reader.checks.ok_or_record(field, VlanId::new(vlan))
+            }),
+            extra_addresses: self.read_addresses(&format!("{field}.extra_addresses"), nic.extra_addresses),
+            static_ip: nic
+                .static_ip
+                .and_then(|ip| self.read_static_ip(&format!("{field}.static_ip"), ip)),
             ..Nic::new(name, mac, network)
         })
+    }
+
+    fn read_static_ip(&mut self, field: &str, ip: api::StaticIp) -> Option<StaticIp> {
+        let gateway = self.read_address(&format!("{field}.gateway"), &ip.gateway);
+        let name_servers = self.read_addresses(&format!("{field}.name_servers"), ip.name_servers);
+        self.checks
+            .ok_or_record(field, StaticIp::new(&ip.address, gateway, name_servers))
+    }
+
+    fn read_addresses(&mut self, field: &str, texts: Vec<String>) -> Vec<Ipv4Addr> {
+        self.read_list(field, texts, |reader, field, text| reader.read_address(field, &text))
     }
 
     fn read_address(&mut self, field: &str, text: &str) -> Option<Ipv4Addr> {

@@ -177,6 +177,7 @@ impl SpecReader<'_> {
         Some(ExposedPort {
             port: port?,
             guest_port: guest_port?,
+            udp: exposed.udp,
         })
     }
 

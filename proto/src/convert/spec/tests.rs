@@ -363,7 +363,11 @@ fn addresses_images_and_users_are_refused_where_they_are() {
 }
 
 fn exposed(port: u32, guest_port: u32) -> api::ExposedPort {
-    api::ExposedPort { port, guest_port }
+    api::ExposedPort {
+        port,
+        guest_port,
+        udp: false,
+    }
 }
 
 #[test]

@@ -107,6 +107,7 @@ fn exposed_port_to_api(exposed: &ExposedPort) -> api::ExposedPort {
     api::ExposedPort {
         port: exposed.port.get().into(),
         guest_port: exposed.guest_port.get().into(),
+        udp: exposed.udp,
     }
 }
 
@@ -259,6 +260,14 @@ fn nic_to_api(nic: &Nic) -> api::Nic {
         queues: nic.queues.into(),
         address: nic.address.map(|address| address.to_string()).unwrap_or_default(),
         bandwidth_mb: nic.bandwidth_mb.map_or(0, NonZeroU64::get),
+        any_mac: nic.any_mac,
+        vlans: nic.vlans.iter().copied().map(u32::from).collect(),
+        extra_addresses: nic.extra_addresses.iter().map(ToString::to_string).collect(),
+        static_ip: nic.static_ip.as_ref().map(|ip| api::StaticIp {
+            address: ip.address.to_string(),
+            gateway: ip.gateway.map(|it| it.to_string()).unwrap_or_default(),
+            name_servers: ip.name_servers.iter().map(ToString::to_string).collect(),
+        }),
     }
 }
 

@@ -21,6 +21,7 @@ fn exposed() -> Vec<ExposedPort> {
     vec![ExposedPort {
         port: PORT.into(),
         guest_port: 80,
+        udp: false,
     }]
 }
 

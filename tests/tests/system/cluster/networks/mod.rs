@@ -4,4 +4,5 @@ pub mod bridge;
 pub mod exposed;
 pub mod lan;
 pub mod private_network;
-pub mod setup_bridge;
+pub mod servers;
+mod setup_bridge;

@@ -2,14 +2,22 @@
 import { create } from '@bufbuild/protobuf';
 import { BrickWall, Network, Plus } from 'lucide';
 import { api } from '../../../api';
-import { type ExposedPort, ExposedPortSchema, type Nic, NicModel, NicSchema } from '../../../gen/spec_pb';
+import {
+  type ExposedPort,
+  ExposedPortSchema,
+  type Nic,
+  NicModel,
+  NicSchema,
+  StaticIpSchema,
+} from '../../../gen/spec_pb';
 import type { Vm } from '../../../gen/vm_pb';
-import { Field, Mistakes, numbered, wrongNumber } from '../../../parts/form';
+import { words } from '../../../format';
+import { Check, Field, Mistakes, numbered, wrongNumber } from '../../../parts/form';
 import { useLoaded } from '../../../parts/load';
 import { Menu } from '../../../parts/menu';
 import { Button, Section, Table } from '../../../parts/show';
 import { isOperator } from '../../../session';
-import { kindOf } from '../../networks';
+import { networkOption } from '../../networks';
 import { openChange } from '../change';
 import { Devices, freeName, named, removal, removeDevice, typedLimit } from './devices';
 
@@ -34,10 +42,21 @@ const editCard = (vm: Vm, name?: string) =>
         address,
         model: `${model}`,
         bandwidth_mb: typedLimit(bandwidthMb),
+        any_mac: nic?.anyMac ? 'yes' : '',
+        vlans: nic?.vlans.join(', ') ?? '',
+        extra_addresses: nic?.extraAddresses.join(', ') ?? '',
+        static_ip: nic?.staticIp?.address ?? '',
+        gateway: nic?.staticIp?.gateway ?? '',
+        name_servers: nic?.staticIp?.nameServers.join(', ') ?? '',
       };
     },
-    write(spec, { network, mac, address, model, bandwidth_mb }) {
-      Mistakes.check({ bandwidth_mb: wrongNumber(bandwidth_mb, 1e6) });
+    write(spec, { network, mac, address, model, bandwidth_mb, ...more }) {
+      Mistakes.check({
+        bandwidth_mb: wrongNumber(bandwidth_mb, 1e6),
+        vlans: words(more.vlans)
+          .map((vlan) => wrongNumber(vlan, 4094, 1))
+          .find(Boolean),
+      });
       if (!name) spec.nics.push(create(NicSchema, { name: freeName(spec, 'net', spec.nics.length) }));
       const nic = (named(spec.nics, name) ?? spec.nics.at(-1)) as Nic;
       // An address belongs to its network.
@@ -45,10 +64,22 @@ const editCard = (vm: Vm, name?: string) =>
       if (network) nic.network = { case: 'named', value: network };
       if (Number(model) !== nic.model) nic.queues = 0;
       Object.assign(nic, { mac: mac.trim(), model: Number(model), bandwidthMb: BigInt(bandwidth_mb) });
+      const ip = {
+        address: more.static_ip.trim(),
+        gateway: more.gateway.trim(),
+        nameServers: words(more.name_servers),
+      };
+      Object.assign(nic, {
+        anyMac: !!more.any_mac,
+        vlans: words(more.vlans).map(Number),
+        extraAddresses: words(more.extra_addresses),
+        staticIp: ip.address ? create(StaticIpSchema, ip) : undefined,
+      });
     },
     Fields({ form }) {
       const networks = useLoaded(() => api.networks.listNetworks({})).data?.networks ?? [];
-      const options = networks.map((network) => [network.name, `${network.name}: ${kindOf(network)}`] as const);
+      const options = networks.map(networkOption);
+      const isPrivate = !!networks.find(({ name }) => name === form.values.network)?.subnet;
       return (
         <>
           <Field
@@ -60,12 +91,40 @@ const editCard = (vm: Vm, name?: string) =>
             <summary>Advanced</summary>
             <div class="row">
               <Field label="MAC address" hint="Empty: automatic." {...form.field('mac')} />
-              <Field label="IP address" hint="Only in a private network." {...form.field('address')} />
+              {isPrivate && <Field label="IP address" hint="Empty: automatic." {...form.field('address')} />}
             </div>
             <div class="row">
               <Field label="Model" options={numbered(MODELS)} {...form.field('model')} />
               <Field label="Bandwidth limit (MiB/s)" hint="Empty: no limit." {...form.field('bandwidth_mb')} />
             </div>
+            {(isPrivate || form.values.extra_addresses) && (
+              <Field
+                label="Extra addresses"
+                hint="Other IP addresses that the guest may use, for example for MetalLB."
+                {...form.field('extra_addresses')}
+              />
+            )}
+            {(!isPrivate || form.values.static_ip || form.values.vlans || form.values.any_mac) && (
+              <>
+                <Field
+                  label="Fixed address"
+                  hint="Such as 192.168.1.2/24, set by cloud-init. Empty: DHCP."
+                  {...form.field('static_ip')}
+                />
+                {form.values.static_ip && (
+                  <div class="row">
+                    <Field label="Gateway" {...form.field('gateway')} />
+                    <Field label="DNS servers" {...form.field('name_servers')} />
+                  </div>
+                )}
+                <Field label="Tagged VLANs (trunk)" hint="For a router, such as 10, 20." {...form.field('vlans')} />
+                <Check
+                  label="Allow other MAC addresses"
+                  hint="For CARP, VRRP, bridges and macvlan in the guest."
+                  {...form.field('any_mac')}
+                />
+              </>
+            )}
           </details>
         </>
       );
@@ -82,7 +141,7 @@ export function NetworkCards({ vm }: { vm: Vm }) {
       items={vm.spec?.nics}
       columns={{
         Network: networkText,
-        'IP address': ({ address }) => address,
+        'IP address': ({ address, staticIp }) => address || staticIp?.address,
         'MAC address': ({ mac }) => <code>{mac}</code>,
         Model: ({ model }) => MODELS[model],
       }}
@@ -101,13 +160,21 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
   openChange(vm, {
     title: 'Forward a port',
     action: known ? 'Save' : 'Add',
-    read: () => ({ port: `${known?.port ?? ''}`, guest_port: `${known?.guestPort ?? ''}` }),
-    write(spec, { port, guest_port }) {
+    read: () => ({
+      port: `${known?.port ?? ''}`,
+      guest_port: `${known?.guestPort ?? ''}`,
+      udp: known?.udp ? 'yes' : '',
+    }),
+    write(spec, { port, guest_port, udp }) {
       Mistakes.check({
         port: wrongNumber(port, 65_535, 1),
         guest_port: guest_port && wrongNumber(guest_port, 65_535, 1),
       });
-      const added = create(ExposedPortSchema, { port: Number(port), guestPort: Number(guest_port || port) });
+      const added = create(ExposedPortSchema, {
+        port: Number(port),
+        guestPort: Number(guest_port || port),
+        udp: !!udp,
+      });
       spec.exposedPorts = [...spec.exposedPorts.filter(({ port }) => port !== known?.port), added];
     },
     Fields: ({ form, vm }) => (
@@ -120,6 +187,7 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
           <Field label="Port on the hosts" hint="Such as 8080." {...form.field('port')} />
           <Field label="Port in the VM" hint="Leave empty for the same port." {...form.field('guest_port')} />
         </div>
+        <Check label="Forward UDP, too" {...form.field('udp')} />
         {vm.spec?.allowedPorts && (
           <p class="muted">The VM’s firewall must allow the port, too. It now allows {vm.spec.allowedPorts}.</p>
         )}
@@ -173,7 +241,7 @@ export function Ports({ vm }: { vm: Vm }) {
         keyOf={({ port }) => `${port}`}
         columns={{
           'Port on every host': ({ port }) => port,
-          'Port in the VM': ({ guestPort }) => guestPort,
+          'Port in the VM': ({ guestPort, udp }) => `${guestPort}${udp ? ' (TCP and UDP)' : ''}`,
           'Connect to, for example': ({ port }) => `${location.hostname}:${port}`,
           Actions:
             isOperator.value &&
