@@ -163,6 +163,7 @@ async fn handle_script_request(cluster: &NamespaceCluster, words: &[&str]) -> Re
         ["obey", _, verb] => cluster.obey_power_command(number, verb).await?,
         ["join", _, invitation] => cluster.start_server(number, &["--join", invitation])?,
         ["pid", _] => return Ok(json!(cluster.server(number).map(|server| server.pid()))),
+        ["usb-stick", _] => crate::devices::usb::show_stick(cluster, number).await?,
         ["create-vms", _] => {
             let client = cluster.client(1)?;
             for vm in 0..number {

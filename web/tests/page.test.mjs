@@ -272,6 +272,30 @@ step('images, networks and pools are added and deleted', async () => {
   await audit(page);
 });
 
+step('a USB stick gets a name, goes to a VM and comes back', async () => {
+  await ask('usb-stick', 2);
+  await page.opensView('Devices');
+  await page.begins('Add 1-1 of h3');
+  await page.fills({ Name: 'zigbee' });
+  await page.confirms('Add');
+  await page.sees('added as zigbee');
+  await page.opens('db', 'Hardware');
+  await page.begins('Add a device');
+  await page.field('Start without it if it is missing').check();
+  await page.confirms('Add');
+  await untilVm('db', 'changed', ({ spec }) => spec.usb_devices?.[0]?.optional);
+  await page.opensView('Devices');
+  await page.row('zigbee').getByText('db').waitFor();
+  await audit(page);
+  await page.follows('db');
+  await page.picks('Actions for zigbee', 'Remove…');
+  await page.confirms('Remove');
+  await page.opensView('Devices');
+  await page.begins('Remove zigbee');
+  await page.confirms('Remove');
+  await page.sees('No devices yet.');
+});
+
 step('snapshots form a tree, and a backup is made', async () => {
   // Its disk is created at the first start. After that it stays off, so that no guest has to boot.
   await cli('vm create files --vcpus 1 --memory 128M --disk pool=fast,size=16M,format=qcow2 --replicas 1', {

@@ -34,6 +34,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
         .chain(view.pools.keys().cloned().map(Key::Pool))
+        .chain(view.devices.keys().cloned().map(Key::Device))
         .chain(view.images.keys().cloned().map(Key::Image))
         .chain(view.users.keys().cloned().map(Key::User))
         .chain(view.environments.keys().cloned().map(Key::Environment))
@@ -165,6 +166,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
             Some(write) => (write, format!("pool {name}")),
             None => return Ok((None, None)),
         },
+        Entry::Device(name, _) => (write.create(entry.clone()), format!("device {name}")),
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
         Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),

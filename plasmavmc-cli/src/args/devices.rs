@@ -7,9 +7,9 @@ pub const DEVICE_EXAMPLES: &str = "\
 Examples:
   plasmavmc device list
   plasmavmc device add zigbee --usb 10c4:ea60
-  plasmavmc vm update home --usb zigbee
   plasmavmc device add gpu --pci 8086:46d1 --host h1 --host h2
-  plasmavmc vm update media --pci gpu,optional
+
+Give a device to a VM with 'vm update VM --usb zigbee', or with '--pci gpu,optional'.
 
 A USB device follows its VM to any host. Plug it into a host that does not run the VM, best the witness, and it \
 also survives a failover. A PCI device works only on its own host.";
@@ -20,8 +20,11 @@ pub enum DeviceCommand {
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc device list")]
     List,
     /// Give a piece of hardware a name, so that a VM can have it
-    #[command(visible_alias = "create", after_help = "Examples:\n  plasmavmc device add zigbee --usb 10c4:ea60\n  \
-        plasmavmc device add gpu --pci 8086:46d1 --host h1 --host h2")]
+    #[command(
+        visible_alias = "create",
+        after_help = "Examples:\n  plasmavmc device add zigbee --usb 10c4:ea60\n  \
+        plasmavmc device add gpu --pci 8086:46d1 --host h1 --host h2"
+    )]
     Add {
         /// Device name, such as zigbee
         name: String,

@@ -47,7 +47,7 @@ pub fn locate<'a>(view: &'a ClusterView, name: &ShortName, host: HostId) -> Resu
         // A witness that is off still lists the device that was taken out of it.
         let revision = |holder: &HostId| view.device_reports.get(holder).map(|report| report.revision);
         let newest = found.iter().map(|(holder, _)| revision(holder)).max();
-        found.retain(|(holder, _)| Some(revision(holder)) == newest);
+        found.retain(|(holder, _)| view.open_session_epoch(*holder).is_some() || Some(revision(holder)) == newest);
     }
     match (found.is_empty(), device.bus) {
         (true, DeviceBus::Usb) => Err("is not plugged into any host that is online".to_owned()),

@@ -99,6 +99,17 @@ fn a_stick_that_left_a_dead_witness_is_found_where_it_is_now() {
 }
 
 #[test]
+fn a_second_stick_with_the_same_serial_number_does_not_replace_the_first() {
+    let twins = cluster(DeviceBus::Usb, &[(1, "1-1", "A"), (2, "2-4", "A")]);
+    let view = with_vm(twins, described(DeviceBus::Usb, "A", &[]), false).view;
+    assert!(
+        locate(&view, &name(), host_id(1))
+            .unwrap_err()
+            .contains("is there 2 times")
+    );
+}
+
+#[test]
 fn a_vm_is_not_leased_if_its_required_device_would_die_with_its_host() {
     for (bus, holder, optional, is_leased, lost) in [
         (DeviceBus::Usb, 3, false, true, 0),

@@ -55,6 +55,15 @@ pub fn run(cases: &[&str], report: &mut Report) -> Result<()> {
     })
 }
 
+/// Makes a host list the stick 1209:0001, which cannot be opened.
+pub async fn show_stick(cluster: &NamespaceCluster, host: usize) -> Result<()> {
+    let steps = "mount -t tmpfs -o mode=755 bus /sys/bus; mkdir -p /sys/bus/usb/devices; list_stick 1-1 2 A1
+        soon says Stick plasmavmc device list";
+    run_script(cluster, host, &(read_document("tests/src/devices/usb.sh")? + steps))
+        .await
+        .map(drop)
+}
+
 async fn script(cluster: &NamespaceCluster, steps: &str) -> Result<String> {
     let guest = guest_dir("micro")?;
     let text = format!(

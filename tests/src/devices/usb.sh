@@ -9,11 +9,11 @@ play_usb_bus() {
     install stick.pl /usr/local/bin/usbredirect
 }
 # plug PORT NUMBER [SERIAL]
-plug() {
+plug() { touch /dev/bus/usb/001/00$2; list_stick "$@"; }
+list_stick() {
     local device=/sys/bus/usb/new
     mkdir $device
     for pair in idVendor=1209 idProduct=0001 busnum=1 devnum=$2 serial=$3 product=Stick; do echo ${pair#*=} >$device/${pair%=*}; done
-    touch /dev/bus/usb/001/00$2
     mv $device /sys/bus/usb/devices/$1
 }
 unplug() { mv /sys/bus/usb/devices/$1 /sys/bus/usb/old; rm -r /sys/bus/usb/old; }
