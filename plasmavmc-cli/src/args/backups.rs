@@ -378,12 +378,14 @@ fn parse_time_of_day(text: &str) -> Result<u64, String> {
 
 #[derive(Debug, Subcommand)]
 pub enum ImportCommand {
-    /// Import a VM from a Proxmox host, with its disks, MAC addresses, UUID and UEFI variables
+    /// Import a VM or an LXC container from a Proxmox host, with its disks and MAC addresses
     ///
     /// The disks are copied while the source VM is running. The source VM is then shut down, the
     /// remaining changes are copied, and the new VM starts. The source VM stays stopped and is
     /// otherwise unchanged. All data passes through this machine, using your usual ssh
     /// configuration.
+    ///
+    /// A Debian or Ubuntu container becomes a VM. It is shut down while its files are copied.
     #[command(
         after_help = "Examples:\n  plasmavmc import proxmox root@pve1 100\n  plasmavmc import proxmox root@pve1 101 --pool fast --network lan --yes"
     )]
@@ -426,7 +428,7 @@ pub struct ProxmoxArgs {
     /// SSH destination of the Proxmox host
     #[arg(value_name = "root@HOST")]
     pub login: String,
-    /// VM ID in Proxmox
+    /// VM or container ID in Proxmox
     pub id: u32,
     #[command(flatten)]
     pub arrival: ImportedVmArgs,
@@ -451,7 +453,7 @@ pub struct ImportedVmArgs {
     /// private]
     #[arg(long, value_name = "NAME")]
     pub network: Option<String>,
-    /// Import the VM without its TPM and host devices
+    /// Import the VM without its TPM, and without host devices that the cluster does not have
     #[arg(long)]
     pub without_devices: bool,
     /// Do not start the imported VM

@@ -19,6 +19,7 @@ use environment::ConvertedEnvironment;
 
 pub use environment::{LAN_NETWORK, PRIVATE_NETWORK};
 pub use names::sanitize as allowed_name;
+pub use proxmox::container::{ContainerImport, prepare as prepare_container};
 
 /// What is wrong with a file, and in which line.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +54,8 @@ pub struct ProxmoxImport {
     pub notes: Vec<String>,
     /// The settings of devices that cannot be imported.
     pub unsupported_devices: Vec<String>,
+    /// Of those, the USB and PCI devices: their settings, with the name of a mapping, an ID, or an address.
+    pub host_devices: Vec<(String, String)>,
     /// The volume of each disk, by its name.
     pub volumes: Vec<(String, String)>,
     /// The volume with its UEFI variables, if our firmware can use them.

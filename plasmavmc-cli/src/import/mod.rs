@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!   proxmox, proxmox_host    a VM that runs on a Proxmox host
+//!   container                a container there, which becomes a VM
 //!   file                     files on this machine: `ovf` and `libvirt` read what the VM has, `image` its disks
 //!   upload                   sends either to the cluster
 //! ```
 //! Must never: change the files of the original.
 
+mod container;
 mod definition;
 mod file;
 mod image;

@@ -23,11 +23,16 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     let source = ProxmoxVm {
         login: args.login.clone(),
         id: args.id,
+        tool: "qm",
     };
     let (source_label, screen) = (format!("VM {} on {}", args.id, args.login), &context.screen);
     let config = source.config().await?;
+    if config.lines().any(|line| line.starts_with("rootfs:")) {
+        return super::container::run(context, &ProxmoxVm { tool: "pct", ..source }, &config, &args).await;
+    }
     let mut plan =
         prepare_import(args.id, &config).map_err(|problem| Failure::Usage(format!("{source_label}: {problem}")))?;
+    map_devices(context, &source, &mut plan).await?;
     let original = (source_label.as_str(), &plan.unsupported_devices[..], &plan.notes[..]);
     apply_options(context, &mut plan.vm, original, &args.arrival).await?;
     let is_running = !source.is_stopped().await?;
@@ -71,15 +76,56 @@ pub async fn run(context: &Context, args: ProxmoxArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn restart_source(context: &Context, source: &ProxmoxVm, source_label: &str) {
-    let (screen, id) = (&context.screen, source.id);
+/// Gives the VM the free devices of the cluster that have the name or the ID of its own.
+async fn map_devices(context: &Context, source: &ProxmoxVm, plan: &mut ProxmoxImport) -> Result<(), Failure> {
+    if plan.host_devices.is_empty() {
+        return Ok(());
+    }
+    let mut free = context.call("list devices", api::ListDevicesRequest {}).await?.devices;
+    free.retain(|device| device.vm.is_empty());
+    for (setting, given) in std::mem::take(&mut plan.host_devices) {
+        let is_usb = setting.starts_with("usb");
+        let is_address =
+            given.starts_with(|it: char| it.is_ascii_digit()) && given.contains(if is_usb { '-' } else { ':' });
+        let id = match is_address {
+            true => source.hardware_id(is_usb, &given).await.unwrap_or_default(),
+            false => given.replace("0x", "").to_lowercase(),
+        };
+        let own_id = |device: &api::Device| if is_usb { device.usb.clone() } else { device.pci.clone() };
+        let fits = |device: &api::Device| !own_id(device).is_empty() && (device.name == id || own_id(device) == id);
+        let Some(at) = free
+            .iter()
+            .position(fits)
+            .filter(|_| free.iter().filter(|it| fits(it)).count() == 1)
+        else {
+            context.print_note(&format!(
+                "note: no single free device matches {setting} ({given}): plug it into a host, and use 'plasmavmc device add'"
+            ));
+            continue;
+        };
+        let name = free.remove(at).name;
+        plan.unsupported_devices.retain(|it| *it != setting);
+        plan.notes.retain(|note| !note.starts_with(&format!("`{setting}:")));
+        plan.notes.push(format!("{setting} becomes device {name}"));
+        let devices = if is_usb {
+            &mut plan.vm.usb_devices
+        } else {
+            &mut plan.vm.pci_devices
+        };
+        devices.push(api::VmDevice { name, optional: false });
+    }
+    Ok(())
+}
+
+pub(super) async fn restart_source(context: &Context, source: &ProxmoxVm, source_label: &str) {
+    let (screen, id, tool) = (&context.screen, source.id, source.tool);
     if source.is_stopped().await.unwrap_or(false) {
         screen.print_note(&format!("restarting {source_label}"));
         source.start().await.unwrap_or_else(|also| screen.print_error(&also));
     } else {
         screen.print_note(&format!(
             "shutdown of {source_label} was already requested. If the VM stops, start it on the Proxmox \
-             host: qm start {id}"
+             host: {tool} start {id}"
         ));
     }
 }

@@ -22,6 +22,8 @@ const MAX_BLOCK_BYTES: u32 = 512 * 1024;
 pub struct ProxmoxVm {
     pub login: String,
     pub id: u32,
+    /// `qm`, or `pct` for a container.
+    pub tool: &'static str,
 }
 
 /// Reads a volume on the Proxmox host. The remote side tracks which blocks it has sent.
@@ -67,17 +69,59 @@ impl ProxmoxVm {
     }
 
     pub async fn config(&self) -> Result<String, Failure> {
-        self.run_over_ssh(&format!("cat /etc/pve/qemu-server/{}.conf", self.id))
-            .await
+        let id = self.id;
+        self.run_over_ssh(&format!(
+            "cat /etc/pve/lxc/{id}.conf 2>/dev/null || cat /etc/pve/qemu-server/{id}.conf"
+        ))
+        .await
+    }
+
+    /// The vendor and product ID of the device at a USB port or a PCI address.
+    pub async fn hardware_id(&self, is_usb: bool, address: &str) -> Result<String, Failure> {
+        let first = address.split(';').next().unwrap_or_default();
+        let domain = if first.matches(':').count() == 1 { "0000:" } else { "" };
+        let function = if first.contains('.') { "" } else { ".0" };
+        let (directory, files) = match is_usb {
+            true => (format!("/sys/bus/usb/devices/{address}"), "idVendor idProduct"),
+            false => (
+                format!("/sys/bus/pci/devices/{domain}{first}{function}"),
+                "vendor device",
+            ),
+        };
+        let ids = self
+            .run_over_ssh(&format!("cd {} && cat {files}", shell_quote(&directory)))
+            .await?;
+        Ok(ids.replace("0x", "").trim().replace('\n', ":"))
+    }
+
+    /// The file /etc/os-release of a container.
+    pub async fn os_release(&self, is_running: bool) -> Result<String, Failure> {
+        let id = self.id;
+        self.run_over_ssh(&match is_running {
+            true => format!("pct exec {id} -- cat /etc/os-release"),
+            false => format!("pct mount {id} >&2 && cat /var/lib/lxc/{id}/rootfs/usr/lib/os-release; pct unmount {id}"),
+        })
+        .await
+    }
+
+    /// Begins to write the files of a stopped container as a tar archive, with the owners that they have inside.
+    pub fn dump_container(&self) -> Result<Child, Failure> {
+        let command = format!("vzdump {} --mode stop --stdout 1 --compress 0 --quiet 1", self.id);
+        let spawned = self.ssh_command(&command).stdin(Stdio::null()).spawn();
+        spawned.map_err(|error| self.command_error(&command, error))
     }
 
     pub async fn is_stopped(&self) -> Result<bool, Failure> {
-        Ok(self.run_over_ssh(&format!("qm status {}", self.id)).await?.trim() == "status: stopped")
+        Ok(self
+            .run_over_ssh(&format!("{} status {}", self.tool, self.id))
+            .await?
+            .trim()
+            == "status: stopped")
     }
 
     pub async fn shut_down(&self) -> Result<(), Failure> {
         let (command, started) = (
-            format!("qm shutdown {} --timeout {}", self.id, SSH_TIMEOUT.as_secs()),
+            format!("{} shutdown {} --timeout {}", self.tool, self.id, SSH_TIMEOUT.as_secs()),
             Instant::now(),
         );
         self.run_over_ssh(&command).await?;
@@ -92,7 +136,9 @@ impl ProxmoxVm {
     }
 
     pub async fn start(&self) -> Result<(), Failure> {
-        self.run_over_ssh(&format!("qm start {}", self.id)).await.map(drop)
+        self.run_over_ssh(&format!("{} start {}", self.tool, self.id))
+            .await
+            .map(drop)
     }
 
     pub fn open_volume(&self, volume: &str) -> Result<RemoteVolume, Failure> {

@@ -26,12 +26,13 @@ use crate::context::Context;
 use crate::failure::Failure;
 
 pub use confirm::{confirm, is_interactive};
-pub use create::{apply_defaults, fetch_vm_defaults, general_defaults};
+pub use create::{apply_defaults, create_and_start, fetch_vm_defaults, general_defaults};
 pub use exposed_ports::print_endpoints as note_exposed_ports;
 pub use file::read as read_text;
 pub use guest::{choose_ssh_keys, key_comment, keys_from_arg};
 pub use inspect::{all_vms, fetch_vm, list_pages};
 pub use milestone::wait_for_milestone;
+pub use proxy::{open_tunnel, relay};
 pub use snapshots::take_before_change as snapshot_before;
 pub use ssh::{shell_quote, shell_quote_if_needed};
 

@@ -16,7 +16,7 @@ use plasmavmc_proto::api::{CreateVmRequest, Disk, HaPolicy};
 
 use crate::lab::cluster::{NamespaceCluster, micro_request, pool_disk, until};
 
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(400);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DISKS: [&str; 2] = ["a", "b"];
 const JOURNAL_RECORDS: usize = 1024;
 const RECORD_BYTES: usize = 4096;

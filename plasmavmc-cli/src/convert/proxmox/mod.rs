@@ -4,6 +4,7 @@
 //! cloud-init does not run in them again, and their network cards keep their addresses.
 
 mod board;
+pub mod container;
 mod drives;
 mod guest;
 mod nics;
@@ -40,17 +41,17 @@ const IGNORED_SETTINGS: &[&str] = &[
     "vmgenid",
     "vmstatestorage",
 ];
-const NO_PASSTHROUGH: &str = "host device passthrough is not supported";
+const ADD_DEVICE: &str = "add it with 'plasmavmc device add', and give it to the VM";
 /// Why other settings have no counterpart, by their key without a number.
 const UNSUPPORTED_REASONS: &[(&str, &str)] = &[
     ("args", "custom QEMU arguments are not supported"),
     ("audio", "sound cards are not supported"),
     ("hookscript", "hook scripts are not supported"),
-    ("hostpci", NO_PASSTHROUGH),
+    ("hostpci", ADD_DEVICE),
     ("localtime", "the VM's hardware clock uses UTC"),
-    ("parallel", NO_PASSTHROUGH),
+    ("parallel", "parallel ports are not supported"),
     ("unused", "unused disk skipped"),
-    ("usb", NO_PASSTHROUGH),
+    ("usb", ADD_DEVICE),
     ("virtiofs", "sharing host directories is not supported"),
 ];
 
@@ -58,7 +59,7 @@ const UNSUPPORTED_REASONS: &[(&str, &str)] = &[
 pub fn convert_vm(environment: &mut ConvertedEnvironment, file: &str, text: &str) -> Result<(), ConvertError> {
     let mut config = ProxmoxConfig::read(text)?;
     if let Some(setting) = config.take_setting("rootfs") {
-        return Err(setting.error("indicates that this is a container; only VMs are supported"));
+        return Err(setting.error("indicates that this is a container; use 'plasmavmc import proxmox' for it"));
     }
     let vmid = file.strip_suffix(".conf").and_then(|id| id.parse::<VmNumber>().ok());
     let given = config.take_value("name");
@@ -119,11 +120,23 @@ pub fn prepare_import(
         )
     };
     let devices = config.unconverted_settings().into_iter().filter(is_device);
-    unsupported_devices.extend(devices.map(|setting| setting.key));
+    let devices: Vec<_> = devices.collect();
+    let passed = devices.iter().filter(|it| matches!(it.key_prefix(), "hostpci" | "usb"));
+    let passed = passed.filter_map(|it| {
+        Some((
+            it.key.clone(),
+            it.properties("host")
+                .take_value("mapping")
+                .or_else(|| it.properties("host").take_value("host"))?,
+        ))
+    });
+    let host_devices = passed.collect();
+    unsupported_devices.extend(devices.into_iter().map(|setting| setting.key));
     Ok(ProxmoxImport {
         vm,
         notes,
         unsupported_devices,
+        host_devices,
         volumes,
         uefi_vars,
         uuid,

@@ -60,6 +60,8 @@ qm start 100
 const STEPS: &str = r#"
 refuses 'Could not resolve' plasmavmc import proxmox root@other 100
 variant 101 '$a hostpci0: 01:00'; refuses hostpci0 plasmavmc import proxmox root@pve 101
+plasmavmc device add zigbee --usb 1209:0001; variant 104 's/memory: 128/memory: 9999999/; $a usb0: host=1209:0001'
+refuses 'usb0 becomes device zigbee' plasmavmc import proxmox root@pve 104
 variant 102 's/memory: 128/memory: 9999999/'; refuses memory plasmavmc import proxmox root@pve 102
 variant 103 's/size=64M/size=32M/'; refuses 'larger|beyond' plasmavmc import proxmox root@pve 103
 refuses 'pool' plasmavmc import proxmox root@pve 100 --pool none
@@ -96,6 +98,7 @@ plasmavmc vm start shop; says running plasmavmc vm list
 #[test]
 fn a_vm_comes_from_proxmox_with_its_last_writes_and_goes_back() {
     with(NamespaceCluster::build(1), async |cluster| {
+        plasmavmc_tests::devices::usb::show_stick(cluster, 0).await?;
         run_script(cluster, 0, &format!("{PROXMOX}{STEPS}")).await.map(drop)
     });
 }
@@ -136,8 +139,79 @@ cp out/libvirt.xml thief.ovf; refuses 'expected OVF' plasmavmc import file thief
 comes flat out/libvirt.xml; [[ $(plasmavmc vm get flat | grep '^id') == "$id" ]]
 "#;
 
+/// The container has the files of the Debian guest, without what only a machine has, and a web server.
+const CONTAINER: &str = r#"
+mkdir -p pve/bin pve/lxc root; export PVE=$LAB/pve
+cat >pve/bin/ssh <<'END'
+#!/bin/bash
+command=${*: -1}; exec sh -c "${command//\/etc\/pve/$PVE}"
+END
+cat >pve/bin/pct <<'END'
+#!/bin/bash
+cd $PVE; echo "$*" >>calls
+case $1 in
+status) [[ -e stopped ]] && echo 'status: stopped' || echo 'status: running' ;;
+exec) cat ../root/usr/lib/os-release ;;
+shutdown) echo 'the last write' >../root/srv/index.html; touch stopped ;;
+esac
+END
+printf '#!/bin/sh\nexec tar -c --numeric-owner -C $PVE/../root .\n' >pve/bin/vzdump; chmod +x pve/bin/*
+cat >pve/lxc/200.conf <<END
+hostname: wiki
+cores: 1
+memory: 512
+ostype: debian
+rootfs: local-lvm:vm-200-disk-0,size=1G
+net0: name=eth0,bridge=vmbr0,hwaddr=BC:24:11:00:02:00,ip=dhcp,type=veth
+unprivileged: 1
+END
+sed '$a mp0: /tank/films,mp=/films' pve/lxc/200.conf >pve/lxc/201.conf
+
+qemu-img convert -O raw $DEBIAN disk.raw
+start=$(partx -gro START,SECTORS disk.raw | sort -nk2 | awk 'END { print $1 }')
+debugfs -R 'rdump / root' "disk.raw?offset=$((start * 512))" 2>/dev/null; rm disk.raw
+cd root
+rm -rf boot/* usr/lib/{modules,udev,python3/dist-packages} usr/share/{doc,man,locale} usr/sbin/qemu-ga etc/{cloud,netplan,fstab} var/{cache,lib/apt}/*
+find etc/systemd usr/lib/systemd \( -name 'cloud-*' -o -name 'qemu-guest*' \) -prune -exec rm -rf {} +
+perl -00 -i -ne 'print unless /^Package: (linux-image|grub|udev|cloud-init|qemu-guest)/' var/lib/dpkg/status
+echo wiki >etc/hostname; echo 0123456789abcdef0123456789abcdef >etc/machine-id
+mkdir -p etc/systemd/network; printf '[Match]\nName=eth0\n[Network]\nDHCP=ipv4\n' >etc/systemd/network/eth0.network
+printf '[Service]\nExecStart=python3 -m http.server -d /srv 80\n[Install]\nWantedBy=multi-user.target\n' >etc/systemd/system/wiki.service
+for unit in /etc/systemd/system/wiki.service /lib/systemd/system/systemd-networkd.service; do
+    ln -sf $unit etc/systemd/system/multi-user.target.wants
+done
+cd ..
+plasmavmc image import $DEBIAN --name debian-12 --replace
+
+PATH=$PVE/bin:$PATH
+refuses 'mp0 .bind mount of /tank/films' plasmavmc import proxmox root@pve 201 --yes
+[[ $(<pve/calls) != *shutdown* ]]
+says 'wiki was imported' plasmavmc import proxmox root@pve 200 --network private --host h1 --yes
+"#;
+
+const AS_A_VM: &str = r#"
+soon guest wiki true || soon guest wiki true
+says 'bc:24:11:00:02:00' guest wiki 'cat /sys/class/net/eth0/address'
+says '^wiki$' guest wiki hostname
+says 'ok installed' guest wiki 'dpkg -s qemu-guest-agent'
+address=$(plasmavmc vm get wiki | awk '$1 == "address" { print $2 }')
+soon says 'the last write' curl -sS --noproxy '*' --max-time 5 http://$address/
+soon says '^replicas +2' plasmavmc vm get wiki
+plasmavmc vm get wiki
+"#;
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_container_comes_from_proxmox_and_answers_as_a_vm_with_its_mac_address() {
+        with(NamespaceCluster::build(3), async |cluster| {
+            let debian = plasmavmc_tests::lab::machine::debian_disk()?;
+            run_script(cluster, 0, &format!("DEBIAN='{}'{CONTAINER}", debian.display())).await?;
+            println!("{}", run_script(cluster, 0, AS_A_VM).await?);
+            Ok(())
+        });
+    }
 
     #[test]
     fn vms_come_from_ova_files_disks_and_libvirt_and_bring_no_other_file_along() {
