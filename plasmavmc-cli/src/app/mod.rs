@@ -19,6 +19,7 @@ use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, PullImageRequest, Vm,
 };
 use plasmavmc_types::VmName;
+use serde_json::json;
 use tonic::Code;
 use variables::Variables;
 
@@ -54,9 +55,14 @@ pub async fn run(context: &Context, command: AppCommand) -> Result<(), Failure> 
 impl App {
     fn read(args: &AppArgs) -> Result<Self, Failure> {
         let wrong = |problem: String| Failure::Usage(format!("{}: {problem}", args.file.display()));
-        let text = read_text(&args.file)?;
-        let directory = args.file.parent().unwrap_or(Path::new(""));
-        let default_env_file = Some(directory.join(".env")).filter(|file| file.is_file());
+        let generated = compose_file_for_image(args).map_err(wrong)?;
+        let directory = args
+            .file
+            .parent()
+            .filter(|_| generated.is_none())
+            .unwrap_or(Path::new(""));
+        let default_env_file = Some(directory.join(".env")).filter(|file| generated.is_none() && file.is_file());
+        let text = generated.map_or_else(|| read_text(&args.file), Ok)?;
         let env_file = args.env_file.clone().or(default_env_file);
         let env = env_file.as_deref().map(read_text).transpose()?.unwrap_or_default();
         let compose = compose::parse_compose_file(&text, &Variables::parse_env_file(&env)).map_err(wrong)?;
@@ -91,6 +97,37 @@ impl App {
             ));
         }
     }
+}
+
+/// A Compose file with one service, unless the argument names a file.
+fn compose_file_for_image(args: &AppArgs) -> Result<Option<String>, String> {
+    let image = args.file.to_string_lossy();
+    let is_path = image.starts_with(['.', '/', '-']) || image.ends_with(".yaml") || image.ends_with(".yml");
+    if is_path || args.file.is_file() {
+        return match args.publish.is_empty() && args.env.is_empty() && args.volume.is_empty() {
+            true => Ok(None),
+            false => Err("--publish, --env and --volume are for an image: write them into the Compose file".to_owned()),
+        };
+    }
+    if args.file.is_dir() {
+        return Err(format!(
+            "is a directory: name its Compose file, or the image with a tag, such as {image}:latest"
+        ));
+    }
+    if let Some(variable) = args.env.iter().find(|variable| !variable.contains('=')) {
+        return Err(format!("--env {variable} has no value: use NAME=VALUE"));
+    }
+    let name = image.rsplit('/').next().and_then(|last| last.split([':', '@']).next());
+    let sources = args.volume.iter().filter_map(|volume| Some(volume.split_once(':')?.0));
+    let named = sources.filter(|source| !source.starts_with(['.', '/', '~']));
+    let volumes: serde_json::Map<_, _> = named.map(|name| (name.to_owned(), json!({}))).collect();
+    let service = json!({
+        "image": image, "restart": "unless-stopped", "ports": args.publish, "environment": args.env, "volumes": args.volume,
+    });
+    let file =
+        json!({ "name": name.map(|name| name.replace('.', "-")), "services": { "app": service }, "volumes": volumes });
+    // The shell has expanded variables already.
+    Ok(Some(format!("{file:#}\n").replace('$', "$$")))
 }
 
 /// The name in the Compose file, or else the file's name; if that is a default name, the name of its directory.

@@ -21,6 +21,31 @@ pub fn args(options: &str) -> AppArgs {
 }
 
 #[test]
+fn an_image_becomes_a_compose_file() {
+    let image = parsed("ghcr.io/shop/web:2 -p 8080:80 -e KEY=a$b -v data:/srv -v /etc/ssl:/ssl").1;
+    let app = App::read(&image).unwrap();
+    assert_eq!(
+        (&*app.name, app.compose.ports[0].port_text()),
+        ("web", "8080".to_owned())
+    );
+    let file: serde_json::Value = serde_json::from_str(&compose_file_for_image(&image).unwrap().unwrap()).unwrap();
+    assert_eq!(file["services"]["app"]["environment"], json!(["KEY=a$$b"]));
+    assert_eq!(file["volumes"], json!({ "data": {} }));
+
+    assert_eq!(compose_file_for_image(&args("")), Ok(None));
+    for (wrong, hint) in [
+        ("compose.yaml -p 80:80", "for an image"),
+        ("nginx -e KEY", "NAME=VALUE"),
+        ("src", "src:latest"),
+    ] {
+        assert!(
+            compose_file_for_image(&parsed(wrong).1).unwrap_err().contains(hint),
+            "{wrong}"
+        );
+    }
+}
+
+#[test]
 fn an_application_is_named_after_its_file_or_directory() {
     let table = [
         ("shop", "/srv/web/compose.yaml", "shop"),

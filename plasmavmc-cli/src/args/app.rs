@@ -10,21 +10,31 @@ use crate::parse::{integer_parser, parse_image, parse_nic, parse_size_mb};
 
 #[derive(Debug, Subcommand)]
 pub enum AppCommand {
-    /// Create or update a VM that runs the containers of a Docker Compose file
+    /// Create or update a VM that runs the containers of a Docker Compose file, or one image
     ///
     /// Docker is installed from the distribution's packages. After changing the file, run the
     /// command again to update the containers. The VM is kept, and settings that you do not specify
     /// are unchanged.
     #[command(
-        after_help = "Examples:\n  plasmavmc app create compose.yaml\n  plasmavmc app create shop/compose.yaml --expose --memory 4G\n  plasmavmc app create gitea.yaml --nic network=lan\n  plasmavmc app create compose.yaml --name shop --print"
+        after_help = "Examples:\n  plasmavmc app create compose.yaml\n  plasmavmc app create shop/compose.yaml --expose --memory 4G\n  plasmavmc app create gitea.yaml --nic network=lan\n  plasmavmc app create louislam/uptime-kuma:1 -p 3001:3001 -v data:/app/data --expose\n  plasmavmc app create compose.yaml --name shop --print"
     )]
     Create(AppArgs),
 }
 
 #[derive(Debug, Args)]
 pub struct AppArgs {
-    /// Compose file, or - for standard input
+    /// Compose file, - for standard input, or a container image such as nginx:alpine
+    #[arg(value_name = "FILE|IMAGE")]
     pub file: PathBuf,
+    /// For an image: publish a port, as in `docker run`, such as 8080:80 (repeatable)
+    #[arg(short, long, value_name = "PORTS")]
+    pub publish: Vec<String>,
+    /// For an image: set an environment variable (repeatable)
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    pub env: Vec<String>,
+    /// For an image: keep a directory in a named volume, or in a directory of the VM (repeatable)
+    #[arg(short, long, value_name = "VOLUME:PATH")]
+    pub volume: Vec<String>,
     /// VM name [default: the name in the file, otherwise the file or directory name]
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
@@ -46,7 +56,7 @@ pub struct AppArgs {
     /// File with values for the Compose variables [default: .env in the same directory]
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
-    /// Forward the published TCP ports from the same ports on every host; requires a network card
+    /// Forward the published ports from the same ports on every host; requires a network card
     /// in a private network
     #[arg(long)]
     pub expose: bool,
