@@ -27,7 +27,9 @@ impl Limitations {
             found.push("the kernel has no Landlock, so VMs can open the files that their user may: add landlock to the boot parameter lsm".to_owned());
         }
         if let Err(why) = cgroups::root() {
-            found.push(format!("VMs have no CPU weights and memory limits: {why}"));
+            found.push(format!(
+                "the CPU priorities and memory limits of VMs are not enforced, because {why}"
+            ));
         }
         if facts.has_kvm()
             && let Err(why) = check_vhost_net()

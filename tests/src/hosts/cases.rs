@@ -282,7 +282,7 @@ fn limited_kernel(cluster: &Cluster, report: &mut Report) -> Result<()> {
     power_buttons(cluster, report)?;
     cluster.run(
         0,
-        "soon says 'no Landlock.*no CPU weights.*without vhost-net' plasmavmc doctor",
+        "soon says 'no Landlock.*CPU priorities.*without vhost-net' plasmavmc doctor",
     )?;
     migration(cluster, report)
 }

@@ -5,7 +5,7 @@ import Plot from 'uplot';
 import { api } from '../api';
 import { bytes, percent, time } from '../format';
 import type { Period } from '../gen/agent_pb';
-import type { Vm } from '../gen/vm_pb';
+import { type Vm, Vm_State } from '../gen/vm_pb';
 import { sentence } from '../words';
 import { Waiting, useLoaded } from './load';
 import { Switch } from './show';
@@ -179,7 +179,11 @@ export function Charts({ vm, host }: { vm?: Vm; host?: string }) {
           </span>
         )}
       </div>
-      <Waiting {...loaded} />
+      {vm?.state === Vm_State.UNKNOWN ? (
+        <p class="muted">No new values: {vm.host} does not respond.</p>
+      ) : (
+        <Waiting {...loaded} />
+      )}
       {loaded.data?.historyError && <p class="banner warn">{sentence(loaded.data.historyError)}</p>}
       <div class="charts">
         {KINDS.filter((kind) => (latest || !kind.needsAgent) && (!kind.isOptional || hasValues(kind))).map((kind) => (

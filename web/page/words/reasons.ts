@@ -46,7 +46,7 @@ const WORDS: Record<string, string> = {
   GUEST_DID_NOT_POWER_OFF: 'The guest did not shut down in time. Check its console, or power it off.',
   'GUEST_FILE GUEST_REFUSED': 'The guest refused. %',
   'HOSTS_UNRESPONSIVE HOST_AWAY HOST_IS_NOT_HERE HOST_UNREACHABLE VM_UNKNOWN':
-    'A host that is needed for this is offline. Bring it back online, and try again.',
+    'The host that is needed for this does not respond. Check that it is online.',
   'HOST_ADDRESS_TAKEN HOST_ID_TAKEN HOST_NAME_TAKEN':
     'Another host already has the same name, address or ID. Change it on the new host, or remove the old one.',
   HOST_ALIVE: 'The host is still online. Power it off first.',
@@ -106,7 +106,7 @@ const WORDS: Record<string, string> = {
   NO_ACME: 'Only a certificate from ACME can be renewed here. Upload a new one instead.',
   'NO_CONNECTION NO_CONSOLE': 'The console is not available now. It connects when the VM runs.',
   'NO_DISKS NO_SUCH_DISK': 'The VM has no such disk in a pool. Add one under Hardware.',
-  'NO_HOST NO_HOST_FITS': 'No host can run this VM now. %',
+  'NO_HOST NO_HOST_FITS': '%',
   NO_QUORUM: 'Most hosts are unreachable, so nothing can be changed. Bring them back online, and try again.',
   NO_REPLICA: 'That replica cannot be used. %',
   NO_REPOSITORY: 'No backups were found at this location. Check the address, and that it is mounted on every host.',

@@ -44,7 +44,7 @@ export function Gauges({ host }: { host: Host }) {
       <Gauge
         title="CPU used"
         percent={usage?.cpu}
-        lines={[`${count(host.vcpusUsed, 'vCPU')} allocated`, `of at most ${host.vcpus}`]}
+        lines={[`${count(host.vcpusUsed, 'vCPU')} allocated`, `this host’s settings allow ${host.vcpus}`]}
       />
       <Gauge
         title="Memory used"

@@ -99,7 +99,12 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   const single = exposed.filter((vm) => !vm.replication && hasLocalDisk(vm));
   const remedy: Summary['remedy'] =
     single.length && isOperator.value ? ['Add replicas', () => addReplicas(single)] : show(first, '');
-  return { ...counts, tone: 'warn', text: `Not protected: ${namesOf(exposed)}`, remedy };
+  return {
+    ...counts,
+    tone: 'warn',
+    text: `Not protected: ${namesOf(exposed)}${vms.some((vm) => !vm.powerOn) ? '. Stopped VMs not counted' : ''}`,
+    remedy,
+  };
 }
 
 function backups({ backups }: ClusterStatus): Summary {

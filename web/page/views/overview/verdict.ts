@@ -48,6 +48,14 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
       tone: 'bad',
     };
   }
+  const away = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE ? status.tolerance.hosts : [];
+  // The list of hosts is more recent than the verdict.
+  if (away.length && away.every((name) => hosts.some((host) => host.name === name && hostState(host)[1] === 'good')))
+    return {
+      text: `${running(vms, wanted, missing)} ${namesAre(away)} reconnecting.`,
+      advice: outlook.join('\n'),
+      tone: 'warn',
+    };
   return {
     text: `${running(vms, wanted, missing)} ${obstacle || 'The cluster tolerates a host failure'}.`,
     advice: [...outlook, ...remedies].join('\n'),
@@ -104,7 +112,7 @@ function againstFailover(status: ClusterStatus, wanted: Vm[]): [obstacle: string
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. If a second host fails before that, the cluster loses its majority (quorum): no VM can fail over${frozen.length ? `, and ${namesAre(frozen)} paused. VMs that can fail over are paused without a quorum, so that none ever runs on two hosts; the others keep running` : ''}.`,
+          `Bring ${some(hosts)} back online. If a second host failed first, the cluster would lose its majority (quorum), and could restart nothing.${frozen.length ? ` It would also pause ${some(frozen)}, so that no VM runs on two hosts. VMs without failover are never paused.` : ''}`,
         ],
       ];
     }

@@ -69,7 +69,8 @@ function Outcome({ item: { error, patch, result } }: { item: OperationItem }) {
 export function startedBy({ requestedBy, kind }: Operation): string {
   // Root on a host has no user name.
   if (requestedBy) return requestedBy.replace(/^host (?=\S+$)/, 'root on ');
-  return !isAdmin.value ? '–' : kind.startsWith('backup') ? 'a backup plan' : 'the cluster';
+  if (!isAdmin.value) return '–';
+  return kind.startsWith('backup') ? 'a backup plan' : kind === 'migrate' ? 'a drain or balancing' : 'the cluster';
 }
 
 function TaskDialog({ id, known }: { id: string; known?: Operation }) {

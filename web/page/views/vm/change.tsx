@@ -75,7 +75,7 @@ export function useChange<T extends Values>(vm: Vm, change: Change<T>) {
       <div role="status" class="preview">
         {!!effects.value?.now.length && !effects.value.later.length ? (
           <p>
-            <strong>{vm.pid ? 'Applies immediately.' : 'Applies when the VM starts.'}</strong>
+            <strong>{vm.pid ? 'Applies immediately.' : 'No restart is needed: the VM is off.'}</strong>
           </p>
         ) : (
           list('Applies immediately', effects.value?.now)

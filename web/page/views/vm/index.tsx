@@ -161,11 +161,19 @@ function Summary({ vm }: { vm: Vm }) {
     'Log in': spec?.cloudInit && <code>plasmavmc vm ssh {vm.name}</code>,
     Size: spec && `${count(spec.vcpus, 'vCPU')}, ${mebibytes(spec.memoryMb)} memory`,
     Disks: spec?.disks.map(({ name, sizeMb }) => `${name}: ${mebibytes(sizeMb)}`).join('\n'),
-    Failover: vm.powerOn && vm.state !== Vm_State.UNKNOWN && (
-      <>
-        <Protection vm={vm} /> {unprotected && <div class="muted">{sentence(unprotected)}</div>}
-      </>
-    ),
+    Failover:
+      vm.powerOn &&
+      (vm.state === Vm_State.UNKNOWN ? (
+        vm.leased ? (
+          'about to restart on another host'
+        ) : (
+          `none: it waits for ${vm.host}`
+        )
+      ) : (
+        <>
+          <Protection vm={vm} /> {unprotected && <div class="muted">{sentence(unprotected)}</div>}
+        </>
+      )),
     Replica: replication ? (
       replicas.length && !replication.damaged ? (
         `in sync on ${some(replicas)}`
@@ -177,7 +185,7 @@ function Summary({ vm }: { vm: Vm }) {
     ),
     'Live restore': vm.liveRestore,
     Ports: spec?.exposedPorts.map(({ port, guestPort }) => `${location.hostname}:${port} → ${guestPort}`).join('\n'),
-    'Guest agent': vm.pid > 0 && (AGENT_STATES[vm.agent] ?? vm.agent),
+    'Guest agent': vm.pid > 0 && vm.state !== Vm_State.UNKNOWN && (AGENT_STATES[vm.agent] ?? vm.agent),
     Labels: labelsOf(vm).length > 0 && <Chips of={labelsOf(vm)} />,
     Notes: spec?.notes,
     Created: time(vm.createdAtMs),
