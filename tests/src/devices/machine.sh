@@ -85,7 +85,7 @@ usb_elsewhere() {
 
 # A Linux guest stands in, so Secure Boot is off.
 windows() {
-    generation() { soon guest win 'ls /run/booted'; guest win 'xxd -p -s 40 -l 16 /sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw'; }
+    generation() { soon guest win 'ls /run/booted'; guest win 'dd if=/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw bs=8 skip=5 count=2 2>/dev/null | xxd -p'; }
     # With BIOS: the emulator of this machine aborts when a KVM guest in it runs UEFI.
     KERNEL=bzimage micro win --tpm --host gamma --replicas 1 --disk pool=default,size=8M
     plasmavmc vm stop win --force; plasmavmc vm update win --os windows; plasmavmc vm start win
@@ -147,6 +147,8 @@ END
     router 3
     soon guest router3 'ip address | grep "192.168.30.1/"'
     soon guest client 'ping -c 1 -W 5 192.168.30.13'
+    # The client must learn the address from this router, not remember it from the others.
+    guest client 'arp -d 192.168.30.1 || true'
     says '100% packet loss' reaches_outside
     plasmavmc vm delete router3 --force --yes; plasmavmc vm delete client --force --yes
 }
