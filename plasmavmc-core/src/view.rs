@@ -351,6 +351,25 @@ impl ClusterView {
         self.has_network(host, facts, &nic.network) && !self.lacks_bridge_for(host, facts, nic)
     }
 
+    /// Whether any host can connect a card.
+    pub fn can_connect_anywhere(&self, nic: &Nic) -> bool {
+        self.hosts.keys().any(|host| self.can_connect_on(*host, nic))
+    }
+
+    /// Whether a host could connect a card when it sent its last heartbeat.
+    pub fn can_connect_on(&self, host: HostId, nic: &Nic) -> bool {
+        let known = self
+            .hosts
+            .get(&host)
+            .and_then(|it| it.record.as_ref().zip(it.heartbeat.as_ref()));
+        known.is_some_and(|(record, last)| self.can_connect(record.value.name(), &last.value.facts, nic))
+    }
+
+    /// An online host as an operation names it.
+    pub(crate) fn runner(&self, host: HostId) -> Option<(HostId, Epoch)> {
+        Some((host, self.open_session_epoch(host)?))
+    }
+
     /// The host NIC to which a network's VMs are attached directly, because the host lacks the bridge.
     pub fn direct_uplink<'a>(
         &self,

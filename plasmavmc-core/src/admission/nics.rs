@@ -10,7 +10,7 @@ pub(super) fn check(view: &ClusterView, requested: &VmSpec, before: Option<&VmSp
     let is_new = |nic: &Nic| before.is_none_or(|before| !before.nics.contains(nic));
     let nics = requested.nics.iter().enumerate().filter(|(_, nic)| is_new(nic));
     let problems = nics.filter_map(|(index, nic)| {
-        let (field, problem) = problem(view, requested, nic).or_else(|| before.and(missing_network(view, nic)))?;
+        let (field, problem) = problem(view, requested, nic).or_else(|| missing_network(view, before?, nic))?;
         Some((format!("nics[{index}].{field}"), problem))
     });
     problems.collect()
@@ -26,10 +26,6 @@ fn problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<(&'static str
     let is_bridged = private.is_none() && nic.network != NicNetwork::User;
     let is_vlan = network.is_some_and(|it| matches!(&it.kind, NetworkKind::Lan(lan) if lan.vlan.is_some()));
     let bridged_field = if nic.vlans.is_empty() { "any_mac" } else { "vlans" };
-    let mut hosts = view
-        .hosts
-        .values()
-        .filter_map(|it| it.record.as_ref().zip(it.heartbeat.as_ref()));
     let (field, problem) = if nic.needs_bridge() && !is_bridged {
         (
             bridged_field,
@@ -40,9 +36,7 @@ fn problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<(&'static str
             "vlans",
             "is set, but the card is in a VLAN already: use the untagged network",
         )
-    } else if nic.needs_bridge()
-        && !hosts.any(|(host, last)| view.can_connect(host.value.name(), &last.value.facts, nic))
-    {
+    } else if nic.needs_bridge() && !view.can_connect_anywhere(nic) {
         (
             bridged_field,
             "needs a bridge, which no host has for this network: set one up on a wired card. Wi-Fi cannot be bridged",
@@ -66,18 +60,20 @@ fn problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<(&'static str
 }
 
 /// Placement refuses a new VM with such a card. An existing VM would keep running, and fail at its next start.
-fn missing_network(view: &ClusterView, nic: &Nic) -> Option<(&'static str, String)> {
+fn missing_network(view: &ClusterView, before: &VmSpec, nic: &Nic) -> Option<(&'static str, String)> {
     let NicNetwork::Named(name) = &nic.network else {
         return None;
     };
-    let mut hosts = view
-        .hosts
-        .values()
-        .filter_map(|it| it.record.as_ref().zip(it.heartbeat.as_ref()));
-    let is_usable = hosts.any(|(host, last)| view.can_connect(host.value.name(), &last.value.facts, nic));
-    let problem =
-        format!("is {name}, which no host has a bridge for: set up the bridge first, or the VM could not start");
-    (view.networks.contains_key(name) && !is_usable).then_some(("network", problem))
+    let problem = if !view.networks.contains_key(name) {
+        return None;
+    } else if !view.can_connect_anywhere(nic) {
+        format!("is {name}, which no host has a bridge for: set up the bridge first, or the VM could not start")
+    } else {
+        let vm = view.vms.values().find(|vm| vm.name() == Some(&before.name))?;
+        let host = view.host_name(vm.host().filter(|host| !view.can_connect_on(*host, nic))?);
+        format!("is {name}, which host {host} has no bridge for: set up the bridge there, or migrate the VM first")
+    };
+    Some(("network", problem))
 }
 
 fn trunk_problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<String> {
@@ -173,6 +169,30 @@ mod tests {
                 .contains("no host has a bridge")
         );
         assert_eq!(check(&view, &requested, Some(&requested)), []);
+    }
+
+    #[test]
+    fn a_vm_gets_no_card_in_a_network_that_only_other_hosts_have() {
+        let refusals = |host| {
+            let view = Cluster::with_hosts(1)
+                .with_host(2, |last| {
+                    last.facts.bridges = BridgeName::new("br9").into_iter().collect()
+                })
+                .with_network("wan", "br9")
+                .with_vm(1)
+                .with_placement(1, host)
+                .view;
+            let before = view.vm_record(vm_id(1)).unwrap().spec();
+            let network = NicNetwork::Named("wan".parse().unwrap());
+            let card = Nic::new("net7".parse().unwrap(), MacAddress::in_qemu_range([1; 3]), network);
+            check(
+                &view,
+                &before.edit(|fields| fields.nics = vec![card]).unwrap(),
+                Some(before),
+            )
+        };
+        assert!(refusals(1)[0].1.contains("migrate the VM first"));
+        assert_eq!(refusals(2), []);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{
     AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore,
-    MacAddress, NetworkAddress, Nic, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition,
+    MacAddress, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition,
     RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields,
     VmStatus, VmStatusFields,
 };
@@ -202,15 +202,9 @@ fn drop_unavailable_devices(
 
 /// The original keeps its cards, so that a network that is not set up yet does not cost it its MAC address.
 fn adapt_nics(view: &ClusterView, fields: &mut VmSpecFields, mode: RestoreMode, notes: &mut Vec<String>) {
-    let hosts = || {
-        view.hosts
-            .values()
-            .filter_map(|it| it.record.as_ref().zip(it.heartbeat.as_ref()))
-    };
-    let is_usable = |nic: &Nic| hosts().any(|(host, last)| view.can_connect(host.value.name(), &last.value.facts, nic));
     for nic in fields
         .nics
-        .extract_if(.., |nic| mode == RestoreMode::Copy && !is_usable(nic))
+        .extract_if(.., |nic| mode == RestoreMode::Copy && !view.can_connect_anywhere(nic))
     {
         notes.push(format!(
             "network card {} is left out, because no host has its network",

@@ -107,7 +107,7 @@ pub fn admit_operation(
         Task::Workflow(new) => (workflow::conflict_precondition(view, new), host),
         _ => (Transaction::new(), host),
     };
-    let runner = view.open_session_epoch(host).map(|epoch| (host, epoch));
+    let runner = view.runner(host);
     // Any host can take over a workflow without a runner.
     if runner.is_none() && !matches!(task, Task::Workflow(_)) {
         let message = format!(
@@ -175,7 +175,7 @@ pub fn claim(view: &ClusterView, id: OperationId, host: HostId, now_ms: u64) -> 
     let stored = view.operations.get(&id)?;
     takeover_action(view, &stored.value, host)?;
     let next = Operation {
-        runner: Some((host, view.open_session_epoch(host)?)),
+        runner: Some(view.runner(host)?),
         ..stored
             .value
             .with_state(OperationState::Running, &stored.value.step, now_ms)

@@ -1,4 +1,4 @@
-use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName};
+use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName, Nic};
 
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
