@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{Decision, Heartbeat, HostId, Nic, Operation, OperationState, Requester, VmId, VmRecord};
+use plasmavmc_types::{Decision, Epoch, Heartbeat, HostId, Nic, Operation, OperationState, Requester, VmId, VmRecord};
 
 use crate::stored::{DecisionId, Entry, Key};
 use crate::view::{ClusterView, Stored, VmView, revision_of};
@@ -143,6 +143,18 @@ impl Transaction {
         now_ms: u64,
     ) -> Self {
         self.replace_operation(seen, seen.value.with_state(state, step, now_ms))
+    }
+
+    /// Records the host on which the operations that this transaction ends have taken effect, unless one has claimed them.
+    pub(crate) fn finished_on(mut self, runner: Option<(HostId, Epoch)>) -> Self {
+        for entry in &mut self.puts {
+            if let Entry::Operation(_, operation) = entry
+                && operation.is_finished()
+            {
+                operation.runner = operation.runner.or(runner);
+            }
+        }
+        self
     }
 
     /// Records who asked for the operations that this transaction creates.

@@ -88,5 +88,6 @@ pub fn migrate_cold(
     };
     let name = record.value.spec().name.clone();
     let operation = done.operation(request.operation, OperationKind::Migrate, id, name, now_ms);
-    Ok(ColdMigration::Ready(Box::new(action.change.create(operation))))
+    let change = action.change.create(operation).finished_on(view.runner(to));
+    Ok(ColdMigration::Ready(Box::new(change)))
 }

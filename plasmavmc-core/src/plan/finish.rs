@@ -29,6 +29,8 @@ impl<'a> ControlPlanner<'a> {
             }
             if let Some((state, step)) = self.operation_outcome(operation) {
                 let change = Transaction::new().advance_operation(operation, state, &step, self.now_ms);
+                let host = operation.value.vm().and_then(|vm| self.view.vms.get(&vm)?.host());
+                let change = change.finished_on(host.and_then(|host| self.view.runner(host)));
                 self.touched.insert(operation.value.id);
                 self.push_action(ControlActionKind::FinishOperation, operation.value.vm(), change);
             }

@@ -2,7 +2,8 @@
 //! them is gone.
 
 use plasmavmc_types::{
-    Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, VmId,
+    Departure, HostId, HostMode, Migration, MigrationSide, Operation, OperationKind, OperationState, Requester, Role,
+    VmId,
 };
 
 use super::{ControlAction, ControlActionKind, ControlPlanner, should_run};
@@ -48,14 +49,16 @@ impl ControlPlanner<'_> {
                 change: change.put(record.value.clone().with_departure(Some(departure))),
             });
         };
-        let what = if host.departure().is_some() {
-            "shutting down"
-        } else {
-            "draining"
+        let name = record.value.name();
+        let (why, cause) = match host.departure() {
+            Some(_) => (
+                format!("host {name} is shutting down"),
+                format!("the shutdown of {name}"),
+            ),
+            None => (format!("host {name} is draining"), format!("the drain of {name}")),
         };
-        let why = format!("host {} is {what}", record.value.name());
-        let mut action =
-            (drain.migrating.len() < limit).then(|| self.migration_action(ControlActionKind::Drain, next, &why))?;
+        let mut action = (drain.migrating.len() < limit)
+            .then(|| self.migration_action(ControlActionKind::Drain, next, &why, cause))?;
         action.change = action.change.expect(Key::HostRecord(id), record.revision);
         Some(action)
     }
@@ -69,10 +72,26 @@ impl ControlPlanner<'_> {
             return None;
         }
         let (planned, reason) = planner.best_balancing_move(&vms_in_backoff(self.view, self.now_ms))?;
-        Some(self.migration_action(ControlActionKind::Balance, planned, &reason))
+        Some(self.migration_action(
+            ControlActionKind::Balance,
+            planned,
+            &reason,
+            "automatic balancing".to_owned(),
+        ))
     }
 
-    fn migration_action(&self, kind: ControlActionKind, planned: PlannedMigration<'_>, why: &str) -> ControlAction {
+    /// `cause` is shown as the requester. It contains a space, so no user has that name.
+    fn migration_action(
+        &self,
+        kind: ControlActionKind,
+        planned: PlannedMigration<'_>,
+        why: &str,
+        cause: String,
+    ) -> ControlAction {
+        let requester = Requester {
+            name: cause,
+            role: Role::Admin,
+        };
         let (vm, to) = (planned.record.id(), planned.destination());
         let text = format!("migrating to {}: {why}", self.view.host_name(to));
         let mut decision = self.new_decision(kind, vm, None, text);
@@ -84,6 +103,7 @@ impl ControlPlanner<'_> {
             vm: Some(vm),
             change: planned
                 .start_transaction(self.view, self.now_ms)
+                .requested_by(Some(&requester))
                 .with_decision(decision),
         }
     }

@@ -128,7 +128,9 @@ pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Tr
         "running"
     };
     let step = format!("{state} on {}", placed.context.snapshot.host_name);
-    change.advance_operation(operation, OperationState::Done, &step, placed.now_ms())
+    change
+        .advance_operation(operation, OperationState::Done, &step, placed.now_ms())
+        .finished_on(Some((placed.context.snapshot.host, placed.session().epoch)))
 }
 
 impl<'a> MigrationContext<'a> {
