@@ -46,7 +46,7 @@ pub fn init(root: &Path) {
 /// Returns the root of the tree, or the reason why there is none.
 pub fn root() -> Result<&'static Path, &'static str> {
     ROOT.get()
-        .ok_or("the server has no delegated cgroup; start it with its systemd unit, or set cgroup under [vms]")?
+        .ok_or("the server was started by hand: run it as the systemd service plasmavmc-server")?
         .as_deref()
         .map_err(String::as_str)
 }

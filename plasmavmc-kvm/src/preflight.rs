@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(fields, expected, "{refusals:?}");
         assert!(refusals[1].to_string().contains("2049 MiB, but the host has 2048 MiB"));
         assert!(matches!(refusals[2].reason, PreflightReason::NotABridge { .. }));
-        assert!(refusals[3].remedy().contains("ip link add br9"));
+        assert!(refusals[3].remedy().contains("Set up br9"));
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), before);
     }
 

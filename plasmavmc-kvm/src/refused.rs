@@ -185,7 +185,7 @@ impl PreflightReason {
                 format!("Specify less than {host_mb} MiB, or use a host with more memory.")
             }
             Self::NoBridge { bridge } => {
-                format!("Create it (ip link add {bridge} type bridge), or specify another bridge.")
+                format!("Set up {bridge} as a bridge on a wired network card of the host, or choose another network.")
             }
             Self::NotABridge { .. } => "Specify a bridge.".to_owned(),
             Self::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),

@@ -1,7 +1,7 @@
 //! What clients see of a VM: the last report of its host, and how old that report is.
 //!
 //! A host that cannot write cannot report that either. Its VMs are shown as unknown once it has sent no heartbeat for
-//! `failover_after_ms`, with the age of the last report and, for a leased VM, that it is probably frozen.
+//! `failover_after_ms`, with the age of the last report and, for a leased VM, that a host with power has paused it.
 //!
 //! Must never: show a VM as running without a recent report.
 
@@ -309,7 +309,7 @@ fn unknown_state_reason(view: &ClusterView, vm: &VmView, host_name: &str, host: 
     let runs = matches!(status.value.state, ObservedState::Running | ObservedState::Starting);
     let last_state = status.value.state.vm_state();
     if freezes && runs {
-        format!("{text}; last known state: {last_state}, now probably frozen")
+        format!("{text}; last known state: {last_state}. If the host still has power, it has paused the VM")
     } else {
         format!("{text}; last known state: {last_state}")
     }

@@ -54,7 +54,9 @@ pub enum TapError {
     },
     #[error("network {network} not found: create it, or remove the network card")]
     NoSuchNetwork { network: ShortName },
-    #[error("bridge {bridge} not found on this host: create it (ip link add {bridge} type bridge)")]
+    #[error(
+        "bridge {bridge} not found on this host: set it up on a wired network card, or move the VM's card to another network"
+    )]
     NoSuchBridge { bridge: BridgeName },
     #[error("{bridge} is not a bridge: specify a bridge")]
     NotABridge { bridge: BridgeName },

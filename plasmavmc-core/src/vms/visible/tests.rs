@@ -45,7 +45,11 @@ fn a_silent_host_makes_its_vms_unknown() {
         fields.state = ObservedState::Running;
         fields.process = Some(qemu_process());
     });
-    check(&leased.with_silent_host(1, 12_000), VmState::Unknown, "probably frozen");
+    check(
+        &leased.with_silent_host(1, 12_000),
+        VmState::Unknown,
+        "has paused the VM",
+    );
 }
 
 #[test]

@@ -192,7 +192,7 @@ mod slow {
             ..on_bridge("net0", 1)
         };
         let error = open(&on("br7")).unwrap_err();
-        assert!(error.to_string().contains("ip link add br7 type bridge"), "{error}");
+        assert!(error.to_string().contains("bridge br7 not found"), "{error}");
         for other in ["lo", "eth0"] {
             let error = open(&on(other)).unwrap_err();
             assert!(matches!(error, TapError::NotABridge { .. }), "{other}: {error:?}");
