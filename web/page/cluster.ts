@@ -3,7 +3,7 @@
 // Each VM is a signal of its own, so that a change draws one row again, and not five hundred.
 import { type ReadonlySignal, type Signal, batch, computed, effect, signal } from '@preact/signals';
 import { api, needsLogin, noteRefusal, pause } from './api';
-import { isProtected, osOf, strandedIn, time } from './format';
+import { isProtected, obstacleOf, osOf, strandedIn, time } from './format';
 import type { Period } from './gen/agent_pb';
 import { type ClusterStatus, type Overview, FailureTolerance_Verdict as Tolerance } from './gen/cluster_pb';
 import { type Host, Host_State } from './gen/host_pb';
@@ -45,7 +45,10 @@ export const hosts = computed(() =>
     // Without a quorum no heartbeat is stored, so the last known state of a host says nothing.
     if (!status.value.hasQuorum) return { ...host, state: Host_State.STATE_UNSPECIFIED };
     // The cluster waits some seconds before it gives a host up. The user need not.
-    return host.heartbeatAgeMs > status.value.heartbeatMs * 2n + 500n ? { ...host, state: Host_State.SILENT } : host;
+    const { heartbeatMs, tolerance } = status.value;
+    const isAway = tolerance?.verdict === Tolerance.VOTERS_OFFLINE && tolerance.hosts.includes(host.name);
+    const isLate = host.heartbeatAgeMs > (isAway ? heartbeatMs : heartbeatMs * 2n + 500n);
+    return isLate ? { ...host, state: Host_State.SILENT } : host;
   }),
 );
 /** What the hosts use, by their ids. */
@@ -96,7 +99,7 @@ function newRow(first: Vm): Row {
   const outline = computed(() => {
     const { name, state, host, deleting, powerOn, spec, replication } = vm.value;
     const protection = [isProtected(vm.value), spec?.ha, replication?.hosts, replication?.inSync];
-    return [name, state, host, deleting, powerOn, protection, osOf(vm.value)].join('/');
+    return [name, state, host, deleting, powerOn, protection, osOf(vm.value), obstacleOf(vm.value)].join('/');
   });
   return { id: first.id, vm, outline, cpu: signal(), memory: signal(), move: signal(''), step: signal('') };
 }

@@ -78,6 +78,15 @@ export function vmState(vm: Vm): [word: string, tone: Tone] {
   return [word, tones[vm.state] ?? 'busy'];
 }
 
+/** Why a VM cannot go on by itself. Empty: it can. */
+export function obstacleOf(vm: Vm): string {
+  const isStuck = ['bad', 'warn'].includes(vmState(vm)[1]);
+  const { inSync = [] } = vm.replication ?? {};
+  const lacksData = inSync.length > 0 && !inSync.includes(vm.host);
+  const waits = vm.conditions.some(({ name }) => ['waiting', 'no-disks', 'no-room', 'crashed'].includes(name));
+  return isStuck || (vm.state === Vm_State.STARTING && (lacksData || waits)) ? vm.reason : '';
+}
+
 export function hostState({ state, mode }: Host): [word: string, tone: Tone] {
   if (!state) return ['unknown', 'warn'];
   if (state === Host_State.WITNESS) return ['witness', 'off'];

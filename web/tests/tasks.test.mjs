@@ -463,6 +463,10 @@ step('drain', async () => {
   await page.presses('Activate');
   await until('the host', async () => /active/i.test((await hostNamed(host)).mode));
   await untilIdle();
+  await page.opensView('Tasks');
+  const to = (await vm('www')).host;
+  const name = new RegExp(`Migrate www done the drain of ${host} .* ${to} Running on ${to}`);
+  await page.getByRole('row', { name }).waitFor();
 });
 
 step('a user with TOTP', async () => {

@@ -149,16 +149,15 @@ export function BackupList({ target, vm, filter = '' }: { target: string; vm?: V
   const lastBackup = operations.value.find(
     (it) => it.kind === 'backup' && !isUnderWay(it) && (!vm || it.vmId === vm.id),
   );
-  const loaded = useLoaded(
-    () => api.backups.listBackups({ id: vm?.id, target }),
-    [lastBackup?.id, target],
-    LIST_EVERY_MS,
-  );
-  const found = loaded.data?.backups.filter(({ vmName }) => vmName.includes(filter)).reverse();
+  const load = async () => ({ after: lastBackup?.id, ...(await api.backups.listBackups({ id: vm?.id, target })) });
+  const loaded = useLoaded(load, [lastBackup?.id, target], LIST_EVERY_MS);
+  // An empty list from before the last backup would deny that it exists.
+  const data = loaded.data?.backups.length || loaded.data?.after === lastBackup?.id ? loaded.data : undefined;
+  const found = data?.backups.filter(({ vmName }) => vmName.includes(filter)).reverse();
   const vmOf = ({ vmId }: VmBackup) => vm ?? findRow(vmId)?.vm.peek();
   return (
     <>
-      <Waiting {...loaded} />
+      <Waiting data={data} failure={loaded.failure} />
       <Table<VmBackup>
         label={`Backups in ${target}`}
         items={found?.slice(0, MAX_SHOWN)}

@@ -173,7 +173,7 @@ function HostView({ host }: { host: Host }) {
         <Section title="Details" icon={Info}>
           <Facts of={facts} />
         </Section>
-        {(isAlive || isWitness) && <Forecast host={host} />}
+        {(isAlive || isWitness) && !host.leaving.length && <Forecast host={host} />}
       </div>
       {(isAlive || isWitness) && !me.value?.only && <Charts host={host.id} />}
     </>

@@ -41,11 +41,7 @@ export function Gauges({ host }: { host: Host }) {
   const usage = usageOf(host);
   return (
     <div class="gauges">
-      <Gauge
-        title="CPU used"
-        percent={usage?.cpu}
-        lines={[`${count(host.vcpusUsed, 'vCPU')} allocated`, `this host’s settings allow ${host.vcpus}`]}
-      />
+      <Gauge title="CPU used" percent={usage?.cpu} lines={[`${count(host.vcpusUsed, 'vCPU')} allocated to VMs`]} />
       <Gauge
         title="Memory used"
         percent={usage?.memory}

@@ -6,6 +6,7 @@ import {
   isProtected,
   isUp,
   namesAre,
+  obstacleOf,
   some,
   strandedIn,
   unprotected,
@@ -49,7 +50,7 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
     };
   }
   const away = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE ? status.tolerance.hosts : [];
-  // The list of hosts is more recent than the verdict.
+  // A host that returns sends heartbeats before it votes again.
   if (away.length && away.every((name) => hosts.some((host) => host.name === name && hostState(host)[1] === 'good')))
     return {
       text: `${running(vms, wanted, missing)} ${namesAre(away)} reconnecting.`,
@@ -75,13 +76,18 @@ function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
 function describeMissing(missing: Vm[], offline: Host[], stranded: string[]): string[] {
   function outlook(vm: Vm): string {
     const host = offline.find(({ name }) => name === vm.host);
-    if (!host || vm.state !== Vm_State.UNKNOWN) return vmState(vm)[0];
+    if (vm.state === Vm_State.UNKNOWN && !host) return vmState(vm)[0];
+    if (!host || vm.state !== Vm_State.UNKNOWN) {
+      const [state, obstacle] = [vmState(vm)[0], obstacleOf(vm)];
+      return obstacle ? `${vm.state === Vm_State.STARTING ? 'unable to start' : state}: ${obstacle}` : state;
+    }
     if (!vm.leased) return `not protected, and will stay down until ${host.name} is back`;
     return host.state !== Host_State.FENCED && isProtected(vm) && !stranded.includes(vm.name)
       ? 'about to restart on another host, within seconds'
       : 'waiting to restart on another host. If this lasts, the Placement tab of the VM says why';
   }
-  return [...Map.groupBy(missing, outlook)].map(([text, vms]) => `${namesAre(toNames(vms))} ${text}.`);
+  const groups = [...Map.groupBy(missing, outlook)].slice(0, MAX_EXPLAINED_VMS);
+  return groups.map(([text, vms]) => `${namesAre(toNames(vms))} ${text}.`);
 }
 
 /** Why the loss of a host would leave VMs off, and the remedies. Empty: it would not. */

@@ -1,4 +1,4 @@
-// Uploads, tasks that are under way, and those that have failed lately.
+// Uploads, tasks that are under way, and those that have failed or left notes lately.
 import { signal } from '@preact/signals';
 import { isUnderWay, operations } from '../../cluster';
 import { bytes, time } from '../../format';
@@ -7,7 +7,7 @@ import { Explained, State } from '../../parts/show';
 import { uploads } from '../../transfer';
 import { explain } from '../../words';
 import { taskName, taskSubject } from '../../words/fields';
-import { CancelTask, Progress, showTask } from './details';
+import { CancelTask, Progress, showTask, taskResult } from './details';
 
 const FAILURES_SHOWN_MS = 3600_000;
 const MAX_LINES = 5;
@@ -35,17 +35,22 @@ export function Uploads() {
   );
 }
 
+/** A restore adds to its result what it had to change in the VM. */
+const hasNotes = (task: Operation) => task.kind === 'restore' && taskResult(task).includes('; ');
+
 function Line({ operation }: { operation: Operation }) {
   const { id, error } = operation;
+  const [name, hasEnded] = [taskName(operation), !isUnderWay(operation)];
   return (
     <li>
-      <State of={error ? [`${taskName(operation)} failed`, 'bad'] : [taskName(operation), 'busy']} />
+      <State of={error ? [`${name} failed`, 'bad'] : hasEnded ? [`${name} done`, 'warn'] : [name, 'busy']} />
       <button class="link" onClick={() => showTask(operation)}>
         {taskSubject(operation) || 'Show'}
       </button>
-      {error ? <Explained {...explain(error)} /> : <Progress of={operation} />}
-      {error && <span class="muted">{time(operation.updatedAtMs)}</span>}
-      {error && <button onClick={() => (dismissed.value = [...dismissed.value, id])}>Dismiss</button>}
+      {error && <Explained {...explain(error)} />}
+      {!error && (hasEnded ? <span class="grows">{taskResult(operation)}</span> : <Progress of={operation} />)}
+      {hasEnded && <span class="muted">{time(operation.updatedAtMs)}</span>}
+      {hasEnded && <button onClick={() => (dismissed.value = [...dismissed.value, id])}>Dismiss</button>}
       <CancelTask of={operation} />
     </li>
   );
@@ -62,6 +67,7 @@ export function Activity({ isMeant = () => true }: { isMeant?: (operation: Opera
   const shown = [
     ...all.filter(isUnderWay),
     ...all.filter((it) => it.error && !WAS_DELETED.includes(it.error.reason) && isRecent(it) && isLatest(it)),
+    ...all.filter((it) => hasNotes(it) && isRecent(it)),
   ];
   if (!shown.length) return null;
   return (

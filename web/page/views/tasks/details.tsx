@@ -28,6 +28,9 @@ export const TaskState = ({ of }: { of: Operation | OperationItem }) => (
 export const taskDuration = (task: Operation) =>
   duration((isUnderWay(task) ? Date.now() : Number(task.updatedAtMs)) - Number(task.createdAtMs));
 
+export const taskResult = ({ state, step }: Operation) =>
+  state === Operation_State.DONE && step ? sentence(step) : '';
+
 export function Progress({ of: operation }: { of: Operation }) {
   const { doneBytes = 0n, totalBytes = 0n } = operation.progress ?? {};
   return (
@@ -70,7 +73,7 @@ export function startedBy({ requestedBy, kind }: Operation): string {
   // Root on a host has no user name.
   if (requestedBy) return requestedBy.replace(/^host (?=\S+$)/, 'root on ');
   if (!isAdmin.value) return '–';
-  return kind.startsWith('backup') ? 'a backup plan' : kind === 'migrate' ? 'a drain or balancing' : 'the cluster';
+  return kind.startsWith('backup') ? 'a backup plan' : 'the cluster';
 }
 
 function TaskDialog({ id, known }: { id: string; known?: Operation }) {
@@ -88,7 +91,7 @@ function TaskDialog({ id, known }: { id: string; known?: Operation }) {
     Started: time(task.createdAtMs),
     Duration: taskDuration(task),
     Host: task.host,
-    Result: task.state === Operation_State.DONE && task.step && sentence(task.step),
+    Result: taskResult(task),
   };
   return (
     <Report title={`${taskName(task)}: ${taskSubject(task)}`} isWide>

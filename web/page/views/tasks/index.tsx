@@ -7,8 +7,9 @@ import { time } from '../../format';
 import type { Operation } from '../../gen/operation_pb';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Empty, Filter, Heading, Switch, Table } from '../../parts/show';
+import { explain } from '../../words';
 import { taskName, taskSubject } from '../../words/fields';
-import { TaskState, showTask, startedBy, taskDuration } from './details';
+import { TaskState, showTask, startedBy, taskDuration, taskResult } from './details';
 
 const PAGE_SIZE = 100;
 const SELECTIONS = { All: () => true, Running: isUnderWay, Failed: ({ error }: Operation) => !!error };
@@ -42,18 +43,16 @@ export function TaskList({ vm = '' }: { vm?: string }) {
         <Switch label="Status" options={SELECTIONS} chosen={selection} />
         <Filter label="Filter tasks" text={filter} />
       </div>
+      <p class="muted">
+        Tasks are actions that take time. Changes of settings, such as a new name or a larger disk, and failovers are in
+        the <a href={vm ? `#/vms/${vm}/log` : '#/log'}>log</a>.
+      </p>
       <Waiting {...loaded} />
       <Table<Operation>
         label="Tasks"
         items={found}
         keyOf={({ id }) => id}
-        empty={
-          <Empty icon={ListChecks} text="No tasks found. Finished tasks are kept for a day.">
-            <a class="button" href="#/log">
-              Open the log
-            </a>
-          </Empty>
-        }
+        empty={<Empty icon={ListChecks} text="No tasks found. Finished tasks are kept for a day." />}
         columns={{
           Task: (task) => (
             <button class="link" onClick={() => showTask(task)}>
@@ -66,6 +65,7 @@ export function TaskList({ vm = '' }: { vm?: string }) {
           Started: ({ createdAtMs }) => time(createdAtMs),
           Duration: taskDuration,
           Host: ({ host }) => host,
+          Result: (task) => (task.error ? explain(task.error).text : taskResult(task)),
         }}
       />
       {loaded.data?.hasMore && <button onClick={() => pages.value++}>Show older tasks</button>}

@@ -3,7 +3,7 @@ import { Info, PowerOff, SquareTerminal } from 'lucide';
 import { useEffect } from 'preact/hooks';
 import { api } from '../../api';
 import { asShown, findRow, hosts, status } from '../../cluster';
-import { addresses, count, hostState, labelsOf, mebibytes, osOf, some, time, vmState } from '../../format';
+import { addresses, count, hostState, labelsOf, mebibytes, obstacleOf, osOf, some, time, vmState } from '../../format';
 import { type Replication, type Vm, Vm_State } from '../../gen/vm_pb';
 import { Charts } from '../../parts/charts';
 import { open } from '../../parts/dialog';
@@ -119,16 +119,12 @@ function Problems({ vm }: { vm: Vm }) {
   const isStuck =
     [Vm_State.PENDING, Vm_State.UNKNOWN, Vm_State.FAILED].includes(vm.state) && !inSync.length && hosts.length > 1;
   const warnings = [...vm.conditions.map(({ text }) => text), ...(vm.cloudInit?.errors ?? [])];
-  const isBlocked =
-    vm.state === Vm_State.STARTING &&
-    inSync.length > 0 &&
-    !inSync.includes(vm.host) &&
-    vm.reason !== warnings.join('; ');
+  const obstacle = obstacleOf(vm);
   return (
     <>
-      {vm.reason && (tone === 'bad' || tone === 'warn' || isBlocked) && (
-        <p class={`banner ${isBlocked ? 'warn' : tone}`}>
-          <span>{sentence(vm.reason)}</span>
+      {obstacle && obstacle !== warnings.join('; ') && (
+        <p class={`banner ${tone === 'bad' ? 'bad' : 'warn'}`}>
+          <span>{sentence(obstacle)}</span>
           {isStuck && isAdmin.value && (
             <Button onClick={() => open(<Recover vm={vm} />)}>Recover from an older replica…</Button>
           )}
