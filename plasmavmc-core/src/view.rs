@@ -351,6 +351,19 @@ impl ClusterView {
         self.has_network(host, facts, &nic.network) && !self.lacks_bridge_for(host, facts, nic)
     }
 
+    pub(crate) fn host_of_vm_named(&self, name: &VmName) -> Option<HostId> {
+        self.vms.get(&self.names.get(name)?.value)?.host()
+    }
+
+    /// The bridge that a host needs for a bridged network.
+    pub fn required_bridge(&self, host: &HostName, network: &NicNetwork) -> Option<&BridgeName> {
+        let NicNetwork::Named(name) = network else { return None };
+        match &self.networks.get(name)?.value.kind {
+            NetworkKind::Lan(lan) => Some(lan.bridge_on_host(host)),
+            NetworkKind::Private(_) => None,
+        }
+    }
+
     /// Whether any host can connect a card.
     pub fn can_connect_anywhere(&self, nic: &Nic) -> bool {
         self.hosts.keys().any(|host| self.can_connect_on(*host, nic))

@@ -467,6 +467,7 @@ step('drain', async () => {
   const to = (await vm('www')).host;
   const name = new RegExp(`Migrate www done the drain of ${host} .* ${to} Running on ${to}`);
   await page.getByRole('row', { name }).waitFor();
+  await page.getByRole('row', { name: /Create shop done .* h\d Running/ }).waitFor();
 });
 
 step('a user with TOTP', async () => {

@@ -59,19 +59,18 @@ fn problem(view: &ClusterView, spec: &VmSpec, nic: &Nic) -> Option<(&'static str
     Some((field, problem.to_owned()))
 }
 
-/// Placement refuses a new VM with such a card. An existing VM would keep running, and fail at its next start.
+/// A new VM waits for the bridge, and says so. An existing VM would keep running, and fail at its next start.
 fn missing_network(view: &ClusterView, before: &VmSpec, nic: &Nic) -> Option<(&'static str, String)> {
-    let NicNetwork::Named(name) = &nic.network else {
-        return None;
-    };
-    let problem = if !view.networks.contains_key(name) {
-        return None;
-    } else if !view.can_connect_anywhere(nic) {
-        format!("is {name}, which no host has a bridge for: set up the bridge first, or the VM could not start")
+    let own = view
+        .host_of_vm_named(&before.name)
+        .and_then(|host| view.host_record(host));
+    let host = own.or_else(|| view.host_records().next())?;
+    let bridge = view.required_bridge(host.name(), &nic.network)?;
+    let problem = if !view.can_connect_anywhere(nic) {
+        format!("needs the bridge {bridge}, which no host has: set it up first, or the VM could not start")
     } else {
-        let vm = view.vms.values().find(|vm| vm.name() == Some(&before.name))?;
-        let host = view.host_name(vm.host().filter(|host| !view.can_connect_on(*host, nic))?);
-        format!("is {name}, which host {host} has no bridge for: set up the bridge there, or migrate the VM first")
+        let host = own.filter(|host| !view.can_connect_on(host.id(), nic))?.name();
+        format!("needs the bridge {bridge}, which host {host} does not have: set it up there, or migrate the VM first")
     };
     Some(("network", problem))
 }
@@ -166,7 +165,7 @@ mod tests {
         assert!(
             check(&view, &requested, Some(before))[0]
                 .1
-                .contains("no host has a bridge")
+                .contains("bridge br9, which no host has")
         );
         assert_eq!(check(&view, &requested, Some(&requested)), []);
     }

@@ -135,7 +135,7 @@ fn adapt_disks(
         let is_gone = drive.image.as_ref().is_some_and(|image| !has_image(view, image));
         if let Some(iso) = drive.iso.take_if(|_| is_gone) {
             notes.push(format!(
-                "drive {} is empty, because the cluster has no image {iso}",
+                "drive {} is empty, because the cluster has no image named {iso}",
                 drive.name
             ));
             drive.image = None;

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use plasmavmc_types::{
-    CpuFeatureSet, CpuFlag, DiskMovePhase, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType, NicNetwork,
-    PoolName, ShortName, VmId, VmRecord,
+    BridgeName, CpuFeatureSet, CpuFlag, DiskMovePhase, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType,
+    NicNetwork, PoolName, ShortName, VmId, VmRecord,
 };
 
 use super::ClusterLoad;
@@ -97,7 +97,7 @@ pub(super) enum UnfitReason<'a> {
     ReservedMemory { needs: u64, free: u64, reserved: u64 },
     Vcpus { needs: u32, free: u64, of: u32 },
     MissingPool(&'a PoolName),
-    MissingNetwork(&'a NicNetwork),
+    MissingNetwork(&'a NicNetwork, Option<&'a BridgeName>),
     MissingBridge(&'a NicNetwork),
     MissingDevice(&'a ShortName, String),
 }
@@ -136,7 +136,10 @@ impl fmt::Display for UnfitReason<'_> {
             ),
             Self::Vcpus { needs, free, of } => write!(f, "needs {needs} vCPUs, {free} of {of} free"),
             Self::MissingPool(pool) => write!(f, "has no pool {pool}"),
-            Self::MissingNetwork(network) => write!(f, "has no {network}"),
+            Self::MissingNetwork(network, None) => write!(f, "has no {network}"),
+            Self::MissingNetwork(network, Some(bridge)) => {
+                write!(f, "has no {network} until its bridge {bridge} is set up")
+            }
             Self::MissingBridge(network) => write!(f, "has no bridge for {network}, which a trunk or any_mac needs"),
             Self::MissingDevice(name, why) => write!(f, "the required device {name} {why}"),
         }
@@ -264,7 +267,7 @@ impl<'a> VmConstraints<'a> {
                 UnfitReason::PinnedTo(_)
                     | UnfitReason::StorageInaccessible(..)
                     | UnfitReason::MissingPool(_)
-                    | UnfitReason::MissingNetwork(_)
+                    | UnfitReason::MissingNetwork(..)
                     | UnfitReason::MissingBridge(_)
                     | UnfitReason::NoKvm
                     | UnfitReason::MissingCpuFeature(_)
@@ -446,7 +449,10 @@ impl<'a> VmConstraints<'a> {
         }
         let networks = self.record.spec().nics.iter().map(|nic| &nic.network);
         for network in networks.filter(|network| !self.view.has_network(host, &heartbeat.facts, network)) {
-            report(UnfitReason::MissingNetwork(network));
+            report(UnfitReason::MissingNetwork(
+                network,
+                self.view.required_bridge(host, network),
+            ));
         }
         let nics = self.record.spec().nics.iter();
         for nic in nics.filter(|nic| self.view.lacks_bridge_for(host, &heartbeat.facts, nic)) {

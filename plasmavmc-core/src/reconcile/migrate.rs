@@ -128,9 +128,7 @@ pub(super) fn finish_operation(placed: &PlacedVm<'_>, change: Transaction) -> Tr
         "running"
     };
     let step = format!("{state} on {}", placed.context.snapshot.host_name);
-    change
-        .advance_operation(operation, OperationState::Done, &step, placed.now_ms())
-        .finished_on(Some((placed.context.snapshot.host, placed.session().epoch)))
+    change.advance_operation(operation, OperationState::Done, &step, placed.now_ms())
 }
 
 impl<'a> MigrationContext<'a> {

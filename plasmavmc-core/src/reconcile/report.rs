@@ -158,6 +158,7 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
         };
         change = advance_start_operations(placed, change, OperationState::Done, step);
         change = migrate::finish_operation(placed, change);
+        change = change.finished_on(Some((placed.context.snapshot.host, placed.session().epoch)));
     }
     Some(placed.report_status(change, next))
 }

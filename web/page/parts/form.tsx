@@ -82,7 +82,9 @@ export function useForm<T extends Values>(
             ([path, problem]) =>
               [
                 fieldOf(path) ?? '',
-                sentence(`this value ${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`),
+                sentence(
+                  `this ${path.endsWith('network') ? 'network' : 'value'} ${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`,
+                ),
               ] as const,
           )
         : [];

@@ -203,11 +203,13 @@ export function NewVm() {
   async function send(values: Values) {
     const isRepeated = sent.current.values === JSON.stringify(values);
     const isTaken = !isRepeated && rows.value.some(({ vm }) => vm.value.name === values.name && !vm.value.deleting);
+    const unusable = networks.find(({ name, hosts }) => name === values.network && !hosts.length);
     const wrongKey = !isIso && lines(values.keys).some((key) => !/^(ssh-|ecdsa-|sk-)\S+ \S/.test(key));
     Mistakes.check({
       ...mistakesIn(values),
       ...(isTaken && { name: 'A VM with this name already exists.' }),
       size: wrongSize(values.size),
+      network: unusable && `No host has the bridge ${unusable.bridge} that this network needs: set it up first.`,
       keys: wrongKey && 'Expected one SSH public key per line, such as “ssh-ed25519 AAAA…”.',
     });
     if (!isRepeated) sent.current = { values: JSON.stringify(values), requestId: crypto.randomUUID() };

@@ -60,7 +60,8 @@ function addReplicas(vms: Vm[]) {
 
 function protection(vms: Vm[], status: ClusterStatus): Summary {
   const { tolerance, hasQuorum } = status;
-  const wanted = vms.filter((vm) => vm.powerOn && vm.spec?.ha !== HaPolicy.OFF);
+  const placed = vms.filter((vm) => vm.powerOn && vm.host);
+  const wanted = placed.filter((vm) => vm.spec?.ha !== HaPolicy.OFF);
   const exposed = wanted.filter((vm) => !wouldFailOver(vm));
   const counts = { good: wanted.length - exposed.length, all: wanted.length };
   const addHost: Summary['remedy'] = isAdmin.value && ['Add a host', inviteHost];
@@ -83,7 +84,7 @@ function protection(vms: Vm[], status: ClusterStatus): Summary {
   }
   const [first] = exposed;
   if (!first) {
-    const others = vms.filter((vm) => vm.powerOn).length - wanted.length;
+    const others = placed.length - wanted.length;
     const text = others
       ? `${count(others, 'other VM')} with failover turned off`
       : wanted.length

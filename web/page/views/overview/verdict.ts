@@ -118,7 +118,7 @@ function againstFailover(status: ClusterStatus, wanted: Vm[]): [obstacle: string
       return [
         `No failover while ${namesAre(hosts)} away`,
         [
-          `Bring ${some(hosts)} back online. If a second host failed first, the cluster would lose its majority (quorum), and could restart nothing.${frozen.length ? ` It would also pause ${some(frozen)}, so that no VM runs on two hosts. VMs without failover are never paused.` : ''}`,
+          `Bring ${some(hosts)} back online. If another host fails before that, the cluster loses its majority (quorum) and can restart nothing.${frozen.length ? ` As a precaution against running twice, ${some(frozen)} would then be paused until a host is back.` : ''}`,
         ],
       ];
     }

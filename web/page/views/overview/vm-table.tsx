@@ -33,7 +33,7 @@ const isOutage = () => status.peek()?.tolerance?.verdict === Tolerance.VOTERS_OF
 
 export function Protection({ vm }: { vm: Vm }) {
   if (vm.replication?.damaged) return <State of={['damaged', 'bad']} />;
-  if (!vm.powerOn || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
+  if (!vm.powerOn || !vm.host || vm.state === Vm_State.UNKNOWN || isRestoreTest(vm)) return null;
   if (wouldFailOver(vm)) return <State of={['protected', 'good']} />;
   // The VM itself is ready for a failover, but the cluster is not.
   if (isProtected(vm) && !canFailOver.value)

@@ -159,6 +159,7 @@ function Summary({ vm }: { vm: Vm }) {
     Disks: spec?.disks.map(({ name, sizeMb }) => `${name}: ${mebibytes(sizeMb)}`).join('\n'),
     Failover:
       vm.powerOn &&
+      vm.host &&
       (vm.state === Vm_State.UNKNOWN ? (
         vm.leased ? (
           'about to restart on another host'
