@@ -153,6 +153,7 @@ fn describe_changes(before: &VmSpec, after: &VmSpec) -> String {
         "usb_devices" | "pci_devices" => describe_devices("device", &old[field], &new[field]),
         "copies" => format!("replicas {} to {}", before.replicas, after.replicas),
         "allowed_ports" => "firewall changed".to_owned(),
+        "allowed_outgoing" => "outgoing firewall changed".to_owned(),
         "exposed_ports" => "port forwarding changed".to_owned(),
         other => format!("{} changed", other.replace('_', " ")),
     });

@@ -87,6 +87,8 @@ pub struct GuestNic {
     pub bandwidth_mb: Option<NonZeroU64>,
     /// The only ports at which the guest accepts connections. `None`: all.
     pub ports: Option<AllowedPorts>,
+    /// The only ports to which the guest may connect. `None`: all.
+    pub outgoing: Option<AllowedPorts>,
     pub any_mac: bool,
     /// The VLANs of a trunk.
     pub vlans: Vec<VlanId>,
@@ -156,6 +158,7 @@ mod tests {
             address,
             bandwidth_mb: None,
             ports: None,
+            outgoing: None,
             any_mac: false,
             vlans: Vec::new(),
             extra_addresses: Vec::new(),

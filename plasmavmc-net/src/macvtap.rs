@@ -49,6 +49,7 @@ pub struct Macvtap {
     pub bandwidth_mb: Option<NonZeroU64>,
     /// The only ports at which the guest accepts connections. `None`: all.
     pub ports: Option<AllowedPorts>,
+    pub outgoing: Option<AllowedPorts>,
 }
 
 impl Macvtap {
@@ -113,17 +114,14 @@ impl Macvtap {
             .bandwidth_mb
             .map(|bandwidth_mb| format!("        {}\n", limit_rule(bandwidth_mb)));
         let limit = limit.unwrap_or_default();
-        let ports = self
-            .ports
-            .as_ref()
-            .map(|ports| ports::port_filter_rules("", ports))
-            .unwrap_or_default();
+        let ports = ports::incoming_rules("", self.ports.as_ref());
+        let outgoing = ports::outgoing_rules("", self.outgoing.as_ref());
         format!(
             "table netdev plasmavmc {{
     chain from_guest {{
         type filter hook egress device \"{tap}\" priority filter; policy accept;
         ether saddr != {mac} counter drop
-{limit}    }}
+{limit}{outgoing}    }}
     chain to_guest {{
         type filter hook ingress device \"{tap}\" priority filter; policy accept;
 {limit}{ports}    }}

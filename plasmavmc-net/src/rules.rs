@@ -14,7 +14,7 @@ use std::net::IpAddr;
 
 use crate::limits::limit_chains;
 use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
-use crate::ports::port_filter_chain;
+use crate::ports::port_filter_chains;
 use crate::routing::Routing;
 use crate::{DesiredNetworks, GuestNic, PrivateNet};
 
@@ -230,7 +230,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     // So nothing from a gateway and no request may get to other hosts.
     let (limits, ports, trunks) = (
         limit_chains(&all),
-        port_filter_chain(&all),
+        port_filter_chains(&all),
         trunk_chains(&desired.guests),
     );
     let mut to_hosts = String::new();

@@ -70,8 +70,8 @@ pub use spec::{
     Affinity, AgentPolicy, AllowedPorts, BackingImage, BridgeName, Cdrom, CloudInit, Cpu, CpuFlag, CpuModel,
     Dependency, DependencyCondition, DirectBoot, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat,
     DiskLocation, DiskSerial, Display, ExposedPort, Firmware, GuestOs, GuestWatchdog, HaPolicy, InterfaceName,
-    MacAddress, MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, ReadyCondition,
-    RestartPolicy, SshKey, StaticIp, VmDefaults, VmSpec, VmSpecFields, Volume,
+    MacAddress, MachineFamily, MachineType, MachineVersion, Nic, NicModel, NicNetwork, PasswordHash, PortRanges,
+    ReadyCondition, RestartPolicy, SshKey, StaticIp, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};

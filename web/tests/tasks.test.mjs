@@ -243,7 +243,7 @@ step('open a port', async () => {
   await page.fills({ 'Port on the hosts': '2222', 'Port in the VM': '22' });
   await page.confirms('Add');
   await page.begins('Edit the firewall…');
-  await page.fills({ 'Allowed incoming ports': '22, 80' });
+  await page.fills({ 'Allowed incoming ports': '22, 80', 'Allowed outgoing ports': '53, all@10.0.0.0/8' });
   await page.confirms('Save');
   async function greeting() {
     const socket = connect(2222, lab.servers[2].split(':')[0]);
@@ -253,6 +253,7 @@ step('open a port', async () => {
   }
   await until('sshd', async () => (await greeting()).startsWith('SSH-2.0'));
   assert.equal((await vm('shop')).spec.allowed_ports, '22,80');
+  assert.equal((await vm('shop')).spec.allowed_outgoing, '53,all@10.0.0.0/8');
   await audit(page);
 });
 

@@ -14,7 +14,7 @@ use std::{io, mem};
 use chainfire::transport;
 use chainfire::transport::Address as Listen;
 use futures::{Stream, StreamExt, future};
-use plasmavmc_core::networks::exposed::{ForwardTarget, forward_targets};
+use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client, forward_targets};
 use plasmavmc_proto::api::connect_request::Target;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
@@ -160,6 +160,10 @@ async fn accept_clients(member: Arc<Member>, listener: TcpListener, target: Forw
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
+            Ok((_, address))
+                if !member
+                    .backend
+                    .read_view(|view| admits_client(view, target, address.ip())) => {}
             Ok((client, address)) => {
                 // The connection of a client that is over its limit is closed.
                 if let Some(permit) = permits.try_acquire(Some(address)) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use plasmavmc_core::networks::exposed::ForwardTarget;
+use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client};
 use plasmavmc_proto::api::ConnectRequest;
 use plasmavmc_proto::api::connect_request::Target;
 use plasmavmc_store::task;
@@ -47,6 +47,12 @@ pub(super) async fn forward(member: Arc<Member>, socket: UdpSocket, target: Forw
                 continue;
             }
         };
+        if !member
+            .backend
+            .read_view(|view| admits_client(view, target, client.ip()))
+        {
+            continue;
+        }
         let has_failed =
             |session: &Session| session.task.is_finished() && session.began_at.elapsed() >= MIN_SESSION_TIME;
         if sessions.get(&client).is_some_and(has_failed) {

@@ -71,6 +71,7 @@ fields!(
     tpm,
     exposed_ports,
     allowed_ports,
+    allowed_outgoing,
     ready_when,
     replicas,
     notes,

@@ -98,10 +98,14 @@ pub struct CreateArgs {
     /// network. With /udp at the end, UDP is forwarded, too (repeatable)
     #[arg(long, value_name = "PORT:GUEST_PORT", value_parser = parse_exposed_port)]
     pub expose: Vec<ExposedPort>,
-    /// Allow inbound connections only to these ports, such as 22,80,8000-8100, and to forwarded
-    /// ports [default: all]
+    /// Allow inbound connections only to these ports, such as 80,8000-8100, and to forwarded
+    /// ports. 22@192.168.1.0/24 allows a port only from these addresses [default: all]
     #[arg(long, value_name = "PORTS", value_parser = parse_allowed_ports)]
     pub allow: Option<String>,
+    /// Allow outbound connections only to these ports, such as 53,443,all@10.0.0.5, or `none`. Ping, and
+    /// UDP to ports from 32768 up, stay open [default: all]
+    #[arg(long, value_name = "PORTS", value_parser = parse_allowed_ports)]
+    pub allow_out: Option<String>,
     /// Attach an ISO file on the host as a CD-ROM (repeatable)
     #[arg(long = "cdrom", value_name = "/ISO", value_parser = parse_host_path)]
     pub cdroms: Vec<String>,

@@ -440,10 +440,13 @@ pub struct UpdateArgs {
     /// Stop forwarding this host port (repeatable)
     #[arg(long, value_name = "PORT", conflicts_with = "file", value_parser = parse_port)]
     pub unexpose: Vec<u16>,
-    /// Allow inbound connections only to these ports, such as 22,80,8000-8100, and to forwarded
-    /// ports; `all` opens every port
+    /// Allow inbound connections only to these ports, such as 80,8000-8100, and to forwarded
+    /// ports. 22@192.168.1.0/24 allows a port only from these addresses; `all` opens every port
     #[arg(long, value_name = "PORTS|all", conflicts_with = "file", value_parser = parse_allowed_ports)]
     pub allow: Option<String>,
+    /// Allow outbound connections only to these ports, such as 53,443,all@10.0.0.5, or `none`; `all` allows every port
+    #[arg(long, value_name = "PORTS|all", conflicts_with = "file", value_parser = parse_allowed_ports)]
+    pub allow_out: Option<String>,
     /// Set a label, or remove it with KEY= (repeatable)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label_change)]
     pub labels: Vec<(String, String)>,

@@ -333,7 +333,7 @@ impl VmDefinition<'_> {
             } else if key == "firewall" {
                 vm.report_unsupported(
                     key,
-                    "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`",
+                    "firewall rules are not converted; list the allowed ports in `allowed_ports` and `allowed_outgoing`",
                 );
             } else if key == "description" {
                 vm.comments.push(format_value(value));

@@ -38,11 +38,14 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
             .insert(network.name.as_str().into(), network_node(network));
     }
     let names: BTreeMap<&str, &str> = vms.iter().map(|vm| (vm.id.as_str(), vm.name.as_str())).collect();
-    for vm in vms
+    let vms = vms
         .iter()
-        .filter(|vm| !vm.deleting && requested.take_match("vm", &vm.name))
-    {
-        file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
+        .filter(|vm| !vm.deleting && requested.take_match("vm", &vm.name));
+    let vms: Vec<&Vm> = vms.collect();
+    let keeps_addresses = vms.iter().any(|vm| has_address_rule(vm));
+    for vm in vms {
+        file.vms
+            .insert(vm.name.as_str().into(), vm_node(vm, &names, keeps_addresses));
     }
     match requested.first_unmatched_name() {
         Some(missing) => Err(Failure::Usage(format!("{missing} not found"))),
@@ -141,8 +144,17 @@ fn network_node(network: &Network) -> Node {
     Node::Mapping(fields)
 }
 
+/// Such a rule would apply to another VM if the addresses were assigned anew.
+fn has_address_rule(vm: &Vm) -> bool {
+    let mut rules = vm
+        .spec
+        .iter()
+        .flat_map(|spec| [&spec.allowed_ports, &spec.allowed_outgoing]);
+    rules.any(|rules| rules.contains('@'))
+}
+
 /// `names` has the name of each VM by its id, as specifications refer to others by id.
-fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
+fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>, keeps_addresses: bool) -> Node {
     let mut spec = vm.spec.clone().unwrap_or_default();
     resolve_vm_names(&mut spec, names);
     let has_image = spec.disks.iter().any(|disk| !disk.image.is_empty());
@@ -164,7 +176,9 @@ fn vm_node(vm: &Vm, names: &BTreeMap<&str, &str>) -> Node {
     }
     for card in &mut spec.nics {
         card.mac.clear();
-        card.address.clear();
+        if !keeps_addresses {
+            card.address.clear();
+        }
     }
     let mut fields = declared_fields(&strip_defaults(&spec), &vm.name);
     // Without these explicit values, such a VM would get a default card and user.
@@ -341,7 +355,8 @@ mod tests {
     fn exported(vm: &Vm) -> String {
         let names = BTreeMap::from([("id-db", "db")]);
         let mut file = ExportFile::default();
-        file.vms.insert(vm.name.as_str().into(), vm_node(vm, &names));
+        file.vms
+            .insert(vm.name.as_str().into(), vm_node(vm, &names, has_address_rule(vm)));
         file.into_yaml()
     }
 
@@ -412,6 +427,13 @@ mod tests {
         let request = read_back(&text);
         let again = VmSpec::decode(request.encode_to_vec().as_slice()).unwrap();
         assert_eq!(as_stored(again), before, "{text}");
+    }
+
+    #[test]
+    fn addresses_are_kept_if_a_firewall_rule_may_name_them() {
+        let allowed_ports = "5432@10.90.0.3".to_owned();
+        let text = exported(&stored(VmSpec { allowed_ports, ..web() }));
+        assert!(text.contains("address: 10.90.0.2"), "{text}");
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! Creates VMs.
 
-use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_proto::api::{
@@ -205,8 +204,8 @@ fn ssh_blocked_hint(spec: &VmSpec) -> Option<String> {
         .iter()
         .any(|exposed| exposed.guest_port == u32::from(SSH_PORT));
     let name = &spec.name;
-    (!allowed.contains(SSH_PORT) && !is_exposed).then(|| {
-        let more = allowed.union(NonZeroU16::new(SSH_PORT));
+    (!allowed.may_allow(SSH_PORT) && !is_exposed).then(|| {
+        let more = allowed.with(SSH_PORT, None);
         format!("'vm ssh' needs port 22, which is not allowed: 'plasmavmc vm update {name} --allow {more}' allows it")
     })
 }
@@ -252,6 +251,7 @@ fn build_request(args: CreateArgs, defaults: &VmDefaults) -> Result<CreateVmRequ
     request.labels.extend(args.labels);
     request.exposed_ports.extend(args.expose);
     set_if_given(&mut request.allowed_ports, args.allow);
+    set_if_given(&mut request.allowed_outgoing, args.allow_out);
     request.powered_off |= args.stopped;
     let (has_image, has_iso) = (args.image.is_some(), !args.isos.is_empty());
     let has_disk = !request.disks.is_empty() || !args.disks.is_empty();

@@ -56,6 +56,9 @@ fn create_command(spec: &VmSpec) -> String {
     if !spec.allowed_ports.is_empty() {
         command.push_str(&format!(" --allow {}", spec.allowed_ports));
     }
+    if !spec.allowed_outgoing.is_empty() {
+        command.push_str(&format!(" --allow-out {}", spec.allowed_outgoing));
+    }
     if let Some(cloud_init) = &spec.cloud_init {
         command.push_str(&format!(" --user {}", cloud_init.user));
         for key in &cloud_init.ssh_keys {

@@ -92,6 +92,7 @@ fn field_assignments(args: &UpdateArgs) -> Vec<String> {
     changes.extend(args.memory.map(|mb| format!("memory_mb={mb}")));
     changes.extend(args.size.map(|mb| format!("disks[0].size_mb={mb}")));
     changes.extend(args.allow.iter().map(|ports| format!("allowed_ports={ports}")));
+    changes.extend(args.allow_out.iter().map(|ports| format!("allowed_outgoing={ports}")));
     changes.extend(
         args.no_deletion_protection
             .then(|| "deletion_protection=false".to_owned()),

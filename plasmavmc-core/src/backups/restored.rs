@@ -240,7 +240,7 @@ fn assign_new_identity(fields: &mut VmSpecFields, vm: VmId) {
 fn isolate_temporary_vm(fields: &mut VmSpecFields, vm: VmId, label: &str) {
     let plain = VmSpecFields::new(fields.name.clone(), 1, 1);
     fields.nics.clear();
-    fields.allowed_ports = None;
+    (fields.allowed_ports, fields.allowed_outgoing) = (None, None);
     fields.affinity = plain.affinity;
     fields.depends_on.clear();
     fields.labels = LabelKey::new(label)

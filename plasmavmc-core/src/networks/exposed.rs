@@ -2,10 +2,11 @@
 //!
 //! Every host listens on all of them. A port is reserved under a key of its own, so it leads to one VM.
 
+use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{Address, VmId, VmSpec};
+use plasmavmc_types::{Address, AllowedPorts, ReadyCondition, VmId, VmSpec};
 
 use crate::view::ClusterView;
 
@@ -34,6 +35,31 @@ pub fn forward_targets(view: &ClusterView) -> BTreeMap<NonZeroU16, ForwardTarget
     owners.filter_map(target).collect()
 }
 
+/// Whether the VM's firewall lets a client use an exposed port. The guest's own rules would see only its host.
+pub fn admits_client(view: &ClusterView, target: ForwardTarget, client: IpAddr) -> bool {
+    let rules = view
+        .vm_record(target.vm)
+        .and_then(|it| it.spec().allowed_ports.as_ref());
+    rules.is_none_or(|rules| !rules.limits(target.port.get()) || rules.allows(target.port.get(), client))
+}
+
+/// The incoming rules of a card. Connections to exposed ports and the readiness check come from its gateway.
+pub fn incoming_rules(spec: &VmSpec, gateway: Option<Ipv4Addr>) -> Option<AllowedPorts> {
+    let own = spec.allowed_ports.as_ref()?;
+    let (mut rules, Some(gateway)) = (own.clone(), gateway.map(IpAddr::V4)) else {
+        return Some(own.clone());
+    };
+    for port in spec.exposed_ports.iter().map(|exposed| exposed.guest_port.get()) {
+        rules = rules.with(port, own.limits(port).then_some(gateway));
+    }
+    match spec.ready_when {
+        Some(ReadyCondition::Port(port)) if own.may_allow(port.get()) && !own.contains(port.get()) => {
+            Some(rules.with(port.get(), Some(gateway)))
+        }
+        _ => Some(rules),
+    }
+}
+
 /// The fields with ports that the VM cannot have, and why. The specification has the addresses that the cluster chose.
 /// Ports that the VM had before are accepted.
 pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
@@ -45,7 +71,14 @@ pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpe
     }
     let had = before.map_or(&[][..], |before| before.exposed_ports.as_slice());
     for (index, exposed) in requested.exposed_ports.iter().enumerate() {
-        let port = exposed.port;
+        let (port, guest_port) = (exposed.port, exposed.guest_port);
+        let rules = requested.allowed_ports.as_ref();
+        if rules.is_some_and(|rules| rules.limits(port.get()) && !rules.limits(guest_port.get())) {
+            let problem = format!(
+                "limits port {port}, which the hosts forward to port {guest_port} of the guest: limit port {guest_port} instead"
+            );
+            refusals.push(("allowed_ports".to_owned(), problem));
+        }
         if had.iter().any(|had| had.port == port) {
             continue;
         }
@@ -157,6 +190,35 @@ mod tests {
         }
         let own = spec(&view, 1);
         assert!(check_ports(&view, &own, Some(&own)).is_empty());
+    }
+
+    #[test]
+    fn the_gateway_reaches_limited_ports_that_are_exposed_or_checked() {
+        let limited = spec(&cluster().view, 1).edit(|fields| {
+            fields.allowed_ports = AllowedPorts::new("80@10.0.0.5,22@10.0.0.5,5432@10.0.0.5").ok();
+            fields.ready_when = Some(ReadyCondition::Port(port(5432)));
+        });
+        let gateway = Ipv4Addr::new(10, 90, 1, 1);
+        let rules = incoming_rules(&limited.unwrap(), Some(gateway)).unwrap();
+        assert_eq!(
+            [80, 5432, 22].map(|port| rules.allows(port, gateway.into())),
+            [true, true, false]
+        );
+        assert!(rules.open().is_none());
+    }
+
+    #[test]
+    fn an_address_rule_must_name_the_port_of_the_guest() {
+        let view = cluster().view;
+        let own = spec(&view, 1);
+        for (rules, refusals) in [("8080@10.0.0.1", 1), ("80@10.0.0.1", 0), ("all@10.0.0.1", 0)] {
+            let requested = own.edit(|fields| fields.allowed_ports = AllowedPorts::new(rules).ok());
+            assert_eq!(
+                check_ports(&view, &requested.unwrap(), Some(&own)).len(),
+                refusals,
+                "{rules}"
+            );
+        }
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl SpecDiff {
         {
             self.live.push(DeviceChange::RemoveNic(nic.name.clone()));
         }
-        if desired.allowed_ports != running.allowed_ports {
+        if desired.allowed_ports != running.allowed_ports || desired.allowed_outgoing != running.allowed_outgoing {
             self.live.push(DeviceChange::AllowPorts);
         }
         for nic in &desired.nics {
@@ -176,6 +176,7 @@ impl SpecDiff {
             nics: _,
             cdroms: _,
             allowed_ports: _,
+            allowed_outgoing: _,
             // Used by the cluster, not by QEMU: these take effect at once. Every QEMU has a port for the agent.
             name: _,
             agent: _,

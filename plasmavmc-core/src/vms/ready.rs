@@ -67,7 +67,7 @@ pub fn route_to_guest(view: &ClusterView, vm: VmId, port: NonZeroU16) -> Result<
 fn is_port_allowed(spec: &VmSpec, port: NonZeroU16) -> bool {
     let allowed = spec.allowed_ports.as_ref();
     let mut exposed = spec.exposed_ports.iter();
-    allowed.is_none_or(|allowed| allowed.contains(port.get())) || exposed.any(|exposed| exposed.guest_port == port)
+    allowed.is_none_or(|allowed| allowed.may_allow(port.get())) || exposed.any(|exposed| exposed.guest_port == port)
 }
 
 /// Why a running VM is not ready yet.

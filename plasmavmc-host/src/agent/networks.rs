@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_core::networks::exposed;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::machine::SeedDisk;
 use plasmavmc_kvm::tap::tap_name;
@@ -441,9 +442,7 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
     let is_own = |address: &NetworkAddress| view.addresses.get(address).is_none_or(|owner| owner.value == vm);
     let address = nic.reserved_address().filter(is_own).map(|reserved| reserved.address);
     let private = private_network(view, nic);
-    // Connections to exposed ports come through the host into the private network.
-    let exposed = spec.exposed_ports.iter().filter(|_| is_private);
-    let exposed = exposed.map(|exposed| exposed.guest_port);
+    let gateway = private.map(|(_, private)| private.gateway());
     GuestNic {
         tap: tap_name(vm, &nic.name),
         mac: nic.mac,
@@ -453,7 +452,8 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
             .zip(address)
             .map(|((_, private), address)| (private.number, address)),
         bandwidth_mb: nic.bandwidth_mb,
-        ports: spec.allowed_ports.as_ref().map(|allowed| allowed.union(exposed)),
+        ports: exposed::incoming_rules(spec, gateway),
+        outgoing: spec.allowed_outgoing.clone(),
         any_mac: nic.any_mac,
         vlans: nic.vlans.clone(),
         extra_addresses: nic

@@ -111,7 +111,7 @@ async fn change_devices(
         HotplugCommand::LimitDisk { disk } => limits::limit_disk(qmp()?, editor, &disk).await,
         HotplugCommand::RecordMovedDisk { disk, images } => devices::record_moved_disk(editor, &disk, images),
         HotplugCommand::LimitNic { nic } => limits::record_nic_limit(editor, &nic),
-        HotplugCommand::AllowPorts { ports } => limits::record_allowed_ports(editor, ports),
+        HotplugCommand::AllowPorts { incoming, outgoing } => limits::record_firewall(editor, incoming, outgoing),
     }
 }
 

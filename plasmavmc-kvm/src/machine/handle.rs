@@ -94,7 +94,8 @@ pub enum HotplugCommand {
         nic: Nic,
     },
     AllowPorts {
-        ports: Option<AllowedPorts>,
+        incoming: Option<AllowedPorts>,
+        outgoing: Option<AllowedPorts>,
     },
 }
 

@@ -62,9 +62,13 @@ pub fn record_nic_limit(editor: &mut RecordEditor, desired: &Nic) -> Result<(), 
     })
 }
 
-/// Records the ports at which the VM accepts connections. The host enforces this, too.
-pub fn record_allowed_ports(editor: &mut RecordEditor, ports: Option<AllowedPorts>) -> Result<(), MachineError> {
-    editor.update_spec(|fields| fields.allowed_ports = ports)
+/// Records the rules of the VM's firewall. The host enforces these, too.
+pub fn record_firewall(
+    editor: &mut RecordEditor,
+    incoming: Option<AllowedPorts>,
+    outgoing: Option<AllowedPorts>,
+) -> Result<(), MachineError> {
+    editor.update_spec(|fields| (fields.allowed_ports, fields.allowed_outgoing) = (incoming, outgoing))
 }
 
 async fn throttle_disk(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {

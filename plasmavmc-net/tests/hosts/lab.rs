@@ -217,6 +217,7 @@ impl NamespaceVm {
             address: network.map(|number| (number, format!("10.90.{number}.{last}").parse().unwrap())),
             bandwidth_mb: None,
             ports: None,
+            outgoing: None,
             any_mac: false,
             extra_addresses: Vec::new(),
             vlans: Vec::new(),

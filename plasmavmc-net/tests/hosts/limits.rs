@@ -48,7 +48,11 @@ fn a_limited_guest_sends_and_receives_less_than_the_others_on_its_host() {
 }
 
 /// How many bytes a guest on the card of its host gets out and in.
-pub fn through_card(lab: &NetworkLab, bandwidth_mb: Option<NonZeroU64>, ports: Option<AllowedPorts>) -> [usize; 2] {
+pub fn through_card(
+    lab: &NetworkLab,
+    bandwidth_mb: Option<NonZeroU64>,
+    [outgoing, ports]: [Option<AllowedPorts>; 2],
+) -> [usize; 2] {
     let mac = [0x52, 0x54, 0, 0, 0, 0x10];
     let direct = Macvtap {
         card: InterfaceName::new("eth0").unwrap(),
@@ -57,6 +61,7 @@ pub fn through_card(lab: &NetworkLab, bandwidth_mb: Option<NonZeroU64>, ports: O
         queues: 1,
         bandwidth_mb,
         ports,
+        outgoing,
     };
     let host = &lab.servers[0].space;
     let mut queues = host.within(|| runtime().block_on(direct.open())).unwrap();
@@ -86,7 +91,10 @@ pub fn through_card(lab: &NetworkLab, bandwidth_mb: Option<NonZeroU64>, ports: O
 #[test]
 fn a_limited_guest_on_the_card_of_its_host_sends_and_receives_less() {
     let lab = NetworkLab::new(1);
-    let (free, limited) = (through_card(&lab, None, None), through_card(&lab, LIMIT, None));
+    let (free, limited) = (
+        through_card(&lab, None, [None, None]),
+        through_card(&lab, LIMIT, [None, None]),
+    );
     for (free, limited) in free.into_iter().zip(limited) {
         assert!(limited * 2 < free, "{limited} bytes of {free}");
     }

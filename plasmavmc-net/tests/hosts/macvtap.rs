@@ -35,6 +35,7 @@ fn a_guest_on_the_card_of_its_host_sends_only_with_its_own_address_and_leaves_no
         queues: 2,
         bandwidth_mb: None,
         ports: None,
+        outgoing: None,
     };
     let open = || {
         lab.servers[0]

@@ -172,6 +172,7 @@ prop_compose! {
             cloud_init,
             exposed_ports: exposed.map(exposed_port).into_iter().collect(),
             allowed_ports: allowed.map(|port| AllowedPorts::new(&format!("{port}-65535")).unwrap()),
+            allowed_outgoing: None,
             ready_when: match allowed {
                 Some(port) => NonZeroU16::new(port).map(ReadyCondition::Port),
                 None => (agent != AgentPolicy::None).then(|| ReadyCondition::Script("true".to_owned())),

@@ -32,7 +32,7 @@ pub use identifiers::{
 pub use machine::{Cpu, DirectBoot, Display, Firmware, GuestOs, GuestWatchdog};
 pub use nic::{MacAddress, Nic, NicModel, NicNetwork, StaticIp};
 pub use policy::{Affinity, AgentPolicy, Dependency, DependencyCondition, HaPolicy, RestartPolicy};
-pub use ports::AllowedPorts;
+pub use ports::{AllowedPorts, PortRanges};
 pub use ready::ReadyCondition;
 
 const MAX_VCPUS: u32 = 255;
@@ -124,6 +124,9 @@ pub struct VmSpecFields {
     /// The only ports at which the VM accepts connections. `None`: all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_ports: Option<AllowedPorts>,
+    /// The only ports to which the VM may connect. `None`: all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_outgoing: Option<AllowedPorts>,
     /// When VMs that depend on this one may start. `None`: once its guest agent has answered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready_when: Option<ReadyCondition>,
@@ -188,6 +191,7 @@ impl VmSpecFields {
             tpm: false,
             exposed_ports: Vec::new(),
             allowed_ports: None,
+            allowed_outgoing: None,
             ready_when: None,
             replicas: replicas::one(),
             notes: String::new(),
@@ -258,6 +262,12 @@ impl VmSpec {
         }
         checks.require_range("start_delay_s", fields.start_delay_s, 0..=MAX_START_DELAY_S);
         exposed::validate_ports(&fields.exposed_ports, &mut checks);
+        let bypasses_firewall = fields.nics.iter().any(|nic| nic.network == NicNetwork::User);
+        checks.require(
+            fields.allowed_outgoing.is_none() || !bypasses_firewall,
+            "allowed_outgoing",
+            || "is set, but a card in the user-mode network has no firewall: use a private network".to_owned(),
+        );
         ready::validate_condition(&fields, &mut checks);
         replicas::validate_replicas(&fields, &mut checks);
         for (field, devices) in [

@@ -82,9 +82,7 @@ export function useForm<T extends Values>(
             ([path, problem]) =>
               [
                 fieldOf(path) ?? '',
-                sentence(
-                  `this ${path.endsWith('network') ? 'network' : 'value'} ${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`,
-                ),
+                sentence(`${subjectOf(path, problem)}${problem}${path.endsWith('_mb') ? ' (sizes in MiB)' : ''}`),
               ] as const,
           )
         : [];
@@ -323,4 +321,9 @@ export function FileField({ label, file, problem, hint }: FileProps) {
       <small class={shown ? 'problem' : ''}>{shown || hint}</small>
     </div>
   );
+}
+
+/** The server's problem completes a sentence, unless it begins with the wrong value. */
+function subjectOf(path: string, problem: string): string {
+  return problem.startsWith('"') ? '' : path.endsWith('network') ? 'this network ' : 'this value ';
 }

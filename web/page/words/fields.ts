@@ -6,6 +6,7 @@ const FIELDS: Record<string, string> = {
   affinity: 'placement rules',
   agent: 'shutdown method',
   aio: 'I/O mode',
+  allowed_outgoing: 'outgoing firewall',
   allowed_ports: 'firewall',
   any_mac: 'permission for other MAC addresses',
   at_s: 'time of day',

@@ -17,7 +17,7 @@ export interface Explanation {
 
 /** Fields of the API that the server names in its messages. */
 const FIELD =
-  /\b(any_mac|memory_mb|vcpus|boot_order|exposed_ports|allowed_ports|direct_boot|cloud_init|(disks|nics|cdroms)\.[\w-]+|cdroms)\b/g;
+  /\b(any_mac|memory_mb|vcpus|boot_order|exposed_ports|allowed_ports|allowed_outgoing|direct_boot|cloud_init|(disks|nics|cdroms)\.[\w-]+|cdroms)\b/g;
 
 const TIMESTAMP = /\b\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ/g;
 

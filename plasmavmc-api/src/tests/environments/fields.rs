@@ -96,6 +96,7 @@ fn declare(field: &str, vm: &mut api::CreateVmRequest) {
             vm.exposed_ports = vec![web_port(8080), web_port(8081)];
         }
         "allowed_ports" => vm.allowed_ports = text("80,22"),
+        "allowed_outgoing" => vm.allowed_outgoing = text("443,53@10.0.0.1"),
         "ready_when" => {
             vm.ready_when = Some(api::ReadyWhen {
                 port: 5432,

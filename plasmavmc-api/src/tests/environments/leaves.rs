@@ -52,7 +52,7 @@ fn other(path: &str, field: &FieldDescriptor, now: &Value) -> Option<Value> {
         "nics.named" => "green",
         "nics.address" => "10.90.1.200",
         "boot_order" => "data",
-        "allowed_ports" => "22,80",
+        "allowed_ports" | "allowed_outgoing" => "22,80",
         "cloud_init.ssh_keys" => "ssh-ed25519 CCCC",
         "cloud_init.password_hash" => "$6$other$hash",
         "cloud_init.user_data" => "#cloud-config\n",

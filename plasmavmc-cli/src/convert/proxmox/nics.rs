@@ -97,7 +97,7 @@ fn convert_nic(
         vm.report_unsupported(&format!("{name}: {model}"), "replaced by an e1000 network card");
     }
     if given.take_value("firewall").is_some_and(|firewall| is_on(&firewall)) {
-        let why = "firewall rules are not converted; list the allowed inbound ports in `allowed_ports`";
+        let why = "firewall rules are not converted; list the allowed ports in `allowed_ports` and `allowed_outgoing`";
         vm.report_unsupported(&format!("{name}: firewall=1"), why);
     }
     given.report_unconverted(vm, name, "not supported");

@@ -46,6 +46,7 @@ impl HostNetworks {
             queues: nic.queues,
             bandwidth_mb: nic.bandwidth_mb,
             ports: spec.allowed_ports.clone(),
+            outgoing: spec.allowed_outgoing.clone(),
         };
         direct
             .open()

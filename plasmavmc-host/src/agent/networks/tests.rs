@@ -65,6 +65,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
         bandwidth_mb: NonZeroU64::new(10),
         // Connections to an exposed port come through the private network.
         ports: AllowedPorts::new(if address.is_some() { "22,80" } else { "22" }).ok(),
+        outgoing: None,
         any_mac: false,
         extra_addresses: Vec::new(),
         vlans: Vec::new(),

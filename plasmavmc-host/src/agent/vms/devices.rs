@@ -172,8 +172,10 @@ async fn prepare_hotplug(
             for nic in &spec.nics {
                 provisioner.networks.check_rules_updatable(nic)?;
             }
-            let ports = spec.allowed_ports.clone();
-            HotplugCommand::AllowPorts { ports }
+            HotplugCommand::AllowPorts {
+                incoming: spec.allowed_ports.clone(),
+                outgoing: spec.allowed_outgoing.clone(),
+            }
         }
         DeviceChange::AddNic(name) => {
             let nic = find_nic(spec, &name).ok_or_else(gone)?;

@@ -106,7 +106,8 @@ impl SpecReader<'_> {
             tpm: spec.tpm,
             replicas: spec.replicas.max(1),
             exposed_ports: self.read_list("exposed_ports", spec.exposed_ports, Self::read_exposed_port),
-            allowed_ports: self.read_allowed_ports(&spec.allowed_ports),
+            allowed_ports: self.read_allowed_ports("allowed_ports", &spec.allowed_ports),
+            allowed_outgoing: self.read_allowed_ports("allowed_outgoing", &spec.allowed_outgoing),
             ready_when: self.read_ready_when(spec.ready_when.unwrap_or_default()),
             usb_devices: self.read_list("usb_devices", spec.usb_devices, Self::read_device),
             pci_devices: self.read_list("pci_devices", spec.pci_devices, Self::read_device),
@@ -204,10 +205,10 @@ impl SpecReader<'_> {
         }
     }
 
-    fn read_allowed_ports(&mut self, text: &str) -> Option<AllowedPorts> {
+    fn read_allowed_ports(&mut self, field: &str, text: &str) -> Option<AllowedPorts> {
         match text {
             "" => None,
-            text => self.checks.ok_or_record("allowed_ports", AllowedPorts::new(text)),
+            text => self.checks.ok_or_record(field, AllowedPorts::new(text)),
         }
     }
 

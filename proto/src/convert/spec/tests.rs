@@ -401,6 +401,10 @@ fn notes_are_a_short_text() {
 #[test]
 fn allowed_ports_are_ports() {
     check(|spec| spec.allowed_ports = "22,http".to_owned(), &["allowed_ports"]);
+    check(
+        |spec| spec.allowed_outgoing = "22@nas".to_owned(),
+        &["allowed_outgoing"],
+    );
 }
 
 #[test]

@@ -62,6 +62,11 @@ impl From<&VmSpec> for api::VmSpec {
             replicas: spec.replicas,
             exposed_ports: spec.exposed_ports.iter().map(exposed_port_to_api).collect(),
             allowed_ports: spec.allowed_ports.as_ref().map(ToString::to_string).unwrap_or_default(),
+            allowed_outgoing: spec
+                .allowed_outgoing
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
             ready_when: spec.ready_when.as_ref().map(ready_when_to_api),
             usb_devices: spec.usb_devices.iter().map(device_to_api).collect(),
             pci_devices: spec.pci_devices.iter().map(device_to_api).collect(),

@@ -35,6 +35,15 @@ query 10.77.0.10 300
 guest dns 'ip address add 10.90.1.200/24 dev eth0; ip address add 10.90.1.201/24 dev eth0; ping -c 1 -W 5 -I 10.90.1.200 10.90.1.1'
 refuses '100% packet loss' guest dns 'ping -c 1 -W 1 -I 10.90.1.201 10.90.1.1'
 
+# The firewall judges the client of an exposed port, not the host that forwards it.
+plasmavmc vm update dns --allow 53@10.77.0.11
+soon eval '! query 10.77.0.11 1'
+plasmavmc vm update dns --allow 53@10.77.0.10 --allow-out 80
+soon query 10.77.0.10 1; soon query 10.77.0.11 1
+soon eval '! guest dns "timeout 2 nslookup dns 10.90.1.1 | grep ^Name"'
+plasmavmc vm update dns --allow-out 53@10.90.1.1
+soon guest dns 'timeout 2 nslookup dns 10.90.1.1 | grep ^Name'
+
 # A public address behind the LAN's router.
 unshare --net sleep 300 & far=$!; trap 'kill $far' EXIT
 until [[ $(readlink /proc/$far/ns/net) != $(readlink /proc/self/ns/net) ]]; do sleep 0.1; done

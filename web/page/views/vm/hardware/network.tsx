@@ -189,7 +189,7 @@ const forwardPort = (vm: Vm, known?: ExposedPort) =>
         </div>
         <Check label="Forward UDP, too" {...form.field('udp')} />
         {vm.spec?.allowedPorts && (
-          <p class="muted">The VM’s firewall must allow the port, too. It now allows {vm.spec.allowedPorts}.</p>
+          <p class="muted">The firewall lets everybody use this port, unless a rule limits it to some addresses.</p>
         )}
       </>
     ),
@@ -208,14 +208,24 @@ const closePort = (vm: Vm, closed: number) =>
 const editFirewall = (vm: Vm) =>
   openChange(vm, {
     title: 'Firewall',
-    read: (spec) => ({ allowed_ports: spec.allowedPorts }),
-    write: (spec, { allowed_ports }) => (spec.allowedPorts = allowed_ports.replaceAll(' ', '')),
+    read: (spec) => ({ allowed_ports: spec.allowedPorts, allowed_outgoing: spec.allowedOutgoing }),
+    write(spec, { allowed_ports, allowed_outgoing }) {
+      spec.allowedPorts = allowed_ports.replaceAll(' ', '');
+      spec.allowedOutgoing = allowed_outgoing.replaceAll(' ', '');
+    },
     Fields: ({ form }) => (
-      <Field
-        label="Allowed incoming ports"
-        hint="Such as 22,80,8000-8100. Leave empty to allow all."
-        {...form.field('allowed_ports')}
-      />
+      <>
+        <Field
+          label="Allowed incoming ports"
+          hint="Such as 80,8000-8100. With 22@192.168.1.0/24, only these addresses may connect. Leave empty to allow all."
+          {...form.field('allowed_ports')}
+        />
+        <Field
+          label="Allowed outgoing ports"
+          hint="Such as 53,443, or all@10.0.0.5 for one destination, or none. DNS needs port 53. Ping and UDP to ports from 32768 up stay open. Leave empty to allow all."
+          {...form.field('allowed_outgoing')}
+        />
+      </>
     ),
   });
 
@@ -234,6 +244,7 @@ export function Ports({ vm }: { vm: Vm }) {
         {vm.spec?.allowedPorts
           ? `The firewall allows only the incoming ports ${vm.spec.allowedPorts}.`
           : 'The firewall allows all incoming ports.'}
+        {vm.spec?.allowedOutgoing && ` Allowed outgoing ports: ${vm.spec.allowedOutgoing}.`}
       </p>
       <Table<ExposedPort>
         label="Forwarded ports"
