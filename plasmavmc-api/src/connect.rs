@@ -6,7 +6,7 @@
 //!
 //! Must never: read more from one side than the other can buffer.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ pub async fn open(
     let location = locate_vm(&member, backend, &first.id, no_connection_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
-    let input = forward_input(ConnectRequest { id, ..first }, input);
+    let input = forward_input(ConnectRequest { id, source: 0, ..first }, input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
     let output = open_stream(&member, Some(permit), location, no_connection_error, call).await?;
     Ok(backend.stream_while_visible(vm, output))
@@ -64,14 +64,20 @@ pub async fn open_exposed_port(
     (vm, target): (VmId, connect_request::Target),
     input: ReceiverStream<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
-    let first = ConnectRequest {
-        id: vm.to_string(),
-        target: Some(target),
-        data: Vec::new(),
-    };
+    let id = vm.to_string();
     let location = VmLocation {
         client,
-        ..locate_vm_cached(&member.backend, &first.id, no_connection_error)?
+        ..locate_vm_cached(&member.backend, &id, no_connection_error)?
+    };
+    let source = match client.map(|client| client.ip().to_canonical()) {
+        Some(IpAddr::V4(address)) => address.into(),
+        _ => 0,
+    };
+    let first = ConnectRequest {
+        id,
+        target: Some(target),
+        data: Vec::new(),
+        source,
     };
     let input = stream::iter([first]).chain(input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };

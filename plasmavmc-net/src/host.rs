@@ -1,7 +1,7 @@
 //! Gives one host the links, rules and name servers that its VMs need.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use plasmavmc_types::ShortName;
 use serde_json::Value;
@@ -11,7 +11,7 @@ use crate::links::{ObservedLinks, connect_vlans, fdb_batch, read_fdb};
 use crate::program::{BRIDGE, IP, NFT};
 use crate::routing::Routing;
 use crate::rules::nft_ruleset;
-use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall};
+use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall, transparent};
 
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
 const BRIDGE_NETFILTER_SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
@@ -69,7 +69,9 @@ impl HostNetwork {
         routing
             .disable_stale_forwarding(&self.state_dir)
             .map_err(NetError::file_io("write", &self.state_dir))?;
-        let written = fs::write(&file, nft_ruleset(&desired, &leftovers, &routing)).await;
+        let rules = nft_ruleset(&desired, &leftovers, &routing);
+        warnings.extend(route_udp_answers(&desired, &file, &rules).await);
+        let written = fs::write(&file, rules).await;
         written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         dnsmasq::stop_unused(&self.state_dir, &desired).await?;
@@ -112,6 +114,16 @@ impl HostNetwork {
         warnings.extend(firewall::ruleset_warnings(&ruleset));
         Ok(NetworkReport { mtu, refused, warnings })
     }
+}
+
+/// Does nothing unless the new rules or those in `file` have the mark. Returns a warning if it fails.
+async fn route_udp_answers(desired: &DesiredNetworks, file: &Path, rules: &str) -> Option<String> {
+    let before = fs::read_to_string(file).await.unwrap_or_default();
+    if ![&before, rules].iter().any(|rules| rules.contains(transparent::MARK)) {
+        return None;
+    }
+    let error = transparent::route_answers(desired).await.err()?.message_with_causes();
+    Some(format!("VMs on this host cannot answer at exposed UDP ports: {error}"))
 }
 
 /// Separates the networks that this host cannot have, and says why.

@@ -26,6 +26,7 @@ mod program;
 mod routing;
 mod rules;
 pub mod seed;
+mod transparent;
 mod uplink;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,6 +90,8 @@ pub struct GuestNic {
     pub ports: Option<AllowedPorts>,
     /// The only ports to which the guest may connect. `None`: all.
     pub outgoing: Option<AllowedPorts>,
+    /// Whether it has an exposed UDP port.
+    pub has_udp_port: bool,
     pub any_mac: bool,
     /// The VLANs of a trunk.
     pub vlans: Vec<VlanId>,
@@ -159,6 +162,7 @@ mod tests {
             bandwidth_mb: None,
             ports: None,
             outgoing: None,
+            has_udp_port: false,
             any_mac: false,
             vlans: Vec::new(),
             extra_addresses: Vec::new(),

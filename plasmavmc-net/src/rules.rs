@@ -16,7 +16,7 @@ use crate::limits::limit_chains;
 use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
 use crate::ports::port_filter_chains;
 use crate::routing::Routing;
-use crate::{DesiredNetworks, GuestNic, PrivateNet};
+use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent};
 
 /// Declares each table first, because only a table that exists can be deleted.
 const DELETE_TABLES: &str = "\
@@ -131,6 +131,7 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         }
     }
     forward += &block_transit(routing);
+    let clients = transparent::nft_chains(desired);
     format!(
         "table inet plasmavmc {{
     chain input {{
@@ -142,7 +143,7 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
     chain postrouting {{
         type nat hook postrouting priority srcnat; policy accept;
 {postrouting}    }}
-}}
+{clients}}}
 "
     )
 }

@@ -93,6 +93,7 @@ async fn probe_port(item: &ItemContext<'_>, vm: VmId, port: u16) -> PollResult<(
         id: vm.to_string(),
         target: Some(connect_request::Target::Port(port.into())),
         data: Vec::new(),
+        source: 0,
     };
     let call = |mut server: NodeRpcClient| async move { server.connect(stream::iter([first])).await };
     to_poll_result(call_vm_host(item, vm, call).await.map(drop))

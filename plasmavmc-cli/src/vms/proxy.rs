@@ -111,6 +111,7 @@ pub async fn open_tunnel(client: &Client, vm: &str, target: Target) -> Result<Gu
             id: vm.to_owned(),
             target: Some(target),
             data: Vec::new(),
+            source: 0,
         };
         let sent = to_guest.try_send(first);
         sent.map_err(|_| Status::internal("the connection queue is closed"))?;

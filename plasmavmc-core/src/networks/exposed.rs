@@ -6,7 +6,7 @@ use core::net::{IpAddr, Ipv4Addr};
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{Address, AllowedPorts, ReadyCondition, VmId, VmSpec};
+use plasmavmc_types::{Address, AllowedPorts, Nic, NicNetwork, ReadyCondition, VmId, VmSpec};
 
 use crate::view::ClusterView;
 
@@ -41,6 +41,24 @@ pub fn admits_client(view: &ClusterView, target: ForwardTarget, client: IpAddr) 
         .vm_record(target.vm)
         .and_then(|it| it.spec().allowed_ports.as_ref());
     rules.is_none_or(|rules| !rules.limits(target.port.get()) || rules.allows(target.port.get(), client))
+}
+
+/// The address of a UDP client, if the guest may see it, and would answer to it through its gateway. Anybody can forge an
+/// address, and must not pose as another guest.
+pub fn visible_source(view: &ClusterView, vm: VmId, client: Ipv4Addr) -> Option<Ipv4Addr> {
+    let [
+        Nic {
+            network: NicNetwork::Named(name),
+            ..
+        },
+    ] = view.vm_record(vm)?.spec().nics.as_slice()
+    else {
+        return None;
+    };
+    let has_default_route = view.networks.get(name)?.value.as_private()?.internet;
+    let mut private = view.networks.values().filter_map(|network| network.value.as_private());
+    let is_local = client.is_unspecified() || client.is_loopback() || client.is_link_local();
+    (has_default_route && !is_local && !private.any(|network| network.subnet.contains(&client))).then_some(client)
 }
 
 /// The incoming rules of a card. Connections to exposed ports and the readiness check come from its gateway.
@@ -105,7 +123,7 @@ fn server_using_port(view: &ClusterView, port: NonZeroU16) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{ExposedPort, MacAddress, Nic, NicNetwork, ShortName, VmSpecFields};
+    use plasmavmc_types::{ExposedPort, MacAddress, Network, NetworkKind, PrivateNetwork, ShortName, VmSpecFields};
 
     use super::*;
     use crate::samples::{Cluster, vm_id};
@@ -190,6 +208,26 @@ mod tests {
         }
         let own = spec(&view, 1);
         assert!(check_ports(&view, &own, Some(&own)).is_empty());
+    }
+
+    #[test]
+    fn a_guest_sees_only_clients_outside_that_it_can_answer() {
+        let sees = |internet, client: &str| {
+            let (mut view, name) = (cluster().view, ShortName::new("private").unwrap());
+            let private = PrivateNetwork::new(1, "10.90.1.0/24".parse().unwrap(), internet).unwrap();
+            let network = Network {
+                name: name.clone(),
+                kind: NetworkKind::Private(private),
+            };
+            view.put(Entry::Network(name, network), 100);
+            visible_source(&view, vm_id(1), client.parse().unwrap()).is_some()
+        };
+        assert!(sees(true, "192.168.1.5") && !sees(false, "192.168.1.5"));
+        assert!(
+            !["10.90.1.7", "127.0.0.1", "0.0.0.0"]
+                .iter()
+                .any(|client| sees(true, client))
+        );
     }
 
     #[test]

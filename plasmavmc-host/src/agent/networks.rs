@@ -454,6 +454,7 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
         bandwidth_mb: nic.bandwidth_mb,
         ports: exposed::incoming_rules(spec, gateway),
         outgoing: spec.allowed_outgoing.clone(),
+        has_udp_port: spec.exposed_ports.iter().any(|exposed| exposed.udp),
         any_mac: nic.any_mac,
         vlans: nic.vlans.clone(),
         extra_addresses: nic

@@ -3,18 +3,21 @@
 //! Must never: read faster from one side than the other can accept.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future};
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, sockopt};
 use plasmavmc_api::connect::{
     CHUNK_BYTES, ConnectOutputStream, ConnectTarget, QUEUE_DEPTH, WRITE_TIMEOUT, read_connect_target,
 };
 use plasmavmc_api::console::no_connection_error;
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::permits::ClientPermit;
+use plasmavmc_core::networks::exposed::visible_source;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::ready::host_sharing_nic;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
@@ -70,7 +73,11 @@ pub async fn connect_to_guest(
                 .cache
                 .read(|view| private_address(view, local.backend.host, vm));
             let address = address.map_err(|why| no_connection_error(&first.id, &why))?;
-            let guest = Datagrams::connect((address, port).into()).await;
+            let client = local
+                .backend
+                .cache
+                .read(|view| visible_source(view, vm, first.source.into()));
+            let guest = Datagrams::connect(client, (address, port).into()).await;
             let guest = guest.map_err(|error| no_connection_error(&first.id, &error.to_string()))?;
             // UDP has no end, so the client's end of the stream ends both directions.
             let input = input.chain(futures::stream::iter([Err(Status::cancelled("the client has gone"))]));
@@ -88,10 +95,25 @@ pub async fn connect_to_guest(
 struct Datagrams(UdpSocket);
 
 impl Datagrams {
-    async fn connect(guest: SocketAddr) -> io::Result<Self> {
+    /// Sends with the client's address if there is one and this server may, and otherwise with that of the gateway.
+    async fn connect(client: Option<Ipv4Addr>, guest: SocketAddr) -> io::Result<Self> {
+        if let Some(Ok(socket)) = client.map(|client| connect_as(client, guest)) {
+            return Ok(Self(socket));
+        }
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
         socket.connect(guest).await.map(|()| Self(socket))
     }
+}
+
+/// A socket with the address of another machine. `plasmavmc_net` has the rules that lead the answers to it.
+fn connect_as(client: Ipv4Addr, guest: SocketAddr) -> io::Result<UdpSocket> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let socket = socket::socket(AddressFamily::Inet, SockType::Datagram, flags, None)?;
+    socket::setsockopt(&socket, sockopt::IpTransparent, &true)?;
+    socket::bind(socket.as_raw_fd(), &SockaddrIn::from(SocketAddrV4::new(client, 0)))?;
+    let socket = std::net::UdpSocket::from(socket);
+    socket.connect(guest)?;
+    UdpSocket::from_std(socket)
 }
 
 impl AsyncRead for Datagrams {
@@ -257,6 +279,7 @@ mod tests {
 
     fn request(data: &[u8]) -> ConnectRequest {
         ConnectRequest {
+            source: 0,
             id: "web".to_owned(),
             target: Some(connect_request::Target::Port(22)),
             data: data.to_vec(),

@@ -218,6 +218,7 @@ impl NamespaceVm {
             bandwidth_mb: None,
             ports: None,
             outgoing: None,
+            has_udp_port: false,
             any_mac: false,
             extra_addresses: Vec::new(),
             vlans: Vec::new(),

@@ -102,6 +102,7 @@ async fn open_console(
             id,
             target,
             data: Vec::new(),
+            source: 0,
         };
         let later = |data| ConnectRequest {
             data,

@@ -66,6 +66,7 @@ fn a_host_guards_the_cards_of_its_own_vms_and_knows_the_names_of_all() {
         // Connections to an exposed port come through the private network.
         ports: AllowedPorts::new(if address.is_some() { "22,80" } else { "22" }).ok(),
         outgoing: None,
+        has_udp_port: false,
         any_mac: false,
         extra_addresses: Vec::new(),
         vlans: Vec::new(),

@@ -70,6 +70,7 @@ mod slow {
                 id: vm.id.clone(),
                 target: Some(connect_request::Target::Port(80)),
                 data: Vec::new(),
+                source: 0,
             };
             let refused = cluster.client(host)?.vms().connect(tokio_stream::iter([request])).await;
             let refused = refused.err().context("its host reaches it")?;

@@ -108,6 +108,7 @@ async fn page(client: &Client, guest: &str, path: &str) -> Result<String> {
         id: guest.to_owned(),
         target: Some(connect_request::Target::Port(80)),
         data: format!("GET /{path} HTTP/1.0\r\n\r\n").into_bytes(),
+        source: 0,
     };
     let reads = async {
         let answer = client.vms().connect(tokio_stream::iter([request])).await?;

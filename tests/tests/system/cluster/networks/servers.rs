@@ -21,7 +21,7 @@ soon guest dns 'ping -c 1 -W 1 10.77.0.1'
 tar -chzf dns.tgz /usr/sbin/dnsmasq $(ldd /usr/sbin/dnsmasq | grep -o '/[^ ]*')
 plasmavmc guest cp dns.tgz dns:/tmp/dns.tgz
 guest dns 'mkdir -p /jail/dev /jail/etc; tar -xzf /tmp/dns.tgz -C /jail; mount -o bind /dev /jail/dev; echo root:x:0:0::/:/ >/jail/etc/passwd
-    chroot /jail /usr/sbin/dnsmasq --user=root --group= --pid-file --no-resolv --address=/nas.home/192.0.2.7'
+    chroot /jail /usr/sbin/dnsmasq --user=root --group= --pid-file --no-resolv --log-queries --log-facility=/log --address=/nas.home/192.0.2.7'
 query() {
     perl -MIO::Socket::INET -e 'for (1 .. $ARGV[1]) {
         my $socket = IO::Socket::INET->new(PeerAddr => "$ARGV[0]:5353", Proto => "udp"); alarm 5;
@@ -29,6 +29,7 @@ query() {
         substr($answer, -4) eq pack("C4", 192, 0, 2, 7) or die "query $_" }' "$@"
 }
 soon query 10.77.0.10 1; soon query 10.77.0.11 1
+guest dns 'grep -c "from 10.77.0.10" /jail/log && ! grep "from 10.90.1.1" /jail/log'
 # More clients than a port has sessions.
 query 10.77.0.10 300
 
