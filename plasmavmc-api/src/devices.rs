@@ -5,7 +5,7 @@ use plasmavmc_core::devices;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::device_service_server::DeviceService;
-use plasmavmc_types::{Device, DeviceBus, HardwareId, HostName, ShortName, Validator};
+use plasmavmc_types::{DISKS_BY_ID, Device, DeviceBus, HardwareId, HostName, ShortName, Validator};
 use tonic::{Request, Response};
 
 use crate::Api;
@@ -73,6 +73,24 @@ fn hardware(view: &ClusterView) -> Vec<api::HostDevice> {
     all
 }
 
+fn whole_disks(view: &ClusterView) -> Vec<api::HostDisk> {
+    let all = devices::disks::all(view).filter_map(|(host, disk)| {
+        let owner = devices::disks::owner(view, disk);
+        Some(api::HostDisk {
+            host: view.host_name(host),
+            path: format!("{DISKS_BY_ID}/{}", disk.ids.first()?),
+            serial: disk.serial.clone(),
+            model: disk.model.clone(),
+            size_mb: disk.size_mb,
+            obstacle: disk.obstacle.clone().unwrap_or_default(),
+            vm: owner.map(|vm| vm.spec().name.to_string()).unwrap_or_default(),
+        })
+    });
+    let mut all: Vec<_> = all.collect();
+    all.sort_by(|one, other| one.host.cmp(&other.host));
+    all
+}
+
 /// `None`: `checks` has the mistakes, in fields whose names begin with `prefix`.
 pub(crate) fn parse(requested: &api::Device, prefix: &str, checks: &mut Validator) -> Option<(ShortName, Device)> {
     let name = checks.ok_or_record(&format!("{prefix}name"), ShortName::new(requested.name.as_str()));
@@ -116,6 +134,11 @@ impl DeviceService for Api {
             api::ListDevicesResponse {
                 devices: visible.map(|(name, it)| device_to_api(view, name, &it.value)).collect(),
                 hardware: if scope.is_limited() { Vec::new() } else { hardware(view) },
+                disks: if scope.is_limited() {
+                    Vec::new()
+                } else {
+                    whole_disks(view)
+                },
             }
         })))
     }

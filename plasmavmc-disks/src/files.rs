@@ -56,7 +56,10 @@ impl HostFilePolicy {
 fn referenced_files(spec: &VmSpec) -> Vec<(String, &Path)> {
     let mut locations: Vec<(String, &DiskLocation)> = Vec::new();
     for (index, disk) in spec.disks.iter().enumerate() {
-        locations.push((format!("disks[{index}].location"), &disk.location));
+        // A whole disk is locked instead, which fails if the host uses it.
+        if disk.whole_disk_id().is_none() {
+            locations.push((format!("disks[{index}].location"), &disk.location));
+        }
         let images = disk.backing.iter().enumerate();
         locations.extend(
             images.map(|(layer, image)| (format!("disks[{index}].backing[{layer}].location"), &image.location)),

@@ -207,6 +207,9 @@ impl PreflightReason {
                 path.display()
             ),
             Self::NotAFile { .. } => "Specify an image file or a block device.".to_owned(),
+            Self::NotReadable { path, .. } if path.starts_with("/dev") => {
+                "Name a whole disk by its path in /dev/disk/by-id, as in the list of devices.".to_owned()
+            }
             Self::NotReadable { .. } => "Correct its owner and permissions.".to_owned(),
             Self::ReadOnly { .. } => "Make it writable, or open it read-only.".to_owned(),
             Self::Exists { .. } => "Choose another name, or delete it first.".to_owned(),

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use crate::text::checked_text;
 use crate::{HostName, ShortName, VmId};
 
+pub const DISKS_BY_ID: &str = "/dev/disk/by-id";
 /// A VM has this many USB ports for devices, and as many PCI ports.
 pub const MAX_DEVICES_PER_BUS: usize = 6;
 
@@ -92,11 +94,51 @@ pub struct HostDevice {
     pub obstacle: Option<String>,
 }
 
+/// A whole disk that a host has found.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostDisk {
+    /// Its names in [`DISKS_BY_ID`], the most readable first.
+    pub ids: Vec<String>,
+    pub serial: String,
+    pub model: String,
+    pub size_mb: u64,
+    /// As for a [`HostDevice`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub obstacle: Option<String>,
+}
+
+impl HostDisk {
+    pub fn has_id(&self, id: &str) -> bool {
+        self.ids.iter().any(|own| own == id)
+    }
+
+    /// As much of its serial number as a guest can read. Disks of one model differ at the end.
+    pub fn guest_serial(&self) -> String {
+        let letters = self
+            .serial
+            .chars()
+            .filter(|it| it.is_ascii_alphanumeric() || *it == '-');
+        let letters: String = letters.collect();
+        letters[letters.len().saturating_sub(20)..]
+            .trim_start_matches('-')
+            .to_owned()
+    }
+}
+
+/// The id of the whole disk that a path names. Partitions and logical volumes are ordinary files.
+pub fn whole_disk_id(path: &Path) -> Option<&str> {
+    let id = path.to_str()?.strip_prefix(DISKS_BY_ID)?.strip_prefix('/')?;
+    let is_logical = ["dm-", "lvm-", "md-"].iter().any(|prefix| id.starts_with(prefix));
+    (!is_logical && !id.contains("-part") && !id.contains('/')).then_some(id)
+}
+
 /// What a host or a witness reports about devices.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceReport {
     pub found: Vec<HostDevice>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<HostDisk>,
     /// The devices of the VMs that run on this host.
     pub attachments: BTreeMap<ShortName, Attachment>,
 }

@@ -39,7 +39,10 @@ pub use access::Role;
 pub use address::{Address, local_socket_name};
 pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
 pub use cpu_features::CpuFeatureSet;
-pub use devices::{Attachment, Device, DeviceBus, DeviceReport, HardwareId, HostDevice, MAX_DEVICES_PER_BUS, VmDevice};
+pub use devices::{
+    Attachment, DISKS_BY_ID, Device, DeviceBus, DeviceReport, HardwareId, HostDevice, HostDisk, MAX_DEVICES_PER_BUS,
+    VmDevice, whole_disk_id,
+};
 pub use environments::{CompletedScript, Environment, EnvironmentObject};
 pub use guests::ReportedGuestInfo;
 pub use host::{

@@ -1,5 +1,6 @@
 //! Resolves references to cluster images: the backing image and size of disks, and the ISOs in CD-ROM drives.
 
+use plasmavmc_core::devices::disks;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
@@ -15,6 +16,7 @@ const MAX_IMAGES_IN_ERROR: usize = 10;
 /// Resolves the images of a specification. Returns the invalid fields, with the reason.
 pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String, String)> {
     let mut problems = resolve_isos(view, spec);
+    spec.disks.iter_mut().for_each(|disk| complete_whole_disk(view, disk));
     let mut user = None;
     for (index, disk) in spec
         .disks
@@ -46,6 +48,27 @@ pub fn resolve_images(view: &ClusterView, spec: &mut api::VmSpec) -> Vec<(String
         cloud_init.user = user.unwrap_or_else(|| DEFAULT_GUEST_USER.to_owned());
     }
     problems
+}
+
+/// The id of the host's disk that this is, if it is a whole one.
+pub(super) fn whole_disk_id(disk: &api::Disk) -> Option<&str> {
+    match disk.location.as_ref()?.location.as_ref()? {
+        Location::Path(path) => plasmavmc_types::whole_disk_id(path.as_ref()),
+        Location::Volume(_) => None,
+    }
+}
+
+/// A whole disk without a size is passed through as it is. Admission refuses one that no host has.
+fn complete_whole_disk(view: &ClusterView, disk: &mut api::Disk) {
+    let Some(id) = whole_disk_id(disk).filter(|_| disk.size_mb == 0) else {
+        return;
+    };
+    let found = disks::find(view, id).map(|(_, found)| found);
+    disk.size_mb = found.map_or(1, |found| found.size_mb);
+    disk.set_format(api::DiskFormat::Raw);
+    if let Some(found) = found.filter(|_| disk.serial.is_empty()) {
+        disk.serial = found.guest_serial();
+    }
 }
 
 /// Resolves the ISO of each drive that names one. The file is in the pool of the first disk, so every host that can

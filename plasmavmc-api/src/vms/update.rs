@@ -11,7 +11,7 @@ use plasmavmc_store::{Key, Transaction, failpoint};
 use plasmavmc_types::{Role, Validator, VmId, VmRecord, VmSpec};
 
 use super::hardware::complete_hardware;
-use super::images::resolve_images;
+use super::images::{resolve_images, whole_disk_id};
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
 use crate::caller::Caller;
@@ -269,18 +269,29 @@ fn merge_masked_fields(current: &VmSpec, request: &api::UpdateVmRequest) -> Resu
             _ => {}
         }
     }
-    // A disk keeps its backing image, even if there is a newer image of that name.
     for disk in merged.disks.iter_mut().filter(|disk| disk.backing.is_empty()) {
         let existing = current.disks.iter().find(|existing| existing.name == disk.name);
         if let Some(existing) =
             existing.filter(|existing| existing.image == disk.image && existing.location == disk.location)
         {
-            disk.backing.clone_from(&existing.backing);
-            // The disk was created with the size of its image.
-            if disk.size_mb == 0 {
-                disk.size_mb = existing.size_mb;
-            }
+            keep_resolved_fields(disk, existing);
         }
     }
     Ok(merged)
+}
+
+/// A disk keeps what it got from its image or from the host's disk. The image may have been replaced since, and the host
+/// may be offline.
+fn keep_resolved_fields(disk: &mut api::Disk, existing: &api::Disk) {
+    disk.backing.clone_from(&existing.backing);
+    if disk.size_mb > 0 {
+        return;
+    }
+    disk.size_mb = existing.size_mb;
+    if whole_disk_id(disk).is_some() {
+        disk.format = existing.format;
+        if disk.serial.is_empty() {
+            disk.serial.clone_from(&existing.serial);
+        }
+    }
 }

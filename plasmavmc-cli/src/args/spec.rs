@@ -38,6 +38,7 @@ network private; appliances such as haos have their own. With --image, log in wi
 --disk options (comma-separated):
   path=/FILE              a file or block device under a host directory that VMs can access
                           (/srv), or
+  path=/dev/disk/by-id/ID a whole disk of a host, with its size and serial number (`device list`), or
   pool=POOL[,volume=V]    a volume in a pool, created for this VM and deleted with it. Without
                           path= or pool=, the pool named default is used
   size=SIZE               10G, 512M; required unless image= is specified
@@ -166,6 +167,9 @@ pub struct HardwareArgs {
     /// ISO also gets Secure Boot, a TPM, 4G of memory, a disk of 64G, and a disc with drivers
     #[arg(long, value_enum)]
     pub os: Option<OsWord>,
+    /// Use BIOS, also if the image or the operating system would get UEFI
+    #[arg(long, conflicts_with_all = ["uefi", "secure_boot"])]
+    pub bios: bool,
     /// Use UEFI instead of BIOS
     #[arg(long)]
     pub uefi: bool,

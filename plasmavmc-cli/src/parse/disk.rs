@@ -4,6 +4,7 @@
 use plasmavmc_proto::api::{
     BackingImage, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume, disk_location,
 };
+use plasmavmc_types::whole_disk_id;
 
 use super::image::parse_image;
 use super::pairs::OptionList;
@@ -121,7 +122,7 @@ pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
     let has_volume = pairs.has("volume");
     let has_location = pairs.has("pool") || pairs.has("path");
     let location = take_location(&mut pairs)?;
-    let size_mb = take_size_mb(&mut pairs)?;
+    let size_mb = take_size_mb(&mut pairs, &location)?;
     let disk = Disk {
         name: pairs.take("name").unwrap_or_default().to_owned(),
         location: Some(location),
@@ -142,11 +143,19 @@ pub fn parse_disk(text: &str) -> Result<DiskArg, String> {
     Ok(DiskArg { disk, has_location })
 }
 
-/// The size of the disk. 0: the image decides.
-fn take_size_mb(pairs: &mut OptionList<'_>) -> Result<u64, String> {
+/// The size of the disk. 0: the image or the host's disk decides.
+fn take_size_mb(pairs: &mut OptionList<'_>, location: &DiskLocation) -> Result<u64, String> {
+    let path = match &location.location {
+        Some(disk_location::Location::Path(path)) => path.as_str(),
+        _ => "",
+    };
+    let is_whole = whole_disk_id(path.as_ref()).is_some();
     let Some(size) = pairs.take("size") else {
-        return match pairs.has("image") {
+        return match is_whole || pairs.has("image") {
             true => Ok(0),
+            false if path.starts_with("/dev/") => {
+                Err("name a whole disk by its path in /dev/disk/by-id, which 'plasmavmc device list' shows".to_owned())
+            }
             false => Err("size is required; add size=10G".to_owned()),
         };
     };

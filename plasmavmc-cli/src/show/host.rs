@@ -123,7 +123,18 @@ pub fn devices_text(list: &ListDevicesResponse, colours: bool) -> String {
             }
         })
         .render_or_placeholder(colours, "no hardware found");
-    format!("{}\n\n{hardware}", devices.trim_end())
+    let disks = Table::new(&list.disks)
+        .column("HOST", |disk| &disk.host)
+        .column("DISK", |disk| &disk.path)
+        .column("SERIAL", |disk| &disk.serial)
+        .column("SIZE", |disk| crate::parse::format_size_mb(disk.size_mb))
+        .column("STATE", |disk| match (disk.obstacle.as_str(), disk.vm.as_str()) {
+            ("", "") => "free".to_owned(),
+            ("", vm) => format!("VM {vm}"),
+            (obstacle, _) => obstacle.to_owned(),
+        })
+        .render_or_placeholder(colours, "no whole disks found");
+    format!("{}\n\n{}\n\n{disks}", devices.trim_end(), hardware.trim_end())
 }
 
 pub fn networks_table(networks: &[Network], colours: bool) -> String {

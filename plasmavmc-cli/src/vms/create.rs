@@ -372,6 +372,8 @@ pub(super) fn set_hardware(request: &mut CreateVmRequest, args: HardwareArgs) {
         request.set_firmware(Firmware::UefiSecureBoot);
     } else if args.uefi {
         request.set_firmware(Firmware::Uefi);
+    } else if args.bios {
+        request.set_firmware(Firmware::Bios);
     }
     request.tpm |= args.tpm;
     set_if_given(&mut request.os, args.os.map(i32::from));

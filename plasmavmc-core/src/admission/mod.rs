@@ -238,6 +238,7 @@ fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmS
     problems.extend(unknown_resources(view, requested, before));
     problems.extend(exposed::check_ports(view, requested, before));
     problems.extend(devices::check(view, requested, before));
+    problems.extend(crate::devices::disks::check(view, requested, before));
     problems.extend(nics::check(view, requested, before));
     problems.extend(check_size(view, requested, before));
     for (index, flag) in requested.cpu.flags.iter().enumerate() {

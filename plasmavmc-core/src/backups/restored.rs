@@ -16,6 +16,7 @@ use plasmavmc_types::{
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
 use crate::code::Code;
+use crate::devices::disks;
 use crate::networks::addresses::assign_addresses;
 use crate::placement::{ClusterLoad, Scheduler};
 use crate::snapshots;
@@ -62,6 +63,7 @@ pub fn adapt_spec(
     let spec = old.edit(|fields| {
         fields.name = name.clone();
         adapt_disks(view, fields, saved, mode, &mut notes);
+        drop_unavailable_disks(view, fields, (vm, saved.is_empty()), &mut notes);
         replace_removed_pools(view, fields, saved, &mut notes);
         if mode != RestoreMode::Original {
             assign_new_identity(fields, vm);
@@ -176,6 +178,25 @@ fn replace_removed_pools(
             .iter()
             .map(|pool| format!("pool {default} is used, because no online host has pool {pool}")),
     );
+}
+
+/// When only settings are restored, the host of a whole disk may not have joined yet.
+fn drop_unavailable_disks(
+    view: &ClusterView,
+    fields: &mut VmSpecFields,
+    (vm, is_settings): (VmId, bool),
+    notes: &mut Vec<String>,
+) {
+    fields.disks.retain(|disk| {
+        let is_gone = !is_settings && disk.whole_disk_id().is_some_and(|id| disks::find(view, id).is_none());
+        let why = match disks::other_owner(view, disk, vm) {
+            Some(owner) => format!("it belongs to VM {owner}"),
+            None if is_gone => "no host that is online has it".to_owned(),
+            None => return true,
+        };
+        notes.push(format!("disk {} is left out, because {why}", disk.name));
+        false
+    });
 }
 
 /// A device belongs to one VM.

@@ -5,6 +5,8 @@
 //!
 //! Must never: give a VM hardware that its host uses, or guess which of two identical devices is meant.
 
+pub mod disks;
+
 use plasmavmc_types::{Device, DeviceBus, DeviceReport, HostDevice, HostId, ShortName, VmDevice, VmId, VmSpec};
 
 use crate::problem::{BySubject, Problem, SHORT_DELAY_MS};

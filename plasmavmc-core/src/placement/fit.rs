@@ -100,6 +100,7 @@ pub(super) enum UnfitReason<'a> {
     MissingNetwork(&'a NicNetwork, Option<&'a BridgeName>),
     MissingBridge(&'a NicNetwork),
     MissingDevice(&'a ShortName, String),
+    MissingDisk(&'a str),
 }
 
 impl fmt::Display for UnfitReason<'_> {
@@ -142,6 +143,7 @@ impl fmt::Display for UnfitReason<'_> {
             }
             Self::MissingBridge(network) => write!(f, "has no bridge for {network}, which a trunk or any_mac needs"),
             Self::MissingDevice(name, why) => write!(f, "the required device {name} {why}"),
+            Self::MissingDisk(id) => write!(f, "does not have the disk {id}"),
         }
     }
 }
@@ -289,6 +291,9 @@ impl<'a> VmConstraints<'a> {
             if !device.optional {
                 report(UnfitReason::MissingDevice(&device.name, why));
             }
+        }
+        for id in devices::disks::missing(self.view, self.record.spec(), candidate.host) {
+            report(UnfitReason::MissingDisk(id));
         }
         if let Some(kept_on) = self.kept_disks_host.filter(|kept_on| *kept_on != candidate.host) {
             report(UnfitReason::KeptDisksElsewhere(self.view.host_name(kept_on)));

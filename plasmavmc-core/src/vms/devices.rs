@@ -61,7 +61,8 @@ impl SpecDiff {
             .iter()
             .filter(|disk| named(&desired.disks, &disk.name).is_none())
         {
-            let stays = boots_from(disk) || shares_location(&desired.disks, disk);
+            // QEMU holds the lock of a whole disk from its start to its end.
+            let stays = boots_from(disk) || disk.whole_disk_id().is_some() || shares_location(&desired.disks, disk);
             let change = DeviceChange::RemoveDisk(disk.name.clone());
             self.add_change(stays, change, ("disks", &disk.name));
         }
@@ -86,7 +87,8 @@ impl SpecDiff {
                 }
                 None => {
                     let cannot_hotplug = disk.bus == DiskBus::Sata || disk.bus == DiskBus::VirtioScsi && !has_scsi;
-                    let needs_restart = cannot_hotplug || shares_location(&running.disks, disk);
+                    let needs_restart =
+                        cannot_hotplug || disk.whole_disk_id().is_some() || shares_location(&running.disks, disk);
                     (needs_restart, DeviceChange::AddDisk(disk.name.clone()))
                 }
             };

@@ -3,9 +3,11 @@
 //! ```text
 //!   scan   what there is, and what the host uses itself        pci    binds devices for a start, and gives them back
 //!   usb    claims the devices that are plugged in here         link   connects a USB device to its VM
+//!   disks  lists and locks whole disks
 //! ```
 //! One task starts and ends the links of the VMs that run here, gives devices back, and reports all that.
 
+pub(crate) mod disks;
 mod link;
 pub(crate) mod pci;
 mod scan;
@@ -84,12 +86,16 @@ impl HostDevices {
     pub async fn run(self) {
         let claims = self.disks.as_ref().map(|disks| PciClaims::new(&disks.context.kvm));
         let (mut state, mut scanner) = (DeviceTask::default(), scan::Scanner::default());
-        let (mut found, mut signature, mut scan_at) = (Vec::new(), Vec::new(), Instant::now());
+        let ((mut found, mut disks), mut signature, mut scan_at) = (Default::default(), Vec::new(), Instant::now());
         loop {
             let (claims, is_due) = (claims.clone(), Instant::now() >= scan_at);
             let looked = spawn_blocking(move || {
                 let now = scan::signature();
-                let scanned = (is_due || now != signature).then(|| scanner.scan(claims.is_some()));
+                let scanned = (is_due || now != signature).then(|| {
+                    let host = scan::HostUse::read();
+                    let disks = claims.as_ref().map(|_| disks::scan(&host));
+                    (scanner.scan(&host, claims.is_some()), disks.unwrap_or_default())
+                });
                 (
                     scanner,
                     now,
@@ -100,7 +106,7 @@ impl HostDevices {
             let (scanned, pci);
             (scanner, signature, scanned, pci) = looked.await.unwrap_or_default();
             if let Some(scanned) = scanned {
-                (found, scan_at) = (scanned, Instant::now() + SCAN_INTERVAL);
+                ((found, disks), scan_at) = (scanned, Instant::now() + SCAN_INTERVAL);
             }
             // A view that is not loaded yet would unplug everything.
             if self
@@ -113,9 +119,13 @@ impl HostDevices {
                 let attachments = self
                     .backend
                     .read_view(|view| state.attachments(&self, view, &machines, &pci));
-                let found = found.clone();
+                let report = DeviceReport {
+                    found: Vec::clone(&found),
+                    disks: Vec::clone(&disks),
+                    attachments,
+                };
                 // The next pass tries again.
-                let _ = timeout(REPORT_TIMEOUT, self.report(DeviceReport { found, attachments })).await;
+                let _ = timeout(REPORT_TIMEOUT, self.report(report)).await;
             }
             sleep(PASS_INTERVAL).await;
         }

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::DirEntryExt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_types::{DeviceBus, HardwareId, HostDevice};
+use plasmavmc_types::{DISKS_BY_ID, DeviceBus, HardwareId, HostDevice};
 
 pub const USB_DEVICES: &str = "/sys/bus/usb/devices";
 pub const PCI_DEVICES: &str = "/sys/bus/pci/devices";
@@ -17,7 +17,10 @@ const USB_HUB_CLASS: &str = "09";
 const PCI_BRIDGE_CLASS: &str = "0x0604";
 
 pub fn attribute(device: &Path, name: &str) -> String {
-    let text = fs::read_to_string(device.join(name)).unwrap_or_default();
+    printable(&fs::read_to_string(device.join(name)).unwrap_or_default())
+}
+
+pub fn printable(text: &str) -> String {
     let printable = text.trim().chars().filter(|letter| !letter.is_control());
     printable.take(MAX_TEXT_CHARS).collect()
 }
@@ -40,7 +43,10 @@ pub fn link_name(link: &Path) -> Option<String> {
 
 /// Changes when a device is plugged in or out. Much cheaper than a scan.
 pub fn signature() -> Vec<u64> {
-    let entries = [USB_DEVICES, PCI_DEVICES].into_iter().flat_map(fs::read_dir).flatten();
+    let entries = [USB_DEVICES, PCI_DEVICES, DISKS_BY_ID]
+        .into_iter()
+        .flat_map(fs::read_dir)
+        .flatten();
     entries.flatten().map(|entry| entry.ino()).collect()
 }
 
@@ -57,10 +63,15 @@ impl HostUse {
         let mut all = Self::default();
         let mounts = ["/proc/self/mountinfo", "/proc/swaps"].map(|file| fs::read_to_string(file).unwrap_or_default());
         let mounted: BTreeSet<&str> = mounts.iter().flat_map(|text| text.split_whitespace()).collect();
+        let btrfs = entries("/sys/fs/btrfs")
+            .into_iter()
+            .flat_map(|it| entries(it.join("devices")));
+        let btrfs: BTreeSet<String> = btrfs.map(|member| file_name(&member)).collect();
         for disk in entries("/sys/class/block") {
             let name = file_name(&disk);
             let is_used = mounted.contains(&*attribute(&disk, "dev"))
                 || mounted.contains(&*format!("/dev/{name}"))
+                || btrfs.contains(&name)
                 || !entries(disk.join("holders")).is_empty();
             for path in disk_paths(&disk) {
                 all.used.extend(is_used.then(|| (path.clone(), format!("disk {name}"))));
@@ -81,7 +92,7 @@ impl HostUse {
         all
     }
 
-    fn obstacle(&self, device: &Path) -> Option<String> {
+    pub fn obstacle(&self, device: &Path) -> Option<String> {
         let device = fs::canonicalize(device).ok()?;
         let (_, what) = self.used.iter().find(|(path, _)| path.starts_with(&device))?;
         Some(format!("is used by the host ({what})"))
@@ -95,7 +106,7 @@ impl HostUse {
             let flags = rustix::fs::OFlags::EXCL | rustix::fs::OFlags::NONBLOCK | rustix::fs::OFlags::CLOEXEC;
             let opened = rustix::fs::open(format!("/dev/{name}"), flags, rustix::fs::Mode::empty());
             if opened.err() == Some(rustix::io::Errno::BUSY) {
-                return Err(format!("is used by the host (disk {name})"));
+                return Err(format!("is used by the host (disk {name}) or by a VM"));
             }
         }
         Ok(())
@@ -196,16 +207,15 @@ pub struct Scanner(BTreeMap<HardwareId, String>);
 
 impl Scanner {
     /// A witness runs no VMs, so only its USB devices are of use.
-    pub fn scan(&mut self, with_pci: bool) -> Vec<HostDevice> {
-        let host = HostUse::read();
+    pub fn scan(&mut self, host: &HostUse, with_pci: bool) -> Vec<HostDevice> {
         let usb = entries(USB_DEVICES)
             .into_iter()
-            .filter_map(|path| usb_device(&path, &host));
+            .filter_map(|path| usb_device(&path, host));
         let pci = entries(PCI_DEVICES)
             .into_iter()
             .filter(|path| with_pci && !is_chipset(path));
         let pci = pci.filter_map(|path| {
-            let mut device = pci_device(&path, &host)?;
+            let mut device = pci_device(&path, host)?;
             let name = self.0.entry(device.id.clone()).or_insert_with_key(|id| {
                 let names = fs::read_to_string(PCI_NAMES).unwrap_or_default();
                 pci_name(&names, id).unwrap_or_else(|| class_name(&attribute(&path, "class")).to_owned())

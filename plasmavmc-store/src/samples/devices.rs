@@ -25,6 +25,7 @@ pub fn entries(host: HostId, vm: VmId) -> [Entry; 2] {
     let problem = Some("it is used".to_owned());
     let report = DeviceReport {
         found: vec![found],
+        disks: Vec::new(),
         attachments: [(short_name("zigbee"), Attachment { vm, problem })].into(),
     };
     [

@@ -205,6 +205,14 @@ impl Disk {
         }
     }
 
+    /// The id of the host's disk that this is, if it is a whole one.
+    pub fn whole_disk_id(&self) -> Option<&str> {
+        match &self.location {
+            DiskLocation::File { path } => crate::whole_disk_id(path),
+            DiskLocation::Volume { .. } => None,
+        }
+    }
+
     /// The volume that is created for this VM alone, if the disk has one. A read-only disk is an image that already
     /// exists in the pool.
     pub fn own_volume(&self) -> Option<Volume> {

@@ -16,7 +16,15 @@ use crate::snapshots::run_script;
 
 const GAMMA: usize = 2;
 /// In this order, on gamma. `failover` cuts its power.
-const CASES: [&str; 6] = ["list", "passthrough", "usb_elsewhere", "windows", "routers", "failover"];
+const CASES: [&str; 7] = [
+    "list",
+    "passthrough",
+    "whole_disk",
+    "usb_elsewhere",
+    "windows",
+    "routers",
+    "failover",
+];
 const DEVICES: &str = "-device intel-iommu,intremap=on,caching-mode=on
     -device pcie-root-port,id=one,chassis=1,addr=8 -device pcie-root-port,id=two,chassis=2,addr=9
     -drive if=none,id=nvme,format=raw,file=nvme.img -device nvme,drive=nvme,serial=lab,bus=one

@@ -74,6 +74,27 @@ passthrough() {
     host_has_all nvme-of-guest stick-of-guest
 }
 
+whole_disk() {
+    local disk=/dev/disk/by-id/nvme-QEMU_NVMe_Ctrl_lab
+    soon says "gamma +$disk +lab [^"$'\n'"]* free" plasmavmc device list
+    says 'which no host that is online has' bare lost --disk path=/dev/disk/by-id/ata-GONE
+    # The host begins to use the disk, which its report does not show yet.
+    mkfs.ext4 -qF $disk; bare thief --disk path=$disk --stopped; mount $disk /mnt
+    plasmavmc vm start thief --no-wait
+    soon says 'is used by the host or by another VM' plasmavmc vm get thief
+    plasmavmc vm delete thief --force --yes
+    soon says 'on gamma is used by the host' bare thief --disk path=$disk --host h1
+    umount /mnt
+    soon says "$disk [^"$'\n'"]* free" plasmavmc device list
+    micro nas --disk path=$disk
+    says '^lab$' guest nas 'cat /sys/block/vda/serial'
+    says 'busy|open blockdev' mount $disk /mnt
+    says 'belongs to VM nas' bare thief --disk path=$disk
+    guest nas 'echo nvme-of-nas | dd of=/dev/vda conv=fsync'
+    plasmavmc vm delete nas --force --yes
+    host_has_all nvme-of-nas stick-of-
+}
+
 usb_elsewhere() {
     micro far --usb stick --host h1
     soon says 'stick-of-' guest far 'head -n 1 /dev/sda'
@@ -87,9 +108,7 @@ usb_elsewhere() {
 windows() {
     generation() { soon guest win 'ls /run/booted'; guest win 'dd if=/sys/firmware/qemu_fw_cfg/by_name/etc/vmgenid_guid/raw bs=8 skip=5 count=2 2>/dev/null | xxd -p'; }
     # With BIOS: the emulator of this machine aborts when a KVM guest in it runs UEFI.
-    KERNEL=bzimage micro win --tpm --host gamma --replicas 1 --disk pool=default,size=8M
-    plasmavmc vm stop win --force; plasmavmc vm update win --os windows; plasmavmc vm start win
-    soon guest win 'ls /run/booted'
+    KERNEL=bzimage micro win --os windows --bios --tpm --host gamma --replicas 1 --disk pool=default,size=8M
     says 'Microsoft Hv' guest win 'dd if=/dev/cpu/0/cpuid bs=16 skip=$((0x4000000)) count=1 | tail -c 12'
     says '^2$' guest win 'cat /sys/class/tpm/tpm0/tpm_version_major'
     says 'QEMU USB Tablet' guest win 'cat /sys/bus/usb/devices/*/product'

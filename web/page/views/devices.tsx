@@ -1,6 +1,7 @@
 // USB and PCI devices for VMs, and the hardware of each host.
 import { api } from '../api';
-import type { Device, HostDevice } from '../gen/device_pb';
+import { mebibytes } from '../format';
+import type { Device, HostDevice, HostDisk } from '../gen/device_pb';
 import { FormDialog, confirm, open } from '../parts/dialog';
 import { Check, Field, Mistakes, useForm } from '../parts/form';
 import { Waiting, useLoaded } from '../parts/load';
@@ -111,6 +112,22 @@ export function Devices() {
                       Add…
                     </Button>
                   )),
+            }}
+          />
+          <h2>Disks of the hosts</h2>
+          <p class="muted">To give a whole disk to a VM on the same host, add a disk on the Hardware tab of that VM.</p>
+          <Table<HostDisk>
+            label="Disks of the hosts"
+            items={loaded.data?.disks}
+            keyOf={({ host, path }) => `${host} ${path}`}
+            empty="The hosts have found no disks with an ID."
+            columns={{
+              Host: ({ host }) => host,
+              Model: ({ model, path }) => <span title={path}>{model || path}</span>,
+              'Serial number': ({ serial }) => serial,
+              Size: ({ sizeMb }) => mebibytes(sizeMb),
+              Status: ({ obstacle, vm }) =>
+                obstacle ? `It ${obstacle}.` : vm ? <a href={`#/vms/${vm}/hardware`}>in VM {vm}</a> : 'free',
             }}
           />
         </>

@@ -20,7 +20,7 @@ import { FormDialog, open } from '../../../parts/dialog';
 import { Field, type FormState, Mistakes, asOptions, numbered, useForm, wrongNumber } from '../../../parts/form';
 import { useLoaded } from '../../../parts/load';
 import { Button } from '../../../parts/show';
-import { me } from '../../../session';
+import { isAdmin, me } from '../../../session';
 import { volumeName } from '../../storage';
 import { openChange } from '../change';
 import { wrongSize } from '../fields';
@@ -106,6 +106,10 @@ async function diskSources(vm: Vm) {
       return [JSON.stringify(source), `unused volume ${volumeName(it)} (${mebibytes(it.sizeMb)})`];
     }),
   );
+  const disks = isAdmin.value ? (await api.devices.listDevices({})).disks : [];
+  for (const { path, host, model, serial, sizeMb, obstacle, vm: owner } of disks)
+    if (!obstacle && !owner && (!vm.host || host === vm.host))
+      kept.set(JSON.stringify({ path }), `whole disk ${model} ${serial} in ${host} (${mebibytes(sizeMb)})`);
   return { images: images.filter(({ iso }) => !iso).map(({ name }) => name), volumes: [...kept] };
 }
 
@@ -121,6 +125,11 @@ const addDisk = (vm: Vm) =>
     }),
     write(spec, values, { generation }) {
       const name = freeName(spec, 'disk', spec.disks.length);
+      const { path } = JSON.parse(values.source);
+      if (path) {
+        const location = { location: { case: 'path' as const, value: path } };
+        return spec.disks.push(create(DiskSchema, { name, location, ...diskFields(values), sizeMb: 0n }));
+      }
       // The volume of a removed disk still exists, so each new one has another name.
       const fresh = `${spec.name.slice(0, 45)}-${name}-${generation + 1n}`;
       const { pool = values.pool, volume = fresh, size = values.size_mb, isRaw, ...source } = JSON.parse(values.source);
@@ -134,7 +143,7 @@ const addDisk = (vm: Vm) =>
     Fields({ form, vm }) {
       const { images = [], volumes = [] } = useLoaded(() => diskSources(vm), [], 30_000).data ?? {};
       const copies = images.map((image) => [JSON.stringify({ image }), `copy of image ${image}`] as const);
-      const { volume, isRaw } = JSON.parse(form.values.source);
+      const { volume, isRaw, path } = JSON.parse(form.values.source);
       return (
         <>
           <Field label="Content" options={[['{}', 'empty'], ...copies, ...volumes]} {...form.field('source')} />
@@ -146,7 +155,10 @@ const addDisk = (vm: Vm) =>
               {...form.field('image')}
             />
           )}
-          {!volume && (
+          {path && (
+            <p>The VM can overwrite all data on this disk, and can then run only on this host, without replicas.</p>
+          )}
+          {!volume && !path && (
             <div class="row">
               <Field label="Size" hint="Such as 500M or 32G." {...form.field('size_mb')} />
               <Field label="Pool" options={asOptions(poolsFor(vm))} {...form.field('pool')} />
