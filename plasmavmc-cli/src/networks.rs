@@ -34,6 +34,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
             subnet,
             isolated,
             block_lan,
+            encrypted,
         } => {
             let action = format!("create network {name}");
             let network = Network {
@@ -45,6 +46,7 @@ pub async fn run(context: &Context, command: NetworkCommand) -> Result<(), Failu
                 subnet: subnet.unwrap_or_default(),
                 isolated,
                 blocks_lan: block_lan,
+                encrypted,
                 ..Network::default()
             };
             let request = CreateNetworkRequest { network: Some(network) };

@@ -25,7 +25,7 @@ const REQUIRED_TRAFFIC: [(&str, &str, &[&str]); 2] = [
 pub fn ruleset_warnings(ruleset: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for (hook, what, conditions) in REQUIRED_TRAFFIC {
-        for chain in dropping_chains(ruleset, hook, "\"pn") {
+        for chain in dropping_chains(ruleset, ("ip", hook), "\"pn") {
             warnings.push(dropped_traffic_warning(
                 &chain,
                 &format!("{what} of VMs in private networks"),
@@ -41,7 +41,7 @@ pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<Strin
     let mut warnings = Vec::new();
     for bridge in bridges {
         let condition = format!("iifname \"{bridge}\" oifname \"{bridge}\"");
-        for chain in dropping_chains(ruleset, "forward", &format!("\"{bridge}\"")) {
+        for chain in dropping_chains(ruleset, ("ip", "forward"), &format!("\"{bridge}\"")) {
             let lost = format!("packets of VMs on {bridge}");
             warnings.push(dropped_traffic_warning(&chain, &lost, &[condition.as_str()]));
         }
@@ -49,8 +49,16 @@ pub fn bridge_warnings(ruleset: &Value, bridges: &BTreeSet<String>) -> Vec<Strin
     warnings
 }
 
+/// The same for encrypted networks, whose packets arrive a second time when they are decrypted.
+pub fn wireguard_warnings(ruleset: &Value) -> Vec<String> {
+    let conditions = ["iifname \"pw*\" udp dport 4789"];
+    let chains = dropping_chains(ruleset, ("ip6", "input"), "\"pw").into_iter();
+    let warnings = chains.map(|chain| dropped_traffic_warning(&chain, "packets of encrypted networks", &conditions));
+    warnings.collect()
+}
+
 /// The chains at this hook that drop packets by default. A table that names the interface is taken to let them pass.
-fn dropping_chains(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> {
+fn dropping_chains(ruleset: &Value, (family, hook): (&str, &str), interface: &str) -> Vec<String> {
     let entries = ruleset["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_same_table = |one: &Value, other: &Value| one["family"] == other["family"] && one["table"] == other["table"];
     let lets_pass = |chain: &Value| {
@@ -58,8 +66,8 @@ fn dropping_chains(ruleset: &Value, hook: &str, interface: &str) -> Vec<String> 
         rules.any(|rule| is_same_table(rule, chain) && rule.to_string().contains(interface))
     };
     let drops = |chain: &&Value| {
-        let is_ipv4 = chain["family"] == "ip" || chain["family"] == "inet";
-        chain["policy"] == "drop" && chain["hook"] == hook && is_ipv4 && !lets_pass(chain)
+        let is_family = chain["family"] == family || chain["family"] == "inet";
+        chain["policy"] == "drop" && chain["hook"] == hook && is_family && !lets_pass(chain)
     };
     let chains = entries.iter().map(|entry| &entry["chain"]).filter(drops);
     let names = chains.map(|chain| {
@@ -125,6 +133,16 @@ mod tests {
                 None => assert!(warnings.is_empty(), "{warnings:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_firewall_that_drops_decrypted_packets_is_named() {
+        let warnings = |family: &str| {
+            let chain =
+                json!({"family": family, "table": "filter", "name": "INPUT", "hook": "input", "policy": "drop"});
+            wireguard_warnings(&json!({"nftables": [{"chain": chain}]})).len()
+        };
+        assert_eq!(["ip6", "inet", "ip"].map(warnings), [1, 1, 0]);
     }
 
     #[test]

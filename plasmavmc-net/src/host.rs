@@ -1,17 +1,18 @@
 //! Gives one host the links, rules and name servers that its VMs need.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use plasmavmc_types::ShortName;
 use serde_json::Value;
 use tokio::fs;
 
-use crate::links::{ObservedLinks, connect_vlans, fdb_batch, read_fdb};
+use crate::links::{ObservedLinks, VXLAN_OVERHEAD_IPV6, connect_vlans, fdb_batch, read_fdb};
 use crate::program::{BRIDGE, IP, NFT};
 use crate::routing::Routing;
 use crate::rules::nft_ruleset;
-use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall, transparent};
+use crate::{DesiredNetworks, NetError, NetworkReport, dnsmasq, firewall, transparent, wireguard};
 
 /// Contains 1 if firewalls see packets that only pass a bridge. Docker turns this on.
 const BRIDGE_NETFILTER_SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptables";
@@ -48,6 +49,43 @@ impl HostNetwork {
         Ok(applied)
     }
 
+    /// The public key of this host for encrypted networks, once it has had one.
+    pub async fn public_key(&self) -> Option<String> {
+        wireguard::public_key(&self.state_dir).await
+    }
+
+    /// Returns a warning if it fails. A link that exists then keeps working with the peers that it has.
+    async fn set_up_encryption(
+        &self,
+        desired: &mut DesiredNetworks,
+        observed: &ObservedLinks,
+        refused: &mut BTreeMap<ShortName, String>,
+    ) -> Option<String> {
+        let why = self.connect_wireguard(desired, observed).await.err()?;
+        if !desired.wireguard_link().is_some_and(|link| observed.has_link(&link)) {
+            desired.lacks_wireguard = true;
+            refused.extend(
+                desired
+                    .encrypted_networks()
+                    .map(|network| (network.name.clone(), why.clone())),
+            );
+        }
+        Some(format!("VMs in encrypted networks might not reach other hosts: {why}"))
+    }
+
+    async fn connect_wireguard(&self, desired: &DesiredNetworks, observed: &ObservedLinks) -> Result<(), String> {
+        let Some(first) = desired.encrypted_networks().next() else {
+            return Ok(());
+        };
+        let Some(IpAddr::V4(local)) = desired.local_address else {
+            return Err("encryption needs hosts that reach each other over IPv4".to_owned());
+        };
+        let mtu = first.network.guest_mtu(observed.guest_mtu(desired)) + VXLAN_OVERHEAD_IPV6;
+        let exists = observed.has_link(&wireguard::link_name(local));
+        let connected = wireguard::connect(&self.state_dir, desired, local, mtu, exists).await;
+        connected.map_err(|error| format!("cannot set up WireGuard: {}", error.message_with_causes()))
+    }
+
     async fn apply_changes(&self, desired: &DesiredNetworks, is_first: bool) -> Result<NetworkReport, NetError> {
         // This file exists as long as something of ours may be on the host. Without it, a host whose VMs need nothing
         // needs no rights and no programs.
@@ -57,12 +95,13 @@ impl HostNetwork {
             return Ok(NetworkReport::default());
         }
         let observed = ObservedLinks::read().await?;
-        let (desired, mut refused) = split_refused_networks(desired, &observed);
+        let (mut desired, mut refused) = split_refused_networks(desired, &observed);
         let mut warnings = observed.connectivity_warnings(&desired);
 
         // The rules come before the links, so that no guest sends a packet without them.
         let created = fs::create_dir_all(&self.state_dir).await;
         created.map_err(NetError::file_io("create", &self.state_dir))?;
+        warnings.extend(self.set_up_encryption(&mut desired, &observed, &mut refused).await);
         let leftovers = observed.leftover_bridges(&desired);
         let has_nat = desired.private_networks.iter().any(|network| network.network.internet);
         let routing = Routing::observe(&self.state_dir, has_nat);
@@ -105,15 +144,25 @@ impl HostNetwork {
             ));
         }
         for network in &desired.private_networks {
+            let mtu = network.network.guest_mtu(mtu);
             if let Err(error) = dnsmasq::serve_network(&self.state_dir, &desired, network, mtu, is_first).await {
                 let (name, error) = (&network.name, error.message_with_causes());
                 warnings.push(format!("VMs in network {name} have no DNS or DHCP: {error}"));
             }
         }
-        let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
-        warnings.extend(firewall::ruleset_warnings(&ruleset));
+        warnings.extend(firewall_warnings(&desired).await?);
         Ok(NetworkReport { mtu, refused, warnings })
     }
+}
+
+/// What the host's own firewall drops of private networks.
+async fn firewall_warnings(desired: &DesiredNetworks) -> Result<Vec<String>, NetError> {
+    let ruleset: Value = NFT.read_json(&["--json", "list", "ruleset"]).await?;
+    let mut warnings = firewall::ruleset_warnings(&ruleset);
+    if desired.wireguard_link().is_some() {
+        warnings.extend(firewall::wireguard_warnings(&ruleset));
+    }
+    Ok(warnings)
 }
 
 /// Does nothing unless the new rules or those in `file` have the mark. Returns a warning if it fails.

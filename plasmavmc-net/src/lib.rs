@@ -28,6 +28,7 @@ mod rules;
 pub mod seed;
 mod transparent;
 mod uplink;
+mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -54,6 +55,10 @@ pub struct DesiredNetworks {
     pub uplink: Option<InterfaceName>,
     /// The network cards of VMs on this host. A card that is missing here may send anything.
     pub guests: Vec<GuestNic>,
+    /// The WireGuard keys of the hosts, if a network here is encrypted.
+    pub public_keys: BTreeMap<IpAddr, String>,
+    /// WireGuard could not be set up, so encrypted networks get no tunnel. Set by [`HostNetwork::apply`].
+    pub lacks_wireguard: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -102,7 +107,7 @@ pub struct GuestNic {
 /// The result of [`HostNetwork::apply`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkReport {
-    /// The MTU for guests in private networks; 0 if this host has no private network.
+    /// The MTU for guests in private networks without encryption; 0 if this host has no private network.
     pub mtu: u32,
     /// The private networks and VLANs that this host cannot have, and why. No VM that needs one can start here.
     pub refused: BTreeMap<ShortName, String>,
@@ -113,6 +118,30 @@ pub struct NetworkReport {
 impl DesiredNetworks {
     fn private_network(&self, number: u16) -> Option<&PrivateNet> {
         self.private_networks.iter().find(|it| it.network.number == number)
+    }
+
+    /// This host's end of a network's tunnel, and those of the others. `None`: it has no tunnel.
+    fn tunnel(&self, network: &PrivateNet) -> Option<(IpAddr, BTreeSet<IpAddr>)> {
+        let end = |host: IpAddr| match network.network.encrypted {
+            true => wireguard::inner_address(host).filter(|_| !self.lacks_wireguard),
+            false => Some(host),
+        };
+        let peers: BTreeSet<IpAddr> = self.tunnel_peers(network).into_iter().filter_map(end).collect();
+        Some((end(self.local_address?)?, peers)).filter(|(_, peers)| !peers.is_empty())
+    }
+
+    /// The encrypted networks that need a tunnel.
+    fn encrypted_networks(&self) -> impl Iterator<Item = &PrivateNet> {
+        let networks = self.private_networks.iter();
+        networks.filter(|it| it.network.encrypted && !self.tunnel_peers(it).is_empty())
+    }
+
+    /// The name of the WireGuard link, if this host needs one and can have it.
+    fn wireguard_link(&self) -> Option<String> {
+        let IpAddr::V4(local) = self.local_address? else {
+            return None;
+        };
+        (!self.lacks_wireguard && self.encrypted_networks().next().is_some()).then(|| wireguard::link_name(local))
     }
 
     /// The hosts to which this host has a tunnel for a network. All of them use the same version of IP. Servers that

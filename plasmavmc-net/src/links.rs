@@ -23,11 +23,11 @@ use serde_json::Value;
 
 pub use self::vlans::{connect_trunk, connect_vlans, trunk_link_name, vlan_batch};
 use crate::program::{BRIDGE, IP};
-use crate::{DesiredNetworks, NetError};
+use crate::{DesiredNetworks, NetError, wireguard};
 
 /// What VXLAN adds to each packet: headers of Ethernet, VXLAN, UDP and IP.
 const VXLAN_OVERHEAD_IPV4: u32 = 50;
-const VXLAN_OVERHEAD_IPV6: u32 = 70;
+pub const VXLAN_OVERHEAD_IPV6: u32 = 70;
 /// All hosts must use the same MTU, because a VM may move to any of them. So jumbo frames are not used: one host
 /// without them would drop the large packets of all others.
 const MAX_UNDERLAY_MTU: u32 = 1500;
@@ -136,6 +136,10 @@ impl ObservedLinks {
         })
     }
 
+    pub fn has_link(&self, name: &str) -> bool {
+        self.link(name).is_some()
+    }
+
     fn link(&self, name: &str) -> Option<&Link> {
         self.links.iter().find(|link| link.name == name)
     }
@@ -237,7 +241,7 @@ impl ObservedLinks {
             None => self.has_guests(number),
             Some(network) => match link.local_endpoint() {
                 None => true,
-                end => end == desired.local_address && !desired.tunnel_peers(network).is_empty(),
+                Some(end) => desired.tunnel(network).is_some_and(|(local, _)| local == end),
             },
         }
     }
@@ -256,13 +260,21 @@ impl ObservedLinks {
                 None => {}
             }
         }
+        // The last VM of a network may still be ending.
+        let is_used = staying
+            .iter()
+            .filter_map(|link| link.local_endpoint())
+            .any(wireguard::is_inner_address);
+        for Link { name, .. } in self.links.iter().filter(|link| wireguard::is_link_name(&link.name)) {
+            if desired.wireguard_link().as_ref() != Some(name) && !is_used {
+                batch += &format!("link del dev {name}\n");
+            }
+        }
         for network in &desired.private_networks {
+            let mtu = network.network.guest_mtu(mtu);
             let found = |name: &str| staying.iter().copied().find(|link| link.name == name);
             batch += &bridge_commands(&network.network, mtu, found(network.network.bridge().as_str()));
-            if let Some(local) = desired
-                .local_address
-                .filter(|_| !desired.tunnel_peers(network).is_empty())
-            {
+            if let Some((local, _)) = desired.tunnel(network) {
                 let exists = found(&tunnel_name(&network.network)).is_some();
                 batch += &tunnel_commands(&network.network, local, exists);
             }
@@ -332,7 +344,9 @@ pub fn fdb_batch(desired: &DesiredNetworks, observed: &[FdbEntry]) -> String {
     let mut batch = String::new();
     for network in &desired.private_networks {
         let tunnel = tunnel_name(&network.network);
-        let peers = desired.tunnel_peers(network);
+        let Some((_, peers)) = desired.tunnel(network) else {
+            continue;
+        };
         let known = observed
             .iter()
             .filter(|entry| entry.link == tunnel && entry.mac == FLOOD_MAC);

@@ -24,6 +24,8 @@ pub const IP: Program = Program::new("ip", "iproute2");
 pub const BRIDGE: Program = Program::new("bridge", "iproute2");
 pub const NFT: Program = Program::new("nft", "nftables");
 pub const DNSMASQ: Program = Program::new("dnsmasq", "dnsmasq-base");
+pub const WG: Program = Program::new("wg", "wireguard-tools");
+pub const WIREGUARD_GO: Program = Program::new("wireguard-go", "wireguard-go");
 
 /// A program, and the Debian package that contains it.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +41,8 @@ impl Program {
 
     /// Runs the program to its end, with `input` on its standard input, and returns what it printed.
     pub async fn run(self, arguments: &[&str], input: &str) -> Result<String, NetError> {
-        tracing::debug!(program = self.name, ?arguments, input, "running");
+        let shown = if self.name == WG.name { "(has a key)" } else { input };
+        tracing::debug!(program = self.name, ?arguments, input = shown, "running");
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::NotFound => NetError::ProgramMissing {
                 program: self.name,

@@ -15,7 +15,7 @@ const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 const IPV4_CONF_DIR: &str = "/proc/sys/net/ipv4/conf";
 /// Links that never receive replies for guests.
 const SKIPPED_LINKS: [&str; 3] = ["all", "default", "lo"];
-const SKIPPED_LINK_PREFIXES: [&str; 5] = ["pv", "px", "pb", "veth", "tap"];
+const SKIPPED_LINK_PREFIXES: [&str; 6] = ["pv", "pw", "px", "pb", "veth", "tap"];
 const PRIVATE_BRIDGE_PREFIX: &str = "pn";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

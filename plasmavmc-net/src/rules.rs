@@ -16,7 +16,7 @@ use crate::limits::limit_chains;
 use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
 use crate::ports::port_filter_chains;
 use crate::routing::Routing;
-use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent};
+use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent, wireguard};
 
 /// Declares each table first, because only a table that exists can be deleted.
 const DELETE_TABLES: &str = "\
@@ -67,6 +67,9 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
     if !desired.private_networks.is_empty() {
         rules += &inet_table(desired, routing);
     }
+    if !leftovers.is_empty() || desired.encrypted_networks().next().is_some() {
+        rules += &wireguard::nft_chain();
+    }
     if !desired.vlans.is_empty() {
         rules += &vlan_isolation_rules(desired);
     }
@@ -94,6 +97,7 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         // the VNI, 96 bits after the start of the UDP header.
         input +=
             &format!("        udp dport 4789 @th,96,24 {{ {numbers} }} {ip} saddr != {{ {hosts} }} counter drop\n");
+        input += &encrypted_input_rule(desired);
         // After NAT, a guest's packets have the address of this host, which the other hosts trust.
         forward += &format!("        udp dport 4789 {ip} daddr {{ {hosts} }} counter drop\n");
     }
@@ -146,6 +150,16 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
 {clients}}}
 "
     )
+}
+
+/// The tunnels of encrypted networks accept only what WireGuard has decrypted.
+fn encrypted_input_rule(desired: &DesiredNetworks) -> String {
+    let numbers = comma_separated(desired.encrypted_networks().map(|it| it.network.number));
+    if numbers.is_empty() {
+        return numbers;
+    }
+    let link = wireguard::LINK_PREFIX;
+    format!("        udp dport 4789 @th,96,24 {{ {numbers} }} iifname != \"{link}*\" counter drop\n")
 }
 
 /// Exports often admit the address of a host from any port.

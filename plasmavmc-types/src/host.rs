@@ -297,6 +297,9 @@ pub struct HostInfo {
     /// The uplink NIC, if VMs can be attached to it without a bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<InterfaceName>,
+    /// Its public key for encrypted networks, once it has had one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wireguard_key: Option<String>,
     /// Configured pools that are unavailable now: not mounted, or their storage does not respond.
     #[serde(default)]
     pub absent_pools: Vec<PoolName>,

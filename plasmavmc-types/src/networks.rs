@@ -61,6 +61,9 @@ impl Lan {
     }
 }
 
+/// What WireGuard adds to each packet, and the larger header of IPv6 inside of it.
+const WIREGUARD_OVERHEAD: u32 = 60 + 20;
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "PrivateNetworkFields")]
 pub struct PrivateNetwork {
@@ -72,6 +75,9 @@ pub struct PrivateNetwork {
     /// The VMs reach no private addresses outside of this network.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub blocks_lan: bool,
+    /// Between hosts, its packets go through WireGuard.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub encrypted: bool,
 }
 
 #[derive(Deserialize)]
@@ -81,6 +87,8 @@ struct PrivateNetworkFields {
     internet: bool,
     #[serde(default)]
     blocks_lan: bool,
+    #[serde(default)]
+    encrypted: bool,
 }
 
 impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
@@ -89,6 +97,7 @@ impl TryFrom<PrivateNetworkFields> for PrivateNetwork {
     fn try_from(fields: PrivateNetworkFields) -> Result<Self, ValidationError> {
         Ok(Self {
             blocks_lan: fields.blocks_lan,
+            encrypted: fields.encrypted,
             ..Self::new(fields.number, fields.subnet, fields.internet)?
         })
     }
@@ -121,7 +130,13 @@ impl PrivateNetwork {
             subnet,
             internet,
             blocks_lan: false,
+            encrypted: false,
         })
+    }
+
+    /// The MTU of its guests, given that of guests in a network without encryption.
+    pub fn guest_mtu(&self, unencrypted: u32) -> u32 {
+        unencrypted.saturating_sub(if self.encrypted { WIREGUARD_OVERHEAD } else { 0 })
     }
 
     /// The bridge of the network on every host.

@@ -187,7 +187,14 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
     // Bridged networks are kept: their bridges depend on the new hosts.
     let stays =
         |existing: &Network| existing == network || network.as_private().is_none() || view.vm_records().any(uses);
-    if view.networks.get(name).is_some_and(|existing| stays(&existing.value)) {
+    let is_encrypted = |network: &Network| network.as_private().is_some_and(|private| private.encrypted);
+    let existing = view.networks.get(name).map(|existing| &existing.value);
+    if existing.is_some_and(|existing| stays(existing) && is_encrypted(network) && !is_encrypted(existing)) {
+        let message =
+            "it was encrypted, but VMs here use a network of this name that is not, and the restored VMs get that one";
+        return Err(failed_precondition("NETWORK_CONFLICT", message.to_owned()));
+    }
+    if existing.is_some_and(stays) {
         return Ok(None);
     }
     let mut others = view

@@ -204,6 +204,9 @@ pub enum NetworkCommand {
         /// Let the VMs of a private network reach the internet, but not your LAN
         #[arg(long, conflicts_with_all = ["bridge", "vlan", "isolated"])]
         block_lan: bool,
+        /// Encrypt a private network between the hosts with WireGuard. They need the package wireguard-tools
+        #[arg(long, conflicts_with_all = ["bridge", "vlan"])]
+        encrypted: bool,
     },
     /// Change the bridges of a network; running VMs keep the old bridge until they are restarted
     #[command(

@@ -143,7 +143,8 @@ pub fn networks_table(networks: &[Network], colours: bool) -> String {
         .column("SUBNET", |network| {
             let isolated = if network.isolated { ", isolated" } else { "" };
             let blocks_lan = if network.blocks_lan { ", LAN blocked" } else { "" };
-            format!("{}{isolated}{blocks_lan}", network.subnet)
+            let encrypted = if network.encrypted { ", encrypted" } else { "" };
+            format!("{}{isolated}{blocks_lan}{encrypted}", network.subnet)
         })
         .column("BRIDGE", |network| {
             let others = network

@@ -158,7 +158,8 @@ impl InventoryCollector {
                     | self.files.refresh(&self.provisioner.cache).await
                     || !has_links(&load.borrow()));
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
-            let has_changed = has_changed || network_warnings != before;
+            let has_new_key = self.provisioner.networks.wireguard_key() != load.borrow().facts.wireguard_key;
+            let has_changed = has_changed || network_warnings != before || has_new_key;
             let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
             let known = self.usage.borrow_and_update().clone();
             let facts = match has_changed || is_time || known.warnings != warnings {
@@ -279,6 +280,7 @@ impl InventoryCollector {
             pools: present.pools,
             bridges,
             uplink,
+            wireguard_key: self.provisioner.networks.wireguard_key(),
             files: self.files.present().to_vec(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             warnings: all_warnings.iter().map(|text| truncate_text(text)).collect(),

@@ -61,6 +61,7 @@ pub type RunningSpecs = BTreeMap<VmId, Arc<VmSpec>>;
 struct NetworkApplyState {
     desired_state: DesiredNetworks,
     outcome: Result<NetworkReport, String>,
+    public_key: Option<String>,
 }
 
 /// The networks of this host. Clones share everything.
@@ -89,6 +90,7 @@ impl HostNetworks {
         let nothing = NetworkApplyState {
             desired_state: DesiredNetworks::default(),
             outcome: Ok(NetworkReport::default()),
+            public_key: None,
         };
         let (sender, state) = watch::channel(nothing);
         let (running, running_rx) = watch::channel(RunningSpecs::new());
@@ -176,6 +178,10 @@ impl HostNetworks {
         warnings
     }
 
+    pub fn wireguard_key(&self) -> Option<String> {
+        self.state.borrow().public_key.clone()
+    }
+
     /// The warnings about exposed ports, to be set by whoever opens these.
     pub fn port_warnings(&self) -> watch::Sender<Vec<String>> {
         self.port_warnings.clone()
@@ -185,7 +191,6 @@ impl HostNetworks {
     pub fn cloud_init_seed(&self, vm: VmId, spec: &VmSpec) -> Option<SeedDisk> {
         let cloud_init = spec.cloud_init.as_ref()?;
         let mtu = self.state.borrow().outcome.as_ref().map_or(0, |applied| applied.mtu);
-        let mtu = u16::try_from(mtu).ok().filter(|mtu| *mtu > 0);
         let nics = self.cache.read(|view| {
             let nics = spec.nics.iter().map(|nic| seed_nic(view, nic, mtu));
             nics.collect()
@@ -204,7 +209,7 @@ impl HostNetworks {
     }
 }
 
-fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
+fn seed_nic(view: &ClusterView, nic: &Nic, mtu: u32) -> SeedNic {
     let private = private_network(view, nic).zip(nic.address);
     let dhcp = SeedNic {
         mac: nic.mac,
@@ -227,7 +232,7 @@ fn seed_nic(view: &ClusterView, nic: &Nic, mtu: Option<u16>) -> SeedNic {
             gateway: private.internet.then(|| private.gateway()),
             name_servers: vec![private.gateway()],
             search: Some(format!("{name}.internal")),
-            mtu,
+            mtu: u16::try_from(private.guest_mtu(mtu)).ok().filter(|mtu| *mtu > 0),
             ..dhcp
         },
     }
@@ -281,6 +286,9 @@ impl NetworkReconciler {
         let mut revision = self.cache.revision();
         let mut retry: Option<Instant> = None;
         let mut has_applied = false;
+        // The other hosts keep their sessions with this one while its server restarts.
+        let public_key = self.net.public_key().await;
+        self.state.send_modify(|state| state.public_key = public_key);
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
             revision.borrow_and_update();
@@ -303,6 +311,7 @@ impl NetworkReconciler {
                 self.state.send_replace(NetworkApplyState {
                     desired_state: desired,
                     outcome,
+                    public_key: self.net.public_key().await,
                 });
             }
             tokio::select! {
@@ -387,7 +396,14 @@ fn desired_state(
             }
         }
     }
+    let is_encrypted = privates.values().any(|private| private.network.encrypted);
+    let public_keys = hosts.iter().filter(|_| is_encrypted).filter_map(|(host, address)| {
+        let heartbeat = view.hosts.get(host)?.heartbeat.as_ref()?;
+        Some((*address, heartbeat.value.facts.wireguard_key.clone()?))
+    });
     DesiredNetworks {
+        public_keys: public_keys.collect(),
+        lacks_wireguard: false,
         local_address: hosts.get(&me).copied(),
         private_networks: privates.into_values().collect(),
         vlans: vlans.into_values().collect(),

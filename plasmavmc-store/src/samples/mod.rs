@@ -84,6 +84,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             pool_places: BTreeMap::new(),
             bridges: vec![BridgeName::new("br0").unwrap()],
             uplink: None,
+            wireguard_key: None,
             absent_pools: Vec::new(),
             files: Vec::new(),
             accelerator: "tcg: no /dev/kvm".to_owned(),

@@ -32,6 +32,7 @@ impl From<&Network> for api::Network {
                 subnet: private.subnet.to_string(),
                 isolated: !private.internet,
                 blocks_lan: private.blocks_lan,
+                encrypted: private.encrypted,
                 ..Self::default()
             },
         }
@@ -44,18 +45,13 @@ pub fn network_from_api(
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Result<Network, ValidationError> {
     let mut checks = Validator::new("network");
-    let name = checks.ok_or_record("name", ShortName::new(network.name));
+    let name = checks.ok_or_record("name", ShortName::new(network.name.as_str()));
     let kind = match network.bridge.is_empty() && network.bridges.is_empty() && network.vlan == 0 {
         true => {
             checks.require(!network.direct, "direct", || {
                 "is set, but does not apply to a private network".to_owned()
             });
-            read_private_network(
-                &mut checks,
-                &network.subnet,
-                (network.isolated, network.blocks_lan),
-                free,
-            )
+            read_private_network(&mut checks, &network, free)
         }
         false => {
             checks.require(network.subnet.is_empty(), "subnet", || {
@@ -66,6 +62,9 @@ pub fn network_from_api(
             });
             checks.require(!network.blocks_lan, "blocks_lan", || {
                 "is set, but a bridged network is a part of the LAN".to_owned()
+            });
+            checks.require(!network.encrypted, "encrypted", || {
+                "is set, but only a private network can be encrypted".to_owned()
             });
             let vlan = read_vlan(&mut checks, network.vlan, network.direct);
             let bridge = match network.bridge.is_empty() && network.vlan != 0 {
@@ -84,20 +83,23 @@ pub fn network_from_api(
 
 fn read_private_network(
     checks: &mut Validator,
-    subnet: &str,
-    (isolated, blocks_lan): (bool, bool),
+    network: &api::Network,
     free: impl FnOnce() -> Result<PrivateNetwork, ValidationError>,
 ) -> Option<NetworkKind> {
     let free = checks.ok_or_record("", free())?;
-    let subnet = match subnet {
+    let subnet = match network.subnet.as_str() {
         "" => free.subnet,
         text => {
             let malformed = |_| ValidationError::new("subnet", format!("{text:?} is not of the form 10.90.7.0/24"));
             checks.ok_or_record("subnet", text.parse().map_err(malformed))?
         }
     };
-    let private = checks.ok_or_record("", PrivateNetwork::new(free.number, subnet, !isolated))?;
-    Some(NetworkKind::Private(PrivateNetwork { blocks_lan, ..private }))
+    let private = checks.ok_or_record("", PrivateNetwork::new(free.number, subnet, !network.isolated))?;
+    Some(NetworkKind::Private(PrivateNetwork {
+        blocks_lan: network.blocks_lan,
+        encrypted: network.encrypted,
+        ..private
+    }))
 }
 
 fn read_vlan(checks: &mut Validator, number: u32, direct: bool) -> Option<VlanId> {

@@ -16,13 +16,14 @@ use crate::snapshots::run_script;
 
 const GAMMA: usize = 2;
 /// In this order, on gamma. `failover` cuts its power.
-const CASES: [&str; 7] = [
+const CASES: [&str; 8] = [
     "list",
     "passthrough",
     "whole_disk",
     "usb_elsewhere",
     "windows",
     "routers",
+    "encrypted",
     "failover",
 ];
 const DEVICES: &str = "-device intel-iommu,intremap=on,caching-mode=on
@@ -76,6 +77,7 @@ impl MixedCluster {
         self.metal.set_kernel_arguments(GAMMA, "intel_iommu=on iommu=pt")?;
         let pack = r#"truncate -s 16M nvme.img stick.img; mkdir -p usr/local/bin
             for name in "" -server -guard; do strip -o usr/local/bin/plasmavmc$name "$0$name"; done
+            cp /usr/bin/wg usr/local/bin
             tar -cPf programs.tar usr/local/bin/* "$1"; rm -r usr"#;
         let mut shell = Command::new("sh");
         shell

@@ -172,6 +172,21 @@ END
     plasmavmc vm delete router3 --force --yes; plasmavmc vm delete client --force --yes
 }
 
+# The kernel's WireGuard here, and wireguard-go on h1.
+encrypted() {
+    plasmavmc network create secret --encrypted --subnet 10.91.0.0/24
+    micro far --host h1 --nic network=secret,address=10.91.0.11
+    micro near --host gamma --nic network=secret,address=10.91.0.12
+    soon guest near 'ping -c 1 -W 5 -s 1342 10.91.0.11'
+    says 'pw[0-9a-f]{8}' ip link show type wireguard
+    says 'latest handshake' wg show
+    guest near '(ping -c 30 10.91.0.11 >/tmp/pings 2>&1 &)'
+    systemctl restart server
+    soon says 'packet loss' guest near 'cat /tmp/pings'
+    says ' 0% packet loss' guest near 'cat /tmp/pings'
+    plasmavmc vm delete near --force --yes; plasmavmc vm delete far --force --yes
+}
+
 before_power_cut() {
     bare wants --pci card,optional --host gamma --host h1
     bare needs --pci disk

@@ -12,8 +12,9 @@ import { isAdmin } from '../session';
 
 const NO_BRIDGE = 'Not usable yet: no host has a bridge for it';
 
-function kindOf({ subnet, isolated, blocksLan, vlan, bridge, direct }: Network): string {
-  if (subnet) return `Private (${isolated ? 'isolated' : blocksLan ? 'internet only' : 'NAT'}), ${subnet}`;
+function kindOf({ subnet, isolated, blocksLan, encrypted, vlan, bridge, direct }: Network): string {
+  if (subnet)
+    return `Private (${isolated ? 'isolated' : blocksLan ? 'internet only' : 'NAT'}${encrypted ? ', encrypted' : ''}), ${subnet}`;
   return vlan ? `VLAN ${vlan}` : `Bridged to your LAN (${bridge}${direct ? ' or the host’s network card' : ''})`;
 }
 
@@ -80,18 +81,19 @@ function NewNetwork({ done }: { done: () => void }) {
     subnet: '',
     isolated: '',
     blocks_lan: '',
+    encrypted: '',
     bridge: 'br0',
     vlan: '',
   });
   const isPrivate = form.values.kind === 'private';
-  function send({ name, subnet, isolated, blocks_lan, bridge, vlan }: typeof form.values) {
+  function send({ name, subnet, isolated, blocks_lan, encrypted, bridge, vlan }: typeof form.values) {
     Mistakes.check({
       name: !name && 'Enter a name.',
       bridge: !isPrivate && !bridge && 'Enter a bridge name.',
       vlan: !isPrivate && !/^\d{0,4}$/.test(vlan) && 'Enter a number from 1 to 4094.',
     });
     const network = isPrivate
-      ? { name, subnet, isolated: !!isolated, blocksLan: !isolated && !!blocks_lan }
+      ? { name, subnet, isolated: !!isolated, blocksLan: !isolated && !!blocks_lan, encrypted: !!encrypted }
       : { name, bridge, vlan: Number(vlan) };
     return api.networks.createNetwork({ network }).then(done);
   }
@@ -116,6 +118,13 @@ function NewNetwork({ done }: { done: () => void }) {
       {isPrivate && <Check label="Isolated (no outbound access)" {...form.field('isolated')} />}
       {isPrivate && !form.values.isolated && (
         <Check label="Internet only (no access to your LAN)" {...form.field('blocks_lan')} />
+      )}
+      {isPrivate && (
+        <Check
+          label="Encrypted between hosts"
+          hint="With WireGuard. The hosts need the package wireguard-tools."
+          {...form.field('encrypted')}
+        />
       )}
       {!isPrivate && (
         <Field label="Bridge" hint="The bridge must already exist on the hosts." {...form.field('bridge')} />

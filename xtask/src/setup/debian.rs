@@ -51,6 +51,16 @@ pub const NAMESPACE_TOOLS: &[Program] = &[
         used_for: "names and addresses in the private networks of VMs",
     },
     Program {
+        name: "wg",
+        package: "wireguard-tools",
+        used_for: "encrypted private networks",
+    },
+    Program {
+        name: "wireguard-go",
+        package: "wireguard-go",
+        used_for: "the same, on kernels without WireGuard",
+    },
+    Program {
         name: "bindfs",
         package: "bindfs",
         used_for: "a file server that hangs",

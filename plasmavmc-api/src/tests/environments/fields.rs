@@ -224,6 +224,7 @@ async fn a_field_of_a_network_stays_and_its_change_is_carried_out_or_refused() {
             "subnet" => (first.subnet, second.subnet) = ("10.7.0.0/24".to_owned(), "10.8.0.0/24".to_owned()),
             "isolated" => first.isolated = true,
             "blocks_lan" => first.blocks_lan = true,
+            "encrypted" => first.encrypted = true,
             "direct" => first.direct = true,
             "vlan" => (first.vlan, second.vlan) = (30, 40),
             _ => panic!("field {field} has no sample"),

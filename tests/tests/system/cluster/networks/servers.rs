@@ -6,11 +6,14 @@ use plasmavmc_tests::snapshots::run_script;
 
 use crate::cluster::snapshots::with;
 
-/// The hosts are 10.77.0.10 and 10.77.0.11. The switch, 10.77.0.1, is the LAN.
-const STEPS: &str = r#"
+const MICRO: &str = r#"
 micro() {
     plasmavmc vm create "$@" --vcpus 1 --memory 128M --kernel $GUEST/kernel --initrd $GUEST/initrd --cmdline "$(cat $GUEST/cmdline)"
 }
+"#;
+
+/// The hosts are 10.77.0.10 and 10.77.0.11. The switch, 10.77.0.1, is the LAN.
+const STEPS: &str = r#"
 micro dns --host h2 --nic network=private,extra-addresses=10.90.1.200 --expose 5353:53/udp
 plasmavmc network create guests --block-lan
 micro visitor --host h1 --nic network=guests
@@ -57,7 +60,48 @@ refuses '100% packet loss' guest visitor 'ping -c 1 -W 1 10.77.0.1'
 #[test]
 fn a_name_server_answers_over_udp_and_a_visitor_reaches_only_the_internet() {
     with(NamespaceCluster::build(2), async |cluster| {
-        let script = format!("GUEST={:?}{STEPS}", guest_dir("micro")?);
+        let script = format!("GUEST={:?}{MICRO}{STEPS}", guest_dir("micro")?);
+        run_script(cluster, 0, &script).await.map(drop)
+    });
+}
+
+/// Each ping is filled with the letter Z.
+const ENCRYPTED: &str = r#"
+plasmavmc network create secret --encrypted
+for n in 1 2; do micro vm$n --host h$n --nic network=secret,address=10.90.2.1$n --nic network=private,address=10.90.1.1$n; done
+for n in 1 2; do soon guest vm$n "ip address replace 10.90.1.1$n/24 dev eth1; ip link set eth1 up"; done
+nft 'add table inet spy; add chain inet spy out { type filter hook postrouting priority 10; }
+    add rule inet spy out oifname eth0 @th,1600,64 0x5a5a5a5a5a5a5a5a counter'
+# The largest packet that fits.
+ip link show pn2 | grep 'mtu 1370'
+soon guest vm1 'ping -c 3 -i 0.1 -W 2 -p 5a -s 1342 10.90.2.12'
+nft list table inet spy | grep 'packets 0 '
+soon guest vm1 'ping -c 1 -W 2 -p 5a -s 1342 10.90.1.12'
+nft list table inet spy | grep 'packets [1-9]'
+
+# With a route past WireGuard, nothing is sent. Without that rule, the other host accepts nothing.
+received() { guest vm2 "awk '/^Icmp: [0-9]/ { print \$2 }' /proc/net/snmp"; }
+before=$(received) h2=fd70:6c76:6d63::a4d:b
+ip neighbour add fe80::b dev eth0 lladdr $(ip neighbour show 10.77.0.11 dev eth0 | cut -d ' ' -f 3)
+ip route add $h2 via fe80::b dev eth0
+lost() { refuses '100% packet loss' guest vm1 'ping -c 2 -i 0.1 -W 1 -p 5a -s 1342 10.90.2.12'; }
+seen=$(nft list table inet spy)
+lost; [[ $(nft list table inet spy) == "$seen" ]]
+nft flush chain inet plasmavmc only_encrypted
+lost; [[ $(nft list table inet spy) != "$seen" ]]
+[[ $(received) == $before ]]
+ip route del $h2
+soon guest vm1 'ping -c 1 -W 2 10.90.2.12'
+[[ $(received) != $before ]]
+
+for n in 1 2; do plasmavmc vm delete vm$n --force --yes; done
+soon eval '! ip link | grep pw0 && ! ls /run/wireguard/pw0a4d000[ab].sock'
+"#;
+
+#[test]
+fn an_encrypted_network_has_no_plain_text_between_hosts() {
+    with(NamespaceCluster::build(2), async |cluster| {
+        let script = format!("GUEST={:?}{MICRO}{ENCRYPTED}", guest_dir("micro")?);
         run_script(cluster, 0, &script).await.map(drop)
     });
 }
