@@ -121,7 +121,7 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
     let blocker =
         unreplicated_files(spec, spec.is_replicated()).find(|opened| !opened.is_probed() && !can_open(opened))?;
     Some(format!(
-        "{blocker} is accessible from only one host: replicate the VM's disks, use a shared pool, or set ha to auto. \
+        "{blocker} is accessible from only one host: set replicas to 2, use a shared pool, or set ha to auto. \
          New VMs are replicated by default only if two hosts have free space for their disks"
     ))
 }

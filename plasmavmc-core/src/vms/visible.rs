@@ -274,6 +274,7 @@ fn reported_reason(vm: &VmView, status: &plasmavmc_types::VmStatus) -> String {
 
 /// The reason for a failed start, and what to do about it. The VM keeps its name.
 pub(crate) fn failure_message(reason: &str, name: &VmName) -> String {
+    let reason = reason.trim_end_matches('.');
     format!("{reason}; update or start VM {name} to try again, or delete it")
 }
 
