@@ -5,7 +5,7 @@
 //! do. A later failure is another kind of error, and must never be reported as a refusal.
 
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use plasmavmc_types::{DiskFormat, DiskLocation, MachineType};
 
@@ -191,15 +191,7 @@ impl PreflightReason {
             Self::NoFirmware { .. } => "Install ovmf, or use BIOS.".to_owned(),
             Self::NoVolume => "Add a disk in a pool, or remove the TPM.".to_owned(),
             Self::Missing { .. } => "Create it, or correct the path.".to_owned(),
-            Self::NotAllowed { allowed, .. } => {
-                let directories: Vec<_> = allowed.iter().map(|path| path.to_string_lossy()).collect();
-                let put = match directories.as_slice() {
-                    [] => String::new(),
-                    directories => format!("Move the file to {}, or add", directories.join(" or ")),
-                };
-                let add = if put.is_empty() { "Add" } else { put.as_str() };
-                format!("{add} its directory to allow under [files] in the configuration of this host.")
-            }
+            Self::NotAllowed { path, allowed } => how_to_allow(path, allowed),
             Self::Reserved { .. } => "Specify a volume by its pool, or copy the file to another directory.".to_owned(),
             Self::Symlink { .. } => "Specify the resolved path.".to_owned(),
             Self::WriteProtected { path } => format!(
@@ -236,4 +228,16 @@ impl PreflightReason {
             Self::NotHotPluggable { .. } => "Change the configuration and restart the VM.".to_owned(),
         }
     }
+}
+
+fn how_to_allow(path: &Path, allowed: &[PathBuf]) -> String {
+    let directories: Vec<_> = allowed.iter().map(|path| path.to_string_lossy()).collect();
+    let add = match directories.as_slice() {
+        _ if path.starts_with("/dev") => "Name a whole disk by its path in /dev/disk/by-id, without a size. For a \
+                                          partition or a logical volume, add its path"
+            .to_owned(),
+        [] => "Add its directory".to_owned(),
+        directories => format!("Move the file to {}, or add its directory", directories.join(" or ")),
+    };
+    format!("{add} to allow under [files] in the configuration of this host.")
 }

@@ -153,9 +153,6 @@ fn take_size_mb(pairs: &mut OptionList<'_>, location: &DiskLocation) -> Result<u
     let Some(size) = pairs.take("size") else {
         return match is_whole || pairs.has("image") {
             true => Ok(0),
-            false if path.starts_with("/dev/") => {
-                Err("name a whole disk by its path in /dev/disk/by-id, which 'plasmavmc device list' shows".to_owned())
-            }
             false => Err("size is required; add size=10G".to_owned()),
         };
     };
