@@ -14,7 +14,7 @@ pub fn find<'a>(view: &'a ClusterView, id: &str) -> Option<(HostId, &'a HostDisk
     all(view).find(|(_, disk)| disk.has_id(id))
 }
 
-/// The VM that has a disk by any of its ids, or a partition of it. Of two, only the first gets it.
+/// The VM that has a disk by any of its ids, or a partition of it.
 pub fn owner<'a>(view: &'a ClusterView, disk: &HostDisk) -> Option<&'a VmRecord> {
     let mut records = view.vm_records().filter(|record| !record.is_deleted());
     records.find(|record| record.spec().disks.iter().any(|it| is_on(it, disk)))
@@ -22,23 +22,34 @@ pub fn owner<'a>(view: &'a ClusterView, disk: &HostDisk) -> Option<&'a VmRecord>
 
 /// Another VM that has this whole disk or a partition of it, or the whole disk of this partition.
 pub fn other_owner<'a>(view: &'a ClusterView, disk: &Disk, vm: VmId) -> Option<&'a VmName> {
-    let (_, whole) = all(view).find(|(_, whole)| is_on(disk, whole))?;
-    let owner = owner(view, whole).filter(|owner| owner.id() != vm)?;
-    let mut both = owner.spec().disks.iter().chain([disk]);
-    both.any(|it| it.whole_disk_id().is_some_and(|id| whole.has_id(id)))
-        .then_some(&owner.spec().name)
+    let mut others = users_of(view, disk).filter(|record| record.id() != vm);
+    others.next().map(|record| &record.spec().name)
 }
 
-/// Whether it is the whole disk, or a partition of it.
-fn is_on(disk: &Disk, whole: &HostDisk) -> bool {
-    let DiskLocation::File { path } = &disk.location else {
+fn users_of<'a>(view: &'a ClusterView, disk: &Disk) -> impl Iterator<Item = &'a VmRecord> {
+    let records = view.vm_records().filter(|record| !record.is_deleted());
+    records.filter(move |record| record.spec().disks.iter().any(|it| overlaps(view, it, disk)))
+}
+
+/// Whether one is a whole disk, and the other one is on it. While its host is offline, only equal ids show that.
+fn overlaps(view: &ClusterView, one: &Disk, other: &Disk) -> bool {
+    let Some((a, b)) = base_id(one).zip(base_id(other)) else {
         return false;
     };
-    let id = path
-        .strip_prefix(DISKS_BY_ID)
-        .ok()
-        .and_then(|id| id.to_str()?.split("-part").next());
-    id.is_some_and(|id| whole.has_id(id))
+    (one.whole_disk_id().is_some() || other.whole_disk_id().is_some())
+        && (a == b || all(view).any(|(_, whole)| whole.has_id(a) && whole.has_id(b)))
+}
+
+/// The id of the whole disk, also for a partition of it.
+fn base_id(disk: &Disk) -> Option<&str> {
+    let DiskLocation::File { path } = &disk.location else {
+        return None;
+    };
+    path.strip_prefix(DISKS_BY_ID).ok()?.to_str()?.split("-part").next()
+}
+
+fn is_on(disk: &Disk, whole: &HostDisk) -> bool {
+    base_id(disk).is_some_and(|id| whole.has_id(id))
 }
 
 /// The whole disks of a VM that a host does not have.
@@ -50,10 +61,7 @@ pub fn missing<'a>(view: &'a ClusterView, spec: &'a VmSpec, host: HostId) -> imp
 /// The fields with whole disks that a VM cannot have, and why. Disks that it had before are accepted.
 pub(crate) fn check(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpec>) -> Vec<(String, String)> {
     let pinned = match requested.affinity.hosts.as_slice() {
-        [only] => view
-            .host_records()
-            .find(|host| host.name() == only)
-            .map(|host| host.id()),
+        [only] => view.host_named(only.as_str()),
         _ => None,
     };
     let mut ids = requested.disks.iter().filter_map(Disk::whole_disk_id);
@@ -110,12 +118,8 @@ fn refusal(view: &ClusterView, id: &str, vm_host: Option<HostId>, earlier: &[Dis
 
 /// QEMU does not lock a partition, so nothing else would keep it from a second writer.
 fn partition_refusal(view: &ClusterView, partition: &Disk, earlier: &[Disk]) -> Option<String> {
-    let (_, whole) = all(view).find(|(_, whole)| is_on(partition, whole))?;
-    let others = owner(view, whole).into_iter().flat_map(|vm| &vm.spec().disks);
-    let id = others
-        .chain(earlier)
-        .filter_map(Disk::whole_disk_id)
-        .find(|id| whole.has_id(id))?;
+    let is_taken = users_of(view, partition).next().is_some() || earlier.iter().any(|it| overlaps(view, it, partition));
+    let id = base_id(partition).filter(|_| is_taken)?;
     Some(format!("is a partition of disk {id}, which a VM has as a whole"))
 }
 
@@ -191,6 +195,17 @@ mod tests {
         );
         let lacks = |host| missing(&view, &with(&view, &["ata-far"]), host_id(host)).count();
         assert_eq!([lacks(1), lacks(2)], [1, 0]);
+    }
+
+    #[test]
+    fn a_partition_and_its_whole_disk_exclude_each_other_in_any_order_and_without_a_report() {
+        let view = Cluster::with_hosts(1)
+            .with_custom_vm(1, |fields| fields.disks = disks(&["ata-x-part1"]))
+            .with_custom_vm(2, |fields| fields.disks = disks(&["ata-x"]))
+            .view;
+        let is_refused = |id, vm| other_owner(&view, &disks(&[id])[0], vm_id(vm)).is_some();
+        assert!(is_refused("ata-x-part1", 1) && is_refused("ata-x", 2) && is_refused("ata-x-part2", 3));
+        assert!(!is_refused("ata-y-part1", 3));
     }
 
     #[test]
