@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use plasmavmc_identity::Invitation;
+use plasmavmc_json::ApiMessage;
 use plasmavmc_types::Address;
 use tonic::Streaming;
 
 use crate::args::GlobalArgs;
 use crate::client::{Client, RESPONSE_TIMEOUT, StreamingCall, UnaryCall, choose_server_access, parse_server};
 use crate::failure::Failure;
-use crate::fields::ApiMessage;
 use crate::logins;
 use crate::show::Printer;
 

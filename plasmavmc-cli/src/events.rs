@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use plasmavmc_json::to_node;
 use plasmavmc_proto::api::{ClusterStatusRequest, Event, WatchEventsRequest};
 
 use crate::args::EventsArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::to_node;
 use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::event_line;
 

@@ -30,7 +30,6 @@ mod events;
 mod failure;
 #[cfg(test)]
 mod fake;
-mod fields;
 mod first_steps;
 mod guests;
 mod home;

@@ -12,7 +12,6 @@ use sha2::{Digest, Sha256};
 use crate::args::UpgradeArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::hex;
 use crate::progress;
 use crate::progress::ProgressLine;
 use crate::vms::{confirm, is_interactive};
@@ -30,7 +29,7 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
     }
     let file = tokio::fs::read(&args.file).await;
     let file = file.map_err(|error| Failure::io(format!("read {}", args.file.display()), error))?;
-    let sha256 = hex(&Sha256::digest(&file));
+    let sha256 = format!("{:x}", Sha256::digest(&file));
     let hosts = select_hosts(context, &args.hosts).await?;
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let names = names.join(", ");

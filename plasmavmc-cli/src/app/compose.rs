@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_json::Node;
 use plasmavmc_proto::api::ExposedPort;
 
 use super::variables::Variables;
-use crate::fields::Node;
 use crate::loopback::is_loopback;
 
 /// The relevant parts of a Compose file.

@@ -1,11 +1,11 @@
 //! What an application needs of the cluster: its VM, as a message and as an environment file.
 
+use plasmavmc_json::Node;
 use plasmavmc_proto::api::{CloudInit, CreateVmRequest, GuestScript};
 
 use super::compose::{ComposeFile, exposed_ports};
 use crate::args::AppArgs;
 use crate::environments::declared_fields;
-use crate::fields::Node;
 use crate::parse::DiskArg;
 
 /// Debian 12 has Compose 1, which lacks features that current files use.

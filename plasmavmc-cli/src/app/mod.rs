@@ -15,6 +15,7 @@ use std::path::Path;
 use compose::{ComposeFile, PublishedPort, exposed_ports};
 use declare::{APP_LABEL, apply_vm_options, environment_file, environment_name, new_vm};
 use files::{AppFile, add_referenced_files};
+use plasmavmc_json::{merge, to_node};
 use plasmavmc_proto::api::{
     CreateVmRequest, DeclaredEnvironment, DeclaredVm, ExposedPort, GuestScript, PullImageRequest, Vm,
 };
@@ -27,7 +28,6 @@ use crate::args::{AppArgs, AppCommand, ApplyArgs};
 use crate::context::Context;
 use crate::environments::apply_declared;
 use crate::failure::Failure;
-use crate::fields::{merge, to_node};
 use crate::show::private_addresses;
 use crate::vms::{choose_ssh_keys, fetch_vm, note_exposed_ports, read_text};
 

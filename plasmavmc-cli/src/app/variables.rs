@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::fields::Node;
+use plasmavmc_json::Node;
 
 /// What a `.env` file sets.
 #[derive(Debug, Default)]

@@ -10,13 +10,13 @@ mod redact;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use plasmavmc_json::{ApiMessage, Node, to_node};
 use plasmavmc_proto::api::{ClusterStatusRequest, ExplainVmRequest, ListHostsRequest, ListVmsRequest};
 use redact::redact_secrets;
 
 use crate::args::{BundleArgs, EventsArgs};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{ApiMessage, Node, to_node};
 use crate::show::{event_line, format_timestamp, print};
 use crate::{events, operations, vms};
 

@@ -1,7 +1,7 @@
 //! Removes secrets: the values of fields and of kernel parameters whose names suggest one, and what users tell
 //! cloud-init or run in guests, which often contains passwords.
 
-use crate::fields::Node;
+use plasmavmc_json::Node;
 
 const REDACTED_TEXT: &str = "(removed)";
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "credential", "user_data"];
@@ -45,7 +45,7 @@ mod tests {
     use plasmavmc_proto::api::{CloudInit, DirectBoot, ReadyWhen, Vm, VmSpec};
 
     use super::*;
-    use crate::fields::to_node;
+    use plasmavmc_json::to_node;
 
     #[test]
     fn secrets_are_removed_and_the_rest_stays() {

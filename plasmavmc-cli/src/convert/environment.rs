@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{Mapping, Node, field_mapping};
+
 use super::names;
-use crate::fields::{Mapping, Node, field_mapping};
 
 /// The bridge that Proxmox makes for the network of its hosts. Every cluster has this network as `lan`.
 const MAIN_BRIDGE: &str = "vmbr0";

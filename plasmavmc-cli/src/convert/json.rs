@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{Mapping, Node, describe_value, field_mapping};
 use plasmavmc_types::{PasswordHash, SshKey, UserName, VmNumber};
 use serde_yaml_ng::value::{Tag, TaggedValue};
 
 use super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::{ConvertError, names};
-use crate::fields::{Mapping, Node, describe_value, field_mapping};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote;
 

@@ -1,3 +1,4 @@
+use plasmavmc_json::Node;
 use plasmavmc_proto::api::VmSpec;
 use plasmavmc_proto::convert::spec::spec_from_api;
 use plasmavmc_types::{MacAddress, VmId};
@@ -6,7 +7,6 @@ use uuid::Uuid;
 
 use super::*;
 use crate::environments::tests::reading::environment as declared_in;
-use crate::fields::Node;
 
 const SHOP: (&str, &str) = ("100.conf", include_str!("tests/100.conf"));
 const OFFICE: (&str, &str) = ("101.conf", include_str!("tests/101.conf"));

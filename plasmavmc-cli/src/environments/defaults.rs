@@ -2,9 +2,8 @@
 
 use std::sync::OnceLock;
 
+use plasmavmc_json::{ApiMessage, Mapping, Node, descriptor, explicit_fields, merge, to_node};
 use plasmavmc_proto::api::{Disk, Nic, VmSpec, nic};
-
-use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, merge, to_node};
 
 /// A minimal VM specification, and the same with all defaults filled in.
 struct SpecDefaults {

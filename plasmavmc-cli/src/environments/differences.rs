@@ -3,7 +3,8 @@
 
 use std::fmt;
 
-use crate::fields::{ApiMessage, Node, descriptor, explicit_fields, to_node};
+use plasmavmc_json::{ApiMessage, Node, descriptor, explicit_fields, to_node};
+
 use crate::parse::format_size_mb;
 use crate::show::printable_text;
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_proto::api::{
     BackingImage, Image, ListNetworksRequest, ListOffersRequest, ListVmsRequest, Network, Vm, VmSpec,
@@ -12,7 +13,6 @@ use super::defaults::strip_defaults;
 use super::read::{NAMED_LISTS, OUTPUT_ONLY_FIELDS, vm_references};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
 use crate::parse::{format_of_file, format_size_mb};
 use crate::show::{print, printable_text};
 use crate::vms::all_vms;

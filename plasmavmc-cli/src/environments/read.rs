@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use plasmavmc_proto::api::{
     Affinity, CloudInit, CreateVmRequest, DeclaredEnvironment, DeclaredVm, Dependency, Device, GuestScript, Network,
     PoolDefinition, PullImageRequest, VmDefaults,
@@ -14,7 +15,6 @@ use super::check;
 use super::files::ParsedFiles;
 use super::source_map::SourceMap;
 use super::yaml::{SourceError, SourceLocation, TreeEntry, TreeValue, YamlTree};
-use crate::fields::{ApiMessage, Mapping, Node, descriptor, field_mapping, merge_with_all_errors, with_suggestion};
 use crate::parse::{DiskArg, format_of_file};
 use crate::vms::{apply_defaults, general_defaults};
 

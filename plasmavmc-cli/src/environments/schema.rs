@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{ApiMessage, comment, descriptor, enum_names};
 use plasmavmc_proto::api::{CreateVmRequest, Device, GuestScript, Network, PoolDefinition, PullImageRequest};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use super::read::{DEVICE_OUTPUT_FIELDS, NAMED_LISTS, OUTPUT_ONLY_FIELDS, POOL_OUTPUT_FIELDS, REQUEST_ONLY_FIELDS};
 use crate::failure::Failure;
-use crate::fields::{ApiMessage, descriptor, enum_names};
 use crate::show::print;
 
 const SIZE_PATTERN: &str = r"^[0-9]+(\.[0-9]+)?[MGTmgt](iB|B)?$";
@@ -92,12 +92,12 @@ impl SchemaBuilder {
     }
 
     fn message_schema(&mut self, message: &MessageDescriptor, without: &[&str]) -> Value {
-        let comments = proto_comments(message);
         let mut properties = Map::new();
         for field in message.fields().filter(|field| !without.contains(&field.name())) {
             let mut value = self.field_schema(&field);
-            if let (Some(comment), Some(value)) = (comments.get(field.path()), value.as_object_mut()) {
-                value.insert("description".to_owned(), comment.as_str().into());
+            let comment = comment(&field.parent_file(), field.path());
+            if !comment.is_empty() {
+                value["description"] = comment.into();
             }
             properties.insert(field.name().to_owned(), value);
         }
@@ -141,19 +141,6 @@ impl SchemaBuilder {
             _ => json!({"type": "integer", "minimum": 0}),
         }
     }
-}
-
-/// The comments of a file of the API, by the path of what they are about.
-fn proto_comments(message: &MessageDescriptor) -> BTreeMap<Vec<i32>, String> {
-    let file = message.parent_file();
-    let source = file.file_descriptor_proto().source_code_info.as_ref();
-    let locations = source.iter().flat_map(|source| &source.location);
-    let comments = locations.filter_map(|location| {
-        let comment = location.leading_comments.as_ref()?;
-        let lines: Vec<&str> = comment.lines().map(str::trim).collect();
-        Some((location.path.clone(), lines.join(" ").trim().to_owned()))
-    });
-    comments.collect()
 }
 
 #[cfg(test)]

@@ -7,9 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use plasmavmc_json::{Node, describe_value};
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
-
-use crate::fields::{Node, describe_value};
 
 /// Far more than any file needs that describes VMs.
 const MAX_DEPTH: usize = 50;

@@ -6,13 +6,13 @@
 mod value;
 mod wire;
 
+use plasmavmc_json::{Mapping, Node};
 use value::display_value;
 use wire::{GetRequest, KeyValue, RangeRequest};
 
 use crate::args::KvCommand;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Mapping, Node};
 use crate::show::{Cell, Table};
 
 /// Number of keys per request.
@@ -99,7 +99,7 @@ fn pairs_table(pairs: &[KeyValue], keys_only: bool, colours: bool) -> String {
         .column("KEY", |pair| String::from_utf8_lossy(&pair.key));
     if !keys_only {
         table = table.column("VALUE", |pair| {
-            let value = crate::fields::without_defaults(&display_value(&pair.key, &pair.value));
+            let value = plasmavmc_json::without_defaults(&display_value(&pair.key, &pair.value));
             serde_json::to_string(&value).unwrap_or_default()
         });
     }

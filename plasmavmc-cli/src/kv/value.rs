@@ -1,6 +1,6 @@
 //! Formats values of the store, which are JSON.
 
-use crate::fields::{Node, hex};
+use plasmavmc_json::Node;
 
 /// A value as a tree, or as text or hexadecimal if it is not JSON.
 pub fn display_value(key: &[u8], value: &[u8]) -> Node {
@@ -16,6 +16,10 @@ fn text_or_hex(value: &[u8]) -> Node {
         Ok(text) if !text.contains(|c: char| c.is_control() && c != '\n') => text.into(),
         _ => hex(value).into(),
     }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

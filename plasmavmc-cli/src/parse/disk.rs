@@ -1,6 +1,7 @@
 //! Disks: `path=/x.qcow2,size=10G`, or `pool=default,volume=web-root,size=10G,from=/srv/debian.qcow2`, or
 //! `pool=default,image=debian-12`.
 
+use plasmavmc_json::size::{parse_bandwidth_mb, parse_size_mb};
 use plasmavmc_proto::api::{
     BackingImage, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskLocation, Volume, disk_location,
 };
@@ -8,7 +9,6 @@ use plasmavmc_types::whole_disk_id;
 
 use super::image::parse_image;
 use super::pairs::OptionList;
-use super::size::{parse_bandwidth_mb, parse_size_mb};
 
 const OPTION_KEYS: &[&str] = &[
     "path",

@@ -14,7 +14,6 @@ mod pairs;
 mod policy;
 mod port;
 mod ready;
-mod size;
 
 pub use check::{RebootCheck, parse_check};
 pub use disk::{DiskArg, parse_disk, volume_location};
@@ -23,7 +22,7 @@ pub use image::{format_of_file, image_name_of_file, parse_image, parse_image_for
 pub use label::{parse_label, parse_label_change};
 pub use nic::{parse_host_bridge, parse_nic};
 pub use number::integer_parser;
+pub use plasmavmc_json::size::{format_size_mb, parse_bandwidth_mb, parse_size_mb};
 pub use policy::{parse_dependency, parse_duration, parse_restart, parse_vm};
 pub use port::{parse_allowed_ports, parse_exposed_port, parse_port};
 pub use ready::parse_ready_when;
-pub use size::{format_size_mb, parse_bandwidth_mb, parse_size_mb};

@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use plasmavmc_json::size::parse_bandwidth_mb;
 use plasmavmc_proto::api::{Nic, NicModel, StaticIp, nic};
 use plasmavmc_types::MacAddress;
 
 use super::pairs::OptionList;
-use super::size::parse_bandwidth_mb;
 
 const MODELS: &[(&str, NicModel)] = &[("virtio", NicModel::Virtio), ("e1000", NicModel::E1000)];
 

@@ -1,7 +1,8 @@
 //! Details of one object, one line per property.
 
+use plasmavmc_json::{Node, describe_value};
+
 use super::table::printable_text;
-use crate::fields::{Node, describe_value};
 
 /// Names on the left, values aligned on the right.
 #[derive(Debug, Default)]

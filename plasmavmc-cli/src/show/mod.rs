@@ -23,11 +23,11 @@ use std::io::{IsTerminal, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anstream::{AutoStream, ColorChoice};
+use plasmavmc_json::{ApiMessage, Node, to_node};
 use serde::Serialize;
 
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::failure::Failure;
-use crate::fields::{ApiMessage, Node, to_node};
 
 pub use access::{limits_text, role_name, users_table};
 pub use age::{age, format_duration_ms, format_timestamp};

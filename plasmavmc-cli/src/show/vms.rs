@@ -1,5 +1,6 @@
 //! Formats VMs: as a table, in detail, as a stream, and with explanations.
 
+use plasmavmc_json::{Node, to_node, without_defaults};
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{CloudInit, ExplainVmResponse, HostVerdict, Vm, VmSpec};
 
@@ -9,7 +10,6 @@ use super::operations::operations_table;
 use super::table::{Cell, CellStyle, Table, printable_text};
 use super::usage::usage_lines;
 use super::{age, format_duration_ms};
-use crate::fields::{Node, to_node, without_defaults};
 use crate::parse::format_size_mb;
 
 /// The state as a word.

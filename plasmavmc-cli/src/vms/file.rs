@@ -3,8 +3,9 @@
 use std::io::Read;
 use std::path::Path;
 
+use plasmavmc_json::{ApiMessage, Node, merge};
+
 use crate::failure::Failure;
-use crate::fields::{ApiMessage, Node, merge};
 
 /// Far more than any file needs that is read here.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -70,7 +71,7 @@ mod tests {
     use plasmavmc_proto::api::{CreateVmRequest, Vm, VmSpec};
 
     use super::*;
-    use crate::fields::to_node;
+    use plasmavmc_json::to_node;
 
     fn check(text: &str) -> Result<CreateVmRequest, String> {
         let dir = tempfile::tempdir().unwrap();

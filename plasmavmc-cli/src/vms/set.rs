@@ -4,9 +4,8 @@
 //! `disks[0].size_mb`. The request contains the whole outermost field. Its unchanged parts are as they were read, and
 //! the generation protects them against concurrent changes.
 
+use plasmavmc_json::{FieldError, Node, merge, to_node};
 use plasmavmc_proto::api::VmSpec;
-
-use crate::fields::{FieldError, Node, merge, to_node};
 
 /// A specification with changes, and the outermost fields that they affect.
 #[derive(Debug, Clone, PartialEq)]

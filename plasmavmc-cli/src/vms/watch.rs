@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_json::{Node, field_mapping, to_node};
 use plasmavmc_proto::api::watch_vms_response::change::Change;
 use plasmavmc_proto::api::{WatchVmsRequest, WatchVmsResponse};
 
 use crate::args::WatchArgs;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::fields::{Node, field_mapping, to_node};
 use crate::resume::{StreamControl, StreamEnd, follow_resumable};
 use crate::show::{format_timestamp, now_ms, vm_line};
 

@@ -36,6 +36,7 @@ const EVERYTHING_BELOW_SERVER: &[&str] = &[
     "plasmavmc-agent",
     "plasmavmc-proto",
     "plasmavmc-web",
+    "plasmavmc-json",
     "chainfire",
     "plasmavmc-store",
     "plasmavmc-api",
@@ -120,6 +121,12 @@ const LAYERS: &[Layer] = &[
         never: STORES,
     },
     Layer {
+        name: "plasmavmc-json",
+        workspace: &["plasmavmc-proto"],
+        external: None,
+        never: STORES,
+    },
+    Layer {
         name: "plasmavmc-web",
         workspace: &[],
         external: Some(&["flate2"]),
@@ -139,7 +146,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-cli",
-        workspace: &["plasmavmc-proto", "plasmavmc-identity", TYPES],
+        workspace: &["plasmavmc-proto", "plasmavmc-json", "plasmavmc-identity", TYPES],
         external: None,
         never: STORES,
     },

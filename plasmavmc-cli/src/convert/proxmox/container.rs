@@ -1,11 +1,11 @@
 //! The configuration of an LXC container, as that of a VM.
 
+use plasmavmc_json::Mapping;
 use plasmavmc_proto::api::{AgentPolicy, CreateVmRequest};
 
 use super::super::ConvertError;
 use super::super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::text::{ProxmoxConfig, Setting, is_on};
-use crate::fields::Mapping;
 use crate::parse::{format_size_mb, parse_size_mb};
 
 /// A container shares the kernel of its host, and has no boot files.

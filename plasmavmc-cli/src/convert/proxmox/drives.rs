@@ -1,12 +1,12 @@
 //! Disks and CD-ROM drives. A disk is created from an image, which the user imports with the commands printed next to
 //! it.
 
+use plasmavmc_json::{Mapping, Node, field_mapping};
 use plasmavmc_types::DiskSerial;
 
 use super::super::ConvertError;
 use super::super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::text::{Properties, ProxmoxConfig, Setting, percent_decode};
-use crate::fields::{Mapping, Node, field_mapping};
 use crate::parse::format_size_mb;
 use crate::vms::shell_quote_if_needed;
 

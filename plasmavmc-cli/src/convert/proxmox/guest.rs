@@ -1,10 +1,10 @@
 //! What cloud-init has set up in the guest, and which system it is.
 
+use plasmavmc_json::{Mapping, Node};
 use plasmavmc_types::{PasswordHash, SshKey, UserName};
 
 use super::super::environment::{ConvertedVm, yaml_entry};
 use super::text::{ProxmoxConfig, percent_decode};
-use crate::fields::{Mapping, Node};
 
 /// A VM's guest is already configured, and `cloud_init` would reconfigure it, with new SSH host keys and DHCP
 /// addresses. So it gets these settings only as a comment. Clones of a template need them.

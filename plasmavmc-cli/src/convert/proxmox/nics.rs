@@ -1,12 +1,12 @@
 //! Network cards. They keep their MAC addresses, by which guests and routers identify them.
 
+use plasmavmc_json::{Mapping, Node};
 use plasmavmc_types::MacAddress;
 
 use super::super::ConvertError;
 use super::super::environment::{ConvertedEnvironment, ConvertedVm};
 use super::drives::parse_rounded_up;
 use super::text::{Properties, ProxmoxConfig, Setting, is_on};
-use crate::fields::{Mapping, Node};
 
 const MODELS: &[&str] = &[
     "virtio",

@@ -2,21 +2,27 @@
 //! here without new code, and an unknown field is refused with its path.
 //!
 //! The format: names as in the .proto files, numbers as numbers, enum values as short lower-case words (`running`,
-//! `qcow2`, `virtio_blk`). Every field is always present, so that scripts need not handle missing ones.
+//! `qcow2`, `virtio_blk`), bytes in base64. Every field is always present, so that scripts need not handle missing ones.
+
+#![forbid(unsafe_code)]
 
 mod read;
+pub mod size;
 mod sparse;
 mod write;
 
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
-use prost_reflect::{DescriptorPool, EnumDescriptor, MessageDescriptor};
+use prost_reflect::{DescriptorPool, EnumDescriptor, FileDescriptor, MessageDescriptor};
 
 pub use read::{FieldError, merge, merge_with_all_errors, with_suggestion};
 /// A value from JSON, YAML, or a flag. It keeps the order of its fields, and refuses duplicate fields.
 pub use serde_yaml_ng::{Mapping, Value as Node};
 pub use sparse::{explicit_fields, without_defaults};
 pub use write::to_node;
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(plasmavmc_proto::DESCRIPTORS).expect("the build has checked them"));
 
 /// A message of the API, with its name in the descriptors.
 pub trait ApiMessage: prost::Message + Default {
@@ -45,9 +51,7 @@ impl ApiMessage for plasmavmc_proto::api::agent::Telemetry {
 
 /// The descriptor of a message. `None` if this program does not know it.
 pub fn descriptor(name: &str) -> Option<MessageDescriptor> {
-    static POOL: OnceLock<Option<DescriptorPool>> = OnceLock::new();
-    let pool = POOL.get_or_init(|| DescriptorPool::decode(plasmavmc_proto::DESCRIPTORS).ok());
-    pool.as_ref()?.get_message_by_name(name)
+    POOL.get_message_by_name(name)
 }
 
 /// The names of an enum's values in files.
@@ -86,8 +90,15 @@ pub fn field_mapping<'a>(entries: impl IntoIterator<Item = (&'a str, Node)>) -> 
     entries.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+/// The comment above something in a .proto file, in one line. `path` is its place in the file's descriptor.
+pub fn comment(file: &FileDescriptor, path: &[i32]) -> String {
+    let source = file.file_descriptor_proto().source_code_info.as_ref();
+    let mut locations = source.iter().flat_map(|source| &source.location);
+    let found = locations.find(|location| location.path == path);
+    let words = found
+        .iter()
+        .flat_map(|location| location.leading_comments().split_whitespace());
+    words.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

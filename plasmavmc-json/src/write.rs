@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_reflect::{
     Cardinality, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor, ReflectMessage,
     Value,
 };
 
-use super::{ApiMessage, Node, descriptor, hex, short_enum_name};
+use super::{ApiMessage, Node, descriptor, short_enum_name};
 
 /// A message, with every field.
 pub fn to_node<M: ApiMessage>(message: &M) -> Node {
@@ -53,14 +54,14 @@ fn value_to_node(value: &Value, kind: &Kind) -> Node {
         Value::F32(value) => (*value).into(),
         Value::F64(value) => (*value).into(),
         Value::String(text) => text.as_str().into(),
-        Value::Bytes(bytes) => hex(bytes).into(),
+        Value::Bytes(bytes) => BASE64_STANDARD.encode(bytes).into(),
         Value::EnumNumber(number) => match kind {
             Kind::Enum(of) => enum_name(of, *number).into(),
             _ => (*number).into(),
         },
         Value::Message(message) => message_to_node(message),
         Value::List(items) => items.iter().map(|item| value_to_node(item, kind)).collect(),
-        // All maps of the API have string keys and values.
+        // All maps of the API have string keys.
         Value::Map(entries) => {
             let text = |(key, value): (&MapKey, &Value)| Some((key.as_str()?.to_owned(), value_to_node(value, kind)));
             let entries: BTreeMap<_, _> = entries.iter().filter_map(text).collect();

@@ -3,7 +3,7 @@
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
 
 use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_enum_name};
-use crate::parse::parse_size_mb;
+use crate::size::parse_size_mb;
 
 /// What is wrong with one field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
