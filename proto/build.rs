@@ -1,10 +1,11 @@
 //! Compiles `proto/plasmavmc/*.proto` without protoc, keeps the descriptors for reflection, and writes for each service a
-//! function that adds it to what a port serves.
+//! function that adds it to what a port serves. It also lists the REST routes.
 
 use std::path::{Path, PathBuf};
 
 use prost::Message;
 use prost_build::{Config, Service, ServiceGenerator};
+use protox::prost_reflect::DescriptorPool;
 
 const PROTO_FILES: [&str; 20] = [
     "plasmavmc/spec.proto",
@@ -28,14 +29,31 @@ const PROTO_FILES: [&str; 20] = [
     "plasmavmc/agent.proto",
     "plasmavmc/environment.proto",
 ];
+const OPTION_FILES: [&str; 2] = ["google/api/annotations.proto", "google/protobuf/descriptor.proto"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     for file in PROTO_FILES {
         println!("cargo:rerun-if-changed={}", root.join(file).display());
     }
-    let descriptors = protox::compile(PROTO_FILES, [&root])?;
+    let mut compiler = protox::Compiler::new([&root])?;
+    compiler
+        .include_source_info(true)
+        .include_imports(true)
+        .open_files(PROTO_FILES)?;
     let out = std::env::var("OUT_DIR")?;
+    std::fs::write(
+        Path::new(&out).join("routes.rs"),
+        route_table(&compiler.descriptor_pool())?,
+    )?;
+    // The routes are in their table now. Reflection and the web page need not load the definitions of options.
+    let mut descriptors = compiler.file_descriptor_set();
+    descriptors.file.retain(|file| !OPTION_FILES.contains(&file.name()));
+    for file in &mut descriptors.file {
+        file.dependency.retain(|name| !OPTION_FILES.contains(&name.as_str()));
+        let methods = file.service.iter_mut().flat_map(|service| &mut service.method);
+        methods.for_each(|method| method.options = None);
+    }
     std::fs::write(Path::new(&out).join("descriptors.bin"), descriptors.encode_to_vec())?;
     // Sorted maps make the encoding of a request deterministic. No transport: its `connect` function would collide with
     // our RPC of that name.
@@ -51,6 +69,35 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .service_generator(Box::new(RouteGenerator { services, idempotent }));
     config.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// The options `google.api.http`, as a slice of `HttpRule`.
+fn route_table(pool: &DescriptorPool) -> Result<String, &'static str> {
+    let option = pool
+        .get_extension_by_name("google.api.http")
+        .ok_or("no route is declared")?;
+    let mut table = String::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let options = method.options();
+            let rule = options.get_extension(&option);
+            let rule = rule.as_message().ok_or("a route is no message")?;
+            let text = |name: &str| {
+                rule.get_field_by_name(name)
+                    .and_then(|value| Some(value.as_str()?.to_owned()))
+            };
+            let [body, response_body] = ["body", "response_body"].map(|name| text(name).unwrap_or_default());
+            for verb in ["get", "put", "post", "delete", "patch"] {
+                let Some(path) = text(verb).filter(|path| !path.is_empty()) else {
+                    continue;
+                };
+                let (service, method, verb) = (service.full_name(), method.name(), verb.to_uppercase());
+                table += &format!("HttpRule {{ service: {service:?}, method: {method:?}, verb: {verb:?}, ");
+                table += &format!("path: {path:?}, body: {body:?}, response_body: {response_body:?} }},\n");
+            }
+        }
+    }
+    Ok(format!("&[{table}]"))
 }
 
 /// Adds a function `add_NAME` to what tonic writes for a service. It takes any implementation as a trait object, whose

@@ -30,6 +30,7 @@ const MAX_PAGE_SIZE: u32 = 500;
 const QUEUE_DEPTH: usize = 16;
 /// How long a caller waits for the end of an operation that it cancelled.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn parse_id(text: &str) -> Result<OperationId, ApiError> {
     text.parse()
@@ -240,6 +241,23 @@ async fn stream_updates(
 impl OperationService for Api {
     async fn get_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<api::Operation> {
         to_rpc_result(get(&self.backend(&request)?, &request.get_ref().id).await)
+    }
+
+    async fn wait_operation(&self, request: Request<api::WaitOperationRequest>) -> RpcResult<api::Operation> {
+        let (backend, api::WaitOperationRequest { id, timeout_s }) =
+            (self.client_backend(&request)?, request.get_ref());
+        let _permit = backend.watch_permit()?;
+        // Only callers who may see it wait for it.
+        get(&backend, id).await?;
+        let limit = match *timeout_s {
+            0 => DEFAULT_WAIT_TIMEOUT,
+            seconds => Duration::from_secs(seconds.into()),
+        };
+        let id = parse_id(id)?;
+        match timeout(limit, wait_for_end(&backend, id, Caller::from_request(&request))).await {
+            Ok(Ok(_) | Err(ApiError::StillInProgress { .. })) | Err(_) => to_rpc_result(get_cached(&backend, id)),
+            Ok(Err(error)) => Err(error.into()),
+        }
     }
 
     async fn list_operations(&self, request: Request<ListOperationsRequest>) -> RpcResult<ListOperationsResponse> {

@@ -6,7 +6,9 @@
 
 #![forbid(unsafe_code)]
 
+pub mod openapi;
 mod read;
+pub mod rest;
 pub mod size;
 mod sparse;
 mod write;
@@ -19,7 +21,7 @@ pub use read::{FieldError, merge, merge_with_all_errors, with_suggestion};
 /// A value from JSON, YAML, or a flag. It keeps the order of its fields, and refuses duplicate fields.
 pub use serde_yaml_ng::{Mapping, Value as Node};
 pub use sparse::{explicit_fields, without_defaults};
-pub use write::to_node;
+pub use write::{message_to_node, to_node};
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(plasmavmc_proto::DESCRIPTORS).expect("the build has checked them"));

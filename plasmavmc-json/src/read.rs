@@ -1,9 +1,14 @@
 //! Converts a tree of values to a message. Errors name the field by its path, as the server does.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, ReflectMessage, Value};
 
 use super::{ApiMessage, Node, describe_value, descriptor, enum_names, short_enum_name};
 use crate::size::parse_size_mb;
+
+/// Bound the work for hostile input.
+const MAX_ERRORS: usize = 100;
+const MAX_MISSPELT_BYTES: usize = 64;
 
 /// What is wrong with one field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,12 +53,22 @@ pub fn merge_with_all_errors<M: ApiMessage>(message: &M, node: &Node) -> Result<
     }
 }
 
-fn merge_into(message: &mut DynamicMessage, node: &Node, path: &str, errors: &mut Vec<FieldError>) {
+pub(crate) fn merge_into(message: &mut DynamicMessage, node: &Node, path: &str, errors: &mut Vec<FieldError>) {
     let Node::Mapping(fields) = node else {
         errors.push(FieldError::wrong_type(path, node, "a group of fields"));
         return;
     };
+    for choice in message.descriptor().oneofs() {
+        let is_given = |field: &FieldDescriptor| fields.get(field.name()).is_some_and(|value| !value.is_null());
+        if let [one, other, ..] = choice.fields().filter(is_given).collect::<Vec<_>>().as_slice() {
+            let problem = format!("has both {} and {}; expected one of them", one.name(), other.name());
+            errors.push(FieldError::new(path, problem));
+        }
+    }
     for (name, value) in fields {
+        if errors.len() >= MAX_ERRORS {
+            return;
+        }
         if let Err(error) = merge_field(message, (name, value), path, errors) {
             errors.push(error);
         }
@@ -141,6 +156,9 @@ fn read_field(
     };
     let mut values = Vec::new();
     for (index, item) in items.iter().enumerate() {
+        if errors.len() >= MAX_ERRORS {
+            break;
+        }
         match read_value(field, item, &format!("{path}[{index}]"), errors) {
             Ok(value) => values.push(value),
             Err(error) => errors.push(error),
@@ -177,6 +195,11 @@ fn read_value(
             read_number(field, number, path)
         }
         (Kind::Int64, _) => node.as_i64().map(Value::I64).ok_or_else(|| needs("a whole number")),
+        (Kind::Bytes, _) => {
+            let bytes = node.as_str().and_then(|text| BASE64_STANDARD.decode(text).ok());
+            let bytes = bytes.ok_or_else(|| FieldError::new(path, "is not a string in base64"))?;
+            Ok(Value::Bytes(bytes.into()))
+        }
         _ => Err(FieldError::new(path, "cannot be set here")),
     }
 }
@@ -229,6 +252,7 @@ const FIELD_SYNONYMS: [(&str, &str); 14] = [
 
 /// Lists the allowed words, and suggests the closest one.
 pub fn with_suggestion(word: &str, prefix: &str, known: &[String]) -> String {
+    let word = &word[..word.floor_char_boundary(MAX_MISSPELT_BYTES)];
     let is_match = |(theirs, ours): &&(&str, &str)| *theirs == word && known.iter().any(|known| known == ours);
     if let Some((_, suggestion)) = FIELD_SYNONYMS.iter().find(is_match) {
         return format!("{prefix}; did you mean {suggestion}?");

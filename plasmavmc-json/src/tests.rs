@@ -112,6 +112,7 @@ fn what_is_wrong_is_named_by_its_path() {
         ("{vcpus: 4294967296}", "vcpus is 4294967296; the maximum is 4294967295"),
         ("{memory_mb: 4096K}", "memory_mb \"4096K\" has the unit \"K\""),
         ("{name: [a]}", "name is a list; expected a string"),
+        ("{nics: [{named: lan, user: true}]}", "nics[0] has both named and user"),
         ("{rng: 1}", "rng is 1; expected true or false"),
         ("{disks: {name: a}}", "disks is a group of fields; expected a list"),
         ("{disks: [{nme: a}]}", "disks[0].nme is unknown; did you mean name?"),

@@ -17,7 +17,8 @@ pub fn to_node<M: ApiMessage>(message: &M) -> Node {
     message.map_or(Node::Null, |message| message_to_node(&message))
 }
 
-fn message_to_node(message: &DynamicMessage) -> Node {
+/// The same for a message whose type is known only at run time.
+pub fn message_to_node(message: &DynamicMessage) -> Node {
     let descriptor: MessageDescriptor = message.descriptor();
     let mut fields: Vec<FieldDescriptor> = descriptor.fields().collect();
     fields.sort_by_key(FieldDescriptor::number);

@@ -31,6 +31,19 @@ pub use api::node;
 /// The descriptors of all messages, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// The REST route of a call, as `google/api/annotations.proto` describes it.
+#[derive(Debug)]
+pub struct HttpRule {
+    pub service: &'static str,
+    pub method: &'static str,
+    pub verb: &'static str,
+    pub path: &'static str,
+    pub body: &'static str,
+    pub response_body: &'static str,
+}
+
+pub const HTTP_RULES: &[HttpRule] = include!(concat!(env!("OUT_DIR"), "/routes.rs"));
+
 /// A request with one response. The build script implements this for the public API.
 pub trait UnaryCall: prost::Message + Clone + 'static {
     type Answer: prost::Message + Default + 'static;

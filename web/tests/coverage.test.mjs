@@ -25,6 +25,7 @@ const UNUSED = {
   ListVms: OVERVIEW,
   PlanEnvironment: FILES,
   PrepareHostShutdown: 'PowerHost does this first',
+  WaitOperation: 'WatchOperation also has the progress',
   WatchVms: OVERVIEW,
 };
 /** Texts in the servers that look like reasons. */

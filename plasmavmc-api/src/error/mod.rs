@@ -110,6 +110,8 @@ pub enum ApiError {
         "{0} is not served on this port: use reflection to list the available methods; the store is read-only here"
     )]
     UnknownMethod(String),
+    #[error("there is no route {0}: /api/v1/openapi.json lists all")]
+    UnknownRoute(String),
     #[error(
         "the host name {0} is not allowed (DNS rebinding protection): use the server's IP \
          address, or add the name to `names` under [server] in its configuration file"
@@ -434,6 +436,7 @@ impl ApiError {
             ApiError::FellBehind => (Code::Aborted, "FELL_BEHIND"),
             ApiError::Stopping => (Code::Unavailable, "STOPPING"),
             ApiError::UnknownMethod(_) => (Code::Unimplemented, "NO_SUCH_METHOD"),
+            ApiError::UnknownRoute(_) => (Code::NotFound, "NO_SUCH_METHOD"),
             ApiError::HostHeaderNotAllowed(_) => (Code::FailedPrecondition, "UNKNOWN_NAME"),
             ApiError::CrossOrigin(_) => (Code::PermissionDenied, "FOREIGN_PAGE"),
             ApiError::NotEncrypted => (Code::Unauthenticated, "NOT_ENCRYPTED"),

@@ -39,7 +39,7 @@ use tonic::Status;
 const USER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A proxy that runs as root on a host must not give its clients root's access.
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
+pub const PROXY_HEADERS: [&str; 5] = ["forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via"];
 
 /// The access level that a method requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,7 +65,8 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.VmService", "MigrateVm" | "PowerVms") => OPERATOR,
         ("plasmavmc.HostService", "BalanceHosts") => OPERATOR,
         ("plasmavmc.VmService", "RecoverVm") => ADMIN,
-        ("plasmavmc.OperationService", "GetOperation" | "ListOperations" | "WatchOperation") => VIEWER,
+        ("plasmavmc.OperationService", "GetOperation" | "ListOperations") => VIEWER,
+        ("plasmavmc.OperationService", "WaitOperation" | "WatchOperation") => VIEWER,
         ("plasmavmc.OperationService", "CancelOperation") => OPERATOR,
         ("plasmavmc.GuestService", "CheckGuest" | "DescribeGuest") => VIEWER,
         ("plasmavmc.GuestService", "RepairGuest" | "ExecInGuest" | "ReadGuestFile") => OPERATOR,

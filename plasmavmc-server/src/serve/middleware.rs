@@ -31,7 +31,7 @@ use super::metrics::ServerMetrics;
 use super::{access, audit, body_limits, guest_metrics};
 
 /// Callers may send an id of their own, which then appears in the log.
-const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
+pub const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
 const MAX_REQUEST_ID_LEN: usize = 64;
 /// A call that takes longer is logged, unless it is a stream.
 const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(500);
@@ -76,10 +76,14 @@ impl MiddlewareState {
     }
 
     /// Gives the request a deadline for its arrival, unless it is a stream.
-    fn limit_body(&self, method: Option<MethodInfo>, request: Request) -> Request {
+    fn limit_call(&self, method: Option<MethodInfo>, request: Request) -> Request {
         if method.is_some_and(|method| method.client_streaming) {
             return request;
         }
+        self.limit_body(request)
+    }
+
+    pub fn limit_body(&self, request: Request) -> Request {
         let peer = request.extensions().get::<TcpConnectInfo>();
         let share = self
             .request_memory
@@ -126,7 +130,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
             };
             let request = request.map(|body| while_valid(|method| method.client_streaming, BodySide::Request, body));
             let response = next
-                .run(calls.limit_body(method, request))
+                .run(calls.limit_call(method, request))
                 .instrument(span.clone())
                 .await;
             response.map(|body| while_valid(|method| method.server_streaming, BodySide::Response, body))

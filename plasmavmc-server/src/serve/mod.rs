@@ -7,6 +7,7 @@
 //!   access     who calls, and what each method needs
 //!   body_limits  requests that are not complete yet         metrics        what is measured; guest_metrics: in VMs
 //!   audit      who did what                                 page           the web page; websocket: its consoles
+//!   rest       the REST API                                 in_process     how these call the gRPC services
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
@@ -17,11 +18,13 @@ mod audit;
 mod body_limits;
 mod data_dir;
 mod guest_metrics;
+mod in_process;
 mod methods;
 mod metrics;
 mod middleware;
 mod page;
 mod ports;
+mod rest;
 mod websocket;
 
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! The client port: every public service, gRPC-web, health, reflection, `/metrics` and the web page.
+//! The client port: every public service, gRPC-web, REST, health, reflection, `/metrics` and the web page.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use super::audit::AuditLog;
 use super::methods::MethodTable;
 use super::metrics::ServerMetrics;
 use super::middleware::MiddlewareState;
-use super::{allowed_hosts, audit, body_limits, middleware, page, websocket};
+use super::{allowed_hosts, audit, body_limits, middleware, page, rest, websocket};
 use crate::cluster::ClusterService;
 
 /// The largest request about one object.
@@ -114,6 +114,8 @@ impl ClientPort {
                 websocket::CONSOLE_ROUTE,
                 any(websocket::handle_upgrade).with_state(grpc.clone()),
             )
+            .route(rest::OPENAPI_PATH, get(rest::openapi_document))
+            .route(rest::ROUTE, any(rest::handle).with_state((grpc.clone(), calls.clone())))
             .route(
                 "/metrics",
                 get(middleware::metrics).with_state((calls, self.store_metrics)),

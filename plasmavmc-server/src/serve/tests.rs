@@ -13,6 +13,7 @@ use super::*;
 
 mod access;
 mod audit;
+mod rest;
 
 struct ClientPortFixture {
     address: String,

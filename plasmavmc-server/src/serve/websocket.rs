@@ -14,21 +14,18 @@ use axum::extract::ws::{Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use chainfire::transport::PeerInfo;
 use futures::stream::BoxStream;
 use futures::{SinkExt, Stream, StreamExt, TryStreamExt, stream};
-use http::header::{AUTHORIZATION, COOKIE};
-use http::{Extensions, HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderValue, StatusCode};
 use plasmavmc_proto::api::vm_service_client::VmServiceClient;
 use plasmavmc_proto::api::{ConnectRequest, ConsoleInput, connect_request};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::metadata::MetadataMap;
-use tonic::transport::server::TcpConnectInfo;
 
 use super::access::browser::AUTH_SCHEME;
+use super::in_process::InProcessChannel;
 
 pub const CONSOLE_ROUTE: &str = "/consoles/{kind}/{vm}";
 const SUBPROTOCOL: &str = "plasmavmc";
@@ -51,38 +48,21 @@ pub async fn handle_upgrade(
         "screen" => true,
         _ => return StatusCode::NOT_FOUND.into_response(),
     };
-    let mut headers = HeaderMap::new();
     let key = upgrade
         .requested_protocols()
         .find_map(|protocol| protocol.to_str().ok()?.strip_prefix(KEY_PROTOCOL_PREFIX));
     let Some(key) = key.and_then(|key| HeaderValue::from_str(&format!("{AUTH_SCHEME}{key}")).ok()) else {
         return (StatusCode::FORBIDDEN, "log in to open a console\n").into_response();
     };
-    headers.insert(AUTHORIZATION, key);
-    for cookie in request.headers().get_all(COOKIE) {
-        headers.append(COOKIE, cookie.clone());
-    }
-    let mut caller = Extensions::new();
-    if let (Some(remote), Some(peer)) = (
-        request.extensions().get::<PeerInfo>(),
-        request.extensions().get::<TcpConnectInfo>(),
-    ) {
-        // A certificate does not count here: nothing would end this socket when the key of the cluster is replaced.
-        caller.insert(PeerInfo {
-            certificate: None,
-            ..remote.clone()
-        });
-        caller.insert(peer.clone());
-    }
+    // A certificate must not count here: nothing would end this socket when the key of the cluster is replaced.
+    let api = InProcessChannel::new(api, &request).with_login(key);
     let upgrade = upgrade
         .protocols([SUBPROTOCOL])
         .max_message_size(MAX_MESSAGE_BYTES)
         .max_frame_size(MAX_MESSAGE_BYTES);
     upgrade.on_upgrade(move |socket| {
         let (input_sender, input) = mpsc::channel(QUEUE_CAPACITY);
-        let request =
-            tonic::Request::from_parts(MetadataMap::from_headers(headers), caller, ReceiverStream::new(input));
-        let output = stream::once(open_console(api, is_screen, vm, request)).try_flatten();
+        let output = stream::once(open_console(api, is_screen, vm, ReceiverStream::new(input))).try_flatten();
         relay_console(socket, input_sender, output.boxed())
     })
 }
@@ -90,10 +70,10 @@ pub async fn handle_upgrade(
 type ConsoleByteStream = BoxStream<'static, Result<Vec<u8>, Status>>;
 
 async fn open_console(
-    api: Router,
+    api: InProcessChannel,
     is_screen: bool,
     id: String,
-    request: tonic::Request<ReceiverStream<Vec<u8>>>,
+    input: ReceiverStream<Vec<u8>>,
 ) -> Result<ConsoleByteStream, Status> {
     let mut vms = VmServiceClient::new(api);
     if is_screen {
@@ -108,9 +88,7 @@ async fn open_console(
             data,
             ..Default::default()
         };
-        let output = vms
-            .connect(request.map(|input| request_stream(first, later, input)))
-            .await?;
+        let output = vms.connect(request_stream(first, later, input)).await?;
         Ok(output.into_inner().map_ok(|output| output.data).boxed())
     } else {
         let first = ConsoleInput {
@@ -121,9 +99,7 @@ async fn open_console(
             data,
             ..Default::default()
         };
-        let output = vms
-            .console(request.map(|input| request_stream(first, later, input)))
-            .await?;
+        let output = vms.console(request_stream(first, later, input)).await?;
         Ok(output.into_inner().map_ok(|output| output.data).boxed())
     }
 }
