@@ -27,7 +27,7 @@ pub async fn pull_and_create_vm(
         return create::create(backend, request, caller).await;
     }
     add_scope_label(&backend.scope, &mut request);
-    create::request_spec(&request)?;
+    let spec = create::request_spec(&request)?;
     let idempotency_key = create::idempotency_key(&request)?;
     backend.catch_up().await?;
     let is_repeated = backend
@@ -36,7 +36,7 @@ pub async fn pull_and_create_vm(
     let missing = if is_repeated {
         Vec::new()
     } else {
-        missing_images(member, caller.role, &request)?
+        missing_images(member, caller.role, &spec)?
     };
     if missing.is_empty() && !is_repeated {
         return create::create(backend, request, caller).await;
@@ -72,11 +72,7 @@ pub async fn pull_and_create_vm(
 }
 
 /// Returns a placeholder for each image that has to be pulled, with the pool of its disk.
-fn missing_images(
-    member: &Member,
-    role: Role,
-    request: &api::CreateVmRequest,
-) -> Result<Vec<(Image, PoolName)>, ApiError> {
+fn missing_images(member: &Member, role: Role, request: &api::VmSpec) -> Result<Vec<(Image, PoolName)>, ApiError> {
     let pool_of = |disk: &api::Disk| match disk.location.as_ref()?.location.as_ref()? {
         Location::Volume(volume) => Some(volume.pool.clone()),
         Location::Path(_) => None,

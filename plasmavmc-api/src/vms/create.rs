@@ -14,7 +14,7 @@ use plasmavmc_types::{
 };
 use uuid::Uuid;
 
-use super::hardware::complete_hardware;
+use super::hardware::{complete_disk_locations, complete_hardware};
 use super::images::{resolve_images, set_default_resources};
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
@@ -165,6 +165,7 @@ pub(crate) fn request_spec(request: &api::CreateVmRequest) -> Result<api::VmSpec
     let mut spec = super::update::extract_spec(request);
     check_size(&spec)?;
     set_default_resources(&mut spec);
+    complete_disk_locations(&mut spec, &[]);
     Ok(spec)
 }
 

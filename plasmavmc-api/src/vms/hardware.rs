@@ -3,7 +3,10 @@
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::hardware::{choose_machine_type, default_queues};
 use plasmavmc_proto::api;
+use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_types::{DiskAio, MachineType, VmSpec};
+
+use crate::images::DEFAULT_POOL;
 
 /// A VM keeps what was chosen before. Invalid values stay, for the validation to report.
 pub fn complete_hardware(view: &ClusterView, spec: &mut api::VmSpec, current: Option<&VmSpec>) {
@@ -40,5 +43,25 @@ pub fn complete_hardware(view: &ClusterView, spec: &mut api::VmSpec, current: Op
     for nic in spec.nics.iter_mut().filter(|nic| nic.queues == 0 && is_multiqueue(nic)) {
         nic.queues = default_queues(spec.vcpus, used);
         used = used.saturating_add(nic.queues);
+    }
+}
+
+/// A disk without a location stays where it is. A new one goes into the default pool, named as the command line does.
+pub fn complete_disk_locations(spec: &mut api::VmSpec, current: &[api::Disk]) {
+    for disk in &mut spec.disks {
+        let existing = current.iter().find(|existing| existing.name == disk.name);
+        let existing = existing.and_then(|existing| existing.location.as_ref()?.location.clone());
+        let location = &mut disk.location.get_or_insert_default().location;
+        let location = location.get_or_insert_with(|| existing.clone().unwrap_or(Location::Volume(Default::default())));
+        let Location::Volume(volume) = location else { continue };
+        if volume.pool.is_empty() {
+            DEFAULT_POOL.clone_into(&mut volume.pool);
+        }
+        if volume.volume.is_empty() {
+            volume.volume = match existing {
+                Some(Location::Volume(existing)) => existing.volume,
+                _ => format!("{}-{}", spec.name, disk.name),
+            };
+        }
     }
 }

@@ -10,7 +10,7 @@ use plasmavmc_proto::convert::spec::{check_size, spec_from_api};
 use plasmavmc_store::{Key, Transaction, failpoint};
 use plasmavmc_types::{Role, Validator, VmId, VmRecord, VmSpec};
 
-use super::hardware::complete_hardware;
+use super::hardware::{complete_disk_locations, complete_hardware};
 use super::images::{resolve_images, whole_disk_id};
 use super::{current_vm, new_mac, wait_for_bridges};
 use crate::backend::Backend;
@@ -239,6 +239,7 @@ fn merge_masked_fields(current: &VmSpec, request: &api::UpdateVmRequest) -> Resu
             merged
         }
     };
+    complete_disk_locations(&mut merged, &current.disks);
     if merged.replicas == 0 {
         merged.replicas = current.replicas;
     }

@@ -114,6 +114,21 @@ async fn a_vm_is_created_changed_and_deleted_and_bad_input_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_disk_without_a_location_gets_one_and_keeps_it() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let new =
+        r#"{"name": "web", "vcpus": 1, "memory_mb": 64, "disks": [{"name": "a", "size_mb": 8}], "powered_off": true}"#;
+    let change = r#"{"name": "www", "disks": [{"name": "a", "size_mb": 9}, {"name": "b", "size_mb": 8}]}"#;
+    port.rest("", "POST /vms", new).await;
+    let (_, vm) = port.rest("", "PATCH /vms/web", change).await;
+    for (index, volume) in ["web-a", "www-b"].into_iter().enumerate() {
+        let expected = json!({"volume": {"pool": "default", "volume": volume}});
+        assert_eq!(vm["spec"]["disks"][index]["location"], expected, "{vm}");
+    }
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_local_browser_or_a_proxy_does_not_pass_for_root() {
     let port = ClientPortFixture::of_a_new_cluster().await;
     let like_grpc = "host: localhost\r\nte: trailers\r\ncontent-type: application/grpc\r\n";
