@@ -109,7 +109,11 @@ pub async fn preview(
     let (vm, old) = (stored.value.id(), stored.value.spec());
     let runs = current_vm(backend, vm).is_some_and(|vm| vm.pid != 0);
     let later = runs.then(|| SpecDiff::between(old, &spec).needs_restart);
+    let has_changes = *old != spec;
+    let record = stored.value.with_spec(spec)?;
     Ok(api::VmUpdatePreview {
+        spec: backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm_from_record(&record).spec),
+        has_changes,
         at_next_start: later.unwrap_or_default(),
     })
 }

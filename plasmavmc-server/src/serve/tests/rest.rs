@@ -75,6 +75,15 @@ async fn a_vm_is_created_changed_and_deleted_and_bad_input_changes_nothing() {
         (&changed["spec"]["vcpus"], &changed["spec"]["memory_mb"]),
         (&json!(2), &json!(1024))
     );
+    for (vcpus, has_changes) in [(2, false), (3, true)] {
+        let (_, preview) = port
+            .rest(token, "POST /vms/web/preview", &json!({"vcpus": vcpus}).to_string())
+            .await;
+        assert_eq!(
+            (&preview["spec"]["vcpus"], &preview["has_changes"]),
+            (&json!(vcpus), &json!(has_changes))
+        );
+    }
 
     for (token, line, body, expected) in [
         (token.as_str(), "PATCH /vms/web", "{", (400, "INVALID_ARGUMENT", "body")),
