@@ -168,7 +168,7 @@ fn load_or_issue_certificate(
         .ok()
     };
     let heading = format!(
-        "Of host {host}, for {}, by {}\n",
+        "Version 2, of host {host}, for {}, by {}\n",
         names.join(" "),
         authority.fingerprint()
     );
@@ -200,6 +200,8 @@ fn issue_certificate(authority: &Authority, host: HostId, names: &[String]) -> R
         .distinguished_name
         .push(DnType::CommonName, format!("host {host}"));
     parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    // Strict clients require it, such as Python from 3.13 on.
+    parameters.use_authority_key_identifier_extension = true;
     let certificate = parameters.signed_by(&key, &authority.issuer()?)?;
     Ok(certificate.pem() + &key.serialize_pem())
 }
