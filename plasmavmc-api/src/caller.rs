@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::stored::Login;
-use plasmavmc_types::{Role, TokenId};
+use plasmavmc_types::{Role, ShortName, TokenId};
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
@@ -20,6 +20,8 @@ pub struct Identity {
     pub name: String,
     pub role: Role,
     pub scope: Scope,
+    /// The API token that the user has called with.
+    pub token: Option<ShortName>,
 }
 
 /// An extension of the requests of a browser: its login.

@@ -11,6 +11,9 @@ pub struct AuditRecord {
     pub at_ms: u64,
     /// A user, `host NAME` or `root on NAME`; empty: a caller without a valid login.
     pub who: String,
+    /// The API token of the user, if the call came with one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub token: String,
     pub from: IpAddr,
     /// The method, such as `StopVm`.
     pub call: String,
@@ -60,15 +63,16 @@ impl AuditRecord {
             CallOutcome::Error(_) | CallOutcome::Refused(_) => false,
         };
         // Every user may repeat these, and could push all other records out.
-        let is_about_login =
-            ["LogIn", "LogOut", "CreateLoginLink", "SetPassword", "SetTotp"].contains(&self.call.as_str());
+        let is_about_login = ["LogIn", "LogOut", "CreateLoginLink", "SetPassword", "SetTotp"]
+            .contains(&self.call.as_str())
+            || self.call.ends_with("ApiToken");
         may_have_changed && !self.accesses_guest() && !is_about_login
     }
 
     /// Whether both are counted as one. For unauthenticated clients the call and target are ignored, because they can
     /// vary them freely.
     fn is_duplicate_of(&self, other: &Self) -> bool {
-        (&self.who, self.from) == (&other.who, other.from)
+        (&self.who, &self.token, self.from) == (&other.who, &other.token, other.from)
             && mem::discriminant(&self.outcome) == mem::discriminant(&other.outcome)
             && (self.who.is_empty() || (&self.call, &self.target) == (&other.call, &other.target))
     }
@@ -84,6 +88,7 @@ impl AuditRecord {
         };
         let mut text = match (self.call.as_str(), &self.outcome) {
             ("LogIn", CallOutcome::Done) => format!("{who} ({}) logged in", self.from),
+            (call, _) if !self.token.is_empty() => format!("{who} ({}, token {}) called {call}", self.from, self.token),
             (call, _) => format!("{who} ({}) called {call}", self.from),
         };
         if !self.target.is_empty() {
@@ -149,6 +154,7 @@ mod tests {
         AuditRecord {
             at_ms: 1,
             who: who.to_owned(),
+            token: String::new(),
             from: IpAddr::from([10, 0, 0, 5]),
             call: call.to_owned(),
             target: "web".to_owned(),

@@ -183,6 +183,18 @@ pub struct User {
     /// The second factor for logins with the password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub totp: Option<Totp>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tokens: BTreeMap<ShortName, ApiToken>,
+}
+
+/// One more secret of a user, for a program: see [`crate::access::tokens`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ApiToken {
+    pub role: Role,
+    pub secret_sha256: [u8; 32],
+    pub created_at_ms: u64,
+    /// 0: never.
+    pub expires_at_ms: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -279,6 +291,20 @@ pub struct QuotaAmounts {
 }
 
 impl User {
+    /// A user who sees all VMs, never expires, and has only this secret.
+    pub const fn new(role: Role, secret_sha256: [u8; 32], created_at_ms: u64) -> Self {
+        Self {
+            role,
+            secret_sha256,
+            created_at_ms,
+            expires_at_ms: 0,
+            only: None,
+            password_hash: None,
+            totp: None,
+            tokens: BTreeMap::new(),
+        }
+    }
+
     /// Whether both have the same role, for the same VMs. Quotas are checked at each change, and do not count.
     pub fn has_same_access(&self, other: &Self) -> bool {
         let label = |user: &Self| user.only.as_ref().map(|only| (only.key.clone(), only.value.clone()));

@@ -13,8 +13,8 @@ use std::time::Duration;
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use chainfire::transport::{PeerInfo, client_network};
 use parking_lot::Mutex;
-use plasmavmc_core::access::logins;
 use plasmavmc_core::access::logins::{BROWSER_TTL_MS, LINK_TTL_MS};
+use plasmavmc_core::access::{logins, tokens};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_identity::{Secret, totp};
@@ -154,12 +154,27 @@ pub(super) fn login_owner(name: UserName, user: &User) -> LoginOwner {
     LoginOwner::User { name, created_at_ms }
 }
 
-fn caller_identity<T>(request: &Request<T>) -> Result<&Identity, ApiError> {
+pub(super) fn caller_identity<T>(request: &Request<T>) -> Result<&Identity, ApiError> {
     request.extensions().get().ok_or(ApiError::NotLoggedIn)
 }
 
-/// The user whose password or second factor the caller may change. In a browser, users first prove who they are.
-async fn authorize_credential_change<T>(
+/// The user with this name, if that is the caller, or the caller is an admin.
+pub(super) async fn find_managed_user<T>(
+    member: &Member,
+    request: &Request<T>,
+    name: &str,
+) -> Result<(UserName, User), ApiError> {
+    let caller = caller_identity(request)?;
+    if caller.name != name && caller.role < Role::Admin {
+        return Err(Rejection::needs_admin("see or change how another user logs in".to_owned()).into());
+    }
+    member.backend.catch_up().await?;
+    let found = member.backend.read_view(|view| find_user(view, name));
+    found.ok_or_else(|| ApiError::UserNotFound(name.to_owned()))
+}
+
+/// The user whose password, second factor or tokens the caller may change. In a browser, users first prove who they are.
+pub(super) async fn authorize_credential_change<T>(
     member: &Member,
     passwords: &PasswordChecker,
     request: &Request<T>,
@@ -167,12 +182,10 @@ async fn authorize_credential_change<T>(
     current_password: &str,
 ) -> Result<(UserName, User), ApiError> {
     let (caller, browser) = (caller_identity(request)?, request.extensions().get::<BrowserLogin>());
-    if caller.name != name && caller.role < Role::Admin {
-        return Err(Rejection::needs_admin("change how another user logs in".to_owned()).into());
+    if caller.name == name && caller.token.is_some() {
+        return Err(tokens::refusal_for_token().into());
     }
-    member.backend.catch_up().await?;
-    let found = member.backend.read_view(|view| find_user(view, name));
-    let (name, user) = found.ok_or_else(|| ApiError::UserNotFound(name.to_owned()))?;
+    let (name, user) = find_managed_user(member, request, name).await?;
     if browser.is_some() && caller.name == name.as_str() && user.password_hash.is_some() {
         let verified = passwords.verify(request, name.as_str(), Some(&user), current_password, || Ok(()));
         match verified.await {
@@ -281,6 +294,9 @@ fn use_totp_code(user: Option<&User>, code: &str, now_ms: u64) -> Result<Option<
 
 pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<LoginLink, ApiError> {
     let (caller, browser) = (caller_identity(request)?, request.extensions().get::<BrowserLogin>());
+    if caller.token.is_some() {
+        return Err(tokens::refusal_for_token().into());
+    }
     let (id, secret, authority) = (new_token_id()?, Secret::generate(), member.ca_fingerprint());
     let created = member.backend.change_returning(|view| {
         // Whoever has the old key could get a login that outlives it.

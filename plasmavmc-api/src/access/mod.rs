@@ -2,4 +2,5 @@
 
 pub mod authority;
 pub mod logins;
+mod tokens;
 pub mod users;

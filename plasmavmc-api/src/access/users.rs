@@ -18,7 +18,7 @@ use plasmavmc_store::{Entry, Key, SingletonId, Transaction, User};
 use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
 use tonic::{Request, Response};
 
-use crate::access::{authority, logins};
+use crate::access::{authority, logins, tokens};
 use crate::caller::Identity;
 use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member};
@@ -99,16 +99,9 @@ async fn create(member: &Member, request: &CreateUserRequest) -> Result<CreateUs
     let secret = Secret::generate();
     let created_at_ms = wall_ms();
     let user = User {
-        password_hash: None,
-        totp: None,
-        role,
-        secret_sha256: secret.hash(),
-        created_at_ms,
-        expires_at_ms: match request.valid_s {
-            0 => 0,
-            valid_s => created_at_ms.saturating_add(valid_s.saturating_mul(1000)),
-        },
+        expires_at_ms: tokens::expiry_ms(created_at_ms, request.valid_s),
         only,
+        ..User::new(role, secret.hash(), created_at_ms)
     };
     let created = member
         .backend
@@ -227,6 +220,29 @@ impl UserService for Api {
         Ok(Response::new(api::SetTotpResponse {}))
     }
 
+    async fn create_api_token(
+        &self,
+        request: Request<api::CreateApiTokenRequest>,
+    ) -> RpcResult<api::CreateApiTokenResponse> {
+        to_rpc_result(tokens::create(&*self.member()?, &self.passwords, &request).await)
+    }
+
+    async fn list_api_tokens(
+        &self,
+        request: Request<api::ListApiTokensRequest>,
+    ) -> RpcResult<api::ListApiTokensResponse> {
+        let tokens = tokens::list(&*self.member()?, &request).await?;
+        Ok(Response::new(api::ListApiTokensResponse { tokens }))
+    }
+
+    async fn delete_api_token(
+        &self,
+        request: Request<api::DeleteApiTokenRequest>,
+    ) -> RpcResult<api::DeleteApiTokenResponse> {
+        tokens::delete(&*self.member()?, &request).await?;
+        Ok(Response::new(api::DeleteApiTokenResponse {}))
+    }
+
     async fn create_login_link(&self, request: Request<api::CreateLoginLinkRequest>) -> RpcResult<api::LoginLink> {
         to_rpc_result(logins::create_link(&*self.member()?, &request).await)
     }
@@ -248,15 +264,7 @@ mod tests {
 
     #[test]
     fn nobody_is_invited_while_the_key_of_the_cluster_is_replaced() {
-        let user = User {
-            password_hash: None,
-            totp: None,
-            role: Role::Viewer,
-            secret_sha256: [1; 32],
-            created_at_ms: 1,
-            expires_at_ms: 0,
-            only: None,
-        };
+        let user = User::new(Role::Viewer, [1; 32], 1);
         for (step, is_added) in [
             (KeyRotationStep::Offered, false),
             (KeyRotationStep::Shown, false),

@@ -134,6 +134,7 @@ async fn begun(
 ) -> Result<ApplyStream, ApiError> {
     let who = if backend.scope.is_limited() { "bob" } else { "ann" };
     let caller = Identity {
+        token: None,
         name: who.to_owned(),
         role: Role::Admin,
         scope: backend.scope.clone(),
@@ -470,6 +471,7 @@ async fn a_plan_that_cannot_be_carried_out_is_refused_as_a_whole() {
     let shown = plan(backend, &shop([off("web")])).await.unwrap();
     assert_eq!(plan(backend, &shop([off("web")])).await.unwrap().digest, shown.digest);
     let caller = Identity {
+        token: None,
         name: "ann".to_owned(),
         role: Role::Admin,
         scope: backend.scope.clone(),

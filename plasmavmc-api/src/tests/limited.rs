@@ -25,13 +25,8 @@ pub async fn bob(cluster: &SimulatedCluster, quota: QuotaAmounts) -> Backend {
         quota,
     };
     let user = User {
-        password_hash: None,
-        totp: None,
-        role: Role::Operator,
-        secret_sha256: [1; 32],
-        created_at_ms: 1,
-        expires_at_ms: 0,
         only: Some(limits),
+        ..User::new(Role::Operator, [1; 32], 1)
     };
     let scope = Scope::for_user(&name, &user);
     cluster

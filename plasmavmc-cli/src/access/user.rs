@@ -1,15 +1,15 @@
 //! `plasmavmc user`: people and programs that use the cluster from other machines.
 
 use plasmavmc_proto::api::{
-    CreateTotpSecretRequest, CreateUserRequest, DeleteUserRequest, Limits, ListUsersRequest, Role, SetPasswordRequest,
-    SetTotpRequest, UpdateUserRequest,
+    CreateApiTokenRequest, CreateTotpSecretRequest, CreateUserRequest, DeleteApiTokenRequest, DeleteUserRequest,
+    Limits, ListApiTokensRequest, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest,
 };
 
-use crate::args::{QuotaArgs, RoleArg, UserCommand};
+use crate::args::{QuotaArgs, RoleArg, TokenCommand, UserCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::password;
-use crate::show::{print, users_table};
+use crate::show::{print, tokens_table, users_table};
 
 pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure> {
     match command {
@@ -42,6 +42,7 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             };
             context.print_table(&[context.call(&doing, request).await?], users_table)
         }
+        UserCommand::Token(command) => run_token_command(context, command).await,
         UserCommand::Totp { name, none } => set_totp(context, name, !none).await,
         UserCommand::List => {
             let users = context.call("list users", ListUsersRequest {}).await?.users;
@@ -71,6 +72,51 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             let request = DeleteUserRequest { name: name.clone() };
             context.call(&doing, request).await?;
             context.print_note(&format!("removed user {name}"));
+            Ok(())
+        }
+    }
+}
+
+async fn run_token_command(context: &Context, command: TokenCommand) -> Result<(), Failure> {
+    match command {
+        TokenCommand::Create {
+            user,
+            name,
+            role,
+            valid,
+            save_ca,
+        } => {
+            let request = CreateApiTokenRequest {
+                name: user,
+                token: name,
+                role: role.map_or(Role::Unspecified, role_from_arg).into(),
+                valid_s: valid.map_or(0, |valid| valid.as_secs()),
+                current_password: String::new(),
+            };
+            let made = context.call("create a token", request).await?;
+            context.print(&made, || made.secret.clone())?;
+            context
+                .print_note("Programs send this token as 'Authorization: Bearer TOKEN'. It will not be shown again.");
+            let Some(file) = save_ca else { return Ok(()) };
+            std::fs::write(&file, made.ca_certificate)
+                .map_err(|error| Failure::io(format!("write {}", file.display()), error))
+        }
+        TokenCommand::List { user } => {
+            let listed = context.call("list tokens", ListApiTokensRequest { name: user }).await?;
+            context.print_table(&listed.tokens, tokens_table)
+        }
+        TokenCommand::Revoke { user, name } => {
+            let done = format!("revoked token {name} of {user}");
+            context
+                .call(
+                    "revoke a token",
+                    DeleteApiTokenRequest {
+                        name: user,
+                        token: name,
+                    },
+                )
+                .await?;
+            context.print_note(&done);
             Ok(())
         }
     }

@@ -1,5 +1,6 @@
 //! `plasmavmc user`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -69,9 +70,47 @@ pub enum UserCommand {
         #[arg(long)]
         none: bool,
     },
+    /// Manage a user's API tokens, for Ansible, OpenTofu, Prometheus and scripts
+    #[command(subcommand, after_help = "Example:\n  plasmavmc user token create alice ansible")]
+    Token(TokenCommand),
     /// Remove a user and revoke their access
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc user remove alice")]
     Remove { name: String },
+}
+
+#[derive(Debug, Subcommand)]
+pub enum TokenCommand {
+    /// Create a token and print it
+    ///
+    /// Programs send it as `Authorization: Bearer TOKEN`. It has the limits of its user, and at most
+    /// that user's role. Users can create their own tokens, and admins any.
+    #[command(
+        after_help = "Examples:\n  plasmavmc user token create alice ansible --valid 90days --save-ca ca.pem\n  plasmavmc user token create alice prometheus --role viewer"
+    )]
+    Create {
+        /// User that the token belongs to
+        user: String,
+        /// Name of the token, such as the program that uses it
+        name: String,
+        /// Role of the token [default: that of the user]
+        #[arg(long, value_enum)]
+        role: Option<RoleArg>,
+        /// Time until the token expires [default: never]
+        #[arg(long, value_name = "TIME", value_parser = parse_validity)]
+        valid: Option<Duration>,
+        /// Write the certificate of the cluster's CA to this file, for programs to verify the hosts
+        #[arg(long, value_name = "FILE")]
+        save_ca: Option<PathBuf>,
+    },
+    /// List a user's tokens
+    #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc user token list alice")]
+    List { user: String },
+    /// Revoke a token
+    #[command(
+        visible_alias = "rm",
+        after_help = "Example:\n  plasmavmc user token revoke alice ansible"
+    )]
+    Revoke { user: String, name: String },
 }
 
 // Without a doc comment, which would become the help text of the command.

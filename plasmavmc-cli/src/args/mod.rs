@@ -28,7 +28,7 @@ use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 use crate::failure::EXIT_STATUSES;
 use crate::parse::parse_duration;
 
-pub use access::{QuotaArgs, RoleArg, UserCommand};
+pub use access::{QuotaArgs, RoleArg, TokenCommand, UserCommand};
 pub use alert::AlertCommand;
 pub use app::{AppArgs, AppCommand};
 pub use backups::{

@@ -1,6 +1,6 @@
 //! Users and their roles.
 
-use plasmavmc_proto::api::{Limits, Role, User};
+use plasmavmc_proto::api::{ApiToken, Limits, Role, User};
 
 use super::format_timestamp;
 use super::table::Table;
@@ -43,12 +43,25 @@ pub fn users_table(users: &[User], colours: bool) -> String {
         .column("NAME", |user| &user.name)
         .column("ROLE", |user| role_name(user.role()))
         .column("ADDED", |user| format_timestamp(user.created_at_ms))
-        .column("EXPIRES", |user| match user.expires_at_ms {
-            0 => "never".to_owned(),
-            at => format_timestamp(at),
-        })
+        .column("EXPIRES", |user| expiry_text(user.expires_at_ms))
         .column("VMS", |user| limits_text(user.only.as_ref()))
         .render_or_placeholder(colours, "")
+}
+
+pub fn tokens_table(tokens: &[ApiToken], colours: bool) -> String {
+    Table::new(tokens)
+        .column("NAME", |token| &token.name)
+        .column("ROLE", |token| role_name(token.role()))
+        .column("CREATED", |token| format_timestamp(token.created_at_ms))
+        .column("EXPIRES", |token| expiry_text(token.expires_at_ms))
+        .render_or_placeholder(colours, "no tokens")
+}
+
+fn expiry_text(at_ms: u64) -> String {
+    match at_ms {
+        0 => "never".to_owned(),
+        at_ms => format_timestamp(at_ms),
+    }
 }
 
 #[cfg(test)]

@@ -29,7 +29,7 @@ use serde::Serialize;
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::failure::Failure;
 
-pub use access::{limits_text, role_name, users_table};
+pub use access::{limits_text, role_name, tokens_table, users_table};
 pub use age::{age, format_duration_ms, format_timestamp};
 pub use backups::{
     backup_files_table, backup_states_table, backups_table, plans_table, short_id, snapshots_table, targets_table,

@@ -107,13 +107,8 @@ mod tests {
             let mut view = ClusterView::default();
             view.users.extend(user.map(|(created_at_ms, expires_at_ms)| {
                 let user = User {
-                    role: Role::Viewer,
-                    secret_sha256: [2; 32],
-                    created_at_ms,
                     expires_at_ms,
-                    only: None,
-                    password_hash: None,
-                    totp: None,
+                    ..User::new(Role::Viewer, [2; 32], created_at_ms)
                 };
                 (name.clone(), Stored::new(user, 1))
             }));

@@ -3,3 +3,4 @@
 pub mod logins;
 pub mod rekey;
 pub mod scope;
+pub mod tokens;

@@ -259,6 +259,7 @@ fn a_call_names_its_caller_and_its_vm() {
         let record = AuditRecord {
             at_ms: NOW_MS,
             who: "alice".to_owned(),
+            token: String::new(),
             from: core::net::IpAddr::from([10, 0, 0, 5]),
             call: call.to_owned(),
             target: "vm1".to_owned(),

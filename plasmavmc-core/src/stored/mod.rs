@@ -27,9 +27,9 @@ use table::{place, stored};
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::certificate_record::CertificateRecord;
 pub use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation, KeyRotationStep, Login,
-    LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts, RequestRecord,
-    SingletonId, StoreFormat, Totp, User, UserScope,
+    Alerts, ApiToken, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation,
+    KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts,
+    RequestRecord, SingletonId, StoreFormat, Totp, User, UserScope,
 };
 
 stored! {

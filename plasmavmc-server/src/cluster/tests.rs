@@ -103,15 +103,7 @@ async fn a_host_with_an_invitation_gets_the_keys_of_the_cluster_and_others_get_n
     };
     let refused = second.refused(&guessed).await;
     assert!(refused.contains("not valid for this cluster"), "{refused}");
-    let user = User {
-        password_hash: None,
-        totp: None,
-        role: Role::Admin,
-        secret_sha256: invitation.secret.hash(),
-        created_at_ms: 1,
-        expires_at_ms: 0,
-        only: None,
-    };
+    let user = User::new(Role::Admin, invitation.secret.hash(), 1);
     let name = UserName::new("alice").unwrap();
     let write = |_: &ClusterView| Ok(Some(Transaction::new().create(Entry::User(name.clone(), user.clone()))));
     place.backend.change(write).await.unwrap();

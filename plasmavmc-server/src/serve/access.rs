@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a certificate of the cluster               a host, admin
-//!   authorization: Bearer NAME.SECRET          a user, with its role
+//!   authorization: Bearer NAME.SECRET          a user, with its role or that of its token
 //!   authorization: Browser KEY, and a cookie   whoever has logged in there, see `browser`
 //!   a program of this machine, see `socket`    root, admin
 //! ```
@@ -27,6 +27,7 @@ use http_body::Frame;
 use plasmavmc_api::caller::Identity;
 use plasmavmc_api::{ApiError, Backend, MembershipWatch, current_member};
 use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::access::tokens::{self, Grant};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Secret, certificate_host_id};
 use plasmavmc_store::User;
@@ -112,6 +113,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.UpgradeService", "SendPackage" | "InstallPackage" | "GetPackage" | "UpgradeCluster") => ADMIN,
         ("plasmavmc.UserService", "WhoAmI" | "SetPassword" | "CreateLoginLink" | "LogOut") => VIEWER,
         ("plasmavmc.UserService", "CreateTotpSecret" | "SetTotp") => VIEWER,
+        ("plasmavmc.UserService", "CreateApiToken" | "ListApiTokens" | "DeleteApiToken") => VIEWER,
         ("plasmavmc.UserService", "LogIn") => PUBLIC,
         ("plasmavmc.CertificateService", "GetCertificate" | "SetCertificate" | "RenewCertificate") => ADMIN,
         ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
@@ -169,6 +171,7 @@ async fn authenticate(
         name: who,
         role: Role::Admin,
         scope: Scope::All,
+        token: None,
     };
     if let Some(host) = remote.certificate.as_ref().and_then(certificate_host_id) {
         let member = current_member(membership);
@@ -187,12 +190,15 @@ async fn authenticate(
             return Err(ApiError::LoginWithJoinToken);
         }
         let (name, secret) = parse_bearer(login).ok_or(ApiError::LoginRefused)?;
-        let user = wait_for_user(&backend, &name).await?;
-        check_credentials(&user, &secret, wall_ms())?;
+        let (user, grant) = look_up_secret(&backend, &name, &secret).await?;
+        if grant.expires_at_ms.is_some_and(|end| end <= wall_ms()) {
+            return Err(ApiError::LoginExpired);
+        }
         return Ok(Identity {
             name: name.to_string(),
-            role: user.role,
+            role: grant.role,
             scope: Scope::for_user(&name, &user),
+            token: grant.token,
         });
     }
     let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
@@ -247,28 +253,29 @@ fn is_join_token(backend: &Backend, header: &HeaderValue) -> bool {
     token.is_some_and(|hash| Secret::from(secret.to_owned()).matches_hash(&hash))
 }
 
-async fn wait_for_user(backend: &Backend, name: &UserName) -> Result<User, ApiError> {
-    let user = backend.wait_for(|view| find_user(view, name));
-    timeout(USER_LOOKUP_TIMEOUT, user)
-        .await
-        .unwrap_or(Err(ApiError::LoginRefused))
-}
-
-fn find_user(view: &ClusterView, name: &UserName) -> Option<User> {
-    view.users.get(name).map(|user| user.value.clone())
-}
-
-fn check_credentials(user: &User, secret: &Secret, now_ms: u64) -> Result<(), ApiError> {
-    if !secret.matches_hash(&user.secret_sha256) {
-        return Err(ApiError::LoginRefused);
+/// A user or a token may have been created on another server a moment ago.
+async fn look_up_secret(backend: &Backend, name: &UserName, secret: &Secret) -> Result<(User, Grant), ApiError> {
+    let find = || backend.cache.read(|view| find_grant(view, name, secret));
+    if let Some(found) = find() {
+        return Ok(found);
     }
-    match user.is_expired(now_ms) {
-        true => Err(ApiError::LoginExpired),
-        false => Ok(()),
+    let is_current = matches!(timeout(USER_LOOKUP_TIMEOUT, backend.catch_up()).await, Ok(Ok(())));
+    match find() {
+        Some(found) => Ok(found),
+        // The client should try another server, and not give its token up.
+        None if !is_current && backend.cache.wait_until_loaded(Duration::ZERO).await.is_err() => {
+            Err(ApiError::Starting)
+        }
+        None => Err(ApiError::LoginRefused),
     }
 }
 
-/// Ends a stream as soon as its user is deleted, replaced or expired, or gets other rights. Streams of hosts and root never expire.
+fn find_grant(view: &ClusterView, name: &UserName, secret: &Secret) -> Option<(User, Grant)> {
+    let user = &view.users.get(name)?.value;
+    tokens::grant(user, |hash| secret.matches_hash(hash)).map(|grant| (user.clone(), grant))
+}
+
+/// Ends a stream as soon as its user or token is deleted, replaced or expired, or gets other rights. Streams of hosts and root never expire.
 pub fn end_on_revocation(
     membership: &MembershipWatch,
     login: Option<&HeaderValue>,
@@ -293,16 +300,17 @@ pub fn end_on_revocation(
     };
     let backend = member.backend.clone();
     let revoked = async move {
-        let user = backend.cache.read(|view| find_user(view, &name));
+        let Some((user, grant)) = backend.cache.read(|view| find_grant(view, &name, &secret)) else {
+            return ApiError::LoginRefused;
+        };
         let expired = async {
-            match user.as_ref().map_or(0, |user| user.expires_at_ms) {
-                0 => pending().await,
-                at_ms => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
+            match grant.expires_at_ms {
+                None => pending().await,
+                Some(at_ms) => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
             }
         };
-        let is_unchanged = |now: &User| user.as_ref().is_some_and(|user| user.has_same_access(now));
-        let gone = backend.wait_for(|view| match find_user(view, &name) {
-            Some(now) if secret.matches_hash(&now.secret_sha256) && is_unchanged(&now) => None,
+        let gone = backend.wait_for(|view| match find_grant(view, &name, &secret) {
+            Some((now, allowed)) if user.has_same_access(&now) && allowed == grant => None,
             _ => Some(()),
         });
         tokio::select! {

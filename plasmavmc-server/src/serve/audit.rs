@@ -16,7 +16,7 @@ use axum::response::Response;
 use http::StatusCode;
 use plasmavmc_core::audit::AuditDeduplicator;
 use plasmavmc_core::view::{ClusterView, VmView};
-use plasmavmc_types::{Role, VmRef};
+use plasmavmc_types::{Role, ShortName, VmRef};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
@@ -73,6 +73,7 @@ impl AuditLog {
             record: AuditRecord {
                 at_ms: 0,
                 who: who.to_owned(),
+                token: String::new(),
                 from: from.to_canonical(),
                 call: path.rsplit('/').next().unwrap_or(path).to_owned(),
                 target: String::new(),
@@ -94,6 +95,10 @@ pub struct AuditedCall {
 }
 
 impl AuditedCall {
+    pub fn set_token(&mut self, token: &ShortName) {
+        self.record.token = token.to_string();
+    }
+
     pub fn finish(mut self, outcome: CallOutcome) {
         self.record.outcome = outcome;
     }
@@ -121,7 +126,7 @@ impl Drop for AuditedCall {
 pub fn is_audited(needs: RequiredAccess, path: &str) -> bool {
     match path.rsplit('/').next().unwrap_or_default() {
         "ListUsers" | "GetAlerts" | "GetCertificate" | "PreviewVmUpdate" => false,
-        "SetPassword" | "SetTotp" | "CreateLoginLink" | "LogOut" => true,
+        "SetPassword" | "SetTotp" | "CreateLoginLink" | "LogOut" | "CreateApiToken" | "DeleteApiToken" => true,
         _ => needs != RequiredAccess::Role(Role::Viewer) && path.starts_with("/plasmavmc."),
     }
 }

@@ -116,6 +116,9 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
     let mut call = calls
         .audit
         .begin_call(&who, ip, name, audit::is_audited(needs, name), object);
+    if let Ok(Some(Identity { token: Some(token), .. })) = &admitted {
+        call.set_token(token);
+    }
     request.extensions_mut().insert(call.target.clone());
     let admitted = admitted.and_then(|caller| calls.rejection_reason(method, &path).map_or(Ok(caller), Err));
     let mut response = match admitted.and_then(|caller| calls.attach_identity(caller, login, &mut request)) {

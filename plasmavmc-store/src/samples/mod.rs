@@ -211,14 +211,8 @@ pub fn join_token() -> JoinTokenRecord {
 
 pub fn user() -> User {
     User {
-        password_hash: None,
-        totp: None,
-        role: Role::Operator,
-        secret_sha256: [8; 32],
-        created_at_ms: 1_700_000_000_000,
         expires_at_ms: 1_800_000_000_000,
-        // These bytes are frozen. A test of `core::scope` covers it.
-        only: None,
+        ..User::new(Role::Operator, [8; 32], 1_700_000_000_000)
     }
 }
 
@@ -254,6 +248,7 @@ pub fn audit_record() -> AuditRecord {
     AuditRecord {
         at_ms: 17,
         who: "alice".to_owned(),
+        token: String::new(),
         from: "10.0.0.5".parse().unwrap(),
         call: "DeleteImage".to_owned(),
         target: "debian-12".to_owned(),

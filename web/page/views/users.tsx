@@ -1,9 +1,9 @@
 // Users, with their roles and limits, and how they log in.
-import { KeyRound, Pencil, Plus, ShieldOff, Trash2, Users as UsersIcon } from 'lucide';
+import { Bot, KeyRound, Pencil, Plus, ShieldOff, Trash2, Users as UsersIcon } from 'lucide';
 import { encode } from 'uqr';
 import { api } from '../api';
 import { count, mebibytes, parseSize, time, typedSize, words } from '../format';
-import { type Limits, Role, type User } from '../gen/user_pb';
+import { type ApiToken, type Limits, Role, type User } from '../gen/user_pb';
 import { announce } from '../notices';
 import { FormDialog, Report, confirm, open } from '../parts/dialog';
 import { Check, Checks, Field, type FormState, Mistakes, numbered, useForm, wrongNumber } from '../parts/form';
@@ -213,6 +213,61 @@ export function TwoFactor({ name, proposed }: { name: string; proposed?: { secre
   );
 }
 
+function NewToken({ name, role }: { name: string; role: Role }) {
+  const form = useForm({ token: '', role: `${role}`, validS: '31536000', current_password: '' });
+  async function send({ token, role, validS, current_password: currentPassword }: typeof form.values) {
+    Mistakes.check({ token: !token && 'Enter a name.' });
+    const request = { name, token, role: Number(role), validS: BigInt(validS), currentPassword };
+    const { secret, caCertificate } = await api.users.createApiToken(request);
+    open(
+      <Report title={`Token ${token} was created`} isWide>
+        <Copy label="Token (secret, shown once)" text={secret} />
+        <Copy label="Certificate of the cluster, to save as ca.pem" text={caCertificate} />
+      </Report>,
+    );
+  }
+  const roles = ROLES.filter(([value]) => Number(value) <= role);
+  return (
+    <FormDialog title={`New API token for ${name}`} form={form} action="Create" send={send}>
+      <Field label="Token name" hint="Such as the program that uses it: ansible." {...form.field('token')} />
+      <Field label="Role" options={roles} {...form.field('role')} />
+      <Field label="Expires" options={VALIDITIES} {...form.field('validS')} />
+      {needsPassword(name) && (
+        <Field label="Current password" secret="current-password" {...form.field('current_password')} />
+      )}
+    </FormDialog>
+  );
+}
+
+export function Tokens({ name, role }: { name: string; role: Role }) {
+  const loaded = useLoaded(() => api.users.listApiTokens({ name }));
+  const revoke = (token: string) =>
+    confirm(`Revoke ${token}?`, 'Programs that use this token lose access immediately.', 'Revoke', async () => {
+      await api.users.deleteApiToken({ name, token });
+      open(<Tokens name={name} role={role} />);
+    });
+  return (
+    <Report title={`API tokens of ${name}`} isWide>
+      <Waiting {...loaded} />
+      <Table<ApiToken>
+        label="API tokens"
+        items={loaded.data?.tokens}
+        keyOf={({ name }) => name}
+        empty={<p>No tokens yet. Ansible, OpenTofu, Prometheus and scripts each need one.</p>}
+        columns={{
+          Name: ({ name }) => name,
+          Role: ({ role }) => Role[role].toLowerCase(),
+          Expires: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'never'),
+          Actions: ({ name }) => <button onClick={() => revoke(name)}>Revoke {name}…</button>,
+        }}
+      />
+      <Button kind="primary" icon={Plus} onClick={() => open(<NewToken name={name} role={role} />)}>
+        New token…
+      </Button>{' '}
+    </Report>
+  );
+}
+
 export function Users() {
   const loaded = useLoaded(() => api.users.listUsers({}));
   const remove = (name: string) =>
@@ -222,6 +277,7 @@ export function Users() {
   const actions = (user: User) => [
     { label: 'Role and limits…', icon: Pencil, run: () => open(<EditUser user={user} done={loaded.reload} />) },
     { label: 'Set password…', icon: KeyRound, run: () => open(<Password name={user.name} />) },
+    { label: 'API tokens…', icon: Bot, run: () => open(<Tokens name={user.name} role={user.role} />) },
     user.hasTotp && { label: 'Turn off two-factor…', icon: ShieldOff, run: () => open(<TwoFactor name={user.name} />) },
     { label: 'Remove…', icon: Trash2, run: () => remove(user.name), isDangerous: true },
   ];

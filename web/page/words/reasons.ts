@@ -8,6 +8,7 @@ const WORDS: Record<string, string> = {
   AGENT_UNRESPONSIVE:
     'The guest agent did not respond. Wait for the guest to boot, or power off the VM. If no agent is installed, change the shutdown method under Options.',
   ALERT_NOT_SENT: 'The settings are saved, but the test message did not arrive. %',
+  API_TOKEN_NOT_FOUND: 'This token no longer exists.',
   BACKUP_NOT_FOUND: 'This backup no longer exists in the target. It may have expired.',
   'BEHIND STARTING STORE_TIMEOUT STORE_UNAVAILABLE':
     'This host is still catching up with the cluster. Try again in a moment.',
@@ -152,6 +153,7 @@ const WORDS: Record<string, string> = {
   TOO_MANY_PASSWORDS: 'Too many failed logins. Try again in a minute.',
   TOO_MANY_POOLS: 'The cluster has the maximum number of pools. Remove one first.',
   TOO_MANY_SNAPSHOTS: 'The VM has the maximum number of snapshots. Delete one first.',
+  TOO_MANY_TOKENS: 'This user has as many API tokens as a user can have. Revoke one first.',
   TOTP_REQUIRED: 'Enter the code from your authenticator app.',
   UPGRADE_FAILED: 'The upgrade has stopped. %',
   URL_NOT_FOUND: 'There is no file at this address. Check it for typos.',

@@ -21,13 +21,8 @@ fn user(quota: QuotaAmounts) -> User {
         quota,
     };
     User {
-        password_hash: None,
-        totp: None,
-        role: Role::Operator,
-        secret_sha256: [1; 32],
-        created_at_ms: 1,
-        expires_at_ms: 0,
         only: Some(limits),
+        ..User::new(Role::Operator, [1; 32], 1)
     }
 }
 

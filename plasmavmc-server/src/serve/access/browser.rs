@@ -76,7 +76,15 @@ impl BrowserCredential {
             _ => return None,
         };
         let (id, login) = (self.id.clone(), login.clone());
-        Some((Identity { name: who, role, scope }, BrowserLogin { id, login }))
+        Some((
+            Identity {
+                name: who,
+                role,
+                scope,
+                token: None,
+            },
+            BrowserLogin { id, login },
+        ))
     }
 
     pub async fn authenticate(&self, member: &Member) -> Result<Identity, ApiError> {

@@ -100,15 +100,7 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
     let member = port.member();
     let secret = Secret::generate();
     for role in Role::ALL {
-        let user = User {
-            password_hash: None,
-            totp: None,
-            role,
-            secret_sha256: secret.hash(),
-            created_at_ms: 1,
-            expires_at_ms: 0,
-            only: None,
-        };
+        let user = User::new(role, secret.hash(), 1);
         let name = UserName::new(role.to_string()).unwrap();
         let created = member
             .backend
@@ -197,13 +189,8 @@ async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
         let is_limited = only.is_some();
         let name = format!("{role}-{is_limited}");
         let user = User {
-            password_hash: None,
-            totp: None,
-            role,
-            secret_sha256: secret.hash(),
-            created_at_ms: 1,
-            expires_at_ms: 0,
             only,
+            ..User::new(role, secret.hash(), 1)
         };
         let entry = Entry::User(UserName::new(name.as_str()).unwrap(), user);
         add(Transaction::new().create(entry)).await;

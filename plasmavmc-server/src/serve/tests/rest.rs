@@ -218,3 +218,62 @@ async fn every_call_by_every_role_gets_the_same_verdict_by_rest_as_by_grpc() {
         port.ends().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_has_its_own_role_and_end_and_cannot_become_its_user() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let alice = &port.add_user(json!({"name": "alice", "role": "admin"})).await;
+    let create = async |token: Value| {
+        let (_, created) = port.rest(alice, "POST /users/alice/tokens", &token.to_string()).await;
+        created["secret"].as_str().unwrap().to_owned()
+    };
+    let reader = &create(json!({"token": "reader", "role": "viewer"})).await;
+    let brief = &create(json!({"token": "brief", "valid_s": 1})).await;
+    assert_eq!(port.rest(reader, "GET /whoami", "").await.1["role"], "viewer");
+    for (line, body, reason) in [
+        ("DELETE /vms/web", "", "ROLE_TOO_LOW"),
+        ("POST /login-links", "", "NOT_ALLOWED"),
+        (
+            "PUT /users/alice/password",
+            r#"{"password": "12345678"}"#,
+            "NOT_ALLOWED",
+        ),
+        ("PUT /users/alice/totp", "", "NOT_ALLOWED"),
+        ("POST /users/alice/tokens", r#"{"token": "more"}"#, "NOT_ALLOWED"),
+        ("DELETE /users/alice/tokens/brief", "", "NOT_ALLOWED"),
+        ("GET /users/bob/tokens", "", "NEEDS_ADMIN"),
+    ] {
+        assert_eq!(
+            refusal(&port.rest(reader, line, body).await),
+            (403, reason, ""),
+            "{line}"
+        );
+    }
+
+    // Each stream ends with its token.
+    let watch = async |token: &str| {
+        let login = format!("host: localhost\r\nauthorization: Bearer {token}\r\n");
+        port.ask("GET /api/v1/watch/vms", &login).await
+    };
+    let (of_reader, ()) = tokio::join!(watch(reader), async {
+        assert!(watch(brief).await.contains("LOGIN_EXPIRED"));
+        assert_eq!(port.rest(alice, "DELETE /users/alice/tokens/reader", "").await.0, 200);
+    });
+    assert!(
+        of_reader.starts_with("HTTP/1.1 200") && of_reader.contains("LOGIN_REFUSED"),
+        "{of_reader}"
+    );
+    assert_eq!(
+        refusal(&port.rest(brief, "GET /vms", "").await),
+        (401, "LOGIN_EXPIRED", "")
+    );
+    assert_eq!(
+        refusal(&port.rest(reader, "GET /vms", "").await),
+        (401, "LOGIN_REFUSED", "")
+    );
+    assert_eq!(
+        port.rest(alice, "GET /users/alice/tokens", "").await.1["tokens"][0]["name"],
+        "brief"
+    );
+    port.ends().await;
+}

@@ -7,7 +7,7 @@ import { open } from '../../parts/dialog';
 import { Facts, Heading, Section, State, Tabs } from '../../parts/show';
 import { route } from '../../route';
 import { isAdmin, me } from '../../session';
-import { Password, TwoFactor, describeLimits } from '../users';
+import { Password, Tokens, TwoFactor, describeLimits } from '../users';
 import { AlertSettings } from './alerts';
 import { CertificateSettings } from './certificate';
 import { ClusterSettings } from './cluster';
@@ -55,6 +55,7 @@ function Account() {
           <button onClick={() => attempt('set up two-factor authentication', toggleTotp)}>
             Turn {hasTotp ? 'off' : 'on'} two-factor authentication…
           </button>
+          <button onClick={() => open(<Tokens name={name} role={role} />)}>API tokens…</button>
         </div>
       ) : (
         <p class="muted">
