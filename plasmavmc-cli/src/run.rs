@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue};
 use clap::{ColorChoice, CommandFactory, FromArgMatches};
 
-use crate::access::{login, user};
+use crate::access::{login, oidc, user};
 use crate::args::{Cli, Command};
 use crate::context::Context;
 use crate::failure::{ExitKind, Failure};
@@ -113,6 +113,7 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         Command::Login { invitation: None, .. } => login::print_web_login_link(&context).await,
         Command::Alert(command) => crate::alert::run(&context, command).await,
         Command::Certificate(command) => crate::certificate::run(&context, command).await,
+        Command::Oidc(command) => oidc::run(&context, command).await,
         Command::Logout => login::logout(&context),
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => operations::run(&context, command).await,

@@ -92,6 +92,7 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
         | Changed::Token(..)
         | Changed::Login(..)
         | Changed::Alerts(..)
+        | Changed::Oidc(..)
         | Changed::Snapshots(..)
         | Changed::BackupTarget(..)
         | Changed::BackupPlan(..)

@@ -185,6 +185,33 @@ pub struct User {
     pub totp: Option<Totp>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tokens: BTreeMap<ShortName, ApiToken>,
+    /// Set for a user who logs in by single sign-on: see [`crate::access::oidc`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub oidc: Option<OidcSubject>,
+}
+
+/// Who a user is at a provider. Unlike a name, it never passes to somebody else.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OidcSubject {
+    pub issuer: String,
+    pub subject: String,
+}
+
+/// The provider of single sign-on.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct OidcConfig {
+    pub issuer: String,
+    pub client_id: String,
+    pub client_secret: String,
+    pub name_claim: String,
+    pub groups_claim: String,
+    /// The role of each group.
+    pub roles: BTreeMap<String, Role>,
+    /// From the provider's configuration.
+    pub authorization_endpoint: String,
+    pub token_endpoint: String,
+    pub userinfo_endpoint: Option<String>,
+    pub scope: String,
 }
 
 /// One more secret of a user, for a program: see [`crate::access::tokens`].
@@ -302,6 +329,7 @@ impl User {
             password_hash: None,
             totp: None,
             tokens: BTreeMap::new(),
+            oidc: None,
         }
     }
 

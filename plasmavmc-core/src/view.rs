@@ -17,8 +17,8 @@ use plasmavmc_types::{
 use crate::audit::AuditRecord;
 use crate::certificate_record::CertificateRecord;
 use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, PoolRecord, RequestRecord,
-    SingletonId, User,
+    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, OidcConfig, PoolRecord,
+    RequestRecord, SingletonId, User,
 };
 
 /// A value with the revision of its last change.
@@ -182,6 +182,7 @@ pub struct ClusterView {
     pub users: BTreeMap<UserName, Stored<User>>,
     pub logins: BTreeMap<TokenId, Stored<Login>>,
     pub alerts: BTreeMap<SingletonId, Stored<Alerts>>,
+    pub oidc: BTreeMap<SingletonId, Stored<OidcConfig>>,
     pub certificate: BTreeMap<SingletonId, Stored<CertificateRecord>>,
     pub backup_targets: BTreeMap<ShortName, Stored<BackupTarget>>,
     pub backup_plans: BTreeMap<ShortName, Stored<BackupPlan>>,

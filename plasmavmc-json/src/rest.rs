@@ -368,8 +368,19 @@ mod tests {
         let without_route = methods.filter(|method| ROUTES.iter().all(|route| route.method != *method));
         let mut names: Vec<String> = without_route.map(|method| method.name().to_owned()).collect();
         names.sort();
-        // They stream in both directions, need the cookie of a browser, or are for a joining host.
-        assert_eq!(names, ["Admit", "Connect", "Console", "ImportVm", "LogIn", "LogOut"]);
+        // They stream in both directions, or are for a browser or a joining host.
+        assert_eq!(
+            names,
+            [
+                "Admit",
+                "BeginOidcLogin",
+                "Connect",
+                "Console",
+                "ImportVm",
+                "LogIn",
+                "LogOut"
+            ]
+        );
         for route in ROUTES.iter() {
             let HttpRule { verb, path, .. } = route.rule;
             let same_verb = routes_at(path).filter(|other| other.rule.verb == *verb);

@@ -129,6 +129,11 @@ impl PasswordChecker {
         tries.entry(limit_key.clone()).or_insert((Instant::now(), 0)).1 += 1;
         Ok(())
     }
+
+    /// Counts a login by single sign-on, which makes this server call the provider.
+    pub(super) fn count_login<T>(&self, request: &Request<T>) -> Result<(), ApiError> {
+        self.count_attempt(&RateLimitKey::Address(client_address(request)))
+    }
 }
 
 fn client_address<T>(request: &Request<T>) -> IpAddr {
@@ -237,6 +242,12 @@ pub async fn set_password(
         return Err(ApiError::invalid_field("password", "must have 8 to 256 characters"));
     }
     let user = authorize_credential_change(member, passwords, request, name, current_password).await?;
+    if user.1.oidc.is_some() {
+        return Err(ApiError::invalid_field(
+            "password",
+            "cannot be set for a user who logs in by single sign-on",
+        ));
+    }
     if caller_identity(request)?.role < Role::Admin {
         // Rate-limited, because hashing delays other callers.
         passwords.count_attempt(&RateLimitKey::Address(client_address(request)))?;
@@ -354,10 +365,14 @@ pub async fn log_in(
         password,
         code,
         totp_code,
+        oidc,
     } = request.get_ref();
     let (id, for_page, for_cookie) = (new_token_id()?, Secret::generate(), Secret::generate());
     let secret_sha256 = Secret::from([for_page.reveal(), for_cookie.reveal()].concat()).hash();
-    if code.is_empty() {
+    if let Some(response) = oidc {
+        passwords.count_login(request)?;
+        super::oidc::log_in(member, response, &id, secret_sha256).await?;
+    } else if code.is_empty() {
         member.backend.catch_up().await?;
         let found = member.backend.read_view(|view| find_user(view, name));
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));

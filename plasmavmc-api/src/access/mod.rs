@@ -2,5 +2,6 @@
 
 pub mod authority;
 pub mod logins;
+mod oidc;
 mod tokens;
 pub mod users;

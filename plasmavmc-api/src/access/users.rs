@@ -18,7 +18,7 @@ use plasmavmc_store::{Entry, Key, SingletonId, Transaction, User};
 use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
 use tonic::{Request, Response};
 
-use crate::access::{authority, logins, tokens};
+use crate::access::{authority, logins, oidc, tokens};
 use crate::caller::Identity;
 use crate::error::{ApiError, RpcResult, to_rpc_result};
 use crate::{Api, Member};
@@ -32,6 +32,7 @@ fn user_to_api(name: &UserName, user: &User) -> api::User {
         only: user.only.as_ref().map(limits_to_api),
         has_password: user.password_hash.is_some(),
         has_totp: user.totp.is_some(),
+        is_from_oidc: user.oidc.is_some(),
     }
 }
 
@@ -249,6 +250,21 @@ impl UserService for Api {
 
     async fn log_in(&self, request: Request<api::LogInRequest>) -> RpcResult<api::LogInResponse> {
         Ok(logins::log_in(&*self.member()?, &self.passwords, &request).await?)
+    }
+
+    async fn begin_oidc_login(&self, request: Request<api::BeginOidcLoginRequest>) -> RpcResult<api::OidcRedirect> {
+        Ok(Response::new(oidc::begin_login(
+            &*self.member()?,
+            &request.get_ref().redirect_uri,
+        )))
+    }
+
+    async fn get_oidc(&self, _: Request<api::GetOidcRequest>) -> RpcResult<api::Oidc> {
+        to_rpc_result(oidc::get(&*self.member()?).await)
+    }
+
+    async fn set_oidc(&self, request: Request<api::Oidc>) -> RpcResult<api::Oidc> {
+        to_rpc_result(oidc::set(&*self.member()?, request.get_ref()).await)
     }
 
     async fn log_out(&self, request: Request<api::LogOutRequest>) -> RpcResult<api::LogOutResponse> {

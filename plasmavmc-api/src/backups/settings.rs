@@ -30,7 +30,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let vms = view
         .vm_records()
         .filter(|record| !record.is_deleted() && !backups::is_temporary_vm(record));
-    let keys = [Key::CONFIG, Key::Alerts(SingletonId)]
+    let keys = [Key::CONFIG, Key::Alerts(SingletonId), Key::Oidc(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
         .chain(view.pools.keys().cloned().map(Key::Pool))
@@ -170,6 +170,10 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
         Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),
+        Entry::Oidc(..) => (
+            write.create(entry.clone()),
+            "the settings for single sign-on".to_owned(),
+        ),
         Entry::Alerts(..) => (write.create(entry.clone()), "the alert settings".to_owned()),
         _ => return Ok((None, None)),
     };

@@ -137,6 +137,8 @@ pub enum ApiError {
     LoginExpired,
     #[error(transparent)]
     Browser(#[from] BrowserLoginError),
+    #[error("single sign-on has failed: {0}")]
+    Oidc(String),
     #[error("{0}")]
     AlertNotSent(String),
     #[error(
@@ -445,6 +447,7 @@ impl ApiError {
             ApiError::LoginWithJoinToken => (Code::Unauthenticated, "LOGIN_OF_HOST"),
             ApiError::LoginExpired => (Code::Unauthenticated, "LOGIN_EXPIRED"),
             ApiError::Browser(error) => error.code_and_reason(),
+            ApiError::Oidc(_) => (Code::Unauthenticated, "OIDC_REFUSED"),
             ApiError::AlertNotSent(_) => (Code::FailedPrecondition, "ALERT_NOT_SENT"),
             ApiError::RoleTooLow { .. } => (Code::PermissionDenied, "ROLE_TOO_LOW"),
             ApiError::UserNotFound(_) => (Code::NotFound, "USER_NOT_FOUND"),

@@ -1,4 +1,5 @@
 //! Authentication and authorization.
 
 pub mod login;
+pub mod oidc;
 pub mod user;

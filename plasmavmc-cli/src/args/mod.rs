@@ -14,6 +14,7 @@ mod devices;
 mod environments;
 mod guests;
 mod images;
+mod oidc;
 mod patch;
 mod spec;
 mod tools;
@@ -45,6 +46,7 @@ pub use devices::{DEVICE_EXAMPLES, DeviceCommand};
 pub use environments::{ApplyArgs, ApplyFilesArgs, DiffArgs, EnvironmentCommand};
 pub use guests::GuestCommand;
 pub use images::{ImageArgs, ImageCommand, ImportArgs};
+pub use oidc::OidcCommand;
 pub use patch::{PatchArgs, RebootPolicyArg};
 pub use spec::{CreateArgs, GuestArgs, HardwareArgs, VmPolicyArgs};
 pub use tools::{BundleArgs, DoctorArgs, EventsArgs, KvCommand, OpCommand, OpListArgs};
@@ -255,6 +257,9 @@ pub enum Command {
     /// Manage the certificate of the web UI
     #[command(subcommand, after_help = "Example:\n  plasmavmc certificate show")]
     Certificate(CertificateCommand),
+    /// Manage single sign-on (OpenID Connect) for the web UI
+    #[command(subcommand, after_help = "Example:\n  plasmavmc oidc show")]
+    Oidc(OidcCommand),
     /// Log out of the cluster
     #[command(after_help = "Example:\n  plasmavmc logout")]
     Logout,

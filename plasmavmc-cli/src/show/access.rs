@@ -73,6 +73,7 @@ mod tests {
         let user = |name: &str, role: Role, expires_at_ms| User {
             has_password: false,
             has_totp: false,
+            is_from_oidc: false,
             name: name.to_owned(),
             role: role.into(),
             created_at_ms: 1_700_000_000_000,

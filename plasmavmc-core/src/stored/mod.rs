@@ -28,8 +28,8 @@ pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::certificate_record::CertificateRecord;
 pub use crate::values::{
     Alerts, ApiToken, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation,
-    KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, PlacementMode, PoolRecord, QuorumRecovery, QuotaAmounts,
-    RequestRecord, SingletonId, StoreFormat, Totp, User, UserScope,
+    KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, OidcConfig, OidcSubject, PlacementMode, PoolRecord,
+    QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId, StoreFormat, Totp, User, UserScope,
 };
 
 stored! {
@@ -89,6 +89,8 @@ stored! {
     Device(ShortName) = Device, "/devices/", "", in devices;
     /// Not part of the heartbeat, because a witness has devices, too.
     DeviceReport(HostId) = DeviceReport, "/host-devices/", "", in device_reports;
+    /// The provider of single sign-on, with the secret of the client.
+    Oidc(SingletonId) = OidcConfig, "/oidc/", "", in oidc;
 }
 
 impl Key {
@@ -116,6 +118,7 @@ impl Key {
             | Self::Token(_)
             | Self::User(_)
             | Self::Alerts(_)
+            | Self::Oidc(_)
             | Self::Snapshots(_)
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)

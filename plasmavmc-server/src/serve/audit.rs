@@ -125,7 +125,7 @@ impl Drop for AuditedCall {
 /// Whether a call is recorded even if it is not refused: it may change something, access a guest, or export data.
 pub fn is_audited(needs: RequiredAccess, path: &str) -> bool {
     match path.rsplit('/').next().unwrap_or_default() {
-        "ListUsers" | "GetAlerts" | "GetCertificate" | "PreviewVmUpdate" => false,
+        "ListUsers" | "GetAlerts" | "GetCertificate" | "GetOidc" | "BeginOidcLogin" | "PreviewVmUpdate" => false,
         "SetPassword" | "SetTotp" | "CreateLoginLink" | "LogOut" | "CreateApiToken" | "DeleteApiToken" => true,
         _ => needs != RequiredAccess::Role(Role::Viewer) && path.starts_with("/plasmavmc."),
     }

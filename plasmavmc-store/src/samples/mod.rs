@@ -542,6 +542,12 @@ pub fn entry_of_each_kind() -> Vec<Entry> {
         Entry::Certificate(super::SingletonId, certificate()),
     ];
     entries.extend(devices::entries(host, vm));
+    let oidc = plasmavmc_core::stored::OidcConfig {
+        issuer: "https://auth.lan".to_owned(),
+        roles: [("staff".to_owned(), Role::Operator)].into(),
+        ..Default::default()
+    };
+    entries.push(Entry::Oidc(super::SingletonId, oidc));
     entries
 }
 

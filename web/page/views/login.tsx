@@ -1,12 +1,15 @@
 import { useSignal } from '@preact/signals';
+import { api } from '../api';
+import { useLoaded } from '../parts/load';
 import { Field, Form, Mistakes, useForm } from '../parts/form';
 import { Copy } from '../parts/show';
-import { logIn, obstacle } from '../session';
+import { leaveForProvider, logIn, obstacle, redirectUri } from '../session';
 import { reasonOf } from '../words';
 
 export function Login() {
   const form = useForm({ name: '', password: '', link: '', totpCode: '' });
   const needsCode = useSignal(false);
+  const provider = useLoaded(() => api.users.beginOidcLogin({ redirectUri })).data;
   async function send({ name, password, link, totpCode }: typeof form.values) {
     const code = link.match(/login=([\w.-]+)/)?.[1];
     if (code) return logIn({ code });
@@ -27,6 +30,11 @@ export function Login() {
         <p role="alert" class="banner warn">
           {obstacle}
         </p>
+      )}
+      {provider?.url && (
+        <button type="button" onClick={() => leaveForProvider(provider)}>
+          Single sign-on with {new URL(provider.url).hostname}
+        </button>
       )}
       <Field label="Name" autocomplete="username" autofocus {...form.field('name')} />
       <Field label="Password" secret="current-password" {...form.field('password')} />

@@ -303,7 +303,7 @@ export function Users() {
           Name: ({ name }) => name,
           Role: ({ role }) => Role[role].toLowerCase(),
           VMs: ({ only }) => describeLimits(only),
-          Password: ({ hasPassword }) => (hasPassword ? 'set' : 'none'),
+          Password: ({ hasPassword, isFromOidc }) => (isFromOidc ? 'single sign-on' : hasPassword ? 'set' : 'none'),
           'Two-factor': ({ hasTotp }) => <State of={hasTotp ? ['on', 'good'] : ['off', 'off']} />,
           Expires: ({ expiresAtMs }) => (expiresAtMs ? time(expiresAtMs) : 'never'),
           Actions: (user) => <Menu label={`Actions for ${user.name}`} actions={actions(user)} />,

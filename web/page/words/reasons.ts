@@ -154,6 +154,7 @@ const WORDS: Record<string, string> = {
   TOO_MANY_POOLS: 'The cluster has the maximum number of pools. Remove one first.',
   TOO_MANY_SNAPSHOTS: 'The VM has the maximum number of snapshots. Delete one first.',
   TOO_MANY_TOKENS: 'This user has as many API tokens as a user can have. Revoke one first.',
+  OIDC_REFUSED: 'You are not logged in. %',
   TOTP_REQUIRED: 'Enter the code from your authenticator app.',
   UPGRADE_FAILED: 'The upgrade has stopped. %',
   URL_NOT_FOUND: 'There is no file at this address. Check it for typos.',

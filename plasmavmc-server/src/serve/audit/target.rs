@@ -220,7 +220,7 @@ mod tests {
     use crate::serve::ports;
 
     /// Changes that are about the whole cluster.
-    const WHOLE: [&str; 20] = [
+    const WHOLE: [&str; 21] = [
         "SetCertificate",
         "RenewCertificate",
         "CreateLoginLink",
@@ -235,6 +235,7 @@ mod tests {
         "CreateToken",
         "SetTimings",
         "SetBalancing",
+        "SetOidc",
         "SetSshKeys",
         "Backup",
         "BalanceHosts",

@@ -11,10 +11,17 @@ import { Password, Tokens, TwoFactor, describeLimits } from '../users';
 import { AlertSettings } from './alerts';
 import { CertificateSettings } from './certificate';
 import { ClusterSettings } from './cluster';
+import { OidcSettings } from './oidc';
 
 export function Settings() {
   const tab = (isAdmin.value && route.value[1]) || '';
-  const tabs = { '': 'Account', alerts: 'Alerts', certificate: 'Certificate', cluster: 'Cluster' };
+  const tabs = {
+    '': 'Account',
+    alerts: 'Alerts',
+    certificate: 'Certificate',
+    oidc: 'Single sign-on',
+    cluster: 'Cluster',
+  };
   return (
     <>
       <Heading title="Settings" />
@@ -23,6 +30,7 @@ export function Settings() {
         {tab === '' && <Account />}
         {tab === 'alerts' && <AlertSettings />}
         {tab === 'certificate' && <CertificateSettings />}
+        {tab === 'oidc' && <OidcSettings />}
       </div>
       {tab === 'cluster' && <ClusterSettings />}
     </>
