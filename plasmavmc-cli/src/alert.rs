@@ -21,6 +21,8 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
             return Ok(());
         }
         AlertCommand::Webhook { url } => request.webhook = Some(unless_off(url)),
+        AlertCommand::Ntfy { url } => request.ntfy = Some(unless_off(url)),
+        AlertCommand::Heartbeat { url } => request.heartbeat = Some(unless_off(url)),
         AlertCommand::Mail { server, user, from, to } => {
             let password = user
                 .as_ref()
@@ -41,16 +43,22 @@ pub async fn run(context: &Context, command: AlertCommand) -> Result<(), Failure
 }
 
 fn format_alerts(alerts: &Alerts) -> String {
-    let webhook = Some(&alerts.webhook)
-        .filter(|site| !site.is_empty())
-        .map(|site| format!("{site}/..."));
+    let url = |site: &String| (!site.is_empty()).then(|| format!("{site}/..."));
     let mail = alerts
         .mail
         .as_ref()
         .map(|mail| format!("to {}, via {}", mail.to.join(", "), mail.server));
-    let [webhook, mail] = [webhook, mail].map(|way| way.unwrap_or_else(|| "off".to_owned()));
-    let mut lines = vec![format!("webhook  {webhook}"), format!("mail     {mail}")];
-    lines.extend(alerts.open.iter().map(|open| format!("open     {open}")));
-    lines.extend((!alerts.problem.is_empty()).then(|| format!("problem  {}", alerts.problem)));
-    lines.join("\n")
+    let ways = [
+        ("webhook", url(&alerts.webhook)),
+        ("ntfy", url(&alerts.ntfy)),
+        ("mail", mail),
+        ("heartbeat", url(&alerts.heartbeat)),
+    ];
+    let ways = ways
+        .into_iter()
+        .map(|(name, way)| (name, way.unwrap_or_else(|| "off".to_owned())));
+    let open = alerts.open.iter().map(|text| ("open", text.clone()));
+    let problems = [&alerts.problem, &alerts.heartbeat_problem].map(|text| ("problem", text.clone()));
+    let rows = ways.chain(open).chain(problems).filter(|(_, text)| !text.is_empty());
+    Vec::from_iter(rows.map(|(name, text)| format!("{name:11}{text}"))).join("\n")
 }

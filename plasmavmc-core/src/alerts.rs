@@ -31,6 +31,11 @@ pub fn current_problems(
     found.extend(crate::devices::problems(view));
     found.extend(crate::certificate::problems(view, now_ms));
     let mut add = |subject: String, delay_ms: u64, text: String| found.insert(subject, Problem { text, delay_ms });
+    let mut settings = view.alerts.values();
+    if settings.any(|alerts| !alerts.value.heartbeat_problem.is_empty()) {
+        let text = "the heartbeat does not reach the outside monitor: the alert settings show why".to_owned();
+        add("heartbeat".to_owned(), LONG_DELAY_MS, text);
+    }
     for (id, host) in view.hosts.iter().filter(|(_, host)| host.record.is_some()) {
         let (name, status) = (view.host_name(*id), visible::host(view, heartbeat_ages, *id));
         if matches!(status.state, HostState::Silent | HostState::Fenced) && !status.is_planned_offline() {

@@ -274,6 +274,19 @@ pub struct Alerts {
     pub open: BTreeMap<String, String>,
     /// Why the last message did not arrive everywhere.
     pub problem: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ntfy: Option<String>,
+    /// The URL of an outside monitor.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub heartbeat: Option<String>,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub heartbeat_problem: String,
+}
+
+impl Alerts {
+    pub const fn has_destination(&self) -> bool {
+        self.webhook.is_some() || self.mail.is_some() || self.ntfy.is_some()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

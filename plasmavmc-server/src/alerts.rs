@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
 use futures::future::join_all;
-use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver};
+use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver, send_heartbeat};
 use plasmavmc_api::{LocalHost, Member};
 use plasmavmc_core::alerts::{AlertTracker, current_problems};
 use plasmavmc_core::view::Stored;
@@ -26,6 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// An election takes seconds.
 const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(60);
 
@@ -59,6 +60,41 @@ impl Alerter {
 
     /// Runs until it is dropped.
     pub async fn run(self) {
+        tokio::join!(self.send_alerts(), self.send_heartbeats());
+    }
+
+    /// A new leader, or a new URL, gets one at once.
+    async fn send_heartbeats(&self) {
+        let mut last: Option<(String, Instant)> = None;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let stored = || self.cache.read(|view| view.alerts.get(&SingletonId).cloned());
+            let Some(url) = stored().and_then(|settings| settings.value.heartbeat) else {
+                continue;
+            };
+            let is_due = last
+                .as_ref()
+                .is_none_or(|(to, at)| *to != url || at.elapsed() >= HEARTBEAT_INTERVAL);
+            if !is_due || !*self.leadership.borrow() || !self.try_sync_cache().await {
+                continue;
+            }
+            last = Some((url.clone(), Instant::now()));
+            let problem = send_heartbeat(Arc::clone(&self.local), url.clone())
+                .await
+                .err()
+                .unwrap_or_default();
+            let is_news =
+                |it: &Stored<Alerts>| it.value.heartbeat == Some(url) && it.value.heartbeat_problem != problem;
+            if let Some(mut settings) = stored().filter(is_news) {
+                settings.value.heartbeat_problem = problem;
+                let write = Transaction::new().expect(Key::Alerts(SingletonId), settings.revision);
+                // After a conflict, the next heartbeat stores its own result.
+                let _ = commit(&*self.kv, write.put(Entry::Alerts(SingletonId, settings.value))).await;
+            }
+        }
+    }
+
+    async fn send_alerts(&self) {
         let (began, mut leader_state) = (Instant::now(), AlertLeaderState::default());
         let (mut had_quorum, mut reported_cut_off) = (began, false);
         loop {
@@ -86,7 +122,7 @@ impl Alerter {
     /// `None` if no alert destination is configured.
     fn settings(&self) -> Option<Stored<Alerts>> {
         let settings = self.cache.read(|view| view.alerts.get(&SingletonId).cloned());
-        settings.filter(|settings| settings.value.webhook.is_some() || settings.value.mail.is_some())
+        settings.filter(|settings| settings.value.has_destination())
     }
 
     async fn try_sync_cache(&self) -> bool {

@@ -1,6 +1,6 @@
 //! `plasmavmc.AlertService`.
 //!
-//! Must never: show the password, or more of the webhook than its host; send a stored password to another server.
+//! Must never: show the password, or more of a URL than its host; send a stored password to another server.
 
 pub mod send;
 
@@ -12,7 +12,7 @@ use plasmavmc_proto::api::{GetAlertsRequest, SetAlertsRequest, TestAlertsRequest
 use plasmavmc_store::{Alerts, Entry, Key, MailConfig, SingletonId, Transaction};
 use tonic::{Request, Response};
 
-use self::send::{AlertMessage, deliver, prepare_mail};
+use self::send::{AlertMessage, deliver, prepare_mail, send_heartbeat};
 use crate::Api;
 use crate::error::{ApiError, RpcResult};
 
@@ -21,9 +21,9 @@ fn stored_config(view: &ClusterView) -> Alerts {
     existing.map(|existing| existing.value.clone()).unwrap_or_default()
 }
 
-/// `None`: not a valid webhook URL.
-fn webhook_origin(webhook: &str) -> Option<String> {
-    let uri: Uri = webhook.parse().ok()?;
+/// `None`: not a valid URL.
+fn origin(url: &str) -> Option<String> {
+    let uri: Uri = url.parse().ok()?;
     let scheme = uri.scheme_str().filter(|scheme| ["http", "https"].contains(scheme))?;
     Some(format!("{scheme}://{}", uri.host()?))
 }
@@ -38,8 +38,12 @@ fn alerts_to_api(alerts: Alerts) -> api::Alerts {
         from,
         to,
     };
+    let shown = |url: Option<String>| url.as_deref().and_then(origin).unwrap_or_default();
     api::Alerts {
-        webhook: alerts.webhook.as_deref().and_then(webhook_origin).unwrap_or_default(),
+        webhook: shown(alerts.webhook),
+        ntfy: shown(alerts.ntfy),
+        heartbeat: shown(alerts.heartbeat),
+        heartbeat_problem: alerts.heartbeat_problem,
         mail: alerts.mail.map(mail),
         open: alerts.open.into_values().collect(),
         problem: alerts.problem,
@@ -47,14 +51,22 @@ fn alerts_to_api(alerts: Alerts) -> api::Alerts {
 }
 
 fn update_config(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts, ApiError> {
-    if let Some(webhook) = request.webhook {
-        if !webhook.is_empty() && webhook_origin(&webhook).is_none() {
+    if request.heartbeat.is_some() {
+        alerts.heartbeat_problem.clear();
+    }
+    for (field, requested, stored) in [
+        ("webhook", request.webhook, &mut alerts.webhook),
+        ("ntfy", request.ntfy, &mut alerts.ntfy),
+        ("heartbeat", request.heartbeat, &mut alerts.heartbeat),
+    ] {
+        let Some(url) = requested else { continue };
+        if !url.is_empty() && origin(&url).is_none() {
             return Err(ApiError::invalid_field(
-                "webhook",
+                field,
                 "must be a URL that starts with https:// or http://",
             ));
         }
-        alerts.webhook = Some(webhook).filter(|webhook| !webhook.is_empty());
+        *stored = Some(url).filter(|url| !url.is_empty());
     }
     if let Some(mail) = request.mail {
         let is_same = |existing: &MailConfig| existing.server == mail.server && existing.user == mail.user;
@@ -72,7 +84,7 @@ fn update_config(mut alerts: Alerts, request: SetAlertsRequest) -> Result<Alerts
     {
         return Err(ApiError::invalid_field(format!("mail.{field}"), problem));
     }
-    if alerts.webhook.is_none() && alerts.mail.is_none() {
+    if !alerts.has_destination() {
         alerts.open.clear();
     }
     alerts.problem.clear();
@@ -107,13 +119,21 @@ impl AlertService for Api {
             firing,
             resolved: Vec::new(),
         };
-        let delivered = deliver(self.member()?.local.clone(), &config, message).await;
-        let problem = match (delivered.any_delivered, delivered.problem.as_str()) {
-            (true, "") => return Ok(Response::new(TestAlertsResponse {})),
-            (false, "") => "no alert destination is configured: set a webhook or a mail server first".to_owned(),
-            _ => delivered.problem,
-        };
-        Err(ApiError::AlertNotSent(problem).into())
+        let local = &self.member()?.local;
+        let mut problem = deliver(local.clone(), &config, message).await.problem;
+        match config.heartbeat {
+            Some(url) if problem.is_empty() => {
+                problem = send_heartbeat(local.clone(), url).await.err().unwrap_or_default()
+            }
+            None if !config.has_destination() => {
+                problem = "no alert destination is configured: set ntfy, a webhook or a mail server first".to_owned();
+            }
+            _ => {}
+        }
+        match problem.is_empty() {
+            true => Ok(Response::new(TestAlertsResponse {})),
+            false => Err(ApiError::AlertNotSent(problem).into()),
+        }
     }
 }
 
@@ -125,6 +145,8 @@ mod tests {
     fn secrets_are_not_shown_and_the_password_goes_to_no_other_server() {
         let request = |server: &str, password: &str| SetAlertsRequest {
             webhook: Some("https://me:rosebud@chat.lan/rosebud".to_owned()),
+            ntfy: Some("https://:rosebud@ntfy.lan/rosebud".to_owned()),
+            heartbeat: Some("https://monitor.lan/?rosebud".to_owned()),
             mail: Some(api::Mail {
                 server: server.to_owned(),
                 user: "me".to_owned(),

@@ -1,10 +1,13 @@
-//! Delivers a message by webhook and by mail.
+//! Delivers a message by webhook, by ntfy and by mail, and the heartbeat to an outside monitor.
 //!
-//! Must never: put the address of the webhook or the password into an error.
+//! Must never: put a URL or the password into an error.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::Request;
+use http::header::CONTENT_TYPE;
+use http::request::Builder;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{SmtpTransport, Transport};
@@ -68,7 +71,10 @@ pub async fn deliver(host: Arc<dyn LocalHost>, config: &Alerts, message: AlertMe
         let mailed = config
             .mail
             .map(|mail| send_mail(&mail, &message).map_err(|why| format!("failed to send mail: {why}")));
-        posted.into_iter().chain(mailed).collect()
+        let pushed = config
+            .ntfy
+            .map(|url| post_ntfy(&*host, &url, &message).map_err(|why| format!("ntfy failed: {why}")));
+        posted.into_iter().chain(pushed).chain(mailed).collect()
     });
     let outcomes: Vec<Result<(), String>> = outcomes.await.unwrap_or_else(|error| vec![Err(error.to_string())]);
     DeliveryResult {
@@ -88,12 +94,36 @@ fn post_webhook(host: &dyn LocalHost, url: &str, message: &AlertMessage) -> Resu
         "title": message.subject(), "text": text, "content": text, "message": text,
         "host": message.host, "begun": message.firing, "over": message.resolved,
     });
+    let request = Request::post(url).header(CONTENT_TYPE, "application/json");
+    send_request(host, url, request, body.to_string())
+}
+
+fn post_ntfy(host: &dyn LocalHost, url: &str, message: &AlertMessage) -> Result<(), String> {
+    let (priority, tag) = match message.firing.is_empty() {
+        true => ("default", "white_check_mark"),
+        false => ("high", "warning"),
+    };
+    let request = Request::post(url)
+        .header("title", format!("PlasmaVMC on {}", message.host))
+        .header("priority", priority)
+        .header("tags", tag);
+    let text = message.lines().join("\n");
+    send_request(host, url, request, text.chars().take(MAX_TEXT_CHARS).collect())
+}
+
+pub async fn send_heartbeat(host: Arc<dyn LocalHost>, url: String) -> Result<(), String> {
+    let sent = tokio::task::spawn_blocking(move || send_request(&*host, &url, Request::get(&url), String::new())).await;
+    let sent = sent.unwrap_or_else(|error| Err(error.to_string()));
+    sent.map_err(|why| format!("the heartbeat failed: {why}"))
+}
+
+fn send_request(host: &dyn LocalHost, url: &str, request: Builder, body: String) -> Result<(), String> {
     let agent = host.http_client(url, SEND_TIMEOUT).ok_or("invalid URL")?;
+    let request = request.body(body).map_err(|_| "invalid URL")?;
     // A redirect would turn it into a request without a body.
-    let request = agent.post(url).config().max_redirects(0).build();
-    let answer = request.content_type("application/json").send(body.to_string());
+    let answer = agent.run(agent.configure_request(request).max_redirects(0).build());
     match answer
-        .map_err(|error| error.to_string().replace(url, "the webhook URL"))?
+        .map_err(|error| error.to_string().replace(url, "the URL"))?
         .status()
     {
         status if status.is_success() => Ok(()),

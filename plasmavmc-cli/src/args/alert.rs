@@ -15,6 +15,25 @@ pub enum AlertCommand {
         /// Webhook URL, or off to disable
         url: String,
     },
+    /// Send alerts to a topic of ntfy
+    #[command(
+        after_help = "Examples:\n  plasmavmc alert ntfy https://ntfy.sh/my-secret-topic\n  plasmavmc alert ntfy https://:tk_abc@ntfy.example.org/vms\n  plasmavmc alert ntfy off"
+    )]
+    Ntfy {
+        /// URL of the topic, with :TOKEN@ or USER:PASSWORD@ if it needs a login, or off to disable
+        url: String,
+    },
+    /// Call an outside monitor every minute, which tells you when the whole cluster is down
+    ///
+    /// The leader sends a GET request while the cluster has a quorum, as Healthchecks.io and the
+    /// push monitors of Uptime Kuma expect.
+    #[command(
+        after_help = "Examples:\n  plasmavmc alert heartbeat https://monitor.example.org/ping/abc\n  plasmavmc alert heartbeat off"
+    )]
+    Heartbeat {
+        /// URL of the monitor, or off to disable
+        url: String,
+    },
     /// Send alerts by email
     #[command(
         after_help = "Examples:\n  plasmavmc alert mail smtps://mail.example.org --user vms --from vms@example.org --to me@example.org\n  plasmavmc alert mail off"

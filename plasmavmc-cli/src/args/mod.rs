@@ -251,7 +251,7 @@ pub enum Command {
         #[arg(long, conflicts_with = "invitation")]
         web: bool,
     },
-    /// Manage email and webhook alerts
+    /// Manage alerts by email, ntfy and webhook, and the heartbeat to an outside monitor
     #[command(subcommand, after_help = "Example:\n  plasmavmc alert show")]
     Alert(AlertCommand),
     /// Manage the certificate of the web UI

@@ -578,6 +578,7 @@ fn alerts() -> super::Alerts {
         mail: Some(mail),
         open: [("host h1".to_owned(), "host h1 is dead".to_owned())].into(),
         problem: "late".to_owned(),
+        ..Default::default()
     }
 }
 

@@ -21,10 +21,14 @@ export function AlertSettings() {
   );
 }
 
+const shortened = (site: string) => site && `${site}/…`;
+
 function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
   const { server = '', user = '', from = '', to = [] } = alerts.mail ?? {};
   const stored = {
-    webhook: alerts.webhook && `${alerts.webhook}/…`,
+    webhook: shortened(alerts.webhook),
+    ntfy: shortened(alerts.ntfy),
+    heartbeat: shortened(alerts.heartbeat),
     server,
     user,
     password: '',
@@ -32,16 +36,16 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
     to: to.join('\n'),
   };
   const form = useForm(stored, (path) => path.replace('mail.', ''));
-  async function send({ webhook, to, ...mail }: typeof stored) {
-    // The server does not show the whole address, so it is sent only if it was replaced.
-    const isNew = webhook !== stored.webhook;
-    Mistakes.check({ webhook: isNew && webhook.includes('…') && 'Enter the full URL.' });
+  async function send({ webhook, ntfy, heartbeat, to, ...mail }: typeof stored) {
+    // The server does not show a whole address, so one is sent only if it was replaced.
+    const urls = Object.entries({ webhook, ntfy, heartbeat }).filter(([name, url]) => url !== stored[name as 'ntfy']);
+    Mistakes.check(Object.fromEntries(urls.map(([name, url]) => [name, url.includes('…') && 'Enter the full URL.'])));
     const set = await api.alerts.setAlerts({
-      webhook: isNew ? webhook.trim() : undefined,
+      ...Object.fromEntries(urls.map(([name, url]) => [name, url.trim()])),
       mail: { ...mail, to: lines(to) },
     });
     done();
-    if (!set.webhook && !set.mail) return 'Saved. No alert destination is configured.';
+    if (!set.webhook && !set.mail && !set.ntfy && !set.heartbeat) return 'Saved. No alert destination is configured.';
     await api.alerts.testAlerts({});
     return 'Saved, and a test message was sent.';
   }
@@ -50,7 +54,8 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
       {alerts.open.map((text) => (
         <p class="banner warn">Open alert: {sentence(text)}</p>
       ))}
-      {alerts.problem && <p class="banner warn">{sentence(alerts.problem)}</p>}
+      {[alerts.problem, alerts.heartbeatProblem].map((text) => text && <p class="banner warn">{sentence(text)}</p>)}
+      <Field label="ntfy topic" hint="Its URL, such as https://ntfy.sh/my-secret-topic." {...form.field('ntfy')} />
       <Field
         label="Webhook"
         hint="Receives JSON compatible with Slack, Discord, Mattermost and Gotify."
@@ -72,6 +77,11 @@ function AlertForm({ alerts, done }: { alerts: Alerts; done: () => void }) {
       </div>
       <Field label="From" {...form.field('from')} />
       <Field label="To" rows={2} hint="One address per line." {...form.field('to')} />
+      <Field
+        label="Heartbeat"
+        hint="The URL of an outside monitor, called every minute. That monitor tells you when all hosts are down."
+        {...form.field('heartbeat')}
+      />
     </Form>
   );
 }
