@@ -1,6 +1,7 @@
 import { useSignal } from '@preact/signals';
+import { useEffect, useState } from 'preact/hooks';
 import { api } from '../api';
-import { useLoaded } from '../parts/load';
+import type { OidcRedirect } from '../gen/user_pb';
 import { Field, Form, Mistakes, useForm } from '../parts/form';
 import { Copy } from '../parts/show';
 import { leaveForProvider, logIn, obstacle, redirectUri } from '../session';
@@ -9,7 +10,9 @@ import { reasonOf } from '../words';
 export function Login() {
   const form = useForm({ name: '', password: '', link: '', totpCode: '' });
   const needsCode = useSignal(false);
-  const provider = useLoaded(() => api.users.beginOidcLogin({ redirectUri })).data;
+  const [provider, setProvider] = useState<OidcRedirect>();
+  // If the server cannot answer, the login with a password says why.
+  useEffect(() => void api.users.beginOidcLogin({ redirectUri }).then(setProvider, () => {}), []);
   async function send({ name, password, link, totpCode }: typeof form.values) {
     const code = link.match(/login=([\w.-]+)/)?.[1];
     if (code) return logIn({ code });
