@@ -62,6 +62,10 @@ pub struct ServerSettings {
     /// Listen address for other servers. Only hosts of the same cluster can connect
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:50052", value_parser = parse_fixed_port)]
     pub cluster_listen: Listen,
+    /// Second listen address for clients, such as 0.0.0.0:8006. It turns on the part of the Proxmox
+    /// API that reads, and starts and stops VMs [default: off]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_fixed_port)]
+    pub proxmox_listen: Option<Listen>,
     /// Address advertised to clients [default: the listen address; if that is a wildcard, the
     /// address from which this host joined its cluster, or that of the default route]
     #[arg(long, value_name = "HOST:PORT")]

@@ -8,6 +8,7 @@
 //!   body_limits  requests that are not complete yet         metrics        what is measured; guest_metrics: in VMs
 //!   audit      who did what                                 page           the web page; websocket: its consoles
 //!   rest       the REST API                                 in_process     how these call the gRPC services
+//!   proxmox    a part of Proxmox's API
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
@@ -24,6 +25,7 @@ mod metrics;
 mod middleware;
 mod page;
 mod ports;
+mod proxmox;
 mod rest;
 mod websocket;
 
@@ -36,6 +38,7 @@ use chainfire::node::NodePhase;
 use chainfire::service::{serve_connections, serve_local_connections};
 use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError};
+use futures::future::join_all;
 use plasmavmc_kvm::guard_client::GuardClient;
 use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::InstalledQemu;
@@ -106,6 +109,10 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     };
     let listener = transport::bind(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
+    let proxmox_listener = match &config.server.proxmox_listen {
+        Some(address) => Some(transport::bind(&address.to_string()).await?),
+        None => None,
+    };
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
     // Two, so that a long step of the controller delays no heartbeat.
@@ -131,11 +138,13 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         cluster: ClusterService::new(Arc::clone(&enrolment)),
         membership: enrolment.membership(),
         allowed_hosts,
+        has_proxmox_api: proxmox_listener.is_some(),
         store_metrics,
         stop: streams.clone(),
     };
     let clients = serve_clients(
         listener,
+        proxmox_listener,
         enrolment.client_accept_mode(),
         port.router()?,
         streams.clone(),
@@ -162,16 +171,27 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
 /// Serves the client port, and its Unix socket for the programs of this machine.
 fn serve_clients(
     listener: TcpListener,
+    second_listener: Option<TcpListener>,
     accepts: AcceptMode,
     router: axum::Router,
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
     let local = UnixListener::bind(local_socket_name(listener.local_addr()?))?;
     let is_trusted = access::socket::is_trusted_peer;
+    let serve = |listener| {
+        serve_connections(
+            listener,
+            accepts.clone(),
+            router.clone(),
+            MAX_CLIENT_CONNECTIONS,
+            stop.clone(),
+        )
+    };
+    let ports = join_all([listener].into_iter().chain(second_listener).map(serve));
     Ok(async move {
         tokio::join!(
-            serve_local_connections(local, is_trusted, router.clone(), MAX_CLIENT_CONNECTIONS, stop.clone()),
-            serve_connections(listener, accepts, router, MAX_CLIENT_CONNECTIONS, stop),
+            serve_local_connections(local, is_trusted, router, MAX_CLIENT_CONNECTIONS, stop),
+            ports,
         );
     })
 }

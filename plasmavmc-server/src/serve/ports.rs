@@ -23,7 +23,7 @@ use super::audit::AuditLog;
 use super::methods::MethodTable;
 use super::metrics::ServerMetrics;
 use super::middleware::MiddlewareState;
-use super::{allowed_hosts, audit, body_limits, middleware, page, rest, websocket};
+use super::{allowed_hosts, audit, body_limits, middleware, page, proxmox, rest, websocket};
 use crate::cluster::ClusterService;
 
 /// The largest request about one object.
@@ -39,6 +39,7 @@ pub struct ClientPort {
     pub cluster: ClusterService,
     pub membership: MembershipWatch,
     pub allowed_hosts: AllowedHosts,
+    pub has_proxmox_api: bool,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
     pub stop: CancellationToken,
 }
@@ -109,7 +110,11 @@ impl ClientPort {
             .layer(from_fn_with_state(calls.clone(), middleware::handle_call));
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
         let names = (self.allowed_hosts, calls.membership.clone());
-        Ok(axum::Router::new()
+        let mut router = axum::Router::new();
+        if self.has_proxmox_api {
+            router = router.route(proxmox::ROUTE, any(proxmox::handle).with_state(grpc.clone()));
+        }
+        Ok(router
             .route(
                 websocket::CONSOLE_ROUTE,
                 any(websocket::handle_upgrade).with_state(grpc.clone()),

@@ -13,6 +13,7 @@ use super::*;
 
 mod access;
 mod audit;
+mod proxmox;
 mod rest;
 
 struct ClientPortFixture {
@@ -53,13 +54,14 @@ impl ClientPortFixture {
             cluster: ClusterService::new(Arc::clone(&enrolment)),
             membership: enrolment.membership(),
             allowed_hosts,
+            has_proxmox_api: true,
             store_metrics: Arc::default(),
             stop: stop.clone(),
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
-        tokio::spawn(serve_clients(listener, accepts, router, stop.clone()).unwrap());
+        tokio::spawn(serve_clients(listener, None, accepts, router, stop.clone()).unwrap());
         Self {
             address,
             enrolment,

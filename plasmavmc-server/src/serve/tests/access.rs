@@ -253,6 +253,7 @@ async fn with_all_services(port: &ClientPortFixture) -> String {
         cluster: ClusterService::new(Arc::clone(&port.enrolment)),
         membership: port.enrolment.membership(),
         allowed_hosts: AllowedHosts::default(),
+        has_proxmox_api: false,
         store_metrics: Arc::default(),
         stop: port.stop.clone(),
     };
