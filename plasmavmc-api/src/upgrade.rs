@@ -9,7 +9,9 @@ use futures::future::join_all;
 use futures::{Stream, StreamExt, stream};
 use plasmavmc_core::view::{ClusterView, HostView};
 use plasmavmc_proto::api::upgrade_service_server::UpgradeService;
-use plasmavmc_proto::api::{HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest};
+use plasmavmc_proto::api::{
+    FindPackageRequest, HostPackage, Operation, PackageRequest, SendPackageRequest, UpgradeClusterRequest,
+};
 use plasmavmc_proto::node::ListeningRequest;
 use plasmavmc_store::peers;
 use plasmavmc_types::{HostId, HostUpgrade, UpgradeProgress, VmId, WorkAction, WorkflowKind};
@@ -24,6 +26,7 @@ use crate::{Api, ApiError, Member, find_host};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// For a whole package, and its checks.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The first message of a package, and all messages until the stream ends or breaks.
 pub async fn open_package_stream(
@@ -80,6 +83,9 @@ impl UpgradeService for Api {
     async fn upgrade_cluster(&self, request: Request<UpgradeClusterRequest>) -> RpcResult<Operation> {
         let call = WorkflowCall::new(self, "UpgradeCluster", request, |it| (&mut it.request_id, &mut it.wait))?;
         let request = &call.request;
+        if request.sha256.is_empty() == request.version.is_empty() {
+            return Err(ApiError::invalid_field("version", "or sha256 is required, but not both").into());
+        }
         let peers = peer_statuses(&*self.member()?).await?;
         call.submit_workflow(|mut items, view, _| {
             let named: BTreeSet<HostId> = request
@@ -92,12 +98,18 @@ impl UpgradeService for Api {
                 .filter(|peer| named.is_empty() || named.contains(&peer.host))
                 .collect();
             hosts.sort_by_key(|peer| peer.restart_order(view));
+            // No host is changed unless all have the package.
+            for peer in hosts.iter().filter(|_| !request.version.is_empty()) {
+                let (host, version) = (peer.host, request.version.clone());
+                items.add_next_stage(view.host_name(host), WorkAction::DownloadPackage { host, version });
+            }
             for peer in hosts {
                 items.add_next_stage(
                     view.host_name(peer.host),
                     WorkAction::Upgrade(HostUpgrade {
                         host: peer.host,
                         sha256: request.sha256.clone(),
+                        version: request.version.clone(),
                         drain: request.drain,
                         force: request.force,
                         progress: UpgradeProgress::default(),
@@ -107,6 +119,12 @@ impl UpgradeService for Api {
             Ok(items.build(WorkflowKind::Upgrade, "the cluster", 1))
         })
         .await
+    }
+
+    async fn find_package(&self, request: Request<FindPackageRequest>) -> RpcResult<HostPackage> {
+        let find = request.get_ref().clone();
+        let call = |mut server: peers::NodeRpcClient| async move { server.find_package(find).await };
+        call_host(&*self.member()?, &request.get_ref().id, REFRESH_TIMEOUT, call).await
     }
 
     async fn send_package(&self, request: Request<Streaming<SendPackageRequest>>) -> RpcResult<HostPackage> {

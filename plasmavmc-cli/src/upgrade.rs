@@ -1,11 +1,11 @@
-//! `plasmavmc cluster upgrade`: sends a package to the hosts, and follows the operation that installs it.
+//! `plasmavmc cluster upgrade`: chooses a version or sends a file to the hosts, and follows the operation that installs it.
 
 use futures::stream;
 use plasmavmc_proto::api::host_package::State;
 use plasmavmc_proto::api::upgrade_service_client::UpgradeServiceClient;
 use plasmavmc_proto::api::{
-    ClusterStatusRequest, GetHostRequest, Host, HostPackage, ListHostsRequest, PackageRequest, SendPackageRequest,
-    UpgradeClusterRequest, host, operation,
+    ClusterStatusRequest, FindPackageRequest, GetHostRequest, Host, HostPackage, ListHostsRequest, PackageRequest,
+    SendPackageRequest, UpgradeClusterRequest, host, operation,
 };
 use sha2::{Digest, Sha256};
 
@@ -27,22 +27,44 @@ pub async fn run(context: &Context, args: UpgradeArgs) -> Result<(), Failure> {
             "an upgrade cannot be undone and requires confirmation, but no terminal is available: add --yes".to_owned(),
         ));
     }
-    let file = tokio::fs::read(&args.file).await;
-    let file = file.map_err(|error| Failure::io(format!("read {}", args.file.display()), error))?;
-    let sha256 = format!("{:x}", Sha256::digest(&file));
     let hosts = select_hosts(context, &args.hosts).await?;
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let names = names.join(", ");
-    if !args.yes {
-        let file = args.file.display();
-        confirm(&format!("Install {file} (SHA-256 {sha256}) as root on {names}?"))?;
-    }
-    let mut version = String::new();
-    for host in &hosts {
-        let sent = send_package(context, host, &file, &sha256).await;
-        version = sent.map_err(|failure| upload_error(host, failure))?.version;
+    let ask = |what: String| {
+        if args.yes {
+            Ok(())
+        } else {
+            confirm(&format!("Install {what} as root on {names}?"))
+        }
+    };
+    let (mut sha256, mut version) = (String::new(), args.to.clone().unwrap_or_default());
+    if let Some(path) = &args.file {
+        let file = tokio::fs::read(path).await;
+        let file = file.map_err(|error| Failure::io(format!("read {}", path.display()), error))?;
+        sha256 = format!("{:x}", Sha256::digest(&file));
+        ask(format!("{} (SHA-256 {sha256})", path.display()))?;
+        for host in &hosts {
+            let sent = send_package(context, host, &file, &sha256).await;
+            version = sent.map_err(|failure| upload_error(host, failure))?.version;
+        }
+    } else {
+        if let Some(host) = hosts.first().filter(|_| version.is_empty()) {
+            let mut line = ProgressLine::new(&context.screen);
+            line.set_message(format!("{}: reading the apt repository", host.name));
+            let newest = context
+                .client
+                .call_slow("upgrade", FindPackageRequest { id: host.id.clone() })
+                .await;
+            version = newest.map_err(|failure| upload_error(host, failure))?.version;
+        }
+        ask(format!("version {version}"))?;
     }
     let request = UpgradeClusterRequest {
+        version: if sha256.is_empty() {
+            version.clone()
+        } else {
+            String::new()
+        },
         sha256,
         hosts: hosts.iter().map(|host| host.id.clone()).collect(),
         drain: args.drain,
@@ -101,6 +123,7 @@ async fn send_package(context: &Context, host: &Host, file: &[u8], sha256: &str)
     let request = PackageRequest {
         id: host.name.clone(),
         sha256: sha256.to_owned(),
+        version: String::new(),
     };
     let existing = context.call("upgrade", request.clone()).await?;
     if matches!(existing.state(), State::Installing | State::Runs) {

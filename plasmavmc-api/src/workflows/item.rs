@@ -10,8 +10,8 @@ use plasmavmc_proto::api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation, Transaction, failpoint, task};
 use plasmavmc_types::{
-    HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, Role, ShortName, VmId, WorkAction,
-    WorkItem,
+    HostId, ImageName, OperationError, OperationId, OperationKind, OperationState, PoolName, Role, ShortName, VmId,
+    WorkAction, WorkItem,
 };
 use tokio::time::{Instant, sleep};
 
@@ -119,16 +119,7 @@ impl<'a> ItemContext<'a> {
             }
             WorkAction::Migrate { vm, to, is_cold } => self.migrate(id, *vm, *to, *is_cold).await,
             WorkAction::SyncDisks { vm, to } => self.sync_disks(*vm, *to).await,
-            WorkAction::PullImage { image, pool } => {
-                let request = api::PullImageRequest {
-                    name: image.to_string(),
-                    pool: pool.to_string(),
-                    ..Default::default()
-                };
-                self.ensure_image(image, images::pull(self.member, &self.backend, request))
-                    .await?;
-                Ok("pulled".to_owned())
-            }
+            WorkAction::PullImage { image, pool } => self.pull_image(image, pool).await,
             WorkAction::CopyDisk {
                 vm,
                 generation,
@@ -164,6 +155,9 @@ impl<'a> ItemContext<'a> {
                     .await
             }
             WorkAction::Patch(guest) => self.run_interruptible(patch::run(self, guest.clone())).await,
+            WorkAction::DownloadPackage { host, version } => {
+                self.run_interruptible(upgrade::download(self, *host, version)).await
+            }
             WorkAction::Upgrade(host) => self.run_interruptible(upgrade::run(self, host.clone())).await,
             WorkAction::HostPower(host) => super::power::switch_host(self, host.clone()).await,
             WorkAction::ShutDownCluster {
@@ -171,6 +165,17 @@ impl<'a> ItemContext<'a> {
                 guest_timeout_ms,
             } => super::power::shut_down_cluster(self, hosts, *guest_timeout_ms).await,
         }
+    }
+
+    async fn pull_image(&self, image: &ImageName, pool: &PoolName) -> Result<String, ApiError> {
+        let request = api::PullImageRequest {
+            name: image.to_string(),
+            pool: pool.to_string(),
+            ..Default::default()
+        };
+        self.ensure_image(image, images::pull(self.member, &self.backend, request))
+            .await?;
+        Ok("pulled".to_owned())
     }
 
     /// Shows what the item is doing.

@@ -20,10 +20,22 @@ use crate::{ApiError, hosts};
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// apt-get may have to wait for another one, and to download dependencies.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(900);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1800);
 /// For a server to start, and for the cluster to notice that.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A drain copies whole disks.
 pub(super) const DISK_COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+pub async fn download(item: &ItemContext<'_>, host: HostId, version: &str) -> Result<String, ApiError> {
+    let request = PackageRequest {
+        version: version.to_owned(),
+        ..Default::default()
+    };
+    let call = |mut server: peers::NodeRpcClient| async move { server.download_package(request).await };
+    let downloaded = call_host(item.member, &host.to_string(), DOWNLOAD_TIMEOUT, call).await;
+    downloaded.map_err(|status| upgrade_failed(status.message()))?;
+    Ok(format!("downloaded and verified version {version}"))
+}
 
 pub async fn run(item: &ItemContext<'_>, mut host: HostUpgrade) -> Result<String, ApiError> {
     loop {
@@ -97,6 +109,7 @@ fn package_request(host: &HostUpgrade) -> PackageRequest {
     PackageRequest {
         id: host.host.to_string(),
         sha256: host.sha256.clone(),
+        version: host.version.clone(),
     }
 }
 

@@ -274,13 +274,14 @@ pub enum ClusterCommand {
     },
     /// Upgrade all hosts, one at a time, without stopping VMs
     ///
-    /// The package is first uploaded to and checked on every host. Each host then installs it,
+    /// Every host first downloads the package from its signed apt repository, or gets the file that
+    /// you specify, and checks it. Each host then installs it,
     /// which restarts the server but not the VMs. The upgrade proceeds to the next host once the
     /// server and guard run the new version, the VMs are in their previous state, and their
     /// replicas are in sync. The command stops at the first error. Run it again to resume: hosts
     /// that already have this package are skipped.
     #[command(
-        after_help = "Examples:\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes"
+        after_help = "Examples:\n  plasmavmc cluster upgrade\n  plasmavmc cluster upgrade --to 0.2.0 --host h3\n  plasmavmc cluster upgrade plasmavmc_0.2.0_amd64.deb --drain --yes"
     )]
     Upgrade(UpgradeArgs),
     /// Reboot all hosts, one at a time, for example for a new kernel
@@ -372,8 +373,11 @@ pub struct ShutdownArgs {
 
 #[derive(Debug, Args)]
 pub struct UpgradeArgs {
-    /// Debian package to install
-    pub file: PathBuf,
+    /// Debian package to install instead, on hosts with the setting allow_unsigned_upgrade
+    pub file: Option<PathBuf>,
+    /// Version to install from the apt repository [default: the newest]
+    #[arg(long, value_name = "VERSION", conflicts_with = "file")]
+    pub to: Option<String>,
     /// Upgrade only this host, as a trial or while another host is offline (repeatable)
     #[arg(long = "host", value_name = "HOST", value_parser = parse_host)]
     pub hosts: Vec<String>,

@@ -198,12 +198,20 @@ impl Node for NodeService {
         upgrade::receive_package(&self.local, request.into_inner()).await
     }
 
+    async fn find_package(&self, _: Request<plasmavmc_proto::api::FindPackageRequest>) -> RpcResult<HostPackage> {
+        upgrade::to_response(self.local.packages.find_newest().await)
+    }
+
+    async fn download_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
+        upgrade::to_response(self.local.packages.download(request.get_ref()).await)
+    }
+
     async fn install_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
-        upgrade::to_response(self.local.packages.install(&request.get_ref().sha256).await)
+        upgrade::to_response(self.local.packages.install(request.get_ref()).await)
     }
 
     async fn get_package(&self, request: Request<PackageRequest>) -> RpcResult<HostPackage> {
-        upgrade::to_response(self.local.packages.get_status(&request.get_ref().sha256).await)
+        upgrade::to_response(self.local.packages.get_status(request.get_ref()).await)
     }
 
     async fn pull_image(&self, request: Request<PullImageRequest>) -> RpcResult<Operation> {

@@ -13,7 +13,7 @@ use crate::package::PackageError;
 pub async fn receive_package(local: &LocalNode, pieces: Streaming<SendPackageRequest>) -> RpcResult<HostPackage> {
     let (package, pieces) = open_package_stream(pieces).await?;
     let data = pieces.map(|piece| piece.data);
-    to_response(local.packages.receive(&package.sha256, data).await)
+    to_response(local.packages.receive(&package, data).await)
 }
 
 pub fn to_response(result: Result<HostPackage, PackageError>) -> RpcResult<HostPackage> {

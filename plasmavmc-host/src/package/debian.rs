@@ -14,6 +14,8 @@ use tokio::time::timeout;
 use super::PackageError;
 
 pub const PACKAGE_NAME: &str = "plasmavmc";
+pub const SOURCES_FILE: &str = "/etc/apt/sources.list.d/plasmavmc.sources";
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(1200);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 /// Non-interactive; keeps the host's configuration files, removes nothing, and waits for apt's lock.
 const INSTALL_ARGS: [&str; 9] = [
@@ -48,13 +50,17 @@ fn clean_env_command(program: impl AsRef<OsStr>) -> Command {
 
 /// Returns what it prints. `what` says what its failure means.
 async fn run_command(what: &'static str, command: &mut Command) -> Result<String, PackageError> {
+    run_with_timeout(what, command, COMMAND_TIMEOUT).await
+}
+
+async fn run_with_timeout(what: &'static str, command: &mut Command, limit: Duration) -> Result<String, PackageError> {
     let failed = |said| PackageError::Program { what, said };
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let ended = async { command.kill_on_drop(true).launch().await?.wait_with_output().await };
-    let output = timeout(COMMAND_TIMEOUT, ended).await;
+    let output = timeout(limit, ended).await;
     let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
     let output = output.map_err(|error| failed(error.to_string()))?;
     match output.status.success() {
@@ -94,6 +100,50 @@ pub async fn is_older_version(version: &str, than: &str) -> bool {
     let mut compare = clean_env_command("dpkg");
     compare.args(["--compare-versions", version, "ge", than]);
     run_command("the version is older", &mut compare).await.is_err()
+}
+
+/// A program of apt that sees only our repository, so that another one neither fails it nor supplies the package.
+fn with_our_repository(program: &str) -> Command {
+    let mut apt = clean_env_command(program);
+    apt.arg(format!("-oDir::Etc::sourcelist={SOURCES_FILE}"));
+    apt.args([
+        "-oDir::Etc::sourceparts=-",
+        "-oAPT::Get::List-Cleanup=0",
+        "-oDir::Cache::pkgcache=",
+        "-oDir::Cache::srcpkgcache=",
+    ]);
+    apt
+}
+
+/// The versions in the repository, newest first.
+pub async fn refresh_versions() -> Result<Vec<String>, PackageError> {
+    if !Path::new(SOURCES_FILE).exists() {
+        return Err(PackageError::NoRepository);
+    }
+    let mut update = with_our_repository("apt-get");
+    update.args(["update", "--quiet=2", "--error-on=any"]);
+    run_command("the apt repository cannot be read or verified", &mut update).await?;
+    let mut list = with_our_repository("apt-cache");
+    let table = run_command("the versions cannot be listed", list.args(["madison", PACKAGE_NAME])).await?;
+    let versions = table.lines().filter_map(|line| line.split('|').nth(1));
+    Ok(versions.map(|version| version.trim().to_owned()).collect())
+}
+
+/// `scratch` must not exist.
+pub async fn download(version: &str, scratch: &Path, package: &Path) -> Result<(), PackageError> {
+    std::fs::create_dir(scratch)?;
+    let mut download = with_our_repository("apt-get");
+    download
+        .args(["download", "--quiet=2", &format!("{PACKAGE_NAME}={version}")])
+        .current_dir(scratch);
+    run_with_timeout(
+        "the package cannot be downloaded or verified",
+        &mut download,
+        DOWNLOAD_TIMEOUT,
+    )
+    .await?;
+    let file = std::fs::read_dir(scratch)?.next().ok_or(PackageError::Corrupt)??;
+    Ok(std::fs::rename(file.path(), package)?)
 }
 
 pub async fn simulate_install(package: &Path) -> Result<(), PackageError> {

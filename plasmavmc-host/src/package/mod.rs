@@ -1,8 +1,8 @@
 //! Replaces the Debian package that this server came with.
 //!
 //! ```text
-//!   absent --receive--> received --install--> installing --> installed --> runs
-//!                                                  +-------> failed
+//!   absent --download, receive--> received --install--> installing --> installed --> runs
+//!                                                            +-------> failed
 //! ```
 //! The installation restarts this server, so it runs as a separate process, and all state is in files. Whether the
 //! package is active is not stored: the running binaries are compared with those in it.
@@ -19,8 +19,8 @@ use std::{fs, io};
 
 use futures::{Stream, StreamExt};
 use plasmavmc_kvm::machine::Hypervisor;
-use plasmavmc_proto::api::HostPackage;
 use plasmavmc_proto::api::host_package::State;
+use plasmavmc_proto::api::{HostPackage, PackageRequest};
 use plasmavmc_store::chain::error_chain;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -45,6 +45,15 @@ const EXIT_STATUS_FILE: &str = "exit-status";
 pub enum PackageError {
     #[error("remote upgrades are disabled (no_remote_upgrade): install the package on the host manually")]
     Forbidden,
+    #[error(
+        "it installs only signed packages from its apt repository. To upload a file, set allow_unsigned_upgrade in its \
+         configuration file"
+    )]
+    Unsigned,
+    #[error("it has no apt repository of PlasmaVMC: add it as {}", debian::SOURCES_FILE)]
+    NoRepository,
+    #[error("the apt repository has no version {wanted}; it has: {offered}")]
+    UnknownVersion { wanted: String, offered: String },
     #[error("the server was not installed from the Debian package: upgrade it the same way it was installed")]
     NotPackaged,
     #[error("a package installation is in progress: wait for it to finish")]
@@ -68,11 +77,26 @@ pub enum PackageError {
 /// A package that this host could install and run.
 #[derive(Debug, Serialize, Deserialize)]
 struct VerifiedPackage {
+    /// Empty if it came from the repository.
     sha256: String,
     version: String,
     /// The digests of its programs.
     server: String,
     guard: String,
+}
+
+impl VerifiedPackage {
+    fn is(&self, wanted: &PackageRequest) -> bool {
+        self.sha256 == wanted.sha256 && (!self.sha256.is_empty() || self.version == wanted.version)
+    }
+}
+
+/// Which packages the admins of the cluster may install on this host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpgradePolicy {
+    None,
+    Signed,
+    Any,
 }
 
 /// The upgrades of this host.
@@ -82,20 +106,20 @@ pub struct PackageInstaller {
     directory: Mutex<PathBuf>,
     /// `None` on a witness, which has no guard.
     kvm: Option<Arc<Hypervisor>>,
-    is_forbidden: bool,
+    policy: UpgradePolicy,
 }
 
 impl PackageInstaller {
-    pub fn new(state: &Path, kvm: Option<Arc<Hypervisor>>, is_forbidden: bool) -> Self {
+    pub fn new(state: &Path, kvm: Option<Arc<Hypervisor>>, policy: UpgradePolicy) -> Self {
         Self {
             directory: Mutex::new(state.join("upgrade")),
             kvm,
-            is_forbidden,
+            policy,
         }
     }
 
     fn check_upgrade_allowed(&self) -> Result<(), PackageError> {
-        if self.is_forbidden {
+        if self.policy == UpgradePolicy::None {
             return Err(PackageError::Forbidden);
         }
         // If the file was replaced, the kernel appends " (deleted)" to its name.
@@ -105,24 +129,66 @@ impl PackageInstaller {
         is_packaged.then_some(()).ok_or(PackageError::NotPackaged)
     }
 
-    /// Replaces the package that was sent before.
     pub async fn receive(
         &self,
-        sha256: &str,
+        package: &PackageRequest,
         pieces: impl Stream<Item = Vec<u8>>,
     ) -> Result<HostPackage, PackageError> {
         self.check_upgrade_allowed()?;
+        if self.policy != UpgradePolicy::Any {
+            return Err(PackageError::Unsigned);
+        }
         let directory = self.directory.lock().await;
-        fs::create_dir_all(&*directory)?;
-        if is_installing(&directory)? {
+        let file = directory.join(PACKAGE_FILE);
+        self.replace_package(&directory, package, save_package(&file, &package.sha256, pieces))
+            .await
+    }
+
+    pub async fn find_newest(&self) -> Result<HostPackage, PackageError> {
+        self.check_upgrade_allowed()?;
+        Ok(HostPackage {
+            version: debian::refresh_versions().await?.into_iter().next().unwrap_or_default(),
+            ..HostPackage::default()
+        })
+    }
+
+    /// apt verifies the signature of the repository, and the checksum of the file.
+    pub async fn download(&self, package: &PackageRequest) -> Result<HostPackage, PackageError> {
+        self.check_upgrade_allowed()?;
+        let directory = self.directory.lock().await;
+        let found = self.read_status(&directory, package).await?;
+        if matches!(found.state(), State::Installing | State::Runs) {
+            return Ok(found);
+        }
+        let download = async {
+            let versions = debian::refresh_versions().await?;
+            // Only a text that apt has printed is passed to it.
+            let Some(version) = versions.iter().find(|version| **version == package.version) else {
+                let (wanted, offered) = (package.version.clone(), versions.join(", "));
+                return Err(PackageError::UnknownVersion { wanted, offered });
+            };
+            debian::download(version, &directory.join(UNPACK_DIR), &directory.join(PACKAGE_FILE)).await
+        };
+        self.replace_package(&directory, package, download).await
+    }
+
+    /// Replaces the package that this host had before. `fetch` writes the file.
+    async fn replace_package(
+        &self,
+        directory: &Path,
+        package: &PackageRequest,
+        fetch: impl Future<Output = Result<(), PackageError>>,
+    ) -> Result<HostPackage, PackageError> {
+        fs::create_dir_all(directory)?;
+        if is_installing(directory)? {
             return Err(PackageError::Installing);
         }
-        for name in [VERIFICATION_FILE, EXIT_STATUS_FILE] {
+        for name in [VERIFICATION_FILE, EXIT_STATUS_FILE, UNPACK_DIR] {
             remove_path(&directory.join(name))?;
         }
         let checked = async {
-            save_package(&directory.join(PACKAGE_FILE), sha256, pieces).await?;
-            verify_package(&directory, sha256).await
+            fetch.await?;
+            verify_package(directory, &package.sha256).await
         };
         let checked = checked.await;
         remove_path(&directory.join(UNPACK_DIR))?;
@@ -133,14 +199,14 @@ impl PackageInstaller {
             directory.join(VERIFICATION_FILE),
             serde_json::to_vec(&checked?).map_err(io::Error::from)?,
         )?;
-        self.read_status(&directory, sha256).await
+        self.read_status(directory, package).await
     }
 
     /// Starts the installation, unless it is in progress or done.
-    pub async fn install(&self, sha256: &str) -> Result<HostPackage, PackageError> {
+    pub async fn install(&self, package: &PackageRequest) -> Result<HostPackage, PackageError> {
         self.check_upgrade_allowed()?;
         let directory = self.directory.lock().await;
-        let found = self.read_status(&directory, sha256).await?;
+        let found = self.read_status(&directory, package).await?;
         match found.state() {
             State::Absent => return Err(PackageError::NotUploaded),
             State::Installing | State::Runs => return Ok(found),
@@ -150,7 +216,7 @@ impl PackageInstaller {
         remove_path(&directory.join(EXIT_STATUS_FILE))?;
         tracing::info!(
             version = found.version,
-            sha256,
+            sha256 = package.sha256,
             "installing a package, which restarts this server"
         );
         let log = File::create(directory.join(INSTALL_LOG_FILE))?;
@@ -161,15 +227,15 @@ impl PackageInstaller {
             &directory.join(EXIT_STATUS_FILE),
         )
         .await?;
-        self.read_status(&directory, sha256).await
+        self.read_status(&directory, package).await
     }
 
-    pub async fn get_status(&self, sha256: &str) -> Result<HostPackage, PackageError> {
+    pub async fn get_status(&self, package: &PackageRequest) -> Result<HostPackage, PackageError> {
         self.check_upgrade_allowed()?;
-        self.read_status(&self.directory.lock().await, sha256).await
+        self.read_status(&self.directory.lock().await, package).await
     }
 
-    async fn read_status(&self, directory: &Path, sha256: &str) -> Result<HostPackage, PackageError> {
+    async fn read_status(&self, directory: &Path, package: &PackageRequest) -> Result<HostPackage, PackageError> {
         let response = |state: State, version: &str, problem: String| HostPackage {
             host: String::new(),
             state: state.into(),
@@ -178,7 +244,7 @@ impl PackageInstaller {
         };
         let checked = fs::read(directory.join(VERIFICATION_FILE)).ok();
         let checked = checked.and_then(|bytes| serde_json::from_slice::<VerifiedPackage>(&bytes).ok());
-        let Some(checked) = checked.filter(|it| it.sha256 == sha256) else {
+        let Some(checked) = checked.filter(|it| it.is(package)) else {
             return Ok(response(State::Absent, "", String::new()));
         };
         if is_installing(directory)? {
@@ -321,12 +387,12 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_taken_by_a_host_that_forbids_it_or_has_no_package() {
         let directory = tempfile::tempdir().unwrap();
-        let sent = async |is_forbidden| {
-            PackageInstaller::new(directory.path(), None, is_forbidden)
-                .receive("", stream::empty())
+        let sent = async |policy| {
+            PackageInstaller::new(directory.path(), None, policy)
+                .receive(&PackageRequest::default(), stream::empty())
                 .await
         };
-        assert!(matches!(sent(true).await, Err(PackageError::Forbidden)));
-        assert!(matches!(sent(false).await, Err(PackageError::NotPackaged)));
+        assert!(matches!(sent(UpgradePolicy::None).await, Err(PackageError::Forbidden)));
+        assert!(matches!(sent(UpgradePolicy::Any).await, Err(PackageError::NotPackaged)));
     }
 }

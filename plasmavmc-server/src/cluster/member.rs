@@ -31,7 +31,7 @@ use plasmavmc_host::agent::{AgentConfig, HostAgent, HostAgentDeps, LocalPool, Ov
 use plasmavmc_host::devices::HostDevices;
 use plasmavmc_host::node;
 use plasmavmc_host::node::{LocalNodeInner, NodeService};
-use plasmavmc_host::package::PackageInstaller;
+use plasmavmc_host::package::{PackageInstaller, UpgradePolicy};
 use plasmavmc_identity::certificate_host_id;
 use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_proto::node::add_node;
@@ -322,8 +322,15 @@ impl MemberStarter {
     }
 
     fn package_installer(&self) -> PackageInstaller {
-        let is_forbidden = self.config.server.no_remote_upgrade;
-        PackageInstaller::new(&self.config.directories.state, self.kvm.clone(), is_forbidden)
+        let policy = match (
+            self.config.server.no_remote_upgrade,
+            self.config.server.allow_unsigned_upgrade,
+        ) {
+            (true, _) => UpgradePolicy::None,
+            (false, false) => UpgradePolicy::Signed,
+            (false, true) => UpgradePolicy::Any,
+        };
+        PackageInstaller::new(&self.config.directories.state, self.kvm.clone(), policy)
     }
 
     async fn start_agent(&self, joined: &StartedStore, cache: &Cache) -> Result<Option<HostAgent>, MemberError> {

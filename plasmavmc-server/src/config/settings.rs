@@ -97,10 +97,13 @@ pub struct ServerSettings {
     /// required: --join INVITATION --witness
     #[arg(long, conflicts_with = "init")]
     pub witness: bool,
-    /// Reject `plasmavmc cluster upgrade`, which lets cluster admins run any program as root on
-    /// this host
+    /// Reject `plasmavmc cluster upgrade`, also from the signed apt repository
     #[arg(long)]
     pub no_remote_upgrade: bool,
+    /// Accept `plasmavmc cluster upgrade FILE`, which lets cluster admins run any program as root on
+    /// this host
+    #[arg(long)]
+    pub allow_unsigned_upgrade: bool,
     /// Program that reboots or powers off this host, called with `reboot` or `poweroff`. Without it,
     /// `plasmavmc host reboot` and `cluster shutdown` are refused. The systemd unit sets systemctl
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]

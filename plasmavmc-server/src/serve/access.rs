@@ -110,7 +110,8 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.ClusterService", "SetSshKeys") => OPERATOR,
         // The joining host presents a token instead.
         ("plasmavmc.ClusterService", "Admit") => PUBLIC,
-        ("plasmavmc.UpgradeService", "SendPackage" | "InstallPackage" | "GetPackage" | "UpgradeCluster") => ADMIN,
+        ("plasmavmc.UpgradeService", "SendPackage" | "InstallPackage" | "GetPackage") => ADMIN,
+        ("plasmavmc.UpgradeService", "FindPackage" | "UpgradeCluster") => ADMIN,
         ("plasmavmc.UserService", "WhoAmI" | "SetPassword" | "CreateLoginLink" | "LogOut") => VIEWER,
         ("plasmavmc.UserService", "CreateTotpSecret" | "SetTotp") => VIEWER,
         ("plasmavmc.UserService", "CreateApiToken" | "ListApiTokens" | "DeleteApiToken") => VIEWER,

@@ -130,6 +130,10 @@ pub enum WorkAction {
         timeout_s: u32,
     },
     Patch(GuestPatch),
+    DownloadPackage {
+        host: HostId,
+        version: String,
+    },
     Upgrade(HostUpgrade),
     HostPower(HostPower),
     ShutDownCluster {
@@ -152,6 +156,7 @@ impl WorkAction {
             Self::Await { .. } => "start",
             Self::Probe { .. } => "check",
             Self::Patch(_) => "patch",
+            Self::DownloadPackage { .. } => "download",
             Self::Upgrade(_) => "upgrade",
             Self::HostPower(HostPower { is_reboot: true, .. }) => "reboot",
             Self::HostPower(_) | Self::ShutDownCluster { .. } => "shutdown",
@@ -172,6 +177,7 @@ impl WorkAction {
             | Self::Patch(GuestPatch { vm, .. }) => Some(*vm),
             Self::PullImage { .. }
             | Self::Await { .. }
+            | Self::DownloadPackage { .. }
             | Self::Upgrade(_)
             | Self::HostPower(_)
             | Self::ShutDownCluster { .. } => None,
@@ -234,7 +240,10 @@ pub enum PatchPhase {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostUpgrade {
     pub host: HostId,
+    /// One of these two names the package: an uploaded file, or a version from the repository.
     pub sha256: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub version: String,
     pub drain: bool,
     /// Proceeds even if the cluster cannot tolerate losing the host.
     pub force: bool,

@@ -261,6 +261,9 @@ fn dhcp(cluster: &Cluster, _: &mut Report) -> Result<()> {
 
 fn package_upgrade(cluster: &Cluster, report: &mut Report) -> Result<()> {
     cluster.metal.upload(&[0], &cluster.package, "next.deb")?;
+    for host in ALL {
+        cluster.run(host, "allow_unsigned_upgrade")?;
+    }
     without_restart(cluster, || cluster.run(0, "upgrade_cluster"))?;
     migration(cluster, report)
 }

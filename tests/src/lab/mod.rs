@@ -7,6 +7,7 @@ pub mod libvirt;
 pub mod machine;
 pub mod metal;
 pub mod prose;
+pub mod repository;
 pub mod sandbox;
 pub mod stacks;
 pub mod stats;

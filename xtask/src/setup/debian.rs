@@ -86,6 +86,16 @@ pub const NAMESPACE_TOOLS: &[Program] = &[
         used_for: "the commit that a proof is recorded under",
     },
     Program {
+        name: "gpg",
+        package: "gpg",
+        used_for: "signing an apt repository",
+    },
+    Program {
+        name: "gpg-agent",
+        package: "gpg-agent",
+        used_for: "the same",
+    },
+    Program {
         name: FAKETIME,
         package: "libfaketime",
         used_for: "stepping the clock of a host",

@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use plasmavmc_tests::lab::cluster::Programs;
 use plasmavmc_tests::lab::prose::{DocsLab, HOST_NAMES};
+use plasmavmc_tests::lab::repository::publish;
 
 use super::{commands, here, name_of, package, three_hosts, until_done};
 
@@ -28,6 +29,8 @@ rm -r tree"#;
 const CREATE: &str = "plasmavmc vm create on-$host --vcpus 1 --memory 128M --disk pool=default,size=16M $(plasmavmc vm create --help | grep -om1 -e --copies -e --replicas) 2 \
     --prefer-host $host --wait=agent --kernel /srv/guest-kernel --initrd /srv/guest-initrd \
     --cmdline \"$(</srv/guest-cmdline)\"";
+const ALLOW_FILES: &str =
+    "sed -i 's/^#allow_unsigned/allow_unsigned/' /etc/plasmavmc/server.toml; systemctl restart plasmavmc-server";
 /// The count is only in the guest's memory.
 const COUNTS: &str = "(while :; do echo $((n += 1)) >/next; mv /next /count; usleep 100000; done) >/dev/null 2>&1 &";
 
@@ -45,6 +48,7 @@ printf '#!/bin/sh\ncp /next-failpoint /failpoint || true\n' | install -m 755 /de
 dpkg-deb -Znone --build tree next.deb
 apt-get install --yes --no-install-recommends ./next.deb
 cat >>/etc/default/plasmavmc-server <<'END'
+PLASMAVMC_ALLOW_UNSIGNED_UPGRADE=true
 unset PLASMAVMC_FAILPOINT; echo >>/starts
 if [ -e /failpoint ]; then PLASMAVMC_FAILPOINT=$(cat /failpoint); rm /failpoint; fi
 END
@@ -133,6 +137,11 @@ fn repack(home: &DocsLab, package: &Path, version: &str) -> Result<()> {
     home.run_script(0, &format!("ln -sf '{}'/*.deb /root", directory.display()))
 }
 
+fn add_repository(directory: &Path) -> String {
+    let repository = directory.join("repository").display().to_string();
+    format!("cp {repository}/plasmavmc.sources /etc/apt/sources.list.d")
+}
+
 fn refused(home: &DocsLab, arguments: &str, why: &str) -> Result<()> {
     let said = home.run_block(&here(&format!(
         "if plasmavmc cluster upgrade {arguments} --yes; then false; fi"
@@ -176,6 +185,42 @@ mod slow {
         Ok(())
     }
 
+    fn bad_upgrades_change_nothing(home: &DocsLab) -> Result<()> {
+        refused(home, "plasmavmc_0.1.1_amd64.deb", "installs only signed packages")?;
+        refused(home, "", "has no apt repository")?;
+        for host in 0..3 {
+            home.run_script(host, ALLOW_FILES)?;
+            until_protected(home, host)?;
+        }
+        for (file, why) in [
+            ("older.deb", "to 0.0.1: an older server"),
+            ("other.deb", "not plasmavmc"),
+            ("guest-cmdline", "not a Debian package"),
+        ] {
+            refused(home, file, why)?;
+        }
+        home.run_script(
+            0,
+            "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
+        )?;
+        // With the server that the command talks to.
+        home.run_script(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
+        refused(
+            home,
+            "plasmavmc_0.1.1_amd64.deb",
+            "host alpha: the new server would fail to start",
+        )?;
+        home.run_script(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
+        home.run_script(1, "touch /refuse")?;
+        refused(
+            home,
+            "plasmavmc_0.1.1_amd64.deb --host beta",
+            "stopped at host beta: apt-get failed",
+        )?;
+        home.run_script(1, "rm /refuse")?;
+        have(home, ["0.1.0"; 3])
+    }
+
     #[test]
     fn all_hosts_are_upgraded_and_no_guest_restarts() -> Result<()> {
         let package = package()?;
@@ -206,34 +251,14 @@ mod slow {
         }
 
         repack(&home, &package, "0.1.1")?;
-        for (file, why) in [
-            ("older.deb", "to 0.0.1: an older server"),
-            ("other.deb", "not plasmavmc"),
-            ("guest-cmdline", "not a Debian package"),
-        ] {
-            refused(&home, file, why)?;
-        }
-        home.run_script(
-            0,
-            "cd /root; if plasmavmc cluster upgrade plasmavmc_0.1.1_amd64.deb </dev/null; then false; fi",
-        )?;
-        // With the server that the command talks to.
-        home.run_script(0, "echo nonsense >>/etc/plasmavmc/server.toml")?;
-        refused(
-            &home,
-            "plasmavmc_0.1.1_amd64.deb",
-            "host alpha: the new server would fail to start",
-        )?;
-        home.run_script(0, "sed -i '$d' /etc/plasmavmc/server.toml")?;
-        home.run_script(1, "touch /refuse")?;
-        refused(
-            &home,
-            "plasmavmc_0.1.1_amd64.deb --host beta",
-            "stopped at host beta: apt-get failed",
-        )?;
-        home.run_script(1, "rm /refuse")?;
-        have(&home, ["0.1.0"; 3])?;
+        bad_upgrades_change_nothing(&home)?;
 
+        let directory = home.lab().directory();
+        publish(directory, "repository", &[directory.join("plasmavmc_0.1.1_amd64.deb")])?;
+        for host in 0..3 {
+            home.run_script(host, &add_repository(directory))?;
+        }
+        refused(&home, "--to 7", "has no version 7; it has: 0.1.1")?;
         for block in commands("runbooks/upgrade.md")? {
             home.run_block(&block)?;
         }

@@ -9,7 +9,7 @@ import type { Operation } from '../../gen/operation_pb';
 import { HostPackage_State, UpgradeService } from '../../gen/upgrade_pb';
 import { attempt } from '../../notices';
 import { FormDialog, Report, confirm, open } from '../../parts/dialog';
-import { Check, Checks, FileField, Mistakes, useForm } from '../../parts/form';
+import { Check, Checks, Field, FileField, Mistakes, useForm } from '../../parts/form';
 import { Waiting, useLoaded } from '../../parts/load';
 import { Copy, State, Table } from '../../parts/show';
 import { go } from '../../route';
@@ -146,15 +146,17 @@ async function sha256Of(file: File): Promise<string> {
 export function Upgrade() {
   const isReachable = (name: string) => status.value?.members.some((it) => it.name === name && it.isReachable);
   const names = hosts.value.map(({ name }) => name);
-  const form = useForm({ file: '', hosts: names.filter(isReachable).join(), drain: '', force: '' });
+  const form = useForm({ version: '', file: '', hosts: names.filter(isReachable).join(), drain: '', force: '' });
   const [file, step] = [useSignal<File>(), useSignal('')];
   async function send({ drain, force, ...values }: typeof form.values) {
     const selected = words(values.hosts);
-    Mistakes.check({
-      file: !file.value && 'Choose a package.',
-      hosts: !selected.length && 'Select at least one host.',
-    });
-    const chosen = file.value as File;
+    Mistakes.check({ hosts: !selected.length && 'Select at least one host.' });
+    const [chosen, options] = [file.value, { hosts: selected, drain: !!drain, force: !!force }];
+    if (!chosen && !values.version) {
+      const { version } = await api.upgrade.findPackage({ id: selected[0] });
+      throw new Mistakes({ version: `The newest version is ${version}. Enter it to confirm.` });
+    }
+    if (!chosen) return showTask(await api.upgrade.upgradeCluster({ version: values.version.trim(), ...options }));
     const sha256 = await sha256Of(chosen);
     try {
       for (const id of selected) {
@@ -171,14 +173,20 @@ export function Upgrade() {
     } finally {
       step.value = '';
     }
-    showTask(await api.upgrade.upgradeCluster({ sha256, hosts: selected, drain: !!drain, force: !!force }));
+    showTask(await api.upgrade.upgradeCluster({ sha256, ...options }));
   }
   return (
     <FormDialog title="Upgrade PlasmaVMC" form={form} action="Upgrade" send={send} isDangerous>
       <p>
         The package is installed as root on one host after the other. VMs keep running. An upgrade cannot be undone.
       </p>
+      <Field
+        label="Version"
+        hint="From the signed apt repository of the hosts. Leave empty to look up the newest."
+        {...form.field('version')}
+      />
       <FileField label="Debian package" file={file} problem={form.field('file').problem} />
+      <p class="muted">A file replaces the version, and needs the setting allow_unsigned_upgrade on the hosts.</p>
       <Checks label="Hosts" names={names} {...form.field('hosts')} />
       <Check label="Migrate the VMs off each host first" {...form.field('drain')} />
       <Check

@@ -1,0 +1,45 @@
+#!/bin/bash
+# Adds Debian packages to an apt repository, and signs it. Earlier versions in it stay.
+# Usage: publish.sh KEY URL DIRECTORY PACKAGE...
+#   KEY  the GnuPG key that signs    URL  where users will find the directory
+set -euo pipefail
+key=$1 url=$2 repository=$3
+shift 3
+mkdir -p "$repository/pool"
+for package in "$@"; do
+    target=$repository/pool/$(basename "$package")
+    if [[ -e $target ]] && ! cmp --silent "$package" "$target"; then
+        echo "$target exists with other content: a released version never changes, so raise the version" >&2
+        exit 1
+    fi
+    cp "$package" "$target"
+done
+cd "$repository"
+public_key=$(gpg --batch --armor --export "$key")
+[[ $public_key ]] || { echo "GnuPG has no key $key" >&2; exit 1; }
+
+suite=dists/stable
+rm -rf "$suite"
+mkdir -p "$suite"/main/binary-{amd64,arm64}
+touch "$suite"/main/binary-{amd64,arm64}/Packages
+for package in pool/*.deb; do
+    {
+        dpkg-deb --field "$package"
+        printf 'Filename: %s\nSize: %s\nSHA256: %s\n\n' "$package" "$(stat -c %s "$package")" "$(sha256sum <"$package" | cut -c -64)"
+    } >>"$suite/main/binary-$(dpkg-deb --field "$package" Architecture)/Packages"
+done
+(
+    cd "$suite"
+    printf '%s\n' 'Origin: PlasmaVMC' 'Suite: stable' 'Codename: stable' 'Components: main' 'Architectures: amd64 arm64' \
+        "Date: $(LC_ALL=C date --utc --rfc-email)" 'SHA256:'
+    for index in main/*/Packages; do
+        echo " $(sha256sum <"$index" | cut -c -64) $(stat -c %s "$index") $index"
+    done
+) | gpg --batch --local-user "$key" --clearsign >"$suite/InRelease"
+
+# One file is all that a host needs: it has the key, which apt then trusts for this repository only.
+echo "$public_key" >plasmavmc.asc
+{
+    printf '%s\n' 'Types: deb' "URIs: $url" 'Suites: stable' 'Components: main' 'Signed-By:'
+    sed 's/^$/./; s/^/ /' plasmavmc.asc
+} >plasmavmc.sources
