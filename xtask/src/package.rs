@@ -14,6 +14,7 @@ use crate::checkout::{Checkout, Profile};
 use crate::step;
 
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
+const PROVIDER: &str = "terraform-provider-plasmavmc";
 const SHELL_COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/plasmavmc"),
     ("zsh", "usr/share/zsh/vendor-completions/_plasmavmc"),
@@ -74,13 +75,14 @@ fn pack(checkout: &Checkout, profile: Profile, audience: Audience) -> Result<[Pa
 /// Builds without the tests, because their features (a store that fails on purpose) must not be installed. A debug
 /// build belongs to the tests and is packed as it is: a build here would replace it while they run.
 fn build_release(checkout: &Checkout) -> Result<()> {
-    let packages = ["server", "guard", "backup", "cli"].map(|name| format!("--package=plasmavmc-{name}"));
+    let packages = ["server", "guard", "backup", "cli", "tofu"].map(|name| format!("--package=plasmavmc-{name}"));
     step::run(
         "build what is packaged",
         checkout
             .cargo(&["build", "--release"])
             .args(packages)
-            .args(PRODUCT_BINARIES.map(|name| format!("--bin={name}"))),
+            .args(PRODUCT_BINARIES.map(|name| format!("--bin={name}")))
+            .arg(format!("--bin={PROVIDER}")),
     )?;
     // Guests have other libraries, or none, so the agent brings its own.
     step::run(
@@ -108,10 +110,13 @@ fn add_agent(checkout: &Checkout, files: &Path) -> Result<()> {
 /// Creates the directory tree as it is on a host.
 fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()> {
     for program in PRODUCT_BINARIES {
-        let target = files.join("usr/bin").join(program);
-        copy_file(&checkout.binary(profile, program), &target, 0o755)?;
-        command_output(Command::new("strip").arg("--strip-debug").arg(&target))?;
+        copy_program(&checkout.binary(profile, program), &files.join("usr/bin").join(program))?;
     }
+    // OpenTofu and Terraform look there without any configuration.
+    let (version, platform) = (version(checkout)?, format!("linux_{}", architecture()?));
+    let provider =
+        format!("usr/share/terraform/plugins/plasmavmc.local/plasmavmc/plasmavmc/{version}/{platform}/{PROVIDER}");
+    copy_program(&checkout.binary(profile, PROVIDER), &files.join(provider))?;
     let packaging = checkout.root.join("packaging");
     for unit in [
         "plasmavmc-server.service",
@@ -166,17 +171,17 @@ fn debian_package(
     let source = checkout.root.join("packaging/debian");
     let size = command_output(Command::new("du").args(["--summarize", "--block-size=1K"]).arg(files))?;
     let size = size.split_whitespace().next().unwrap_or("0").to_owned();
-    let architecture = command_output(Command::new("dpkg").arg("--print-architecture"))?;
+    let architecture = architecture()?;
     let control = std::fs::read_to_string(source.join("control"))?
         .replace("@VERSION@", version)
-        .replace("@ARCHITECTURE@", architecture.trim())
+        .replace("@ARCHITECTURE@", &architecture)
         .replace("@SIZE@", &size);
     write_file(&tree.join("DEBIAN/control"), control.as_bytes(), 0o644)?;
     copy_file(&source.join("conffiles"), &tree.join("DEBIAN/conffiles"), 0o644)?;
     for script in SCRIPTS {
         copy_file(&source.join(script), &tree.join("DEBIAN").join(script), 0o755)?;
     }
-    let name = format!("plasmavmc_{version}_{}.deb", architecture.trim());
+    let name = format!("plasmavmc_{version}_{architecture}.deb");
     let packed = scratch.join(&name);
     step::run(
         "dpkg-deb --build",
@@ -237,6 +242,17 @@ fn version(checkout: &Checkout) -> Result<String> {
         .iter()
         .find(|package| package.name.as_str() == "plasmavmc-server");
     Ok(server.context("there is no plasmavmc-server")?.version.to_string())
+}
+
+fn architecture() -> Result<String> {
+    Ok(command_output(Command::new("dpkg").arg("--print-architecture"))?
+        .trim()
+        .to_owned())
+}
+
+fn copy_program(from: &Path, to: &Path) -> Result<()> {
+    copy_file(from, to, 0o755)?;
+    command_output(Command::new("strip").arg("--strip-debug").arg(to)).map(drop)
 }
 
 fn command_output(command: &mut Command) -> Result<String> {

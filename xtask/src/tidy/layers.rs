@@ -151,6 +151,12 @@ const LAYERS: &[Layer] = &[
         never: STORES,
     },
     Layer {
+        name: "plasmavmc-tofu",
+        workspace: &["plasmavmc-json"],
+        external: None,
+        never: STORES,
+    },
+    Layer {
         name: "plasmavmc-store",
         workspace: &[TYPES, "chainfire", "plasmavmc-core", "plasmavmc-proto"],
         external: None,
