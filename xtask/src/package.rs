@@ -150,6 +150,8 @@ fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()
     let licenses = checkout.root.join("web/dist/licenses.txt");
     copy_file(&licenses, &documents.join("LICENSES-OF-THE-WEB-PAGE"), 0o644)?;
     copy_directory(&checkout.root.join("runbooks"), &documents.join("runbooks"))?;
+    let collection = files.join("usr/share/ansible/collections/ansible_collections/plasmavmc/cluster");
+    copy_directory(&checkout.root.join("ansible"), &collection)?;
     let cli = checkout.binary(profile, "plasmavmc");
     for (shell, path) in SHELL_COMPLETIONS {
         let script = command_output(Command::new(&cli).args(["completions", shell]))?;
