@@ -137,6 +137,7 @@ fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()
     )?;
     for (from, to) in [
         ("grafana.json", "usr/share/plasmavmc/grafana.json"),
+        ("prometheus-rules.yml", "usr/share/plasmavmc/prometheus-rules.yml"),
         ("server.toml", "etc/plasmavmc/server.toml"),
         ("default", "etc/default/plasmavmc-server"),
         ("uefi/OVMF_VARS_4M.ms.fd", "usr/share/plasmavmc/OVMF_VARS_4M.ms.fd"),

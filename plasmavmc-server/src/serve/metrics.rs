@@ -78,6 +78,19 @@ pub fn append_registry(other: &str, registry: &Registry) -> String {
     text
 }
 
+/// The same metrics in the older text format of Prometheus, where the name of a counter includes its suffix.
+pub fn to_prometheus_text(open_metrics: &str) -> String {
+    let counter = |line| str::strip_prefix(line, "# TYPE ")?.strip_suffix(" counter");
+    let counters: Vec<&str> = open_metrics.lines().filter_map(counter).collect();
+    let lines = open_metrics.lines().filter(|line| *line != "# EOF").map(|line| {
+        match line.strip_prefix("# ").and_then(|comment| comment.split(' ').nth(1)) {
+            Some(name) if counters.contains(&name) => line.replacen(name, &format!("{name}_total"), 1) + "\n",
+            _ => format!("{line}\n"),
+        }
+    });
+    lines.collect()
+}
+
 fn call_duration() -> Histogram {
     Histogram::new(exponential_buckets(0.0005, 2.0, 16))
 }
@@ -161,5 +174,6 @@ mod tests {
         assert!(text.contains("plasmavmc_vms{state=\"running\"} 0"));
         assert_eq!(text.matches("# EOF").count(), 1);
         assert!(text.ends_with("# EOF\n"));
+        assert!(to_prometheus_text(&text).contains("# TYPE plasmavmc_api_calls_total counter\n"));
     }
 }

@@ -27,7 +27,7 @@ use uuid::Uuid;
 use super::access::{BodySide, RequiredAccess, browser};
 use super::audit::{AuditLog, TargetField};
 use super::methods::{MethodInfo, MethodTable};
-use super::metrics::ServerMetrics;
+use super::metrics::{ServerMetrics, to_prometheus_text};
 use super::{access, audit, body_limits, guest_metrics};
 
 /// Callers may send an id of their own, which then appears in the log.
@@ -246,6 +246,10 @@ pub async fn metrics(
         text = guest_metrics::append_metrics(&text, member.local.all_telemetry());
     }
     let text = calls.metrics.append_to(&text);
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    let accepted = headers.get(http::header::ACCEPT).and_then(|kinds| kinds.to_str().ok());
+    let (kind, text) = match accepted.is_some_and(|kinds| kinds.contains("openmetrics")) {
+        true => ("application/openmetrics-text; version=1.0.0; charset=utf-8", text),
+        false => ("text/plain; version=0.0.4; charset=utf-8", to_prometheus_text(&text)),
+    };
     ([(http::header::CONTENT_TYPE, kind)], text).into_response()
 }
