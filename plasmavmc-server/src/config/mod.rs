@@ -24,6 +24,8 @@ use plasmavmc_identity::Invitation;
 use plasmavmc_types::{Address, PoolName};
 
 pub use name::{ServerAlias, default_host_name};
+#[cfg(test)]
+pub use settings::command_line;
 pub use settings::{Command, LogSettings, PoolKind, PoolSettings, RecoverFlags};
 use settings::{FileAccessSettings, ServerSettings, Settings, VmSettings};
 use sources::RawSettings;

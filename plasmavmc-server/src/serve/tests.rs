@@ -14,6 +14,7 @@ use super::*;
 mod access;
 mod audit;
 mod proxmox;
+mod reference;
 mod rest;
 
 struct ClientPortFixture {
