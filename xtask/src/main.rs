@@ -14,6 +14,7 @@ mod demo;
 #[cfg(test)]
 mod documented;
 mod guest;
+mod manual;
 mod needs;
 mod nextest;
 mod package;
@@ -99,10 +100,12 @@ enum Command {
                       cargo xtask prove bench-disk --release"
     )]
     Prove(prove::Options),
-    /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page
+    /// Check without changing a file: format, clippy, tidy, licences and sources of dependencies, the web page, the manual
     Verify,
     /// Format and build the web page, after a change in web/page or of the API
     Web,
+    /// Build the manual from docs/ and runbooks/ into target/manual, and check its links
+    Manual,
     /// Check the rules of this tree that no compiler knows
     #[command(long_about = "Checks the rules of this tree that no compiler knows:\n  \
                       layers     which crate may depend on which (ARCHITECTURE.md)\n  \
@@ -130,7 +133,7 @@ enum Command {
     #[command(
         long_about = "Looks for what the other commands need and installs what is missing: Debian packages with apt-get \
                       (through sudo where you are not root), rustfmt and clippy with rustup. cargo-deny, \
-                      cargo-nextest, grpcurl and Node.js go into target/tools: from conda-forge if you have \
+                      cargo-nextest, grpcurl, mdBook and Node.js go into target/tools: from conda-forge if you have \
                       micromamba, mamba or conda, and otherwise with pip. Where it may not install, it names what to install and exits 1."
     )]
     Setup {
@@ -211,6 +214,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Prove(options) => prove::run(&checkout, &options),
         Command::Verify => verify::run(&checkout),
         Command::Web => web::run(&checkout),
+        Command::Manual => manual::run(&checkout),
         Command::Tidy => tidy::run(&checkout),
         Command::Bench(forwarded) => in_lab("bench", forwarded),
         Command::Torture(forwarded) => in_lab("torture", forwarded),

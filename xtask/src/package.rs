@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::build::PRODUCT_BINARIES;
 use crate::checkout::{Checkout, Profile};
-use crate::step;
+use crate::{manual, step};
 
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 const PROVIDER: &str = "terraform-provider-plasmavmc";
@@ -151,6 +151,7 @@ fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()
     let licenses = checkout.root.join("web/dist/licenses.txt");
     copy_file(&licenses, &documents.join("LICENSES-OF-THE-WEB-PAGE"), 0o644)?;
     copy_directory(&checkout.root.join("runbooks"), &documents.join("runbooks"))?;
+    copy_directory(&manual::build(checkout)?, &files.join("usr/share/plasmavmc/manual"))?;
     let collection = files.join("usr/share/ansible/collections/ansible_collections/plasmavmc/cluster");
     copy_directory(&checkout.root.join("ansible"), &collection)?;
     let cli = checkout.binary(profile, "plasmavmc");
@@ -271,12 +272,12 @@ fn command_output(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn copy_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
+pub fn copy_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
     let content = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
     write_file(to, &content, mode)
 }
 
-fn write_file(to: &Path, content: &[u8], mode: u32) -> Result<()> {
+pub fn write_file(to: &Path, content: &[u8], mode: u32) -> Result<()> {
     let make = || -> std::io::Result<()> {
         std::fs::create_dir_all(to.parent().unwrap_or(Path::new(".")))?;
         std::fs::write(to, content)?;
@@ -285,7 +286,7 @@ fn write_file(to: &Path, content: &[u8], mode: u32) -> Result<()> {
     make().with_context(|| format!("cannot write {}", to.display()))
 }
 
-fn copy_directory(from: &Path, to: &Path) -> Result<()> {
+pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {
     for entry in std::fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
         let entry = entry?;
         let target = to.join(entry.file_name());

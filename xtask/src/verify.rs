@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::checkout::Checkout;
 use crate::setup::{self, ToolGroup};
-use crate::{step, tidy, web};
+use crate::{manual, step, tidy, web};
 
 const FETCH_TIMEOUT: &str = "30s";
 
@@ -33,7 +33,11 @@ pub fn check_rust(checkout: &Checkout) -> Result<()> {
 
 /// The checks that need [`ToolGroup::Verify`].
 pub fn check_deps_and_web(checkout: &Checkout) -> Result<()> {
-    combine_results([check_dependencies(checkout), web::check(checkout)])
+    combine_results([
+        check_dependencies(checkout),
+        web::check(checkout),
+        manual::build(checkout).map(drop),
+    ])
 }
 
 /// Fails with the errors of all checks that did not pass.

@@ -108,6 +108,9 @@ pub struct ServerSettings {
     /// `plasmavmc host reboot` and `cluster shutdown` are refused. The systemd unit sets systemctl
     #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::CommandName)]
     pub power_command: Option<PathBuf>,
+    /// Directory of the manual, which is served at /docs
+    #[arg(long, value_name = "DIR", default_value = "/usr/share/plasmavmc/manual")]
+    pub manual: PathBuf,
     /// Program that publishes the TXT record of an ACME DNS-01 challenge, called with `present` or
     /// `cleanup`, the record's name, and its value
     #[arg(long, value_name = "PROGRAM", default_value = "/etc/plasmavmc/acme-dns-hook")]

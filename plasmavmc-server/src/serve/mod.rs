@@ -8,7 +8,7 @@
 //!   body_limits  requests that are not complete yet         metrics        what is measured; guest_metrics: in VMs
 //!   audit      who did what                                 page           the web page; websocket: its consoles
 //!   rest       the REST API                                 in_process     how these call the gRPC services
-//!   proxmox    a part of Proxmox's API
+//!   proxmox    a part of Proxmox's API                      manual         /docs
 //! ```
 //! A stop ends the client port (open watches are notified, running calls finish), the controller, the host agent (QEMUs
 //! keep running), then the store. What takes longer than two seconds is abandoned: nothing acknowledged is lost.
@@ -20,6 +20,7 @@ mod body_limits;
 mod data_dir;
 mod guest_metrics;
 mod in_process;
+mod manual;
 mod methods;
 mod metrics;
 mod middleware;
@@ -119,7 +120,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     let control = dedicated_runtime("control", 2).map_err(ServeError::Threads)?;
     let streams = CancellationToken::new();
     let store_metrics = Arc::<chainfire::metrics::Metrics>::default();
-    let startup_mode = config.startup_mode.clone();
+    let (startup_mode, manual) = (config.startup_mode.clone(), config.server.manual.clone());
     let allowed_hosts = AllowedHosts::from_config(&config);
     log_startup(&config, &identity, address);
     let enrolment = Arc::new(Enrolment::new(
@@ -139,6 +140,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         membership: enrolment.membership(),
         allowed_hosts,
         has_proxmox_api: proxmox_listener.is_some(),
+        manual,
         store_metrics,
         stop: streams.clone(),
     };

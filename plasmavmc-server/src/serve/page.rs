@@ -29,7 +29,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
     let path = request.uri().path();
     let Some(file) = is_read.then(|| plasmavmc_web::find_asset(path)).flatten() else {
         // A page of an earlier version may ask for its files.
-        let is_file = is_read && path != "/metrics" && path.rfind('/') == Some(0);
+        let is_file = is_read && !["/metrics", "/docs"].contains(&path) && path.rfind('/') == Some(0);
         return match is_file {
             true => (StatusCode::NOT_FOUND, "page not found\n").into_response(),
             false => next.run(request).await,

@@ -23,7 +23,7 @@ use super::audit::AuditLog;
 use super::methods::MethodTable;
 use super::metrics::ServerMetrics;
 use super::middleware::MiddlewareState;
-use super::{allowed_hosts, audit, body_limits, middleware, page, proxmox, rest, websocket};
+use super::{allowed_hosts, audit, body_limits, manual, middleware, page, proxmox, rest, websocket};
 use crate::cluster::ClusterService;
 
 /// The largest request about one object.
@@ -40,6 +40,7 @@ pub struct ClientPort {
     pub membership: MembershipWatch,
     pub allowed_hosts: AllowedHosts,
     pub has_proxmox_api: bool,
+    pub manual: std::path::PathBuf,
     pub store_metrics: Arc<chainfire::metrics::Metrics>,
     pub stop: CancellationToken,
 }
@@ -111,6 +112,9 @@ impl ClientPort {
         let page = from_fn_with_state(calls.membership.clone(), page::serve);
         let names = (self.allowed_hosts, calls.membership.clone());
         let mut router = axum::Router::new();
+        for route in manual::ROUTES {
+            router = router.route(route, get(manual::serve).with_state(self.manual.clone()));
+        }
         if self.has_proxmox_api {
             router = router.route(proxmox::ROUTE, any(proxmox::handle).with_state(grpc.clone()));
         }

@@ -56,6 +56,7 @@ impl ClientPortFixture {
             membership: enrolment.membership(),
             allowed_hosts,
             has_proxmox_api: true,
+            manual: PathBuf::new(),
             store_metrics: Arc::default(),
             stop: stop.clone(),
         };

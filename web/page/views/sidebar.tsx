@@ -1,6 +1,7 @@
 // The views, and the hosts with their VMs. On a phone it is a drawer.
 import { computed, signal, useComputed } from '@preact/signals';
 import {
+  BookOpen,
   Archive,
   ChevronDown,
   ChevronRight,
@@ -147,6 +148,10 @@ export function Sidebar() {
               )}
             </a>
           ))}
+          <a href="/docs/" target="_blank">
+            <Icon of={BookOpen} />
+            Manual
+          </a>
         </nav>
         <Tree />
       </div>

@@ -17,7 +17,7 @@ use anyhow::Result;
 use crate::checkout::Checkout;
 use crate::step;
 
-pub use tool::{CARGO_DENY, GRPCURL, NEXTEST, NODE};
+pub use tool::{CARGO_DENY, GRPCURL, MDBOOK, NEXTEST, NODE};
 pub use toolchain::ensure_components as ensure_toolchain;
 
 /// What programs are needed for.
@@ -61,6 +61,7 @@ pub fn ensure_tools(checkout: &Checkout, purpose: ToolGroup) -> Result<()> {
     match purpose {
         ToolGroup::Verify => {
             CARGO_DENY.ensure_installed(checkout)?;
+            MDBOOK.ensure_installed(checkout)?;
             ensure_tools(checkout, ToolGroup::Web)
         }
         ToolGroup::Web => node::ensure_installed(checkout),

@@ -20,6 +20,7 @@ pub struct Tool {
     /// The user's own is taken from this version on.
     oldest: [u32; 3],
     conda_package: &'static str,
+    /// Empty: there is no such package.
     pip_arguments: &'static [&'static str],
     /// Where the program is in the Python package.
     pip_path: &'static str,
@@ -71,6 +72,16 @@ pub const NODE: Tool = Tool {
     crate_version: None,
 };
 
+/// Builds the manual.
+pub const MDBOOK: Tool = Tool {
+    name: "mdbook",
+    oldest: [0, 5, 0],
+    conda_package: "mdbook=0.5.2",
+    pip_arguments: &[],
+    pip_path: "bin/mdbook",
+    crate_version: Some("0.5.2"),
+};
+
 impl Tool {
     /// The path of the program: ours, or the user's own.
     pub fn find(&self, checkout: &Checkout) -> Result<PathBuf> {
@@ -89,7 +100,7 @@ impl Tool {
         let conda = CONDA_CLIENTS.into_iter().find_map(step::find_program);
         let sources = [
             conda.map(InstallSource::Conda),
-            Some(InstallSource::Pip),
+            (!self.pip_arguments.is_empty()).then_some(InstallSource::Pip),
             self.crate_version.map(InstallSource::Cargo),
         ];
         for source in sources.into_iter().flatten() {

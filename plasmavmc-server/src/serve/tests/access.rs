@@ -254,6 +254,7 @@ async fn with_all_services(port: &ClientPortFixture) -> String {
         membership: port.enrolment.membership(),
         allowed_hosts: AllowedHosts::default(),
         has_proxmox_api: false,
+        manual: PathBuf::new(),
         store_metrics: Arc::default(),
         stop: port.stop.clone(),
     };

@@ -1,7 +1,7 @@
 //! Runs the commands from our documentation exactly as they are printed.
 //!
 //! ```text
-//!   README.md, runbooks/*.md ── blocks ──> what to type, and on which machine
+//!   docs/*.md, runbooks/*.md ── blocks ──> what to type, and on which machine
 //!                                              │
 //!                                            Home    alpha, beta, gamma: network, processes and files of their own
 //! ```

@@ -1,4 +1,4 @@
-//! Follows the documentation like a new user: runs the commands of README and runbooks as printed, on hosts without our
+//! Follows the documentation like a new user: runs the commands of the manual as printed, on hosts without our
 //! software.
 
 mod runbooks;
@@ -19,7 +19,7 @@ const GRPCURL_ENV: &str = "PLASMAVMC_GRPCURL";
 /// How long the demo's processes may take to end with it.
 const ENDS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The file of the image that the README uses.
+/// The file of the image that the tutorial uses.
 const IMAGE: &str = "debian-12-genericcloud-amd64.qcow2";
 const PROMPT: &str = "debian@web:~$";
 /// Runs a file of commands in a terminal. Lines that are written to the pipe are typed there.
@@ -98,29 +98,29 @@ fn developer() -> Result<DocsLab> {
         built.join("xtask").display(),
     );
     home.write_executable(0, "/usr/local/bin/cargo", &cargo)?;
-    // The README has to find the one that the demo fetches. Any other is in the search path of its user.
+    // The manual has to find the one that the demo fetches. Any other is in the search path of its user.
     let grpcurl = grpcurl()?;
     if !grpcurl.starts_with(checkout.join("target/tools")) {
         home.install_program(0, &grpcurl, "grpcurl")?;
     }
-    // The README names target/debug, but the programs under test may be in another target directory, or optimised.
+    // The manual names target/debug, but the programs under test may be in another target directory, or optimised.
     let (checkout, built) = (checkout.display(), built.display());
     let show_programs = format!("mkdir -p target/debug; mount --bind '{built}' target/debug");
     home.run_script(0, &format!("cd '{checkout}'; {show_programs}; pwd >/root/.directory"))?;
     Ok(home)
 }
 
-/// Types the README, except for what needs the package, and then `more` while its demo runs.
+/// Types the page of the demo, and then `more` while its demo runs.
 fn with_the_demo(more: impl FnOnce(&DocsLab) -> Result<()>) -> Result<()> {
     let home = developer()?;
     let mut terminal = None;
-    for block in commands("README.md")?.into_iter().filter(|block| !needs_package(block)) {
+    for block in commands("docs/DEMO.md")? {
         match block.target {
             BlockTarget::SeparateTerminal => terminal = Some(home.open_terminal(&block, "In another terminal")?.0),
-            _ => drop(home.run_block(&block).context("README.md")?),
+            _ => drop(home.run_block(&block).context("docs/DEMO.md")?),
         }
     }
-    let terminal = terminal.context("README.md opens no terminal")?;
+    let terminal = terminal.context("docs/DEMO.md opens no terminal")?;
     more(&home)?;
     // Ctrl-C has to end a QEMU, too. VMs that were stopped by a failure are running again after a moment.
     home.run_script(0, &until_done("pgrep qemu-system"))
@@ -131,13 +131,8 @@ fn with_the_demo(more: impl FnOnce(&DocsLab) -> Result<()>) -> Result<()> {
 }
 
 #[test]
-fn the_demo_of_the_readme_does_what_it_prints() -> Result<()> {
+fn the_demo_does_what_it_prints() -> Result<()> {
     with_the_demo(|_| Ok(()))
-}
-
-/// Whether these are the first steps in the README, for which a host needs the package.
-fn needs_package(block: &CommandBlock) -> bool {
-    block.script.starts_with("plasmavmc cluster init\n")
 }
 
 #[test]
@@ -157,9 +152,12 @@ async fn a_newcomer_logs_in(home: &DocsLab) -> Result<()> {
     symlink(debian_disk()?, files.join(IMAGE))?;
     let _publisher = Publisher::start(&files, PUBLISHER_ADDRESS).await?;
     install_for_a_newcomer(home)?;
+    let get = "exec 3<>/dev/tcp/127.0.0.1/50051; printf 'GET /docs/FIRST-VM.html HTTP/1.0\\r\\n\\r\\n' >&3";
+    home.run_script(0, &format!("{get}; grep 'Your first VM' <&3"))
+        .context("the host serves no manual")?;
 
-    let first_steps = commands("README.md")?.into_iter().find(needs_package);
-    let first_steps = first_steps.context("README.md does not found a cluster")?;
+    let first_steps = commands("docs/FIRST-VM.md")?.into_iter().next();
+    let first_steps = first_steps.context("docs/FIRST-VM.md has no commands")?;
     home.write_executable(0, "/root/commands", &first_steps.script)?;
     let begun = Instant::now();
     let (terminal, _) = home.open_terminal(&here(AT_A_TERMINAL), PROMPT)?;
