@@ -1,11 +1,21 @@
 #!/bin/bash
-# Adds Debian packages to an apt repository, and signs it. Earlier versions in it stay.
+# Adds Debian packages to an apt repository, and signs it and the checksums of all its files. Earlier versions stay.
 # Usage: publish.sh KEY URL DIRECTORY PACKAGE...
-#   KEY  the GnuPG key that signs    URL  where users will find the directory
+#   KEY  the GnuPG key that signs; `trial`: one without a passphrase in DIRECTORY.keys, created if it is missing
+#   URL  where users will find the directory
 set -euo pipefail
 key=$1 url=$2 repository=$3
 shift 3
 mkdir -p "$repository/pool"
+if [[ $key == trial ]]; then
+    GNUPGHOME=$(realpath "$repository").keys
+    export GNUPGHOME
+    trap 'gpgconf --kill all' EXIT
+    if [[ ! -d $GNUPGHOME ]]; then
+        mkdir -m 700 "$GNUPGHOME"
+        gpg --batch --quiet --passphrase '' --quick-generate-key 'PlasmaVMC trial' ed25519 sign never
+    fi
+fi
 for package in "$@"; do
     target=$repository/pool/$(basename "$package")
     if [[ -e $target ]] && ! cmp --silent "$package" "$target"; then
@@ -43,3 +53,6 @@ echo "$public_key" >plasmavmc.asc
     printf '%s\n' 'Types: deb' "URIs: $url" 'Suites: stable' 'Components: main' 'Signed-By:'
     sed 's/^$/./; s/^/ /' plasmavmc.asc
 } >plasmavmc.sources
+
+find . -type f ! -path './dists/*' ! -name 'SHA256SUMS*' -printf '%P\n' | sort | xargs sha256sum >SHA256SUMS
+gpg --batch --yes --local-user "$key" --armor --detach-sign SHA256SUMS

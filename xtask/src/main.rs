@@ -14,11 +14,13 @@ mod demo;
 #[cfg(test)]
 mod documented;
 mod guest;
+mod licences;
 mod manual;
 mod needs;
 mod nextest;
 mod package;
 mod prove;
+mod release;
 mod remote;
 mod root;
 mod setup;
@@ -129,6 +131,8 @@ enum Command {
         #[arg(long)]
         debug: bool,
     },
+    /// Make a signed apt repository, with the tarball, checksums and the licences of dependencies
+    Release(release::Options),
     /// Install what the other commands need and do not find
     #[command(
         long_about = "Looks for what the other commands need and installs what is missing: Debian packages with apt-get \
@@ -219,6 +223,7 @@ fn run(command: Command) -> Result<ExitCode> {
         Command::Bench(forwarded) => in_lab("bench", forwarded),
         Command::Torture(forwarded) => in_lab("torture", forwarded),
         Command::Package { debug } => package::run(&checkout, Profile::from_release_flag(!debug)),
+        Command::Release(options) => release::run(&checkout, &options),
         Command::Setup { bench } => setup::run(&checkout, bench),
         Command::Sim(arguments) => simulate("sim", arguments),
         Command::Scenario(arguments) => simulate("scenario", arguments),

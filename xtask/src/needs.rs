@@ -33,7 +33,7 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Mirror => guest::ensure_mirror(checkout),
         Prerequisite::Machine => guest::ensure_host(checkout),
         Prerequisite::Machines => {
-            guest::ensure_hosts(checkout).and_then(|()| crate::package::build_for_users(checkout))
+            guest::ensure_hosts(checkout).and_then(|()| crate::package::build_for_users(checkout).map(drop))
         }
         Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
         Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),

@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::build::PRODUCT_BINARIES;
 use crate::checkout::{Checkout, Profile};
-use crate::{manual, step};
+use crate::{licences, manual, step};
 
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 const PROVIDER: &str = "terraform-provider-plasmavmc";
@@ -34,9 +34,10 @@ pub fn run(checkout: &Checkout, profile: Profile) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn build_for_users(checkout: &Checkout) -> Result<()> {
+/// Returns the Debian package and the tarball.
+pub fn build_for_users(checkout: &Checkout) -> Result<[PathBuf; 2]> {
     build_release(checkout)?;
-    pack(checkout, Profile::Release, Audience::Users).map(drop)
+    pack(checkout, Profile::Release, Audience::Users)
 }
 
 /// Packs the programs of the tests as they are, and returns the Debian package.
@@ -60,6 +61,8 @@ fn pack(checkout: &Checkout, profile: Profile, audience: Audience) -> Result<[Pa
     let (output, level) = match audience {
         Audience::Users => {
             add_agent(checkout, &files)?;
+            let licences = files.join("usr/share/doc/plasmavmc/LICENSES-OF-DEPENDENCIES");
+            write_file(&licences, licences::of_dependencies(checkout)?.as_bytes(), 0o644)?;
             (checkout.target.join("package"), "9")
         }
         Audience::Tests => (checkout.binary(profile, "package"), "1"),
