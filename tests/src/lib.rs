@@ -5,6 +5,7 @@
 
 pub mod access;
 pub mod bench;
+pub mod clients;
 pub mod devices;
 pub mod environments;
 pub mod failover;

@@ -17,7 +17,7 @@ use crate::lab::cluster::{
     NamespaceCluster, PUBLISHER_ADDRESS, Publisher, bare_vm_request, catalogue_entry, micro_request, small_images,
 };
 use crate::lab::hosts::HostDiskKind;
-use crate::lab::machine::debian_disk;
+use crate::lab::machine::{debian_disk, guest_dir};
 
 const NODE_ENV: &str = "PLASMAVMC_NODE";
 /// One more waits outside of the cluster.
@@ -87,6 +87,10 @@ fn build_cluster() -> Result<NamespaceCluster> {
         .try_for_each(|host| host.assign_identity())?;
     Ok(cluster
         .with_power_command()?
+        .with_env(
+            "PLASMAVMC_MANUAL",
+            &guest_dir("micro")?.join("../../manual").display().to_string(),
+        )
         .with_file_in_env("SSL_CERT_FILE", "trusted.pem")
         .with_file_in_env("PLASMAVMC_ACME_DNS_HOOK", "dns-hook"))
 }
@@ -95,12 +99,7 @@ fn run_on_cluster(cluster: &NamespaceCluster, script: &str) -> Result<()> {
     cluster.run(async || {
         let _publisher =
             Publisher::start(&small_images(cluster.lab().directory(), &IMAGES)?, PUBLISHER_ADDRESS).await?;
-        cluster.init().await?;
-        let invitation = cluster.client(0)?.create_invitation(2).await?;
-        for host in 1..MEMBERS {
-            cluster.start_server(host, &["--join", &invitation])?;
-            cluster.until_formed(host, host + 1).await?;
-        }
+        cluster.form_first(MEMBERS).await?;
         run_script(cluster, script).await
     })
 }
@@ -126,6 +125,7 @@ async fn run_script(cluster: &NamespaceCluster, script: &str) -> Result<()> {
         "cli": cluster.programs().cli, "authority": cluster.ca_dir(0),
         "socket": socket, "directory": cluster.lab().directory(), "publisher": PUBLISHER_ADDRESS,
         "debian": debian_disk().ok(),
+        "python": guest_dir("micro")?.join("../../tools/clients/python/bin/python"),
         "micro": ["--kernel", boot.kernel, "--initrd", boot.initrd, "--cmdline", boot.cmdline],
     });
     let mut node = Command::new(std::env::var_os(NODE_ENV).unwrap_or_else(|| "node".into()));

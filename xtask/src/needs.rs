@@ -22,6 +22,10 @@ pub enum Prerequisite {
     Machine,
     /// The disks of emulated machines, and the release package for them.
     Machines,
+    /// Programs that call the API.
+    Clients,
+    /// An apt repository with the release, signed by a trial key.
+    Release,
     Libvirt,
     Nextest,
 }
@@ -35,6 +39,8 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Machines => {
             guest::ensure_hosts(checkout).and_then(|()| crate::package::build_for_users(checkout).map(drop))
         }
+        Prerequisite::Clients => setup::ensure_tools(checkout, ToolGroup::Clients),
+        Prerequisite::Release => crate::release::build_for_lab(checkout),
         Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
         Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),
         Prerequisite::Nextest => setup::ensure_tools(checkout, ToolGroup::Nextest),

@@ -30,7 +30,26 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn build(checkout: &Checkout, options: &Options) -> Result<PathBuf> {
+/// In a directory of its own, which is emptied first, and with the address of the lab's web server.
+pub fn build_for_lab(checkout: &Checkout) -> Result<()> {
+    let directory = checkout.target.join("lab/repository");
+    if directory.exists() {
+        std::fs::remove_dir_all(&directory)?;
+    }
+    let (url, key) = ("http://10.77.0.13:8080".to_owned(), "trial".to_owned());
+    build(
+        checkout,
+        &Options {
+            url,
+            key,
+            into: Some(directory),
+            add: Vec::new(),
+        },
+    )
+    .map(drop)
+}
+
+fn build(checkout: &Checkout, options: &Options) -> Result<PathBuf> {
     let directory = options
         .into
         .clone()

@@ -14,7 +14,7 @@ use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, environments, failover, hosts, networks, page};
+use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -50,6 +50,8 @@ enum Command {
     Matrix(matrix::Options),
     /// USB and PCI devices through migrations, failovers and replugs.
     Devices(plasmavmc_tests::devices::Options),
+    /// Ansible, OpenTofu, Prometheus, clients of Proxmox, a fuzzer, single sign-on and apt.
+    Clients(clients::Options),
     /// A live restore whose server is killed, and whose repository goes away.
     Restore(live_restore::Options),
     /// A fault in each snapshot, merge, revert, backup and restore. Every point must be one that the guest lived through.
@@ -123,6 +125,7 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Devices(options) => {
             plasmavmc_tests::devices::run(&options).and_then(|it| print_figures(&it, it.failed == 0))
         }
+        Command::Clients(options) => clients::run(&options).and_then(|it| print_figures(&it, it.failed == 0)),
         Command::Restore(options) => live_restore::run(&options).and_then(|it| print_figures(&it, it.lost_writes == 0)),
         Command::Layers(options) => plasmavmc_tests::snapshots::torture::run(&options)
             .and_then(|report| print_figures(&report, report.is_success())),

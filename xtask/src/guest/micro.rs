@@ -14,8 +14,8 @@ use anyhow::{Context, Result, bail};
 use super::cpio::Archive;
 use super::kernel;
 use super::modules::{Module, Modules};
-use super::packages::{self, DependencyDepth};
 use super::recipe::Recipe;
+use crate::setup::packages::{self, DependencyDepth};
 use crate::step;
 
 const KERNEL_PACKAGE: &str = "linux-image-amd64";

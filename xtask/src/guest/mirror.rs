@@ -11,9 +11,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use super::debian;
 use super::recipe::Recipe;
-use super::{debian, packages};
 use crate::setup::apt;
+use crate::setup::packages;
 use crate::step;
 
 const PACKAGES: &[&str] = &[

@@ -17,7 +17,6 @@ mod machine;
 mod micro;
 mod mirror;
 mod modules;
-mod packages;
 mod recipe;
 
 use std::fs::File;

@@ -4,8 +4,10 @@
 //! the Rust toolchain and the target directory. If it has no permission to install, it reports what is missing.
 
 pub mod apt;
+mod clients;
 pub mod debian;
 mod node;
+pub mod packages;
 mod qemu;
 mod tool;
 mod toolchain;
@@ -34,6 +36,8 @@ pub enum ToolGroup {
     /// The same on hosts in namespaces, and with backups.
     Lab,
     Browser,
+    /// Programs that call the API.
+    Clients,
     Nextest,
     Libvirt,
 }
@@ -81,6 +85,7 @@ pub fn ensure_tools(checkout: &Checkout, purpose: ToolGroup) -> Result<()> {
             ensure_tools(checkout, ToolGroup::Web)?;
             debian::ensure_installed(debian::BROWSER_TOOLS)
         }
+        ToolGroup::Clients => clients::ensure_installed(checkout),
         ToolGroup::Nextest => NEXTEST.ensure_installed(checkout),
         // These packages start no service: those that would are only recommended.
         ToolGroup::Libvirt => debian::ensure_installed(debian::LIBVIRT),

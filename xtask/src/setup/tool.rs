@@ -13,7 +13,7 @@ use super::debian::{self, Program};
 use crate::checkout::Checkout;
 use crate::step;
 
-const CONDA_CLIENTS: [&str; 3] = ["micromamba", "mamba", "conda"];
+pub const CONDA_CLIENTS: [&str; 3] = ["micromamba", "mamba", "conda"];
 
 pub struct Tool {
     name: &'static str,

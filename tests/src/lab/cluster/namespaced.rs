@@ -112,11 +112,15 @@ impl NamespaceCluster {
     }
 
     /// Gives all servers an environment variable that names a file in the directory of the lab.
-    pub fn with_file_in_env(mut self, variable: &'static str, file: &str) -> Self {
+    pub fn with_file_in_env(self, variable: &'static str, file: &str) -> Self {
         let path = self.lab.directory().join(file).display().to_string();
+        self.with_env(variable, &path)
+    }
+
+    pub fn with_env(mut self, variable: &'static str, value: &str) -> Self {
         self.nodes
             .iter_mut()
-            .for_each(|node| node.env.push((variable, path.clone())));
+            .for_each(|node| node.env.push((variable, value.to_owned())));
         self
     }
 
@@ -180,6 +184,12 @@ impl NamespaceCluster {
     pub async fn form_with_join_args(&self, last: &[&str]) -> Result<()> {
         self.init().await?;
         self.join_others(last).await
+    }
+
+    /// The same with the first hosts only.
+    pub async fn form_first(&self, members: usize) -> Result<()> {
+        self.init().await?;
+        formation::join(&self.nodes[..members], &self.programs, &[]).await
     }
 
     /// Initializes the cluster with only the first host.

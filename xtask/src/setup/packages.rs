@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-use crate::setup::apt;
+use super::apt;
 use crate::step;
 
 /// Downloads packages and unpacks them all into one directory below `directory`. Returns that directory.
