@@ -13,6 +13,7 @@ mod deadline;
 mod demo;
 #[cfg(test)]
 mod documented;
+mod files;
 mod guest;
 mod licences;
 mod manual;

@@ -13,7 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest, Sha256};
 
 use crate::checkout::Checkout;
-use crate::package::{copy_directory, copy_file, write_file};
+use crate::files::{copy_directory, copy_file, write_file};
 use crate::{setup, step};
 
 const OTHER_FILES: [&str; 5] = [
@@ -26,7 +26,11 @@ const OTHER_FILES: [&str; 5] = [
 const BOOK: &str = r#"
 book = { title = "PlasmaVMC", language = "en" }
 build = { create-missing = false, use-default-preprocessors = false }
-output.html = { print.enable = false, input-404 = "", no-section-label = true, search.use-boolean-and = true }
+[output.html]
+print.enable = false
+input-404 = ""
+no-section-label = true
+search = { use-boolean-and = true, chapter."CHANGELOG.md".enable = false }
 "#;
 
 pub fn run(checkout: &Checkout) -> Result<ExitCode> {

@@ -3,7 +3,6 @@
 //! Both contain the same files and scripts, so that one rule holds for both: installing, upgrading or removing never
 //! affects a running VM (`packaging/README.md`).
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -11,6 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use crate::build::PRODUCT_BINARIES;
 use crate::checkout::{Checkout, Profile};
+use crate::files::{copy_directory, copy_file, write_file};
 use crate::{licences, manual, step};
 
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
@@ -273,34 +273,6 @@ fn command_output(command: &mut Command) -> Result<String> {
         );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
-pub fn copy_file(from: &Path, to: &Path, mode: u32) -> Result<()> {
-    let content = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-    write_file(to, &content, mode)
-}
-
-pub fn write_file(to: &Path, content: &[u8], mode: u32) -> Result<()> {
-    let make = || -> std::io::Result<()> {
-        std::fs::create_dir_all(to.parent().unwrap_or(Path::new(".")))?;
-        std::fs::write(to, content)?;
-        std::fs::set_permissions(to, std::fs::Permissions::from_mode(mode))
-    };
-    make().with_context(|| format!("cannot write {}", to.display()))
-}
-
-pub fn copy_directory(from: &Path, to: &Path) -> Result<()> {
-    for entry in std::fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_directory(&entry.path(), &target)?;
-        } else {
-            let mode = entry.metadata()?.permissions().mode();
-            copy_file(&entry.path(), &target, mode & 0o755)?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

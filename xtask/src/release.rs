@@ -6,7 +6,8 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, Result};
 
 use crate::checkout::Checkout;
-use crate::package::{self, copy_file, write_file};
+use crate::files::{copy_file, write_file};
+use crate::package;
 use crate::{licences, step};
 
 #[derive(clap::Args)]
