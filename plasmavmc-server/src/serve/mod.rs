@@ -110,10 +110,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     };
     let listener = transport::bind(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
-    let proxmox_listener = match &config.server.proxmox_listen {
-        Some(address) => Some(transport::bind(&address.to_string()).await?),
-        None => None,
-    };
+    let proxmox_listener = bind_proxmox_port(&config).await?;
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
     // Two, so that a long step of the controller delays no heartbeat.
@@ -168,6 +165,13 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     control.shutdown_background();
     raft.shutdown_background();
     outcome
+}
+
+async fn bind_proxmox_port(config: &Config) -> Result<Option<TcpListener>, ServeError> {
+    match &config.server.proxmox_listen {
+        Some(address) => Ok(Some(transport::bind(&address.to_string()).await?)),
+        None => Ok(None),
+    }
 }
 
 /// Serves the client port, and its Unix socket for the programs of this machine.

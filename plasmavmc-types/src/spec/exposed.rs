@@ -14,7 +14,7 @@ const RESERVED_PORTS: [(u16, &str); 2] = [(22, "SSH to the hosts"), (53, "DNS fo
 /// The only ports below 1024 that non-admins may expose.
 const WEB_PORTS: [u16; 2] = [80, 443];
 /// The default ports of the cluster's servers.
-const CLUSTER_PORTS: [u16; 3] = [4789, 50051, 50052];
+const CLUSTER_PORTS: [u16; 4] = [4789, 8006, 50051, 50052];
 
 /// Connections to `port` of any host are forwarded to `guest_port` of the VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
