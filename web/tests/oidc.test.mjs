@@ -19,7 +19,12 @@ after(() => (provider.kill(), browser.close()));
 const [admin, page] = await Promise.all([visitor(browser, { ignoreHTTPSErrors: true }), visitor(browser)]);
 
 const setClaims = (subject, data) =>
-  until('the provider', () => admin.request.put(`${issuer}/users/${subject}`, { data }).then((it) => it.ok(), () => false));
+  until('the provider', () =>
+    admin.request.put(`${issuer}/users/${subject}`, { data }).then(
+      (it) => it.ok(),
+      () => false,
+    ),
+  );
 
 async function signOn(origin, subject) {
   await page.goto(origin);
@@ -68,6 +73,22 @@ step('the user creates an API token', async () => {
   await audit(page);
 });
 
+step('another login does not end the streams of a token', async () => {
+  const options = ['--silent', '--no-buffer', '--insecure', '--header', `authorization: Bearer ${token}`];
+  const watch = spawn('curl', [...options, `${origins[2]}/api/v1/watch/vms`]);
+  let seen = '';
+  watch.stdout.on('data', (data) => (seen += data));
+  await until('the first line', () => seen);
+  await page.evaluate(() => (localStorage.clear(), sessionStorage.clear()));
+  await page.context().clearCookies();
+  await signOn(origins[1], '1');
+  await page.opensView('Settings');
+  await cli('vm create later --vcpus 1 --memory 64M --stopped');
+  await until('the new VM', () => seen.includes('"later"') || watch.exitCode !== null);
+  watch.kill();
+  assert.doesNotMatch(seen, /LOGIN_REFUSED/);
+});
+
 step('nobody takes over a user by its name, or logs in with a response of another browser', async () => {
   await setClaims('2', { preferred_username: 'alice-smith', groups: ['ops'] });
   await signOn(origins[2], '2');
@@ -83,6 +104,7 @@ step('without a group, the user is refused, and the token ends', async () => {
   await page.sees('none of your groups');
   assert.equal(await whoami(), 401);
   assert.equal((await json('user list')).length, 1);
+  assert.deepEqual(await json('user token list alice-smith'), []);
 });
 
 step('the manual is searched', async () => {

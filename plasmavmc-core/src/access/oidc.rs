@@ -112,18 +112,22 @@ pub fn admit(
     Ok((name, user))
 }
 
-/// Ends the access of the users whose subject `has_lost_access`. They keep their names and limits.
+/// Ends the access of the users whose subject `has_lost_access`. They keep their names and limits, but not their tokens.
 pub fn expire_users(
     view: &ClusterView,
     has_lost_access: impl Fn(&OidcSubject) -> bool,
     now_ms: u64,
     write: Transaction,
 ) -> Transaction {
-    let users = view.users.iter().filter(|(_, user)| !user.value.is_expired(now_ms));
+    let users = view
+        .users
+        .iter()
+        .filter(|(_, user)| !user.value.is_expired(now_ms) || !user.value.tokens.is_empty());
     let lost = users.filter(|(_, user)| user.value.oidc.as_ref().is_some_and(&has_lost_access));
     lost.fold(write, |write, (name, stored)| {
         let mut user = stored.value.clone();
         user.expires_at_ms = now_ms;
+        user.tokens.clear();
         let write = write.expect(Key::User(name.clone()), stored.revision);
         write.put(Entry::User(name.clone(), user))
     })

@@ -120,6 +120,13 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.CertificateService", "GetCertificate" | "SetCertificate" | "RenewCertificate") => ADMIN,
         ("plasmavmc.AlertService", "GetAlerts" | "SetAlerts" | "TestAlerts") => ADMIN,
         ("plasmavmc.UserService", "CreateUser" | "ListUsers" | "UpdateUser" | "DeleteUser") => ADMIN,
+        _ => return foreign_access(service, method),
+    })
+}
+
+/// The same for the services that are not PlasmaVMC's own.
+fn foreign_access(service: &str, method: &str) -> Option<RequiredAccess> {
+    Some(match (service, method) {
         // The store also contains hashes of passwords.
         ("chainfire.Kv", "Get" | "Range" | "Watch") => ADMIN,
         ("grpc.health.v1.Health", "Check") => PUBLIC,
@@ -305,23 +312,30 @@ pub fn end_on_revocation(
         let Some((user, grant)) = backend.cache.read(|view| find_grant(view, &name, &secret)) else {
             return ApiError::LoginRefused;
         };
-        let expired = async {
-            match grant.expires_at_ms {
-                None => pending().await,
-                Some(at_ms) => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
-            }
-        };
-        let gone = backend.wait_for(|view| match find_grant(view, &name, &secret) {
-            Some((now, allowed)) if user.has_same_access(&now) && allowed == grant => None,
-            _ => Some(()),
-        });
-        tokio::select! {
-            gone = gone => match gone {
-                Ok(()) => ApiError::LoginRefused,
-                // This server stops. The stream ends by itself, and says why.
-                Err(_) => pending().await,
-            },
-            () = expired => ApiError::LoginExpired,
+        let mut expiry = grant.expires_at_ms;
+        loop {
+            let expired = async move {
+                match expiry {
+                    None => pending().await,
+                    Some(at_ms) => sleep(Duration::from_millis(at_ms.saturating_sub(wall_ms()))).await,
+                }
+            };
+            let changed = backend.wait_for(|view| match find_grant(view, &name, &secret) {
+                // Each single sign-on extends its user.
+                Some((now, grant)) if user.has_same_access(&now) => {
+                    (grant.expires_at_ms != expiry).then_some(Ok(grant.expires_at_ms))
+                }
+                _ => Some(Err(ApiError::LoginRefused)),
+            });
+            expiry = tokio::select! {
+                changed = changed => match changed {
+                    Ok(Ok(expiry)) => expiry,
+                    Ok(Err(refused)) => return refused,
+                    // This server stops. The stream ends by itself, and says why.
+                    Err(_) => pending().await,
+                },
+                () = expired => return ApiError::LoginExpired,
+            };
         }
     };
     until(revoked.boxed(), body)
