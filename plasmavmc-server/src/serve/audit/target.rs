@@ -31,6 +31,8 @@ pub enum TargetField {
     NameInField1,
     NameInField2,
     NameInField3,
+    /// An API token: its user in the first field, and its name in the second.
+    UserAndToken,
     /// In the first field of the message that is the first field.
     Nested,
     /// One message deeper.
@@ -74,6 +76,10 @@ impl TargetField {
             Self::NameInField1 => NameInField1::decode(message).ok().map(|request| request.text),
             Self::NameInField2 => NameInField2::decode(message).ok().map(|request| request.text),
             Self::NameInField3 => NameInField3::decode(message).ok().map(|request| request.text),
+            Self::UserAndToken => {
+                let [user, token] = [Self::NameInField1, Self::NameInField2].map(|field| field.decode_name(message));
+                Some(format!("{}/{}", user?, token?))
+            }
             Self::Nested => NestedName::decode(message).ok()?.object.map(|object| object.text),
             Self::DoublyNested => DoublyNestedName::decode(message)
                 .ok()?
@@ -103,6 +109,7 @@ pub fn target_fields(descriptors: &FileDescriptorSet) -> HashMap<String, TargetF
             nested.and_then(name_field_number),
             deep.and_then(name_field_number),
         ) {
+            (Some(1), ..) if message.name().ends_with("ApiTokenRequest") => TargetField::UserAndToken,
             (Some(1), ..) => TargetField::NameInField1,
             (Some(2), ..) => TargetField::NameInField2,
             (Some(3), ..) => TargetField::NameInField3,
@@ -288,6 +295,13 @@ mod tests {
             ..Default::default()
         };
         check("/plasmavmc.VmService/StopVm", stop.encode_to_vec(), "web");
+        let token = plasmavmc_proto::api::CreateApiTokenRequest {
+            name: name(),
+            token: "ci".to_owned(),
+            current_password: "secret".to_owned(),
+            ..Default::default()
+        };
+        check("/plasmavmc.UserService/CreateApiToken", token.encode_to_vec(), "web/ci");
         let volume = DeleteVolumeRequest {
             pool: "nfs".to_owned(),
             name: name(),
