@@ -5,12 +5,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::Request;
-use http::header::CONTENT_TYPE;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Builder;
 use lettre::message::header::ContentType;
 use lettre::transport::smtp::authentication::Credentials;
 use lettre::{SmtpTransport, Transport};
+use percent_encoding::percent_decode_str;
 use plasmavmc_store::{Alerts, MailConfig};
 use serde_json::json;
 
@@ -117,9 +119,21 @@ pub async fn send_heartbeat(host: Arc<dyn LocalHost>, url: String) -> Result<(),
     sent.map_err(|why| format!("the heartbeat failed: {why}"))
 }
 
+/// The client would send the user and password of the URL without decoding them.
+fn with_login(request: Builder) -> Builder {
+    let authority = request.uri_ref().and_then(http::Uri::authority);
+    match authority.and_then(|authority| authority.as_str().rsplit_once('@')) {
+        Some((login, _)) => {
+            let login = BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(login)));
+            request.header(AUTHORIZATION, format!("Basic {login}"))
+        }
+        None => request,
+    }
+}
+
 fn send_request(host: &dyn LocalHost, url: &str, request: Builder, body: String) -> Result<(), String> {
     let agent = host.http_client(url, SEND_TIMEOUT).ok_or("invalid URL")?;
-    let request = request.body(body).map_err(|_| "invalid URL")?;
+    let request = with_login(request).body(body).map_err(|_| "invalid URL")?;
     // A redirect would turn it into a request without a body.
     let answer = agent.run(agent.configure_request(request).max_redirects(0).build());
     match answer
