@@ -140,7 +140,7 @@ const WORDS: Record<string, string> = {
   SNAPSHOT_FAILED: 'The snapshot could not be taken. %',
   SNAPSHOT_NAME: 'This name cannot be used for a snapshot. Choose another one.',
   SNAPSHOT_NOT_FOUND: 'This snapshot no longer exists.',
-  STALE_GENERATION: 'Somebody else has just changed this VM. Your input is kept: check it, and save again.',
+  STALE_GENERATION: 'Somebody else has just changed this VM. Check its current settings, and try again.',
   STILL_IN_PROGRESS: 'The task is still running. Follow it under Tasks.',
   STOPPING: 'This host’s server is restarting. Try again in a moment.',
   TARGET_FAILS: 'The backup target cannot be used. Check its address and credentials. %',
