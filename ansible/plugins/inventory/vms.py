@@ -56,9 +56,9 @@ class InventoryModule(BaseInventoryPlugin, Constructable):
         except ApiError as error:
             raise AnsibleError(f"cannot list the VMs: {error}") from error
         for vm in vms:
-            if vm["name"] == "localhost":
-                # Its owner would receive every task with `delegate_to: localhost`, and the secrets in it.
-                self.display.warning(f"VM {vm['vmid']} is left out, because its name is localhost: rename it")
+            if vm["name"] in ("localhost", "all", "ungrouped", "plasmavmc"):
+                # Its owner would receive the tasks for localhost or for that group, and the secrets in them.
+                self.display.warning(f"VM {vm['vmid']} is left out, because the name {vm['name']} is reserved: rename it")
             else:
                 self.add_vm(vm)
 

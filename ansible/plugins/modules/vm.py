@@ -89,6 +89,8 @@ def update(module, api, vm, spec):
 
 def ensure(module, api):
     name, password_hash = module.params["name"], module.params["password_hash"]
+    if module.params["spec"].get("name", name) != name:
+        module.fail_json(msg="spec.name differs from name: this module does not rename VMs")
     vm = api.find_vm(name)
     if module.params["state"] == "absent":
         if vm and not module.check_mode:

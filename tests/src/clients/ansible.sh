@@ -20,10 +20,14 @@ modules() {
     says '^64$' field bare .spec.memory_mb
     says CHANGED module vm "$change"
     says '^96 2$' field bare '"\(.spec.memory_mb) \(.spec.labels | length)"'
-    says CHANGED module vm '{"name": "keyed", "start": false, "password_hash": "$6$a$b", "spec": {"memory_mb": 64, "notes": "kept"}}'
+    says CHANGED module vm '{"name": "keyed", "start": false, "password_hash": "$6$a$b", "spec": {"vcpus": 1, "memory_mb": 64, "notes": "kept"}}'
     says '^kept$' field keyed .spec.notes
-    plasmavmc vm update keyed --set name=localhost >/dev/null
-    says 'is left out' ansible-inventory -i plasmavmc.yml --graph
+    refuses 'does not rename' module vm '{"name": "keyed", "spec": {"name": "other"}}'
+    id=$(field keyed .id)
+    for name in all localhost; do
+        plasmavmc vm update "$id" --set name=$name >/dev/null
+        says 'is left out' ansible-inventory -i plasmavmc.yml --graph
+    done
     says CHANGED module vm 'name=localhost state=absent'
     refuses 'did you mean vcpus' module vm '{"name": "bare", "spec": {"vcpu": 2}}'
     for action in 'vm_snapshot name=one' 'vm_snapshot name=one state=absent' 'vm_power state=paused' 'vm_power state=started' \
