@@ -151,11 +151,8 @@ impl Resource for Vm {
                     return Ok(unchanged());
                 }
                 let next = crate::schema::conform(&attributes, &with_spec(prior, &preview["spec"]));
-                let warnings = removal_warnings(prior, &next).chain(restart_warning(&preview, &config));
-                (
-                    plan::with_preview(&attributes, &config, prior, &next),
-                    warnings.reduce(|first, second| format!("{first}\n{second}")),
-                )
+                let warning = restart_warning(&preview, &config);
+                (plan::with_preview(&attributes, &config, prior, &next), warning)
             }
             Ok(None) => (plan::without_preview(&attributes, &config), None),
             // A viewer has no preview.
@@ -170,10 +167,15 @@ impl Resource for Vm {
         OBSERVED.iter().for_each(|name| planned[name] = unknown());
         (planned["id"], planned["vmid"]) = (prior["id"].clone(), given["vmid"].clone());
         let replaced_for = differing(["vmid"], prior, &planned);
+        let mut warnings = removal_warnings(prior, &planned);
+        warnings.extend(warning);
+        if config["restart_to_apply"] == true && awaits_start(&client.call("GET", &path(prior), &Value::Null)?) {
+            warnings.push("The VM will be restarted to apply an earlier change.".to_owned());
+        }
         Ok(Change {
             planned,
             replaced_for,
-            warning,
+            warning: (!warnings.is_empty()).then(|| warnings.join("\n")),
         })
     }
 
@@ -196,13 +198,11 @@ impl Resource for Vm {
             &format!("{}?{query}&request_id={}", path(prior), request_id()),
             &spec,
         )?;
-        let mut conditions = vm["conditions"].as_array().into_iter().flatten();
-        let awaits_start =
-            conditions.any(|it| it["name"] == "next-start") || !plan::is_empty(&preview["at_next_start"]);
+        let needs_restart = awaits_start(&vm) || !plan::is_empty(&preview["at_next_start"]);
         let action = match (vm["power_on"] == true, switch(config, SWITCHES[0]) == true) {
             (false, true) => "start",
             (true, false) => "stop",
-            (true, true) if config["restart_to_apply"] == true && awaits_start => "restart",
+            (true, true) if config["restart_to_apply"] == true && needs_restart => "restart",
             _ => return Ok(()),
         };
         let operation = client.call(
@@ -225,18 +225,26 @@ impl Resource for Vm {
 }
 
 /// In a plan, a disk that gets another name looks like a harmless change.
-fn removal_warnings<'a>(prior: &'a Value, next: &'a Value) -> impl Iterator<Item = String> + 'a {
-    let names = |state: &'a Value| {
-        state["disks"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(|disk| text(&disk["name"]))
+fn removal_warnings(prior: &Value, planned: &Value) -> Vec<String> {
+    let (Some(before), Some(after)) = (prior["disks"].as_array(), planned["disks"].as_array()) else {
+        return Vec::new();
     };
-    let removed = names(prior).filter(move |old| names(next).all(|name| name != *old));
-    removed.map(|name| {
-        format!("The VM loses its disk {name}, whose volume is kept. A disk with another name starts empty.")
-    })
+    let may_stay = |old: &Value| {
+        after
+            .iter()
+            .any(|new| new["name"] == old["name"] || has_unknown(&new["name"]))
+    };
+    let removed = before.iter().filter(|old| !may_stay(old)).map(|old| text(&old["name"]));
+    removed
+        .map(|name| {
+            format!("The VM loses its disk {name}, whose volume is kept. A disk with another name starts empty.")
+        })
+        .collect()
+}
+
+fn awaits_start(vm: &Value) -> bool {
+    let mut conditions = vm["conditions"].as_array().into_iter().flatten();
+    conditions.any(|condition| condition["name"] == "next-start")
 }
 
 fn restart_warning(preview: &Value, config: &Value) -> Option<String> {

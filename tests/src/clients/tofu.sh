@@ -30,6 +30,7 @@ change() {
 
     soon says next-start field shop '.conditions[].name'
     sed -i 's/= 320/= 320\n  restart_to_apply = true/' main.tf
+    says 'will be restarted' tofu plan -no-color
     # Its image does not boot, so a restart is refused: the provider has asked for one.
     refuses 'AGENT_' apply
     sed -i '/restart_to_apply/d' main.tf
@@ -41,6 +42,7 @@ change() {
         says "$plan" tofu plan -no-color
     done <<'END'
 s/"data"/"more"/|loses its disk data
+s/"data"/"more"/; s/= 320/&\n  notes = timestamp()/|loses its disk data
 s/\({ name = "first"[^}]*}\), \(.*\)]/\2, \1]/|1 to change
 s,name = "alpine",&\n  url = "https://other.example/a.qcow2",|alpine must be replaced
 END
