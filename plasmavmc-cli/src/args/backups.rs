@@ -122,9 +122,9 @@ pub enum BackupCommand {
     },
     /// Restore a VM from a backup
     ///
-    /// For an existing VM, the disks are replaced, the configuration is kept, and the snapshots are
-    /// deleted. The VM keeps running until the whole backup has been read, and is then powered off
-    /// and restarted. A deleted VM is recreated.
+    /// For an existing VM, the disks are replaced, and the configuration is kept. The old disks and
+    /// their snapshots stay for a day, as the snapshot undo. The VM keeps running until the whole
+    /// backup has been read, and is then powered off and restarted. A deleted VM is recreated.
     ///
     /// 'vm snapshot revert VM undo' recovers the replaced disks for one day, or until the next
     /// restore or revert.
@@ -136,7 +136,7 @@ pub enum BackupCommand {
     ///
     /// A path begins with a partition; without a path, the partitions are listed. Reads ext2, ext3,
     /// ext4 and NTFS. For other file systems, LVM or encryption, use 'backup open'.
-    #[command(after_help = "Examples:\n  plasmavmc backup files web\n  plasmavmc backup files web /disk0.1/etc")]
+    #[command(after_help = "Examples:\n  plasmavmc backup files web\n  plasmavmc backup files web /root.1/etc")]
     Files {
         #[command(flatten)]
         which: BackupSelector,
@@ -145,7 +145,7 @@ pub enum BackupCommand {
         path: String,
     },
     /// Copy a file from a backup, without booting it
-    #[command(after_help = "Example:\n  plasmavmc backup cp web /disk0.1/etc/fstab .")]
+    #[command(after_help = "Example:\n  plasmavmc backup cp web /root.1/etc/fstab .")]
     Cp {
         #[command(flatten)]
         which: BackupSelector,
