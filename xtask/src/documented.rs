@@ -29,7 +29,7 @@ fn extract_commands(text: &str) -> Vec<Vec<&str>> {
             .filter(|word| !["//!", "///", "//", "\\"].contains(word));
         let is_literal = |word: &&str| {
             word.chars()
-                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_./,".contains(c))
+                .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_./,:".contains(c))
         };
         words.take_while(is_literal).collect()
     };

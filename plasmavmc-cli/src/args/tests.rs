@@ -75,8 +75,12 @@ fn every_command_in_the_documentation_parses() {
     for file in files.filter(|file| file.extension().is_some_and(|ending| ending == "md")) {
         let text = std::fs::read_to_string(&file).unwrap();
         let lines = text.lines().map(str::trim);
-        // A drawing has the program, too, with an explanation in parentheses.
-        for line in lines.filter(|line| line.starts_with("plasmavmc ") && !line.starts_with("plasmavmc (")) {
+        // A drawing has the program, too, with an explanation in parentheses. OpenTofu assigns a provider to the name.
+        let is_command = |line: &&str| {
+            line.strip_prefix("plasmavmc ")
+                .is_some_and(|rest| !rest.starts_with(['(', '=']))
+        };
+        for line in lines.filter(is_command) {
             parse(line).unwrap_or_else(|error| panic!("{}: {line}: {error}", file.display()));
             count += 1;
         }
