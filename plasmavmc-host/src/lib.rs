@@ -8,7 +8,7 @@
 //! ```
 //! Must never: write without a session, or end a QEMU because the server stops.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod agent;
 pub mod devices;

@@ -14,6 +14,7 @@
 
 mod mount;
 mod presence;
+mod sys;
 mod verdict;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,7 @@ use futures::future::join_all;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::pools::Pools;
 use plasmavmc_types::{HostId, InstanceNonce, PoolName};
-use presence::ProbeFile;
+use sys::ProbeThread;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use verdict::{PoolPeer, PoolProbeResult, SharingStatus, SharingVerifier};
@@ -39,7 +40,7 @@ const FAST_PERIOD_MS: u64 = 60_000;
 
 /// The other live hosts.
 pub type LivePeers = BTreeMap<HostId, PoolPeer>;
-type ProbeTaskOutput = (ProbeFile, io::Result<PoolProbeResult>);
+type ProbeTaskOutput = (ProbeThread, io::Result<PoolProbeResult>);
 
 /// The shared pools of this host, and the state of each.
 #[derive(Debug)]
@@ -61,10 +62,10 @@ struct SharedPoolProbe {
     schedule: ProbeSchedule,
 }
 
-/// The running check owns the [`ProbeFile`], so there is only one check at a time, however long it takes.
+/// The running check owns the [`ProbeThread`], so there is only one check at a time, however long it takes.
 #[derive(Debug)]
 enum ProbeTask {
-    Idle(ProbeFile),
+    Idle(ProbeThread),
     Running(JoinHandle<ProbeTaskOutput>),
     /// A check has panicked.
     Panicked,
@@ -89,7 +90,7 @@ impl SharedPoolProbes {
         for (name, directory) in shared {
             self.probes.push(SharedPoolProbe {
                 name,
-                task: ProbeTask::Idle(ProbeFile::new(self.host, self.instance, &directory)),
+                task: ProbeTask::Idle(ProbeThread::spawn(self.host, self.instance, directory.clone())),
                 directory,
                 history: SharingVerifier::default(),
                 verdict: SharingStatus::default(),
@@ -198,15 +199,13 @@ impl SharedPoolProbe {
         has_changed
     }
 
-    fn spawn_check(&self, mut presence: ProbeFile, alive: &LivePeers) -> JoinHandle<ProbeTaskOutput> {
+    fn spawn_check(&self, presence: ProbeThread, alive: &LivePeers) -> JoinHandle<ProbeTaskOutput> {
         let others: BTreeSet<HostId> = alive.keys().copied().collect();
         let expected = alive.iter().filter(|(_, other)| other.has_pool);
         let expected: BTreeSet<HostId> = expected.map(|(host, _)| *host).collect();
         let is_proven = self.history.is_proven;
-        let directory = self.directory.clone();
         tokio::task::spawn_blocking(move || {
-            let observation = plasmavmc_disks::pools::identity::check_mounted(&directory)
-                .and_then(|()| presence.probe(&others, &expected, is_proven));
+            let observation = presence.probe((others, expected, is_proven));
             (presence, observation)
         })
     }
