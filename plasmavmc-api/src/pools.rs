@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use plasmavmc_core::code::Code;
 use plasmavmc_core::pools;
+use plasmavmc_core::stored::{CephSource, RemoteStorage};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
 use plasmavmc_proto::api::pool_service_server::PoolService;
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
-    CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse, ListVolumesRequest,
-    PoolDefinition,
+    CephPool, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse,
+    ListVolumesRequest, PoolDefinition,
 };
 use plasmavmc_store::PoolRecord;
 use plasmavmc_types::{HostName, PoolName, Validator};
@@ -23,6 +24,8 @@ use crate::error::{ApiError, RpcResult};
 
 /// How long a call waits for the hosts to report a change.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
+/// The same if they have to wait for a storage server that does not answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
 
 fn pool_to_api(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> PoolDefinition {
     let directory = pool.directory.as_ref().map(|path| path.display().to_string());
@@ -33,12 +36,27 @@ fn pool_to_api(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> PoolDe
         hosts: pool.hosts.iter().map(ToString::to_string).collect(),
         ..PoolDefinition::default()
     };
-    let prefix = format!("pool {name} is unavailable: ");
+    match &pool.remote {
+        Some(RemoteStorage::Nfs(export)) => (shown.nfs, shown.directory) = (export.clone(), String::new()),
+        Some(RemoteStorage::Ceph(source)) => {
+            shown.ceph = Some(CephPool {
+                pool: source.pool.clone(),
+                monitors: source.monitors.clone(),
+                user: source.user.clone(),
+                key: String::new(),
+            });
+        }
+        None => {}
+    }
     for (host, facts) in pools::host_reports(view, pool) {
         if facts.pools.contains(name) {
             shown.ready_hosts.push(view.host_name(host));
+            let health = facts.pool_places.get(name).and_then(|info| info.health.as_ref());
+            if let Some(health) = health.filter(|_| view.open_session_epoch(host).is_some()) {
+                shown.health.clone_from(health);
+            }
         } else {
-            let problem = facts.warnings.iter().find_map(|warning| warning.strip_prefix(&prefix));
+            let problem = facts.pool_problem(name);
             let problem = problem.unwrap_or("the host has not reported it: it is offline, or has an older version");
             shown.problems.insert(view.host_name(host), problem.to_owned());
         }
@@ -62,20 +80,70 @@ pub(crate) fn parse(
 ) -> Option<(PoolName, PoolRecord)> {
     let name = checks.ok_or_record(&format!("{prefix}name"), PoolName::new(requested.name.as_str()));
     let hosts = requested.hosts.iter().map(|host| HostName::new(host.as_str()));
+    let ceph = requested.ceph.clone().map(|ceph| CephSource {
+        user: ceph.user.strip_prefix("client.").unwrap_or(&ceph.user).to_owned(),
+        pool: ceph.pool,
+        monitors: ceph.monitors,
+        key: ceph.key,
+    });
+    let nfs = Some(requested.nfs.clone()).filter(|export| !export.is_empty());
+    let directory = (!requested.directory.is_empty()).then(|| requested.directory.as_str().into());
+    let sources = [ceph.is_some(), nfs.is_some(), directory.is_some()];
+    let field = if ceph.is_some() { "ceph" } else { "nfs" };
+    checks.require(
+        sources.iter().filter(|it| **it).count() <= 1,
+        format!("{prefix}{field}"),
+        || "cannot be combined: specify only one of directory, nfs and ceph".to_owned(),
+    );
+    let hosts = checks.ok_or_record(&format!("{prefix}hosts"), hosts.collect())?;
+    let name = name?;
     let pool = PoolRecord {
-        directory: (!requested.directory.is_empty()).then(|| requested.directory.as_str().into()),
-        is_shared: requested.shared,
-        hosts: checks.ok_or_record(&format!("{prefix}hosts"), hosts.collect())?,
+        directory: nfs.as_ref().map(|_| pools::nfs_directory(&name)).or(directory),
+        is_shared: requested.shared || ceph.is_some() || nfs.is_some(),
+        hosts,
+        remote: ceph.map(RemoteStorage::Ceph).or(nfs.map(RemoteStorage::Nfs)),
+        claim: String::new(),
     };
-    Some((name?, pool))
+    Some((name, pool))
+}
+
+/// The record to store. One from a backup gets a new claim as well, because its cluster may still be running.
+pub(crate) fn with_new_claim(pool: &PoolRecord) -> PoolRecord {
+    let claim = pool.remote.as_ref().map(|_| uuid::Uuid::new_v4().to_string());
+    PoolRecord {
+        claim: claim.unwrap_or_default(),
+        ..pool.clone()
+    }
 }
 
 /// Adds a pool, and waits for its hosts. The result names those that are late, or cannot use the directory.
 pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord) -> Result<PoolDefinition, ApiError> {
+    backend.catch_up().await?;
+    let is_new = backend.read_view(|view| !view.pools.contains_key(name));
+    let pool = &with_new_claim(pool);
     backend.change(|view| Ok(pools::create(view, name, pool)?)).await?;
     let reported = backend.wait_for(|view| is_reported(view, name, pool, true).then_some(()));
-    let _ = timeout(REPORT_TIMEOUT, reported).await;
-    Ok(backend.read_view(|view| pool_to_api(view, name, pool)))
+    let limit = pool.remote.as_ref().map_or(REPORT_TIMEOUT, |_| CONNECT_TIMEOUT);
+    let _ = timeout(limit, reported).await;
+    let (shown, problem) = backend.read_view(|view| {
+        let problem = pools::host_reports(view, pool).find_map(|(_, facts)| facts.pool_problem(name));
+        (pool_to_api(view, name, pool), problem.map(str::to_owned))
+    });
+    let is_unusable = is_new && pool.remote.is_some() && shown.ready_hosts.is_empty();
+    let Some(problem) = problem.filter(|_| is_unusable) else {
+        return Ok(shown);
+    };
+    remove(backend, name, pool).await?;
+    let message = format!("pool {name} was not added, because no host can use it: {problem}");
+    Err(rejection(Code::FailedPrecondition, "POOL_UNUSABLE", message).into())
+}
+
+async fn remove(backend: &Backend, name: &PoolName, pool: &PoolRecord) -> Result<(), ApiError> {
+    backend.change(|view| Ok(Some(pools::delete(view, name)?))).await?;
+    // Until the hosts have dropped the pool, its name cannot be used again.
+    let dropped = backend.wait_for(|view| is_reported(view, name, pool, false).then_some(()));
+    let _ = timeout(REPORT_TIMEOUT, dropped).await;
+    Ok(())
 }
 
 #[tonic::async_trait]
@@ -132,10 +200,7 @@ impl PoolService for Api {
                 format!("cannot check that pool {name} is empty ({why}): try again later, or force the removal");
             return Err(refusal("POOL_NOT_CHECKED", message));
         }
-        backend.change(|view| Ok(Some(pools::delete(view, &name)?))).await?;
-        // Until the hosts have dropped the pool, its name cannot be used again.
-        let dropped = backend.wait_for(|view| is_reported(view, &name, &pool, false).then_some(()));
-        let _ = timeout(REPORT_TIMEOUT, dropped).await;
+        remove(&backend, &name, &pool).await?;
         Ok(Response::new(DeletePoolResponse {}))
     }
 }

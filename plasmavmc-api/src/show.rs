@@ -336,7 +336,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         host.pool_places = facts
             .pools
             .iter()
-            .map(|pool| pool_to_api(record.name(), facts, pool))
+            .map(|pool| pool_to_api(view, record.name(), facts, pool))
             .collect();
         host.shared_pools = facts.shared_pools.iter().map(ToString::to_string).collect();
         host.bridges = facts.bridges.iter().map(ToString::to_string).collect();
@@ -365,13 +365,16 @@ fn with_last_fence(view: &ClusterView, id: HostId, mut host: api::Host) -> api::
     host
 }
 
-fn pool_to_api(host: &HostName, facts: &HostInfo, pool: &PoolName) -> api::Pool {
+fn pool_to_api(view: &ClusterView, host: &HostName, facts: &HostInfo, pool: &PoolName) -> api::Pool {
     let usage = facts.pool_places.get(pool);
+    let remote = view.remote_storage(pool).map(ToString::to_string);
     api::Pool {
         name: pool.to_string(),
         host: host.to_string(),
         shared: facts.shared_pools.contains(pool),
-        directory: usage.map_or_else(String::new, |usage| usage.directory.display().to_string()),
+        directory: remote
+            .or(usage.map(|usage| usage.directory.display().to_string()))
+            .unwrap_or_default(),
         free_mb: usage.map_or(0, |usage| usage.free_mb),
         size_mb: usage.map_or(0, |usage| usage.size_mb),
     }

@@ -3,16 +3,27 @@
 use std::io;
 use std::sync::mpsc::sync_channel;
 
+use nix::sched::{CloneFlags, unshare};
 use plasmavmc_sandbox::{Access, Policy, Sandbox, User};
 use plasmavmc_storage::backups::BackupError;
+use plasmavmc_storage::nfs;
 use plasmavmc_types::Repository;
+use rustix::mount::{MountPropagationFlags, mount_change};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::error::TARGET_TIMEOUT;
 
-/// Confines this process, which must have no other thread.
-pub fn enter(repository: &Repository, creates: bool) -> Result<(), BackupError> {
-    let url = repository.url.clone();
+/// Where a worker mounts a target on NFS. No other process sees the mount, and it ends with the worker.
+const NFS_MOUNT: &str = "/mnt/plasmavmc/.backup-target";
+
+/// Confines this process, which must have no other thread. A repository on NFS becomes a directory.
+pub fn enter(repository: &mut Repository, creates: bool) -> Result<(), BackupError> {
+    let (url, shown) = (repository.url.clone(), repository.redacted_url());
+    if url.starts_with("nfs:") {
+        unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from)?;
+        mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC).map_err(io::Error::from)?;
+        NFS_MOUNT.clone_into(&mut repository.url);
+    }
     let (sender, prepared) = sync_channel(1);
     let thread = std::thread::Builder::new().spawn(move || drop(sender.send(prepare(&url, creates))))?;
     let sandbox = prepared
@@ -21,12 +32,16 @@ pub fn enter(repository: &Repository, creates: bool) -> Result<(), BackupError> 
     // Its result has arrived, so it has not panicked.
     let _ = thread.join();
     sandbox
-        .map_err(|error| BackupError::Target(format!("{}: {error}", repository.redacted_url())))?
+        .map_err(|error| BackupError::Target(format!("{shown}: {error}")))?
         .enter()?;
     Ok(set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?)
 }
 
 fn prepare(url: &str, creates: bool) -> io::Result<Sandbox> {
+    if let Some(export) = url.strip_prefix("nfs:") {
+        nfs::ensure_mounted(export, NFS_MOUNT.as_ref())?;
+        return prepare(NFS_MOUNT, false);
+    }
     let mut policy = Policy::default();
     // For the locks of the repository.
     policy.allow("/proc/sys/kernel/hostname", Access::Read);

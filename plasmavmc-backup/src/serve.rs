@@ -32,11 +32,11 @@ pub fn serve() -> ExitCode {
 }
 
 fn supervise_request() -> Result<WorkerFrame, BackupError> {
-    let (repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
+    let (mut repository, request) = match WorkerFrame::read(&mut io::stdin().lock())?.0 {
         WorkerFrame::Request(repository, request) => (repository, request),
         other => return Err(other.unexpected_error()),
     };
-    crate::confine::enter(&repository, request == WorkerRequest::Create)?;
+    crate::confine::enter(&mut repository, request == WorkerRequest::Create)?;
     let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
     let watched = Arc::clone(&watch);

@@ -1,10 +1,10 @@
 //! `plasmavmc pool`: where hosts keep disks and images.
 
 use plasmavmc_proto::api::{
-    CreatePoolRequest, DeletePoolRequest, ListHostsRequest, ListPoolsRequest, Pool, PoolDefinition,
+    CephPool, CreatePoolRequest, DeletePoolRequest, ListHostsRequest, ListPoolsRequest, Pool, PoolDefinition,
 };
 
-use crate::args::PoolCommand;
+use crate::args::{AddPool, PoolCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::show::pools_table;
@@ -12,28 +12,7 @@ use crate::show::pools_table;
 pub async fn run(context: &Context, command: PoolCommand) -> Result<(), Failure> {
     match command {
         PoolCommand::List { stale } => list(context, stale).await,
-        PoolCommand::Add {
-            name,
-            path,
-            shared,
-            host,
-        } => {
-            let doing = format!("add pool {name}");
-            let pool = Some(PoolDefinition {
-                name,
-                directory: path.unwrap_or_default(),
-                shared,
-                hosts: host,
-                ..PoolDefinition::default()
-            });
-            let pool = context.call(&doing, CreatePoolRequest { pool }).await?;
-            context.print(&pool, || match pool.ready_hosts.as_slice() {
-                [] => format!("added pool {}, but no host offers it yet", pool.name),
-                hosts => format!("added pool {} on {}", pool.name, hosts.join(", ")),
-            })?;
-            print_problems(context, &pool);
-            Ok(())
-        }
+        PoolCommand::Add(pool) => add(context, pool).await,
         PoolCommand::Remove { name, force } => {
             let request = DeletePoolRequest {
                 name: name.clone(),
@@ -43,6 +22,58 @@ pub async fn run(context: &Context, command: PoolCommand) -> Result<(), Failure>
             context.print_note(&format!("removed pool {name}; its directories are kept"));
             Ok(())
         }
+    }
+}
+
+async fn add(context: &Context, args: AddPool) -> Result<(), Failure> {
+    let doing = format!("add pool {}", args.name);
+    let mut ceph = None;
+    if let Some((pool, file)) = args.ceph.zip(args.keyring) {
+        let text = std::fs::read_to_string(&file).map_err(|error| error.to_string());
+        let (user, key) = text
+            .and_then(|text| parse_keyring(&text))
+            .map_err(|why| Failure::action_failed(format!("read the keyring {}", file.display()), why))?;
+        ceph = Some(CephPool {
+            pool,
+            monitors: args.monitors,
+            user,
+            key,
+        });
+    }
+    let pool = Some(PoolDefinition {
+        name: args.name,
+        directory: args.path.unwrap_or_default(),
+        shared: args.shared,
+        hosts: args.host,
+        nfs: args.nfs.unwrap_or_default(),
+        ceph,
+        ..PoolDefinition::default()
+    });
+    if pool
+        .as_ref()
+        .is_some_and(|pool| pool.ceph.is_some() || !pool.nfs.is_empty())
+    {
+        context.print_note("waiting for the hosts to connect");
+    }
+    let pool = context.call(&doing, CreatePoolRequest { pool }).await?;
+    context.print(&pool, || match pool.ready_hosts.as_slice() {
+        [] => format!("added pool {}, but no host offers it yet", pool.name),
+        hosts => format!("added pool {} on {}", pool.name, hosts.join(", ")),
+    })?;
+    print_problems(context, &pool);
+    Ok(())
+}
+
+/// The user and the key.
+fn parse_keyring(text: &str) -> Result<(String, String), String> {
+    let lines = || text.lines().map(str::trim);
+    let users: Vec<&str> = lines()
+        .filter_map(|line| line.strip_prefix('[')?.strip_suffix(']'))
+        .collect();
+    let key = lines().find_map(|line| line.strip_prefix("key")?.trim_start().strip_prefix('='));
+    match (users.as_slice(), key) {
+        ([user], Some(key)) if user.starts_with("client.") => Ok(((*user).to_owned(), key.trim().to_owned())),
+        _ => Err("it must contain one client with its key. Write it with `ceph auth get client.NAME`".to_owned()),
     }
 }
 
@@ -62,5 +93,8 @@ async fn list(context: &Context, stale: bool) -> Result<(), Failure> {
 fn print_problems(context: &Context, pool: &PoolDefinition) {
     for (host, problem) in &pool.problems {
         context.print_note(&format!("pool {} is unavailable on {host}: {problem}", pool.name));
+    }
+    if !pool.health.is_empty() {
+        context.print_note(&format!("pool {}: Ceph reports {}", pool.name, pool.health));
     }
 }

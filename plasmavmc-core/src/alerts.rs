@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use plasmavmc_types::{HostId, VmId, VmState};
+use plasmavmc_types::{HostId, HostInfo, VmId, VmState};
 
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::replicas::ReplicaSet;
@@ -69,15 +69,8 @@ pub fn current_problems(
             let text = format!("host {name}: {warning}");
             add(format!("KVM on {name}"), LONG_DELAY_MS, text);
         }
-        for (pool, info) in &facts.pool_places {
-            let subject = format!("pool {pool} on {name}");
-            if info.free_mb * 100 < info.size_mb * LOW_SPACE_PERCENT[usize::from(open.contains_key(&subject))] {
-                let text = format!(
-                    "{subject} is low on space: {} of {} MiB free",
-                    info.free_mb, info.size_mb
-                );
-                add(subject, SHORT_DELAY_MS, text);
-            }
+        for (subject, text) in pool_problems(view, (*id, facts), open) {
+            add(subject, SHORT_DELAY_MS, text);
         }
     }
     for id in view.vms.keys() {
@@ -86,6 +79,42 @@ pub fn current_problems(
         };
         let text = format!("VM {} {what}", view.vm_name(*id));
         add(format!("{kind} {id}"), delay_ms, text);
+    }
+    found
+}
+
+/// All hosts of a remote pool report the same space and health, so these have one subject.
+fn pool_problems(
+    view: &ClusterView,
+    (id, facts): (HostId, &HostInfo),
+    open: &BySubject<String>,
+) -> Vec<(String, String)> {
+    let (host, is_online) = (view.host_name(id), view.open_session_epoch(id).is_some());
+    let mut found = Vec::new();
+    for (pool, info) in &facts.pool_places {
+        let subject = match view.remote_storage(pool) {
+            Some(_) if !is_online => continue,
+            Some(_) => format!("pool {pool}"),
+            None => format!("pool {pool} on {host}"),
+        };
+        if let Some(health) = info.health.as_ref().filter(|text| text.starts_with("HEALTH_ERR")) {
+            found.push((
+                format!("health of {subject}"),
+                format!("{subject}: Ceph reports {health}"),
+            ));
+        }
+        if info.free_mb * 100 < info.size_mb * LOW_SPACE_PERCENT[usize::from(open.contains_key(&subject))] {
+            let text = format!(
+                "{subject} is low on space: {} of {} MiB free",
+                info.free_mb, info.size_mb
+            );
+            found.push((subject, text));
+        }
+    }
+    for pool in facts.absent_pools.iter().filter(|_| is_online) {
+        let why = facts.pool_problem(pool).unwrap_or("the warnings of that host say why");
+        let text = format!("pool {pool} is unavailable on {host}: {why}");
+        found.push((format!("absent pool {pool} on {host}"), text));
     }
     found
 }
@@ -192,6 +221,7 @@ mod tests {
                     directory: "/pool".into(),
                     free_mb,
                     size_mb: 100,
+                    health: None,
                     is_declared_shared: false,
                 };
                 fields.facts.pools = vec![pool.clone()];

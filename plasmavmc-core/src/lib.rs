@@ -29,6 +29,7 @@ pub mod admission;
 pub mod alerts;
 pub mod audit;
 pub mod backups;
+pub mod ceph;
 pub mod certificate;
 mod certificate_record;
 pub mod code;

@@ -2,14 +2,15 @@
 //!
 //! Must never: turn a system directory into a pool, because every operator can read the files of a pool as images.
 
+use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
-use plasmavmc_types::{HostId, HostInfo, PoolName};
+use plasmavmc_types::{HostId, HostInfo, PoolName, is_plain_name, parse_nfs_export};
 
 use crate::admission::AdmissionError;
 use crate::code::Code;
-use crate::stored::{Entry, Key, PoolRecord};
+use crate::stored::{CephSource, Entry, Key, PoolRecord, RemoteStorage};
 use crate::transaction::Transaction;
 pub use crate::values::DEFAULT_POOL;
 use crate::view::ClusterView;
@@ -18,6 +19,11 @@ use crate::vms::lifecycle::{Rejection, rejection};
 /// Heartbeats report at most 64 pools, including those of the configuration file.
 const MAX_POOLS: usize = 32;
 const MAX_DIRECTORY_BYTES: usize = 200;
+/// Not in the data directory, where `rm -r` would reach the NAS.
+const NFS_MOUNTS: &str = "/mnt/plasmavmc";
+/// The directory of a pool in its export. It does not exist while the export is not mounted.
+const NFS_POOL_DIRECTORY: &str = "plasmavmc-pool";
+const MAX_MONITORS: usize = 16;
 const SYSTEM_DIRECTORIES: [&str; 13] = [
     "/bin",
     "/boot",
@@ -39,13 +45,111 @@ impl PoolRecord {
         let record = view.host_record(host).filter(|record| !record.is_witness());
         record.is_some_and(|record| self.hosts.is_empty() || self.hosts.contains(record.name()))
     }
+
+    pub fn key(&self, name: &PoolName) -> Key {
+        self.entry(name).key()
+    }
+
+    pub fn entry(&self, name: &PoolName) -> Entry {
+        match self.remote {
+            Some(_) => Entry::RemotePool(name.clone(), self.clone()),
+            None => Entry::Pool(name.clone(), self.clone()),
+        }
+    }
+
+    /// Whether this request describes a pool that exists. It need not repeat the key.
+    pub fn describes(&self, existing: &Self) -> bool {
+        let mut requested = self.clone();
+        requested.claim.clone_from(&existing.claim);
+        if let (Some(RemoteStorage::Ceph(given)), Some(RemoteStorage::Ceph(known))) =
+            (&mut requested.remote, &existing.remote)
+            && given.key.is_empty()
+        {
+            given.key.clone_from(&known.key);
+        }
+        requested == *existing
+    }
+}
+
+/// The directory of a pool on NFS. Its parent is the mount point.
+pub fn nfs_directory(name: &PoolName) -> PathBuf {
+    [NFS_MOUNTS, name.as_str(), NFS_POOL_DIRECTORY].iter().collect()
+}
+
+impl RemoteStorage {
+    /// The first invalid field, and what is wrong with it.
+    pub fn problem(&self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Self::Nfs(export) => parse_nfs_export(export)
+                .is_none()
+                .then_some(("nfs", "must be SERVER:/PATH, such as 192.168.1.9:/volume1/vms")),
+            Self::Ceph(source) => source.problem(),
+        }
+    }
+
+    fn is_same_storage(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Ceph(one), Self::Ceph(other)) => {
+                one.pool == other.pool && one.monitors.iter().any(|it| other.monitors.contains(it))
+            }
+            _ => self == other,
+        }
+    }
+}
+
+impl std::fmt::Display for RemoteStorage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Ceph(source) => write!(f, "Ceph pool {}", source.pool),
+            Self::Nfs(export) => write!(f, "NFS export {export}"),
+        }
+    }
+}
+
+impl CephSource {
+    fn problem(&self) -> Option<(&'static str, &'static str)> {
+        const PLAIN: &str = "must consist of letters, digits, dots, hyphens and underscores";
+        let is_address = |text: &String| text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok();
+        let is_base64 = |it: char| it.is_ascii_alphanumeric() || "+/=".contains(it);
+        if !is_plain_name(&self.pool) {
+            Some(("ceph.pool", PLAIN))
+        } else if !(1..=MAX_MONITORS).contains(&self.monitors.len()) || !self.monitors.iter().all(is_address) {
+            let expected =
+                "must be 1 to 16 IP addresses, such as 10.0.0.1 or 10.0.0.1:3300: `ceph mon dump` lists them";
+            Some(("ceph.monitors", expected))
+        } else if !is_plain_name(&self.user) {
+            Some(("ceph.user", PLAIN))
+        } else if !(20..=128).contains(&self.key.len()) || !self.key.chars().all(is_base64) {
+            Some((
+                "ceph.key",
+                "must be the key of the Ceph user, as `ceph auth get-key` prints it",
+            ))
+        } else {
+            None
+        }
+    }
+}
+
+/// Refuses invalid settings, and storage that is a pool already.
+fn check_remote(view: &ClusterView, remote: &RemoteStorage) -> Result<(), AdmissionError> {
+    if let Some((field, problem)) = remote.problem() {
+        return Err(AdmissionError::field(field, problem));
+    }
+    let is_same = |other: &&PoolName| view.remote_storage(other).is_some_and(|it| it.is_same_storage(remote));
+    match view.pools.keys().find(is_same) {
+        Some(other) => {
+            let message = format!("{remote} is already pool {other}");
+            Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into())
+        }
+        None => Ok(()),
+    }
 }
 
 /// Adds a pool. `None`: it exists already.
 pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<Option<Transaction>, AdmissionError> {
     let taken = |message| Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into());
     match view.pools.get(name) {
-        Some(existing) if existing.value == *pool => return Ok(None),
+        Some(existing) if pool.describes(&existing.value) => return Ok(None),
         Some(_) => return taken(format!("pool {name} already exists: choose another name")),
         None => {}
     }
@@ -53,6 +157,7 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         let message = format!("a cluster can have at most {MAX_POOLS} pools: remove one first");
         return Err(rejection(Code::ResourceExhausted, "TOO_MANY_POOLS", message).into());
     }
+    pool.remote.iter().try_for_each(|remote| check_remote(view, remote))?;
     if let Some(problem) = directory_problem(pool) {
         return Err(AdmissionError::field("directory", problem));
     }
@@ -91,13 +196,15 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
             return Err(AdmissionError::field("directory", problem));
         }
     }
-    Ok(Some(Transaction::new().create(Entry::Pool(name.clone(), pool.clone()))))
+    let write = Transaction::new().expect_absent(Key::Pool(name.clone()));
+    Ok(Some(
+        write.expect_absent(Key::RemotePool(name.clone())).put(pool.entry(name)),
+    ))
 }
 
 fn directory_problem(pool: &PoolRecord) -> Option<&'static str> {
     let Some(directory) = &pool.directory else {
-        return pool
-            .is_shared
+        return (pool.is_shared && pool.remote.is_none())
             .then_some("is required for a shared pool: specify where the hosts mount it");
     };
     let is_plain = directory.is_absolute()
@@ -136,13 +243,22 @@ pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Reject
         let message = format!("pool {name} is in use by VM {vm}: move its disks to another pool, or delete the VM");
         return Err(rejection(Code::FailedPrecondition, "POOL_IN_USE", message).with_detail("vm", vm));
     }
-    Ok(Transaction::new().delete_if_unchanged(Key::Pool(name.clone()), Some(existing)))
+    Ok(Transaction::new().delete_if_unchanged(existing.value.key(name), Some(existing)))
 }
 
 /// The last reports of the hosts that are to have this pool.
 pub fn host_reports<'a>(view: &'a ClusterView, pool: &'a PoolRecord) -> impl Iterator<Item = (HostId, &'a HostInfo)> {
     let hosts = view.hosts.iter().filter(|(id, _)| pool.is_for_host(view, **id));
     hosts.filter_map(|(id, host)| Some((*id, &host.heartbeat.as_ref()?.value.facts)))
+}
+
+/// Whether this host does the work in a shared pool that one host should do for all.
+pub fn is_caretaker(view: &ClusterView, pool: &PoolName, host: HostId) -> bool {
+    let offers = |id: &&HostId| {
+        let heartbeat = view.hosts[id].heartbeat.as_ref();
+        view.open_session_epoch(**id).is_some() && heartbeat.is_some_and(|it| it.value.facts.pools.contains(pool))
+    };
+    view.hosts.keys().find(offers) == Some(&host)
 }
 
 /// The pools that a host should offer, given those that it has. A pool stays as it is while a VM names it: the VM may
@@ -205,6 +321,31 @@ mod tests {
         let configured = cluster.with_host(3, |heartbeat| heartbeat.facts.absent_pools = vec![fast()]);
         let error = create(&configured.view, &fast(), &at("/mnt/ssd")).unwrap_err();
         assert!(error.to_string().contains("already has a pool fast"), "{error}");
+    }
+
+    #[test]
+    fn the_settings_of_remote_storage_cannot_carry_other_options() {
+        let valid = CephSource {
+            pool: "vms".to_owned(),
+            monitors: vec!["10.0.0.1".to_owned(), "[fd00::1]:3300".to_owned()],
+            user: "plasmavmc".to_owned(),
+            key: "A".repeat(40),
+        };
+        let field = |change: fn(&mut CephSource)| {
+            let mut source = valid.clone();
+            change(&mut source);
+            source.problem().map(|(field, _)| field)
+        };
+        assert_eq!(field(|_| ()), None);
+        assert_eq!(field(|it| it.pool = "--conf=/etc".into()), Some("ceph.pool"));
+        assert_eq!(field(|it| it.user.push('\n')), Some("ceph.user"));
+        assert_eq!(field(|it| it.key.push_str("\nlog_file=x")), Some("ceph.key"));
+        assert_eq!(field(|it| it.monitors.clear()), Some("ceph.monitors"));
+        assert!(!format!("{valid:?}").contains(&valid.key));
+        assert_eq!(parse_nfs_export("[fd00::1]:/a b"), Some(("fd00::1", "/a b")));
+        for export in ["nas", "nas:vms", ":/vms", "nas,soft:/vms", "nas:/a\nb"] {
+            assert_eq!(parse_nfs_export(export), None, "{export}");
+        }
     }
 
     #[test]

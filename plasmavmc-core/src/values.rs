@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, Role, ShortName, SshKey, Timings, TokenId,
-    UserName, VmId, VmName, Volume,
+    AttemptId, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, Role, ShortName, SshKey,
+    Timings, TokenId, UserName, VmId, VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -164,6 +164,50 @@ pub struct PoolRecord {
     pub is_shared: bool,
     /// Empty: all.
     pub hosts: BTreeSet<HostName>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemoteStorage>,
+    /// A random text with which the hosts mark remote storage, so that no other cluster uses it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub claim: String,
+}
+
+/// A storage server to which the hosts connect by themselves.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemoteStorage {
+    Ceph(CephSource),
+    /// `SERVER:/PATH`
+    Nfs(String),
+}
+
+/// An RBD pool, and the credentials for it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CephSource {
+    pub pool: String,
+    /// IP addresses, with or without a port.
+    pub monitors: Vec<String>,
+    /// Without `client.`
+    pub user: String,
+    pub key: String,
+}
+
+impl fmt::Debug for CephSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{:?}/{}", self.user, self.monitors, self.pool)
+    }
+}
+
+/// A connection of a QEMU to Ceph, which may write to a disk: see [`crate::ceph`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CephClient {
+    pub host: HostId,
+    pub attempt: AttemptId,
+    pub pool: PoolName,
+    /// `IP:0/NONCE`, as Ceph's blocklist takes it.
+    pub address: String,
+    /// It has lost the disks, and belongs on the blocklist.
+    #[serde(default)]
+    pub is_fenced: bool,
 }
 
 /// A remote user of the API. Only a hash of the secret is stored.

@@ -17,8 +17,8 @@ use plasmavmc_types::{
 use crate::audit::AuditRecord;
 use crate::certificate_record::CertificateRecord;
 use crate::values::{
-    Alerts, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, OidcConfig, PoolRecord,
-    RequestRecord, SingletonId, User,
+    Alerts, CephClient, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, Login, OidcConfig,
+    PoolRecord, RemoteStorage, RequestRecord, SingletonId, User,
 };
 
 /// A value with the revision of its last change.
@@ -165,6 +165,7 @@ pub struct ClusterView {
     pub hosts: BTreeMap<HostId, HostView>,
     pub pool_stamps: BTreeMap<HostId, Stored<PoolStamps>>,
     pub pools: BTreeMap<PoolName, Stored<PoolRecord>>,
+    pub ceph_clients: BTreeMap<VmId, Stored<Vec<CephClient>>>,
     pub devices: BTreeMap<ShortName, Stored<Device>>,
     pub device_reports: BTreeMap<HostId, Stored<DeviceReport>>,
     pub networks: BTreeMap<ShortName, Stored<Network>>,
@@ -278,6 +279,15 @@ impl ClusterView {
         let hosts = self.hosts.iter().filter(|(id, _)| counts(**id));
         let mut reports = hosts.filter_map(|(_, host)| Some(&host.heartbeat.as_ref()?.value.facts));
         self.pools.contains_key(pool) || reports.any(|it| it.pools.contains(pool) || it.absent_pools.contains(pool))
+    }
+
+    /// The NFS export or the Ceph pool behind a pool.
+    pub fn remote_storage(&self, pool: &PoolName) -> Option<&RemoteStorage> {
+        self.pools.get(pool)?.value.remote.as_ref()
+    }
+
+    pub fn is_ceph_pool(&self, pool: &PoolName) -> bool {
+        matches!(self.remote_storage(pool), Some(RemoteStorage::Ceph(_)))
     }
 
     pub fn host_record(&self, host: HostId) -> Option<&HostRecord> {

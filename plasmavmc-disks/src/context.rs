@@ -6,15 +6,18 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use plasmavmc_core::ceph::NotOwner;
 use plasmavmc_core::snapshots;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::images::{ImageError, QemuImg};
 use plasmavmc_kvm::machine::{Hypervisor, Machine};
 use plasmavmc_kvm::refused::PreflightError;
-use plasmavmc_store::Cache;
-use plasmavmc_types::{DiskLocation, VmId, VmSpec, Volume};
+use plasmavmc_storage::ceph::CephError;
+use plasmavmc_store::{Cache, Store, StoreError};
+use plasmavmc_types::{DiskFormat, DiskLocation, HostId, VmId, VmSpec, Volume};
 
+use crate::drivers::{DriverError, Drivers};
 use crate::files::HostFilePolicy;
 use crate::images::{ImageCopyError, ImageManager};
 use crate::locks::VmDiskLocks;
@@ -28,6 +31,8 @@ pub type Machines = Arc<Mutex<BTreeMap<VmId, Machine>>>;
 
 #[derive(Debug)]
 pub struct DiskContext {
+    pub host: HostId,
+    pub store: Store,
     pub kvm: Arc<Hypervisor>,
     pub pools: Arc<Pools>,
     pub files: HostFilePolicy,
@@ -59,6 +64,22 @@ pub enum StorageError {
     Unresponsive(#[from] StorageUnresponsive),
     #[error("disk replication: {0}")]
     Replication(String),
+    #[error(transparent)]
+    Driver(#[from] DriverError),
+    #[error("cannot fence the disks on Ceph")]
+    Fencing(#[from] FencingError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum FencingError {
+    #[error(transparent)]
+    Ceph(#[from] CephError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    NotOwner(#[from] NotOwner),
+    #[error("Ceph does not show the connection of QEMU to {0}")]
+    NotConnected(Volume),
 }
 
 pub fn join_refusals(refusals: &[PreflightError]) -> String {
@@ -74,6 +95,13 @@ pub fn tpm_state_name(vm: VmId) -> String {
 impl DiskContext {
     pub fn pools(&self) -> &Pools {
         &self.pools
+    }
+
+    pub fn drivers(&self) -> Drivers {
+        Drivers {
+            pools: Arc::clone(&self.pools),
+            qemu_img: self.qemu_img.clone(),
+        }
     }
 
     /// Fails unless all storage of a VM answers.
@@ -124,8 +152,10 @@ impl DiskContext {
     /// Ensures that the cluster images that the VM references are on this host.
     pub async fn ensure_images(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for disk in spec.disks.iter().filter(|disk| disk.has_cluster_image()) {
-            if let Some(DiskLocation::Volume { pool, volume }) = disk.backing.first().map(|image| &image.location) {
-                self.images.ensure_in_pool(pool, volume).await?;
+            if let Some(image) = disk.backing.first()
+                && let DiskLocation::Volume { pool, volume } = &image.location
+            {
+                self.images.ensure_in_pool(pool, volume, image.format).await?;
             }
         }
         self.ensure_isos(spec).await
@@ -147,7 +177,7 @@ impl DiskContext {
     pub async fn ensure_isos(&self, spec: &VmSpec) -> Result<(), StorageError> {
         for cdrom in spec.cdroms.iter().filter(|cdrom| cdrom.iso.is_some()) {
             if let Some(DiskLocation::Volume { pool, volume }) = &cdrom.image {
-                self.images.ensure_in_pool(pool, volume).await?;
+                self.images.ensure_in_pool(pool, volume, DiskFormat::Raw).await?;
             }
         }
         Ok(())

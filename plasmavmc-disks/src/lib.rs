@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   pools       their directories, ids and free space, and whether they answer
+//!   drivers     what differs between directories and Ceph;  fencing: keeps old QEMUs from writing to Ceph
 //!   files       which other files of the host a VM may name
 //!   firmware    the UEFI variables and the TPM state of a VM
 //!   images      pulls, copies and removes images
@@ -14,6 +15,8 @@
 #![forbid(unsafe_code)]
 
 pub mod context;
+pub mod drivers;
+mod fencing;
 pub mod files;
 mod firmware;
 pub mod images;

@@ -13,6 +13,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 pub struct VmDiskLocks {
     locks: PerVm<Mutex<()>>,
     merge_inhibitors: PerVm<()>,
+    firmware: PerVm<Mutex<()>>,
 }
 
 /// A value for each VM, which exists as long as somebody holds it.
@@ -45,6 +46,11 @@ impl VmDiskLocks {
     /// For work that can be done later.
     pub fn try_lock(&self, vm: VmId) -> Option<VmDiskLock> {
         self.locks.get(vm).try_lock_owned().ok().map(VmDiskLock)
+    }
+
+    /// Orders the transfers of a VM's firmware state to and from Ceph.
+    pub(crate) async fn lock_firmware(&self, vm: VmId) -> OwnedMutexGuard<()> {
+        self.firmware.get(vm).lock_owned().await
     }
 
     pub fn is_locked(&self, vm: VmId) -> bool {

@@ -1,7 +1,8 @@
 //! The names of the files in a QEMU's runtime directory.
 
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// QEMU listens; we are its client.
@@ -32,10 +33,26 @@ pub const FROZEN_MARKER: &str = "frozen";
 pub const HALTED_MARKER: &str = "halted";
 /// Exists while the guest agent may have frozen the guest's file systems for us.
 pub const QUIESCED_MARKER: &str = "quiesced";
+/// Exists while QEMU may mirror disks to another pool.
+pub const MIRROR_MARKER: &str = "mirroring";
 
 /// QEMU listens for the device in a USB port.
 pub(crate) fn usb_socket(port: usize) -> String {
     format!("usb{port}.sock")
+}
+
+/// Replaces a file without following a link, which QEMU may have put there.
+pub(crate) fn replace_file(path: &Path) -> io::Result<File> {
+    // If something stays, the next call fails.
+    let _ = fs::remove_file(path);
+    File::options().write(true).create_new(true).mode(0o600).open(path)
+}
+
+/// Writes a file that QEMU can read, and no other user.
+pub(crate) fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = replace_file(path)?;
+    file.write_all(bytes)?;
+    file.set_permissions(Permissions::from_mode(mode_for_qemu(path, 0o640)?))
 }
 
 /// Returns the mode for a new file that QEMU has to open. The group gets its part of `mode` only if the directory passes

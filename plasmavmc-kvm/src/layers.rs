@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::argv::{
-    VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options, sealed_layer_nodes,
+    VolumeLayer, disk_node, layer_node, layer_nodes, layer_prefix, merge_target_options, sealed_layer_nodes, top_node,
 };
 use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
 use crate::images::{ImageError, QemuImg, layers as files};
@@ -29,7 +29,7 @@ use crate::refused::PreflightError;
 use crate::replicas::graph::BlockGraph;
 
 /// How often a merge checks for cancellation.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A merge that has not advanced for so long has failed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -52,6 +52,8 @@ pub enum LayerError {
     ChainMismatch(ShortName),
     #[error("disk {0} has too many layers: try again after deleted snapshots have been merged")]
     TooManyLayers(ShortName),
+    #[error("failed to copy disk {disk}: {problem}")]
+    MirrorFailed { disk: ShortName, problem: String },
     #[error("failed to merge two layers of disk {disk}: {problem}")]
     MergeFailed { disk: ShortName, problem: String },
 }
@@ -167,6 +169,14 @@ impl LayerChain {
         Ok(prepared)
     }
 
+    /// Prepares a snapshot that the storage takes itself, in the same transaction as the seals of other disks.
+    pub async fn prepare_internal_snapshot(&self, name: &str) -> Result<PreparedSeal, LayerError> {
+        let data = json!({ "device": device_node(&self.qmp, &self.disk.name).await?, "name": name });
+        Ok(PreparedSeal(
+            json!({ "type": "blockdev-snapshot-internal-sync", "data": data }),
+        ))
+    }
+
     /// Merges the sealed layer above `layers[index]` into it. Cancels as soon as `should_cancel` returns true, which is
     /// safe: the layer above still covers what has changed below. Returns whether the merge completed.
     pub async fn merge(
@@ -256,7 +266,24 @@ fn merge_job_id(disk: &ShortName) -> String {
     format!("{}-merge", layer_prefix(disk))
 }
 
-async fn query_block_graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
+/// The node that the guest's device uses.
+pub(crate) async fn device_node(qmp: &Qmp, disk: &ShortName) -> Result<String, QmpError> {
+    let has_top = query_block_graph(qmp).await?.has_node(&top_node(disk));
+    Ok(if has_top { top_node(disk) } else { disk_node(disk) })
+}
+
+/// Adds the block nodes that QEMU does not have yet.
+pub(crate) async fn add_missing_nodes(qmp: &Qmp, nodes: &[Value]) -> Result<(), QmpError> {
+    let graph = query_block_graph(qmp).await?;
+    for node in nodes {
+        if !graph.has_node(node["node-name"].as_str().unwrap_or_default()) {
+            qmp.add_block_node(node.clone()).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn query_block_graph(qmp: &Qmp) -> Result<BlockGraph, QmpError> {
     let answer = qmp.execute_io("x-debug-query-block-graph", json!({}));
     Ok(BlockGraph::from_qmp_reply(&answer.await?))
 }

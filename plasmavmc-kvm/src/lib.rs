@@ -22,6 +22,7 @@ pub mod images;
 pub mod launcher;
 pub mod layers;
 pub mod machine;
+pub mod mirror;
 pub mod preflight;
 mod program;
 pub mod qemu;

@@ -120,6 +120,8 @@ pub enum PreflightReason {
     Unresolved { location: DiskLocation },
     #[error("has {expected} queues, but {given} tap descriptors were created")]
     TapCountMismatch { expected: u16, given: usize },
+    #[error("is not an image in the same Ceph pool")]
+    NotInCeph,
     #[error("is {text:?}, which {problem}")]
     UnsafeText { text: String, problem: &'static str },
     #[error("does not fit: machine type {machine} supports at most {capacity}")]
@@ -222,6 +224,7 @@ impl PreflightReason {
             Self::NoDirectIo { .. } => "Use cache writeback.".to_owned(),
             Self::Unresolved { .. } => "Check that the pool is available on this host.".to_owned(),
             Self::TapCountMismatch { .. } => "Create one descriptor for each queue.".to_owned(),
+            Self::NotInCeph => "Add it as an image of the cluster, and create the disk from that.".to_owned(),
             Self::UnsafeText { .. } => "Rename it.".to_owned(),
             Self::NoSlot { .. } => "Use fewer devices, the virtio_scsi bus, or machine type q35.".to_owned(),
 

@@ -11,10 +11,10 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, Policy, Sandbox, User};
-use plasmavmc_types::VmId;
+use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, Policy, Sandbox, User, vm_of_file};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use rustix::process::Resource;
+use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use crate::cgroups;
@@ -77,6 +77,13 @@ impl Tool {
         self
     }
 
+    /// Lets it connect to a pool of Ceph, if there is one.
+    pub fn with_ceph(self, ceph: Option<&CephAccess>) -> Self {
+        let Some(ceph) = ceph else { return self };
+        let tool = self.with_network().uid(User::for_ceph().map(|user| user.uid));
+        tool.own_file(ceph.config.clone(), Access::Read)
+    }
+
     pub fn limit(mut self, resource: Resource, value: u64) -> Self {
         self.setup.limits.push((resource, value));
         self
@@ -132,13 +139,13 @@ pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
         .is_some())
 }
 
-fn vm_of_file(path: &Path) -> Option<VmId> {
-    path.file_name()?
-        .to_str()?
-        .split('.')
-        .skip(1)
-        .filter_map(|part| part.parse().ok())
-        .last()
+/// How a program connects to a pool of Ceph.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CephAccess {
+    pub pool: String,
+    pub user: String,
+    /// A configuration file with the monitors and the key.
+    pub config: PathBuf,
 }
 
 fn is_pool_image(path: &Path) -> bool {

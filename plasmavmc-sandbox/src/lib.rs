@@ -22,7 +22,7 @@ use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
 pub use sys::ChildSetup;
-pub use users::{IMAGES_GID, User, can_switch_users};
+pub use users::{IMAGES_GID, User, can_switch_users, vm_of_file};
 
 /// Older kernels enforce as much of it as they can.
 const LANDLOCK_ABI: ABI = ABI::V9;

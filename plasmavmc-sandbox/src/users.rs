@@ -2,6 +2,7 @@
 //!
 //! The ids of a VM follow from its UUID, so they are the same on all hosts and need no allocation.
 
+use std::path::Path;
 use std::sync::LazyLock;
 
 use plasmavmc_types::VmId;
@@ -35,6 +36,16 @@ pub fn can_switch_users() -> bool {
     *ANSWER
 }
 
+/// The VM that a file of a pool is named after.
+pub fn vm_of_file(path: &Path) -> Option<VmId> {
+    path.file_name()?
+        .to_str()?
+        .split('.')
+        .skip(1)
+        .filter_map(|part| part.parse().ok())
+        .last()
+}
+
 /// The constructors return `None` if this process cannot switch users.
 impl User {
     pub fn with_id(id: u32) -> Option<Self> {
@@ -61,6 +72,11 @@ impl User {
 
     pub fn for_backups() -> Option<Self> {
         Self::with_id(FIRST_ID + 2)
+    }
+
+    /// For the programs that have the key of a Ceph pool. They parse nothing that a guest has written.
+    pub fn for_ceph() -> Option<Self> {
+        Self::with_id(FIRST_ID + 3)
     }
 
     /// Runs a check with the file permissions of this user. Only a trial shows what a network file system permits.

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
@@ -124,6 +125,35 @@ impl DiskTools {
         };
         let (export, path, blocks) = self.export_and_map(&disk, placed, changed).await?;
         Ok(DiskReader { export, path, blocks })
+    }
+
+    /// Opens a disk to read the blocks that overlap these ranges of bytes.
+    pub async fn open_ranges(
+        disk: &Disk,
+        placed: &VmResources,
+        ranges: &[Range<u64>],
+    ) -> Result<DiskReader, ReplicaError> {
+        let disk = Disk {
+            read_only: true,
+            ..disk.clone()
+        };
+        let path = placed.resolve_image("disk", &disk.location)?.0.to_owned();
+        let export = replicas::export_locally(&disk, placed, false).await?;
+        let starts = |range: &Range<u64>| {
+            (range.start - range.start % BLOCK_BYTES..range.end.min(export.nbd.size_bytes))
+                .step_by(BLOCK_BYTES as usize)
+        };
+        let blocks = ranges.iter().flat_map(starts).collect();
+        Ok(DiskReader { export, path, blocks })
+    }
+
+    /// Opens a disk that has only zeros.
+    pub async fn open_empty(disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
+        Ok(DiskWriter {
+            path: placed.resolve_image("disk", &disk.location)?.0.to_owned(),
+            export: replicas::export_locally(&for_bulk_writes(disk), placed, true).await?,
+            inherited: BTreeSet::new(),
+        })
     }
 
     /// By how much a sealed layer grows when the one above is merged into it: by the clusters that it does not have yet.

@@ -13,6 +13,7 @@
 
 pub mod backups;
 pub mod catalogue;
+pub mod ceph;
 pub mod checksums;
 pub mod content;
 pub mod delta;
@@ -20,4 +21,5 @@ pub mod fetch;
 pub mod import;
 mod map;
 pub mod nbd;
+pub mod nfs;
 pub mod replicas;

@@ -12,7 +12,7 @@ use crate::cpu_features::CpuFeatureSet;
 use crate::invalid::Validator;
 use crate::{
     BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, MachineType, MachineVersion,
-    PoolId, PoolName, Timings, ValidationError,
+    PoolId, PoolName, ShortName, Timings, ValidationError,
 };
 
 const MAX_ADDRESSES: usize = 8;
@@ -264,6 +264,9 @@ pub struct PoolInfo {
     /// Configured as shared. The pool is treated as shared only after the host has verified that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_declared_shared: bool,
+    /// What Ceph says about its health, unless that is HEALTH_OK.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<String>,
 }
 
 /// The CPU capabilities that a host offers to guests.
@@ -325,6 +328,12 @@ pub struct HostInfo {
 }
 
 impl HostInfo {
+    /// Why a pool is absent, according to the warnings.
+    pub fn pool_problem(&self, pool: &PoolName) -> Option<&str> {
+        let prefix = format!("pool {pool} is unavailable: ");
+        self.warnings.iter().find_map(|warning| warning.strip_prefix(&prefix))
+    }
+
     /// The newest type of the same family, if this host is known to lack `machine`.
     pub fn substitute_for(&self, machine: &MachineType) -> Option<MachineType> {
         let known = self.machine_versions.as_ref()?;

@@ -30,6 +30,7 @@ mod snapshots;
 mod spec;
 mod state;
 mod status;
+mod storage;
 mod text;
 mod timings;
 mod vlan;
@@ -78,6 +79,7 @@ pub use spec::{
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
 pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};
+pub use storage::{is_plain_name, parse_nfs_export};
 pub use timings::{Timings, TimingsFields};
 pub use vlan::VlanId;
 pub use vms::{DesiredPower, Placement, VmRecord, VmRecordFields};

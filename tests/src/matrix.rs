@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::failover::until_failed_over;
+use crate::lab::ceph::{CEPH_POOL, CephLab};
 use crate::lab::cluster::{NamespaceCluster, micro_request};
 use crate::lab::hosts::HostDiskKind;
 use crate::replicas::PROTECTED_TIMEOUT;
@@ -43,6 +44,9 @@ pub enum Kind {
     Snapshots,
     /// With UEFI and a TPM.
     Shared,
+    Ceph,
+    /// With UEFI and a TPM.
+    CephTpm,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -87,12 +91,20 @@ pub fn run(options: &Options) -> Result<Report> {
 }
 
 impl Kind {
+    fn pool(self) -> &'static str {
+        match self {
+            Self::Shared => "shared",
+            Self::Ceph | Self::CephTpm => CEPH_POOL,
+            _ => "default",
+        }
+    }
+
     /// The variables of `matrix.sh`, and the command that creates the VM. It does not ask for a replica.
     fn setup(self) -> Result<(String, String)> {
         let (options, stores, added) = match self {
-            Self::Default => ("", "vda", "vdb"),
+            Self::Default | Self::Ceph => ("", "vda", "vdb"),
             Self::Uefi => (" --uefi", "vda uefi", "vdb"),
-            Self::Tpm | Self::Shared => (" --uefi --tpm", "vda uefi tpm", "vdb"),
+            Self::Tpm | Self::Shared | Self::CephTpm => (" --uefi --tpm", "vda uefi tpm", "vdb"),
             Self::Scsi => (",bus=virtio-scsi", "sda", "vda"),
             Self::Sata => (",bus=sata", "sda", "vda"),
             Self::TwoDisks => (" --disk name=logs,pool=default,size=8M", "vda vdb", "vdc"),
@@ -100,7 +112,7 @@ impl Kind {
             Self::Snapshots => ("; branches", "vda", "vdb"),
         };
         let name = format!("{self:?}").to_lowercase();
-        let pool = if self == Self::Shared { "shared" } else { "default" };
+        let pool = self.pool();
         let boot = micro_request("db", &format!("micro.{name}"))?
             .direct_boot
             .context("a kernel")?;
@@ -120,9 +132,16 @@ impl Kind {
 }
 
 async fn run_actions(cluster: &NamespaceCluster, kind: Kind, report: &mut Report) -> Result<()> {
+    let ceph = (kind.pool() == CEPH_POOL)
+        .then(|| CephLab::start(cluster.lab(), false))
+        .transpose()?;
     cluster.form().await?;
     cluster.until_pool_shared().await?;
-    let (variables, create) = kind.setup()?;
+    let (mut variables, mut create) = kind.setup()?;
+    if let Some(ceph) = &ceph {
+        variables += &ceph.script_prelude()?;
+        create.insert_str(0, "add_ceph_pool $DISK_POOL; ");
+    }
     let script = async |steps: &str| {
         run_script(
             cluster,

@@ -1,7 +1,7 @@
 # The actions of the matrix, for the VM `db`. $STORES lists where its guest keeps a word: disks, `uefi` and `tpm`.
 field() { plasmavmc vm get ${2:-db} | awk -v key=$1 '$1 == key { print $2 }'; }
 boot() { soon guest db 'micro boot-id'; }
-protected() { [[ $DISK_POOL == shared ]] || soon says '^replicas +protected' plasmavmc vm get db; soon guest db 'ls /run/booted'; }
+protected() { [[ $DISK_POOL != default ]] || soon says '^replicas +protected' plasmavmc vm get db; soon guest db 'ls /run/booted'; }
 put() {
     for store in ${2:-$STORES}; do
         case $store in
@@ -37,7 +37,7 @@ live_migration() { moves_live live plasmavmc vm migrate db; protected; moves_liv
 while_paused() {
     plasmavmc vm pause db; plasmavmc vm migrate db
     plasmavmc vm snapshot create db paused; plasmavmc vm snapshot delete db paused
-    [[ $DISK_POOL == shared ]] || soon says '^replicas +protected' plasmavmc vm get db
+    [[ $DISK_POOL != default ]] || soon says '^replicas +protected' plasmavmc vm get db
     says '^state +paused' plasmavmc vm get db; plasmavmc vm resume db
 }
 # To the host without a replica.
@@ -65,6 +65,10 @@ add_disk() {
 move_disk() {
     plasmavmc vm snapshot delete db undo; put unmoved; plasmavmc vm snapshot create db unmoved
     [[ $KIND != iso ]] || refuses 'no longer fail over' plasmavmc vm move-disk db shared
+    if [[ $DISK_POOL == ceph ]]; then
+        [[ $STORES == *uefi* ]] || refuses 'snapshots cannot move into or out of Ceph' plasmavmc vm move-disk db shared
+        plasmavmc vm snapshot delete db unmoved
+    fi
     for pool in $([[ $KIND =~ default|twodisks|uefi ]] && echo shared || echo spare) $DISK_POOL; do
          local before=$(boot); put $pool
         if [[ $STORES == *uefi* ]]; then
@@ -75,7 +79,7 @@ move_disk() {
         fi
         has $pool; has added $ADDED
     done
-    plasmavmc vm snapshot revert db unmoved; has unmoved
+    [[ $DISK_POOL == ceph ]] || { plasmavmc vm snapshot revert db unmoved; has unmoved; }
 }
 failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
 # A clone has new UEFI variables and a new TPM.

@@ -29,7 +29,8 @@ const UNUSED = {
   WatchVms: OVERVIEW,
 };
 /** Texts in the servers that look like reasons. */
-const NOT_REASONS = /^(DEBIAN_FRONTEND|NEEDRESTART_SUSPEND|OK|PATH|REACHABLE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
+const NOT_REASONS =
+  /^(DEBIAN_FRONTEND|HEALTH_\w+|NEEDRESTART_SUSPEND|OK|PATH|REACHABLE|UTC|VM|VM_RECORD|LC_ALL|PLASMAVMC_\w+)$/;
 
 function sources(directory, pattern) {
   const names = readdirSync(directory, { recursive: true }).filter((name) => pattern.test(name));

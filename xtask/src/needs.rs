@@ -18,6 +18,8 @@ pub enum Prerequisite {
     Mirror,
     /// Chromium, and the scripts that drive it.
     Browser,
+    /// The clients and the daemons of Ceph.
+    Ceph,
     /// The disk of one emulated machine.
     Machine,
     /// The disks of emulated machines, and the release package for them.
@@ -42,6 +44,7 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Clients => setup::ensure_tools(checkout, ToolGroup::Clients),
         Prerequisite::Release => crate::release::build_for_lab(checkout),
         Prerequisite::Browser => setup::ensure_tools(checkout, ToolGroup::Browser),
+        Prerequisite::Ceph => setup::ensure_tools(checkout, ToolGroup::Ceph),
         Prerequisite::Libvirt => setup::ensure_tools(checkout, ToolGroup::Libvirt),
         Prerequisite::Nextest => setup::ensure_tools(checkout, ToolGroup::Nextest),
     })

@@ -30,6 +30,7 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
                 Prerequisite::Lab,
                 Prerequisite::Nextest,
                 Prerequisite::Browser,
+                Prerequisite::Ceph,
                 Prerequisite::Debian,
             ],
         ),

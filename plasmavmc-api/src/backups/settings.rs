@@ -33,7 +33,7 @@ pub fn metadata_files(view: &ClusterView, vm: VmId, spec: &VmSpec) -> Result<[(S
     let keys = [Key::CONFIG, Key::Alerts(SingletonId), Key::Oidc(SingletonId)]
         .into_iter()
         .chain(view.networks.keys().cloned().map(Key::Network))
-        .chain(view.pools.keys().cloned().map(Key::Pool))
+        .chain(view.pools.iter().map(|(name, pool)| pool.value.key(name)))
         .chain(view.devices.keys().cloned().map(Key::Device))
         .chain(view.images.keys().cloned().map(Key::Image))
         .chain(view.users.keys().cloned().map(Key::User))
@@ -162,10 +162,12 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
             let record = new_vm_record(view, *vm, spec, Some(old.number()))?.with_desired_power(power)?;
             (write.create_vm(record), format!("VM {}, which {what}", old.spec().name))
         }
-        Entry::Pool(name, pool) => match plasmavmc_core::pools::create(view, name, pool)? {
-            Some(write) => (write, format!("pool {name}")),
-            None => return Ok((None, None)),
-        },
+        Entry::Pool(name, pool) | Entry::RemotePool(name, pool) => {
+            match plasmavmc_core::pools::create(view, name, &crate::pools::with_new_claim(pool))? {
+                Some(write) => (write, format!("pool {name}")),
+                None => return Ok((None, None)),
+            }
+        }
         Entry::Device(name, _) => (write.create(entry.clone()), format!("device {name}")),
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),

@@ -256,12 +256,12 @@ pub enum TargetCommand {
     /// For S3, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION are read from the
     /// environment. S3 and SFTP require rclone on every host.
     #[command(
-        after_help = "Examples:\n  plasmavmc backup target add nas /mnt/nas/vms\n  plasmavmc backup target add vault rest:https://vms:secret@vault:8000/vms --append-only\n  plasmavmc backup target add cloud s3:https://s3.example.org/bucket\n  plasmavmc backup target add far sftp:me@far:vms --ssh-key far.key --known-hosts far.pub"
+        after_help = "Examples:\n  plasmavmc backup target add nas nfs:192.168.1.9:/volume1/backups\n  plasmavmc backup target add share /mnt/share/vms\n  plasmavmc backup target add vault rest:https://vms:secret@vault:8000/vms --append-only\n  plasmavmc backup target add cloud s3:https://s3.example.org/bucket\n  plasmavmc backup target add far sftp:me@far:vms --ssh-key far.key --known-hosts far.pub"
     )]
     Add {
         /// Backup target name
         name: String,
-        /// A directory mounted on every host, rest:URL, s3:URL/BUCKET or sftp:USER@HOST:PATH
+        /// A directory mounted on every host, nfs:SERVER:/PATH, rest:URL, s3:URL/BUCKET or sftp:USER@HOST:PATH
         url: String,
         #[command(flatten)]
         access: RepositoryAccessArgs,

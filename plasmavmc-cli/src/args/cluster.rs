@@ -118,26 +118,14 @@ pub enum PoolCommand {
     },
     /// Add a pool on all hosts, or on some
     ///
-    /// The hosts offer it within seconds, without a restart. Mount its file system first. A host
-    /// that cannot use the directory says why, and keeps trying.
+    /// A pool is a directory, an NFS export that the hosts mount, or a pool of an existing Ceph.
+    /// The hosts offer it within seconds, without a restart. A host that cannot use it says why,
+    /// and keeps trying. An export or a Ceph pool that no host can use is refused.
     #[command(
         visible_alias = "create",
-        after_help = "Examples:\n  plasmavmc pool add fast --path /mnt/ssd/vms\n  plasmavmc pool add nas --path /mnt/nas/vms --shared\n  plasmavmc pool add bulk --path /mnt/hdd/vms --host h1 --host h2"
+        after_help = "Examples:\n  plasmavmc pool add ssd --path /mnt/ssd/vms\n  plasmavmc pool add bulk --path /mnt/hdd/vms --host h1 --host h2\n  plasmavmc pool add nas --nfs 192.168.1.9:/volume1/vms\n  plasmavmc pool add fast --ceph vms --monitors 10.0.0.1,10.0.0.2,10.0.0.3 --keyring plasmavmc.keyring"
     )]
-    Add {
-        /// Pool name, such as fast
-        name: String,
-        /// Empty directory on each host, created if its parent exists [default: pools/NAME in the
-        /// server's data directory]
-        #[arg(long, value_name = "DIR")]
-        path: Option<String>,
-        /// All hosts mount the same file system there, such as an NFS export
-        #[arg(long, requires = "path")]
-        shared: bool,
-        /// Only on this host (repeatable) [default: all hosts, also future ones]
-        #[arg(long, value_name = "NAME")]
-        host: Vec<String>,
-    },
+    Add(AddPool),
     /// Remove a pool that holds no volumes; its directories are kept
     #[command(visible_aliases = ["rm", "delete"], after_help = "Example:\n  plasmavmc pool remove fast")]
     Remove {
@@ -146,6 +134,34 @@ pub enum PoolCommand {
         #[arg(long)]
         force: bool,
     },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct AddPool {
+    /// Pool name, such as fast
+    pub name: String,
+    /// Empty directory on each host, created if its parent exists [default: pools/NAME in the
+    /// server's data directory]
+    #[arg(long, value_name = "DIR", group = "source")]
+    pub path: Option<String>,
+    /// You mount the same file system at --path on all hosts
+    #[arg(long, requires = "path")]
+    pub shared: bool,
+    /// NFS export that the hosts mount; needs NFS 4.1 or later
+    #[arg(long, value_name = "SERVER:/PATH", group = "source")]
+    pub nfs: Option<String>,
+    /// Pool in Ceph; the hosts need the packages ceph-common and qemu-block-extra
+    #[arg(long, value_name = "POOL", group = "source", requires_all = ["monitors", "keyring"])]
+    pub ceph: Option<String>,
+    /// IP addresses of Ceph's monitors, separated by commas
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', requires = "ceph")]
+    pub monitors: Vec<String>,
+    /// Keyring with one Ceph user that has `profile rbd`, as `ceph auth get` prints it
+    #[arg(long, value_name = "FILE", requires = "ceph")]
+    pub keyring: Option<std::path::PathBuf>,
+    /// Only on this host (repeatable) [default: all hosts, also future ones]
+    #[arg(long, value_name = "NAME")]
+    pub host: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -38,7 +38,7 @@ pub use backups::{
 };
 pub use certificate::{AcmeArgs, CertificateCommand};
 pub use cluster::{
-    ClusterCommand, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs,
+    AddPool, ClusterCommand, HostCommand, HostPowerArgs, JoinTokenArgs, NetworkCommand, PoolCommand, RemoveHostArgs,
     ShutdownArgs, ShutdownVmPolicy, SshKeysArgs, TimingsArgs, UpgradeArgs,
 };
 pub use convert::{ConvertArgs, DefinitionKind};

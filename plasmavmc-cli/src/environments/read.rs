@@ -37,7 +37,7 @@ pub const REQUEST_ONLY_FIELDS: [&str; 3] = ["name", "wait", "request_id"];
 /// What servers report about a network.
 pub const OUTPUT_ONLY_FIELDS: [&str; 2] = ["hosts", "cards"];
 /// What servers report about a pool.
-pub const POOL_OUTPUT_FIELDS: [&str; 2] = ["ready_hosts", "problems"];
+pub const POOL_OUTPUT_FIELDS: [&str; 3] = ["ready_hosts", "problems", "health"];
 /// What servers report about a device.
 pub const DEVICE_OUTPUT_FIELDS: [&str; 4] = ["vm", "found_on", "attached", "problem"];
 /// Sets of mutually exclusive fields.

@@ -74,7 +74,10 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
 /// pools a moment later, but then the other hosts still do.
 fn has_local_pool(view: &ClusterView, spec: &VmSpec) -> bool {
     let heartbeats = || view.hosts.values().filter_map(last_heartbeat);
-    let is_shared = |pool: &PoolName| heartbeats().any(|heartbeat| heartbeat.facts.shared_pools.contains(pool));
+    // No host reports a pool while its storage server is down.
+    let is_shared = |pool: &PoolName| {
+        view.remote_storage(pool).is_some() || heartbeats().any(|heartbeat| heartbeat.facts.shared_pools.contains(pool))
+    };
     !spec.pools().into_iter().all(is_shared)
 }
 

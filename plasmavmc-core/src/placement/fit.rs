@@ -490,6 +490,12 @@ fn data_locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &Vm
             shared.extend_from_slice(&facts.absent_pools);
         }
     }
+    shared.extend(
+        view.pools
+            .keys()
+            .filter(|pool| view.remote_storage(pool).is_some())
+            .cloned(),
+    );
     Some(DataLocality {
         owner,
         is_in_two_pools: vm

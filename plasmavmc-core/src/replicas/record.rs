@@ -147,7 +147,10 @@ pub fn can_replicate(view: &ClusterView, spec: &VmSpec) -> bool {
 fn shared_pool(view: &ClusterView, spec: &VmSpec) -> Option<PoolName> {
     let heartbeats = || view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
     let mut pools = spec.own_pools().into_iter();
-    pools.find(|pool| heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool)))
+    pools.find(|pool| {
+        view.remote_storage(pool).is_some()
+            || heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool))
+    })
 }
 
 /// Why the disks of this specification cannot be replicated in this cluster.

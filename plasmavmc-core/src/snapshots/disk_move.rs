@@ -59,6 +59,12 @@ pub fn firmware_pools(record: &DiskMove, moved: &VmSpec) -> BTreeSet<PoolName> {
     record.sources.iter().filter_map(left).collect()
 }
 
+/// Whether a move copies the content of the disks instead of their layers, which Ceph does not have.
+pub fn is_mirrored(view: &ClusterView, record: &DiskMove) -> bool {
+    let mut sources = record.sources.iter().filter_map(Disk::own_volume);
+    view.is_ceph_pool(&record.pool) || sources.any(|volume| view.is_ceph_pool(&volume.pool))
+}
+
 /// The move that this host has to complete.
 pub fn pending(view: &ClusterView, vm: VmId, host: HostId) -> Option<&DiskMove> {
     view.vms
@@ -113,7 +119,28 @@ impl VmDisks<'_> {
         self.check_move(&record).map(|()| record)
     }
 
-    fn check_move(&self, DiskMove { sources, pool, .. }: &DiskMove) -> Result<(), Rejection> {
+    /// Why the disks cannot be mirrored now.
+    fn mirror_obstacle(&self, record: &DiskMove) -> Option<String> {
+        let is_moved = |volume: &Volume| {
+            record
+                .sources
+                .iter()
+                .any(|disk| volume.matches_location(&disk.location))
+        };
+        let snapshots = restore_points(self.view, self.id()).snapshots;
+        if let Some(snapshot) = snapshots.iter().find(|it| it.volumes.iter().any(is_moved)) {
+            let name = &snapshot.name;
+            return Some(format!(
+                "snapshots cannot move into or out of Ceph. Delete snapshot {name} first"
+            ));
+        }
+        let reads_disks = |work: &DiskTask| matches!(work, DiskTask::Backup { .. } | DiskTask::Export);
+        let (other, _) = disk_jobs(self.view, self.id()).find(|(_, work)| reads_disks(work))?;
+        Some(format!("{} in progress. Wait for it to finish", other.task.verb()))
+    }
+
+    fn check_move(&self, record: &DiskMove) -> Result<(), Rejection> {
+        let DiskMove { sources, pool, .. } = record;
         let spec = self.record.value.spec();
         let has_foreign_base = |disk: &&Disk| {
             disk.backing.iter().any(|image| image.location.is_volume())
@@ -137,6 +164,8 @@ impl VmDisks<'_> {
             FIRMWARE_IS_OPEN.to_owned()
         } else if restore_points(self.view, self.id()).replaced.is_some() {
             "snapshot undo cannot go along. Delete it first".to_owned()
+        } else if let Some(why) = self.mirror_obstacle(record).filter(|_| is_mirrored(self.view, record)) {
+            why
         } else if disk_jobs(self.view, self.id()).any(|(_, work)| *work == DiskTask::Scrub) {
             "a scrub is in progress. Wait for it to finish".to_owned()
         } else if self.vm.disk_copy().is_some() {

@@ -292,7 +292,11 @@ impl<'a> VmDisks<'a> {
             );
             return Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(other.id));
         }
-        if !matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export) {
+        let is_mirrored = self
+            .vm
+            .disk_move()
+            .is_some_and(|it| disk_move::is_mirrored(self.view, it));
+        if is_mirrored || !matches!(work, DiskTask::Backup { .. } | DiskTask::Test { .. } | DiskTask::Export) {
             check_not_moving_disks(self.vm)?;
         }
         let raw = self.disks().into_iter().find(|disk| disk.format == DiskFormat::Raw);

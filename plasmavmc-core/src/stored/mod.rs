@@ -27,9 +27,10 @@ use table::{place, stored};
 pub use crate::audit::{AuditRecord, CallOutcome};
 pub use crate::certificate_record::CertificateRecord;
 pub use crate::values::{
-    Alerts, ApiToken, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks, KeyRotation,
-    KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, OidcConfig, OidcSubject, PlacementMode, PoolRecord,
-    QuorumRecovery, QuotaAmounts, RequestRecord, SingletonId, StoreFormat, Totp, User, UserScope,
+    Alerts, ApiToken, CephClient, CephSource, ClusterConfig, DecisionId, DroppedImage, JoinTokenRecord, KeptDisks,
+    KeyRotation, KeyRotationStep, Login, LoginKind, LoginOwner, MailConfig, OidcConfig, OidcSubject, PlacementMode,
+    PoolRecord, QuorumRecovery, QuotaAmounts, RemoteStorage, RequestRecord, SingletonId, StoreFormat, Totp, User,
+    UserScope,
 };
 
 stored! {
@@ -91,6 +92,10 @@ stored! {
     DeviceReport(HostId) = DeviceReport, "/host-devices/", "", in device_reports;
     /// The provider of single sign-on, with the secret of the client.
     Oidc(SingletonId) = OidcConfig, "/oidc/", "", in oidc;
+    /// A pool on NFS or Ceph. An older server must not see it, because it would offer a local directory in its place.
+    RemotePool(PoolName) = PoolRecord, "/remote-pools/", "", in pools;
+    /// The QEMUs that may write to the VM's disks on Ceph. It outlives the VM until they have ended.
+    CephClients(VmId) = Vec<CephClient>, "/ceph-clients/", "", in ceph_clients;
 }
 
 impl Key {
@@ -123,6 +128,7 @@ impl Key {
             | Self::BackupTarget(_)
             | Self::BackupPlan(_)
             | Self::Pool(_)
+            | Self::RemotePool(_)
             | Self::Device(_)
             | Self::Certificate(_)
             | Self::Environment(_) => true,
@@ -133,6 +139,7 @@ impl Key {
             | Self::Replicas(_)
             | Self::Migration(_)
             | Self::PoolStamps(_)
+            | Self::CephClients(_)
             | Self::DeviceReport(_)
             | Self::Name(_)
             | Self::Number(_)

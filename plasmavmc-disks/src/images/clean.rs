@@ -8,11 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::vms::volumes::unused_images;
 use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::ShortName;
+use plasmavmc_types::{PoolName, ShortName};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -52,8 +53,8 @@ impl ImageManager {
                 true => BTreeSet::new(),
                 false => &unused & &self.unused_image_files(),
             };
-            for (_, location) in self.deps.pools.locations() {
-                match self.clean_pool(&location, removable.clone()).await {
+            for (pool, location) in self.deps.pools.locations() {
+                match self.clean_pool(&pool, &location, removable.clone()).await {
                     Ok(()) => {
                         known.remove(&location.name);
                     }
@@ -82,10 +83,22 @@ impl ImageManager {
     }
 
     /// Cleans one pool, unless it is missing or its storage does not answer.
-    async fn clean_pool(&self, location: &StorageLocation, unused: BTreeSet<ShortName>) -> io::Result<()> {
+    async fn clean_pool(
+        &self,
+        pool: &PoolName,
+        location: &StorageLocation,
+        unused: BTreeSet<ShortName>,
+    ) -> io::Result<()> {
         let Ok(Some(_)) = self.deps.storage.space(location).await else {
             return Ok(());
         };
+        if let Some(ceph) = self.deps.pools.ceph(pool)
+            && self.deps.cache.read(|view| is_caretaker(view, pool, self.deps.host))
+        {
+            super::ceph::remove_images(&ceph, &unused)
+                .await
+                .map_err(io::Error::other)?;
+        }
         // A thread that hung with its storage must not go on later: what was unused may be in use by then.
         let cancel = CancellationToken::new();
         let _ends = cancel.clone().drop_guard();

@@ -14,7 +14,9 @@ use plasmavmc_kvm::images::write_protect;
 use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{failpoint, peers, task};
-use plasmavmc_types::{Address, HostId, ImageDigest, ImageName, OperationId, PoolName, Progress, ShortName};
+use plasmavmc_types::{
+    Address, DiskFormat, HostId, ImageDigest, ImageName, OperationId, PoolName, Progress, ShortName,
+};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -22,6 +24,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::ImageManager;
+use super::ceph::has_image;
 
 /// A copy over a fast network may be done before anybody has to wait.
 const INITIAL_WAIT: Duration = Duration::from_secs(2);
@@ -55,6 +58,8 @@ pub enum ImageCopyError {
         "{image} is not available from any reachable host: {why}. Start the host that has the image, or pull it again"
     )]
     Unavailable { image: String, why: String },
+    #[error("cannot copy {image} to Ceph: {why}")]
+    Ceph { image: String, why: String },
     #[error("{0}")]
     Busy(&'static str),
 }
@@ -74,22 +79,33 @@ pub(super) struct ImageTransferState {
     host: String,
     progress: Progress,
     /// Set at the end.
-    outcome: Option<Result<(), String>>,
+    outcome: Option<Result<(), ImageCopyError>>,
 }
 
 impl ImageManager {
     /// Ensures that the file of an image is in a pool, copying it from another host if needed. The caller may drop this
     /// future and call again; the copy continues.
-    pub async fn ensure_in_pool(&self, pool: &PoolName, volume: &ShortName) -> Result<(), ImageCopyError> {
+    pub async fn ensure_in_pool(
+        &self,
+        pool: &PoolName,
+        volume: &ShortName,
+        format: DiskFormat,
+    ) -> Result<(), ImageCopyError> {
         let Some(directory) = self.deps.pools.directory(pool) else {
             // The caller reports this with the field's name.
             return Ok(());
         };
         let path = directory.join(volume.as_str());
-        if tokio::fs::try_exists(&path).await.unwrap_or(true) {
+        let exists = match self.deps.pools.ceph(pool) {
+            Some(ceph) => has_image(&ceph, volume)
+                .await
+                .map_err(|error| self.ceph_error(volume, &error))?,
+            None => tokio::fs::try_exists(&path).await.unwrap_or(true),
+        };
+        if exists {
             return Ok(());
         }
-        let mut state = self.join_or_start_copy(pool, volume, &path);
+        let mut state = self.join_or_start_copy(pool, (volume, &path, format));
         // If it takes longer, the state says how far it is.
         let _ = timeout(INITIAL_WAIT, state.wait_for(|state| state.outcome.is_some())).await;
         let ImageTransferState {
@@ -98,19 +114,44 @@ impl ImageManager {
             outcome,
         } = state.borrow().clone();
         let image = self.display_name(volume);
-        match outcome {
-            Some(Ok(())) => Ok(()),
-            Some(Err(why)) => Err(ImageCopyError::Unavailable { image, why }),
-            None => Err(ImageCopyError::InProgress { image, host, progress }),
+        outcome.unwrap_or(Err(ImageCopyError::InProgress { image, host, progress }))
+    }
+
+    fn ceph_error(&self, volume: &ShortName, error: &impl std::error::Error) -> ImageCopyError {
+        ImageCopyError::Ceph {
+            image: self.display_name(volume),
+            why: error_chain(error),
         }
+    }
+
+    /// Gets the file of an image, and converts it if the pool is in Ceph.
+    async fn provide(
+        &self,
+        pool: &PoolName,
+        (volume, path, format): (&ShortName, &Path, DiskFormat),
+        state: &watch::Sender<ImageTransferState>,
+    ) -> Result<(), ImageCopyError> {
+        if !tokio::fs::try_exists(path).await.unwrap_or(true) {
+            let (copied, image) = (
+                self.copy_into_pool(pool, volume, path, state).await,
+                self.display_name(volume),
+            );
+            copied.map_err(|why| ImageCopyError::Unavailable { image, why })?;
+        }
+        let Some(ceph) = self.deps.pools.ceph(pool) else {
+            return Ok(());
+        };
+        state.send_modify(|state| state.host = self.deps.cache.read(|view| view.host_name(self.deps.host)));
+        let report = |progress| state.send_modify(|state| state.progress = progress);
+        let imported = self.import_into_ceph(&ceph, (volume, path, format), report).await;
+        imported.map_err(|error| self.ceph_error(volume, &error))
     }
 
     /// The copy to this path, started if it does not run.
     fn join_or_start_copy(
         &self,
         pool: &PoolName,
-        volume: &ShortName,
-        path: &Path,
+        (volume, path, format): (&ShortName, &Path, DiskFormat),
     ) -> watch::Receiver<ImageTransferState> {
         let mut copies = self.transfers.lock();
         if let Some(running) = copies.get(path) {
@@ -121,8 +162,8 @@ impl ImageManager {
         let (images, pool, volume, path) = (self.clone(), pool.clone(), volume.clone(), path.to_owned());
         self.tasks.spawn(task::boxed(async move {
             let outcome = tokio::select! {
-                () = images.deps.stop.cancelled() => Err("the server is shutting down".to_owned()),
-                copied = images.copy_into_pool(&pool, &volume, &path, &sender) => copied,
+                () = images.deps.stop.cancelled() => Err(ImageCopyError::Busy("the server is shutting down")),
+                copied = images.provide(&pool, (&volume, &path, format), &sender) => copied,
             };
             images.transfers.lock().remove(&path);
             sender.send_modify(|state| state.outcome = Some(outcome));

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::snapshots::exclusive_image_job;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
-use plasmavmc_core::snapshots::tree::LayerTree;
 use plasmavmc_kvm::argv::VmResources;
-use plasmavmc_kvm::images::{DiskContent, QemuImg, layers};
-use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::images::{DiskContent, QemuImg};
 use plasmavmc_storage::import::{TargetPool, flatten};
 use plasmavmc_store::RunningOperation;
-use plasmavmc_types::{OperationId, VmId};
+use plasmavmc_types::VmId;
 
 use super::pull::{ImagePull, KEEP_FREE_BYTES, PullError, file_error, report_progress};
 use super::{ImageCopyError, ImageManager};
+use crate::drivers::{DriverError, Drivers};
 
 impl ImageManager {
     /// Fails while a disk of this VM is read, sealed or replaced.
@@ -35,26 +34,27 @@ impl ImageManager {
         })
     }
 
-    async fn snapshot_content(
-        &self,
-        source: &SourceDisk,
-        seal: OperationId,
-        placed: &VmResources,
-    ) -> Result<DiskContent, PullError> {
-        let location = &source.disk.location;
-        let (path, _) = placed.resolve_image("disk", location)?;
-        let volume = path.to_owned();
-        let trusted = self.deps.cache.read(|view| TrustedSeals::for_vm(view, source.vm));
-        let chain = blocking_io(move || {
-            let tag = LayerTree(layers::read_tree(&volume)?).find(&trusted, seal);
-            let tag = tag.ok_or_else(|| std::io::Error::other("this host does not have the snapshot"))?;
-            layers::read_chain_from(&volume, &layers::sibling_path(&volume, layers::LAYER_INFIX, tag))
-        });
-        let chain = chain.await.map_err(|error| file_error(path, error))?;
-        Ok(
-            DiskContent::of_sealed_layers(&source.disk, &placed.with_image_files(location, &chain[0].path, &chain))
-                .await?,
-        )
+    async fn disk_content(&self, source: &SourceDisk, placed: &VmResources) -> Result<DiskContent, DriverError> {
+        let drivers = Drivers {
+            pools: Arc::clone(&self.deps.pools),
+            qemu_img: QemuImg::find(Some(&self.deps.qemu_img)).await?,
+        };
+        let disk = &source.disk;
+        if !disk.location.is_volume() {
+            return Ok(drivers
+                .qemu_img
+                .disk_content(&format!("disk {}", disk.name), disk, placed)
+                .await?);
+        }
+        let (driver, mut seal) = (drivers.for_disk(disk)?, None);
+        if let Some(id) = source.seal {
+            let trusted = self.deps.cache.read(|view| TrustedSeals::for_vm(view, source.vm));
+            let found = driver
+                .find_seal(placed.resolve_image("disk", &disk.location)?.0, &trusted, id)
+                .await?;
+            seal = Some(found.ok_or_else(|| std::io::Error::other("this host does not have the snapshot"))?);
+        }
+        driver.content(disk, placed, seal.as_ref()).await
     }
 
     pub(super) async fn create_from_disk(
@@ -72,14 +72,15 @@ impl ImageManager {
             images: places.await.map_err(|stopped| file_error(&directory, stopped.into()))?,
             ..VmResources::default()
         };
-        let field = format!("disk {}", original.disk.name);
-        let qemu_img = QemuImg::find(Some(&self.deps.qemu_img)).await?;
         // A seal or a merge renames files. None begins while this operation is stored, but one may be under way.
         drop(self.vm_locks.lock(original.vm).await);
-        let content = match original.seal {
-            Some(seal) => self.snapshot_content(original, seal, &placed).await?,
-            None => qemu_img.disk_content(&field, &original.disk, &placed).await?,
-        };
+        let content = self
+            .disk_content(original, &placed)
+            .await
+            .map_err(|error| match error {
+                DriverError::Refused(refused) => refused.into(),
+                other => file_error(&directory, std::io::Error::other(other)),
+            })?;
         let pool = TargetPool {
             directory: &directory,
             keep_free_bytes: KEEP_FREE_BYTES,

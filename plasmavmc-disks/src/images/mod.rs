@@ -4,10 +4,12 @@
 //!   pull     a publisher, or a client that sends a file --> checked and converted --> a pool, and the record
 //!   disk     a disk of a VM that is off --> the same
 //!   copy     a pool of another host --> a pool of this host, when a VM needs it
+//!   ceph     the file of an image --> an RBD image, when a VM in Ceph needs it
 //!   clean    an image that was dropped, and that no disk is a clone of --> removed
 //! ```
 //! Must never happen: a file in use is removed; an incomplete file has the name of an image.
 
+mod ceph;
 mod clean;
 mod copy;
 mod disk;
@@ -40,7 +42,7 @@ const PARTIAL_PREFIX: &str = ".download-";
 #[derive(Debug, Clone)]
 pub struct ImageManager {
     deps: Arc<ImageManagerDeps>,
-    store: Store,
+    pub store: Store,
     transfers: Arc<copy::ImageTransfers>,
     /// The images that this process downloads.
     pulling: watch::Sender<BTreeSet<ImageName>>,

@@ -53,7 +53,8 @@ impl DiskManager {
             self.recovery_loop(),
             self.compaction_loop(),
             self.flush_firmware_loop(),
-            self.live_restore_loop()
+            self.live_restore_loop(),
+            std::sync::Arc::clone(&self.context).maintain_fences()
         );
     }
 
@@ -69,7 +70,8 @@ impl DiskManager {
                 busy.retain(|vm| ended.as_ref().is_ok_and(|ended| ended != vm));
             }
             let is_frozen = |vm: &VmId| self.machine(*vm).is_some_and(|machine| machine.is_quiesced());
-            let mut left: Vec<VmId> = self.running_vms().into_iter().filter(is_frozen).collect();
+            let mut left = self.running_vms();
+            left.retain(|vm| is_frozen(vm) || self.has_abandoned_mirror(*vm));
             self.with_view(|view| {
                 let is_pending = |vm: &&VmId| {
                     self.pending_replacement(view, **vm).is_some()
@@ -104,7 +106,7 @@ impl DiskManager {
         } else if self.with_view(|view| self.pending_replacement(view, vm).is_some()) {
             self.finish_replacement(vm).await
         } else {
-            Ok(())
+            self.close_abandoned_mirror(vm).await
         };
         if let Err(error) = finished {
             tracing::warn!(%vm, error = %error_chain(&error), "disk replacement is still pending");
@@ -133,7 +135,7 @@ impl DiskManager {
                             *vm,
                             (
                                 self.disk_role(view, *vm)?,
-                                snapshots::kept_tags(view, *vm),
+                                Self::retained_tags(view, *vm),
                                 snapshots::scrub::requested_by(view, *vm),
                             ),
                         ))
@@ -169,6 +171,17 @@ impl DiskManager {
                 checked.insert(vm, (inputs, Instant::now() + pause));
             }
         }
+    }
+
+    /// The tags of the kept seals, and of the replaced disks.
+    fn retained_tags(view: &ClusterView, vm: VmId) -> BTreeSet<String> {
+        let mut tags = snapshots::kept_tags(view, vm);
+        tags.extend(
+            snapshots::restore_points(view, vm)
+                .replaced
+                .map(|it| snapshots::tag(it.job)),
+        );
+        tags
     }
 
     /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.
@@ -256,10 +269,20 @@ impl DiskManager {
             if work.should_yield() {
                 return Ok(false);
             }
-            if !tokio::fs::try_exists(&volume).await? {
+            let driver = self.driver(disk)?;
+            if !driver.exists(&volume).await? {
                 continue;
             }
-            paths.remove_unused(disk, &self.trusted_seals(vm)).await?;
+            let (trusted, jobs) = (self.trusted_seals(vm), self.with_view(needed_tags));
+            let pruned = driver.prune(&volume, &trusted, &jobs);
+            if !paths.has_layers(disk) {
+                // It may take minutes, and unlike a thread it can be cancelled.
+                match unless(|| work.should_yield(), pruned).await.transpose()? {
+                    Some(()) => continue,
+                    None => return Ok(false),
+                }
+            }
+            pruned.await?;
             paths
                 .run_io(disk, |volume| layers::remove_siblings(volume, &[layers::PART_INFIX]))
                 .await?;
@@ -299,7 +322,7 @@ impl DiskManager {
         let spec = std::sync::Arc::clone(&machine.state().borrow().spec);
         let paths = self.vm_paths(machine.key().vm, &spec).await?;
         for disk in layered_disks(&spec) {
-            if paths.layers(disk).await?.len() > 1 {
+            if paths.has_layers(disk) && paths.layers(disk).await?.len() > 1 {
                 let ((qmp, _devices), volume, disk) =
                     (machine.borrow_monitor().await?, paths.volume(disk)?, disk.clone());
                 LayerChain { qmp, disk, volume }.recover().await?;

@@ -38,14 +38,14 @@ const HOLE_BYTES: usize = 64 << 10;
 
 /// The files of one move.
 pub(crate) struct DiskMover<'a> {
-    disks: &'a DiskManager,
-    vm: VmId,
-    record: &'a DiskMove,
-    tag: String,
+    pub(super) disks: &'a DiskManager,
+    pub(super) vm: VmId,
+    pub(super) record: &'a DiskMove,
+    pub(super) tag: String,
     /// Of both the old and the new disks.
-    paths: VmPaths,
-    old_firmware: Option<FirmwareFiles>,
-    on_progress: &'a (dyn Fn(usize) + Sync),
+    pub(super) paths: VmPaths,
+    pub(super) old_firmware: Option<FirmwareFiles>,
+    pub(super) on_progress: &'a (dyn Fn(usize) + Sync),
 }
 
 impl DiskManager {
@@ -56,11 +56,14 @@ impl DiskManager {
             return Ok(());
         };
         let completed = async {
+            let is_mirrored = self.with_view(|view| disk_move::is_mirrored(view, &record));
+            let mover = DiskMover::new(self, (vm, &self.spec(vm)?), &record, &|_| ()).await?;
+            if is_mirrored {
+                mover.complete_mirrors().await?;
+                return self.finish_replacement(vm).await;
+            }
             self.finish_replacement(vm).await?;
-            DiskMover::new(self, (vm, &self.spec(vm)?), &record, &|_| ())
-                .await?
-                .complete()
-                .await
+            mover.complete().await
         }
         .await;
         let next = match &completed {
@@ -110,7 +113,7 @@ impl<'a> DiskMover<'a> {
         })
     }
 
-    fn new_volume(&self, source: &Disk) -> Result<PathBuf, PreflightError> {
+    pub(super) fn new_volume(&self, source: &Disk) -> Result<PathBuf, PreflightError> {
         self.paths.volume(&moved_disk(source, &self.record.pool))
     }
 
@@ -118,7 +121,7 @@ impl<'a> DiskMover<'a> {
         Ok(layers::sibling_path(&self.new_volume(source)?, kind, &self.tag))
     }
 
-    async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
+    pub(super) async fn check_space(&self, bytes: u64) -> Result<(), DisksError> {
         self.disks.check_space(&[self.record.pool.clone()].into(), bytes).await
     }
 
@@ -159,21 +162,7 @@ impl<'a> DiskMover<'a> {
                 .await?;
         }
         if let Some(machine) = self.disks.adopted_machine(self.vm)? {
-            if let Some(files) = &self.old_firmware
-                && !files.run_io(FirmwareFiles::read).await?.is_empty()
-            {
-                return Err(DisksError::Unmovable(disk_move::FIRMWARE_IS_OPEN.to_owned()));
-            }
-            if !self
-                .record
-                .sources
-                .iter()
-                .all(|source| machine.state().borrow().spec.disks.contains(source))
-            {
-                return Err(DisksError::Unmovable(
-                    "they have pending changes. Restart the VM first".to_owned(),
-                ));
-            }
+            self.check_machine(&machine).await?;
             let _lock = self.disks.context.vm_locks.lock(self.vm).await;
             let (qmp, _devices) = machine.borrow_monitor().await?;
             for chain in open_chains(&machine, &qmp, &self.paths, &self.record.sources)? {
@@ -186,6 +175,21 @@ impl<'a> DiskMover<'a> {
             .await?
             .map_err(StorageError::from)?;
         self.check_space(bytes).await.map(|()| bytes)
+    }
+
+    /// Checks that QEMU has the disks as they are stored, and no firmware state beside them.
+    pub(super) async fn check_machine(&self, machine: &Machine) -> Result<(), DisksError> {
+        if let Some(files) = &self.old_firmware
+            && !files.run_io(FirmwareFiles::read).await?.is_empty()
+        {
+            return Err(DisksError::Unmovable(disk_move::FIRMWARE_IS_OPEN.to_owned()));
+        }
+        let open = Arc::clone(&machine.state().borrow().spec);
+        if !self.record.sources.iter().all(|source| open.disks.contains(source)) {
+            let why = "they have pending changes. Restart the VM first";
+            return Err(DisksError::Unmovable(why.to_owned()));
+        }
+        Ok(())
     }
 
     /// The size of the files that the guest writes.
@@ -307,7 +311,9 @@ impl<'a> DiskMover<'a> {
 
     pub async fn has_old_files(&self) -> bool {
         for source in &self.record.sources {
-            if self.paths.run_io(source, Path::try_exists).await.unwrap_or(true) {
+            let exists =
+                async { Ok::<_, DisksError>(self.disks.driver(source)?.exists(&self.paths.volume(source)?).await?) };
+            if exists.await.unwrap_or(true) {
                 return true;
             }
         }
@@ -324,7 +330,7 @@ impl<'a> DiskMover<'a> {
         })
     }
 
-    async fn copy_firmware(&self, to: &PoolName) -> io::Result<()> {
+    pub(super) async fn copy_firmware(&self, to: &PoolName) -> io::Result<()> {
         match self
             .old_firmware
             .as_ref()
@@ -335,20 +341,16 @@ impl<'a> DiskMover<'a> {
         }
     }
 
-    async fn remove_old_files(&self) -> Result<(), DisksError> {
+    pub(super) async fn remove_old_files(&self) -> Result<(), DisksError> {
         if let Some(files) = &self.old_firmware {
             files.run_io(FirmwareFiles::remove).await?;
         }
         for source in &self.record.sources {
+            self.disks.driver(source)?.remove(&self.paths.volume(source)?).await?;
             let replica_meta = crate::pools::replica_meta_name(self.vm);
-            self.paths
-                .run_io(source, |old| {
-                    layers::remove_if_exists(old)?;
-                    layers::remove_all(old)?;
-                    crate::firmware::if_exists(std::fs::remove_dir_all(old.with_file_name(replica_meta)))?;
-                    layers::sync_parent(old)
-                })
-                .await?;
+            let remove =
+                |old: &Path| crate::firmware::if_exists(std::fs::remove_dir_all(old.with_file_name(replica_meta)));
+            self.paths.run_io(source, remove).await?;
         }
         Ok(())
     }

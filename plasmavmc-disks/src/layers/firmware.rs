@@ -18,6 +18,7 @@ use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::stage::needed_tags;
 use super::{DiskManager, DisksError};
 use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive};
 
@@ -46,6 +47,11 @@ impl DiskManager {
     }
 
     pub(crate) async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {
+        if let Some(firmware) = self.context.ceph_firmware(vm, spec)
+            && self.adopted_machine(vm)?.is_none()
+        {
+            firmware.load().await?;
+        }
         self.firmware_files(vm, spec)?
             .run_io(FirmwareFiles::read)
             .await
@@ -132,6 +138,9 @@ impl DiskManager {
         if state.is_empty() {
             return Ok(Ok(()));
         }
+        if let Some(firmware) = self.context.ceph_firmware(vm, &spec) {
+            return Ok(Ok(firmware.save_snapshot(&snapshots::tag(job), state).await?));
+        }
         let archive = encode_archive(state);
         let store = move |files: &FirmwareFiles| {
             files
@@ -143,6 +152,38 @@ impl DiskManager {
             .iter()
             .map(|host| self.send_archive(vm, *host, Some(snapshots::tag(job)), archive.clone()));
         Ok(futures::future::try_join_all(sent).await.map(drop))
+    }
+
+    /// Prepares the firmware state that the job with this tag puts in place. Ignores other files of a backup.
+    pub(super) async fn stage_firmware(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        tag: String,
+        state: FirmwareState,
+    ) -> Result<(), DisksError> {
+        match (self.context.ceph_firmware(vm, spec), self.firmware_files(vm, spec)) {
+            (Some(firmware), _) => Ok(firmware.stage(&tag, state).await?),
+            (None, Ok(files)) => Ok(files.run_io(move |files| files.stage(&tag, state)).await?),
+            (None, Err(_)) => Ok(()),
+        }
+    }
+
+    /// `None`: the snapshot with this tag has no firmware state.
+    pub(super) async fn firmware_snapshot(
+        &self,
+        vm: VmId,
+        spec: &VmSpec,
+        tag: String,
+    ) -> Result<Option<FirmwareState>, DisksError> {
+        if let Some(firmware) = self.context.ceph_firmware(vm, spec) {
+            return Ok(firmware.read_snapshot(&tag).await?);
+        }
+        let files = self.firmware_files(vm, spec)?;
+        files
+            .run_io(move |files| files.read_snapshot(&tag))
+            .await
+            .map_err(DisksError::Firmware)
     }
 
     pub(crate) async fn send_firmware_snapshots(&self, vm: VmId, spec: &VmSpec, to: HostId) -> Result<(), DisksError> {
@@ -158,6 +199,10 @@ impl DiskManager {
     }
 
     pub(super) async fn remove_unused_firmware_snapshots(&self, vm: VmId, spec: &VmSpec) -> Result<(), DisksError> {
+        if let Some(firmware) = self.context.ceph_firmware(vm, spec) {
+            let kept = || self.with_view(|view| &snapshots::kept_tags(view, vm) | &needed_tags(view));
+            return Ok(firmware.retain(kept).await?);
+        }
         let Ok(files) = self.firmware_files(vm, spec) else {
             return Ok(());
         };
@@ -187,7 +232,7 @@ impl DiskManager {
                 {
                     tasks
                         .entry((vm, machine.key().attempt))
-                        .or_insert_with(|| AbortOnDropHandle::new(task::spawn(flush_changes(vm, files))));
+                        .or_insert_with(|| AbortOnDropHandle::new(task::spawn(flush_changes(self.clone(), vm, files))));
                 }
             }
             sleep(NEW_VMS_INTERVAL).await;
@@ -195,13 +240,24 @@ impl DiskManager {
     }
 }
 
-async fn flush_changes(vm: VmId, files: FirmwareFiles) {
+async fn flush_changes(disks: DiskManager, vm: VmId, files: FirmwareFiles) {
+    let flush = async || {
+        files.run_io(FirmwareFiles::flush).await?;
+        let Some(firmware) = disks.context.ceph_firmware_of(vm) else {
+            return Ok(());
+        };
+        // The destination of a migration has the current files only once its guest executes.
+        while disks.steady_machine(vm).is_none() {
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok::<_, DisksError>(firmware.save().await?)
+    };
     let Ok(mut watch) = files.run_io(|files| Ok(files.watch())).await else {
         return;
     };
     loop {
         // The VM's first disk is in the same pool, and its errors are in the status.
-        while let Err(error) = files.run_io(FirmwareFiles::flush).await {
+        while let Err(error) = flush().await {
             tracing::warn!(%vm, error = %error_chain(&error), "failed to flush the firmware state");
             sleep(RETRY_TIMEOUT).await;
         }

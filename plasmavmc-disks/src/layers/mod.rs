@@ -3,13 +3,12 @@
 //! ```text
 //!   seal      all disks of a VM at one moment, with its replicas; reads what is sealed
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
-//!   replaced  keeps the files that were replaced
 //!   compact   merges layers that nobody keeps, and finishes what a server has left
 //!   replica_seal  the replicas' part of a seal
 //!   checkpoint    automatic seals, which keep resyncs short
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
-//!   disk_move     copies disks to another pool
+//!   disk_move     copies disks to another pool;  mirror: the same into or out of Ceph
 //!   live_restore  runs a VM from its backup
 //! ```
 //! Must never: change the files of a VM without holding its lock, or based on a possibly stale view.
@@ -19,9 +18,9 @@ mod compact;
 pub(crate) mod disk_move;
 mod firmware;
 mod live_restore;
+pub(crate) mod mirror;
 pub(crate) mod pacer;
 pub(crate) mod peer;
-mod replaced;
 mod replica_seal;
 pub(crate) mod scrub;
 mod seal;
@@ -36,7 +35,6 @@ use plasmavmc_kvm::machine::Machine;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{Store, StoreError};
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -58,6 +56,7 @@ pub(crate) use seal::{open_chains, prepare_seals, seal_chain, undo_seals};
 pub use stage::StagedDisks;
 
 use crate::context::{DiskContext, Machines, StorageError};
+use crate::drivers::{self, DriverError, PoolDriver, Seal};
 use plasmavmc_store::Transaction;
 
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +85,8 @@ pub enum DisksError {
     Peer(String),
     #[error(transparent)]
     Storage(#[from] StorageError),
+    #[error(transparent)]
+    Driver(#[from] DriverError),
     #[error(transparent)]
     Layers(#[from] LayerError),
     #[error(transparent)]
@@ -135,6 +136,11 @@ impl VmPaths {
         Ok(self.0.resolve_image("disk", &disk.location)?.0.to_owned())
     }
 
+    /// Whether the disk consists of qcow2 files.
+    pub fn has_layers(&self, disk: &Disk) -> bool {
+        disk.format == DiskFormat::Qcow2 && self.0.ceph(&disk.location).is_none()
+    }
+
     /// Runs blocking I/O on the volume of a disk.
     pub async fn run_io<T: Send + 'static>(
         &self,
@@ -157,19 +163,10 @@ impl VmPaths {
     pub async fn flush_layers(&self, disk: &Disk, tags: Vec<String>) -> Result<Vec<VolumeLayer>, DisksError> {
         let is_raw = disk.format == DiskFormat::Raw;
         self.run_io(disk, move |volume| {
-            let flush = |path: PathBuf| {
-                std::fs::File::open(&path)?.sync_all()?;
-                io::Result::Ok(VolumeLayer {
-                    inode: path.metadata()?.ino(),
-                    path,
-                })
-            };
             if is_raw {
-                flush(volume.to_owned())?;
+                std::fs::File::open(volume)?.sync_all()?;
             }
-            tags.iter()
-                .map(|tag| flush(layers::sibling_path(volume, layers::LAYER_INFIX, tag)))
-                .collect()
+            drivers::flush_layers(volume, &tags)
         })
         .await
     }
@@ -195,13 +192,8 @@ impl VmPaths {
     /// Removes the branches that nobody keeps.
     pub async fn remove_unused(&self, disk: &Disk, trusted: &TrustedSeals) -> Result<(), DisksError> {
         let trusted = trusted.clone();
-        self.run_io(disk, move |volume| {
-            layers::remove_unfinished_seal(volume)?;
-            let tree = LayerTree(layers::read_tree(volume)?);
-            let remove = |tag| layers::remove_if_exists(&layers::sibling_path(volume, layers::LAYER_INFIX, tag));
-            tree.unused(&trusted).into_iter().try_for_each(remove)
-        })
-        .await
+        self.run_io(disk, move |volume| drivers::remove_unused_layers(volume, &trusted))
+            .await
     }
 }
 
@@ -286,6 +278,10 @@ impl DiskManager {
         }
     }
 
+    fn driver(&self, disk: &Disk) -> Result<Box<dyn PoolDriver>, DriverError> {
+        self.context.drivers().for_disk(disk)
+    }
+
     pub(crate) async fn sync_cache(&self) -> Result<(), DisksError> {
         Ok(self.store.catch_up().await?)
     }
@@ -302,25 +298,23 @@ impl DiskManager {
         self.with_view(|view| TrustedSeals::for_vm(view, vm))
     }
 
-    /// The file that has a seal of a disk.
-    pub(crate) async fn find_layer(
+    /// A seal of a disk, which this host must have.
+    pub(crate) async fn find_seal(
         &self,
         vm: VmId,
         paths: &VmPaths,
         disk: &Disk,
         seal: OperationId,
-    ) -> Result<PathBuf, DisksError> {
+    ) -> Result<Seal, DisksError> {
         self.sync_cache().await?;
-        let trusted = self.trusted_seals(vm);
-        let tag = paths
-            .tree(disk)
-            .await?
-            .find(&trusted, seal)
-            .ok_or_else(|| DisksError::NoLayer {
-                here: self.with_view(|view| view.host_name(self.host)),
-                disk: disk.name.to_string(),
-            })?;
-        Ok(layers::sibling_path(&paths.volume(disk)?, layers::LAYER_INFIX, tag))
+        let found = self
+            .driver(disk)?
+            .find_seal(&paths.volume(disk)?, &self.trusted_seals(vm), seal)
+            .await?;
+        found.ok_or_else(|| DisksError::NoLayer {
+            here: self.with_view(|view| view.host_name(self.host)),
+            disk: disk.name.to_string(),
+        })
     }
 
     /// The layers of a disk, once no seal or merge is under way. Fails if the active chain is damaged.
@@ -345,16 +339,12 @@ impl DiskManager {
         let paths = self.vm_paths(vm, &spec).await?;
         let trusted = self.trusted_seals(vm);
         for disk in layered_disks(&spec) {
-            // A merge may rename a layer at this moment.
-            let tree = match paths.tree(disk).await {
-                Ok(tree) => tree,
-                Err(_) => paths.tree(disk).await.unwrap_or_default(),
-            };
-            snapshots.retain(|snapshot| !is_in_snapshot(disk, snapshot) || tree.find(&trusted, snapshot.job).is_some());
+            let seals = self.driver(disk)?.seals(&paths.volume(disk)?, &trusted).await?;
+            snapshots.retain(|snapshot| !is_in_snapshot(disk, snapshot) || seals.contains(&snapshot.job));
         }
         let mut names: Vec<String> = snapshots.iter().map(|snapshot| snapshot.name.to_string()).collect();
         if let Some(replaced) = points.replaced
-            && !self.replaced_dirs(vm, &spec, replaced.job).await?.is_empty()
+            && !self.pools_with_replaced(vm, &spec, replaced.job).await?.is_empty()
         {
             names.push(plasmavmc_types::ReplacedDisks::SNAPSHOT_NAME.to_owned());
         }

@@ -150,7 +150,7 @@ impl DiskManager {
                 }
             }
         }
-        let prepared = prepare_seals(&chains, qemu_img, &tag).await?;
+        let prepared = prepare_seals(&chains, &self.context.drivers(), &tag).await?;
         on_prepared();
         let committed = async {
             next_message(&mut requests, REQUEST_TIMEOUT).await?;

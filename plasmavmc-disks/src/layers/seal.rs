@@ -12,9 +12,8 @@ use plasmavmc_core::snapshots::VmDisks;
 use plasmavmc_core::snapshots::seals::{self, SealPurpose};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_off;
-use plasmavmc_kvm::argv::VolumeLayer;
-use plasmavmc_kvm::images::{QemuImg, size_for_display};
-use plasmavmc_kvm::layers::{LayerChain, LayerError, PreparedSeal, blocking_io, commit_seals, seal_offline};
+use plasmavmc_kvm::images::QemuImg;
+use plasmavmc_kvm::layers::{LayerChain, LayerError, PreparedSeal, commit_seals};
 use plasmavmc_kvm::machine::{Machine, QemuPhase};
 use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_storage::content::DiskReader;
@@ -24,7 +23,8 @@ use plasmavmc_types::{Consistency, Disk, DiskFormat, OperationId, VmId, VmSpec};
 use tokio::time::timeout;
 
 use super::replica_seal::PreparedReplicas;
-use super::{DiskManager, DisksError, VmPaths, layer_tag, own_disks};
+use super::{DiskManager, DisksError, VmPaths, own_disks};
+use crate::drivers::{Drivers, Seal};
 
 const ADOPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest time that the guest is paused while waiting for a replica: for an operation, and for a checkpoint.
@@ -64,8 +64,7 @@ impl SealedDisks {
 pub struct SealedDisk {
     pub disk: Disk,
     pub size_bytes: u64,
-    /// The one that was sealed comes first.
-    layers: Vec<VolumeLayer>,
+    seal: Seal,
 }
 
 /// One seal of all disks of a VM.
@@ -134,16 +133,11 @@ impl DiskManager {
         };
         let (consistency, on_replicas) = self.seal_and_confirm(request, is_off).await?;
         let mut disks = BTreeMap::new();
-        for disk in made {
-            let layers = paths.layers(&disk).await?.split_off(1);
-            let sealed = layers.first().filter(|layer| layer_tag(layer) == snapshots::tag(job));
-            let path = sealed.ok_or(DisksError::VmInTransition)?.path.clone();
-            let size_bytes = blocking_io(move || size_for_display(&path)).await?;
-            let sealed = SealedDisk {
-                disk,
-                size_bytes,
-                layers,
-            };
+        // Only the seal of an operation is read through this result, and certainly trusted.
+        for disk in made.into_iter().filter(|_| purpose.is_job()) {
+            let seal = self.find_seal(vm, &paths, &disk, job).await?;
+            let size_bytes = seal.size_bytes;
+            let sealed = SealedDisk { disk, size_bytes, seal };
             disks.insert(sealed.disk.name.to_string(), sealed);
         }
         Ok(SealedDisks {
@@ -231,14 +225,11 @@ impl DiskManager {
         };
         // With a shared pool, the VM could start on another host.
         self.commit_change(while_off).await?;
+        self.context.fence_old_writers(vm, self.spec(vm)?.own_pools()).await?;
         for disk in request.disks {
-            seal_offline(
-                &self.context.qemu_img,
-                &disk.name,
-                &paths.volume(disk)?,
-                &snapshots::tag(id),
-            )
-            .await?;
+            self.driver(disk)?
+                .seal_offline(disk, &paths.volume(disk)?, &snapshots::tag(id))
+                .await?;
         }
         let on_replicas = async { replicas?.commit(REPLICA_TIMEOUT).await }.await;
         self.commit_change(|view| Ok(snapshots::edit_restore_points(view, vm, |points| points.sealing = None)))
@@ -263,7 +254,7 @@ impl DiskManager {
         let machine = self.steady_machine(request.vm).ok_or(DisksError::VmInTransition)?;
         let (qmp, _devices) = machine.borrow_monitor().await?;
         let chains = open_chains(&machine, &qmp, request.paths, request.disks)?;
-        let prepared = prepare_seals(&chains, &self.context.qemu_img, &snapshots::tag(request.id)).await?;
+        let prepared = prepare_seals(&chains, &self.context.drivers(), &snapshots::tag(request.id)).await?;
         let is_job = request.purpose.is_job();
         let consistency = if is_job && machine.quiesce().await {
             Consistency::Frozen
@@ -303,29 +294,26 @@ impl DiskManager {
         since: impl Fn(&str, &SealedDisk) -> Option<OperationId>,
     ) -> Result<Vec<(String, DiskReader, bool)>, DisksError> {
         let trusted = self.trusted_seals(sealed.vm);
-        let (programs, mut opens) = (self.disk_tools(), Vec::new());
-        for (name, sealed_disk) in &sealed.disks {
-            let SealedDisk { disk, layers, .. } = sealed_disk;
-            let newest = layers.first().ok_or(DisksError::VmInTransition)?;
-            let tree = sealed.paths.tree(disk).await?;
-            let base = since(name, sealed_disk).and_then(|seal| tree.find(&trusted, seal));
-            let changed = match base.and_then(|base| tree.difference(base, layer_tag(newest))) {
-                Some(tags) => Some(
-                    sealed
-                        .paths
-                        .flush_layers(disk, tags.into_iter().map(str::to_owned).collect())
-                        .await?,
-                ),
-                None => None,
-            };
-            let path = &newest.path;
-            let (placed, programs) = (sealed.paths.0.with_image_files(&disk.location, path, layers), &programs);
-            opens.push(async move {
-                let reader = programs.open_reader(disk, &placed, changed.as_deref()).await?;
-                Ok((name.clone(), reader, changed.is_some()))
-            });
-        }
-        try_join_all(opens).await
+        let (trusted, since, resources) = (&trusted, &since, &sealed.paths.0);
+        let opens = sealed.disks.iter().map(|(name, sealed_disk)| {
+            let base = since(name, sealed_disk);
+            async move {
+                let SealedDisk { disk, seal, .. } = sealed_disk;
+                let driver = self.driver(disk)?;
+                if let Some(base) = base
+                    && let Some(base) = driver.find_seal(&seal.volume, trusted, base).await?
+                    && let Some(reader) = driver.open_changes(disk, resources, [&base, seal]).await?
+                {
+                    return Ok((name.clone(), reader, true));
+                }
+                Ok((
+                    name.clone(),
+                    driver.open_reader(disk, &seal.resources(disk, resources)).await?,
+                    false,
+                ))
+            }
+        });
+        try_join_all(opens.collect::<Vec<_>>()).await
     }
 }
 
@@ -357,12 +345,13 @@ pub(crate) fn open_chains<'a>(
 
 pub(crate) async fn prepare_seals(
     chains: &[LayerChain],
-    qemu_img: &QemuImg,
+    drivers: &Drivers,
     tag: &str,
 ) -> Result<Vec<PreparedSeal>, DisksError> {
     let mut prepared = Vec::new();
     for chain in chains {
-        prepared.push(undo_seals(chains, chain.prepare_seal(qemu_img, tag).await).await?);
+        let seal = async { drivers.for_disk(&chain.disk)?.prepare_seal(chain, tag).await };
+        prepared.push(undo_seals(chains, seal.await).await?);
     }
     Ok(prepared)
 }

@@ -8,21 +8,20 @@
 //! Must never: touch a disk before the commit, or remove a file that a commit names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::io;
 
+use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::{disk_space, snapshots};
-use plasmavmc_kvm::images::layers::NEXT_INFIX;
-use plasmavmc_kvm::images::{layers, size_for_display};
+use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_storage::content::DiskWriter;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, OperationId, PoolName, ReplacedDisks, Snapshot, Task, VmId, VmSpec};
 
-use super::replaced::REPLACED_DIR_INFIX;
-use super::{DiskManager, DisksError, is_in_snapshot, layered_disks, own_disks, replaced, vm_spec};
+use super::{DiskManager, DisksError, is_in_snapshot, own_disks, vm_spec};
 use crate::context::StorageError;
+use crate::drivers::{PoolDriver, staged_path};
 
 /// The free space of the pools is looked at after so many bytes.
 const SPACE_CHECK_BYTES: usize = 32 << 20;
@@ -39,17 +38,16 @@ pub struct StagedDisks {
 }
 
 impl DiskManager {
-    /// The directories of the pools in which a VM has disks, first that of its first disk.
-    fn pool_directories(&self, spec: &VmSpec) -> Vec<PathBuf> {
-        let directory = |disk: &Disk| self.context.pools().directory(&disk.own_volume()?.pool);
-        spec.disks.iter().filter_map(directory).collect()
-    }
-
     /// Fails if one of these pools would be nearly full with so many more bytes.
     pub(crate) async fn check_space(&self, pools: &BTreeSet<PoolName>, more_bytes: u64) -> Result<(), DisksError> {
         let locations = self.context.pools().locations();
         for (pool, place) in locations.filter(|(pool, _)| pools.contains(pool)) {
-            let space = self.context.storage.space(&place).await.map_err(StorageError::from)?;
+            let space = self
+                .context
+                .storage
+                .volume_space(&place)
+                .await
+                .map_err(StorageError::from)?;
             if let Some(why) = space.and_then(|space| disk_space::check_replica_space(space, more_bytes)) {
                 return Err(DisksError::NoSpace(pool.clone(), why));
             }
@@ -79,11 +77,11 @@ impl DiskManager {
         let (tag, mut writers) = (snapshots::tag(job), BTreeMap::new());
         let disks: Vec<&Disk> = own_disks(spec).filter(|disk| is_selected(disk)).collect();
         for disk in disks {
-            let volume = place.volume(disk)?;
-            if is_new && tokio::fs::try_exists(&volume).await? {
+            let (volume, driver) = (place.volume(disk)?, self.driver(disk)?);
+            if is_new && driver.exists(&volume).await? {
                 return Err(DisksError::Exists(volume));
             }
-            let next = layers::sibling_path(&volume, NEXT_INFIX, &tag);
+            let next = staged_path(&volume, &tag);
             if is_live {
                 let layer = layers::sibling_path(&volume, layers::LAYER_INFIX, &tag);
                 self.context
@@ -93,10 +91,7 @@ impl DiskManager {
                 continue;
             }
             let placed = place.0.with_image_files(&disk.location, &next, &[]);
-            writers.insert(
-                disk.name.to_string(),
-                self.disk_tools().create_writer(disk, &placed).await?,
-            );
+            writers.insert(disk.name.to_string(), driver.create_writer(disk, &placed).await?);
         }
         Ok(StagedDisks {
             disks: self.clone(),
@@ -121,40 +116,32 @@ impl DiskManager {
         let (parts, newer): (Vec<&Disk>, Vec<&Disk>) =
             own_disks(&spec).partition(|disk| is_in_snapshot(disk, snapshot));
         for disk in parts {
-            let layer = self.find_layer(vm, &place, disk, snapshot.job).await?;
-            let next = layers::sibling_path(&place.volume(disk)?, NEXT_INFIX, &snapshots::tag(job));
-            let sealed = layer.clone();
-            let size_bytes = blocking_io(move || size_for_display(&sealed)).await?;
-            self.context.qemu_img.create_overlay(&next, &layer, size_bytes).await?;
+            let seal = self.find_seal(vm, &place, disk, snapshot.job).await?;
+            self.driver(disk)?.stage_seal(&seal, &snapshots::tag(job)).await?;
         }
         let mut missing: Vec<_> = newer.into_iter().map(|disk| format!("disk {}", disk.name)).collect();
-        let tag = snapshots::tag(snapshot.job);
-        let firmware = self.firmware_files(vm, &spec)?;
-        match firmware
-            .run_io(move |files| files.read_snapshot(&tag))
-            .await
-            .map_err(DisksError::Firmware)?
-        {
-            Some(state) => {
-                firmware
-                    .run_io(move |files| files.stage(&snapshots::tag(job), state))
-                    .await?
-            }
+        match self.firmware_snapshot(vm, &spec, snapshots::tag(snapshot.job)).await? {
+            Some(state) => self.stage_firmware(vm, &spec, snapshots::tag(job), state).await?,
             None => missing.extend(spec.has_firmware_state().then(|| "the UEFI and TPM state".to_owned())),
         }
         Ok(missing)
     }
 
-    /// The directories in which this host keeps the files that a job has replaced.
-    pub(super) async fn replaced_dirs(
+    /// The pools in which this host finds the volumes that a job has replaced.
+    pub(super) async fn pools_with_replaced(
         &self,
         vm: VmId,
         spec: &VmSpec,
         job: OperationId,
-    ) -> Result<BTreeSet<PathBuf>, DisksError> {
-        let (pools, tag) = (self.pool_directories(spec), snapshots::tag(job));
-        let kept = pools.into_iter().map(move |pool| replaced::directory(&pool, vm, &tag));
-        Ok(blocking_io(move || Ok(kept.filter(|kept| kept.is_dir()).collect())).await?)
+    ) -> Result<Vec<Box<dyn PoolDriver>>, DisksError> {
+        let mut found = Vec::new();
+        for pool in spec.own_pools() {
+            let driver = self.context.drivers().for_pool(&pool)?;
+            if driver.has_replaced(vm, &snapshots::tag(job)).await? {
+                found.push(driver);
+            }
+        }
+        Ok(found)
     }
 
     /// Prepares the files that the last restore or revert has replaced.
@@ -163,7 +150,10 @@ impl DiskManager {
         let (spec, here) = self.with_view(|view| (vm_spec(view, vm), view.host_name(self.host)));
         let spec = spec?;
         self.vm_paths(vm, &spec).await?;
-        let (kept, tag) = (self.replaced_dirs(vm, &spec, undone.job).await?, snapshots::tag(job));
+        let (kept, tag) = (
+            self.pools_with_replaced(vm, &spec, undone.job).await?,
+            snapshots::tag(job),
+        );
         if kept.is_empty() {
             if let Some(host) = undone.host.filter(|host| *host != self.host) {
                 return Err(DisksError::ReplacedElsewhere(
@@ -176,7 +166,17 @@ impl DiskManager {
                 .unwrap_or_default();
             return Err(DisksError::NoLayer { here, disk });
         }
-        Ok(blocking_io(move || kept.iter().try_for_each(|kept| replaced::stage_kept_files(kept, &tag))).await?)
+        let replaced_by = snapshots::tag(undone.job);
+        for driver in kept {
+            driver.stage_replaced(vm, &replaced_by, &tag).await?;
+        }
+        // In a directory, the firmware state is among the replaced files.
+        if let Some(firmware) = self.context.ceph_firmware(vm, &spec)
+            && let Some(state) = firmware.read_snapshot(&replaced_by).await?
+        {
+            firmware.stage(&tag, state).await?;
+        }
+        Ok(())
     }
 
     /// Renames the files of a committed replacement into place, if the VM has one and is placed here.
@@ -188,21 +188,16 @@ impl DiskManager {
         };
         let spec = self.spec(vm)?;
         self.vm_paths(vm, &spec).await?;
-        let (pools, tag) = (BTreeSet::from_iter(self.pool_directories(&spec)), snapshots::tag(job));
-        blocking_io(move || {
-            let suffix = format!("{NEXT_INFIX}{tag}");
-            for pool in pools {
-                for (next, _) in list_staged(&pool)? {
-                    if let Some(name) = next.to_str().and_then(|next| next.strip_suffix(&suffix)) {
-                        replaced::replace_keeping_old(&next, Path::new(name), &replaced::directory(&pool, vm, &tag))?;
-                    }
-                }
-            }
-            Ok(())
-        })
-        .await?;
+        self.context.fence_old_writers(vm, spec.own_pools()).await?;
+        let tag = snapshots::tag(job);
+        for pool in spec.own_pools() {
+            self.context.drivers().for_pool(&pool)?.replace(vm, &tag).await?;
+        }
+        if let Some(firmware) = self.context.ceph_firmware(vm, &spec) {
+            firmware.replace(&tag).await?;
+        }
         let place = self.vm_paths(vm, &spec).await?;
-        for disk in layered_disks(&spec) {
+        for disk in own_disks(&spec).filter(|disk| place.has_layers(disk)) {
             if place.0.restoring.contains(&disk.location) {
                 // The replaced disks have their own links.
                 place
@@ -227,25 +222,30 @@ impl DiskManager {
 
     /// Removes the files of jobs that have ended without a commit, and replaced files that are no longer kept.
     pub async fn remove_stale_files(&self) {
-        for (_, place) in self.context.pools().locations() {
+        self.sweep_pools(false).await;
+    }
+
+    /// Without `includes_all`, it leaves a Ceph pool to the host that does this for all.
+    pub(super) async fn sweep_pools(&self, includes_all: bool) {
+        for (pool, place) in self.context.pools().locations() {
+            if !includes_all && self.with_view(|view| view.is_ceph_pool(&pool) && !is_caretaker(view, &pool, self.host))
+            {
+                continue;
+            }
             let swept = async {
                 self.context.storage.space(&place).await.map_err(StorageError::from)?;
-                let directory = place.directory.clone();
-                let mut staged = blocking_io(move || list_staged(&directory)).await?;
+                let driver = self.context.drivers().for_pool(&pool)?;
+                let mut staged = driver.list_staged().await?;
                 if !staged.is_empty() {
                     // After listing the files: a job is stored before it creates a file.
                     self.sync_cache().await?;
                     let needed = self.with_view(needed_tags);
                     staged.retain(|(_, tag)| !needed.contains(tag));
                 }
-                let remove = |path: &Path| {
-                    if path.is_dir() {
-                        fs::remove_dir_all(path)
-                    } else {
-                        layers::remove_if_exists(path)
-                    }
-                };
-                Ok::<_, DisksError>(blocking_io(move || staged.iter().try_for_each(|(path, _)| remove(path))).await?)
+                for (path, _) in staged {
+                    driver.remove_staged(&path).await?;
+                }
+                Ok::<_, DisksError>(())
             };
             if let Err(error) = swept.await {
                 tracing::debug!(error = %error_chain(&error), "cleanup of finished operations postponed");
@@ -264,24 +264,9 @@ pub(super) fn needed_tags(view: &ClusterView) -> BTreeSet<String> {
         jobs.extend(points.value.replacing);
         jobs.extend(points.value.replaced.as_ref().map(|replaced| replaced.job));
     }
-    jobs.into_iter().map(snapshots::tag).collect()
-}
-
-/// The prepared and the replaced files in a pool, with the tags of their jobs.
-fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(pool)? {
-        let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        // A prepared file may have layers.
-        let tag = [NEXT_INFIX, REPLACED_DIR_INFIX]
-            .iter()
-            .find_map(|kind| name.split_once(kind)?.1.split('.').next());
-        if let Some(tag) = tag.filter(|tag| layers::is_tag(tag)) {
-            found.push((path.clone(), tag.to_owned()));
-        }
-    }
-    Ok(found)
+    jobs.into_iter()
+        .flat_map(|job| [snapshots::tag(job), super::mirror::partial_tag(job)])
+        .collect()
 }
 
 impl StagedDisks {
@@ -302,10 +287,6 @@ impl StagedDisks {
         for writer in self.writers.into_values() {
             writer.finish().await?;
         }
-        let Ok(firmware) = self.disks.firmware_files(self.vm, &self.spec) else {
-            return Ok(());
-        };
-        let written = firmware.run_io(move |firmware| firmware.stage(&self.tag, files));
-        Ok(written.await?)
+        self.disks.stage_firmware(self.vm, &self.spec, self.tag, files).await
     }
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 use plasmavmc_api::ApiError;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::snapshots::seals::{SMALL_CHANGE_BYTES, SealPurpose};
-use plasmavmc_core::snapshots::{VmDisks, is_vm_steady};
+use plasmavmc_core::snapshots::{VmDisks, disk_move, is_vm_steady};
 use plasmavmc_core::stored::Key;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_types::{DiskMovePhase, VmId};
+use plasmavmc_types::{DiskMovePhase, VmId, VmSpec};
 use tokio::time::timeout;
 
 use super::{DiskJob, with_notes};
@@ -53,16 +53,12 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
     })?;
     let on_progress = |bytes| job.add_progress(bytes);
     let mover = DiskMover::new(disks, (vm, &moved), &record, &on_progress).await?;
-    copy_sealed_data(job, vm, &mover).await?;
-    disks.context.fetch_images(&moved).await.map_err(DisksError::from)?;
-    if was_replicated {
-        job.report_step("verifying the copy", 0);
-        mover.verify_copies().await?;
+    let is_mirrored = job.with_view(|view| disk_move::is_mirrored(view, &record));
+    if is_mirrored {
+        start_mirrors(job, (vm, &moved), &mover).await?;
+    } else {
+        copy_layers(job, (vm, &moved), &mover, was_replicated).await?;
     }
-
-    job.report_step("switching over", 0);
-    settle(job, |view| is_vm_steady(view, vm)).await;
-    mover.check().await?;
     job.commit(|view| {
         let local = unmoved_disks(view, vm, placement)?;
         local.moved_spec(&record, voters)?;
@@ -74,23 +70,13 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
         }))
     })
     .await?;
-    settle(job, |view| {
-        VmDisks::for_vm(view, vm).as_ref().map_or(true, VmDisks::is_released)
-    })
-    .await;
-    // Waits for a start that has begun. No other one can.
-    drop(disks.context.vm_locks.lock(vm).await);
-    let machine = disks.adopted_machine(vm)?;
-    if let Some(machine) = &machine {
-        // The next lease has its claims in the new pool.
-        let mut state = machine.state();
-        timeout(SETTLE_TIMEOUT, state.wait_for(|state| !state.leased))
-            .await
-            .map(drop)
-            .map_err(|_| DisksError::VmInTransition)?;
+    await_release(job, vm).await?;
+    if is_mirrored {
+        mover.copy_content().await?;
+    } else {
+        mover.check().await?;
+        mover.stage_overlays().await?;
     }
-    mover.check().await?;
-    mover.stage_overlays().await?;
     job.running.make_irrevocable();
     job.commit(|view| Ok(unmoved_disks(view, vm, placement)?.commit_move(&record, voters)?))
         .await?;
@@ -106,6 +92,53 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
         &format!("moved to pool {}", record.pool),
         notes.map(str::to_owned),
     ))
+}
+
+/// Waits until no other host can take the VM over.
+async fn await_release(job: &DiskJob, vm: VmId) -> Result<(), DisksError> {
+    settle(job, |view| {
+        VmDisks::for_vm(view, vm).as_ref().map_or(true, VmDisks::is_released)
+    })
+    .await;
+    // Waits for a start that has begun. No other one can.
+    drop(job.disks.context.vm_locks.lock(vm).await);
+    if let Some(machine) = job.disks.adopted_machine(vm)? {
+        // The next lease has its claims in the new pool.
+        let mut state = machine.state();
+        let released = timeout(SETTLE_TIMEOUT, state.wait_for(|state| !state.leased)).await;
+        released.map(drop).map_err(|_| DisksError::VmInTransition)?;
+    }
+    Ok(())
+}
+
+/// The disks of a stopped VM are copied later, when it can no longer start.
+async fn start_mirrors(job: &DiskJob, (vm, moved): (VmId, &VmSpec), mover: &DiskMover<'_>) -> Result<(), DisksError> {
+    // Ends a merge that has begun before this operation.
+    drop(job.disks.context.vm_locks.lock(vm).await);
+    job.disks.context.fetch_images(moved).await?;
+    settle(job, |view| is_vm_steady(view, vm)).await;
+    job.report_step("copying disks", mover.check_mirrors().await?);
+    if job.disks.adopted_machine(vm)?.is_some() {
+        mover.copy_content().await?;
+    }
+    Ok(())
+}
+
+async fn copy_layers(
+    job: &DiskJob,
+    (vm, moved): (VmId, &VmSpec),
+    mover: &DiskMover<'_>,
+    verifies: bool,
+) -> Result<(), DisksError> {
+    copy_sealed_data(job, vm, mover).await?;
+    job.disks.context.fetch_images(moved).await?;
+    if verifies {
+        job.report_step("verifying the copy", 0);
+        mover.verify_copies().await?;
+    }
+    job.report_step("switching over", 0);
+    settle(job, |view| is_vm_steady(view, vm)).await;
+    mover.check().await.map(drop)
 }
 
 fn protection_note(was_replicated: bool, is_replicated: bool) -> Option<&'static str> {

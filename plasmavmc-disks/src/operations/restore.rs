@@ -93,10 +93,17 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
 /// Stages the disks and the firmware state of a backup next to those of a VM.
 async fn stage_backup(
     job: &DiskJob,
-    (data, saved): (DiskData, &BackupManifest),
+    (mut data, saved): (DiskData, &BackupManifest),
     vm: (VmId, &VmSpec),
-    needed_bytes: u64,
+    mut needed_bytes: u64,
 ) -> Result<Option<LiveRestore>, ApiError> {
+    // An RBD image cannot be an overlay on a backup, so it is written first.
+    if let DiskData::Live(restore) = &data
+        && job.with_view(|view| vm.1.own_pools().iter().any(|pool| view.is_ceph_pool(pool)))
+    {
+        (data, _) = open_backup(job, (&restore.target, &restore.backup, false)).await?;
+        needed_bytes = saved.backup.data_bytes;
+    }
     let is_saved = |disk: &Disk| saved.sizes.contains_key(disk.name.as_str());
     let mut staging: StagedDisks = job
         .disks

@@ -214,7 +214,7 @@ fn write_synced(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-pub(super) fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
+fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError {
     let (pool, path) = (pool.clone(), path.to_owned());
     move |source| PoolError::Io { pool, path, source }
 }

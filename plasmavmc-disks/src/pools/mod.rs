@@ -8,6 +8,7 @@
 //! symbolic links are refused); use a pool whose file system is not mounted.
 
 pub mod identity;
+pub mod remote;
 pub mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +18,13 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
-use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
+use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
 use tokio::sync::watch;
 
-use crate::pools::identity::{ExpectedPoolIds, PoolError, io_error};
+use crate::pools::identity::{ExpectedPoolIds, PoolError};
 use crate::pools::storage::StorageLocation;
 
 /// A pool of this host.
@@ -32,9 +33,14 @@ pub struct LocalPool {
     pub directory: PathBuf,
     /// The same directory on every host that has a pool of this name.
     pub is_shared: bool,
+    /// Set if the volumes are in Ceph. The directory then has only this host's copies of images and firmware state.
+    pub ceph: Option<Ceph>,
 }
 
 pub type PoolMap = BTreeMap<PoolName, LocalPool>;
+
+/// The snapshot of an image in Ceph that disks are clones of.
+pub(crate) const BASE_SNAPSHOT: &str = "base";
 
 /// The pools of this host. They change when the cluster adds or removes one.
 #[derive(Debug, Clone, Default)]
@@ -90,7 +96,7 @@ impl Pools {
     pub fn scan_available(&self, shared: &BTreeSet<PoolName>, peer_ids: &BTreeMap<PoolName, PoolId>) -> AvailablePools {
         let mut present = AvailablePools::default();
         for (name, pool) in self.current().iter() {
-            if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared)
+            if let Some(id) = peer_ids.get(name).filter(|_| pool.is_shared && pool.ceph.is_none())
                 && let Err(error) = self.expected_ids.record(name, *id)
             {
                 tracing::warn!(pool = %name, %error, "failed to record the pool ID");
@@ -114,7 +120,7 @@ impl Pools {
         present
     }
 
-    fn find(&self, pool: &PoolName) -> Result<LocalPool, PoolError> {
+    pub(crate) fn find(&self, pool: &PoolName) -> Result<LocalPool, PoolError> {
         let unknown = || PoolError::Unknown { pool: pool.clone() };
         self.current().get(pool).cloned().ok_or_else(unknown)
     }
@@ -144,37 +150,6 @@ impl Pools {
         self.expected_ids.ensure_id(pool, &self.find(pool)?.directory).map(drop)
     }
 
-    /// Removes the volumes of a deleted VM. If this host no longer has their pool, they stay. May hang with the pools'
-    /// storage.
-    pub fn remove_volumes(&self, vm: VmId, volumes: &BTreeSet<Volume>) -> Result<(), PoolError> {
-        let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
-        for name in pools {
-            let Ok(pool) = self.find(name) else {
-                tracing::warn!(pool = %name, %vm, "cannot remove the disks of a deleted VM: pool not found on this host");
-                continue;
-            };
-            self.expected_ids.verify_pool(name, &pool.directory)?;
-            remove_vm_files_in(&pool.directory, vm).map_err(io_error(name, &pool.directory))?;
-        }
-        Ok(())
-    }
-
-    /// Gives a VM the kept volume of a deleted one. If several VMs ask for it, only one gets it, because the file is
-    /// renamed. May hang with the pool's storage.
-    pub fn take_over_volume(&self, volume: &Volume, from: VmId, vm: VmId) -> Result<(), PoolError> {
-        self.ensure_id(&volume.pool)?;
-        let directory = &self.find(&volume.pool)?.directory;
-        let kept = directory.join(volume.file_name(from));
-        let own = directory.join(volume.file_name(vm));
-        // An earlier attempt may have renamed it already.
-        let renamed = match own.symlink_metadata() {
-            Ok(_) => Ok(()),
-            Err(_) => layers::rename_volume(&kept, &own, || fs::rename(&kept, &own)),
-        };
-        let synced = renamed.and_then(|()| File::open(directory)?.sync_all());
-        synced.map_err(io_error(&volume.pool, &kept))
-    }
-
     /// The directories of the pools that contain these volumes.
     pub fn volume_locations(&self, volumes: &BTreeSet<Volume>) -> Vec<StorageLocation> {
         let pools: BTreeSet<&PoolName> = volumes.iter().map(|volume| &volume.pool).collect();
@@ -193,6 +168,10 @@ impl Pools {
 
     pub fn directory(&self, pool: &PoolName) -> Option<PathBuf> {
         Some(self.current().get(pool)?.directory.clone())
+    }
+
+    pub fn ceph(&self, pool: &PoolName) -> Option<Ceph> {
+        self.current().get(pool)?.ceph.clone()
     }
 
     /// The pool in whose directory a file is.
@@ -228,9 +207,9 @@ impl Pools {
         })
     }
 
-    /// Pools that are configured as shared, whether or not the probe has confirmed it.
+    /// Directories that are configured as shared, whether or not the probe has confirmed it.
     pub fn shared(&self) -> impl Iterator<Item = (PoolName, PathBuf)> + use<> {
-        let shared = self.all().filter(|(_, pool)| pool.is_shared);
+        let shared = self.all().filter(|(_, pool)| pool.is_shared && pool.ceph.is_none());
         shared.map(|(name, pool)| (name, pool.directory))
     }
 
@@ -258,7 +237,7 @@ impl Pools {
             let DiskLocation::Volume { pool, volume } = location else {
                 return None;
             };
-            let directory = self.directory(pool)?;
+            let LocalPool { directory, ceph, .. } = self.find(pool).ok()?;
             let volume = Volume {
                 pool: pool.clone(),
                 volume: volume.clone(),
@@ -267,9 +246,12 @@ impl Pools {
             let file = match own.contains(&volume) || made.contains(&volume) {
                 true => match previous_volume_owner(spec, &volume).filter(|_| !made.contains(&volume)) {
                     // The file keeps the old VM's id until the volume is taken over.
-                    Some(from) if !directory.join(volume.file_name(vm)).exists() => volume.file_name(from),
+                    Some(from) if ceph.is_none() && !directory.join(volume.file_name(vm)).exists() => {
+                        volume.file_name(from)
+                    }
                     _ => volume.file_name(vm),
                 },
+                false if ceph.is_some() => format!("{}@{BASE_SNAPSHOT}", volume.volume),
                 false => volume.volume.to_string(),
             };
             Some(ResolvedImage {
@@ -277,6 +259,7 @@ impl Pools {
                 path: directory.join(file),
                 medium: ImageMedium::File,
                 layers: Vec::new(),
+                ceph: ceph.map(|ceph| ceph.0),
             })
         };
         locations.into_iter().filter_map(place).collect()
@@ -298,6 +281,7 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
         free_mb: mb(found.f_bavail),
         size_mb: mb(found.f_blocks),
         is_declared_shared: pool.is_shared,
+        health: None,
     })
 }
 
@@ -385,6 +369,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let name = PoolName::new("default").unwrap();
         let pool = LocalPool {
+            ceph: None,
             directory: place.path().join("pool"),
             is_shared: false,
         };
@@ -412,7 +397,7 @@ mod tests {
         }
         fs::write(directory.join(format!(".old.{one}.partial.3")), "").unwrap();
         fs::create_dir(directory.join(format!("tpm.{one}.state"))).unwrap();
-        pools.remove_volumes(one, &spec.own_volumes()).unwrap();
+        pools.remove_vm_files(one);
         let left = fs::read_dir(&directory).unwrap().flatten();
         let left: BTreeSet<_> = left.map(|entry| PathBuf::from(entry.file_name())).collect();
         assert!(
@@ -432,6 +417,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let directory = place.path().to_owned();
         let pool = LocalPool {
+            ceph: None,
             directory: directory.clone(),
             is_shared: false,
         };
@@ -471,6 +457,7 @@ mod tests {
     #[test]
     fn claims_lie_in_the_shared_pools_that_a_vm_writes_to() {
         let pool = |is_shared| LocalPool {
+            ceph: None,
             directory: PathBuf::from(if is_shared { "/shared" } else { "/own" }),
             is_shared,
         };

@@ -44,15 +44,32 @@ pub struct StorageLocation {
 
 /// A storage location does not respond.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{name} has not responded since {}", humantime::format_rfc3339_seconds(*.since))]
+#[error("{name} {problem}")]
 pub struct StorageUnresponsive {
     name: String,
-    since: SystemTime,
+    problem: String,
+}
+
+/// What the last check of an NFS export or a Ceph pool has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemoteStatus {
+    Connecting,
+    Failed(String),
+    Mounted,
+    /// Without a manager, Ceph does not know its space.
+    Ceph {
+        space: Option<FilesystemSpace>,
+        health: Option<String>,
+    },
 }
 
 /// Directories that are being checked, or did not answer the last check.
 #[derive(Debug, Clone, Default)]
-pub struct StorageMonitor(Arc<Mutex<BTreeMap<PathBuf, StorageProbe>>>);
+pub struct StorageMonitor {
+    probes: Arc<Mutex<BTreeMap<PathBuf, StorageProbe>>>,
+    /// By the directory of the pool.
+    pub(super) remote: watch::Sender<BTreeMap<PathBuf, RemoteStatus>>,
+}
 
 #[derive(Debug, Clone)]
 struct StorageProbe {
@@ -71,6 +88,16 @@ enum StorageProbeOutcome {
     Responded(Option<FilesystemSpace>),
     /// The kernel gave up on its server.
     Unreachable,
+}
+
+impl StorageUnresponsive {
+    /// The text for a pool, as [`plasmavmc_types::HostInfo::pool_problem`] expects it.
+    pub fn pool_warning(&self) -> String {
+        match self.problem.starts_with("is unavailable: ") {
+            true => self.to_string(),
+            false => format!("{} is unavailable: it {}", self.name, self.problem),
+        }
+    }
 }
 
 impl StorageLocation {
@@ -104,6 +131,18 @@ impl StorageMonitor {
 
     /// The total and free space of a location, if it exists.
     pub async fn space(&self, location: &StorageLocation) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
+        let silence = |problem| StorageUnresponsive {
+            name: location.name.clone(),
+            problem,
+        };
+        let mut remote = self.remote.subscribe();
+        let settled = remote.wait_for(|all| all.get(&location.directory) != Some(&RemoteStatus::Connecting));
+        let _ = timeout_at(Instant::now() + PROBE_TIMEOUT, settled).await.map(drop);
+        match self.remote_status(&location.directory) {
+            Some(RemoteStatus::Failed(why)) => return Err(silence(format!("is unavailable: {why}"))),
+            Some(RemoteStatus::Connecting) => return Err(silence("is unavailable: still connecting".to_owned())),
+            _ => {}
+        }
         let mut probe = self.probe(&location.directory);
         let ended = probe
             .outcome
@@ -111,11 +150,36 @@ impl StorageMonitor {
         let outcome = timeout_at(probe.started_at + PROBE_TIMEOUT, ended).await;
         match outcome.map(|ended| ended.map(|outcome| *outcome)) {
             Ok(Ok(StorageProbeOutcome::Responded(space))) => Ok(space),
-            _ => Err(StorageUnresponsive {
-                name: location.name.clone(),
-                since: probe.since,
-            }),
+            _ => {
+                let since = humantime::format_rfc3339_seconds(probe.since);
+                Err(silence(format!("has not responded since {since}")))
+            }
         }
+    }
+
+    /// The same for the volumes of a pool, which may be in Ceph.
+    pub async fn volume_space(
+        &self,
+        location: &StorageLocation,
+    ) -> Result<Option<FilesystemSpace>, StorageUnresponsive> {
+        const UNLIMITED: FilesystemSpace = FilesystemSpace {
+            total_bytes: u64::MAX,
+            free_bytes: u64::MAX,
+        };
+        let local = self.space(location).await?;
+        Ok(match self.remote_status(&location.directory) {
+            Some(RemoteStatus::Ceph { space, .. }) => space.or(Some(UNLIMITED)),
+            _ => local,
+        })
+    }
+
+    /// `None`: the directory belongs to no pool on NFS or Ceph.
+    pub fn remote_status(&self, directory: &Path) -> Option<RemoteStatus> {
+        self.remote.borrow().get(directory).cloned()
+    }
+
+    pub fn watch_remote(&self) -> watch::Receiver<BTreeMap<PathBuf, RemoteStatus>> {
+        self.remote.subscribe()
     }
 
     /// Returns when one of these locations stops responding.
@@ -133,11 +197,12 @@ impl StorageMonitor {
     pub fn is_unresponsive(&self, locations: &[StorageLocation]) -> bool {
         let is_silent = |location: &StorageLocation| {
             let known = self
-                .0
+                .probes
                 .lock()
                 .get(&location.directory)
                 .is_some_and(StorageProbe::is_unresponsive);
-            known && self.probe(&location.directory).is_unresponsive()
+            let has_failed = matches!(self.remote_status(&location.directory), Some(RemoteStatus::Failed(_)));
+            has_failed || known && self.probe(&location.directory).is_unresponsive()
         };
         locations.iter().any(is_silent)
     }
@@ -169,7 +234,7 @@ impl StorageMonitor {
         directory: &Path,
         query: impl FnOnce(&Path) -> Result<FilesystemSpace, Errno> + Send + 'static,
     ) -> StorageProbe {
-        let mut probes = self.0.lock();
+        let mut probes = self.probes.lock();
         let last = probes.get(directory);
         if let Some(probe) = last.filter(|probe| !probe.is_expired()) {
             return probe.clone();
@@ -183,7 +248,7 @@ impl StorageMonitor {
             outcome,
         };
         probes.insert(directory.to_owned(), probe.clone());
-        let (probes, directory) = (Arc::clone(&self.0), directory.to_owned());
+        let (probes, directory) = (Arc::clone(&self.probes), directory.to_owned());
         tokio::task::spawn_blocking(move || {
             let found = query(&directory);
             let mut probes = probes.lock();

@@ -485,7 +485,7 @@ impl PrimaryReplicator {
         };
         let seals = match prepare_seals(
             &request.chains,
-            &self.deps.context.qemu_img,
+            &self.deps.context.drivers(),
             &snapshots::tag(request.seal),
         )
         .await

@@ -180,8 +180,9 @@ impl LayerReceiver {
         let base = match &header.base {
             Some(base) => Some(
                 self.manager
-                    .find_layer(self.files.vm, &self.paths, disk, parse_id(base)?)
-                    .await?,
+                    .find_seal(self.files.vm, &self.paths, disk, parse_id(base)?)
+                    .await?
+                    .path,
             ),
             None => None,
         };

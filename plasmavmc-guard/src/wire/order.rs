@@ -136,12 +136,11 @@ impl InheritedFile {
         let open = || -> io::Result<OwnedFd> {
             if let OpenMode::Disk { write, direct } = *mode {
                 let flags = if direct { libc::O_DIRECT } else { 0 };
-                return Ok(File::options()
-                    .read(true)
-                    .write(write)
-                    .custom_flags(flags)
-                    .open(path)?
-                    .into());
+                let file = File::options().read(true).write(write).custom_flags(flags).open(path)?;
+                if write {
+                    give_to_qemu_on_nfs(&file, path);
+                }
+                return Ok(file.into());
             }
             let mut file = File::open(path)?;
             if file.metadata()?.mode() & libc::S_IROTH != 0 {
@@ -152,6 +151,17 @@ impl InheritedFile {
             Ok(copy.into())
         };
         open().map_err(|error| io::Error::new(error.kind(), format!("cannot open {}: {error}", path.display())))
+    }
+}
+
+/// An NFS server checks `fallocate` against the user who calls it, not the one who opened the file. QEMU gains nothing
+/// else: it cannot open the file or change its mode.
+fn give_to_qemu_on_nfs(file: &File, path: &std::path::Path) {
+    let user = plasmavmc_sandbox::vm_of_file(path).and_then(plasmavmc_sandbox::User::for_qemu);
+    let is_nfs = |_: &_| rustix::fs::fstatfs(file).is_ok_and(|it| it.f_type == rustix::fs::NFS_SUPER_MAGIC);
+    if let Some(user) = user.filter(is_nfs) {
+        // An export that squashes root refuses this. A write that fails for it pauses the VM, with the reason.
+        let _ = std::os::unix::fs::fchown(file, Some(user.uid), None);
     }
 }
 

@@ -11,9 +11,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use futures::future::join_all;
 use plasmavmc_core::pools::{desired_on_host, is_system_directory};
+use plasmavmc_core::stored::RemoteStorage;
 use plasmavmc_disks::pools::identity::{ExpectedPoolIds, METADATA_DIR, check_mounted, replace_synced};
-use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation};
+use plasmavmc_disks::pools::remote::{RemoteConnection, RemotePool, ceph_client};
+use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, RemoteStatus, StorageLocation, StorageMonitor};
 use plasmavmc_disks::pools::{LocalPool, PoolMap};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_store::PoolRecord;
@@ -33,6 +36,7 @@ pub struct ClusterPools {
     /// They take precedence over those of the cluster.
     configured: PoolMap,
     accepted: BTreeMap<PoolName, PoolRecord>,
+    connections: BTreeMap<PoolName, RemoteConnection>,
     /// Why other pools are not accepted yet.
     pub problems: BTreeMap<PoolName, String>,
 }
@@ -45,6 +49,7 @@ impl ClusterPools {
             state_dir: config.state_dir.clone(),
             configured: config.pools.clone(),
             accepted: serde_json::from_slice(&bytes).unwrap_or_default(),
+            connections: BTreeMap::new(),
             problems: BTreeMap::new(),
         }
     }
@@ -52,8 +57,13 @@ impl ClusterPools {
     /// All pools of this host.
     pub fn local_pools(&self) -> PoolMap {
         let accepted = self.accepted.iter().map(|(name, pool)| {
+            let directory = self.directory(name, pool);
             let local = LocalPool {
-                directory: self.directory(name, pool),
+                ceph: match &pool.remote {
+                    Some(RemoteStorage::Ceph(source)) => Some(ceph_client(source, &directory)),
+                    _ => None,
+                },
+                directory,
                 is_shared: pool.is_shared,
             };
             (name.clone(), local)
@@ -79,6 +89,12 @@ impl ClusterPools {
             })
             .unwrap_or_else(|| self.accepted.clone());
         desired.retain(|name, _| !self.configured.contains_key(name));
+        self.follow_connections(&desired, &provisioner.storage).await;
+        // A host reports a pool only when it knows whether it can use it.
+        desired.retain(|name, pool| {
+            let status = provisioner.storage.remote_status(&self.directory(name, pool));
+            self.accepted.get(name) == Some(pool) || status != Some(RemoteStatus::Connecting)
+        });
         let mut problems = BTreeMap::new();
         let pools = self.local_pools().into_iter();
         let mut taken: Directories = pools.map(|(name, pool)| (name, pool.directory)).collect();
@@ -121,6 +137,13 @@ impl ClusterPools {
     ) -> io::Result<()> {
         let directory = self.directory(name, pool);
         let (state_dir, is_default) = (self.state_dir.clone(), pool.directory.is_none());
+        if pool.remote.is_some() {
+            // Its connection has created the directory.
+            return match provisioner.storage.remote_status(&directory) {
+                Some(RemoteStatus::Failed(why)) => Err(io::Error::other(why)),
+                _ => Ok(()),
+            };
+        }
         let all = others.iter().chain([(name, &directory)]);
         let locations: Vec<_> = all
             .map(|(name, path)| StorageLocation::of_pool(name, path.clone()))

@@ -3,8 +3,6 @@
 //! Must never happen: a disk that a VM writes to becomes the base of a clone, and write-protected; a kept disk is given
 //! to two VMs.
 
-use std::sync::Arc;
-
 use plasmavmc_core::vms::{files, volumes};
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
@@ -32,7 +30,9 @@ impl Provisioner {
             let local_host = view.vms.get(&vm).and_then(|vm| Some(vm.placement.as_ref()?.value.host));
             volumes::kept_volume_host(view, disk).is_some_and(|host| Some(host) != local_host)
         });
-        let exists = !is_elsewhere && tokio::fs::try_exists(&image.path).await.unwrap_or(true);
+        let driver = self.drivers().for_disk(disk)?;
+        let kept = image.path.with_file_name(volume.file_name(from));
+        let exists = !is_elsewhere && (driver.exists(&kept).await? || driver.exists(&image.path).await?);
         let was_raw = self.cache.read(|view| {
             let kept = view.kept_disks.get(&from);
             kept.is_some_and(|kept| kept.value.raw_volumes.contains(&volume))
@@ -52,14 +52,18 @@ impl Provisioner {
         Err(StartError::KeptVolumeUnavailable { volume, from, why })
     }
 
-    /// Gives a VM the kept volume of a deleted one.
+    /// Gives a VM the kept volume of a deleted one. If several VMs ask for it, only one gets it, because it is renamed.
     pub(super) async fn take_over_volume(&self, disk: &Disk, vm: VmId) -> Result<(), StartError> {
         let (Some(volume), Some(from)) = (disk.own_volume(), disk.kept_from) else {
             return Ok(());
         };
-        let pools = Arc::clone(&self.pools);
-        let taken = tokio::task::spawn_blocking(move || pools.take_over_volume(&volume, from, vm)).await;
-        Ok(taken.map_err(|stopped| self.task_join_error("take over", stopped))??)
+        let (driver, directory) = (
+            self.drivers().for_disk(disk)?,
+            self.pools.directory(&volume.pool).unwrap_or_default(),
+        );
+        self.fence_old_writers(from, [volume.pool.clone()].into()).await?;
+        let [kept, own] = [from, vm].map(|vm| directory.join(volume.file_name(vm)));
+        Ok(driver.rename(&kept, &own).await?)
     }
 
     /// Refuses a disk that a VM writes to as the base of clones: the next write would break them, and the disk would be

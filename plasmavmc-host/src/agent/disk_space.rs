@@ -75,7 +75,7 @@ async fn measure_pool(
     location: &StorageLocation,
     was_short: bool,
 ) -> Option<PoolSpaceStatus> {
-    let space = provisioner.storage.space(location).await.ok()??;
+    let space = provisioner.storage.volume_space(location).await.ok()??;
     if !space.is_low(was_short) {
         return Some(PoolSpaceStatus::Enough);
     }

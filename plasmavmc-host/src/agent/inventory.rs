@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::pools::AvailablePools;
-use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation, StorageUnresponsive};
+use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, RemoteStatus, StorageLocation, StorageUnresponsive};
 use plasmavmc_net::uplink;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_types::{
@@ -124,6 +124,7 @@ impl InventoryCollector {
     /// The content of the first heartbeat. It is complete, so that a restarted server offers what it offered before.
     pub async fn initial_payload(&mut self) -> HeartbeatPayload {
         let provisioner = Arc::clone(&self.provisioner);
+        self.pools.connect_accepted(&provisioner.storage).await;
         // Hanging storage delays this only once, however many checks follow.
         let pools = provisioner.pools().locations().map(|(_, location)| location);
         let pools: Vec<StorageLocation> = pools.collect();
@@ -141,6 +142,7 @@ impl InventoryCollector {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut looked: Option<Instant> = None;
         let mut network_warnings = self.provisioner.networks.warnings();
+        let mut remote = self.provisioner.storage.watch_remote();
         loop {
             let warnings = self.usage.borrow().warnings.clone();
             let is_tick = tokio::select! {
@@ -160,6 +162,7 @@ impl InventoryCollector {
             let before = mem::replace(&mut network_warnings, self.provisioner.networks.warnings());
             let has_new_key = self.provisioner.networks.wireguard_key() != load.borrow().facts.wireguard_key;
             let has_changed = has_changed || network_warnings != before || has_new_key;
+            let has_changed = has_changed | remote.borrow_and_update().has_changed();
             let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
             let known = self.usage.borrow_and_update().clone();
             let facts = match has_changed || is_time || known.warnings != warnings {
@@ -196,9 +199,14 @@ impl InventoryCollector {
         for looked in join_all(scans).await {
             match looked {
                 Ok(pool) => present.merge(pool),
-                Err(silence) => present
-                    .warnings
-                    .push(format!("{silence}: the pool is unavailable until it responds")),
+                Err(silence) => present.warnings.push(silence.pool_warning()),
+            }
+        }
+        for info in present.locations.values_mut() {
+            if let Some(RemoteStatus::Ceph { space, health }) = self.provisioner.storage.remote_status(&info.directory)
+            {
+                (info.size_mb, info.free_mb) = space.map_or((0, 0), |it| (it.total_bytes >> 20, it.free_bytes >> 20));
+                info.health = health;
             }
         }
         present.pools.truncate(MAX_LIST_LEN);
@@ -267,7 +275,11 @@ impl InventoryCollector {
         let processor_facts = self.detect_processor(&mut all_warnings).await;
         all_warnings.truncate(MAX_LIST_LEN);
         let is_present = |pool: &&PoolName| present.pools.contains(pool);
-        let shared_by_all = self.probes.verified_pools().filter(is_present);
+        let in_ceph = present
+            .pools
+            .iter()
+            .filter(|pool| self.provisioner.pools().ceph(pool).is_some());
+        let shared_by_all = self.probes.verified_pools().filter(is_present).chain(in_ceph);
         let HostInfo { bridges, uplink, .. } = detect_links();
         let known = self.pools.local_pools();
         let known: BTreeSet<&PoolName> = known.keys().chain(self.pools.problems.keys()).collect();

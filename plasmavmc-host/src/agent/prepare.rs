@@ -18,6 +18,7 @@ use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::snapshots::restore_points;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_disks::context::{DiskContext, StorageError, join_refusals};
+use plasmavmc_disks::drivers::DriverError;
 use plasmavmc_disks::files::HostFilePolicy as NamedFiles;
 use plasmavmc_disks::images::{ImageCopyError, ImageManager};
 use plasmavmc_disks::pools::Pools;
@@ -42,7 +43,7 @@ use plasmavmc_types::{
 use super::claims::{ClaimError, Claimant};
 use super::migration::MigrationError;
 use super::networks::{HostNetworks, NetworkError};
-use super::volumes::{add_disk_layers, check_volumes_exist, protect_base_images};
+use super::volumes::{add_disk_layers, protect_base_images};
 use super::{AgentConfig, claims};
 
 /// Limits the wait for hanging storage when only the files of a deleted VM are removed.
@@ -171,6 +172,9 @@ pub enum StartError {
     Replication(String),
     #[error(transparent)]
     Migration(#[from] MigrationError),
+    /// It goes away when Ceph or the store is back.
+    #[error(transparent)]
+    Storage(StorageError),
     #[error("cannot claim the disks of the VM")]
     Claim(#[from] ClaimError),
     #[error("cannot prepare the disks: {0}")]
@@ -211,6 +215,7 @@ impl StartError {
             | Self::Networks(_)
             | Self::Device { .. }
             | Self::ImageCopy(_)
+            | Self::Storage(_)
             | Self::Replication(_) => false,
             // QEMU may have opened its monitor briefly before it refused to start.
             Self::Machine(MachineError::ExitedAtStart { output } | MachineError::Monitor { output, .. }) => {
@@ -238,6 +243,19 @@ impl From<StorageError> for StartError {
             StorageError::Image(error) => error.into(),
             StorageError::Unresponsive(error) => error.into(),
             StorageError::Replication(why) => Self::Replication(why),
+            StorageError::Driver(error) => error.into(),
+            StorageError::Fencing(_) => Self::Storage(error),
+        }
+    }
+}
+
+impl From<DriverError> for StartError {
+    fn from(error: DriverError) -> Self {
+        match error {
+            DriverError::Pool(error) => error.into(),
+            DriverError::Image(error) => error.into(),
+            DriverError::Refused(error) => error.into(),
+            other => Self::Storage(other.into()),
         }
     }
 }
@@ -276,6 +294,8 @@ impl Provisioner {
     ) -> Result<Self, PreflightError> {
         let qemu_img = QemuImg::find(config.qemu_img.as_deref()).await?;
         let disks = DiskContext {
+            host: claimant.host,
+            store: deps.images.store.clone(),
             files: NamedFiles {
                 allow: config.allowed_dirs.clone(),
                 deny: vec![config.state_dir.clone(), kvm.vms.clone()],
@@ -336,7 +356,11 @@ impl Provisioner {
             Some(incarnation) => Some(self.claim_vm(*id, incarnation, spec).await?),
             None => None,
         };
+        self.fence_old_writers(*id, spec.own_pools()).await?;
         placed.images = self.prepare_images(start, &facts, &placed).await?;
+        if let Some(firmware) = self.ceph_firmware(*id, spec) {
+            firmware.load().await?;
+        }
         placed.uefi_vars = self.ensure_uefi_vars(start).await?;
         self.finish_plan(start, facts, placed, lease).await
     }
@@ -347,7 +371,7 @@ impl Provisioner {
         let mut facts = self.host_capabilities(&start.spec).await?;
         facts.cpu_model.clone_from(&incoming.cpu_model);
         let mut placed = self.resolve_paths(start).await?;
-        check_volumes_exist(start, &placed).await?;
+        self.check_volumes_exist(start, &placed).await?;
         // Each call waits for some seconds.
         while let Err(error) = self.ensure_isos(&start.spec).await {
             if !matches!(error, StorageError::ImageCopy(ImageCopyError::InProgress { .. })) {
@@ -384,7 +408,7 @@ impl Provisioner {
         resources.features.vhost_net &=
             capabilities.accelerator == accel::Accelerator::Kvm && check_vhost_net().is_ok();
         // So that it can get a replica later, without a restart.
-        resources.copies = spec.can_be_replicated() && self.pools.writable_shared_dirs(spec).is_empty();
+        resources.copies = spec.can_be_replicated() && !spec.own_pools().iter().any(|pool| self.pools.is_shared(pool));
         // Replicas join and leave by changes of the block graph that are proven only in the main loop.
         resources.iothread = !resources.copies && !spec.disks.is_empty();
         let features = self.detect_features(capabilities.accelerator).await;
@@ -425,7 +449,7 @@ impl Provisioner {
         facts: &QemuCapabilities,
         placed: &VmResources,
     ) -> Result<Vec<ResolvedImage>, StartError> {
-        check_volumes_exist(start, placed).await?;
+        self.check_volumes_exist(start, placed).await?;
         self.ensure_isos(&start.spec).await?;
         self.grow_volumes(&start.spec, placed).await?;
         self.check_backing_files(&start.spec).await?;

@@ -4,14 +4,12 @@
 //! are clones of it.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use plasmavmc_kvm::argv::{ImageMedium, VmResources};
-use plasmavmc_kvm::images::{ImageError, VerifiedDisk, write_protect};
+use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
-use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{Disk, DiskLocation, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, PoolName, VmId, VmSpec, Volume};
 
 use super::prepare::{Provisioner, StartAttempt, StartError};
 
@@ -34,6 +32,7 @@ impl Provisioner {
         if let Some(incarnation) = start.leased {
             self.claim_vm(start.id, incarnation, spec).await?;
         }
+        self.fence_old_writers(start.id, spec.own_pools()).await?;
         let is_missing = |disk: &Disk| start.is_new_volume(disk) && !is_kept(disk);
         let rest = spec.edit(|fields| {
             let missing = fields.disks.iter().filter(|disk| is_missing(disk));
@@ -45,19 +44,29 @@ impl Provisioner {
         self.preflight(&rest, &facts, &placed).await?;
         self.check_backing_files(spec).await?;
         for (index, disk) in spec.disks.iter().enumerate().filter(|(_, disk)| is_missing(disk)) {
-            if let DiskLocation::Volume { pool, .. } = &disk.location {
-                let (pools, pool) = (Arc::clone(&self.pools), pool.clone());
-                let settled = tokio::task::spawn_blocking(move || pools.ensure_id(&pool)).await;
-                settled.map_err(|stopped| self.task_join_error("mark", stopped))??;
-            }
-            failpoint::DISK.wrap(self.create_disk(index, disk, &placed)).await?;
+            let (driver, field) = (self.drivers().for_disk(disk)?, format!("disks[{index}]"));
+            failpoint::DISK.wrap(driver.create(&field, disk, &placed)).await?;
         }
         // Last, because if an earlier step fails, the kept volumes stay available to the next VM that asks for them.
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
             self.take_over_volume(disk, start.id).await?;
         }
+        // A VM gets the firmware state of the deleted VM whose first disk it takes over.
+        let first = spec.disks.iter().find(|disk| disk.own_volume().is_some());
+        let deleted = first
+            .and_then(|disk| disk.kept_from)
+            .filter(|_| start.created_volumes.is_empty());
+        let kept = deleted.and_then(|deleted| self.ceph_firmware(deleted, spec));
+        let own = self.ceph_firmware(start.id, spec);
+        for firmware in kept.iter().chain(&own) {
+            firmware.load().await?;
+        }
         self.ensure_uefi_vars(start).await?;
         self.ensure_tpm_state(start).await?;
+        if let Some((kept, own)) = kept.zip(own) {
+            own.save().await?;
+            kept.remove().await?;
+        }
         Ok(())
     }
 
@@ -66,8 +75,8 @@ impl Provisioner {
         let disks = spec.disks.iter().enumerate();
         for (index, disk) in disks.filter(|(_, disk)| disk.own_volume().is_some()) {
             let field = format!("disks[{index}].size_mb");
-            let (path, _) = placed.resolve_image(&field, &disk.location)?;
-            self.qemu_img.resize(&field, path, disk.format, disk.size_mb).await?;
+            placed.resolve_image(&field, &disk.location)?;
+            self.drivers().for_disk(disk)?.grow(&field, disk, placed).await?;
         }
         Ok(())
     }
@@ -76,66 +85,40 @@ impl Provisioner {
     pub async fn remove_disks(&self, id: VmId, volumes: BTreeSet<Volume>) -> Result<(), StartError> {
         let locations = self.pools.volume_locations(&volumes);
         self.storage.check_responsive(&locations).await?;
-        let pools = Arc::clone(&self.pools);
-        let removes = tokio::task::spawn_blocking(move || pools.remove_volumes(id, &volumes));
+        let pools: BTreeSet<PoolName> = volumes.into_iter().map(|volume| volume.pool).collect();
+        let removes = async {
+            self.fence_old_writers(id, pools.clone()).await?;
+            for pool in &pools {
+                match self.drivers().for_pool(pool) {
+                    Ok(driver) => driver.remove_vm(id).await?,
+                    Err(error) => tracing::warn!(vm = %id, %error, "cannot remove the disks of a deleted VM"),
+                }
+            }
+            Ok(())
+        };
         tokio::select! {
             silence = self.storage.wait_unresponsive(&locations) => Err(silence.into()),
-            removed = removes => Ok(removed.map_err(|stopped| self.task_join_error("clear", stopped))??),
+            removed = removes => removed,
         }
     }
 
-    async fn create_disk(&self, index: usize, disk: &Disk, placed: &VmResources) -> Result<(), StartError> {
-        let field = format!("disks[{index}]");
-        let location = format!("{field}.location");
-        let (path, _) = placed.resolve_image(&location, &disk.location)?;
-        let made = match disk.backing.first() {
-            Some(image) => {
-                let below = format!("{field}.backing[0].location");
-                let (base, _) = placed.resolve_image(&below, &image.location)?;
-                let base = (base, image.format);
-                let made = self.qemu_img.clone_linked(&below, path, base, Some(disk.size_mb)).await;
-                made.map_err(|error| set_error_field(error, &field))
+    /// Fails if a volume that was created is missing. It is not created again: the guest would find a blank disk.
+    pub(super) async fn check_volumes_exist(
+        &self,
+        start: &StartAttempt,
+        placed: &VmResources,
+    ) -> Result<(), StartError> {
+        for disk in &start.spec.disks {
+            let image = placed.images.iter().find(|image| image.location == disk.location);
+            if let Some((volume, image)) = disk.own_volume().zip(image)
+                && !self.drivers().for_disk(disk)?.exists(&image.path).await?
+            {
+                let path = image.path.clone();
+                return Err(StartError::VolumeMissing { volume, path });
             }
-            None => self.qemu_img.create(&location, path, disk.format, disk.size_mb).await,
-        };
-        match made {
-            // Another attempt has already created it; preflight checks whether it is the right one.
-            Err(ImageError::Refused(PreflightError {
-                reason: PreflightReason::Exists { .. },
-                ..
-            })) => Ok(()),
-            made => Ok(made?),
         }
+        Ok(())
     }
-}
-
-/// Most errors of a clone are about its base image, and already name that field. The others are about the new disk.
-fn set_error_field(error: ImageError, disk: &str) -> ImageError {
-    let ImageError::Refused(PreflightError { field, reason }) = error else {
-        return error;
-    };
-    let field = match reason {
-        PreflightReason::WouldShrink { .. } => format!("{disk}.size_mb"),
-        PreflightReason::NoSpace { .. } | PreflightReason::Exists { .. } => format!("{disk}.location"),
-        _ => field,
-    };
-    ImageError::Refused(PreflightError { field, reason })
-}
-
-/// Fails if a volume that was created is missing. It is not created again: the guest would find a blank disk.
-pub async fn check_volumes_exist(start: &StartAttempt, placed: &VmResources) -> Result<(), StartError> {
-    for disk in &start.spec.disks {
-        let image = placed.images.iter().find(|image| image.location == disk.location);
-        let (Some(volume), Some(image)) = (disk.own_volume(), image) else {
-            continue;
-        };
-        let metadata = tokio::fs::symlink_metadata(&image.path).await;
-        if matches!(metadata, Err(error) if error.kind() == std::io::ErrorKind::NotFound) {
-            let path = image.path.clone();
-            return Err(StartError::VolumeMissing { volume, path });
-        }
-    }
-    Ok(())
 }
 
 /// Adds the layers of a disk that is in use on another host. Only its headers can be checked.
@@ -153,7 +136,7 @@ pub async fn protect_base_images(spec: &VmSpec, placed: &VmResources) {
     let bases = spec.disks.iter().flat_map(|disk| &disk.backing);
     for base in bases {
         let image = placed.images.iter().find(|image| image.location == base.location);
-        if let Some(image) = image.filter(|image| image.medium == ImageMedium::File)
+        if let Some(image) = image.filter(|image| image.medium == ImageMedium::File && image.ceph.is_none())
             && let Err(error) = write_protect(&image.path).await
         {
             tracing::warn!(file = %image.path.display(), %error, "failed to write-protect a base image");

@@ -10,7 +10,8 @@ use plasmavmc_types::{Disk, PoolName, VmId, Volume};
 use tonic::Code;
 
 use super::LocalNode;
-use crate::agent::pool_volumes::{VolumeError, VolumeFileInfo};
+use crate::agent::pool_volumes::VolumeError;
+use plasmavmc_disks::drivers::{DriverError, VolumeInfo};
 
 /// The name of the disk that uses this volume in a VM running on this host; empty if none.
 fn attached_disk_name(local: &LocalNode, volume: &Volume, vm: VmId) -> String {
@@ -33,7 +34,7 @@ pub(super) async fn list(local: &LocalNode, request: &ListVolumesRequest) -> Res
         pool => Some(PoolName::new(pool)?),
     };
     let (found, missing) = volumes.list(pool.as_ref()).await;
-    let to_proto = |found: VolumeFileInfo| PoolVolume {
+    let to_proto = |found: VolumeInfo| PoolVolume {
         pool: found.volume.pool.to_string(),
         name: found.volume.file_name(found.vm),
         size_mb: found.size_bytes.map_or(0, |bytes| bytes.div_ceil(1 << 20)),
@@ -53,7 +54,7 @@ pub(super) async fn delete(local: &LocalNode, request: &DeleteVolumeRequest) -> 
     let (volume, vm) = parse_volume_file(&request.pool, &request.name).ok_or_else(|| not_found(request, Vec::new()))?;
     let failed = |error: VolumeError| {
         let code = match error {
-            VolumeError::InUse(_) => Code::FailedPrecondition,
+            VolumeError::Driver(DriverError::Refused(_)) => Code::FailedPrecondition,
             _ => Code::Unavailable,
         };
         not_deletable_error(&volume, code, error_chain(&error))

@@ -4,13 +4,17 @@
 //! no backing file. So QEMU never follows a file name in a header, nor guesses a format: a guest that writes an image
 //! header into its raw disk gains nothing.
 
+use std::path::Path;
+
 use plasmavmc_types::{Cdrom, Disk, DiskAio, DiskBus, DiskCache, DiskDiscard, DiskFormat, DiskSerial, ShortName};
 use serde_json::{Value, json};
 
-use super::names::{backing_nodes, backup_node, disk_device_id, disk_node, file_node, layer_node, top_node};
+use super::names::{
+    backing_nodes, backup_node, disk_device_id, disk_node, file_node, fnv1a_hash, layer_node, top_node,
+};
 use super::option::{QemuObject, path_text};
 use super::slots::PciAddress;
-use super::{ImageMedium, VmResources, VolumeLayer};
+use super::{CephAccess, ImageMedium, VmResources, VolumeLayer};
 use crate::refused::{FormatName, PreflightError};
 
 /// The number of drives that one SATA controller supports.
@@ -76,6 +80,10 @@ impl ImageOpenOptions {
         self.apply_to_node(node)
     }
 
+    fn rbd_node(&self, name: &str, ceph: &CephAccess, image: &Path) -> QemuObject {
+        self.apply_to_node(rbd_object(ceph, image).with("node-name", name))
+    }
+
     fn format_node(&self, name: &str, format: DiskFormat, file: &str, backing: Option<&str>) -> QemuObject {
         let node = QemuObject::block_node(&FormatName(format).to_string(), name).with("file", file);
         let node = match format {
@@ -84,6 +92,35 @@ impl ImageOpenOptions {
         };
         self.apply_to_node(node)
     }
+}
+
+fn rbd_object(ceph: &CephAccess, image: &Path) -> QemuObject {
+    let name = image.file_name().unwrap_or_default().to_string_lossy();
+    let (image, snapshot) = name
+        .split_once('@')
+        .map_or((&*name, None), |(image, at)| (image, Some(at)));
+    QemuObject::new("driver", "rbd")
+        .with("pool", ceph.pool.as_str())
+        .with("image", image)
+        .with_optional("snapshot", snapshot)
+        .with("user", ceph.user.as_str())
+        .with("conf", ceph.config.to_string_lossy())
+}
+
+/// Describes an RBD image to `qemu-img`.
+pub(crate) fn rbd_options(ceph: &CephAccess, image: &Path) -> Value {
+    json!({ "driver": "raw", "file": rbd_object(ceph, image).into_value() })
+}
+
+/// An RBD image is raw, whatever the format of the disk is in a directory. Ceph itself reads the image of a clone.
+fn rbd_disk_nodes(disk: &Disk, ceph: &CephAccess, image: &Path) -> Vec<QemuObject> {
+    let access = ImageOpenOptions::for_disk(disk);
+    // Named like a layer, because it is replaced and closed like one.
+    let name = layer_node(&disk.name, fnv1a_hash(&disk.location.to_string()));
+    vec![
+        access.rbd_node(&name, ceph, image),
+        access.format_node(&disk_node(&disk.name), DiskFormat::Raw, &name, None),
+    ]
 }
 
 fn discard_option(discard: DiskDiscard) -> &'static str {
@@ -120,6 +157,13 @@ pub(crate) fn top_node_options(disk: &Disk, below: &str) -> Value {
 
 /// The block nodes of a disk, each after its backing nodes.
 pub(super) fn disk_nodes(disk: &Disk, field: &str, resources: &VmResources) -> Result<Vec<QemuObject>, PreflightError> {
+    if let Some(ceph) = resources.ceph(&disk.location) {
+        return Ok(rbd_disk_nodes(
+            disk,
+            ceph,
+            resources.resolve_image(field, &disk.location)?.0,
+        ));
+    }
     let mut nodes = Vec::new();
     let mut below: Option<String> = None;
     let access = ImageOpenOptions::for_backing(disk);
@@ -259,7 +303,10 @@ pub(super) fn cdrom_nodes(
     let access = ImageOpenOptions::for_cdrom();
     let (path, medium) = resources.resolve_image(&field, image)?;
     let file_name = file_node(&cdrom.name);
-    let file = access.file_node(&file_name, path_text(&field, path)?, medium);
+    let file = match resources.ceph(image) {
+        Some(ceph) => access.rbd_node(&file_name, ceph, path),
+        None => access.file_node(&file_name, path_text(&field, path)?, medium),
+    };
     let format = access.format_node(&disk_node(&cdrom.name), DiskFormat::Raw, &file_name, None);
     Ok(vec![file, format])
 }

@@ -29,6 +29,7 @@ use plasmavmc_types::{CpuModel, DiskAio, DiskBus, DiskLocation, NicModel, ShortN
 use serde::{Deserialize, Serialize};
 
 use crate::refused::{PreflightError, PreflightReason};
+pub use crate::tool::CephAccess;
 use crate::version::QemuVersion;
 use disk::{DiskAttachment, cdrom_device, cdrom_nodes, disk_device, drive_nodes};
 use nic::{netdev, nic_device};
@@ -38,11 +39,11 @@ pub use crate::accel::Accelerator;
 pub use board::{cpu_model, parse_vm_id};
 pub(crate) use devices::USB_BUS;
 pub use disk::{drive_node, is_replicable};
-pub(crate) use disk::{layer_nodes, merge_target_options, sealed_layer_nodes, top_node_options};
+pub(crate) use disk::{layer_nodes, merge_target_options, rbd_options, sealed_layer_nodes, top_node_options};
 pub(crate) use hotplug::image_nodes;
-pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, plug_disk, plug_nic, tap_count};
+pub use hotplug::{DiskPlug, NicPlug, cdrom_medium_nodes, disk_node_options, plug_disk, plug_nic, tap_count};
 pub use names::{disk_device_id, disk_node, disk_node_names, file_node, netdev_id, nic_device_id, top_node};
-pub(crate) use names::{fnv1a_hash, layer_node, layer_prefix, node_key};
+pub(crate) use names::{fnv1a_hash, image_node_names, layer_node, layer_prefix, node_key};
 pub use slots::{HotplugKind, PciSlots};
 
 /// The properties of a host that apply to every VM.
@@ -161,6 +162,9 @@ pub struct ResolvedImage {
     /// The files of a volume that can be sealed: first `path`, then its sealed layers, newest first. Empty for others.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub layers: Vec<VolumeLayer>,
+    /// Set for an RBD image. Then `path` does not exist, and its file name is `IMAGE` or `IMAGE@SNAPSHOT`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ceph: Option<CephAccess>,
 }
 
 /// One file of a volume. Its name changes when it is sealed or merged, so QEMU knows it by its inode.
@@ -191,6 +195,15 @@ impl VmResources {
     pub fn layers(&self, location: &DiskLocation) -> &[VolumeLayer] {
         let image = self.images.iter().find(|image| image.location == *location);
         image.map(|image| image.layers.as_slice()).unwrap_or_default()
+    }
+
+    /// See [`ResolvedImage::ceph`].
+    pub fn ceph(&self, location: &DiskLocation) -> Option<&CephAccess> {
+        self.images
+            .iter()
+            .find(|image| image.location == *location)?
+            .ceph
+            .as_ref()
     }
 
     /// Returns a clone in which the image at `location` has this path and these layers.

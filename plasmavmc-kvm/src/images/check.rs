@@ -32,6 +32,9 @@ impl QemuImg {
         disk: &Disk,
         resources: &VmResources,
     ) -> Result<Vec<ResolvedImage>, PreflightError> {
+        if let Some(image) = rbd_image(&disk.location, resources) {
+            return Ok(vec![image]);
+        }
         let is_direct = disk.cache.is_direct();
         let own = ChainImage {
             field: format!("{field}.location"),
@@ -74,6 +77,9 @@ impl QemuImg {
         let Some(location) = &cdrom.image else {
             return Ok(None);
         };
+        if let Some(image) = rbd_image(location, resources) {
+            return Ok(Some(image));
+        }
         let layer = ChainImage {
             field: format!("{field}.image"),
             location,
@@ -130,8 +136,17 @@ impl QemuImg {
             path: path.to_owned(),
             medium: probe.medium,
             layers: files,
+            ceph: None,
         })
     }
+}
+
+/// It has neither a header nor a file lock to check.
+fn rbd_image(location: &DiskLocation, resources: &VmResources) -> Option<ResolvedImage> {
+    let mut images = resources.images.iter();
+    images
+        .find(|image| image.location == *location && image.ceph.is_some())
+        .cloned()
 }
 
 /// The files of a disk that can have sealed layers: a volume that the VM writes, or has written.

@@ -7,7 +7,7 @@ use plasmavmc_types::Disk;
 use super::make::virtual_size;
 use super::probe::ImageUsage;
 use super::{QemuImg, VerifiedDisk};
-use crate::argv::VmResources;
+use crate::argv::{CephAccess, VmResources};
 use crate::refused::PreflightError;
 
 /// A disk that `qemu-img` can read.
@@ -18,18 +18,25 @@ pub struct DiskContent {
     pub files: Vec<PathBuf>,
     /// The size that the guest sees.
     pub size_bytes: u64,
+    pub ceph: Option<CephAccess>,
 }
 
 impl DiskContent {
     /// Describes the layers that `resources` names, which a running VM may have open.
     pub async fn of_sealed_layers(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
-        let verified = VerifiedDisk::verify(disk, resources).await?;
         let (path, _) = resources.resolve_image("disk", &disk.location)?;
         let size_bytes = virtual_size("disk", path, disk.format, ImageUsage::READ).await?.bytes;
+        Self::with_size(disk, resources, size_bytes).await
+    }
+
+    /// Describes a disk whose size is known.
+    pub async fn with_size(disk: &Disk, resources: &VmResources, size_bytes: u64) -> Result<Self, PreflightError> {
+        let verified = VerifiedDisk::verify(disk, resources).await?;
         Ok(Self {
             node: verified.qemu_img_name()?,
             files: verified.files()?,
             size_bytes,
+            ceph: resources.ceph(&disk.location).cloned(),
         })
     }
 }
@@ -55,12 +62,7 @@ impl QemuImg {
             images,
             ..VmResources::default()
         };
-        let verified = VerifiedDisk::verify(disk, &checked).await?;
-        Ok(DiskContent {
-            node: verified.qemu_img_name()?,
-            files: verified.files()?,
-            size_bytes,
-        })
+        DiskContent::with_size(disk, &checked, size_bytes).await
     }
 
     pub fn program(&self) -> &Path {

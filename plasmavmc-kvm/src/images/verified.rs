@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::header::Qcow2Header;
 use super::probe::{classify_read_error, with_io_timeout};
 use super::{image_block_node, layers, read_header_bytes};
-use crate::argv::{ImageMedium, VmResources, VolumeLayer, image_nodes};
+use crate::argv::{ImageMedium, VmResources, VolumeLayer, image_nodes, rbd_options};
 use crate::refused::{PreflightError, PreflightReason};
 
 /// A disk in which no layer and no backing image can make QEMU open another file.
@@ -23,6 +23,10 @@ pub struct VerifiedDisk {
 impl VerifiedDisk {
     /// Checks the headers, also of a disk that is in use. Finds the sealed layers, unless `resources` names them.
     pub async fn verify(disk: &Disk, resources: &VmResources) -> Result<Self, PreflightError> {
+        if resources.ceph(&disk.location).is_some() {
+            let (disk, resources) = (disk.clone(), resources.clone());
+            return Ok(Self { disk, resources });
+        }
         let field = field_path(disk);
         let refuse = |reason| PreflightError::new(field.as_str(), reason);
         let (path, medium) = resources.resolve_image(&field, &disk.location)?;
@@ -73,6 +77,10 @@ impl VerifiedDisk {
     /// The file name for `qemu-img`, which names all layers and images with their formats.
     pub fn qemu_img_name(&self) -> Result<String, PreflightError> {
         let (disk, field) = (&self.disk, field_path(&self.disk));
+        if let Some(ceph) = self.resources.ceph(&disk.location) {
+            let (image, _) = self.resources.resolve_image(&field, &disk.location)?;
+            return Ok(format!("json:{}", rbd_options(ceph, image)));
+        }
         let mut below = Value::Null;
         for image in disk.backing.iter().rev() {
             let (path, medium) = self.resources.resolve_image(&field, &image.location)?;

@@ -6,11 +6,14 @@ use std::path::Path;
 
 use plasmavmc_guard::wire::{InheritedFile, OpenMode, SpawnRequest};
 use plasmavmc_sandbox::{Access, Policy, User};
-use plasmavmc_types::{NicNetwork, VmId};
+use plasmavmc_types::{DiskLocation, NicNetwork, VmId};
 use serde_json::Value;
 
+use super::error::MachineError;
 use crate::accel::Accelerator;
+use crate::argv::ResolvedImage;
 use crate::images::layers::LAYER_INFIX;
+use crate::qmp::QmpError;
 use crate::qmp::files::node_file;
 use crate::runtime::StartRecord;
 use crate::{file, tool};
@@ -121,6 +124,19 @@ pub(super) fn confine(request: &mut SpawnRequest, record: &StartRecord) {
     }
     request.arguments.extend(fd_sets);
     request.sandbox = Some(policy);
+}
+
+/// Gives QEMU its own copy of the configuration of each Ceph pool, because it can read no file outside of its directory.
+pub(super) fn share_ceph_configs(directory: &Path, images: &mut [ResolvedImage]) -> Result<(), MachineError> {
+    for image in images {
+        if let (Some(ceph), DiskLocation::Volume { pool, .. }) = (&mut image.ceph, &image.location) {
+            let name = format!("ceph-{pool}.conf");
+            let copied = std::fs::read(&ceph.config).and_then(|text| file::write_secret(&directory.join(&name), &text));
+            copied.map_err(|error| QmpError::File(format!("{}: {error}", ceph.config.display())))?;
+            ceph.config = name.into();
+        }
+    }
+    Ok(())
 }
 
 /// Lets a confined QEMU open the IOMMU groups of its devices, and pin the guest's memory for them. The file of a group

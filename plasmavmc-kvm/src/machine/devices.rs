@@ -85,7 +85,15 @@ async fn try_add_disk(
     editor.update_spec(|fields| fields.disks.push(disk.clone()))?;
     crate::cgroups::update_limit(editor.record.id, &editor.record.spec);
     let added = async {
-        for node in &plug.nodes {
+        // Only the connection that was opened before is known to the cluster, and can be fenced.
+        let graph = crate::layers::query_block_graph(qmp).await?;
+        let is_new = |node: &Value| !graph.has_node(node["node-name"].as_str().unwrap_or_default());
+        for node in plug.nodes.iter().filter(|node| node["driver"] != "rbd" || is_new(node)) {
+            if node["driver"] == "rbd" && !disk.read_only {
+                return Err(crate::qmp::QmpError::File(
+                    "the RBD image was closed meanwhile".to_owned(),
+                ));
+            }
             qmp.add_block_node(node.clone()).await?;
         }
         qmp.execute("device_add", plug.device.clone()).await

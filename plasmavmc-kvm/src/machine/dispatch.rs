@@ -6,6 +6,7 @@ use std::pin::Pin;
 use plasmavmc_types::QemuRunState;
 use tokio::sync::oneshot;
 
+use super::confine::share_ceph_configs;
 use super::context::{MachineContext, query_status};
 use super::devices::{self, RecordEditor};
 use super::error::MachineError;
@@ -50,6 +51,12 @@ pub(super) async fn execute_command(
 ) -> ActionOutcome {
     let nothing = |result: Result<(), MachineError>| result.map(|()| ActionOutput::default());
     let is_off = matches!(context.phase(), QemuPhase::PoweredOff(_));
+    // If it were killed, the destination of the migration would wait for the locks of its RBD images.
+    let has_left_ceph_disks = {
+        let state = context.state.borrow();
+        let uses_ceph = editor.record.placed.images.iter().any(|image| image.ceph.is_some());
+        uses_ceph && state.qemu == QemuRunState::PostMigrate && !state.frozen
+    };
     let is_multi_step = matches!(
         command,
         MachineCommand::Stop { .. }
@@ -65,7 +72,9 @@ pub(super) async fn execute_command(
         MachineCommand::Reset => nothing(actions::reset(&context).await),
         MachineCommand::Pause => nothing(actions::pause(&context, &editor.directory).await),
         MachineCommand::Resume => nothing(actions::cont(&context, MachineAction::Resume).await),
-        MachineCommand::Kill if is_off => nothing(actions::quit_qemu(&context, MachineAction::Quit).await),
+        MachineCommand::Kill if is_off || has_left_ceph_disks => {
+            nothing(actions::quit_qemu(&context, MachineAction::Quit).await)
+        }
         MachineCommand::Kill => nothing(actions::kill(&context).await),
         MachineCommand::Migrate(step) => migration::execute_migration_step(&context, &editor.record, step).await,
         MachineCommand::HotplugCommand(plug) => nothing(change_devices(&context, &mut editor, *plug).await),
@@ -88,7 +97,7 @@ pub(super) async fn execute_command(
 async fn change_devices(
     context: &MachineContext,
     editor: &mut RecordEditor,
-    plug: HotplugCommand,
+    mut plug: HotplugCommand,
 ) -> Result<(), MachineError> {
     // A running layer merge sees this action, and yields.
     let changing = tokio::time::timeout(timeouts::DISK_COMMAND, context.channels.change_lock.lock()).await;
@@ -100,6 +109,9 @@ async fn change_devices(
     if let HotplugCommand::RemoveDisk { name } | HotplugCommand::ResizeDisk { name, .. } = &plug {
         // An earlier server may have left a merge running.
         crate::layers::cancel_merge(qmp()?, name).await?;
+    }
+    if let HotplugCommand::AddDisk { images, .. } | HotplugCommand::ChangeDisc { images, .. } = &mut plug {
+        share_ceph_configs(&context.channels.directory, images)?;
     }
     match plug {
         HotplugCommand::AddDisk { disk, images } => limits::add_disk_with_limits(qmp()?, editor, disk, images).await,

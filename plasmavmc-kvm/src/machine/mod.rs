@@ -31,6 +31,7 @@ mod start;
 mod task;
 mod usb;
 mod vhost;
+mod volumes;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -18,8 +18,8 @@ use super::handle::{ActionOutput, Machine, MachineCommand};
 use super::task::{MachineTask, MonitorState};
 use super::{MachineAction, PhaseError, QemuPhase, timeouts};
 use crate::file;
+use crate::file::replace_file;
 use crate::qmp::{Qmp, QmpEvents};
-use crate::replicas::key::replace_file;
 
 /// A guest first writes out all that it has cached.
 const FSFREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,7 +75,7 @@ impl Machine {
         }))
     }
 
-    fn has_marker(&self, name: &str) -> bool {
+    pub(super) fn has_marker(&self, name: &str) -> bool {
         self.channels.directory.join(name).symlink_metadata().is_ok()
     }
 

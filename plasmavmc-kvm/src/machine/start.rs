@@ -15,7 +15,7 @@ use plasmavmc_guard::wire::{ChildInfo, ChildKey, DeathSignal, Lease, OutputTarge
 use plasmavmc_types::{AttemptId, QemuRunState, ShortName, VmId, VmSpec};
 use tokio::time::Instant;
 
-use super::confine::{confine, grant_pci_devices, qemu_user};
+use super::confine::{confine, grant_pci_devices, qemu_user, share_ceph_configs};
 use super::context::{GuestChannels, log_tail, query_status};
 use super::devices::{RecordEditor, prune_missing_devices};
 use super::error::MachineError;
@@ -126,7 +126,6 @@ async fn prepare_and_spawn(
         directory.write_seed(&seed.image)?;
         resources.seed = Some(seed.serial);
     }
-    let line = command_line(&spec, id, &plan.capabilities, &resources)?;
     // `doctor` reports a host that has no users for VMs.
     let user = qemu_user(
         id,
@@ -135,6 +134,8 @@ async fn prepare_and_spawn(
     )
     .ok();
     directory.share_with_qemu(user.as_ref())?;
+    share_ceph_configs(&directory.path(), &mut resources.images)?;
+    let line = command_line(&spec, id, &plan.capabilities, &resources)?;
     let channels = GuestChannels::listen(directory, spec.name.as_str())?;
     let record = StartRecord {
         id,

@@ -10,7 +10,7 @@ use super::graph::BlockGraph;
 use super::replica::{
     ReplicaName, failing_node, is_replica, placeholder_node, quorum_node, quorum_options, temporary_child_node,
 };
-use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal, key};
+use super::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::{disk_node, top_node_options};
 use crate::file;
 use crate::qmp::{Qmp, QmpError};
@@ -55,7 +55,7 @@ impl Replication {
 
     /// Pauses a guest that executes. The mark tells the next server that no user has asked for this.
     async fn halt_guest(&self) -> Result<(), ReplicationError> {
-        let mark = || key::replace_file(&self.directory.join(file::HALTED_MARKER));
+        let mark = || file::replace_file(&self.directory.join(file::HALTED_MARKER));
         let mut events = self.qmp.events();
         let is_running = self.query_run_state().await? == "running";
         if is_running {

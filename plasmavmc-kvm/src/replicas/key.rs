@@ -5,9 +5,7 @@
 //! of a host; this key gives it nothing but its own disks.
 
 use std::fmt::{self, Write as _};
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::io;
 use std::path::Path;
 
 /// QEMU's names for the files, and for the only user.
@@ -42,20 +40,8 @@ impl ReplicaKey {
         }
         line.push('\n');
         for (name, text) in [(PSK_FILE, line.as_str()), (DH_PARAMS_FILE, DH_GROUP)] {
-            let mut file = replace_file(&directory.join(name))?;
-            file.write_all(text.as_bytes())?;
-            file.set_permissions(PermissionsExt::from_mode(crate::file::mode_for_qemu(
-                &directory.join(name),
-                0o640,
-            )?))?;
+            crate::file::write_secret(&directory.join(name), text.as_bytes())?;
         }
         Ok(())
     }
-}
-
-/// Replaces a file without following a link, which QEMU may have put there.
-pub(crate) fn replace_file(path: &Path) -> io::Result<File> {
-    // If something stays, the next call fails.
-    let _ = fs::remove_file(path);
-    File::options().write(true).create_new(true).mode(0o600).open(path)
 }

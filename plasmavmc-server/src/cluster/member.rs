@@ -445,6 +445,7 @@ async fn reject_removed_hosts(State(host_checks): State<HostCheckCache>, request
 fn agent_config(config: &Config) -> AgentConfig {
     let pools = config.pools.iter().map(|pool| {
         let settings = LocalPool {
+            ceph: None,
             directory: pool.path.clone(),
             is_shared: pool.kind == PoolKind::Shared,
         };

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum BackupError {
     #[error(
-        "invalid repository address {0:?}: expected /DIRECTORY, rest:https://HOST/PATH, \
+        "invalid repository address {0:?}: expected /DIRECTORY, nfs:SERVER:/PATH, rest:https://HOST/PATH, \
          sftp:USER@HOST:PATH or s3:https://HOST/BUCKET"
     )]
     Address(String),

@@ -47,6 +47,7 @@ async fn write_flat_image(
 ) -> Result<(), ImportError> {
     let tool = Tool::job(qemu_img)
         .files(&disk.files, Access::Read)
+        .with_ceph(disk.ceph.as_ref())
         .own_file(partial.directory.join(IMAGE_FILE), Access::Write);
     let mut command = tool.command().await.map_err(|source| ImportError::Program { source })?;
     command.stdin(Stdio::null());

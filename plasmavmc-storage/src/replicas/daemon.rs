@@ -21,7 +21,7 @@ use plasmavmc_kvm::replicas::{ReplicaKey, ReplicaName, failing_node};
 use plasmavmc_kvm::tool::Tool;
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::{Disk, DiskAio};
-use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
@@ -84,6 +84,13 @@ pub struct LocalExport {
     child: Child,
     directory: TempDir,
     pub(crate) nbd: NbdClient,
+    is_on_ceph: bool,
+}
+
+impl Drop for LocalExport {
+    fn drop(&mut self) {
+        self.begin_exit();
+    }
 }
 
 impl LocalExport {
@@ -93,7 +100,17 @@ impl LocalExport {
 
     /// Returns once the files are closed.
     pub async fn stop(mut self) {
-        let _ = timeout(KILL_TIMEOUT, self.child.kill()).await;
+        self.begin_exit();
+        let _ = timeout(KILL_TIMEOUT, self.child.wait()).await;
+    }
+
+    /// Ceph would wait for a client that was killed, at each change of its image.
+    fn begin_exit(&mut self) {
+        let signal = if self.is_on_ceph { Signal::TERM } else { Signal::KILL };
+        if let Some(pid) = self.child.id().and_then(|pid| Pid::from_raw(pid.cast_signed())) {
+            // It is our child, and was not reaped.
+            let _ = kill_process(pid, signal);
+        }
     }
 }
 
@@ -144,7 +161,12 @@ pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool)
         NbdClient::open(stream, LOCAL_EXPORT_NAME).await
     };
     match opened.await {
-        Ok(nbd) => Ok(LocalExport { child, directory, nbd }),
+        Ok(nbd) => Ok(LocalExport {
+            child,
+            directory,
+            nbd,
+            is_on_ceph: placed.ceph(&disk.location).is_some(),
+        }),
         Err(error) => Err(start_error(&mut child, path, error.to_string()).await),
     }
 }
@@ -186,7 +208,11 @@ async fn start(
 ) -> Result<Child, ReplicaError> {
     let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
     let mut nodes = VerifiedDisk::verify(&for_daemon(disk), placed).await?.block_nodes()?;
-    let mut tool = daemon_tool(path, &nodes, keys);
+    let ceph = placed.ceph(&disk.location);
+    let mut tool = match ceph {
+        Some(_) => Tool::job(DAEMON_PROGRAM).with_ceph(ceph),
+        None => daemon_tool(path, &nodes, keys),
+    };
     let volume = volume_of(path);
     if volume != path
         && let Some(overlay) = nodes.iter_mut().rfind(|node| node["driver"] == "qcow2")
@@ -203,6 +229,9 @@ async fn start(
         .command()
         .await
         .map_err(ReplicaError::io("start the storage daemon for", path))?;
+    if ceph.is_some() {
+        command.kill_on_drop(false);
+    }
     if sockets.monitor.is_some() {
         command.args(["--chardev", "socket,id=monitor,fd=1,server=on,wait=off"]);
         command.args(["--monitor", "chardev=monitor"]);

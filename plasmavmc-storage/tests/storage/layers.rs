@@ -49,6 +49,7 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
     let (path, medium, layers) = (volume.clone(), ImageMedium::File, Vec::new());
     let placed = VmResources {
         images: vec![ResolvedImage {
+            ceph: None,
             location,
             path,
             medium,

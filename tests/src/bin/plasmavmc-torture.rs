@@ -14,7 +14,7 @@ use plasmavmc_tests::operations::{self, Failpoints};
 use plasmavmc_tests::snapshots::live_restore;
 use plasmavmc_tests::store::{corrupt, follower, kv};
 use plasmavmc_tests::vms::{adopt, comeback, life, race};
-use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page};
+use plasmavmc_tests::{access, clients, environments, failover, hosts, networks, page, shared};
 use serde::Serialize;
 
 #[derive(Parser)]
@@ -46,6 +46,10 @@ enum Command {
     Disks(plasmavmc_tests::replicas::torture::Options),
     /// Measures the resync of a large disk after a power cut, and the pauses of a guest over a slow link.
     Resync(plasmavmc_tests::resync::Options),
+    /// Guests with disks in Ceph, under faults of hosts, networks and Ceph. No acknowledged write may get lost.
+    Shared(shared::Options),
+    /// Fifty hosts with a thousand VMs, and the loss of a zone.
+    Scale(plasmavmc_tests::scale::Options),
     /// Every kind of VM through every action.
     Matrix(matrix::Options),
     /// USB and PCI devices through migrations, failovers and replugs.

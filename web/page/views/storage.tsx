@@ -3,7 +3,7 @@ import { useSignal } from '@preact/signals';
 import { Database, Plus, Trash2 } from 'lucide';
 import { api } from '../api';
 import { hosts, rows } from '../cluster';
-import { bytes, mebibytes, time, words } from '../format';
+import { bytes, count, mebibytes, time, words } from '../format';
 import { Host_State } from '../gen/host_pb';
 import type { PoolDefinition } from '../gen/pool_pb';
 import type { PoolVolume } from '../gen/volume_pb';
@@ -22,28 +22,77 @@ const LIST_EVERY_MS = 15_000;
 /** Without the id of the VM that it was created for. */
 export const volumeName = ({ name }: PoolVolume) => name.split('.')[0] ?? name;
 
+const KINDS: [string, string][] = [
+  ['', 'Directory'],
+  ['nfs', 'NFS export'],
+  ['ceph', 'Ceph RBD pool'],
+];
+
 function NewPool({ done }: { done: () => void }) {
-  const form = useForm({ name: '', directory: '', shared: '', hosts: '' });
-  async function send({ name, directory, shared, hosts }: typeof form.values) {
-    Mistakes.check({ name: wrongName(name), hosts: wrongSubset(hosts) });
-    await api.pools.createPool({ pool: { name, directory: directory.trim(), shared: !!shared, hosts: words(hosts) } });
+  const form = useForm({
+    name: '',
+    kind: '',
+    directory: '',
+    shared: '',
+    hosts: '',
+    nfs: '',
+    pool: '',
+    monitors: '',
+    user: '',
+    key: '',
+  });
+  const { kind } = form.values;
+  async function send({ name, directory, shared, hosts, nfs, pool, monitors, user, key }: typeof form.values) {
+    Mistakes.check({
+      name: wrongName(name),
+      hosts: wrongSubset(hosts),
+      nfs: kind === 'nfs' && !nfs.trim() && 'Enter the server and the path.',
+    });
+    const ceph = { pool: pool.trim(), monitors: words(monitors), user: user.trim(), key: key.trim() };
+    const source = { nfs: { nfs: nfs.trim() }, ceph: { ceph } }[kind] ?? {
+      directory: directory.trim(),
+      shared: !!shared,
+    };
+    await api.pools.createPool({ pool: { name, hosts: words(hosts), ...source } });
     done();
   }
   const names = hosts.value.filter(({ state }) => state !== Host_State.WITNESS).map(({ name }) => name);
   return (
     <FormDialog title="Add a pool" form={form} action="Add" send={send}>
-      <p>A pool is a directory in which hosts keep the disks of VMs. Mount its file system on the hosts first.</p>
+      <p>A pool is where hosts keep the disks of VMs.</p>
       <Field label="Name" {...form.field('name')} />
-      <Field
-        label="Directory"
-        hint="An empty or new directory, such as /mnt/ssd/vms. Leave empty to use the system disk."
-        {...form.field('directory')}
-      />
-      <Check
-        label="Shared storage"
-        hint="All hosts mount the same file system there, such as an NFS export."
-        {...form.field('shared')}
-      />
+      <Field label="Type" options={KINDS} {...form.field('kind')} />
+      {!kind && (
+        <>
+          <Field
+            label="Directory"
+            hint="An empty or new directory on a mounted file system, such as /mnt/ssd/vms. Leave empty to use the system disk."
+            {...form.field('directory')}
+          />
+          <Check label="Shared storage" hint="All hosts mount the same file system there." {...form.field('shared')} />
+        </>
+      )}
+      {kind === 'nfs' && (
+        <Field
+          label="Export"
+          hint="SERVER:/PATH, with NFS 4.1 or later and no_root_squash. The hosts mount it by themselves."
+          {...form.field('nfs')}
+        />
+      )}
+      {kind === 'ceph' && (
+        <>
+          <Field
+            label="Pool in Ceph"
+            hint="The hosts need the packages ceph-common and qemu-block-extra."
+            {...form.field('pool')}
+          />
+          <Field label="Monitors" hint="Their IP addresses, separated by commas." {...form.field('monitors')} />
+          <div class="row">
+            <Field label="Ceph user" {...form.field('user')} />
+            <Field label="Key" secret="new-password" {...form.field('key')} />
+          </div>
+        </>
+      )}
       <Subset all="On all hosts, including new ones" only="Only on some hosts" names={names} {...form.field('hosts')} />
     </FormDialog>
   );
@@ -64,6 +113,7 @@ function PoolCard({ name, definition, done }: { name: string; definition?: PoolD
   const places = hosts.value.flatMap(({ poolPlaces }) => poolPlaces.filter((place) => place.name === name));
   const remove = () => open(<RemovePool name={name} done={done} />);
   const actions = [isAdmin.value && !!definition && { label: 'Remove…', icon: Trash2, run: remove, isDangerous: true }];
+  const isRemote = !!(definition?.ceph || definition?.nfs);
   const kind = places.some(({ shared }) => shared)
     ? 'shared'
     : definition?.shared
@@ -81,14 +131,15 @@ function PoolCard({ name, definition, done }: { name: string; definition?: PoolD
       }
     >
       <p class="muted breaks">{definition?.directory || places[0]?.directory}</p>
-      {places.map(({ host, freeMb, sizeMb }) => (
+      {places.slice(0, isRemote ? 1 : undefined).map(({ host, freeMb, sizeMb }) => (
         <Meter
           key={host}
-          label={host}
+          label={isRemote ? count(places.length, 'host') : host}
           percent={share(sizeMb - freeMb, sizeMb)}
           text={`${mebibytes(freeMb)} free of ${mebibytes(sizeMb)}`}
         />
       ))}
+      {definition?.health && <p class="banner warn">Ceph reports {definition.health}</p>}
       {Object.entries(definition?.problems ?? {}).map(([host, problem]) => (
         <p key={host} class="banner warn">
           Unavailable on {host}: {sentence(problem)}

@@ -171,7 +171,9 @@ const WORDS: Record<string, string> = {
   VM_STOPPING: 'The VM is shutting down. Try again when it has stopped.',
   VOLUME_NOT_DELETABLE: 'The volume is still in use. %',
   VOLUME_NOT_FOUND: 'This volume no longer exists.',
-  'WITNESS_CANNOT_INIT WITNESS_WITHOUT_VOTE': 'A witness can only join a cluster that needs another vote.',
+  WITNESS_CANNOT_INIT: 'A witness can only join a cluster that exists.',
+  ZONE_NOT_FOUND: 'No host is in this zone.',
+  POOL_UNUSABLE: 'No host can use this storage. The details say why.',
   WRONG_CHECKSUM: 'The file does not match its checksum, and was discarded. Check the address and the checksum.',
   WRONG_KEY:
     'The encryption key is missing or incorrect. A location that already holds backups needs its original key.',

@@ -4,6 +4,7 @@
 //! the Rust toolchain and the target directory. If it has no permission to install, it reports what is missing.
 
 pub mod apt;
+mod ceph;
 mod clients;
 pub mod debian;
 mod node;
@@ -36,6 +37,7 @@ pub enum ToolGroup {
     /// The same on hosts in namespaces, and with backups.
     Lab,
     Browser,
+    Ceph,
     /// Programs that call the API.
     Clients,
     Nextest,
@@ -49,6 +51,7 @@ pub fn run(checkout: &Checkout, bench: bool) -> Result<ExitCode> {
         ToolGroup::Verify,
         ToolGroup::Lab,
         ToolGroup::Browser,
+        ToolGroup::Ceph,
         ToolGroup::Nextest,
     ]
     .into_iter()
@@ -85,6 +88,7 @@ pub fn ensure_tools(checkout: &Checkout, purpose: ToolGroup) -> Result<()> {
             ensure_tools(checkout, ToolGroup::Web)?;
             debian::ensure_installed(debian::BROWSER_TOOLS)
         }
+        ToolGroup::Ceph => ceph::ensure_installed(checkout),
         ToolGroup::Clients => clients::ensure_installed(checkout),
         ToolGroup::Nextest => NEXTEST.ensure_installed(checkout),
         // These packages start no service: those that would are only recommended.

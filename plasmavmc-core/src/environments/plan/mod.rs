@@ -263,14 +263,20 @@ impl EnvironmentPlanner<'_> {
     }
 
     fn plan_pool(&mut self, name: &PoolName, pool: &PoolRecord) -> Result<(), AdmissionError> {
-        if self.view.pools.get(name).is_some_and(|known| known.value == *pool) {
+        if self
+            .view
+            .pools
+            .get(name)
+            .is_some_and(|known| pool.describes(&known.value))
+        {
             self.unchanged += 1;
             return Ok(());
         }
         self.require_admin(format!("create pool {name}"))?;
         pools::create(&self.draft, name, pool)?;
-        self.draft.put(Entry::Pool(name.clone(), pool.clone()), 0);
-        let place = pool.directory.as_ref().map(|path| format!("in {}", path.display()));
+        self.draft.put(pool.entry(name), 0);
+        let directory = pool.directory.as_ref().map(|path| format!("in {}", path.display()));
+        let place = pool.remote.as_ref().map(|remote| format!("on {remote}")).or(directory);
         let change = ApplyChange {
             reason: place.unwrap_or_default(),
             ..ApplyAction::CreatePool(name.clone(), pool.clone()).into()

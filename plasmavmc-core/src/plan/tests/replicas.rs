@@ -82,6 +82,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
                 fields.facts.pool_places = [(
                     pool,
                     PoolInfo {
+                        health: None,
                         directory,
                         free_mb,
                         size_mb,

@@ -16,6 +16,7 @@ fn nonce(number: u128) -> InstanceNonce {
 
 fn probes(number: u128, directory: &Path) -> SharedPoolProbes {
     let pool = |is_shared| LocalPool {
+        ceph: None,
         directory: directory.to_owned(),
         is_shared,
     };

@@ -161,6 +161,7 @@ impl TestHost {
             qemu: InstalledQemu::find(None).await.unwrap(),
         });
         let pool = LocalPool {
+            ceph: None,
             directory: self.pool(),
             is_shared,
         };

@@ -58,6 +58,7 @@ async fn neighbour(place: &TestHost) -> SharedPoolProbes {
         .create(Entry::Heartbeat(host, heartbeat.unwrap()));
     place.write(write).await;
     let settings = LocalPool {
+        ceph: None,
         directory: place.pool(),
         is_shared: true,
     };

@@ -41,9 +41,7 @@ impl VmManager {
             }
             HostAction::ChangeDevice { .. } => self.change_device(&action, snapshot),
             HostAction::RemoveDisks { vm, attempt } => self.remove_disks(vm, attempt, snapshot),
-            HostAction::Cont { vm, attempt } => {
-                self.spawn_action(vm, attempt, MachineActivity::Cont, work::start_guest)
-            }
+            HostAction::Cont { vm, attempt } => self.start_guest(vm, attempt),
             HostAction::ReceiveMigration { vm, attempt, leased } => {
                 self.receive_migration(vm, attempt, leased, snapshot)
             }
@@ -95,6 +93,13 @@ impl VmManager {
                 self.requeue_at(vm, Instant::now() + left);
             }
         }
+    }
+
+    fn start_guest(&mut self, vm: VmId, attempt: AttemptId) {
+        let provisioner = Arc::clone(&self.deps.provisioner);
+        self.spawn_action(vm, attempt, MachineActivity::Cont, |machine| {
+            work::start_guest(provisioner, machine)
+        });
     }
 
     /// Starts work on the machine of an attempt, if it is still there.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use plasmavmc_core::reconcile::{FailedDeviceChange, HostAction, HostSnapshot, LaunchFailureKind, MachineActivity};
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
+use plasmavmc_kvm::argv::{ResolvedImage, VmResources};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_us;
@@ -200,12 +201,33 @@ async fn prepare_hotplug(
                     .set_lease(machine.key(), Some(&lease), boottime_us());
                 set.await.map_err(MachineError::from)?;
             }
-            let images = provisioner
-                .hotplug_images(&start.with_only_disks(|disk| disk.name == name)?)
-                .await?;
+            let alone = start.with_only_disks(|disk| disk.name == name)?;
+            provisioner.fence_old_writers(start.id, alone.spec.own_pools()).await?;
+            let images = provisioner.hotplug_images(&alone).await?;
+            register_ceph_disk(provisioner, machine, &disk, &images).await?;
             HotplugCommand::AddDisk { disk, images }
         }
     })
+}
+
+/// Opens a disk that is in Ceph, and stores QEMU's address, before the guest can write to it.
+async fn register_ceph_disk(
+    provisioner: &Provisioner,
+    machine: &Machine,
+    disk: &Disk,
+    images: &[ResolvedImage],
+) -> Result<(), StartError> {
+    let resources = VmResources {
+        images: images.to_vec(),
+        ..VmResources::default()
+    };
+    let Some(volume) = disk.own_volume().filter(|_| resources.ceph(&disk.location).is_some()) else {
+        return Ok(());
+    };
+    let (qmp, _devices) = machine.borrow_monitor().await?;
+    machine.open_volume(&qmp, disk, &resources).await?;
+    let image = (volume.file_name(machine.key().vm), volume);
+    Ok(provisioner.register_images(machine, vec![image]).await?)
 }
 
 fn find_disk(spec: &VmSpec, name: &ShortName) -> Option<Disk> {

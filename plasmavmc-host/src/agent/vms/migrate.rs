@@ -98,13 +98,14 @@ impl VmManager {
         self.restore_readiness(vm, attempt);
         let entry = self.entries.entry(vm).or_default();
         entry.lease_unconfirmed = entry.tracked.as_ref().is_some_and(|holding| holding.state.leased);
-        let keepers = self.deps.keepers.clone();
+        let (keepers, provisioner) = (self.deps.keepers.clone(), Arc::clone(&self.deps.provisioner));
         let Some(machine) = self.find_machine(vm, attempt) else {
             return;
         };
         self.spawn_activity(vm, MachineActivity::Cont, async move {
             let arrived = async {
                 keepers.wait_for_exports_closed(vm).await?;
+                provisioner.register_machine(&machine).await?;
                 Ok::<_, StartError>(machine.resume_destination(stays_paused).await?)
             };
             match failpoint::ARRIVE.wrap(arrived).await {
@@ -133,7 +134,7 @@ async fn launch_receiver(
         if let Some(why) = source.incompatibility(&machine.describe().await?) {
             return Err(MigrationError::Incompatible(why).into());
         }
-        Ok(())
+        Ok::<_, StartError>(provisioner.register_machine(&machine).await?)
     };
     if let Err(error) = checked.await {
         machine.kill().await?;

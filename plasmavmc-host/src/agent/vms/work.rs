@@ -130,8 +130,12 @@ pub async fn start_qemu(
         let (_permit, mut plan) =
             with_launch_permit(&provisioner, &permits, &start, provisioner.plan_start(&start)).await?;
         plan.resources.copies |= is_replicated;
-        let launched = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await;
-        launched.map_err(StartError::from)
+        let machine = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await?;
+        if let Err(error) = provisioner.register_machine(&machine).await {
+            machine.kill().await?;
+            return Err(error.into());
+        }
+        Ok::<_, StartError>(machine)
     };
     match started.await {
         Ok(machine) => Ok(machine),
@@ -226,7 +230,7 @@ pub(super) fn failure_kind(error: &StartError) -> LaunchFailureKind {
             TapError::NoSuchNetwork { .. } | TapError::NoSuchBridge { .. } | TapError::NameTaken { .. }
         ),
         StartError::Uplink { source, .. } => matches!(source, NetError::AddressInUse { .. }),
-        StartError::StorageUnresponsive(_) | StartError::ImageCopy(_) => true,
+        StartError::StorageUnresponsive(_) | StartError::ImageCopy(_) | StartError::Storage(_) => true,
         // Another host may be able to provide a network that this one cannot.
         StartError::Networks(error) => !matches!(error, NetworkError::Refused { .. }),
         // This host has not received the new placement yet.
@@ -257,8 +261,10 @@ fn failure_message(error: &StartError) -> String {
 }
 
 /// Lets the guest execute for the first time.
-pub async fn start_guest(machine: Machine) -> Result<(), MachineError> {
-    failpoint::CONT.wrap(machine.cont()).await
+pub async fn start_guest(provisioner: Arc<Provisioner>, machine: Machine) -> Result<(), StartError> {
+    // For a QEMU that an earlier server has started.
+    provisioner.register_machine(&machine).await?;
+    Ok(failpoint::CONT.wrap(machine.cont()).await?)
 }
 
 /// Kills the machine. If it is already gone, that is a success.

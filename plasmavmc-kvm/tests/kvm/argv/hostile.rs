@@ -54,6 +54,7 @@ fn arguments(paths: &[String; 5], cmdline: &str) -> Option<Vec<String>> {
     let spec = VmSpec::new(fields).ok()?;
     let placed = VmResources {
         images: vec![ResolvedImage {
+            ceph: None,
             location: pool_location,
             path: volume.into(),
             medium: ImageMedium::File,

@@ -196,6 +196,7 @@ async fn what_is_plugged_in_later_is_taken_over_qmp_on_both_boards() {
                 path: format!("/volume-{index}").into(),
             };
             let image = ResolvedImage {
+                ceph: None,
                 location: location.clone(),
                 path: path.clone(),
                 medium: ImageMedium::File,

@@ -35,7 +35,7 @@ pub struct Lab {
     hosts: Vec<LabHost>,
     links: Mutex<LinkFilter>,
     switch: Arc<NetNamespace>,
-    _anchor: HolderProcess,
+    anchor: HolderProcess,
     directory: OwnedDirectory,
 }
 
@@ -61,7 +61,7 @@ impl Lab {
             hosts,
             links: Mutex::new(links),
             switch: Arc::new(switch),
-            _anchor: anchor,
+            anchor,
             directory,
         })
     }
@@ -72,6 +72,12 @@ impl Lab {
             hosts,
             disk: HostDiskKind::Directory,
         })
+    }
+
+    /// Adds one more machine, such as a storage server. It is not among [`Self::hosts`], and has to be dropped first.
+    pub fn add_appliance(&self) -> Result<LabHost, LabError> {
+        let (index, directory) = (self.hosts.len(), self.directory.path());
+        LabHost::create(index, HostDiskKind::Directory, directory, &self.switch, &self.anchor)
     }
 
     pub fn hosts(&self) -> &[LabHost] {

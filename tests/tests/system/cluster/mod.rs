@@ -4,6 +4,7 @@ pub mod access;
 mod appliances;
 mod backup_files;
 mod backups;
+mod ceph;
 mod devices;
 mod disk_move;
 mod environments;

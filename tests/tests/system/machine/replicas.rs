@@ -57,6 +57,7 @@ impl ReplicaFixture {
         for disk in &disks {
             replicas::create(&images, disk, &VmResources::default()).await?;
             there.images.push(ResolvedImage {
+                ceph: None,
                 location: disk.location.clone(),
                 path: path("there").join(disk.name.as_str()),
                 medium: ImageMedium::File,

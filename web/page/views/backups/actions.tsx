@@ -31,6 +31,7 @@ const INTERVALS: Record<number, string> = {
 };
 const KINDS = {
   '': ['Directory, such as a NAS share', 'Mounted at the same path on every host, such as /mnt/nas/backups.'],
+  'nfs:': ['NFS export', 'SERVER:/PATH. The hosts mount it by themselves.'],
   's3:': ['S3 bucket', 'https://HOST/BUCKET'],
   'sftp:': ['SFTP server', 'USER@HOST:PATH'],
   'rest:': ['restic REST server', 'https://USER:PASSWORD@HOST/PATH'],

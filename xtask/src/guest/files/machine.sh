@@ -24,8 +24,9 @@ if [[ $suite == bookworm ]]; then
     mv "$root"/var/cache/apt/archives/*.deb "$root/srv/qemu"
 else
     install_packages stress-ng ufw docker.io xfsprogs btrfs-progs nut-server nut-client dhcpcd-base \
-        usbredirect pci.ids ovmf keepalived
-    inside systemctl -q --root / disable docker.service docker.socket containerd.service ufw.service nut.target keepalived.service
+        usbredirect pci.ids ovmf keepalived nfs-kernel-server
+    inside systemctl -q --root / disable docker.service docker.socket containerd.service ufw.service nut.target keepalived.service \
+        nfs-server.service nfs-client.target nfs-blkmap.service rpcbind.service rpcbind.socket
     rm -f "$root"/etc/systemd/system/multi-user.target.wants/{nut,xfs}*
 fi
 inside sh -ec 'apt-get clean; rm -r /var/lib/apt/lists/* /usr/sbin/policy-rc.d /etc/hostname /var/lib/dbus/machine-id'

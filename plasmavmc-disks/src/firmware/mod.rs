@@ -9,6 +9,8 @@
 //!
 //! Must never: follow a link, or read without a limit. A guest that has taken over its swtpm controls that directory.
 
+mod ceph;
+
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};

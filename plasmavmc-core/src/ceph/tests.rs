@@ -1,0 +1,62 @@
+use plasmavmc_types::ObservedState;
+
+use super::*;
+use crate::samples::{Cluster, attempt_id, host_id, vm_id};
+
+fn fast() -> PoolName {
+    PoolName::new("fast").unwrap()
+}
+
+/// Places the VM on a host, where it runs as the attempt with the host's number.
+fn running_on(cluster: Cluster, host: u32) -> Cluster {
+    let cluster = cluster.with_placement(1, host).with_vm_state(1, ObservedState::Running);
+    cluster.with_vm_status(1, |status| status.attempt = attempt_id(host))
+}
+
+fn registration(cluster: &Cluster, host: u32) -> Result<Option<Transaction>, NotOwner> {
+    let addresses = [(fast(), format!("10.0.0.{host}:0/7"))];
+    register(&cluster.view, vm_id(1), (host_id(host), attempt_id(host)), &addresses)
+}
+
+fn fencing(cluster: &Cluster, host: u32) -> Result<Option<Transaction>, NotOwner> {
+    fence(&cluster.view, vm_id(1), host_id(host), &[fast()].into())
+}
+
+fn commit(cluster: &mut Cluster, write: Option<Transaction>) -> bool {
+    let revision = cluster.view.revision + 1000;
+    write.unwrap().apply_to(&mut cluster.view, revision)
+}
+
+#[test]
+fn a_writer_is_fenced_only_once_it_has_lost_the_vm() {
+    let mut cluster = running_on(Cluster::with_hosts(2).with_vm(1), 1);
+    let write = registration(&cluster, 1).unwrap();
+    assert!(commit(&mut cluster, write));
+    assert_eq!(fencing(&cluster, 1), Ok(None));
+    assert_eq!(fencing(&cluster, 2), Err(NotOwner));
+
+    let mut cluster = running_on(cluster, 2);
+    let write = fencing(&cluster, 2).unwrap();
+    assert!(commit(&mut cluster, write));
+    let write = registration(&cluster, 2).unwrap();
+    assert!(commit(&mut cluster, write));
+    let fenced: Vec<_> = clients(&cluster.view, vm_id(1)).iter().map(|it| it.is_fenced).collect();
+    assert_eq!(fenced, [true, false]);
+    assert_eq!(fencing(&cluster, 1), Err(NotOwner));
+
+    assert_eq!(abandoned_clients(&cluster.view, vm_id(1)), []);
+    let cluster = cluster.without_host(1);
+    assert_eq!(
+        abandoned_clients(&cluster.view, vm_id(1)),
+        clients(&cluster.view, vm_id(1))[..1]
+    );
+}
+
+#[test]
+fn a_writer_that_registers_after_a_failover_is_refused() {
+    let cluster = running_on(Cluster::with_hosts(2).with_vm(1), 1);
+    let late = registration(&cluster, 1).unwrap();
+    let mut cluster = running_on(cluster, 2);
+    assert!(!commit(&mut cluster, late));
+    assert_eq!(registration(&cluster, 1), Err(NotOwner));
+}

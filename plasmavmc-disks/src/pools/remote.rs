@@ -1,0 +1,270 @@
+//! Keeps this host connected to an NFS export or a Ceph pool, and reports its state to the [`StorageMonitor`].
+//!
+//! The storage has a mark that names its owner. A second cluster would take our disks for unused, and delete them.
+//!
+//! Must never: offer storage that belongs to another owner, or a Ceph pool in which this host cannot fence.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use plasmavmc_core::disk_space::FilesystemSpace;
+use plasmavmc_core::stored::{CephSource, RemoteStorage};
+use plasmavmc_kvm::argv::CephAccess;
+use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_storage::ceph::{Ceph, CephError, config_text};
+use plasmavmc_storage::nfs;
+use plasmavmc_store::chain::error_chain;
+use plasmavmc_store::task;
+use plasmavmc_types::PoolName;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::identity::{METADATA_DIR, replace_synced};
+use super::storage::{RemoteStatus, StorageMonitor};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// These queries start Python.
+const USAGE_INTERVAL: Duration = Duration::from_secs(30);
+/// Each trial changes Ceph's map of OSDs.
+const FENCE_TRIAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(12);
+/// From the range for documentation, so no client has it.
+const TRIAL_ADDRESS: &str = "192.0.2.1:0/1";
+const OWNER_OBJECT: &str = "plasmavmc";
+const OWNER_KEY: &str = "owner";
+
+/// A pool on a storage server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RemotePool {
+    pub name: PoolName,
+    pub storage: RemoteStorage,
+    pub directory: PathBuf,
+    pub claim: String,
+}
+
+/// The checks of one pool, which end when this is dropped.
+#[derive(Debug)]
+pub struct RemoteConnection {
+    pub pool: RemotePool,
+    monitor: StorageMonitor,
+    checks: AbortOnDropHandle<()>,
+}
+
+/// The client for a Ceph pool that has this local directory.
+pub fn ceph_client(source: &CephSource, directory: &Path) -> Ceph {
+    Ceph(CephAccess {
+        pool: source.pool.clone(),
+        user: source.user.clone(),
+        config: directory.join("ceph.conf"),
+    })
+}
+
+impl RemoteConnection {
+    pub fn open(pool: RemotePool, monitor: &StorageMonitor) -> Self {
+        pool.report(monitor, RemoteStatus::Connecting);
+        let checks = task::spawn(pool.clone().run_checks(monitor.clone()));
+        Self {
+            pool,
+            monitor: monitor.clone(),
+            checks: AbortOnDropHandle::new(checks),
+        }
+    }
+
+    /// Releases the storage of a pool that was removed, as far as it answers. If the mark stays, the next owner is told.
+    pub async fn close(self) {
+        self.checks.abort();
+        let _ = self.checks.await;
+        self.monitor
+            .remote
+            .send_modify(|all| drop(all.remove(&self.pool.directory)));
+        let released = timeout(RETRY_INTERVAL, self.pool.release()).await;
+        if let Err(error) = released.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
+            tracing::debug!(pool = %self.pool.name, %error, "the storage of a removed pool was not released");
+        }
+    }
+}
+
+impl RemotePool {
+    fn owner(&self) -> String {
+        format!("pool {} ({})", self.name, self.claim)
+    }
+
+    fn check_owner(&self, found: &[u8], remedy: &str) -> io::Result<()> {
+        if found == self.owner().as_bytes() {
+            return Ok(());
+        }
+        let found: String = String::from_utf8_lossy(found)
+            .chars()
+            .filter(|it| !it.is_control())
+            .take(150)
+            .collect();
+        let storage = &self.storage;
+        Err(io::Error::other(format!(
+            "{storage} belongs to another cluster, as its {found}. If that cluster no longer uses it, {remedy}"
+        )))
+    }
+
+    fn report(&self, monitor: &StorageMonitor, status: RemoteStatus) {
+        let report = |all: &mut std::collections::BTreeMap<_, _>| {
+            all.insert(self.directory.clone(), status.clone()) != Some(status)
+        };
+        monitor.remote.send_if_modified(report);
+    }
+
+    async fn run_checks(self, monitor: StorageMonitor) {
+        let mut checks = CephChecks::default();
+        loop {
+            let checked = match (&self.storage, self.storage.problem()) {
+                (_, Some((field, problem))) => Err(io::Error::other(format!("{field} {problem}"))),
+                (RemoteStorage::Nfs(export), _) => self.check_nfs(export).await,
+                (RemoteStorage::Ceph(source), _) => {
+                    let checked = timeout(CHECK_TIMEOUT, checks.run(&self, source)).await;
+                    checked.unwrap_or_else(|_| Err(io::Error::other(CephError::Unreachable)))
+                }
+            };
+            let pause = if checked.is_ok() {
+                CHECK_INTERVAL
+            } else {
+                RETRY_INTERVAL
+            };
+            self.report(
+                &monitor,
+                checked.unwrap_or_else(|error| RemoteStatus::Failed(error_chain(&error))),
+            );
+            sleep(pause).await;
+        }
+    }
+
+    fn owner_file(&self) -> PathBuf {
+        self.directory.join(METADATA_DIR).join(OWNER_KEY)
+    }
+
+    /// It waits while the NAS hangs, which the monitor notices by itself.
+    async fn check_nfs(&self, export: &str) -> io::Result<RemoteStatus> {
+        let (pool, export) = (self.clone(), export.to_owned());
+        blocking_io(move || {
+            nfs::ensure_mounted(&export, pool.directory.parent().unwrap_or(&pool.directory))?;
+            let file = pool.owner_file();
+            let claim = || {
+                fs::DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o711)
+                    .create(file.with_file_name(""))?;
+                replace_synced(&file, pool.owner().as_bytes())
+            };
+            let found = match fs::read(&file) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => claim().and_then(|()| fs::read(&file)),
+                found => found,
+            };
+            let found = found.map_err(|error| {
+                io::Error::other(format!(
+                    "cannot write to {export} ({error}): export it with rw and no_root_squash"
+                ))
+            })?;
+            pool.check_owner(
+                &found,
+                &format!("delete the file {METADATA_DIR}/{OWNER_KEY} in its directory plasmavmc-pool"),
+            )
+        })
+        .await?;
+        Ok(RemoteStatus::Mounted)
+    }
+
+    async fn release(&self) -> io::Result<()> {
+        let (pool, owner) = (self.clone(), self.owner().into_bytes());
+        match &self.storage {
+            RemoteStorage::Nfs(_) => {
+                blocking_io(move || {
+                    let is_ours = fs::read(pool.owner_file()).is_ok_and(|found| found == owner);
+                    let released = if is_ours {
+                        fs::remove_file(pool.owner_file())
+                    } else {
+                        Ok(())
+                    };
+                    nfs::unmount(pool.directory.parent().unwrap_or(&pool.directory)).and(released)
+                })
+                .await
+            }
+            RemoteStorage::Ceph(source) => {
+                let ceph = ceph_client(source, &self.directory);
+                let released = async {
+                    if ceph.get(OWNER_OBJECT, OWNER_KEY).await? == Some(owner) {
+                        ceph.remove_object(OWNER_OBJECT).await?;
+                    }
+                    Ok::<_, CephError>(())
+                };
+                let released = timeout(RETRY_INTERVAL / 2, released).await;
+                fs::remove_file(&ceph.0.config)?;
+                released?.map_err(io::Error::other)
+            }
+        }
+    }
+}
+
+/// When the checks of a Ceph pool have last succeeded.
+#[derive(Debug, Default)]
+struct CephChecks {
+    fenced_at: Option<Instant>,
+    usage: Option<(Instant, RemoteStatus)>,
+}
+
+impl CephChecks {
+    async fn run(&mut self, pool: &RemotePool, source: &CephSource) -> io::Result<RemoteStatus> {
+        let ceph = ceph_client(source, &pool.directory);
+        let (config, text) = (ceph.0.config.clone(), config_text(&source.monitors, &source.key));
+        blocking_io(move || {
+            fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o711)
+                .create(config.with_file_name(""))?;
+            match fs::read(&config) {
+                Ok(found) if found == text.as_bytes() => Ok(()),
+                _ => replace_synced(&config, text.as_bytes()),
+            }
+        })
+        .await?;
+        let owner = self.connect(&ceph, pool).await.map_err(io::Error::other)?;
+        pool.check_owner(&owner, &format!("run `rados -p {} rm {OWNER_OBJECT}`", source.pool))?;
+        match &self.usage {
+            Some((at, status)) if at.elapsed() < USAGE_INTERVAL => Ok(status.clone()),
+            _ => {
+                let status = usage(&ceph).await.map_err(io::Error::other)?;
+                Ok(self.usage.insert((Instant::now(), status)).1.clone())
+            }
+        }
+    }
+
+    /// Returns the owner of the pool.
+    async fn connect(&mut self, ceph: &Ceph, pool: &RemotePool) -> Result<Vec<u8>, CephError> {
+        let owner = ceph.get(OWNER_OBJECT, OWNER_KEY).await?;
+        if self.fenced_at.is_none_or(|at| at.elapsed() > FENCE_TRIAL_INTERVAL) {
+            Ceph::check_qemu_driver().await?;
+            ceph.blocklist(TRIAL_ADDRESS, Duration::from_secs(1)).await?;
+            self.fenced_at = Some(Instant::now());
+        }
+        match owner {
+            Some(owner) => Ok(owner),
+            // The write would wait until there is space.
+            None if ceph.is_full().await? => Err(CephError::Full(ceph.0.pool.clone())),
+            None => {
+                ceph.set(OWNER_OBJECT, OWNER_KEY, pool.owner().as_bytes()).await?;
+                Ok(ceph.get(OWNER_OBJECT, OWNER_KEY).await?.unwrap_or_default())
+            }
+        }
+    }
+}
+
+async fn usage(ceph: &Ceph) -> Result<RemoteStatus, CephError> {
+    const MAX_HEALTH_BYTES: usize = 250;
+    let (bytes, mut health) = tokio::try_join!(ceph.stored_and_free_bytes(), ceph.health())?;
+    health.truncate(health.floor_char_boundary(MAX_HEALTH_BYTES));
+    let space = bytes.map(|(stored_bytes, free_bytes)| FilesystemSpace {
+        total_bytes: stored_bytes.saturating_add(free_bytes),
+        free_bytes,
+    });
+    let health = (!health.starts_with("HEALTH_OK")).then_some(health);
+    Ok(RemoteStatus::Ceph { space, health })
+}

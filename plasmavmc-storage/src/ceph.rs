@@ -1,0 +1,417 @@
+//! Runs Ceph's own programs for one pool. Unlike a library call, a program that hangs can be killed.
+//!
+//! Must never: mistake a pool that cannot be reached for an image or an object that does not exist.
+
+use std::io::{self, Seek, Write};
+use std::ops::Range;
+use std::process::Stdio;
+use std::time::Duration;
+
+use plasmavmc_kvm::argv::CephAccess;
+use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::timeout;
+
+/// Longer than Ceph waits for the lock of a dead client.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// For commands that visit every object of an image.
+const BULK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// With fast-diff, a backup need not ask for each object whether it has changed.
+const IMAGE_FEATURES: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
+
+#[derive(Debug, thiserror::Error)]
+pub enum CephError {
+    #[error("{0} is not installed: install the package ceph-common")]
+    NotInstalled(&'static str),
+    #[error("QEMU has no RBD driver: install the package qemu-block-extra")]
+    NoQemuDriver,
+    #[error("cannot reach Ceph: check the addresses of its monitors, the network, and its OSDs")]
+    Unreachable,
+    #[error("Ceph refuses user client.{0}: check its name, its key, and that it has mon 'profile rbd'")]
+    Authentication(String),
+    #[error("Ceph has no pool {0}: create it with `ceph osd pool create {0}` and `rbd pool init {0}`")]
+    NoPool(String),
+    #[error(
+        "Ceph user client.{user} lacks permission to {action}: run \
+         `ceph auth caps client.{user} mon 'profile rbd' osd 'profile rbd pool={pool}'`"
+    )]
+    Denied {
+        user: String,
+        pool: String,
+        action: &'static str,
+    },
+    #[error("Ceph pool {0} is full or has reached its quota: free some space, or add OSDs")]
+    Full(String),
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    Exists(String),
+    #[error("{0}")]
+    Failed(String),
+    #[error("cannot run a program of Ceph")]
+    Io(#[from] io::Error),
+    #[error("cannot understand the answer of Ceph")]
+    Answer(#[from] serde_json::Error),
+}
+
+/// Turns "not found" into `None`.
+pub fn if_found<T>(result: Result<T, CephError>) -> Result<Option<T>, CephError> {
+    match result {
+        Err(CephError::NotFound(_)) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// The text of [`CephAccess::config`]. The caller has validated the values.
+pub fn config_text(monitors: &[String], key: &str) -> String {
+    // - Clones of format 2 need no protected snapshot, and their parent can be deleted.
+    // - Ceph would put a frozen VM on its blocklist, and shorten our own entries to an hour.
+    format!(
+        "[global]\n\
+         mon_host = {}\n\
+         key = {key}\n\
+         keyring =\n\
+         log_file =\n\
+         admin_socket =\n\
+         client_mount_timeout = 5\n\
+         rbd_default_clone_format = 2\n\
+         rbd_move_parent_to_trash_on_remove = true\n\
+         rbd_default_snapshot_quiesce_mode = skip\n\
+         rbd_blocklist_on_break_lock = false\n",
+        monitors.join(",")
+    )
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct RbdSnapshot {
+    pub name: String,
+    #[serde(rename = "size")]
+    pub size_bytes: u64,
+}
+
+/// One pool of Ceph.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ceph(pub CephAccess);
+
+impl Ceph {
+    async fn run(&self, program: &'static str, arguments: &[&str]) -> Result<Vec<u8>, CephError> {
+        self.run_with(program, Tool::job(program), arguments, Stdio::null())
+            .await
+    }
+
+    async fn run_with(
+        &self,
+        program: &'static str,
+        tool: Tool,
+        arguments: &[&str],
+        input: Stdio,
+    ) -> Result<Vec<u8>, CephError> {
+        let mut command = tool.with_ceph(Some(&self.0)).command().await?;
+        command
+            .current_dir("/")
+            .arg("--conf")
+            .arg(&self.0.config)
+            .args(["--id", &self.0.user]);
+        if program != "ceph" {
+            command.args(["--pool", &self.0.pool]);
+        }
+        command
+            .args(arguments)
+            .stdin(input)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
+        let child = command.launch().await.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => CephError::NotInstalled(program),
+            _ => error.into(),
+        })?;
+        let is_bulk =
+            program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
+        let limit = if is_bulk { BULK_TIMEOUT } else { COMMAND_TIMEOUT };
+        let output = timeout(limit, child.wait_with_output()).await;
+        let output = output.map_err(|_| CephError::Unreachable)??;
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+        let action = if program == "ceph" {
+            "fence clients"
+        } else {
+            "use the pool"
+        };
+        // rados reports a missing key on its standard output.
+        let said = if program == "rados" { output.stdout } else { Vec::new() };
+        let said = String::from_utf8_lossy(&[output.stderr, said].concat()).into_owned();
+        Err(self.classify(&format!("{program} {}", arguments.join(" ")), action, &said))
+    }
+
+    /// The three programs have no common exit codes.
+    fn classify(&self, command: &str, action: &'static str, stderr: &str) -> CephError {
+        let has = |words: &[&str]| words.iter().any(|word| stderr.contains(word));
+        let (user, pool) = (self.0.user.clone(), self.0.pool.clone());
+        // The other lines are the log of its library.
+        let reason = stderr
+            .lines()
+            .rfind(|line| !line.is_empty() && !line.starts_with(|it: char| it.is_ascii_digit()));
+        let message = format!("`{command}` failed: {}", reason.unwrap_or(stderr).trim());
+        if has(&["handle_auth_bad_method", "failed to decode key", "cannot parse key"]) {
+            CephError::Authentication(user)
+        } else if has(&["timed out", "(110)"]) {
+            CephError::Unreachable
+        } else if has(&["connect to", "connecting to", "fetch mon config", "config file"]) {
+            if has(&["(13)", "errno 13"]) {
+                CephError::Authentication(user)
+            } else if has(&["fetch mon config"]) {
+                CephError::Unreachable
+            } else {
+                CephError::Failed(message)
+            }
+        } else if has(&["opening pool"]) {
+            CephError::NoPool(pool)
+        } else if has(&["EACCES", "(1) ", "(13) "]) {
+            CephError::Denied { user, pool, action }
+        } else if has(&["(28) ", "(122) "]) {
+            CephError::Full(pool)
+        } else if has(&["(17) "]) {
+            CephError::Exists(message)
+        } else if has(&["(2) ", "No such key"]) {
+            CephError::NotFound(message)
+        } else {
+            CephError::Failed(message)
+        }
+    }
+
+    async fn query<T: DeserializeOwned>(&self, program: &'static str, arguments: &[&str]) -> Result<T, CephError> {
+        let output = self.run(program, &[arguments, &["--format", "json"]].concat()).await?;
+        Ok(serde_json::from_slice(&output)?)
+    }
+
+    async fn rbd(&self, arguments: &[&str]) -> Result<(), CephError> {
+        self.run("rbd", arguments).await.map(drop)
+    }
+
+    /// Fails unless the QEMU of this host can open RBD images.
+    pub async fn check_qemu_driver() -> Result<(), CephError> {
+        let mut command = Tool::job("qemu-img").command().await?;
+        let help = command
+            .arg("--help")
+            .stdout(Stdio::piped())
+            .launch()
+            .await?
+            .wait_with_output();
+        let help = timeout(COMMAND_TIMEOUT, help).await.map_err(io::Error::from)??;
+        let has_driver = String::from_utf8_lossy(&help.stdout)
+            .split_whitespace()
+            .any(|word| word == "rbd");
+        has_driver.then_some(()).ok_or(CephError::NoQemuDriver)
+    }
+
+    pub async fn images(&self) -> Result<Vec<String>, CephError> {
+        self.query("rbd", &["ls"]).await
+    }
+
+    /// `None`: there is no such image or snapshot.
+    pub async fn size_bytes(&self, image: &str) -> Result<Option<u64>, CephError> {
+        let info: Option<Value> = if_found(self.query("rbd", &["info", image]).await)?;
+        Ok(info.and_then(|info| info["size"].as_u64()))
+    }
+
+    /// The size of each image, and the space that it takes with its snapshots.
+    pub async fn usage(&self) -> Result<Vec<(String, u64, u64)>, CephError> {
+        let usage: Value = self.query("rbd", &["du"]).await?;
+        let mut used_bytes = 0;
+        // The snapshots of an image come before it.
+        let image = |row: &Value| {
+            used_bytes += row["used_size"].as_u64()?;
+            let (name, size_bytes) = (row["name"].as_str()?.to_owned(), row["provisioned_size"].as_u64()?);
+            row["snapshot"]
+                .is_null()
+                .then(|| (name, size_bytes, std::mem::take(&mut used_bytes)))
+        };
+        Ok(usage["images"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(image)
+            .collect())
+    }
+
+    pub async fn create(&self, image: &str, size_bytes: u64) -> Result<(), CephError> {
+        let size = format!("{size_bytes}B");
+        self.rbd(&["create", image, "--size", &size, "--image-feature", IMAGE_FEATURES])
+            .await
+    }
+
+    /// `parent` is `IMAGE@SNAPSHOT`.
+    pub async fn clone_snapshot(&self, parent: &str, image: &str) -> Result<(), CephError> {
+        self.rbd(&["clone", parent, &format!("{}/{image}", self.0.pool)]).await
+    }
+
+    pub async fn grow(&self, image: &str, size_bytes: u64) -> Result<(), CephError> {
+        self.rbd(&["resize", image, "--size", &format!("{size_bytes}B"), "--no-progress"])
+            .await
+    }
+
+    /// Frees the data of an image that none of its snapshots has.
+    pub async fn truncate(&self, image: &str) -> Result<(), CephError> {
+        self.rbd(&["resize", image, "--size", "0", "--allow-shrink", "--no-progress"])
+            .await
+    }
+
+    /// Fails if the new name exists.
+    pub async fn rename(&self, from: &str, to: &str) -> Result<(), CephError> {
+        self.rbd(&["rename", from, &format!("{}/{to}", self.0.pool)]).await
+    }
+
+    /// Removes an image with its snapshots, if it exists. Ceph keeps what clones need, and refuses an image that is open.
+    pub async fn remove(&self, image: &str) -> Result<(), CephError> {
+        if_found(self.rbd(&["snap", "purge", image, "--no-progress"]).await)?;
+        if_found(self.rbd(&["rm", image, "--no-progress"]).await).map(drop)
+    }
+
+    pub async fn snapshots(&self, image: &str) -> Result<Vec<RbdSnapshot>, CephError> {
+        Ok(if_found(self.query("rbd", &["snap", "ls", image]).await)?.unwrap_or_default())
+    }
+
+    /// Creates `IMAGE@SNAPSHOT`, unless it exists.
+    pub async fn create_snapshot(&self, snapshot: &str) -> Result<(), CephError> {
+        match self.rbd(&["snap", "create", snapshot, "--no-progress"]).await {
+            Err(CephError::Exists(_)) => Ok(()),
+            created => created,
+        }
+    }
+
+    pub async fn remove_snapshot(&self, snapshot: &str) -> Result<(), CephError> {
+        if_found(self.rbd(&["snap", "rm", snapshot, "--no-progress"]).await).map(drop)
+    }
+
+    /// Where an image or a snapshot has data, or differs from an earlier snapshot of the same image.
+    pub async fn changed_ranges(&self, image: &str, since: Option<&str>) -> Result<Vec<Range<u64>>, CephError> {
+        #[derive(Deserialize)]
+        struct Extent {
+            offset: u64,
+            length: u64,
+        }
+        let mut arguments = vec!["diff", image, "--whole-object"];
+        arguments.extend(since.into_iter().flat_map(|since| ["--from-snap", since]));
+        let extents: Vec<Extent> = self.query("rbd", &arguments).await?;
+        Ok(extents
+            .iter()
+            .map(|it| it.offset..it.offset.saturating_add(it.length))
+            .collect())
+    }
+
+    /// The addresses of the clients that have an image open. One that is silent for 30 s is left out.
+    pub async fn watchers(&self, image: &str) -> Result<Vec<String>, CephError> {
+        let status: Value = self.query("rbd", &["status", image]).await?;
+        Ok(addresses(&status["watchers"]))
+    }
+
+    /// The address of the client that has last written to an image, unless it has closed it.
+    pub async fn lock_owners(&self, image: &str) -> Result<Vec<String>, CephError> {
+        Ok(addresses(&self.query("rbd", &["lock", "ls", image]).await?))
+    }
+
+    /// Once this returns, no write of that client can follow a read or a write of a client that connects later.
+    pub async fn blocklist(&self, address: &str, duration: Duration) -> Result<(), CephError> {
+        // Ceph takes an address without a nonce for the whole host.
+        let is_one_client = address.rsplit_once('/').is_some_and(|(socket, nonce)| {
+            socket.parse::<std::net::SocketAddr>().is_ok() && nonce.parse::<u64>().is_ok_and(|nonce| nonce != 0)
+        });
+        if !is_one_client {
+            return Err(CephError::Failed(format!(
+                "{address:?} is not the address of one Ceph client"
+            )));
+        }
+        let seconds = duration.as_secs().to_string();
+        self.run("ceph", &["osd", "blocklist", "add", address, &seconds])
+            .await
+            .map(drop)
+    }
+
+    pub async fn blocklisted(&self) -> Result<Vec<String>, CephError> {
+        let output = self.run("ceph", &["osd", "blocklist", "ls"]).await?;
+        let text = String::from_utf8_lossy(&output);
+        Ok(text
+            .lines()
+            .filter_map(|line| line.split_whitespace().next())
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// The bytes that the pool holds, and that it can still take. `None`: Ceph has no manager that could tell.
+    pub async fn stored_and_free_bytes(&self) -> Result<Option<(u64, u64)>, CephError> {
+        let usage: Value = self.query("ceph", &["df", "detail"]).await?;
+        let mut pools = usage["pools"].as_array().into_iter().flatten();
+        Ok(pools.find(|pool| pool["name"] == self.0.pool).and_then(|pool| {
+            let number = |name: &str| pool["stats"][name].as_u64();
+            let (stored, free) = (number("stored")?, number("max_avail")?);
+            let quota = number("quota_bytes").filter(|quota| *quota > 0);
+            Some((
+                stored,
+                quota.map_or(free, |quota| free.min(quota.saturating_sub(stored))),
+            ))
+        }))
+    }
+
+    /// Whether Ceph makes all writes to the pool wait.
+    pub async fn is_full(&self) -> Result<bool, CephError> {
+        let pools: Vec<Value> = self.query("ceph", &["osd", "pool", "ls", "detail"]).await?;
+        let pool = pools.iter().find(|pool| pool["pool_name"] == self.0.pool);
+        let flags = pool.and_then(|pool| pool["flags_names"].as_str()).unwrap_or_default();
+        Ok(flags.split(',').any(|flag| flag == "full"))
+    }
+
+    /// One line, such as `HEALTH_WARN 1 osds down`.
+    pub async fn health(&self) -> Result<String, CephError> {
+        let output = self.run("ceph", &["health"]).await?;
+        Ok(String::from_utf8_lossy(&output).trim().replace(char::is_control, " "))
+    }
+
+    /// The keys of the values that are attached to an object.
+    pub async fn keys(&self, object: &str) -> Result<Vec<String>, CephError> {
+        let output = if_found(self.run("rados", &["listomapkeys", object]).await)?.unwrap_or_default();
+        Ok(String::from_utf8_lossy(&output).lines().map(str::to_owned).collect())
+    }
+
+    pub async fn get(&self, object: &str, key: &str) -> Result<Option<Vec<u8>>, CephError> {
+        // Without a file, the program prints a hex dump.
+        let file = tempfile::NamedTempFile::new_in(self.0.config.with_file_name(""))?;
+        let tool = Tool::job("rados").own_file(file.path().to_owned(), Access::Write);
+        let path = file.path().to_string_lossy();
+        let read = self
+            .run_with("rados", tool, &["getomapval", object, key, &path], Stdio::null())
+            .await;
+        Ok(if_found(read)?.map(|_| std::fs::read(file.path())).transpose()?)
+    }
+
+    /// Replaces a value atomically.
+    pub async fn set(&self, object: &str, key: &str, value: &[u8]) -> Result<(), CephError> {
+        // From a pipe, the program would store half of the value if this process dies.
+        let mut file = tempfile::tempfile()?;
+        file.write_all(value)?;
+        file.rewind()?;
+        let arguments = ["setomapval", object, key];
+        self.run_with("rados", Tool::job("rados"), &arguments, file.into())
+            .await
+            .map(drop)
+    }
+
+    pub async fn remove_key(&self, object: &str, key: &str) -> Result<(), CephError> {
+        if_found(self.run("rados", &["rmomapkey", object, key]).await).map(drop)
+    }
+
+    pub async fn remove_object(&self, object: &str) -> Result<(), CephError> {
+        if_found(self.run("rados", &["rm", object, "--force-full"]).await).map(drop)
+    }
+}
+
+fn addresses(clients: &Value) -> Vec<String> {
+    let clients = clients.as_array().into_iter().flatten();
+    clients
+        .filter_map(|client| client["address"].as_str())
+        .map(str::to_owned)
+        .collect()
+}

@@ -1,0 +1,74 @@
+//! Pools in Ceph. `torture shared` has the faults, and the matrix the other actions.
+
+use anyhow::{Result, ensure};
+use plasmavmc_tests::lab::ceph::CephLab;
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::shared::ceph::{CephCluster, Fault};
+use plasmavmc_tests::snapshots::run_script;
+
+fn with_ceph(hosts: usize, test: impl AsyncFnOnce(&NamespaceCluster, &CephLab) -> Result<()> + Send) {
+    let cluster = NamespaceCluster::build_rebootable(hosts).unwrap();
+    let ceph = CephLab::start(cluster.lab(), false).unwrap();
+    let outcome = cluster.run(async || {
+        cluster.form().await?;
+        test(&cluster, &ceph).await
+    });
+    outcome.unwrap();
+}
+
+#[test]
+fn a_migration_is_not_blocklisted_and_a_qemu_that_has_lost_its_vm_is() {
+    with_ceph(3, async |cluster, ceph| {
+        let mut lab = CephCluster::start(cluster, ceph, 1).await?;
+        run_script(cluster, 0, "plasmavmc vm migrate db").await?;
+        lab.until_settled().await?;
+        ensure!(ceph.blocklist()?.is_empty());
+        lab.inject(Fault::GuardDisabled).await?;
+        let said = lab.journal.summary();
+        ensure!(said.boots == 2 && said.lost == 0 && said.faults.is_empty(), "{said:?}");
+        ensure!(ceph.blocklist()?.len() == 1);
+        Ok(())
+    });
+}
+
+mod slow {
+    use plasmavmc_tests::lab::cluster::micro_request;
+
+    use super::*;
+
+    /// Runs a function of `ceph.sh`.
+    fn run_case(hosts: usize, case: &str) {
+        with_ceph(hosts, async |cluster, ceph| {
+            let boot = micro_request("db", "")?.direct_boot.unwrap_or_default();
+            let script = format!(
+                "set -E; {}BOOT=(--vcpus 1 --memory 192M --kernel {} --initrd {} --cmdline '{}')\n{}{case}",
+                ceph.script_prelude()?,
+                boot.kernel,
+                boot.initrd,
+                boot.cmdline,
+                include_str!("ceph.sh")
+            );
+            run_script(cluster, 0, &script).await.map(drop)
+        });
+    }
+
+    #[test]
+    fn a_pool_that_cannot_be_used_is_refused_with_the_remedy() {
+        run_case(1, "bad_input");
+    }
+
+    #[test]
+    fn images_are_cloned_and_space_is_given_back() {
+        run_case(2, "images_and_space");
+    }
+
+    #[test]
+    fn snapshots_and_backups_are_those_of_ceph() {
+        run_case(1, "snapshots_and_backups");
+    }
+
+    #[test]
+    fn disks_move_into_ceph_and_out_of_it() {
+        run_case(3, "moves");
+    }
+}

@@ -1,0 +1,110 @@
+# The cases of ceph.rs.
+create() { plasmavmc vm create "$@" "${BOOT[@]}"; soon guest $1 'ls /run/booted'; }
+# put WORD [MiB], has WORD [MiB]
+put() { guest ${VM:-db} "echo $1 | dd of=/dev/vda bs=1M seek=${2:-1} conv=notrunc,sync,fsync"; }
+has() { soon says "^$1\$" guest ${VM:-db} "dd if=/dev/vda bs=1M skip=${2:-1} count=1 iflag=direct | head -1"; }
+images() { rbd ls vms; rbd trash ls --all vms; }
+is_empty() { [[ -z $(images) ]] || { images >&2; false; }; }
+used_mib() { echo $(($(rbd du vms/$(rbd ls vms | grep "^$1") --format json | grep -oP '"used_size":\K\d+' | tail -1) >> 20)); }
+import_image() {
+    truncate -s 16M base.raw; echo base | dd of=base.raw bs=1M seek=9 conv=notrunc
+    plasmavmc image import base.raw --name base --format raw
+}
+
+bad_input() {
+    printf '[client.vms]\nkey = %s\n' $(ceph-authtool --gen-print-key) >wrong.keyring
+    refuses 'must contain one client' add_ceph_pool fast $CEPH/keyring
+    refuses 'Ceph refuses user client.vms' add_ceph_pool fast wrong.keyring
+    refuses "lacks permission to fence clients: run .ceph auth caps client.weak" add_ceph_pool fast $CEPH/weak.keyring
+    refuses 'Ceph has no pool other' plasmavmc pool add fast --ceph other --monitors $MONITORS --keyring $CEPH/vms.keyring
+    MONITORS=10.77.0.99 refuses 'cannot reach Ceph' add_ceph_pool fast
+    MONITORS=nas refuses 'IP addresses' add_ceph_pool fast
+    rados -p vms setomapval plasmavmc owner 'pool fast (1)'
+    refuses 'another cluster, as its pool fast.*rados -p vms rm plasmavmc' add_ceph_pool fast
+    rados -p vms rm plasmavmc
+    rados -p vms put filler /bin/bash; ceph osd pool set-quota vms max_bytes 1000; soon says full ceph osd pool ls detail
+    refuses 'is full' add_ceph_pool fast
+    ceph osd pool set-quota vms max_bytes 0; soon refuses '' sh -c 'ceph osd pool ls detail | grep full'
+
+    add_ceph_pool fast; add_ceph_pool fast
+    refuses 'already pool fast' add_ceph_pool twin
+    refuses '' sh -c "plasmavmc pool add fast --ceph vms --monitors $MONITORS --keyring $CEPH/vms.keyring --output json | grep AQ"
+
+    # A VM does not start while its last QEMU cannot be fenced.
+    create db --disk pool=fast,size=16M; put word
+    ceph auth caps client.vms mon 'allow r' osd 'profile rbd pool=vms'
+    kill -KILL $(pidof qemu-system-x86_64)
+    soon says 'lacks permission to fence' plasmavmc vm get db
+    ceph auth caps client.vms mon 'profile rbd' osd 'profile rbd pool=vms'
+    has word
+
+    plasmavmc vm delete db --force; soon is_empty
+    plasmavmc pool remove fast; add_ceph_pool twin
+}
+
+images_and_space() {
+    add_ceph_pool fast; import_image
+    truncate -s 1M disc.iso; printf '\1CD001\1' | dd of=disc.iso bs=2048 seek=16 conv=notrunc
+    plasmavmc image import disc.iso --name disc --pool fast
+    soon says 'fast .* yes +[0-9]+M +[0-9]+M +Ceph pool vms' plasmavmc pool list
+    create db --image base --pool fast --size 64M
+    says 'parent: vms/image-.*@base' rbd info vms/$(rbd ls vms | grep '^db')
+    has base 9
+
+    guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count=32 conv=fsync'; (($(used_mib db) >= 32))
+    guest db 'blkdiscard -o 33554432 /dev/vda'; (($(used_mib db) < 32))
+    says '^fast +db-root' plasmavmc volume list
+
+    put own; plasmavmc vm clone db copy; VM=copy has own; VM=copy has base 9
+    plasmavmc vm create installer --disk pool=fast,size=8M --iso disc --agent none --memory 64M
+    for vm in copy installer; do plasmavmc vm delete $vm --force; done
+
+    plasmavmc vm delete db --force --keep-disks
+    create heir $(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
+    VM=heir has own
+    plasmavmc vm delete heir --force
+    for image in $(plasmavmc image list | awk 'NR > 1 { print $1 }'); do plasmavmc image delete $image; done
+    soon is_empty
+}
+
+snapshots_and_backups() {
+    add_ceph_pool fast; plasmavmc backup target add nas $LAB/nas
+    create db --disk name=data,pool=fast,size=128M --disk name=logs,pool=default,size=8M
+    guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=64 count=64 conv=fsync'
+    put one; plasmavmc vm snapshot create db one
+    says ': 68.0 MiB read' plasmavmc backup create db
+    put two; says ': 4.0 MiB read' plasmavmc backup create db
+    plasmavmc vm snapshot revert db one; has one
+    put three; plasmavmc vm snapshot revert db undo; has two
+    plasmavmc vm stop db --force; plasmavmc vm snapshot create db off; plasmavmc vm start db
+    soon put four; plasmavmc backup restore db --live; has two
+    plasmavmc backup test db
+
+    plasmavmc vm snapshot delete db undo
+    plasmavmc backup create db
+    soon sh -c 'rbd ls -l vms; [ $(rbd ls vms | wc -l) = 1 ]'
+    has two
+    plasmavmc vm delete db --force; soon is_empty
+}
+
+moves() {
+    add_ceph_pool fast; import_image
+    create db --image base --size 64M
+    soon says '^replicas +protected' plasmavmc vm get db
+    local boot=$(guest db 'micro boot-id') pool
+    guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count=32 conv=fsync'
+    local sum=$(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum')
+    guest db 'n=0; while dd if=/dev/urandom of=/dev/vda bs=4k seek=$((512 + n % 512)) count=1 oflag=direct; do n=$((n + 1)); done >/dev/null 2>&1 &'
+    for pool in fast default fast; do
+        put $pool; plasmavmc vm move-disk db $pool; has $pool
+        [[ $(guest db 'micro boot-id') == $boot && $(guest db 'dd if=/dev/vda bs=1M skip=8 iflag=direct | md5sum') == $sum ]]
+    done
+    plasmavmc vm snapshot create db moved; plasmavmc vm snapshot delete db moved
+    plasmavmc vm update db --size 80M; soon put grown 70
+    plasmavmc vm migrate db; has grown 70
+    for pool in default fast; do
+        plasmavmc vm stop db --force; plasmavmc vm move-disk db $pool; plasmavmc vm start db
+        has grown 70; has base 9
+    done
+    refuses '' sh -c 'plasmavmc volume list | grep ^default'
+}
