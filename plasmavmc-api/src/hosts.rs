@@ -2,12 +2,13 @@
 
 use std::num::NonZeroU32;
 
+use plasmavmc_core::code::Code;
 use plasmavmc_core::devices;
 use plasmavmc_core::failover::protection::{FailoverOutcome, has_quorum, simulate_failure};
 use plasmavmc_core::migration::{balance, drain};
 use plasmavmc_core::operations::{plans, shutdown};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::host_service_server::HostService;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
@@ -17,8 +18,8 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{ClusterConfig, Key, SingletonId, Transaction};
-use plasmavmc_types::VmId;
 use plasmavmc_types::{Departure, DeparturePolicy, HostId, HostMode, HostRecord, Session, Validator, WorkflowKind};
+use plasmavmc_types::{ShortName, VmId};
 use tonic::{Request, Response, Status};
 
 use crate::backend::Backend;
@@ -53,13 +54,16 @@ fn get_cached(backend: &Backend, host: &str) -> Result<api::Host, ApiError> {
 async fn predict_host_loss(
     member: &Member,
     backend: &Backend,
-    host: &str,
+    request: &api::PredictHostLossRequest,
 ) -> Result<api::PredictHostLossResponse, ApiError> {
     let mut voters = peer_statuses(member).await?;
     voters.retain(|peer| peer.is_voter);
     backend.read_with_heartbeats(|view, heartbeat_ages| {
-        let lost = find_host(view, host)?;
-        let online = voters.iter().filter(|peer| peer.is_online && peer.host != lost).count();
+        let lost = &match request.is_zone {
+            true => hosts_of_zone(view, &request.id)?,
+            false => vec![find_host(view, &request.id)?],
+        };
+        let online = voters.iter().filter(|peer| peer.is_online && !lost.contains(&peer.host)).count();
         let fates = simulate_failure(view, heartbeat_ages, lost, (voters.len(), online)).into_iter();
         let predictions = fates
             .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
@@ -76,7 +80,30 @@ async fn predict_host_loss(
     })
 }
 
-fn fate_to_api(view: &ClusterView, lost: HostId, vm: VmId, fate: FailoverOutcome) -> api::VmFate {
+fn hosts_of_zone(view: &ClusterView, zone: &str) -> Result<Vec<HostId>, Rejection> {
+    let hosts = view
+        .host_records()
+        .filter(|record| record.zone().is_some_and(|it| it.as_str() == zone));
+    let hosts: Vec<_> = hosts.map(HostRecord::id).collect();
+    if hosts.is_empty() {
+        let message = format!("no host is in zone {zone:?}: the list of hosts shows their zones");
+        return Err(rejection(Code::NotFound, "ZONE_NOT_FOUND", message));
+    }
+    Ok(hosts)
+}
+
+async fn set_zone(backend: &Backend, request: &api::SetHostZoneRequest) -> Result<api::Host, ApiError> {
+    let mut checks = Validator::new("request");
+    let zone = Some(request.zone.as_str()).filter(|zone| !zone.is_empty());
+    let zone = zone.and_then(|zone| checks.ok_or_record("zone", ShortName::new(zone)));
+    checks.into_result(())?;
+    update_record(backend, &request.id, |record, _, _| {
+        Ok(record.clone().with_zone(zone.clone()))
+    })
+    .await
+}
+
+fn fate_to_api(view: &ClusterView, lost: &[HostId], vm: VmId, fate: FailoverOutcome) -> api::VmFate {
     let own = view.vms.get(&vm).and_then(|vm| vm.host());
     let (host, text) = match fate {
         FailoverOutcome::StartsOn(host) => (Some(host), "restarts within seconds".to_owned()),
@@ -86,7 +113,7 @@ fn fate_to_api(view: &ClusterView, lost: HostId, vm: VmId, fate: FailoverOutcome
         FailoverOutcome::LosesDevices => (own, "stays on its host".to_owned()),
     };
     let devices = host.zip(view.vm_record(vm));
-    let devices = devices.map(|(host, record)| devices::lost_with_host(view, record.spec(), lost, host));
+    let devices = devices.map(|(host, record)| devices::lost_with_hosts(view, record.spec(), lost, host));
     let lost_devices: Vec<String> = devices.into_iter().flatten().map(String::from).collect();
     api::VmFate {
         vm: view.vm_name(vm),
@@ -346,7 +373,11 @@ impl HostService for Api {
         &self,
         request: Request<api::PredictHostLossRequest>,
     ) -> RpcResult<api::PredictHostLossResponse> {
-        to_rpc_result(predict_host_loss(&*self.member()?, &self.backend(&request)?, &request.get_ref().id).await)
+        to_rpc_result(predict_host_loss(&*self.member()?, &self.backend(&request)?, request.get_ref()).await)
+    }
+
+    async fn set_host_zone(&self, request: Request<api::SetHostZoneRequest>) -> RpcResult<api::Host> {
+        to_rpc_result(set_zone(&self.backend(&request)?, request.get_ref()).await)
     }
 
     async fn get_host_telemetry(

@@ -320,6 +320,7 @@ pub fn host(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: HostId) -> O
         state: state.into(),
         mode: mode.into(),
         addresses: record.addresses().iter().map(ToString::to_string).collect(),
+        zone: record.zone().map(ToString::to_string).unwrap_or_default(),
         web_address: plasmavmc_core::certificate::web_address(view, record).unwrap_or_default(),
         heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),
         epoch: session.as_ref().map_or(0, |session| session.value.epoch.get()),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_proto::api::{
     ActivateHostRequest, DrainHostRequest, GetHostRequest, GetHostTelemetryRequest, Host, ListHostsRequest,
-    ListVmsRequest, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, Vm, host, vm,
+    ListVmsRequest, PredictHostLossRequest, PrepareHostShutdownRequest, Replication, SetHostZoneRequest, Vm, host, vm,
 };
 use tokio::time::{sleep, timeout};
 
@@ -80,6 +80,7 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
                 .await?;
             context.print(&usage, || usage_text("host", &usage, context.screen.colours))
         }
+        HostCommand::SetZone { zone, hosts } => set_zone(context, &zone, hosts).await,
         HostCommand::Reboot(args) => power::switch_host(context, args, false).await,
         HostCommand::Poweroff(args) => power::switch_host(context, args, true).await,
         HostCommand::Activate { host } => {
@@ -89,9 +90,19 @@ pub async fn run(context: &Context, command: HostCommand) -> Result<(), Failure>
     }
 }
 
-pub async fn simulate_host_failure(context: &Context, host: String) -> Result<(), Failure> {
-    let action = format!("simulate the failure of host {host}");
-    let loss = context.call(&action, PredictHostLossRequest { id: host }).await?;
+async fn set_zone(context: &Context, zone: &str, hosts: Vec<String>) -> Result<(), Failure> {
+    let mut changed = Vec::new();
+    for id in hosts {
+        let (action, zone) = (format!("set the zone of host {id}"), zone.to_owned());
+        changed.push(context.call(&action, SetHostZoneRequest { id, zone }).await?);
+    }
+    context.print_table(&changed, hosts_table)
+}
+
+pub async fn simulate_failure(context: &Context, host: Option<String>, zone: Option<String>) -> Result<(), Failure> {
+    let (is_zone, id) = (zone.is_some(), zone.or(host).unwrap_or_default());
+    let action = format!("simulate the failure of {id}");
+    let loss = context.call(&action, PredictHostLossRequest { id, is_zone }).await?;
     if !loss.warning.is_empty() {
         print_warning(&loss.warning);
     }

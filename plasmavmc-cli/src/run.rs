@@ -118,7 +118,7 @@ async fn dispatch_command(cli: Cli, screen: Printer) -> Result<(), Failure> {
         Command::Whoami => login::whoami(&context).await,
         Command::Op(command) => operations::run(&context, command).await,
         Command::Events(args) => events::run(&context, args).await,
-        Command::Whatif { lose } => host::simulate_host_failure(&context, lose).await,
+        Command::Whatif { lose, lose_zone } => host::simulate_failure(&context, lose, lose_zone).await,
         Command::Kv(command) => kv::run(&context, command).await,
         Command::Doctor(args) => doctor::run(&context, args).await,
         Command::SupportBundle(args) => bundle::run(&context, args).await,

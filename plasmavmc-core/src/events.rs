@@ -78,7 +78,7 @@ pub fn from_change(view: &ClusterView, changed: Changed<'_>) -> Option<Event> {
             (before.and_then(|it| it.issued.as_ref()) != Some(issued)).then(|| Event::new("certificate.issued", text))
         }
         Changed::Image(name, before, after) => image_event(name, before, after),
-        // Decisions are visible in the changes that they make, except the decision to wait.
+        // Decisions are visible in the changes that they make, except those to wait and to change the voters.
         Changed::Decision(_, _, after) => decision_event(view, after?),
         Changed::Audit(_, _, after) => Some(audit_event(view, after?)),
         Changed::Config(..)
@@ -398,6 +398,9 @@ fn operation_event(id: OperationId, before: Option<&Operation>, after: &Operatio
 }
 
 fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
+    if decision.kind == crate::voters::DECISION_KIND {
+        return Some(Event::new("cluster.voters", decision.text.clone()));
+    }
     if decision.kind != crate::values::WAIT_DECISION_KIND {
         return None;
     }

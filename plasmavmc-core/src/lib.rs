@@ -58,6 +58,7 @@ pub mod transaction;
 mod values;
 pub mod view;
 pub mod vms;
+pub mod voters;
 
 #[cfg(test)]
 mod samples;

@@ -246,6 +246,23 @@ impl Cluster {
         self.change_vm(vm, |record| record.delete().unwrap())
     }
 
+    /// One letter for each host, beginning with the first.
+    pub fn with_zones(mut self, zones: &str) -> Self {
+        for (zone, host) in zones.chars().zip(1..) {
+            let record = &mut self
+                .view
+                .hosts
+                .get_mut(&host_id(host))
+                .unwrap()
+                .record
+                .as_mut()
+                .unwrap()
+                .value;
+            *record = record.clone().with_zone(zone.to_string().parse().ok());
+        }
+        self
+    }
+
     pub fn with_placement(mut self, vm: u32, host: u32) -> Self {
         let revision = self.next_revision();
         let placement = &mut self.view.vms.get_mut(&vm_id(vm)).unwrap().placement;

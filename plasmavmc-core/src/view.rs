@@ -220,6 +220,10 @@ impl ClusterView {
         self.hosts.get(&host)?.departure()
     }
 
+    pub fn zone_of(&self, host: HostId) -> Option<&ShortName> {
+        self.host_record(host)?.zone()
+    }
+
     /// The settings of the cluster, or the defaults if none are stored.
     pub fn settings(&self) -> ClusterConfig {
         self.config

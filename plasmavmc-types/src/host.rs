@@ -84,6 +84,8 @@ struct StoredHost {
     departure: Option<Departure>,
     #[serde(default, skip_serializing_if = "is_zero")]
     migrations: u8,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    zone: Option<ShortName>,
 }
 
 impl HostRecord {
@@ -97,6 +99,7 @@ impl HostRecord {
             witness: false,
             departure: None,
             migrations: 0,
+            zone: None,
         }
         .try_into()
     }
@@ -142,6 +145,17 @@ impl HostRecord {
     #[must_use]
     pub fn with_parallel_migrations(mut self, migrations: u8) -> Self {
         self.0.migrations = migrations;
+        self
+    }
+
+    /// The hosts of a zone, such as a rack or a room, may fail together. A host without one fails alone.
+    pub fn zone(&self) -> Option<&ShortName> {
+        self.0.zone.as_ref()
+    }
+
+    #[must_use]
+    pub fn with_zone(mut self, zone: Option<ShortName>) -> Self {
+        self.0.zone = zone;
         self
     }
 

@@ -19,6 +19,8 @@ pub mod operations;
 pub mod page;
 pub mod replicas;
 pub mod resync;
+pub mod scale;
+pub mod shared;
 pub mod snapshots;
 pub mod store;
 pub mod vms;

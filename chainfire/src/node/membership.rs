@@ -199,7 +199,23 @@ pub async fn replace_voter(member: &Member, dead: MemberId, learner: MemberId) -
     let after = voters_after_change(&before, Some(learner), Some(dead));
     check_quorum(member, &after, &format!("replacing member {dead} with {learner}")).await?;
     let change = ChangeMembers::ReplaceAllVoters(after);
-    change_members(member, change, false).await
+    change_members(member, change, false).await?;
+    // That removes only voters, and the dead member may have lost its vote before.
+    if member.membership().get_node(&dead).is_some() {
+        change_members(member, ChangeMembers::RemoveNodes([dead].into()), true).await?;
+    }
+    Ok(())
+}
+
+/// Makes exactly these members vote, and the others learners. It also finishes a change that an earlier leader began.
+pub async fn set_voters(member: &Member, after: BTreeSet<MemberId>) -> Result<(), MembershipError> {
+    let membership = member.membership();
+    for id in after.difference(&voters(&membership)) {
+        check_is_member(&membership, *id)?;
+        check_caught_up(member, *id)?;
+    }
+    check_quorum(member, &after, "changing the voters").await?;
+    change_members(member, ChangeMembers::ReplaceAllVoters(after), true).await
 }
 
 /// Rejects a feature level unless every member reports that it supports it.
@@ -255,7 +271,7 @@ fn check_is_member(membership: &Membership, id: MemberId) -> Result<(), Membersh
 }
 
 /// The last index that a member is known to have in its log.
-fn match_index(member: &Member, id: MemberId) -> u64 {
+pub fn match_index(member: &Member, id: MemberId) -> u64 {
     let metrics = member.raft().metrics();
     let metrics = metrics.borrow();
     let progress = metrics.replication.as_ref().and_then(|all| all.get(&id).copied());

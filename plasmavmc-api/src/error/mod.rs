@@ -262,10 +262,6 @@ pub enum ClusterError {
         "a witness cannot create a cluster: create the cluster on a host that runs VMs, then join the witness to it"
     )]
     WitnessCannotCreate,
-    #[error(
-        "cannot add a witness: the cluster already has the maximum of {voters} voters, so the witness would not vote"
-    )]
-    WitnessWithoutVote { voters: usize },
     #[error("{host} is a witness and has no VMs to drain: stop its server instead")]
     HostIsWitness { host: String },
     #[error("cannot prepare a shutdown: host {host} is offline. Its VMs are handled as after a host failure")]
@@ -322,7 +318,6 @@ impl ClusterError {
             ClusterError::HostUnreachable { .. } => (Code::FailedPrecondition, "HOST_UNRESPONSIVE"),
             ClusterError::CannotRemoveSelf { .. } => (Code::FailedPrecondition, "HOST_IS_THIS_ONE"),
             ClusterError::WitnessCannotCreate => (Code::FailedPrecondition, "WITNESS_CANNOT_INIT"),
-            ClusterError::WitnessWithoutVote { .. } => (Code::FailedPrecondition, "WITNESS_WITHOUT_VOTE"),
             ClusterError::HostIsWitness { .. } => (Code::FailedPrecondition, "HOST_IS_WITNESS"),
             ClusterError::HostOffline { .. } => (Code::FailedPrecondition, "HOST_IS_NOT_HERE"),
             ClusterError::HostUnconfirmed { .. } => (Code::FailedPrecondition, "HOST_UNCONFIRMED"),

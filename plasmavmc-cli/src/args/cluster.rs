@@ -30,6 +30,19 @@ pub enum HostCommand {
         #[arg(value_parser = parse_host)]
         host: String,
     },
+    /// Assign hosts to a zone, such as a rack or a room
+    ///
+    /// The hosts of a zone may fail together. The cluster spreads its voters over the zones, keeps
+    /// each replica in another zone than its VM, and prefers different zones for VMs that are kept
+    /// apart. A host without a zone counts as a zone of its own.
+    #[command(after_help = "Example:\n  plasmavmc host set-zone rack1 h1 h2 h3")]
+    SetZone {
+        /// Name of the zone; an empty name takes the hosts out of their zones
+        zone: String,
+        /// Host names or IDs
+        #[arg(value_parser = parse_host, required = true)]
+        hosts: Vec<String>,
+    },
     /// Migrate all VMs off a host and stop placing new VMs on it
     ///
     /// Running VMs are live migrated, highest priority first. If any VMs remain, the command lists

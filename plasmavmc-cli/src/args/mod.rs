@@ -274,12 +274,15 @@ pub enum Command {
         after_help = "Examples:\n  plasmavmc events\n  plasmavmc events -f --vm web\n  plasmavmc events --by alice"
     )]
     Events(EventsArgs),
-    /// Show where VMs would run after a host failure
-    #[command(after_help = "Example:\n  plasmavmc whatif --lose h1")]
+    /// Show where VMs would run after the failure of a host or a zone
+    #[command(after_help = "Examples:\n  plasmavmc whatif --lose h1\n  plasmavmc whatif --lose-zone rack1")]
     Whatif {
         /// Host name or ID
-        #[arg(long, value_name = "HOST")]
-        lose: String,
+        #[arg(long, value_name = "HOST", required_unless_present = "lose_zone")]
+        lose: Option<String>,
+        /// All hosts of this zone
+        #[arg(long, value_name = "ZONE", conflicts_with = "lose")]
+        lose_zone: Option<String>,
     },
     /// Read the cluster's key-value store, for troubleshooting only
     #[command(subcommand, after_help = "Example:\n  plasmavmc kv list /vms/ --keys-only")]

@@ -36,8 +36,11 @@ pub fn hosts_table(hosts: &[Host], colours: bool) -> String {
         host::State::Witness => Cell::number("-"),
         _ => Cell::number(text),
     };
-    Table::new(hosts)
-        .column("NAME", |host| &host.name)
+    let mut table = Table::new(hosts).column("NAME", |host| &host.name);
+    if hosts.iter().any(|host| !host.zone.is_empty()) {
+        table = table.column("ZONE", |host| &host.zone);
+    }
+    table
         .column("STATE", state_cell)
         .column("MODE", mode_cell)
         .column("VMS", |host| usage(host, host.vms.to_string()))
@@ -187,7 +190,9 @@ pub fn host_text(host: &Host) -> String {
     let mut detail = DetailView::default();
     detail.add_line("name", &host.name).add_line("id", &host.id);
     detail.add_line("state", state_cell(host).text);
-    detail.add_line("mode", mode_cell(host).text);
+    detail
+        .add_line("mode", mode_cell(host).text)
+        .add_line("zone", &host.zone);
     if host.state() == host::State::Witness {
         detail.add_line("addresses", host.addresses.join(", "));
         return detail.render();

@@ -143,12 +143,12 @@ pub fn failover_obstacle(view: &ClusterView, spec: &VmSpec, host: HostId) -> Opt
     }
 }
 
-/// The devices that a VM would run without on host `on`, after the loss of a host.
-pub fn lost_with_host(view: &ClusterView, spec: &VmSpec, lost: HostId, on: HostId) -> Vec<ShortName> {
+/// The devices that a VM would run without on host `on`, after the loss of these hosts.
+pub fn lost_with_hosts(view: &ClusterView, spec: &VmSpec, lost: &[HostId], on: HostId) -> Vec<ShortName> {
     let names = spec.host_devices().map(|(_, device)| &device.name);
     let is_lost = |name: &&ShortName| {
         let holder = |host| locate(view, name, host).map(|(holder, _)| holder);
-        holder(lost) == Ok(lost) && !holder(on).is_ok_and(|holder| holder != lost)
+        lost.iter().any(|host| holder(*host) == Ok(*host)) && !holder(on).is_ok_and(|holder| !lost.contains(&holder))
     };
     names.filter(is_lost).cloned().collect()
 }

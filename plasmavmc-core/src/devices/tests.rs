@@ -125,7 +125,10 @@ fn a_vm_is_not_leased_if_its_required_device_would_die_with_its_host() {
             LeaseDecision::Ineligible(why) => assert!(!is_leased && why.contains("device thing"), "{why}"),
             decision => assert!(is_leased && decision.is_leased(), "{decision:?}"),
         }
-        assert_eq!(lost_with_host(&view, record.spec(), host_id(1), host_id(2)).len(), lost);
+        assert_eq!(
+            lost_with_hosts(&view, record.spec(), &[host_id(1)], host_id(2)).len(),
+            lost
+        );
     }
 }
 

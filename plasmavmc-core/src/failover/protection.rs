@@ -115,7 +115,7 @@ pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -
     let mut leased: Vec<_> = leased_vms(view).into_iter().collect();
     leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
     let simulated = leased.into_iter().take(MAX_SIMULATED_FAILURES).map(|(host, vms)| {
-        let moves = failover_targets(view, &scheduler, loads.clone(), host, vms).into_iter();
+        let moves = failover_targets(view, &scheduler, loads.clone(), &[host], vms).into_iter();
         let unplaceable = moves.filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect();
         CapacityShortfall { host, unplaceable }
     });
@@ -147,23 +147,32 @@ pub enum FailoverOutcome {
     NoQuorum,
 }
 
-/// The VMs that the loss of a host would affect.
+/// The VMs that the loss of these hosts would affect.
 pub fn simulate_failure(
     view: &ClusterView,
     heartbeat_ages: &HeartbeatAges,
-    lost: HostId,
+    lost: &[HostId],
     (voters, online_without_it): (usize, usize),
 ) -> Vec<(VmId, FailoverOutcome)> {
-    let leased = leased_vms(view).remove(&lost).unwrap_or_default();
+    let leased = leased_vms(view).into_iter().filter(|(host, _)| lost.contains(host));
+    let leased = leased.flat_map(|(_, vms)| vms).collect();
     let scheduler = Scheduler::new(view, heartbeat_ages);
     let moves = failover_targets(view, &scheduler, ClusterLoad::new(view), lost, leased).into_iter();
-    let no_capacity = || FailoverOutcome::Waits("no other eligible host has enough capacity".to_owned());
-    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(no_capacity, FailoverOutcome::StartsOn)));
+    let waits = |vm| {
+        let heirs = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set, 0));
+        FailoverOutcome::Waits(
+            match heirs.is_some_and(|heirs| heirs.iter().all(|host| lost.contains(host))) {
+                true => "its replica is in the same zone".to_owned(),
+                false => "no other eligible host has enough capacity".to_owned(),
+            },
+        )
+    };
+    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(|| waits(vm), FailoverOutcome::StartsOn)));
     let others = view.vms.iter().filter_map(|(id, vm)| {
-        if vm.host()? != lost {
-            return ReplicaSet::for_vm(view, *id)?
-                .is_in_sync(lost)
-                .then_some((*id, FailoverOutcome::LosesReplica));
+        if !lost.contains(&vm.host()?) {
+            let set = ReplicaSet::for_vm(view, *id)?;
+            let has_replica = lost.iter().any(|host| set.is_in_sync(*host));
+            return has_replica.then_some((*id, FailoverOutcome::LosesReplica));
         }
         let waits = vm.current_status().is_some() && !is_confirmed_stopped(vm) && !would_fail_over(view, *id);
         let why = || unprotected_reason(view, *id, voters).unwrap_or_else(|| "there is no other host".to_owned());
@@ -171,8 +180,8 @@ pub fn simulate_failure(
     });
     let unplugged = view.vm_records().filter_map(|record| {
         let vm = view.vms.get(&record.id()).filter(|vm| !is_confirmed_stopped(vm))?;
-        let host = vm.host().filter(|host| *host != lost)?;
-        let devices = crate::devices::lost_with_host(view, record.spec(), lost, host);
+        let host = vm.host().filter(|host| !lost.contains(host))?;
+        let devices = crate::devices::lost_with_hosts(view, record.spec(), lost, host);
         (!devices.is_empty()).then_some((record.id(), FailoverOutcome::LosesDevices))
     });
     let mut outcomes: BTreeMap<_, _> = unplugged.chain(moved).chain(others).collect();
@@ -186,19 +195,23 @@ pub fn simulate_failure(
     outcomes.into_iter().collect()
 }
 
-/// Where the VMs of a lost host would start, if they are placed in boot order as in a failover.
+/// Where the VMs of lost hosts would start, if they are placed in boot order as in a failover.
 fn failover_targets(
     view: &ClusterView,
     scheduler: &Scheduler<'_>,
     mut loads: ClusterLoad,
-    lost: HostId,
+    lost: &[HostId],
     mut vms: Vec<VmId>,
 ) -> Vec<(VmId, Option<HostId>)> {
     vms.sort_by_key(|vm| view.vm_record(*vm).map(boot::sort_key));
-    loads.mark_host_lost(lost);
+    lost.iter().for_each(|host| loads.mark_host_lost(*host));
     let place = |vm: &VmId| {
         let query = scheduler.placement_query(&loads, *vm);
-        let found = query.and_then(|query| query.choose_host_where(|host| host != lost).map(|chosen| chosen.host));
+        let found = query.and_then(|query| {
+            query
+                .choose_host_where(|host| !lost.contains(&host))
+                .map(|chosen| chosen.host)
+        });
         if let (Some(host), Some(record)) = (found, view.vm_record(*vm)) {
             loads.place_vm(record, host);
         }

@@ -9,7 +9,7 @@ use std::fmt;
 
 use plasmavmc_types::{
     BridgeName, CpuFeatureSet, CpuFlag, DiskMovePhase, Heartbeat, HostId, HostMode, HostName, HostRecord, MachineType,
-    NicNetwork, PoolName, ShortName, VmId, VmRecord,
+    NicNetwork, PoolName, ReplicaState, ShortName, VmId, VmRecord,
 };
 
 use super::ClusterLoad;
@@ -52,6 +52,10 @@ impl<'a> HostCandidate<'a> {
             is_suspect: heartbeat_ages.is_suspect(id, &view.timings()),
             silent_ms: heartbeat_ages.silent_ms(id),
         }
+    }
+
+    pub fn zone(&self) -> Option<&'a ShortName> {
+        self.record?.zone()
     }
 }
 
@@ -159,6 +163,8 @@ pub(super) struct VmConstraints<'a> {
     together: Vec<(VmId, HostId)>,
     prefer_apart: Vec<(VmId, HostId)>,
     prefer_together: Vec<(VmId, HostId)>,
+    /// The zone of each VM that this one is kept apart from.
+    avoided_zones: Vec<&'a ShortName>,
     pools: BTreeSet<&'a PoolName>,
     cpu_features: Vec<(&'a CpuFlag, CpuFeatureSet)>,
     data_locality: Option<DataLocality>,
@@ -193,15 +199,17 @@ impl<'a> VmConstraints<'a> {
             .anti_affine_vms(record.id())
             .filter_map(|vm| Some((vm, loads.host_of_stopped_vm(vm)?)));
         let prefer_apart: Vec<_> = all(&affinity.prefer_apart_from);
+        let apart = loads
+            .anti_affine_vms(record.id())
+            .flat_map(|vm| [placed(vm), incoming(vm)]);
+        let apart: Vec<_> = apart.flatten().collect();
+        let avoided = apart.iter().chain(&prefer_apart);
         Self {
             view,
             record,
             other_loads: loads.excluding_vm(record.id()),
-            apart: loads
-                .anti_affine_vms(record.id())
-                .flat_map(|vm| [placed(vm), incoming(vm)])
-                .flatten()
-                .collect(),
+            avoided_zones: avoided.filter_map(|(_, host)| view.zone_of(*host)).collect(),
+            apart,
             // A VM that is not placed yet does not restrict this one; it will follow.
             together: all(&affinity.together_with),
             prefer_apart: prefer_apart.into_iter().chain(off).collect(),
@@ -234,6 +242,11 @@ impl<'a> VmConstraints<'a> {
         let away = |(_, other_host): &&(VmId, HostId)| *other_host != candidate.host;
         usize::from(candidate.record.is_some_and(is_other))
             + self.prefer_apart.iter().filter(here).count()
+            + self
+                .avoided_zones
+                .iter()
+                .filter(|zone| candidate.zone() == Some(**zone))
+                .count()
             + devices::missing_pci(self.view, self.record.spec(), candidate.host).count()
             + self.prefer_together.iter().filter(away).count()
     }
@@ -277,6 +290,22 @@ impl<'a> VmConstraints<'a> {
             );
         });
         may
+    }
+
+    /// Whether a host is in the zone of the VM's host.
+    pub fn shares_zone(&self, candidate: &HostCandidate<'_>) -> bool {
+        candidate
+            .zone()
+            .is_some_and(|zone| self.current_host().and_then(|host| self.view.zone_of(host)) == Some(zone))
+    }
+
+    /// Whether a host has a replica of the VM's disks, or could receive one now.
+    pub fn is_ready_for_replica(&self, candidate: &HostCandidate<'_>) -> bool {
+        let set = ReplicaSet::for_vm(self.view, self.record.id());
+        set.is_some_and(|set| {
+            set.replica(candidate.host)
+                .is_some_and(|it| it.state != ReplicaState::Diverged)
+        }) || candidate.unschedulable_reasons.is_empty() && self.room_for_replica(candidate) == (true, true)
     }
 
     /// Calls the callback with every reason why the VM does not fit on this host.

@@ -160,15 +160,27 @@ impl<'p> PlacementQuery<'p> {
         })
     }
 
-    /// The hosts that may hold a replica of the VM's disks: first those with room for it, then the least loaded.
+    /// The hosts that may hold a replica of the VM's disks: first those with room for it, then those in other zones,
+    /// then the least loaded. The VM's own zone is left out if the others suffice, so that a replica there is replaced.
     pub fn replica_candidates(&self) -> Vec<HostId> {
         let candidates = self.candidates.iter();
         let mut hosts: Vec<_> = candidates
             .filter(|host| self.constraints.can_host_replica(host))
             .collect();
+        let is_far = |host: &&HostCandidate<'_>| !self.constraints.shares_zone(host);
+        let needed = self.constraints.record.spec().replicas.saturating_sub(1) as usize;
+        let ready = hosts
+            .iter()
+            .copied()
+            .filter(is_far)
+            .filter(|host| self.constraints.is_ready_for_replica(host));
+        if ready.take(needed).count() == needed {
+            hosts.retain(is_far);
+        }
         hosts.sort_by_cached_key(|host| {
             (
                 std::cmp::Reverse(self.constraints.room_for_replica(host)),
+                self.constraints.shares_zone(host),
                 self.constraints.unmet_preferences(host),
                 std::cmp::Reverse(self.free_capacity_score(host)),
             )

@@ -469,3 +469,14 @@ fn a_replica_reserves_memory_for_its_failover() {
     assert_eq!(with_replica(&cluster.clone().with_placement(1, 3)).1, host_id(2));
     assert_eq!(with_replica(&cluster.with_placement(1, 2)).1, host_id(1));
 }
+
+#[test]
+fn vms_that_are_kept_apart_prefer_different_zones() {
+    let apart = |fields: &mut VmSpecFields| fields.affinity.apart_from = vec![vm_id(2)];
+    let cluster = Cluster::with_hosts(3)
+        .with_custom_vm(1, apart)
+        .with_vm(2)
+        .with_placement(2, 1);
+    check(&cluster.clone().with_zones("aab"), 3);
+    check(&cluster.with_zones("aaa"), 2);
+}

@@ -76,6 +76,32 @@ impl ClusterPools {
         pool.directory.clone().unwrap_or_else(default)
     }
 
+    /// Connects to the storage servers of the accepted pools, before the store can be read.
+    pub async fn connect_accepted(&mut self, storage: &StorageMonitor) {
+        self.follow_connections(&self.accepted.clone(), storage).await;
+    }
+
+    async fn follow_connections(&mut self, desired: &BTreeMap<PoolName, PoolRecord>, storage: &StorageMonitor) {
+        let remote = |(name, pool): (&PoolName, &PoolRecord)| {
+            Some(RemotePool {
+                name: name.clone(),
+                storage: pool.remote.clone()?,
+                directory: self.directory(name, pool),
+                claim: pool.claim.clone(),
+            })
+        };
+        let desired: Vec<RemotePool> = desired.iter().filter_map(remote).collect();
+        let removed: Vec<_> = self
+            .connections
+            .extract_if(.., |_, it| !desired.contains(&it.pool))
+            .collect();
+        join_all(removed.into_iter().map(|(_, connection)| connection.close())).await;
+        for pool in desired {
+            let entry = self.connections.entry(pool.name.clone());
+            entry.or_insert_with(|| RemoteConnection::open(pool, storage));
+        }
+    }
+
     /// Adds and removes pools as the store says. Returns whether anything has changed.
     pub async fn refresh(&mut self, host: HostId, provisioner: &Provisioner) -> bool {
         if provisioner.cache.wait_until_loaded(Duration::ZERO).await.is_err() {

@@ -10,6 +10,7 @@
 use chainfire::proto::StatusResponse;
 use plasmavmc_api::access::authority;
 use plasmavmc_api::{ApiError, ClusterError, Member};
+use plasmavmc_core::failover::ha::MIN_VOTERS;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::is_host_loss_unconfirmed;
 use plasmavmc_proto::api::{AdmitRequest, AdmitResponse};
@@ -18,9 +19,6 @@ use plasmavmc_types::{Address, HostId, HostName, HostRecord, Validator};
 
 use super::status::raft_status;
 use super::{records, tokens};
-
-/// The most voters a cluster has; more would only slow each write down.
-const MAX_VOTERS: usize = 5;
 
 pub async fn admit(member: &Member, request: &AdmitRequest) -> Result<AdmitResponse, ApiError> {
     let record = parse_host_record(request)?;
@@ -31,14 +29,11 @@ pub async fn admit(member: &Member, request: &AdmitRequest) -> Result<AdmitRespo
         let token = tokens::verify(view, &request.token)?;
         authority::check_no_key_rotation(view)?;
         if check_join(view, &record)? == JoinKind::Repeated {
-            if is_voter(&before, &record) {
+            if has_joined(&before, &record) {
                 let (host, id) = (record.name().to_string(), record.id());
                 return Err(ClusterError::HostIdTaken { host, id }.into());
             }
             return Ok(None);
-        }
-        if record.is_witness() && has_max_voters(&before) {
-            return Err(ClusterError::WitnessWithoutVote { voters: MAX_VOTERS }.into());
         }
         let write = records::lock_via_config_write(token.consume(Transaction::new())?, view.config.get(&SingletonId));
         Ok(Some(write.create(record.clone())))
@@ -64,7 +59,7 @@ fn check_join(view: &ClusterView, joining: &HostRecord) -> Result<JoinKind, Clus
     }
     if let Some(record) = existing.and_then(|host| host.record.as_ref()) {
         let has_begun = existing.is_some_and(|host| host.session.is_some());
-        if !has_begun && record.value.with_mode(joining.mode()) == *joining {
+        if !has_begun && record.value.with_mode(joining.mode()).with_zone(None) == *joining {
             return Ok(JoinKind::Repeated);
         }
         let (host, id) = (record.value.name().to_string(), joining.id());
@@ -102,21 +97,18 @@ fn parse_host_record(request: &AdmitRequest) -> Result<HostRecord, ApiError> {
 }
 
 /// Whether the host has finished joining. It persists its membership before it becomes a voter, so it never needs to be
-/// admitted again. A witness has no session that would show this.
-fn is_voter(status: &StatusResponse, host: &HostRecord) -> bool {
+/// admitted again. A witness has no session that would show this, and may have lost its vote.
+fn has_joined(status: &StatusResponse, host: &HostRecord) -> bool {
     let address = host.cluster_address().map(Address::as_str);
-    let mut voters = status.members.iter().filter(|member| member.voter);
-    voters.any(|voter| Some(voter.address.as_str()) == address)
-}
-
-fn has_max_voters(status: &StatusResponse) -> bool {
-    status.members.iter().filter(|member| member.voter).count() >= MAX_VOTERS
+    let mut members = status.members.iter().filter(|member| member.voter || host.is_witness());
+    members.any(|member| Some(member.address.as_str()) == address)
 }
 
 fn admit_response(place: &Member, status: StatusResponse) -> AdmitResponse {
     let authority = place.keys.active_ca();
     AdmitResponse {
-        as_learner: has_max_voters(&status),
+        // The leader decides which of the later members vote.
+        as_learner: status.members.iter().filter(|member| member.voter).count() >= MIN_VOTERS,
         cluster_id: status.cluster_id,
         members: status.members.into_iter().map(|member| member.address).collect(),
         ca_certificate: authority.certificate_pem().to_owned(),
@@ -178,9 +170,10 @@ mod tests {
             members: vec![member("10.0.0.1:50052", true), member("10.0.0.2:50052", false)],
             ..Default::default()
         };
-        assert!(is_voter(&status, &record(1, "alpha", "10.0.0.1")));
-        assert!(!is_voter(&status, &record(2, "beta", "10.0.0.2")));
-        assert!(!is_voter(&status, &record(3, "gamma", "10.0.0.3")));
+        assert!(has_joined(&status, &record(1, "alpha", "10.0.0.1")));
+        assert!(!has_joined(&status, &record(2, "beta", "10.0.0.2")));
+        assert!(has_joined(&status, &record(2, "beta", "10.0.0.2").with_witness(true)));
+        assert!(!has_joined(&status, &record(3, "gamma", "10.0.0.3")));
     }
 
     #[test]

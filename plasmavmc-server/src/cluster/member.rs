@@ -224,6 +224,8 @@ impl MemberStarter {
             [members, endpoint.client_port_tls],
         ));
         self.start_alerts_and_certificate(&member, &joined.leadership, &stop_controller);
+        let voters = super::voters::run(Arc::clone(&member));
+        task::spawn(stop_controller.clone().run_until_cancelled_owned(voters));
         let port_forwarding = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
             run_operations(&member, agent.disks());

@@ -12,6 +12,7 @@
 //!   status       the state of the cluster, with warnings
 //!   timings      changes the timings while the cluster runs
 //!   leadership   whether this server's member of the store leads
+//!   voters       replaces voters, and spreads them over zones
 //!   service      the gRPC service
 //! ```
 
@@ -33,6 +34,7 @@ mod status;
 mod tests;
 mod timings;
 mod tokens;
+mod voters;
 
 pub use endpoint::{AdvertisedAddresses, ip_to_advertise, load_or_generate_authority};
 pub use enrolment::Enrolment;

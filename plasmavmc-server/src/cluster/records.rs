@@ -104,6 +104,7 @@ pub async fn refresh_host_record(
     // Keep what operators have set.
     let next = own
         .with_mode(existing.mode())
+        .with_zone(existing.zone().cloned())
         .with_departure(existing.departure().copied());
     let next = next.with_parallel_migrations(existing.parallel_migrations());
     if next == existing {

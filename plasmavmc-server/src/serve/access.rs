@@ -76,7 +76,10 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.EnvironmentService", "ApplyEnvironment" | "ForgetEnvironment") => OPERATOR,
         ("plasmavmc.EventService", "WatchEvents") => VIEWER,
         ("plasmavmc.HostService", "ListHosts" | "GetHost" | "PredictHostLoss" | "PlanBalance") => VIEWER,
-        ("plasmavmc.HostService", "DrainHost" | "ActivateHost" | "PrepareHostShutdown" | "SetBalancing") => ADMIN,
+        (
+            "plasmavmc.HostService",
+            "DrainHost" | "ActivateHost" | "PrepareHostShutdown" | "SetBalancing" | "SetHostZone",
+        ) => ADMIN,
         ("plasmavmc.HostService", "PowerHost" | "RebootCluster" | "ShutDownCluster") => ADMIN,
         ("plasmavmc.HostService", "GetHostTelemetry") => VIEWER,
         ("plasmavmc.NetworkService", "ListNetworks") => VIEWER,

@@ -125,6 +125,10 @@ fn run(command: Command) -> anyhow::Result<bool> {
         Command::Resync(options) => {
             plasmavmc_tests::resync::run(&options).and_then(|report| print_figures(&report, true))
         }
+        Command::Shared(options) => shared::run(&options).and_then(|it| print_figures(&it, it.is_success())),
+        Command::Scale(options) => {
+            plasmavmc_tests::scale::run(&options).and_then(|it| print_figures(&it, it.is_success()))
+        }
         Command::Matrix(options) => matrix::run(&options).and_then(|it| print_figures(&it, it.broken == 0)),
         Command::Devices(options) => {
             plasmavmc_tests::devices::run(&options).and_then(|it| print_figures(&it, it.failed == 0))

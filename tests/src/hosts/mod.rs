@@ -14,8 +14,8 @@ use crate::lab::machine::guest_dir;
 use crate::lab::metal::{ALL, MetalLab, wait_for_all};
 use crate::lab::prose::{HOST_NAMES, parse_blocks};
 
-const PACKAGE: &str = concat!("plasmavmc_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
-const SET_TIMINGS: &str = "plasmavmc cluster set-timings --scale 4";
+pub(crate) const PACKAGE: &str = concat!("plasmavmc_", env!("CARGO_PKG_VERSION"), "_amd64.deb");
+pub(crate) const SET_TIMINGS: &str = "plasmavmc cluster set-timings --scale 4";
 
 #[derive(Debug, clap::Args)]
 pub struct Options {

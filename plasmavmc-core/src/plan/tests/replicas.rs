@@ -216,11 +216,11 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
 
 #[test]
 fn a_vm_counts_as_protected_only_with_a_replica_in_sync() {
-    let fate = |cluster: &Cluster, lost| simulate_failure(&cluster.view, &cluster.heard, host_id(lost), (3, 2));
+    let fate = |cluster: &Cluster, lost| simulate_failure(&cluster.view, &cluster.heard, &[host_id(lost)], (3, 2));
     let protected = with_replica(ReplicaState::InSync);
     assert_eq!(fate(&protected, 1), [(vm_id(1), FailoverOutcome::StartsOn(host_id(3)))]);
     assert_eq!(fate(&protected, 2), []);
-    let without_quorum = simulate_failure(&protected.view, &protected.heard, host_id(2), (3, 1));
+    let without_quorum = simulate_failure(&protected.view, &protected.heard, &[host_id(2)], (3, 1));
     assert_eq!(without_quorum, [(vm_id(1), FailoverOutcome::NoQuorum)]);
     assert_eq!(fate(&protected, 3), [(vm_id(1), FailoverOutcome::LosesReplica)]);
     assert_eq!(unprotected_vms(&protected.view, 3), []);
@@ -281,4 +281,36 @@ fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
         cluster.view.vms.get_mut(&vm_id(1)).unwrap().restore_points = Some(crate::view::Stored { value, revision: 1 });
         assert!(due(&cluster, 30, next_day - 1).is_none() && due(&cluster, 30, next_day).is_some());
     }
+}
+
+#[test]
+fn a_replica_is_in_another_zone_than_its_vm() {
+    let hosts = |numbers: &[u32]| numbers.iter().copied().map(host_id).collect::<Vec<_>>();
+    assert_eq!(hosts_after_plan(&alone().with_zones("aab")), hosts(&[1, 3]));
+    assert_eq!(hosts_after_plan(&alone().with_zones("aaa")), hosts(&[1, 2]));
+
+    let mut near = with_replica(ReplicaState::InSync).with_zones("aba");
+    let fate = simulate_failure(&near.view, &near.heard, &hosts(&[1, 3]), (5, 3));
+    assert_eq!(
+        fate,
+        [(
+            vm_id(1),
+            FailoverOutcome::Waits("its replica is in the same zone".to_owned())
+        )]
+    );
+    // It is replaced only where there is room.
+    assert_eq!(hosts_after_plan(&near), hosts(&[1, 3]));
+    let pool = PoolName::new("default").unwrap();
+    let space = PoolInfo {
+        size_mb: 100,
+        free_mb: 100,
+        directory: "/pool".into(),
+        is_declared_shared: false,
+        health: None,
+    };
+    near = near.with_host(2, |fields| {
+        fields.facts.pools = vec![pool.clone()];
+        fields.facts.pool_places.insert(pool.clone(), space);
+    });
+    assert_eq!(hosts_after_plan(&near.with_zones("aba")), hosts(&[1, 2, 3]));
 }

@@ -330,17 +330,20 @@ impl Client {
     }
 }
 
-/// Whether this many hosts form one cluster, are alive, and all vote. A new member does not vote at first, and if the
+/// Whether this many hosts form one cluster, are alive, and have their voters. A new member does not vote at first, and if the
 /// cluster loses another member then, it may have no quorum.
 pub fn is_formed(status: &ClusterStatus, hosts: usize) -> bool {
-    let all_vote = status.members.iter().all(|member| member.role != "learner");
+    let voters = status.members.iter().filter(|member| member.role != "learner").count();
     // A witness is not a host, and sends no heartbeats.
     let is_alive = usize::try_from(status.hosts_online + status.witnesses) == Ok(hosts)
         && status
             .members
             .iter()
             .all(|member| member.is_reachable || !member.is_witness);
-    status.has_quorum && status.members.len() == hosts && all_vote && is_alive
+    status.has_quorum
+        && status.members.len() == hosts
+        && voters == if hosts == 4 { 3 } else { hosts.min(5) }
+        && is_alive
 }
 
 pub fn is_finished(operation: &Operation) -> bool {

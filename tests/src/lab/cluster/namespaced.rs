@@ -197,6 +197,16 @@ impl NamespaceCluster {
         formation::init(&self.nodes[0], &self.programs).await
     }
 
+    /// Lets these hosts join the ones before them.
+    pub async fn grow(&self, hosts: std::ops::Range<usize>) -> Result<()> {
+        let invitation = self.client(0)?.create_invitation(u32::try_from(hosts.len())?).await?;
+        for host in hosts {
+            self.start_server(host, &["--join", &invitation])?;
+            self.until_formed(host, host + 1).await?;
+        }
+        Ok(())
+    }
+
     /// Lets all other hosts join.
     pub async fn join_others(&self, last: &[&str]) -> Result<()> {
         formation::join(&self.nodes, &self.programs, last).await

@@ -24,6 +24,7 @@ mod resync;
 mod snapshots;
 mod usage;
 pub mod vms;
+mod zones;
 
 use std::time::Duration;
 

@@ -39,6 +39,17 @@ function Invitation({ line }: { line: string }) {
   );
 }
 
+export function SetZone({ host: { id, name, zone } }: { host: Host }) {
+  const form = useForm({ zone });
+  const send = ({ zone }: typeof form.values) => api.hosts.setHostZone({ id, zone: zone.trim() });
+  return (
+    <FormDialog title={`Set the zone of ${name}`} form={form} action="Save" send={send}>
+      <p>The hosts of a zone may fail together. Voters, replicas and VMs that are kept apart are spread over zones.</p>
+      <Field label="Zone" hint="A rack or a room, such as rack1. Leave empty for none." {...form.field('zone')} />
+    </FormDialog>
+  );
+}
+
 function Power({
   title,
   action,

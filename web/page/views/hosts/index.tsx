@@ -1,5 +1,5 @@
 // The hosts: all of them, and one in detail.
-import { Info, PackageCheck, Plus, Power, RotateCw, Scale, Server, Trash2, Unplug, Wrench } from 'lucide';
+import { Info, MapPin, PackageCheck, Plus, Power, RotateCw, Scale, Server, Trash2, Unplug, Wrench } from 'lucide';
 import { api } from '../../api';
 import { hosts, status } from '../../cluster';
 import { duration, hostState, mebibytes, time } from '../../format';
@@ -15,7 +15,7 @@ import { route } from '../../route';
 import { isAdmin, me } from '../../session';
 import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
-import { Balance, RemoveHost, Upgrade, drain, inviteHost, powerHost, rebootAll, shutDownAll } from './actions';
+import { Balance, RemoveHost, SetZone, Upgrade, drain, inviteHost, powerHost, rebootAll, shutDownAll } from './actions';
 import { Gauges, usageOf } from './usage';
 
 const DRAIN_STATES: Partial<Record<LeavingVm_State, string>> = {
@@ -60,6 +60,7 @@ export function Hosts() {
         items={hosts.value}
         columns={{
           Name: ({ name }) => <a href={`#/hosts/${name}`}>{name}</a>,
+          Zone: hosts.value.some(({ zone }) => zone) && (({ zone }) => zone),
           State: (host) => <State of={hostState(host)} />,
           VMs: ({ vms }) => vms,
           'CPU used': (host) => bar(usageOf(host)?.cpu),
@@ -101,6 +102,7 @@ function HostActions({ host }: { host: Host }) {
       <Menu
         label="More actions"
         actions={[
+          { label: 'Set zone…', icon: MapPin, run: () => open(<SetZone host={host} />) },
           {
             label: 'Remove from the cluster…',
             icon: Trash2,
@@ -113,14 +115,15 @@ function HostActions({ host }: { host: Host }) {
   );
 }
 
-function Forecast({ host }: { host: Host }) {
-  const loaded = useLoaded(() => api.hosts.predictHostLoss({ id: host.id }), [host.vms]);
+function Forecast({ host, isZone = false }: { host: Host; isZone?: boolean }) {
+  const [id, title] = isZone ? [host.zone, `If zone ${host.zone} fails`] : [host.id, 'If this host fails'];
+  const loaded = useLoaded(() => api.hosts.predictHostLoss({ id, isZone }), [id, host.vms]);
   return (
-    <Section title="If this host fails" icon={Unplug}>
+    <Section title={title} icon={Unplug}>
       <Waiting {...loaded} />
       {loaded.data?.warning && <p class="banner warn">{sentence(loaded.data.warning)}</p>}
       <Table
-        label="If this host fails"
+        label={title}
         items={loaded.data?.vms}
         empty="No VMs would be affected."
         columns={{
@@ -137,6 +140,7 @@ function HostView({ host }: { host: Host }) {
   const [isAlive, isWitness] = [host.state === Host_State.ALIVE, host.state === Host_State.WITNESS];
   const facts = {
     Address: host.addresses.join('\n'),
+    Zone: host.zone,
     Version: host.version,
     Virtualization:
       host.accelerator && (host.accelerator.startsWith('kvm') ? 'Hardware (KVM)' : 'Emulated, so VMs are slow'),
@@ -174,6 +178,7 @@ function HostView({ host }: { host: Host }) {
           <Facts of={facts} />
         </Section>
         {(isAlive || isWitness) && !host.leaving.length && <Forecast host={host} />}
+        {host.zone && <Forecast host={host} isZone />}
       </div>
       {(isAlive || isWitness) && !me.value?.only && <Charts host={host.id} />}
     </>

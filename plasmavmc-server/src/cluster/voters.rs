@@ -1,0 +1,92 @@
+//! Keeps the right members voting, while this server leads the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use chainfire::node::{Member as RaftMember, membership};
+use plasmavmc_api::{ApiError, ClusterError, Member};
+use plasmavmc_core::replicas::join_with_and;
+use plasmavmc_core::voters::{self, StoreMember};
+use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::{Transaction, commit};
+use plasmavmc_types::Decision;
+use tokio::time::{Instant, sleep};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+
+pub async fn run(member: Arc<Member>) {
+    let mut progress = Progress::default();
+    loop {
+        sleep(INTERVAL).await;
+        let Some(raft) = member.node.member().ok().filter(|raft| raft.is_leader()) else {
+            progress = Progress::default();
+            continue;
+        };
+        let members = progress.observe(&raft);
+        // The status of the cluster warns about voters that are missing.
+        if let Err(error) = reconcile(&member, &raft, &members).await {
+            tracing::debug!(%error, "the voters were not changed");
+        }
+    }
+}
+
+/// What this leader has seen of the logs of the other members.
+#[derive(Debug, Default)]
+struct Progress {
+    /// Where its own log ended at the last look.
+    last_index: Option<u64>,
+    behind_since: BTreeMap<u64, Instant>,
+}
+
+impl Progress {
+    fn observe(&mut self, raft: &RaftMember) -> Vec<StoreMember> {
+        let last_index = raft.raft().metrics().borrow().last_log_index;
+        let expected = std::mem::replace(&mut self.last_index, last_index).or(last_index);
+        let membership = raft.membership();
+        let is_behind = |id: &u64| *id != raft.id() && Some(membership::match_index(raft, *id)) < expected;
+        let behind = membership.nodes().map(|(id, _)| *id).filter(is_behind);
+        let since = |id| self.behind_since.get(&id).copied().unwrap_or_else(Instant::now);
+        self.behind_since = behind.map(|id| (id, since(id))).collect();
+        let elapsed_ms = |since: &Instant| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1);
+        let members = membership.nodes().map(|(id, peer)| StoreMember {
+            id: *id,
+            address: peer.address.clone(),
+            is_voter: membership.voter_ids().any(|voter| voter == *id),
+            is_leader: *id == raft.id(),
+            behind_ms: self.behind_since.get(id).map_or(0, elapsed_ms),
+        });
+        members.collect()
+    }
+}
+
+async fn reconcile(member: &Member, raft: &RaftMember, members: &[StoreMember]) -> Result<(), ApiError> {
+    let before = raft.membership();
+    let choose = || member.backend.read_view(|view| voters::choose(view, members));
+    let is_current = |chosen: &BTreeSet<u64>| before.get_joint_config().iter().eq([chosen]);
+    if is_current(&choose()) {
+        return Ok(());
+    }
+    member.backend.catch_up().await?;
+    let chosen = choose();
+    if is_current(&chosen) {
+        return Ok(());
+    }
+    let names = chosen.iter().filter_map(|id| Some(before.get_node(id)?.name.clone()));
+    let text = format!("the voters are now {}", join_with_and(&names.collect::<Vec<_>>()));
+    let changed = membership::set_voters(raft, chosen).await;
+    changed.map_err(|error| ClusterError::Membership {
+        reason: error.to_string(),
+    })?;
+    tracing::info!("{text}");
+    let decision = Decision {
+        at_ms: wall_ms(),
+        kind: voters::DECISION_KIND.to_owned(),
+        vm: None,
+        host: None,
+        text,
+        evidence: Vec::new(),
+    };
+    commit(&*member.backend.kv, Transaction::new().with_decision(decision)).await?;
+    Ok(())
+}

@@ -1,0 +1,282 @@
+//! `torture scale`: a cluster of real servers grows, is measured at each size, and then loses a zone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use futures::{StreamExt, TryStreamExt, stream};
+use plasmavmc_proto::api::{DirectBoot, SetHostZoneRequest, Vm, vm::State};
+use serde::Serialize;
+
+use crate::failover::{QemuSampler, create_leased, ha_vm_request, leader};
+use crate::lab::cluster::{NamespaceCluster, private_nic, until};
+use crate::lab::stats::{median, process_cpu_time, process_rss_mb};
+
+const TIMEOUT: Duration = Duration::from_secs(300);
+const KERNEL: &str = "halt";
+/// How long the smaller sizes are measured.
+const SHORT_QUIET: Duration = Duration::from_secs(20);
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Options {
+    /// The numbers of hosts, ascending; the last is at least 10
+    #[arg(long, value_delimiter = ',', default_value = "3,10,50")]
+    pub sizes: Vec<usize>,
+    #[arg(long, default_value_t = 20)]
+    pub vms_per_host: usize,
+    /// How many of those have a QEMU
+    #[arg(long, default_value_t = 4)]
+    pub running_per_host: usize,
+    /// How long the largest cluster is left alone
+    #[arg(long, default_value_t = 600)]
+    pub quiet_s: u64,
+}
+
+/// The figures of one size.
+#[derive(Debug, Default, Clone, Serialize)]
+pub struct Measured {
+    pub hosts: usize,
+    pub vms: usize,
+    pub qemus: usize,
+    /// From a power cut until the last VM of that host runs elsewhere.
+    pub failover_s: f64,
+    pub leader_rss_mb: f64,
+    /// Of one core.
+    pub leader_cpu_pct: f64,
+    pub follower_rss_mb: f64,
+    pub follower_cpu_pct: f64,
+    pub list_vms_ms: f64,
+    pub status_ms: f64,
+}
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    #[serde(flatten)]
+    pub largest: Measured,
+    pub at: BTreeMap<usize, Measured>,
+    pub quiet_s: u64,
+    /// How often a host with power had to open a new session.
+    pub false_fences: u64,
+    pub double_runs: usize,
+    pub zone_hosts: usize,
+    pub zone_voters: usize,
+    pub zone_failover_s: f64,
+    pub voters_replaced_s: f64,
+}
+
+impl Report {
+    pub fn is_success(&self) -> bool {
+        self.false_fences == 0 && self.double_runs == 0
+    }
+}
+
+/// Four zones for five voters. The first zone has a fifth of the hosts, and two of the voters.
+fn zone_of(host: usize) -> usize {
+    (host / 2 % 5).min(3)
+}
+
+/// A Multiboot kernel that stops the timer and halts. A QEMU that waits in its firmware takes 1 % of a core.
+fn halting_kernel() -> Vec<u8> {
+    const MAGIC: u32 = 0x1bad_b002;
+    const HAS_ADDRESSES: u32 = 1 << 16;
+    const BASE: u32 = 1 << 20;
+    let header = [
+        MAGIC,
+        HAS_ADDRESSES,
+        (MAGIC + HAS_ADDRESSES).wrapping_neg(),
+        BASE,
+        BASE,
+        0,
+        0,
+        BASE + 32,
+    ];
+    let mut kernel: Vec<u8> = header.into_iter().flat_map(u32::to_le_bytes).collect();
+    // cli; mov al, 0x30; out 0x43, al; out 0x40, al; out 0x40, al; hlt
+    kernel.extend([0xfa, 0xb0, 0x30, 0xe6, 0x43, 0xe6, 0x40, 0xe6, 0x40, 0xf4]);
+    kernel.resize(8192, 0);
+    kernel
+}
+
+struct Fleet<'a> {
+    cluster: &'a NamespaceCluster,
+    hosts: usize,
+    /// How often the power of each host was cut.
+    power_cuts: BTreeMap<String, u64>,
+}
+
+impl Fleet<'_> {
+    async fn grow(&mut self, size: usize, options: &Options) -> Result<()> {
+        let (cluster, client) = (self.cluster, &self.cluster.client_with_timeout(0, TIMEOUT)?);
+        let added = self.hosts..size;
+        cluster.grow(added.start.max(1)..size).await?;
+        self.hosts = size;
+        for host in added.clone() {
+            let (id, zone) = (cluster.host_name(host), format!("rack{}", zone_of(host)));
+            client.hosts().set_host_zone(SetHostZoneRequest { id, zone }).await?;
+        }
+        let numbers = added.start * options.vms_per_host..size * options.vms_per_host;
+        let kernel = cluster.lab().directory().join(KERNEL);
+        let create = async |number: usize| {
+            let mut request = ha_vm_request(&format!("vm{number}"));
+            let rank = number % options.vms_per_host;
+            request.nics.extend((rank == 0).then(|| private_nic("private", "")));
+            request.powered_off = rank >= options.running_per_host;
+            request.direct_boot = Some(DirectBoot {
+                kernel: kernel.display().to_string(),
+                ..DirectBoot::default()
+            });
+            match rank < options.running_per_host {
+                true => create_leased(client, request).await.map(drop),
+                false => Ok(client.create_vm(request).await.map(drop)?),
+            }
+        };
+        stream::iter(numbers)
+            .map(create)
+            .buffer_unordered(2)
+            .try_collect()
+            .await
+    }
+
+    fn server_pid(&self, host: usize) -> Result<String> {
+        let pids = self.cluster.program_pids(host, "plasmavmc-server");
+        Ok(pids.iter().min().context("no server")?.to_string())
+    }
+
+    async fn measure(&self, quiet: Duration) -> Result<Measured> {
+        let pids: Vec<String> = (0..self.hosts)
+            .map(|host| self.server_pid(host))
+            .collect::<Result<_>>()?;
+        let cpu = || pids.iter().map(|pid| process_cpu_time(pid)).collect::<Result<Vec<_>>>();
+        let before = cpu()?;
+        tokio::time::sleep(quiet).await;
+        let used = cpu()?.into_iter().zip(before);
+        let mut cpu_pct: Vec<f64> = used
+            .map(|(now, before)| (now - before).div_duration_f64(quiet) * 100.0)
+            .collect();
+        let mut rss_mb: Vec<f64> = pids.iter().map(|pid| process_rss_mb(pid)).collect::<Result<_>>()?;
+        let (leads, client) = (leader(self.cluster, 0).await?, self.cluster.client(self.hosts - 1)?);
+        let began = Instant::now();
+        let vms = client.list_vms().await?.len();
+        let listed = began.elapsed();
+        client.status().await?;
+        Ok(Measured {
+            status_ms: (began.elapsed() - listed).as_secs_f64() * 1000.0,
+            list_vms_ms: listed.as_secs_f64() * 1000.0,
+            hosts: self.hosts,
+            vms,
+            qemus: (0..self.hosts).map(|host| self.cluster.qemus(host).len()).sum(),
+            failover_s: 0.0,
+            leader_rss_mb: rss_mb.remove(leads),
+            leader_cpu_pct: cpu_pct.remove(leads),
+            follower_rss_mb: median(&rss_mb).unwrap_or_default(),
+            follower_cpu_pct: median(&cpu_pct).unwrap_or_default(),
+        })
+    }
+
+    /// Cuts the power of these hosts. Returns when that was, and the seconds until all their VMs ran elsewhere.
+    async fn fail(&mut self, hosts: &[usize], asked: usize) -> Result<(Instant, f64)> {
+        let client = self.cluster.client(asked)?;
+        let names: BTreeSet<String> = hosts.iter().map(|host| self.cluster.host_name(*host)).collect();
+        let mut lost = client.list_vms().await?;
+        lost.retain(|vm| vm.state() == State::Running && names.contains(&vm.host));
+        ensure!(!lost.is_empty(), "no VM runs on {names:?}");
+        let began = Instant::now();
+        for host in hosts {
+            self.cluster.lab()[*host].power_cut()?;
+            *self.power_cuts.entry(self.cluster.host_name(*host)).or_default() += 1;
+        }
+        let has_moved = |vm: &Vm| vm.state() == State::Running && !names.contains(&vm.host);
+        for vm in lost {
+            client.until_vm(&vm.id, "a failover", TIMEOUT, has_moved).await?;
+        }
+        Ok((began, began.elapsed().as_secs_f64()))
+    }
+
+    async fn boot(&self, hosts: &[usize]) -> Result<()> {
+        hosts.iter().try_for_each(|host| self.cluster.boot_host(*host))?;
+        self.cluster.until_formed(hosts[0], self.hosts).await
+    }
+
+    /// Waits until five hosts vote, all of them reachable and in this many zones.
+    async fn until_voters(&self, asked: usize, zones: usize) -> Result<Vec<usize>> {
+        let client = self.cluster.client(asked)?;
+        until("five voters", TIMEOUT, async || {
+            let mut voters = client.status().await?.members;
+            voters.retain(|member| member.role != "learner");
+            let hosts = voters
+                .iter()
+                .filter(|it| it.is_reachable)
+                .map(|it| self.cluster.host_index(&it.name));
+            let hosts: Vec<usize> = hosts.collect::<Result<_>>()?;
+            let used: BTreeSet<usize> = hosts.iter().copied().map(zone_of).collect();
+            ensure!(
+                voters.len() == 5 && hosts.len() == 5 && used.len() == zones,
+                "{voters:?}"
+            );
+            Ok(hosts)
+        })
+        .await
+    }
+
+    async fn lose_zone(&mut self, report: &mut Report) -> Result<()> {
+        let voters = self.until_voters(0, 4).await?;
+        let count = |zone: &usize| voters.iter().filter(|host| zone_of(**host) == *zone).count();
+        let zone = (0..3).rev().max_by_key(count).unwrap_or_default();
+        let hosts: Vec<usize> = (0..self.hosts).filter(|host| zone_of(*host) == zone).collect();
+        let asked = (0..self.hosts)
+            .rfind(|host| !hosts.contains(host))
+            .context("no other zone")?;
+        (report.zone_hosts, report.zone_voters) = (hosts.len(), count(&zone));
+        let (began, seconds) = self.fail(&hosts, asked).await?;
+        report.zone_failover_s = seconds;
+        self.until_voters(asked, 3).await?;
+        report.voters_replaced_s = began.elapsed().as_secs_f64();
+        self.boot(&hosts).await?;
+        self.until_voters(asked, 4).await.map(drop)
+    }
+
+    /// Each boot opens one session.
+    async fn false_fences(&self) -> Result<u64> {
+        let hosts = self.cluster.client(0)?.list_hosts().await?;
+        let boots = |name: &String| 1 + self.power_cuts.get(name).unwrap_or(&0);
+        Ok(hosts
+            .iter()
+            .map(|host| host.epoch.saturating_sub(boots(&host.name)))
+            .sum())
+    }
+}
+
+pub fn run(options: &Options) -> Result<Report> {
+    let largest = *options.sizes.last().context("no sizes")?;
+    let cluster = NamespaceCluster::build_rebootable(largest)?;
+    std::fs::write(cluster.lab().directory().join(KERNEL), halting_kernel())?;
+    cluster.run(async || {
+        let mut report = Report::default();
+        let mut fleet = Fleet {
+            cluster: &cluster,
+            hosts: 0,
+            power_cuts: BTreeMap::new(),
+        };
+        cluster.init().await?;
+        for &size in &options.sizes {
+            fleet.grow(size, options).await?;
+            let quiet = Duration::from_secs(options.quiet_s);
+            let mut measured = fleet
+                .measure(if size == largest { quiet } else { quiet.min(SHORT_QUIET) })
+                .await?;
+            let leads = leader(&cluster, 0).await?;
+            let victim = (0..size).rfind(|host| *host != leads && !cluster.qemus(*host).is_empty());
+            let victim = [victim.context("only the leader has VMs")?];
+            (_, measured.failover_s) = fleet.fail(&victim, leads).await?;
+            fleet.boot(&victim).await?;
+            eprintln!("{measured:?}");
+            report.at.insert(size, measured.clone());
+            report.largest = measured;
+        }
+        let sampler = QemuSampler::start(cluster.lab().directory());
+        fleet.lose_zone(&mut report).await?;
+        report.false_fences = fleet.false_fences().await?;
+        (report.quiet_s, report.double_runs) = (options.quiet_s, sampler.double_runs().len());
+        Ok(report)
+    })
+}
