@@ -78,14 +78,14 @@ impl Store {
 
     /// Checks the view, and again after every change, until `find` returns a value.
     pub async fn wait_for<T>(&self, mut find: impl FnMut(&ClusterView) -> Option<T>) -> Result<T, StoreError> {
-        let mut revision = self.cache.revision();
+        let mut changes = self.cache.content_changes();
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
-            revision.borrow_and_update();
+            changes.borrow_and_update();
             if let Some(found) = self.cache.read(&mut find) {
                 return Ok(found);
             }
-            revision.changed().await.map_err(|_| StoreError::Stopping)?;
+            changes.changed().await.map_err(|_| StoreError::Stopping)?;
         }
     }
 

@@ -424,6 +424,15 @@ pub struct Heartbeat(HeartbeatFields);
 checked_fields!(Heartbeat(HeartbeatFields));
 
 impl Heartbeat {
+    /// Whether it says nothing that the previous one did not, except that the host is still alive.
+    pub fn only_renews(&self, previous: &Self) -> bool {
+        let renewed = HeartbeatFields {
+            sequence: self.sequence,
+            ..previous.0.clone()
+        };
+        self.0 == renewed
+    }
+
     pub fn new(fields: HeartbeatFields) -> Result<Self, ValidationError> {
         let mut checks = Validator::new("heartbeat");
         checks.require(fields.epoch >= Epoch::FIRST, "epoch", || {

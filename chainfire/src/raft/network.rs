@@ -33,6 +33,11 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(600);
 /// How long a message waits for this member's disk sync before it is sent without the commit index.
 const COMMIT_SYNC_TIMEOUT: Duration = Duration::from_millis(50);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Each member writes, and each write goes to each member. So that the messages do not grow with the square of the
+/// members, a learner gets one per this time and member. No commit waits for a learner.
+const LEARNER_PACE_PER_MEMBER: Duration = Duration::from_millis(2);
+/// A learner that is sent this many entries at once is catching up, and is not paced.
+const CATCH_UP_ENTRIES: usize = 32;
 
 type AppendError = RPCError<MemberId, Peer, RaftError<MemberId>>;
 
@@ -229,6 +234,16 @@ impl PeerNetwork {
         }
     }
 
+    /// How long a call takes at least, so that more entries collect for the next one.
+    fn pace(&self, entries: usize, timeout: Duration) -> Duration {
+        let members = self
+            .state
+            .member_count_if_learner(self.target)
+            .filter(|_| entries < CATCH_UP_ENTRIES);
+        let members = u32::try_from(members.unwrap_or(0)).unwrap_or(u32::MAX);
+        (LEARNER_PACE_PER_MEMBER * members).min(timeout * 2 / 5)
+    }
+
     /// Rejects a response with an implausible term.
     fn check_response_term(&self, sent: Vote, received: Option<proto::Vote>) -> Result<(), Status> {
         let vote = Vote::from(received.unwrap_or_default());
@@ -249,6 +264,7 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             return Err(unreachable_error(Status::unavailable("this leader is stepping down")));
         }
         let deadline = Instant::now() + option.hard_ttl();
+        let paced_until = Instant::now() + self.pace(rpc.entries.len(), option.hard_ttl());
         let committed = self.synced_commit_index(rpc.leader_commit).await;
         let request = proto::AppendRequest {
             cluster_id: self.peers.cluster_id.clone(),
@@ -267,6 +283,9 @@ impl RaftNetwork<TypeConfig> for PeerNetwork {
             .map_err(rpc_error)?;
         self.check_response_term(rpc.vote, reply.vote)
             .map_err(unreachable_error)?;
+        if Instant::now() < paced_until {
+            tokio::time::sleep_until(paced_until).await;
+        }
         decode_append_reply(reply).map_err(|status| RPCError::Network(NetworkError::new(&status)))
     }
 

@@ -139,6 +139,16 @@ impl AppliedState {
         known.map(|(_, synced)| *synced)
     }
 
+    /// The number of members, if this one is a learner among them.
+    pub fn member_count_if_learner(&self, member: MemberId) -> Option<usize> {
+        let window = self.window();
+        let membership = &window.tip().settings.membership;
+        membership
+            .voter_ids()
+            .all(|id| id != member)
+            .then(|| membership.nodes().count())
+    }
+
     pub fn revision(&self) -> Revision {
         self.window().revision()
     }

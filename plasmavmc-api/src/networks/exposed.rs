@@ -72,12 +72,12 @@ pub fn spawn_forwarder(member: Arc<Member>, listen: Listen, warnings: watch::Sen
 
 impl PortForwarder {
     async fn run(mut self) {
-        let mut revision = self.member.backend.cache.revision();
+        let mut changes = self.member.backend.cache.content_changes();
         let mut applied = BTreeMap::new();
         let mut retry: Option<Instant> = None;
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
-            revision.borrow_and_update();
+            changes.borrow_and_update();
             let desired = self.member.backend.read_view(forward_targets);
             if desired != applied || retry.is_some_and(|retry| Instant::now() >= retry) {
                 let warnings = self.reconcile_listeners(&desired).await;
@@ -86,7 +86,7 @@ impl PortForwarder {
                 applied = desired;
             }
             tokio::select! {
-                changed = revision.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
                 () = sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
             }
         }

@@ -69,10 +69,10 @@ impl ImageManager {
 
     /// Returns when the set of unused images differs from this one.
     async fn wait_for_unused_change(&self, known: &BTreeSet<ShortName>) {
-        let mut revision = self.deps.cache.revision();
+        let mut changes = self.deps.cache.content_changes();
         while self.unused_image_files() == *known {
             // The cache ends with the server.
-            if revision.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 pending::<()>().await;
             }
         }

@@ -70,7 +70,7 @@ impl DiskManager {
             ))
         };
         let mut tasks = BTreeMap::new();
-        let mut revision = self.context.cache.revision();
+        let mut changes = self.context.cache.content_changes();
         loop {
             let restores: BTreeMap<_, _> = self.with_view(|view| view.vms.iter().filter_map(local).collect());
             tasks.retain(|key, _| restores.contains_key(key));
@@ -86,7 +86,7 @@ impl DiskManager {
                     .entry(key)
                     .or_insert_with(|| AbortOnDropHandle::new(task::spawn(restorer().run())));
             }
-            if revision.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }

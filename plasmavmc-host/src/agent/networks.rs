@@ -283,7 +283,7 @@ fn check_vlan_uplinks(vlans: &[VlanNet]) -> Result<(), NetworkError> {
 
 impl NetworkReconciler {
     async fn run(mut self) {
-        let mut revision = self.cache.revision();
+        let mut changes = self.cache.content_changes();
         let mut retry: Option<Instant> = None;
         let mut has_applied = false;
         // The other hosts keep their sessions with this one while its server restarts.
@@ -291,7 +291,7 @@ impl NetworkReconciler {
         self.state.send_modify(|state| state.public_key = public_key);
         loop {
             // Marked as seen before the view is read, so that any later change wakes this task.
-            revision.borrow_and_update();
+            changes.borrow_and_update();
             let desired = self.desired_state().await;
             let is_due = retry.is_some_and(|retry| Instant::now() >= retry);
             // An earlier server may have left what no VM needs any more. An old view may lack VMs that do need it.
@@ -315,7 +315,7 @@ impl NetworkReconciler {
                 });
             }
             tokio::select! {
-                changed = revision.changed() => if changed.is_err() { return },
+                changed = changes.changed() => if changed.is_err() { return },
                 Ok(()) = self.running.changed() => {}
                 () = sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
             }

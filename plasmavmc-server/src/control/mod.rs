@@ -130,7 +130,7 @@ impl ControlLoop {
     async fn run_as_leader(&self) {
         tracing::info!("this server is now the leader, starting the controller");
         let leads_since = Instant::now();
-        let mut revision = self.cache.revision();
+        let mut changes = self.cache.content_changes();
         let mut timer = interval(PLAN_INTERVAL);
         timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut housekeeping = Housekeeping::default();
@@ -151,7 +151,7 @@ impl ControlLoop {
             }
             confirmed = asked.or(confirmed);
             let began = Instant::now();
-            revision.borrow_and_update();
+            changes.borrow_and_update();
             let now_ms = wall_ms();
             let planned = self.cache.read_with_heartbeats(began, |view, mut heartbeat_ages| {
                 heartbeat_ages.leading_for_ms = Some(millis(began - leads_since));
@@ -168,7 +168,7 @@ impl ControlLoop {
                 continue;
             }
             tokio::select! {
-                changed = revision.changed() => {
+                changed = changes.changed() => {
                     if changed.is_err() {
                         return;
                     }

@@ -143,6 +143,7 @@ pub struct Cache {
     shared: Arc<CacheInner>,
     /// Closed when the task has ended, since only the task holds the sender.
     revision: watch::Receiver<Revision>,
+    content_changes: watch::Receiver<Instant>,
     sync_state: watch::Receiver<CacheSyncState>,
 }
 
@@ -174,6 +175,7 @@ impl Cache {
             ..CacheInner::default()
         });
         let (revision_tx, revision) = watch::channel(0);
+        let (content_changes_tx, content_changes) = watch::channel(Instant::now());
         let (following_tx, sync_state) = watch::channel(CacheSyncState {
             is_watching: false,
             is_listed: false,
@@ -183,12 +185,14 @@ impl Cache {
             kv,
             shared: Arc::clone(&shared),
             revision: revision_tx,
+            content_changes: content_changes_tx,
             sync_state: following_tx,
         };
         task::spawn(follower.run(stop));
         Self {
             shared,
             revision,
+            content_changes,
             sync_state,
         }
     }
@@ -201,6 +205,12 @@ impl Cache {
     /// The revision that the view shows; closed when the cache has stopped.
     pub fn revision(&self) -> watch::Receiver<Revision> {
         self.revision.clone()
+    }
+
+    /// For readers that go through the whole view. It changes with [`Self::revision`], but heartbeats without news, of
+    /// which each host sends one a second, change it at most once a second.
+    pub fn content_changes(&self) -> watch::Receiver<Instant> {
+        self.content_changes.clone()
     }
 
     /// Waits until the view shows this revision.

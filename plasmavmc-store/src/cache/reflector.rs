@@ -14,6 +14,7 @@ use std::time::Duration;
 use chainfire::kv;
 use chainfire::kv::{Consistency, EventKind, Kv, KvError, RangeQuery, Revision, WatchBatch};
 use futures::StreamExt;
+use plasmavmc_core::stored::Changed;
 use plasmavmc_core::stored::Key;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,7 @@ use super::{CacheChange, CacheInner, CacheSyncState};
 use crate::{KEY_PREFIX, kv_key};
 
 /// How long to wait for one page, or for the beginning of a watch.
+const RENEWAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failure. It doubles with each failure, and a batch resets it.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
@@ -46,6 +48,7 @@ pub(super) struct Reflector {
     pub kv: Arc<dyn Kv>,
     pub shared: Arc<CacheInner>,
     pub revision: watch::Sender<Revision>,
+    pub content_changes: watch::Sender<Instant>,
     pub sync_state: watch::Sender<CacheSyncState>,
 }
 
@@ -150,6 +153,9 @@ impl Reflector {
         let (mut state, now) = (self.shared.state.write(), Instant::now());
         let changes = change(&mut state, now);
         let revision = state.view.revision;
+        let has_news = !changes.iter().all(|change| {
+            matches!(change.as_typed(), Some(Changed::Heartbeat(_, Some(before), Some(after))) if after.only_renews(before))
+        });
         if let (false, Some(sender)) = (changes.is_empty(), &*self.shared.changes.lock()) {
             // An error means that there are no readers.
             let _ = sender.send(Arc::new(changes));
@@ -159,6 +165,9 @@ impl Reflector {
         self.shared.slowest_apply_us.fetch_max(took_us, Ordering::Relaxed);
         self.revision
             .send_if_modified(|published| std::mem::replace(published, revision) != revision);
+        if has_news || now - *self.content_changes.borrow() >= RENEWAL_NOTICE_INTERVAL {
+            self.content_changes.send_replace(now);
+        }
         self.sync_state
             .send_if_modified(|sync_state| !std::mem::replace(&mut sync_state.is_listed, true));
     }
