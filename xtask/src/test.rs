@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use crate::build::{self, Targets};
 use crate::checkout::{Checkout, Profile};
@@ -11,6 +11,9 @@ use crate::nextest::Nextest;
 use crate::root::RootAccess;
 use crate::setup::{self, ToolGroup};
 use crate::{step, verify};
+
+/// Pools refuse to fill their file system, and several tests with disks run at a time.
+const MIN_FREE_GIB: u64 = 4;
 
 /// Each has a profile of the same name in `.config/nextest.toml`, which selects its tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,7 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
     if tier == Tier::Test {
         nextest.build_package()?;
     }
+    check_free_space(&std::env::temp_dir(), MIN_FREE_GIB)?;
     step::announce(&format!(
         "run the tests; their times go to target/nextest/{profile}/junit.xml"
     ));
@@ -64,6 +68,17 @@ pub fn run(checkout: &Checkout, tier: Tier, names: &[String]) -> Result<ExitCode
         runner.args(names.iter().map(|name| as_module_path(name)));
     }
     root.run_final_command(runner, checkout)
+}
+
+fn check_free_space(directory: &std::path::Path, needed_gib: u64) -> Result<()> {
+    let found = rustix::fs::statvfs(directory)?;
+    let free_mib = found.f_bavail.saturating_mul(found.f_frsize) >> 20;
+    ensure!(
+        free_mib >> 10 >= needed_gib,
+        "the tests need {needed_gib} GiB in {}, which has {free_mib} MiB free: target/debug/incremental can be deleted",
+        directory.display()
+    );
+    Ok(())
 }
 
 /// The documentation names tests by their files, and nextest by their modules.
@@ -76,6 +91,13 @@ fn as_module_path(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_full_disk_is_named_before_tests_fail_for_it() {
+        super::check_free_space("/".as_ref(), 0).unwrap();
+        let error = super::check_free_space("/".as_ref(), 1 << 40).unwrap_err();
+        assert!(error.to_string().contains("MiB free"), "{error}");
+    }
+
     #[test]
     fn a_test_is_named_by_its_file_or_its_module() {
         for name in [
