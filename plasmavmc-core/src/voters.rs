@@ -2,7 +2,7 @@
 //!
 //! Must never: give a vote to a member that is behind, or take it from the leader.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{HostMode, HostRecord};
 
@@ -36,11 +36,11 @@ fn desired_count(members: usize) -> usize {
 /// The members that should vote. The current voters stay unless others are better.
 pub fn choose(view: &ClusterView, members: &[StoreMember]) -> BTreeSet<u64> {
     let current = || members.iter().filter(|it| it.is_voter).map(|it| it.id).collect();
-    let record = |member: &StoreMember| {
-        let has_address =
-            |record: &&HostRecord| record.cluster_address().is_some_and(|it| it.as_str() == member.address);
-        view.host_records().find(has_address)
-    };
+    let with_address = view
+        .host_records()
+        .filter_map(|it| Some((it.cluster_address()?.as_str(), it)));
+    let records: BTreeMap<&str, &HostRecord> = with_address.collect();
+    let record = |member: &StoreMember| records.get(member.address.as_str()).copied();
     let mut candidates: Vec<_> = members.iter().map(|member| (member, record(member))).collect();
     let is_leaving = |record: &HostRecord| view.departure(record.id()).is_some();
     // A host that shuts down has based its plan on the current voters.
@@ -51,12 +51,11 @@ pub fn choose(view: &ClusterView, members: &[StoreMember]) -> BTreeSet<u64> {
         return current();
     }
     // A member that has lost its store shares its address with its old ID, and replaces that by itself.
-    let addresses: BTreeSet<&str> = members.iter().map(|member| member.address.as_str()).collect();
-    let is_only_id = |member: &StoreMember| {
-        members
-            .iter()
-            .all(|it| it.id == member.id || it.address != member.address)
-    };
+    let mut addresses = BTreeMap::<&str, usize>::new();
+    for member in members {
+        *addresses.entry(&member.address).or_default() += 1;
+    }
+    let is_only_id = |member: &StoreMember| addresses.get(member.address.as_str()) == Some(&1);
     candidates.retain(|(member, record)| {
         let is_active = record.is_some_and(|record| record.mode() == HostMode::Active);
         member.is_voter || member.behind_ms == 0 && is_active && is_only_id(member)

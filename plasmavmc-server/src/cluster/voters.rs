@@ -14,6 +14,8 @@ use plasmavmc_types::Decision;
 use tokio::time::{Instant, sleep};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// A change fails briefly while a member joins or leaves.
+const FAILURES_BEFORE_EVENT: u32 = 10;
 
 pub async fn run(member: Arc<Member>) {
     let mut progress = Progress::default();
@@ -24,9 +26,14 @@ pub async fn run(member: Arc<Member>) {
             continue;
         };
         let members = progress.observe(&raft);
-        // The status of the cluster warns about voters that are missing.
-        if let Err(error) = reconcile(&member, &raft, &members).await {
-            tracing::debug!(%error, "the voters were not changed");
+        let Err(error) = reconcile(&member, &raft, &members).await else {
+            progress.failures = 0;
+            continue;
+        };
+        progress.failures = progress.failures.saturating_add(1);
+        if progress.failures == FAILURES_BEFORE_EVENT {
+            // This fails without a quorum, which the status of the cluster shows.
+            let _ = record(&member, format!("cannot change the voters, still trying: {error}")).await;
         }
     }
 }
@@ -37,6 +44,8 @@ struct Progress {
     /// Where its own log ended at the last look.
     last_index: Option<u64>,
     behind_since: BTreeMap<u64, Instant>,
+    /// Changes that have failed in a row.
+    failures: u32,
 }
 
 impl Progress {
@@ -78,6 +87,10 @@ async fn reconcile(member: &Member, raft: &RaftMember, members: &[StoreMember]) 
     changed.map_err(|error| ClusterError::Membership {
         reason: error.to_string(),
     })?;
+    record(member, text).await
+}
+
+async fn record(member: &Member, text: String) -> Result<(), ApiError> {
     tracing::info!("{text}");
     let decision = Decision {
         at_ms: wall_ms(),
