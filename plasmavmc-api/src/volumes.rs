@@ -85,8 +85,11 @@ fn merge_listings(
             Ok(listing) => {
                 for volume in listing.volumes {
                     let id = (volume.pool.clone(), volume.name.clone());
-                    let disk = volume.disk.clone();
+                    let (disk, size_mb, used_bytes) = (volume.disk.clone(), volume.size_mb, volume.used_bytes);
                     let known = volumes.entry(id).or_insert(volume);
+                    if known.size_mb == 0 {
+                        (known.size_mb, known.used_bytes) = (size_mb, used_bytes);
+                    }
                     known.hosts.push(host.clone());
                     if !disk.is_empty() {
                         known.disk = disk;

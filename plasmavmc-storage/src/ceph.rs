@@ -14,12 +14,14 @@ use plasmavmc_sandbox::Access;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Longer than Ceph waits for the lock of a dead client.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// For commands that visit every object of an image.
 const BULK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const USAGE_RETRIES: usize = 8;
+const USAGE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// With fast-diff, a backup need not ask for each object whether it has changed.
 const IMAGE_FEATURES: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 
@@ -152,9 +154,9 @@ impl Ceph {
         let has = |words: &[&str]| words.iter().any(|word| stderr.contains(word));
         let (user, pool) = (self.0.user.clone(), self.0.pool.clone());
         // The other lines are the log of its library.
-        let reason = stderr
-            .lines()
-            .rfind(|line| !line.is_empty() && !line.starts_with(|it: char| it.is_ascii_digit()));
+        let is_message = |line: &&str| !line.is_empty() && !line.starts_with(|it: char| it.is_ascii_digit());
+        let crash = stderr.lines().find(|line| line.contains("FAILED ceph_assert"));
+        let reason = crash.or_else(|| stderr.lines().rfind(is_message));
         let message = format!("`{command}` failed: {}", reason.unwrap_or(stderr).trim());
         if has(&["handle_auth_bad_method", "failed to decode key", "cannot parse key"]) {
             CephError::Authentication(user)
@@ -220,7 +222,14 @@ impl Ceph {
 
     /// The size of each image, and the space that it takes with its snapshots.
     pub async fn usage(&self) -> Result<Vec<(String, u64, u64)>, CephError> {
-        let usage: Value = self.query("rbd", &["du"]).await?;
+        // It fails if any image or snapshot of the pool is removed meanwhile.
+        let mut usage = self.query::<Value>("rbd", &["du"]).await;
+        for _ in 0..USAGE_RETRIES {
+            if matches!(usage, Err(CephError::NotFound(_))) {
+                sleep(USAGE_RETRY_INTERVAL).await;
+                usage = self.query("rbd", &["du"]).await;
+            }
+        }
         let mut used_bytes = 0;
         // The snapshots of an image come before it.
         let image = |row: &Value| {
@@ -230,7 +239,7 @@ impl Ceph {
                 .is_null()
                 .then(|| (name, size_bytes, std::mem::take(&mut used_bytes)))
         };
-        Ok(usage["images"]
+        Ok(usage?["images"]
             .as_array()
             .into_iter()
             .flatten()
@@ -251,12 +260,6 @@ impl Ceph {
 
     pub async fn grow(&self, image: &str, size_bytes: u64) -> Result<(), CephError> {
         self.rbd(&["resize", image, "--size", &format!("{size_bytes}B"), "--no-progress"])
-            .await
-    }
-
-    /// Frees the data of an image that none of its snapshots has.
-    pub async fn truncate(&self, image: &str) -> Result<(), CephError> {
-        self.rbd(&["resize", image, "--size", "0", "--allow-shrink", "--no-progress"])
             .await
     }
 

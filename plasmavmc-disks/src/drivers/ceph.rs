@@ -117,6 +117,20 @@ impl PoolDriver for CephDriver {
         Ok(images.iter().filter_map(volume).collect())
     }
 
+    async fn list_quickly(&self) -> Result<Vec<VolumeInfo>> {
+        let images = self.ceph.images().await?;
+        let volumes = images
+            .iter()
+            .filter_map(|name| Volume::from_file_name(&self.files.pool, name));
+        let unmeasured = |(volume, vm)| VolumeInfo {
+            volume,
+            vm,
+            size_bytes: None,
+            used_bytes: 0,
+        };
+        Ok(volumes.map(unmeasured).collect())
+    }
+
     async fn exists(&self, volume: &Path) -> Result<bool> {
         Ok(self.ceph.size_bytes(image_name(volume)).await?.is_some())
     }
@@ -254,10 +268,9 @@ impl PoolDriver for CephDriver {
             for name in unused {
                 self.ceph.remove_snapshot(&format!("{image}@{name}")).await?;
             }
+            // Shrinking it would free space earlier. But `rbd du` of Ceph 16 then crashes, for the whole pool.
             if former.is_some() && kept.is_empty() {
                 self.ceph.remove(&image).await?;
-            } else if former.is_some() && self.ceph.size_bytes(&image).await? != Some(0) {
-                self.ceph.truncate(&image).await?;
             }
         }
         Ok(())

@@ -57,7 +57,7 @@ pub struct VolumeInfo {
     pub volume: Volume,
     /// The VM that it was created for.
     pub vm: VmId,
-    /// The size that the guest sees; `None`: the file cannot be read.
+    /// The size that the guest sees; `None`: it is not known.
     pub size_bytes: Option<u64>,
     /// The space that it takes.
     pub used_bytes: u64,
@@ -84,6 +84,10 @@ impl Seal {
 #[tonic::async_trait]
 pub trait PoolDriver: std::fmt::Debug + Send + Sync {
     async fn list(&self) -> Result<Vec<VolumeInfo>>;
+    /// The same, without sizes if those take long to find out.
+    async fn list_quickly(&self) -> Result<Vec<VolumeInfo>> {
+        self.list().await
+    }
     async fn exists(&self, volume: &Path) -> Result<bool>;
     /// Fails if a QEMU has the volume open.
     async fn check_unused(&self, volume: &Path) -> Result<()>;

@@ -2,18 +2,28 @@
 //!
 //! Must never: remove a volume that a QEMU has open, or after the check that no VM needs it has become stale.
 
+use std::time::Duration;
+
 use futures::future::join_all;
+use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_disks::drivers::{DriverError, Drivers, VolumeInfo};
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor, StorageUnresponsive};
-use plasmavmc_types::{PoolName, VmId, Volume};
+use plasmavmc_store::Cache;
+use plasmavmc_types::{HostId, PoolName, VmId, Volume};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::prepare::Provisioner;
 use super::vms::HostEvent;
 
+/// Less than the caller waits for the whole list.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Clones share everything.
 #[derive(Debug, Clone)]
 pub struct PoolVolumes {
+    host: HostId,
+    cache: Cache,
     drivers: Drivers,
     storage: StorageMonitor,
     /// Sends events to this host's VM loop.
@@ -31,6 +41,8 @@ pub enum VolumeError {
 impl PoolVolumes {
     pub fn new(provisioner: &Provisioner, event_sender: mpsc::Sender<HostEvent>) -> Self {
         Self {
+            host: provisioner.host,
+            cache: provisioner.cache.clone(),
             drivers: provisioner.drivers(),
             storage: provisioner.storage.clone(),
             event_sender,
@@ -38,12 +50,11 @@ impl PoolVolumes {
     }
 
     /// The volumes in one pool or in all pools, and why those of other pools are missing.
-    pub async fn list(&self, only: Option<&PoolName>) -> (Vec<VolumeInfo>, Vec<VolumeError>) {
+    /// Unless this host `is_alone` in being asked, one host measures a Ceph pool for all.
+    pub async fn list(&self, only: Option<&PoolName>, is_alone: bool) -> (Vec<VolumeInfo>, Vec<VolumeError>) {
         let is_selected = |name: &PoolName| only.is_none_or(|only| only == name);
         let pools = self.drivers.pools.locations().filter(|(name, _)| is_selected(name));
-        let scans = pools.map(|(name, location)| {
-            self.run_in_pool(location, async move { self.drivers.for_pool(&name)?.list().await })
-        });
+        let scans = pools.map(|(name, location)| self.run_in_pool(location, self.list_pool(name, is_alone)));
         let (mut found, mut missing) = (Vec::new(), Vec::new());
         for scanned in join_all(scans).await {
             match scanned {
@@ -52,6 +63,18 @@ impl PoolVolumes {
             }
         }
         (found, missing)
+    }
+
+    async fn list_pool(&self, pool: PoolName, is_alone: bool) -> Result<Vec<VolumeInfo>, DriverError> {
+        let driver = self.drivers.for_pool(&pool)?;
+        let measures = || is_alone || self.cache.read(|view| is_caretaker(view, &pool, self.host));
+        if self.drivers.pools.ceph(&pool).is_some()
+            && measures()
+            && let Ok(measured) = timeout(MEASURE_TIMEOUT, driver.list()).await
+        {
+            return measured;
+        }
+        driver.list_quickly().await
     }
 
     /// Whether this host has a volume. Refuses one that a QEMU has open.
@@ -82,7 +105,7 @@ impl PoolVolumes {
         self.run_in_pool(location, async {
             driver.remove(&path).await?;
             let is_disk = |other: &VolumeInfo| other.vm == vm && !other.volume.is_uefi_vars();
-            if is_vm_deleted && !driver.list().await?.iter().any(is_disk) {
+            if is_vm_deleted && !driver.list_quickly().await?.iter().any(is_disk) {
                 driver.remove_vm(vm).await?;
             }
             Ok(())

@@ -33,7 +33,7 @@ pub(super) async fn list(local: &LocalNode, request: &ListVolumesRequest) -> Res
         "" => None,
         pool => Some(PoolName::new(pool)?),
     };
-    let (found, missing) = volumes.list(pool.as_ref()).await;
+    let (found, missing) = volumes.list(pool.as_ref(), !request.host.is_empty()).await;
     let to_proto = |found: VolumeInfo| PoolVolume {
         pool: found.volume.pool.to_string(),
         name: found.volume.file_name(found.vm),

@@ -232,7 +232,7 @@ fn a_volume_is_found_in_its_pool_and_not_removed_while_a_qemu_has_it_open() {
         let (vm, _) = place.create(spec).await;
         place.until_running(vm).await;
         fs::write(place.pool().join("debian"), "an image").unwrap();
-        let (found, missing) = volumes.list(None).await;
+        let (found, missing) = volumes.list(None, true).await;
         assert!(missing.is_empty(), "{missing:?}");
         let volume = disk("root").own_volume().unwrap();
         assert_eq!(found.len(), 1, "{found:?}");

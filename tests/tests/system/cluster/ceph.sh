@@ -53,7 +53,7 @@ images_and_space() {
 
     guest db 'dd if=/dev/urandom of=/dev/vda bs=1M seek=32 count=32 conv=fsync'; (($(used_mib db) >= 32))
     guest db 'blkdiscard -o 33554432 /dev/vda'; (($(used_mib db) < 32))
-    says '^fast +db-root' plasmavmc volume list
+    says '^fast +db-root.* 64M ' plasmavmc volume list
 
     put own; plasmavmc vm clone db copy; VM=copy has own; VM=copy has base 9
     plasmavmc vm create installer --disk pool=fast,size=8M --iso disc --agent none --memory 64M
@@ -76,6 +76,7 @@ snapshots_and_backups() {
     put two; says ': 4.0 MiB read' plasmavmc backup create db
     plasmavmc vm snapshot revert db one; has one
     put three; plasmavmc vm snapshot revert db undo; has two
+    says '^fast +db-data' plasmavmc volume list
     plasmavmc vm stop db --force; plasmavmc vm snapshot create db off; plasmavmc vm start db
     soon put four; plasmavmc backup restore db --live; has two
     plasmavmc backup test db
