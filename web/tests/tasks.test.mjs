@@ -180,6 +180,16 @@ step('add a pool', async () => {
   await page.fills({ Name: 'fast', Directory: '/etc/vms' });
   await page.presses('Add');
   await page.sees('must not be in a system directory');
+  await page.field('Type').selectOption('nfs');
+  await page.fills({ Export: 'nas.example' });
+  await page.presses('Add');
+  await page.sees('must be SERVER:/PATH');
+  await page.field('Type').selectOption('ceph');
+  await page.fills({ 'Pool in Ceph': 'vms', Monitors: '10.77.0.99', 'Ceph user': 'vms', Key: 'short' });
+  await page.presses('Add');
+  await page.sees('must be the key of the Ceph user');
+  await audit(page);
+  await page.field('Type').selectOption('');
   await page.fills({ Directory: '/no-such-disk/vms' });
   await page.confirms('Add');
   await page.sees('Unavailable on h2: /no-such-disk does not exist');
@@ -564,6 +574,17 @@ step('reboot a host, which keeps its pools', async () => {
   await page.keyboard.press('Escape');
   assert((await hostNamed('h2')).pools.includes('fast'));
   await untilProtected('www');
+});
+
+step('put a host into a zone', async () => {
+  await page.opens('h2');
+  for (const zone of ['rack1', '']) {
+    await page.picks('More actions', 'Set zone…');
+    await page.fills({ Zone: zone });
+    await page.confirms('Save');
+    if (zone) await page.sees('If zone rack1 fails');
+    await until('the zone', async () => ((await hostNamed('h2')).zone ?? '') === zone);
+  }
 });
 
 step('an upgrade with a file that is no package', async () => {
