@@ -222,6 +222,7 @@ mod tests {
                     free_mb,
                     size_mb: 100,
                     health: None,
+                    nfs_client: None,
                     is_declared_shared: false,
                 };
                 fields.facts.pools = vec![pool.clone()];

@@ -401,6 +401,12 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
     if decision.kind == crate::voters::DECISION_KIND {
         return Some(Event::new("cluster.voters", decision.text.clone()));
     }
+    if decision.kind == crate::nfs::DECISION_KIND {
+        return Some(Event {
+            host: decision.host,
+            ..Event::new("pool.locks", decision.text.clone())
+        });
+    }
     if decision.kind != crate::values::WAIT_DECISION_KIND {
         return None;
     }

@@ -42,6 +42,7 @@ pub mod failover;
 pub mod images;
 pub mod migration;
 pub mod networks;
+pub mod nfs;
 pub mod operations;
 pub mod pacing;
 pub mod placement;

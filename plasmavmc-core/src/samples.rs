@@ -211,6 +211,19 @@ impl Cluster {
     }
 
     /// A VM that is wanted on and placed nowhere.
+    pub fn with_nfs_vm(mut self, number: u32) -> Self {
+        use plasmavmc_types::{Disk, DiskLocation};
+
+        let (pool, volume) = (PoolName::new("nas").unwrap(), ShortName::new("root").unwrap());
+        let record = crate::stored::PoolRecord {
+            remote: Some(crate::stored::RemoteStorage::Nfs("nas:/vms".to_owned())),
+            ..Default::default()
+        };
+        self.view.put(record.entry(&pool), self.view.revision);
+        let disk = Disk::new(volume.clone(), DiskLocation::Volume { pool, volume }, 8);
+        self.with_custom_vm(number, |fields| fields.disks = vec![disk])
+    }
+
     pub fn with_custom_vm(mut self, number: u32, edit: impl FnOnce(&mut VmSpecFields)) -> Self {
         let name = VmName::new(format!("vm{number}")).unwrap();
         let mut fields = VmSpecFields::new(name.clone(), 1, 1024);

@@ -281,6 +281,9 @@ pub struct PoolInfo {
     /// What Ceph says about its health, unless that is HEALTH_OK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<String>,
+    /// The name under which the NFS server of the pool keeps the locks of this host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nfs_client: Option<String>,
 }
 
 /// The CPU capabilities that a host offers to guests.
@@ -389,6 +392,10 @@ impl HostInfo {
         }
         for (pool, info) in &self.pool_places {
             require_short(&format!("facts.pool_places[{pool}]"), &info.directory.to_string_lossy());
+            require_short(
+                &format!("facts.pool_places[{pool}].nfs_client"),
+                info.nfs_client.as_deref().unwrap_or_default(),
+            );
         }
         for (index, warning) in self.warnings.iter().enumerate() {
             require_short(&format!("facts.warnings[{index}]"), warning);

@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::context::PlacedVm;
 use super::report::advance_start_operations;
-use super::{HostAction, WriteKind, disk_space};
+use super::{HostAction, WriteKind, disk_space, kill};
 use crate::code::Code;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
@@ -24,6 +24,10 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
         || (conditions::has(status, conditions::RESTARTING) && placed.active_restart().is_some());
     if !placed.should_run_here() || is_stopped_to_start {
         return record_stop(placed, Some(exit));
+    }
+    if exit == QemuExit::Killed && kill::has_lost_locks(placed) {
+        let what = "a write to the NFS server failed, as it does when the host has been cut off from it for too long";
+        return record_crash(placed, what, "", Some(exit));
     }
     if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {
         return record_crash(placed, &format!("QEMU {}", exit), log_tail, Some(exit));

@@ -238,6 +238,7 @@ pub struct HostVm {
     pub is_still_needed: bool,
     /// Whether a claim of this host would be leased.
     pub lease_decision: LeaseDecision,
+    pub has_nfs_disk: bool,
     pub local: LocalVmState,
 }
 
@@ -362,6 +363,7 @@ impl HostSnapshot {
                 None => LeaseDecision::Deferred("the VM has no record".to_owned()),
             };
             let host_vm = HostVm {
+                has_nfs_disk: !crate::nfs::own_pools(view, &stored).is_empty(),
                 lease_decision,
                 stored,
                 operations: Vec::new(),

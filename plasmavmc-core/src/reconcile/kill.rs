@@ -1,8 +1,8 @@
 //! Decides when a machine is killed: if there is proof that its VM belongs to a newer attempt or another host, if the
-//! VM was deleted, if a client orders it, or if the host is about to be switched off and the guest did not power off in
-//! time.
+//! VM was deleted, if a client orders it, if it has lost its locks, or if the host is about to be switched off and the
+//! guest did not power off in time.
 
-use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, QemuRunState};
+use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, PauseCause, QemuRunState};
 
 use super::context::{PlacedVm, VmContext};
 use super::input::{MachinePhase, ObservedMachine};
@@ -78,5 +78,15 @@ fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillR
     if (is_fresh && !placed.should_run_here()) || is_unannounced {
         return Some(KillReason::StartCancelled);
     }
+    if machine.observed == MachinePhase::Paused(PauseCause::IoError) && has_lost_locks(placed) {
+        return Some(KillReason::LocksLost);
+    }
     host_shutdown::must_kill(placed, machine).then_some(KillReason::HostShutdown)
+}
+
+/// On a hard mount, an outage makes writes wait. They fail with EIO once the server has dropped the locks.
+pub(super) fn has_lost_locks(placed: &PlacedVm<'_>) -> bool {
+    let status = placed.status();
+    let error = status.and_then(|status| conditions::text_of(&status.value, conditions::DISK_ERROR));
+    placed.context.vm.has_nfs_disk && error.is_some_and(|text| text.ends_with("Input/output error"))
 }

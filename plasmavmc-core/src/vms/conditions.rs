@@ -19,6 +19,8 @@ pub const RESTART_REQUIRED_PREFIX: &str = "restart to apply: ";
 pub const DEVICE_NOT_REMOVED: &str = "not-removed";
 /// A write failed because the disk is full. Hosts report this about a machine.
 pub const DISK_FULL: &str = "disk-full";
+/// A read or a write failed for another reason, with which the text ends.
+pub const DISK_ERROR: &str = "disk-error";
 /// The host has accepted a restart; this attempt is the one to be stopped.
 pub(crate) const RESTARTING: &str = "restarting";
 /// The host has accepted a reboot during this attempt.

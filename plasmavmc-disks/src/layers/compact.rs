@@ -54,6 +54,7 @@ impl DiskManager {
             self.compaction_loop(),
             self.flush_firmware_loop(),
             self.live_restore_loop(),
+            self.context.revoke_nfs_locks(),
             std::sync::Arc::clone(&self.context).maintain_fences()
         );
     }

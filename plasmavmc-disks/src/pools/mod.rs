@@ -8,6 +8,7 @@
 //! symbolic links are refused); use a pool whose file system is not mounted.
 
 pub mod identity;
+mod nfs_locks;
 pub mod remote;
 pub mod storage;
 
@@ -282,6 +283,10 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
         size_mb: mb(found.f_blocks),
         is_declared_shared: pool.is_shared,
         health: None,
+        nfs_client: directory
+            .parent()
+            .filter(|_| pool.is_shared)
+            .and_then(plasmavmc_storage::nfs::client_name),
     })
 }
 

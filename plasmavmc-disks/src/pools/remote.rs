@@ -82,7 +82,7 @@ impl RemoteConnection {
             .send_modify(|all| drop(all.remove(&self.pool.directory)));
         let released = timeout(RETRY_INTERVAL, self.pool.release()).await;
         if let Err(error) = released.unwrap_or(Err(io::ErrorKind::TimedOut.into())) {
-            tracing::debug!(pool = %self.pool.name, %error, "the storage of a removed pool was not released");
+            tracing::warn!(pool = %self.pool.name, %error, "the storage of a removed pool was not released");
         }
     }
 }

@@ -511,7 +511,7 @@ prop_compose! {
         (accelerator, version) in (".{0,50}", ".{0,20}"),
         warnings in vec(".{0,50}", 0..3),
     ) -> Heartbeat {
-        let place = PoolInfo { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb, health: None, is_declared_shared: false };
+        let place = PoolInfo { directory: "/srv/pool".into(), free_mb: memory_mb / 2, size_mb: memory_mb, health: None, nfs_client: None, is_declared_shared: false };
         Heartbeat::new(HeartbeatFields {
             epoch: session.epoch,
             instance: session.instance,

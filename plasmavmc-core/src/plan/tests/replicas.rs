@@ -83,6 +83,7 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
                     pool,
                     PoolInfo {
                         health: None,
+                        nfs_client: None,
                         directory,
                         free_mb,
                         size_mb,
@@ -307,6 +308,7 @@ fn a_replica_is_in_another_zone_than_its_vm() {
         directory: "/pool".into(),
         is_declared_shared: false,
         health: None,
+        nfs_client: None,
     };
     near = near.with_host(2, |fields| {
         fields.facts.pools = vec![pool.clone()];

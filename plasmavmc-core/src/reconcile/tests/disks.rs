@@ -114,3 +114,28 @@ fn a_vm_whose_volumes_are_not_found_waits_and_tries_again() {
     waits.check("retry in 5000 ms");
     waits.at(NOW_MS + 5000).written("claim starting");
 }
+
+#[test]
+fn a_vm_that_has_lost_its_locks_on_nfs_is_restarted_and_says_why() {
+    use crate::vms::conditions::{CRASHED, DISK_ERROR, text_of};
+
+    let halted = |cluster: Cluster, reason: &str| {
+        let error = plasmavmc_types::Condition {
+            name: ShortName::new(DISK_ERROR).unwrap(),
+            text: format!("I/O error on disk-root: {reason}"),
+        };
+        ReconcileFixture::of(cluster.with_placement(1, 1).with_vm_state(1, ObservedState::Running))
+            .seen(MachinePhase::Paused(plasmavmc_types::PauseCause::IoError))
+            .local(|local| local.machine.as_mut().unwrap().conditions.push(error))
+            .written("report paused")
+    };
+    let on_nfs = || Cluster::with_hosts(2).with_nfs_vm(1);
+    halted(with_a_disk(), "Input/output error").check("nothing");
+    halted(on_nfs(), "Disk quota exceeded").check("nothing");
+    let lost = halted(on_nfs(), "Input/output error");
+    lost.check("kill locks lost");
+    let ended = lost.seen(MachinePhase::Exited(plasmavmc_types::QemuExit::Killed));
+    let ended = ended.written("report starting");
+    let status = &ended.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
+    assert!(text_of(status, CRASHED).unwrap().contains("NFS server"), "{status:?}");
+}

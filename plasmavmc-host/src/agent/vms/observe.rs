@@ -106,7 +106,7 @@ fn disk_condition(trouble: &DiskIoError) -> Option<Condition> {
     let (name, text) = match trouble.is_full {
         true => (DISK_FULL, format!("no space left for {}", trouble.device)),
         false => (
-            "disk-error",
+            plasmavmc_core::vms::conditions::DISK_ERROR,
             format!("I/O error on {}: {}", trouble.device, trouble.reason),
         ),
     };

@@ -2,8 +2,10 @@
 //!
 //! Everything here may wait for the NAS for minutes. Must never: write below a mount point where nothing is mounted.
 
+mod revoke;
+
 use std::ffi::CString;
-use std::net::ToSocketAddrs;
+use std::net::{IpAddr, ToSocketAddrs};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::{fs, io};
@@ -17,16 +19,31 @@ const VERSIONS: [&str; 2] = ["4.2", "4.1"];
 /// With `hard`, a write waits for the NAS instead of failing. Other hosts rename the layers of disks, so no name may
 /// be cached.
 const OPTIONS: &str = "proto=tcp,hard,lookupcache=none";
+/// It is part of each heartbeat.
+const MAX_CLIENT_NAME_BYTES: usize = 255;
 const NFS_PORT: u16 = 2049;
 const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// What is mounted at this path.
-fn mounted_source(point: &Path) -> io::Result<Option<String>> {
+/// A line of the kernel's table of mounts.
+struct Mount {
+    source: String,
+    options: String,
+}
+
+impl Mount {
+    /// The address of the server, and the minor version of NFS 4.
+    fn server(&self) -> Option<(IpAddr, u32)> {
+        let option = |prefix| self.options.split(',').find_map(|it| it.strip_prefix(prefix));
+        Some((option("addr=")?.parse().ok()?, option("vers=4.")?.parse().ok()?))
+    }
+}
+
+fn find_mount(point: &Path) -> io::Result<Option<Mount>> {
     let table = fs::read("/proc/self/mounts")?;
     let table = String::from_utf8_lossy(&table);
     let mut entries = table.lines().rev().filter_map(|line| {
         let mut fields = line.split(' ');
-        Some((fields.next()?, fields.next()?))
+        Some((fields.next()?, fields.next()?, fields.nth(1)?))
     });
     // It does not access the mount itself, which may hang.
     let real = point
@@ -34,8 +51,31 @@ fn mounted_source(point: &Path) -> io::Result<Option<String>> {
         .canonicalize()?
         .join(point.file_name().unwrap_or_default());
     Ok(entries
-        .find(|(_, path)| Path::new(path) == real)
-        .map(|(source, _)| source.replace("\\040", " ")))
+        .find(|(_, path, _)| Path::new(path) == real)
+        .map(|(source, _, options)| Mount {
+            source: source.replace("\\040", " "),
+            options: options.to_owned(),
+        }))
+}
+
+/// The name that Linux gives this host on the NFS server that is mounted at this path.
+pub fn client_name(point: &Path) -> Option<String> {
+    let (_, minor) = find_mount(point).ok()??.server()?;
+    let read =
+        |path| Some(fs::read_to_string(path).ok()?.trim().to_owned()).filter(|it| !it.is_empty() && it != "(null)");
+    let unique =
+        read("/sys/fs/nfs/net/nfs_client/identifier").or_else(|| read("/sys/module/nfs/parameters/nfs4_unique_id"));
+    let parts: Vec<String> = unique.into_iter().chain(read("/proc/sys/kernel/hostname")).collect();
+    Some(format!("Linux NFSv4.{minor} {}", parts.join("/"))).filter(|name| name.len() <= MAX_CLIENT_NAME_BYTES)
+}
+
+/// Makes the NFS server that is mounted at this path drop all locks of another client.
+pub fn revoke_locks(point: &Path, client: &str) -> io::Result<()> {
+    let server = find_mount(point)?.and_then(|mount| mount.server());
+    let (address, minor) = server.ok_or_else(|| io::Error::other("the export is not mounted"))?;
+    let stream = std::net::TcpStream::connect_timeout(&(address, NFS_PORT).into(), CONNECT_TIMEOUT)?;
+    stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    revoke::restart_client(stream, minor, client)
 }
 
 /// Mounts the export, unless it is mounted.
@@ -45,7 +85,7 @@ pub fn ensure_mounted(export: &str, point: &Path) -> io::Result<()> {
         .recursive(true)
         .mode(0o711)
         .create(point.with_file_name(""))?;
-    match mounted_source(point)? {
+    match find_mount(point)?.map(|mount| mount.source) {
         Some(source) if source.trim_end_matches('/') == export.trim_end_matches('/') => return Ok(()),
         Some(other) => {
             return Err(io::Error::other(format!(
@@ -86,6 +126,8 @@ fn mount_problem(export: &str, errno: Errno) -> String {
 }
 
 pub fn unmount(point: &Path) -> io::Result<()> {
-    rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+    if find_mount(point)?.is_some() {
+        rustix::mount::unmount(point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)?;
+    }
     fs::remove_dir(point)
 }
