@@ -8,13 +8,16 @@ use clap::ValueEnum;
 use serde::Serialize;
 
 use crate::failover::until_failed_over;
+use crate::hosts::read_document;
 use crate::lab::ceph::{CEPH_POOL, CephLab};
 use crate::lab::cluster::{NamespaceCluster, micro_request};
 use crate::lab::hosts::HostDiskKind;
 use crate::replicas::PROTECTED_TIMEOUT;
-use crate::snapshots::run_script;
+use crate::shared::nfs::NfsCluster;
+use crate::snapshots::{SCRIPT_FUNCTIONS, run_script};
 
 const HOSTS: usize = 3;
+const NFS_POOL: &str = "nas";
 /// The VM is reverted and restored on hosts that have only received its snapshots.
 const ACTIONS: [&str; 12] = [
     "snapshot",
@@ -47,6 +50,10 @@ pub enum Kind {
     Ceph,
     /// With UEFI and a TPM.
     CephTpm,
+    /// On the kernel's NFS server, in the lab of machines.
+    Nfs,
+    /// With UEFI and a TPM.
+    NfsTpm,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -69,18 +76,25 @@ pub struct Report {
 
 pub fn run(options: &Options) -> Result<Report> {
     let mut report = Report::default();
-    for kind in Kind::value_variants()
+    let mut nfs = None;
+    for &kind in Kind::value_variants()
         .iter()
         .filter(|kind| options.only.is_empty() || options.only.contains(kind))
     {
-        let cluster = NamespaceCluster::build_with_pool(HOSTS, HostDiskKind::Directory)?.with_spare_pool()?;
-        cluster
-            .lab()
-            .hosts()
-            .iter()
-            .try_for_each(|host| host.assign_identity())?;
         report.cells += ACTIONS.len();
-        if let Err(error) = cluster.run(async || run_actions(&cluster, *kind, &mut report).await) {
+        let outcome = if kind.pool() == NFS_POOL {
+            let lab = nfs.take().map_or_else(|| NfsCluster::start(0), Ok)?;
+            run_on_machines(nfs.insert(lab), kind, &mut report)
+        } else {
+            let cluster = NamespaceCluster::build_with_pool(HOSTS, HostDiskKind::Directory)?.with_spare_pool()?;
+            cluster
+                .lab()
+                .hosts()
+                .iter()
+                .try_for_each(|host| host.assign_identity())?;
+            cluster.run(async || run_actions(&cluster, kind, &mut report).await)
+        };
+        if let Err(error) = outcome {
             eprintln!("{error:?}");
             report.problems.push(format!("{kind:?}: {}", error.root_cause()));
         }
@@ -95,6 +109,7 @@ impl Kind {
         match self {
             Self::Shared => "shared",
             Self::Ceph | Self::CephTpm => CEPH_POOL,
+            Self::Nfs | Self::NfsTpm => NFS_POOL,
             _ => "default",
         }
     }
@@ -102,9 +117,9 @@ impl Kind {
     /// The variables of `matrix.sh`, and the command that creates the VM. It does not ask for a replica.
     fn setup(self) -> Result<(String, String)> {
         let (options, stores, added) = match self {
-            Self::Default | Self::Ceph => ("", "vda", "vdb"),
+            Self::Default | Self::Ceph | Self::Nfs => ("", "vda", "vdb"),
             Self::Uefi => (" --uefi", "vda uefi", "vdb"),
-            Self::Tpm | Self::Shared | Self::CephTpm => (" --uefi --tpm", "vda uefi tpm", "vdb"),
+            Self::Tpm | Self::Shared | Self::CephTpm | Self::NfsTpm => (" --uefi --tpm", "vda uefi tpm", "vdb"),
             Self::Scsi => (",bus=virtio-scsi", "sda", "vda"),
             Self::Sata => (",bus=sata", "sda", "vda"),
             Self::TwoDisks => (" --disk name=logs,pool=default,size=8M", "vda vdb", "vdc"),
@@ -113,14 +128,17 @@ impl Kind {
         };
         let name = format!("{self:?}").to_lowercase();
         let pool = self.pool();
-        let boot = micro_request("db", &format!("micro.{name}"))?
+        let mut boot = micro_request("db", &format!("micro.{name}"))?
             .direct_boot
             .context("a kernel")?;
-        let kernel = std::path::Path::new(&boot.kernel).with_file_name(if stores.contains("uefi") {
-            "bzimage"
-        } else {
-            "kernel"
-        });
+        let file = if stores.contains("uefi") { "bzimage" } else { "kernel" };
+        let mut kernel = std::path::Path::new(&boot.kernel).with_file_name(file);
+        if pool == NFS_POOL {
+            (kernel, boot.initrd) = (
+                format!("/srv/guests/guest-{file}").into(),
+                "/srv/guests/guest-initrd".into(),
+            );
+        }
         Ok((
             format!("KIND={name} STORES='{stores}' ADDED={added} DISK_POOL={pool}\n"),
             format!(
@@ -150,7 +168,7 @@ async fn run_actions(cluster: &NamespaceCluster, kind: Kind, report: &mut Report
         )
         .await
     };
-    script(&create).await?;
+    script(&format!("plasmavmc backup target add nas $LAB/nas; {create}")).await?;
     for action in ACTIONS {
         let began = Instant::now();
         if action == "failover" {
@@ -170,16 +188,45 @@ async fn run_actions(cluster: &NamespaceCluster, kind: Kind, report: &mut Report
         } else {
             "true"
         };
-        if script(&format!("{action}; {more}; protected"))
-            .await
-            .context(action)?
-            .contains("REFUSED")
-        {
-            report.refusals.push(format!("{kind:?} {action}"));
+        let output = script(&format!("{action}; {more}; protected")).await.context(action)?;
+        report.add_cell(kind, action, &output, began);
+    }
+    Ok(())
+}
+
+fn run_on_machines(lab: &mut NfsCluster, kind: Kind, report: &mut Report) -> Result<()> {
+    let (variables, create) = kind.setup()?;
+    let script = |lab: &NfsCluster, steps: &str| {
+        let functions = format!(
+            "set -o pipefail; {variables}{SCRIPT_FUNCTIONS}{}",
+            read_document("tests/src/matrix.sh")?
+        );
+        lab.run_with(0, &functions, steps)
+    };
+    script(lab, &format!("plasmavmc vm delete db --force || true; {create}"))?;
+    for action in ACTIONS {
+        let began = Instant::now();
+        if action == "failover" {
+            script(lab, "put last; has last")?;
+            lab.cut_power()?;
+            script(
+                lab,
+                "soon says 'nas +alpha +yes' plasmavmc pool list; soon says 'nas +beta +yes' plasmavmc pool list",
+            )?;
+        }
+        let output = script(lab, &format!("{action}; protected")).context(action)?;
+        report.add_cell(kind, action, &output, began);
+    }
+    Ok(())
+}
+
+impl Report {
+    fn add_cell(&mut self, kind: Kind, action: &str, output: &str, began: Instant) {
+        if output.contains("REFUSED") {
+            self.refusals.push(format!("{kind:?} {action}"));
         } else {
-            report.works += 1;
+            self.works += 1;
         }
         eprintln!("{kind:?} {action}: {:.1?}", began.elapsed());
     }
-    Ok(())
 }

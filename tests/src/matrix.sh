@@ -23,8 +23,8 @@ moves() { local from=$(field host); put $1; "${@:2}"; [[ $(field host) != $from 
 moves_live() { local before=$(boot); moves "$@"; [[ $(boot) == $before ]]; }
 
 create() {
-    plasmavmc backup target add nas $LAB/nas
-    truncate -s 1M disc.iso; printf '\1CD001\1' | dd of=disc.iso bs=2048 seek=16 conv=notrunc; plasmavmc image import disc.iso --name disc
+    truncate -s 1M disc.iso; printf '\1CD001\1' | dd of=disc.iso bs=2048 seek=16 conv=notrunc
+    [[ $KIND != iso ]] || plasmavmc image import disc.iso --name disc
     plasmavmc vm create db --vcpus 1 --memory 256M "$@"
     protected
 }
@@ -43,6 +43,7 @@ while_paused() {
 # To the host without a replica.
 cold_migration() {
     local to=$(printf 'h%s\n' 1 2 3 | grep -vxF "$(plasmavmc vm get db | grep -E '^(host|replicas) ' | grep -o '\bh[1-3]\b')" | head -1)
+    [[ $DISK_POOL != nas ]] || to=
     moves cold plasmavmc vm migrate db $to --cold
 }
 drain() { local from=$(field host); moves_live drained plasmavmc host drain $from; plasmavmc host activate $from; }
@@ -69,8 +70,9 @@ move_disk() {
         [[ $STORES == *uefi* ]] || refuses 'snapshots cannot move into or out of Ceph' plasmavmc vm move-disk db shared
         plasmavmc vm snapshot delete db unmoved
     fi
-    for pool in $([[ $KIND =~ default|twodisks|uefi ]] && echo shared || echo spare) $DISK_POOL; do
-         local before=$(boot); put $pool
+    local other=spare; case $KIND in default | twodisks | uefi) other=shared ;; nfs*) other=default ;; esac
+    for pool in $other $DISK_POOL; do
+        local before=$(boot); put $pool
         if [[ $STORES == *uefi* ]]; then
             refuses 'only while the VM is stopped' plasmavmc vm move-disk db $pool; echo REFUSED
             plasmavmc vm stop db; plasmavmc vm move-disk db $pool; plasmavmc vm start db

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use plasmavmc_proto::api::{DirectBoot, SetHostZoneRequest, Vm, vm::State};
+use plasmavmc_proto::api::{DirectBoot, SetHostZoneRequest, Vm, WatchOverviewRequest, vm::State};
 use serde::Serialize;
 
 use crate::failover::{QemuSampler, create_leased, ha_vm_request, leader};
@@ -16,6 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const KERNEL: &str = "halt";
 /// How long the smaller sizes are measured.
 const SHORT_QUIET: Duration = Duration::from_secs(20);
+const PAGE_OPEN_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
@@ -30,6 +31,9 @@ pub struct Options {
     /// How long the largest cluster is left alone
     #[arg(long, default_value_t = 600)]
     pub quiet_s: u64,
+    /// The size of the cluster whose leader is simulated afterwards
+    #[arg(long, default_value_t = 1000)]
+    pub simulated_hosts: u32,
 }
 
 /// The figures of one size.
@@ -47,6 +51,9 @@ pub struct Measured {
     pub follower_cpu_pct: f64,
     pub list_vms_ms: f64,
     pub status_ms: f64,
+    /// Until the page has all its data, and the CPU of its server while it is open.
+    pub page_load_ms: f64,
+    pub page_cpu_pct: f64,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -62,6 +69,7 @@ pub struct Report {
     pub zone_voters: usize,
     pub zone_failover_s: f64,
     pub voters_replaced_s: f64,
+    pub simulated: serde_json::Value,
 }
 
 impl Report {
@@ -142,6 +150,25 @@ impl Fleet<'_> {
         Ok(pids.iter().min().context("no server")?.to_string())
     }
 
+    /// Reads the stream that the page reads.
+    async fn open_page(&self, measured: &mut Measured) -> Result<()> {
+        let host = self.hosts - 1;
+        let (client, pid) = (self.cluster.client_with_timeout(host, TIMEOUT)?, self.server_pid(host)?);
+        let began = Instant::now();
+        let mut stream = client
+            .cluster()
+            .watch_overview(WatchOverviewRequest {})
+            .await?
+            .into_inner();
+        while !stream.message().await?.context("the stream has ended")?.is_current {}
+        measured.page_load_ms = began.elapsed().as_secs_f64() * 1000.0;
+        let before = process_cpu_time(&pid)?;
+        let read = tokio::time::timeout(PAGE_OPEN_TIME, stream.try_for_each(async |_| Ok(()))).await;
+        ensure!(read.is_err(), "the stream has ended: {read:?}");
+        measured.page_cpu_pct = (process_cpu_time(&pid)? - before).div_duration_f64(PAGE_OPEN_TIME) * 100.0;
+        Ok(())
+    }
+
     async fn measure(&self, quiet: Duration) -> Result<Measured> {
         let pids: Vec<String> = (0..self.hosts)
             .map(|host| self.server_pid(host))
@@ -165,11 +192,11 @@ impl Fleet<'_> {
             hosts: self.hosts,
             vms,
             qemus: (0..self.hosts).map(|host| self.cluster.qemus(host).len()).sum(),
-            failover_s: 0.0,
             leader_rss_mb: rss_mb.remove(leads),
             leader_cpu_pct: cpu_pct.remove(leads),
             follower_rss_mb: median(&rss_mb).unwrap_or_default(),
             follower_cpu_pct: median(&cpu_pct).unwrap_or_default(),
+            ..Measured::default()
         })
     }
 
@@ -247,6 +274,18 @@ impl Fleet<'_> {
 }
 
 pub fn run(options: &Options) -> Result<Report> {
+    let mut report = run_servers(options)?;
+    let simulator = std::env::current_exe()?.with_file_name("plasmavmc-sim");
+    let hosts = options.simulated_hosts.to_string();
+    let output = std::process::Command::new(simulator)
+        .args(["leader", "--hosts", &hosts])
+        .output()?;
+    ensure!(output.status.success(), "{output:?}");
+    report.simulated = serde_json::from_slice(&output.stdout)?;
+    Ok(report)
+}
+
+fn run_servers(options: &Options) -> Result<Report> {
     let largest = *options.sizes.last().context("no sizes")?;
     let cluster = NamespaceCluster::build_rebootable(largest)?;
     std::fs::write(cluster.lab().directory().join(KERNEL), halting_kernel())?;
@@ -264,6 +303,7 @@ pub fn run(options: &Options) -> Result<Report> {
             let mut measured = fleet
                 .measure(if size == largest { quiet } else { quiet.min(SHORT_QUIET) })
                 .await?;
+            fleet.open_page(&mut measured).await?;
             let leads = leader(&cluster, 0).await?;
             let victim = (0..size).rfind(|host| *host != leads && !cluster.qemus(*host).is_empty());
             let victim = [victim.context("only the leader has VMs")?];

@@ -31,6 +31,8 @@ pub struct ProofKind {
     #[serde(default)]
     pub alone: bool,
     #[serde(default)]
+    pub release: bool,
+    #[serde(default)]
     needs: Vec<Prerequisite>,
     #[serde(default)]
     pub figures: Vec<Metric>,

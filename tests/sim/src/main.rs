@@ -50,6 +50,12 @@ enum Command {
         #[arg(long, default_value_t = 1000)]
         hosts: u32,
     },
+    /// Measure the leader of a large cluster while a host fails, and then a zone
+    Leader {
+        /// With twenty VMs each
+        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(10..))]
+        hosts: u32,
+    },
     /// Run scenario files, or directories of them
     Scenario {
         #[arg(required = true)]
@@ -89,6 +95,10 @@ fn main() -> ExitCode {
         }
         Command::Breaks { seeds } => run::check_all_breaks(seeds),
         Command::Plan { hosts } => scale::print_cost_table(hosts),
+        Command::Leader { hosts } => scale::leader::simulate(hosts)
+            .inspect(|report| println!("{}", serde_json::json!(report)))
+            .inspect_err(|error| eprintln!("error: {error}"))
+            .is_ok_and(|report| report.false_fences == 0),
         Command::Scenario { paths, log, write } => scenario::run_all(&paths, log, write),
     };
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }

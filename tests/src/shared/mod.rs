@@ -2,7 +2,7 @@
 //! and the storage itself.
 
 pub mod ceph;
-mod nfs;
+pub mod nfs;
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -40,9 +40,8 @@ pub struct Report {
     /// From a power cut until the VM runs elsewhere: the median, and by how much it exceeds that of a VM without disks.
     pub ceph_failover_s: f64,
     pub ceph_failover_extra_s: f64,
-    /// The same on NFS, with the server's default lease of 90 s and with one of 20 s.
+    /// The same on NFS, with the server's default lease of 90 s.
     pub nfs_failover_s: f64,
-    pub nfs_short_lease_failover_s: f64,
     pub problems: Vec<String>,
     pub seconds: f64,
 }

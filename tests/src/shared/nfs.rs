@@ -28,11 +28,12 @@ pub enum Fault {
     /// A host boots while the NAS is off.
     NasLate,
     PowerCut,
+    /// Until the host has lost its locks.
     CutFromNas,
     /// The host still reaches the NAS, and holds its locks.
     CutFromCluster,
     QemuKilled,
-    /// Nothing freezes the old QEMU, so only its lost locks keep it from writing.
+    /// Nothing freezes the old QEMU, and it still reaches the NAS. Only its revoked locks keep it from writing.
     GuardDisabled,
     /// The NAS restarts, or the VM's host loses its power, during these.
     InMigration,
@@ -40,7 +41,7 @@ pub enum Fault {
     InBackup,
 }
 
-struct NfsCluster {
+pub(crate) struct NfsCluster {
     metal: MetalLab,
     random: StdRng,
     /// The consoles of the VM, one for each boot of a host.
@@ -55,8 +56,9 @@ fn pause(time: Duration) {
 }
 
 impl NfsCluster {
-    fn start(seed: u64) -> Result<Self> {
-        let mut lab = Self {
+    /// Alpha and beta run VMs, and have the pool `nas`.
+    pub fn start(seed: u64) -> Result<Self> {
+        let lab = Self {
             metal: MetalLab::boot("host13")?,
             random: StdRng::seed_from_u64(seed),
             consoles: Vec::new(),
@@ -64,7 +66,7 @@ impl NfsCluster {
         };
         let (metal, guest) = (&lab.metal, guest_dir("micro")?);
         metal.upload(&ALL, &guest.join("../../package").join(PACKAGE), "plasmavmc.deb")?;
-        for file in ["kernel", "initrd", "cmdline"] {
+        for file in ["kernel", "bzimage", "initrd", "cmdline"] {
             metal.upload(&ALL, &guest.join(file), &format!("guest-{file}"))?;
         }
         wait_for_all(ALL.map(|host| lab.spawn(host, "install_package")))?;
@@ -81,15 +83,21 @@ impl NfsCluster {
         lab.run(NAS, "create_nas")?;
         lab.run(0, "refuses_export 'enable NFS 4.1' $NAS:/srv/nas/vms")?;
         lab.run(NAS, "configure_nas vers4=y grace-time=10")?;
-        lab.run(0, "add_pool_and_guests")?;
-        (0..NAS).try_for_each(|host| lab.follow_console(host))?;
-        lab.until_settled().map(|()| lab)
+        lab.run(0, "add_pool").map(|_| lab)
     }
 
     fn spawn(&self, host: usize, script: &str) -> Result<Process> {
-        eprintln!("{}# {script}", HOST_NAMES[host]);
         let functions = read_document("tests/src/hosts/functions.sh")? + &read_document("tests/src/shared/nfs.sh")?;
-        self.metal.spawn(host, &(functions + script))
+        self.spawn_with(host, &functions, script)
+    }
+
+    fn spawn_with(&self, host: usize, functions: &str, script: &str) -> Result<Process> {
+        eprintln!("{}# {script}", HOST_NAMES[host]);
+        self.metal.spawn(host, &format!("{functions}{script}"))
+    }
+
+    pub fn run_with(&self, host: usize, functions: &str, script: &str) -> Result<String> {
+        wait_for_all([self.spawn_with(host, functions, script)])
     }
 
     fn run(&self, host: usize, script: &str) -> Result<String> {
@@ -129,9 +137,15 @@ impl NfsCluster {
 
     fn until_settled(&mut self) -> Result<()> {
         self.until_more_writes()?;
-        let name = self.run(0, "is_settled; field db host")?;
-        self.host = HOST_NAMES.iter().position(|it| *it == name.trim()).context(name)?;
+        self.run(0, "is_settled")?;
+        self.locate_vm()?;
         self.until_more_writes()
+    }
+
+    fn locate_vm(&mut self) -> Result<()> {
+        let name = self.run(0, "field db host")?;
+        self.host = HOST_NAMES.iter().position(|it| *it == name.trim()).context(name)?;
+        Ok(())
     }
 
     /// A random time is the purpose here: there is no condition to wait for.
@@ -150,8 +164,9 @@ impl NfsCluster {
         self.run(other, wait).map(drop)
     }
 
-    /// Returns the seconds until the VM ran on the other host.
-    fn cut_power(&mut self) -> Result<f64> {
+    /// Returns the seconds until the VM `db` ran on the other host.
+    pub fn cut_power(&mut self) -> Result<f64> {
+        self.locate_vm()?;
         self.metal.lab[self.host].power_cut()?;
         let began = Instant::now();
         self.until_failed_over()?;
@@ -196,7 +211,9 @@ impl NfsCluster {
             Fault::PowerCut => drop(self.cut_power()?),
             Fault::CutFromNas => {
                 lab.partition(&[&[host], &[NAS]])?;
-                self.hold(90);
+                self.run(NAS, &format!("soon has_lost_lease {}", HOST_NAMES[host]))?;
+                // The server keeps the locks of a silent client until somebody else asks for them.
+                self.run(NAS, &format!("expire_client {}", HOST_NAMES[host]))?;
             }
             Fault::CutFromCluster => {
                 self.run(host, "cut_cluster_port")?;
@@ -206,10 +223,8 @@ impl NfsCluster {
             Fault::QemuKilled => drop(self.run(host, "kill -KILL $(qemu_of db)")?),
             Fault::GuardDisabled => {
                 self.run(host, "signal_all_but_qemu STOP")?;
-                lab.partition(&[&[host], &[1 - host, NAS]])?;
                 self.until_failed_over()?;
                 self.until_more_writes()?;
-                lab.heal_network()?;
                 self.run(host, "soon says 'lost [0-9]+ locks' dmesg")?;
                 self.until_more_writes()?;
                 self.run(host, "qemu_of db; signal_all_but_qemu CONT")?;
@@ -234,11 +249,13 @@ impl NfsCluster {
     }
 
     fn run_faults(&mut self, options: &Options, report: &mut Report) -> Result<()> {
+        self.run(0, "add_guests")?;
+        (0..NAS).try_for_each(|host| self.follow_console(host))?;
+        self.until_settled()?;
         report.nfs_failover_s = self.cut_power()?;
         self.until_settled()?;
-        self.run(NAS, "configure_nas vers4=y lease-time=20 grace-time=20")?;
-        self.until_settled()?;
-        report.nfs_short_lease_failover_s = self.cut_power()?;
+        // Long enough to tell a revocation from its end, and short enough for the faults that wait for it.
+        self.run(NAS, "configure_nas vers4=y lease-time=40 grace-time=20")?;
         self.until_settled()?;
         let faults = if options.only_nfs.is_empty() {
             Fault::value_variants()

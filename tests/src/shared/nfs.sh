@@ -27,13 +27,20 @@ configure_nas() {
 
 refuses_export() { says "$1" plasmavmc pool add nas --nfs $2; }
 
-add_pool_and_guests() {
+client_dir() { dirname $(grep -l "name: .* $1\"" /proc/fs/nfsd/clients/*/info); }
+has_lost_lease() { ! grep -q 'status: confirmed' $(client_dir $1)/info; }
+expire_client() { echo expire >$(client_dir $1)/ctl || true; }
+
+add_pool() {
     refuses_export 'export it with rw' $NAS:/srv/nas/read-only
     refuses_export 'check the path' $NAS:/srv/other
     refuses_export 'belongs to another cluster' $NAS:/srv/nas/taken
     refuses_export 'cannot reach the NFS server' 10.77.0.99:/srv/nas/vms
     plasmavmc pool add nas --nfs $NAS:/srv/nas/vms
     plasmavmc backup target add nas nfs:$NAS:/srv/nas/backups
+}
+
+add_guests() {
     echo "$(</srv/guests/guest-cmdline) micro.do=journal" >/srv/guests/guest-cmdline
     micro db --ha on --restart 100/1m --disk pool=nas,size=16M
     micro local --host alpha --replicas 1 --restart 100/1m --disk pool=default,size=16M

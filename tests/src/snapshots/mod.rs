@@ -20,13 +20,15 @@ const SCRIPT_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DISKS: [&str; 2] = ["a", "b"];
 const JOURNAL_RECORDS: usize = 1024;
 const RECORD_BYTES: usize = 4096;
-/// What every script can use.
 const SCRIPT_PRELUDE: &str = r#"
 set -eo pipefail
-trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 exec </dev/null >"$OUT/stdout" 2>"$OUT/stderr"
 PATH=$(dirname "$CLI"):$PATH
 cd "$LAB"
+"#;
+/// What every script can use.
+pub(crate) const SCRIPT_FUNCTIONS: &str = r#"
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 # says TEXT COMMAND...: it succeeds, and prints this.
 says() { local said; said=$("${@:2}" 2>&1) && grep -qE -- "$1" <<<"$said" || { echo "not '$1' in: $said" >&2; return 1; }; }
 # refuses TEXT COMMAND...: it fails, and prints this.
@@ -53,7 +55,7 @@ pub async fn run_script(cluster: &NamespaceCluster, host: usize, text: &str) -> 
     let process = cluster.spawn_program(
         host,
         Path::new("bash"),
-        &["-c", &format!("{variables}{SCRIPT_PRELUDE}{text}")],
+        &["-c", &format!("{variables}{SCRIPT_PRELUDE}{SCRIPT_FUNCTIONS}{text}")],
     )?;
     let ended = until("the end of a script", SCRIPT_TIMEOUT, async || {
         process.exit_status().ok_or("it runs")

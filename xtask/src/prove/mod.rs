@@ -89,6 +89,7 @@ pub fn run(checkout: &Checkout, options: &Options) -> Result<ExitCode> {
                 step::announce(&format!("{}: {}", kind.name, outcome.verdict()));
                 // Each kind starts the programs that are there at that moment.
                 origin.dirty |= last_build_time(&programs) != built;
+                origin.build = build_name(runner.profile_of(kind));
                 if options.record {
                     // At once, so that an interrupted run keeps what it has.
                     record::save_result(&checkout.root, &kind.name, origin.annotate_result(outcome.to_json()))?;
@@ -147,14 +148,18 @@ fn prepare_runner<'a>(
     )?;
     let mut nextest = has_tests.then(|| Nextest::prepare(checkout, profile)).transpose()?;
     nextest.iter_mut().try_for_each(Nextest::build_package)?;
-    Ok(run::Runner {
+    let runner = run::Runner {
         checkout,
         profile,
         root,
         nextest,
         quick: options.quick,
         record: options.record,
-    })
+    };
+    if kinds.iter().any(|kind| runner.profile_of(kind) != profile) {
+        build::run(checkout, Profile::Release, Targets::AllPrograms)?;
+    }
+    Ok(runner)
 }
 
 /// When a program of the project in this directory was last linked.
@@ -185,11 +190,15 @@ fn is_dirty(root: &Path) -> bool {
         .any(|arguments| git(root, arguments).as_deref() != Some(""))
 }
 
+fn build_name(profile: Profile) -> &'static str {
+    if profile == Profile::Release { "release" } else { "test" }
+}
+
 fn provenance(checkout: &Checkout, profile: Profile, quick: bool) -> Result<Provenance> {
     Ok(Provenance {
         commit: git(&checkout.root, &["rev-parse", "HEAD"]),
         dirty: is_dirty(&checkout.root),
-        build: if profile == Profile::Release { "release" } else { "test" },
+        build: build_name(profile),
         quick,
         cores: std::thread::available_parallelism()
             .context("cannot count the processors")?

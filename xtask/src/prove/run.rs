@@ -36,6 +36,14 @@ pub struct Runner<'a> {
 }
 
 impl Runner<'_> {
+    pub fn profile_of(&self, kind: &ProofKind) -> Profile {
+        if kind.release && !self.quick {
+            Profile::Release
+        } else {
+            self.profile
+        }
+    }
+
     /// Calls `done` for each kind when it ends. A kind that fails does not stop the others.
     pub fn run_all<'k>(
         &self,
@@ -88,13 +96,13 @@ impl Runner<'_> {
             None => {
                 let (name, arguments) = line.split_once(' ').unwrap_or((line, ""));
                 let arguments: Vec<OsString> = arguments.split_whitespace().map(OsString::from).collect();
-                remote::forwarded_command(self.checkout, self.profile, name, &arguments)?
+                remote::forwarded_command(self.checkout, self.profile_of(kind), name, &arguments)?
             }
         };
         let directory = self.checkout.target.join("prove");
         std::fs::create_dir_all(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
         let [output, log] = ["out", "log"].map(|extension| directory.join(&kind.name).with_extension(extension));
-        let mut command = self.supervised_command(&command, kind.minutes * TIMEOUT_FACTOR);
+        let mut command = self.supervised_command(&command, kind);
         command.stdin(Stdio::piped()).stdout(create_file(&output)?);
         if logs {
             eprintln!("    its progress goes to {}", log.display());
@@ -128,7 +136,7 @@ impl Runner<'_> {
     }
 
     /// The command with a timeout. It also ends if this program is killed.
-    fn supervised_command(&self, command: &Command, minutes: u64) -> Command {
+    fn supervised_command(&self, command: &Command, kind: &ProofKind) -> Command {
         let mut supervised = Command::new("bash");
         supervised
             .args([
@@ -139,11 +147,11 @@ impl Runner<'_> {
                 "--foreground",
                 "--kill-after=1m",
             ])
-            .arg(format!("{minutes}m"))
+            .arg(format!("{}m", kind.minutes * TIMEOUT_FACTOR))
             .arg(command.get_program())
             .args(command.get_args())
             .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-        build::export_build_paths(self.checkout, self.profile, &mut supervised);
+        build::export_build_paths(self.checkout, self.profile_of(kind), &mut supervised);
         if self.record {
             // The runbooks have tables of their own.
             supervised.env("PLASMAVMC_RECORD", "1");

@@ -1,5 +1,7 @@
 //! How long the controller takes to plan when many hosts fail at once, by cluster size.
 
+pub mod leader;
+
 use std::collections::BTreeMap;
 use std::time::Instant;
 
@@ -176,7 +178,8 @@ fn add_host(view: &mut ClusterView, number: u32, is_fenced: bool) -> Result<(), 
     })?;
     view.revision += 1;
     let stored = view.hosts.entry(host).or_default();
-    stored.record = Some(Stored::new(HostRecord::new(host, name, vec![address])?, view.revision));
+    let record = HostRecord::new(host, name, vec![address.clone()])?.with_cluster_address(Some(address));
+    stored.record = Some(Stored::new(record, view.revision));
     stored.session = Some(Stored::new(session, view.revision));
     stored.heartbeat = Some(Stored::new(heartbeat, view.revision));
     Ok(())
