@@ -14,14 +14,16 @@ use plasmavmc_sandbox::Access;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Longer than Ceph waits for the lock of a dead client.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// For commands that visit every object of an image.
 const BULK_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+/// Ceph counts an image as open for 30 s after its client has died.
+const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 const USAGE_RETRIES: usize = 8;
-const USAGE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// With fast-diff, a backup need not ask for each object whether it has changed.
 const IMAGE_FEATURES: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
 
@@ -48,6 +50,8 @@ pub enum CephError {
     },
     #[error("Ceph pool {0} is full or has reached its quota: free some space, or add OSDs")]
     Full(String),
+    #[error("`{0}` failed: the image is open in a program. `rbd status` shows its address")]
+    InUse(String),
     #[error("{0}")]
     NotFound(String),
     #[error("{0}")]
@@ -133,7 +137,13 @@ impl Ceph {
         let is_bulk =
             program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
         let limit = if is_bulk { BULK_TIMEOUT } else { COMMAND_TIMEOUT };
-        let output = timeout(limit, child.wait_with_output()).await;
+        let output = timeout(limit, child.wait_with_output());
+        // Killed, they would stay connected to the image for 30 s, and delay its VM. It does no harm if they end late.
+        let output = if matches!(arguments, ["snap", "rm", ..] | ["lock", "ls", ..]) {
+            tokio::spawn(output).await.map_err(io::Error::from)?
+        } else {
+            output.await
+        };
         let output = output.map_err(|_| CephError::Unreachable)??;
         if output.status.success() {
             return Ok(output.stdout);
@@ -176,6 +186,8 @@ impl Ceph {
             CephError::Denied { user, pool, action }
         } else if has(&["(28) ", "(122) "]) {
             CephError::Full(pool)
+        } else if has(&["still has watchers"]) {
+            CephError::InUse(command.to_owned())
         } else if has(&["(17) "]) {
             CephError::Exists(message)
         } else if has(&["(2) ", "No such key"]) {
@@ -226,7 +238,7 @@ impl Ceph {
         let mut usage = self.query::<Value>("rbd", &["du"]).await;
         for _ in 0..USAGE_RETRIES {
             if matches!(usage, Err(CephError::NotFound(_))) {
-                sleep(USAGE_RETRY_INTERVAL).await;
+                sleep(RETRY_INTERVAL).await;
                 usage = self.query("rbd", &["du"]).await;
             }
         }
@@ -271,7 +283,13 @@ impl Ceph {
     /// Removes an image with its snapshots, if it exists. Ceph keeps what clones need, and refuses an image that is open.
     pub async fn remove(&self, image: &str) -> Result<(), CephError> {
         if_found(self.rbd(&["snap", "purge", image, "--no-progress"]).await)?;
-        if_found(self.rbd(&["rm", image, "--no-progress"]).await).map(drop)
+        let deadline = Instant::now() + WATCH_TIMEOUT;
+        loop {
+            match self.rbd(&["rm", image, "--no-progress"]).await {
+                Err(CephError::InUse(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
+                removed => return if_found(removed).map(drop),
+            }
+        }
     }
 
     pub async fn snapshots(&self, image: &str) -> Result<Vec<RbdSnapshot>, CephError> {
