@@ -52,7 +52,7 @@ pub enum Kind {
     CephTpm,
     /// On the kernel's NFS server, in the lab of machines.
     Nfs,
-    /// With UEFI and a TPM.
+    /// With a TPM. UEFI under nested KVM crashes the emulator of the machines.
     NfsTpm,
 }
 
@@ -119,7 +119,8 @@ impl Kind {
         let (options, stores, added) = match self {
             Self::Default | Self::Ceph | Self::Nfs => ("", "vda", "vdb"),
             Self::Uefi => (" --uefi", "vda uefi", "vdb"),
-            Self::Tpm | Self::Shared | Self::CephTpm | Self::NfsTpm => (" --uefi --tpm", "vda uefi tpm", "vdb"),
+            Self::Tpm | Self::Shared | Self::CephTpm => (" --uefi --tpm", "vda uefi tpm", "vdb"),
+            Self::NfsTpm => (" --tpm", "vda tpm", "vdb"),
             Self::Scsi => (",bus=virtio-scsi", "sda", "vda"),
             Self::Sata => (",bus=sata", "sda", "vda"),
             Self::TwoDisks => (" --disk name=logs,pool=default,size=8M", "vda vdb", "vdc"),
@@ -131,13 +132,14 @@ impl Kind {
         let mut boot = micro_request("db", &format!("micro.{name}"))?
             .direct_boot
             .context("a kernel")?;
-        let file = if stores.contains("uefi") { "bzimage" } else { "kernel" };
+        let file = if options.contains("--uefi") {
+            "bzimage"
+        } else {
+            "kernel"
+        };
         let mut kernel = std::path::Path::new(&boot.kernel).with_file_name(file);
         if pool == NFS_POOL {
-            (kernel, boot.initrd) = (
-                format!("/srv/guests/guest-{file}").into(),
-                "/srv/guests/guest-initrd".into(),
-            );
+            (kernel, boot.initrd) = ("/srv/guests/guest-kernel".into(), "/srv/guests/guest-initrd".into());
         }
         Ok((
             format!("KIND={name} STORES='{stores}' ADDED={added} DISK_POOL={pool}\n"),

@@ -73,7 +73,7 @@ move_disk() {
     local other=spare; case $KIND in default | twodisks | uefi) other=shared ;; nfs*) other=default ;; esac
     for pool in $other $DISK_POOL; do
         local before=$(boot); put $pool
-        if [[ $STORES == *uefi* ]]; then
+        if [[ $STORES =~ uefi|tpm ]]; then
             refuses 'only while the VM is stopped' plasmavmc vm move-disk db $pool; echo REFUSED
             plasmavmc vm stop db; plasmavmc vm move-disk db $pool; plasmavmc vm start db
         else
@@ -87,5 +87,5 @@ failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
 # A clone has new UEFI variables and a new TPM.
 clone() {
     put cloned; plasmavmc vm clone db copy
-    VM=copy has cloned "${STORES%% uefi*}"; has cloned; plasmavmc vm delete copy --force
+    VM=copy has cloned "${STORES%% [ut]*}"; has cloned; plasmavmc vm delete copy --force
 }
