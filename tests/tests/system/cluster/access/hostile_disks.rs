@@ -69,11 +69,11 @@ mod slow {
         refuses . plasmavmc vm migrate moves --timeout 30s || [[ $header == backing-file ]]
         plasmavmc vm delete moves --force --yes
 
-        # The replica is on this host, and is compared and opened again at the next start.
+        # The replica is on this host, and is compared and opened again at the next start. The pattern omits its layers.
         new copied --prefer-host $OTHER --replicas 2 --disk name=d,pool=default,size=8M
-        soon says 'replicas +protected' plasmavmc vm get copied; soon test -e $POOL/copied-d.*
+        soon says 'replicas +protected' plasmavmc vm get copied; soon test -e $POOL/copied-d.*-????????????
         plasmavmc vm stop copied --force
-        plant $header $POOL/copied-d.*
+        plant $header $POOL/copied-d.*-????????????
         try vm start copied; try vm migrate copied $HERE --timeout 10s; try vm migrate copied $HERE --cold --timeout 10s
         plasmavmc vm delete copied --force --yes
     done"#;

@@ -74,10 +74,10 @@ mod slow {
     use super::*;
     use crate::cluster::snapshots::with;
 
-    /// A program that the server starts inherits its open files, and closes them when it begins. On NFS that waits for the
-    /// file server, and so it does here: with forwarded locks, every close is a call to bindfs.
+    /// A program that inherits an open file closes it when it begins. On NFS that waits for the file server, and so it would
+    /// here: with forwarded locks, every close is a call to bindfs.
     #[test]
-    fn a_leader_whose_programs_hang_with_a_file_server_keeps_its_lease_and_fails_others_over() {
+    fn a_leader_whose_file_server_hangs_keeps_its_lease_and_starts_and_fails_over_vms() {
         with(
             NamespaceCluster::build_with_pool(3, HostDiskKind::Directory),
             async |cluster| {
@@ -90,14 +90,14 @@ mod slow {
                 let moves = create_leased_on(cluster, dies, moves).await?;
                 let hang = format!(
                     "nas={}; bindfs --multithreaded --enable-lock-forwarding $nas $nas
-                 is_open() {{ stat -Lc %d /proc/$(pgrep -of $SERVER)/fd/* 2>/dev/null | grep -qx $(stat -c %d $nas); }}
+                 is_open() {{ stat -Lc %d /proc/$(pgrep -of $SERVER)/task/*/fd/* 2>/dev/null | grep -qx $(stat -c %d $nas); }}
                  soon is_open; kill -STOP $(pgrep -x bindfs)",
                     cluster.shared_pool()?.display()
                 );
                 run_script(cluster, leads, &hang).await?;
 
                 // More than the server has threads.
-                let mut hanging = Vec::new();
+                let mut local = Vec::new();
                 for number in 0..8 {
                     let mut request = bare_vm_request(&format!("late{number}"));
                     request.wait = false;
@@ -108,20 +108,18 @@ mod slow {
                         hosts: vec![cluster.host_name(leads)],
                         ..Affinity::default()
                     });
-                    hanging.push(client.create_vm(request).await?);
+                    local.push(client.create_vm(request).await?);
                 }
-                client.until_vm_state(&hanging[0].id, State::Starting, SOON).await?;
                 cluster.lab()[dies].power_cut()?;
                 until_failed_over(cluster, asked, &moves, SOON).await?;
-                let (still, late) = (client.get_vm(&stays.id).await?, client.get_vm(&hanging[0].id).await?);
-                ensure!(still.state() == State::Running && still.pid == stays.pid, "{still:?}");
-                ensure!(late.state() == State::Starting, "nothing has hung: {late:?}");
-
-                run_script(cluster, leads, "kill -CONT $(pgrep -x bindfs)").await?;
-                for vm in &hanging {
+                for vm in &local {
                     client.until_vm_state(&vm.id, State::Running, SOON).await?;
                 }
-                Ok(())
+                let still = client.get_vm(&stays.id).await?;
+                ensure!(still.state() == State::Running && still.pid == stays.pid, "{still:?}");
+                run_script(cluster, leads, "kill -CONT $(pgrep -x bindfs)")
+                    .await
+                    .map(drop)
             },
         );
     }
