@@ -33,6 +33,18 @@ fn desired_count(members: usize) -> usize {
     }
 }
 
+/// Names a zone whose failure would end the quorum. With all hosts in one zone, nobody expects otherwise.
+pub fn zone_warning(view: &ClusterView, voters: &[&str]) -> Option<String> {
+    let zone_of = |name: &&str| view.host_record(view.host_named(name)?)?.zone();
+    let zones: Vec<_> = voters.iter().filter_map(zone_of).collect();
+    let count = |zone| zones.iter().filter(|it| **it == zone).count();
+    let zone = *zones.iter().find(|zone| count(**zone) * 2 >= voters.len())?;
+    view.host_records().any(|record| record.zone() != Some(zone)).then(|| {
+        let (lost, all) = (count(zone), voters.len());
+        format!("zone {zone} has {lost} of the {all} voters, so its failure ends the quorum: add a host or a witness in a third zone")
+    })
+}
+
 /// The members that should vote. The current voters stay unless others are better.
 pub fn choose(view: &ClusterView, members: &[StoreMember]) -> BTreeSet<u64> {
     let current = || members.iter().filter(|it| it.is_voter).map(|it| it.id).collect();

@@ -163,7 +163,7 @@ pub fn simulate_failure(
         FailoverOutcome::Waits(
             match heirs.is_some_and(|heirs| heirs.iter().all(|host| lost.contains(host))) {
                 true => "its replica is in the same zone".to_owned(),
-                false => "no other eligible host has enough capacity".to_owned(),
+                false => "no other host has room, its pools, and is allowed by its placement rules".to_owned(),
             },
         )
     };

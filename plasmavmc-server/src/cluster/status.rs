@@ -51,6 +51,11 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
         status.leader = leader.map(|member| member.name.clone()).unwrap_or_default();
         status.answered_by = view.host_name(backend.host);
         add_protection_status(&mut status, scope, view, heartbeat_ages, *backend.voters.borrow());
+        let voters = status.members.iter().filter(|member| member.role != "learner");
+        let voters: Vec<&str> = voters.map(|member| member.name.as_str()).collect();
+        status
+            .warnings
+            .extend(plasmavmc_core::voters::zone_warning(view, &voters));
         if scope.is_limited() {
             // The warnings of hosts may name any VM.
             status.warnings.clear();

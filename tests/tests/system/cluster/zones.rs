@@ -16,6 +16,8 @@ mod slow {
         soon says '^replicas +protected.*h4' plasmavmc vm get db
         soon says 'the voters are now .*h4' plasmavmc events
         says 'Quorum would be lost' plasmavmc whatif --lose-zone a
+        says 'zone a has 2 of the 3 voters.*witness' plasmavmc cluster status
+        refuses 'lose-zone' plasmavmc whatif
         says 'db.*loses its replica' plasmavmc whatif --lose-zone b
     "#;
 
