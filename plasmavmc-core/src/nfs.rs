@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Epoch, HaPolicy, HostId, ObservedState, PoolName};
+use plasmavmc_types::{DiskLocation, Epoch, HaPolicy, HostId, ObservedState, PoolInfo, PoolName};
 
 use crate::stored::RemoteStorage;
 use crate::view::{ClusterView, VmView};
@@ -33,9 +33,24 @@ pub(crate) fn own_pools(view: &ClusterView, vm: &VmView) -> BTreeSet<PoolName> {
         .collect()
 }
 
-fn client_name<'a>(view: &'a ClusterView, host: HostId, pool: &PoolName) -> Option<&'a String> {
+fn pool_info<'a>(view: &'a ClusterView, host: HostId, pool: &PoolName) -> Option<&'a PoolInfo> {
     let facts = &view.hosts.get(&host)?.heartbeat.as_ref()?.value.facts;
-    facts.pool_places.get(pool)?.nfs_client.as_ref()
+    facts.pool_places.get(pool)
+}
+
+fn client_name<'a>(view: &'a ClusterView, host: HostId, pool: &PoolName) -> Option<&'a String> {
+    pool_info(view, host, pool)?.nfs_client.as_ref()
+}
+
+/// The administrator may have mounted the same server, too.
+fn may_be_on_nfs(view: &ClusterView, host: HostId, file: &DiskLocation) -> bool {
+    let DiskLocation::Volume { pool, .. } = file else {
+        return true;
+    };
+    match view.remote_storage(pool) {
+        Some(storage) => matches!(storage, RemoteStorage::Nfs(_)),
+        None => pool_info(view, host, pool).is_some_and(|info| info.is_declared_shared),
+    }
 }
 
 /// The locks of fenced hosts that may be in the way of VMs that start on this host.
@@ -58,7 +73,8 @@ pub fn revocations(view: &ClusterView, here: HostId) -> BTreeSet<Revocation> {
     // The others are frozen. They may be waiting for the very VM that starts here.
     let needs_locks = |vm: &VmView| {
         let may_move = vm.is_leased() && vm.record.as_ref().is_some_and(|it| it.value.spec().ha != HaPolicy::Off);
-        !may_move && !own_pools(view, vm).is_empty()
+        let mut files = vm.record.iter().flat_map(|it| it.value.spec().disk_locations());
+        !may_move && files.any(|file| vm.host().is_some_and(|host| may_be_on_nfs(view, host, file)))
     };
     let revocation = |pool: &PoolName, host: HostId| {
         let client = client_name(view, host, pool)?;
@@ -82,7 +98,7 @@ pub fn revocations(view: &ClusterView, here: HostId) -> BTreeSet<Revocation> {
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::PoolInfo;
+    use plasmavmc_types::{Disk, ShortName};
 
     use super::*;
     use crate::samples::{Cluster, host_id};
@@ -126,6 +142,12 @@ mod tests {
         assert!(revoked(&cluster, 3).is_empty());
         assert!(revoked(&cluster.clone().with_vm_state(1, ObservedState::Running), 2).is_empty());
         assert_eq!(revoked(&cluster.clone().with_vm(2).with_placement(2, 1), 2), ["a"]);
+        let file = DiskLocation::File {
+            path: "/mnt/own/disk".into(),
+        };
+        let disks = vec![Disk::new(ShortName::new("root").unwrap(), file, 8)];
+        let with_file = cluster.clone().with_custom_vm(2, |fields| fields.disks = disks);
+        assert!(revoked(&with_file.with_placement(2, 1), 2).is_empty());
         let left_behind = cluster
             .with_nfs_vm(2)
             .with_placement(2, 1)
