@@ -10,6 +10,8 @@ use plasmavmc_types::{HostId, HostInfo, VmId, VmState};
 use crate::problem::{BySubject, LONG_DELAY_MS, Problem, SHORT_DELAY_MS};
 use crate::replicas::ReplicaSet;
 use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::conditions::no_space_reason;
+use crate::vms::lifecycle::has_io_error;
 use crate::vms::visible;
 use crate::vms::visible::HostState;
 
@@ -126,6 +128,9 @@ fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> O
         let hosts = replicas.replicas.value.replicas.keys();
         hosts.filter(|host| replicas.is_in_sync(**host)).count()
     });
+    // A full pool has an alert of its own.
+    let observed = view.vms.get(&id)?.current_status().map(|status| &status.value);
+    let has_disk_error = observed.is_some_and(|it| has_io_error(it) && no_space_reason(it).is_none());
     match status.state {
         VmState::Failed => Some(("failed", SHORT_DELAY_MS, format!("has failed: {}", status.reason))),
         VmState::Pending => Some((
@@ -133,6 +138,9 @@ fn vm_problem(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> O
             LONG_DELAY_MS,
             format!("is waiting for a host: {}", status.reason),
         )),
+        VmState::Paused if has_disk_error => {
+            Some(("disk error", SHORT_DELAY_MS, format!("is paused: {}", status.reason)))
+        }
         VmState::Running | VmState::Paused | VmState::Migrating if spec.is_replicated() && in_sync < 2 => {
             Some(("replica", LONG_DELAY_MS, "has no replica in sync".to_owned()))
         }
@@ -210,6 +218,18 @@ mod tests {
         let silent = Cluster::with_hosts(2).with_silent_host(2, 60_000);
         assert_eq!(texts(&silent, 0, &[]), ["host h2 is offline"]);
         assert_eq!(texts(&silent.with_host_mode(2, HostMode::Maintenance), 0, &[]), [""; 0]);
+    }
+
+    #[test]
+    fn a_vm_that_a_disk_error_has_paused_is_a_problem() {
+        use plasmavmc_types::{ObservedState, PauseCause};
+
+        let paused = |cause| {
+            let cluster = Cluster::with_hosts(1).with_vm(1).with_placement(1, 1);
+            texts(&cluster.with_vm_state(1, ObservedState::Paused { cause }), 0, &[]).concat()
+        };
+        assert_eq!(paused(PauseCause::Requested), "");
+        assert!(paused(PauseCause::IoError).starts_with("VM vm1 is paused: disk I/O error"));
     }
 
     #[test]

@@ -25,11 +25,21 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
     };
     context.run_qmp_command(action, command, json!({})).await?;
     announce_on_network(context, action).await;
-    context
+    let has_resumed = context
         .wait_until(timeouts::COMMAND, |state| {
             state.phase == QemuPhase::Running || state.phase.is_gone()
         })
         .await;
+    let has_failed_again = context
+        .state
+        .borrow()
+        .disk_error
+        .as_ref()
+        .is_some_and(|error| !error.is_full);
+    if !has_resumed && has_failed_again {
+        let reason = PhaseError::DiskFailsAgain;
+        return Err(MachineError::InvalidState { action, reason });
+    }
     Ok(())
 }
 

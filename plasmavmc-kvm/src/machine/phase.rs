@@ -118,6 +118,8 @@ pub enum PhaseError {
     Suspended,
     #[error("the guest is waiting for a disk or a replica")]
     WaitingForDisk,
+    #[error("its disk has failed again: repair the storage, or stop the VM with force and start it")]
+    DiskFailsAgain,
     #[error("the VM is stopping")]
     Stopping,
     #[error("the VM is rebooting")]
