@@ -67,6 +67,7 @@ pub struct Report {
     pub double_runs: usize,
     pub zone_hosts: usize,
     pub zone_voters: usize,
+    pub zone_had_leader: bool,
     pub zone_failover_s: f64,
     pub voters_replaced_s: f64,
     pub simulated: serde_json::Value,
@@ -254,6 +255,7 @@ impl Fleet<'_> {
             .rfind(|host| !hosts.contains(host))
             .context("no other zone")?;
         (report.zone_hosts, report.zone_voters) = (hosts.len(), count(&zone));
+        report.zone_had_leader = hosts.contains(&leader(self.cluster, asked).await?);
         let (began, seconds) = self.fail(&hosts, asked).await?;
         report.zone_failover_s = seconds;
         self.until_voters(asked, 3).await?;
