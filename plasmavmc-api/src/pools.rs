@@ -84,7 +84,7 @@ pub(crate) fn parse(
         user: ceph.user.strip_prefix("client.").unwrap_or(&ceph.user).to_owned(),
         pool: ceph.pool,
         monitors: ceph.monitors,
-        key: ceph.key,
+        key: ceph.key.trim().to_owned(),
     });
     let nfs = Some(requested.nfs.clone()).filter(|export| !export.is_empty());
     let directory = (!requested.directory.is_empty()).then(|| requested.directory.as_str().into());

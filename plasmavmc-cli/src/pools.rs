@@ -19,7 +19,7 @@ pub async fn run(context: &Context, command: PoolCommand) -> Result<(), Failure>
                 force,
             };
             context.call(&format!("remove pool {name}"), request).await?;
-            context.print_note(&format!("removed pool {name}; its directories are kept"));
+            context.print_note(&format!("removed pool {name}; its storage was not erased"));
             Ok(())
         }
     }

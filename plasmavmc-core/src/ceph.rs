@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_types::{AttemptId, HostId, PoolName, VmId};
 
-use crate::stored::{CephClient, Entry, Key};
+use crate::stored::{CephClient, Entry, Key, RemoteStorage};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::visible::is_off;
@@ -24,6 +24,11 @@ pub struct NotOwner;
 
 pub fn clients(view: &ClusterView, vm: VmId) -> &[CephClient] {
     view.ceph_clients.get(&vm).map_or(&[], |stored| &stored.value)
+}
+
+pub(crate) fn has_disk(view: &ClusterView, vm: &VmView) -> bool {
+    let mut pools = vm.record.iter().flat_map(|record| record.value.spec().own_pools());
+    pools.any(|pool| matches!(view.remote_storage(&pool), Some(RemoteStorage::Ceph(_))))
 }
 
 /// The QEMUs that may have the disks open: that of the VM, and the destination of its migration.

@@ -150,6 +150,10 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
     let taken = |message| Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into());
     match view.pools.get(name) {
         Some(existing) if pool.describes(&existing.value) => return Ok(None),
+        Some(existing) if existing.value.remote.is_some() && pool.remote.is_some() => {
+            let remedy = "the server, monitors, key and hosts of a pool cannot be changed";
+            return taken(format!("pool {name} already exists with other settings: {remedy}"));
+        }
         Some(_) => return taken(format!("pool {name} already exists: choose another name")),
         None => {}
     }

@@ -48,7 +48,7 @@ pub enum CephError {
         pool: String,
         action: &'static str,
     },
-    #[error("Ceph pool {0} is full or has reached its quota: free some space, or add OSDs")]
+    #[error("Ceph pool {0} is full, which may also block deleting: raise its quota, or add OSDs")]
     Full(String),
     #[error("`{0}` failed: the image is open in a program. `rbd status` shows its address")]
     InUse(String),

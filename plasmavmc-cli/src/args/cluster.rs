@@ -37,7 +37,7 @@ pub enum HostCommand {
     /// apart. A host without a zone counts as a zone of its own.
     #[command(after_help = "Example:\n  plasmavmc host set-zone rack1 h1 h2 h3")]
     SetZone {
-        /// Name of the zone; an empty name takes the hosts out of their zones
+        /// Name of the zone, in lower case; an empty name takes the hosts out of their zones
         zone: String,
         /// Host names or IDs
         #[arg(value_parser = parse_host, required = true)]
@@ -139,7 +139,7 @@ pub enum PoolCommand {
         after_help = "Examples:\n  plasmavmc pool add ssd --path /mnt/ssd/vms\n  plasmavmc pool add bulk --path /mnt/hdd/vms --host h1 --host h2\n  plasmavmc pool add nas --nfs 192.168.1.9:/volume1/vms\n  plasmavmc pool add fast --ceph vms --monitors 10.0.0.1,10.0.0.2,10.0.0.3 --keyring plasmavmc.keyring"
     )]
     Add(AddPool),
-    /// Remove a pool that holds no volumes; its directories are kept
+    /// Remove a pool that holds no volumes; its storage is not erased
     #[command(visible_aliases = ["rm", "delete"], after_help = "Example:\n  plasmavmc pool remove fast")]
     Remove {
         name: String,

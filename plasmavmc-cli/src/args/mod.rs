@@ -276,12 +276,13 @@ pub enum Command {
     Events(EventsArgs),
     /// Show where VMs would run after the failure of a host or a zone
     #[command(after_help = "Examples:\n  plasmavmc whatif --lose h1\n  plasmavmc whatif --lose-zone rack1")]
+    #[command(group = clap::ArgGroup::new("lost").required(true))]
     Whatif {
         /// Host name or ID
-        #[arg(long, value_name = "HOST", required_unless_present = "lose_zone")]
+        #[arg(long, value_name = "HOST", group = "lost")]
         lose: Option<String>,
         /// All hosts of this zone
-        #[arg(long, value_name = "ZONE", conflicts_with = "lose")]
+        #[arg(long, value_name = "ZONE", group = "lost")]
         lose_zone: Option<String>,
     },
     /// Read the cluster's key-value store, for troubleshooting only

@@ -1,6 +1,6 @@
 //! Prints objects of the cluster as a file that applies without a change. Leaves out what the cluster has chosen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_json::{ApiMessage, Mapping, Node, descriptor, explicit_fields, to_node};
 use plasmavmc_proto::api::disk_location::Location;
@@ -43,6 +43,13 @@ pub async fn export(context: &Context, objects: &[String]) -> Result<(), Failure
         .filter(|vm| !vm.deleting && requested.take_match("vm", &vm.name));
     let vms: Vec<&Vm> = vms.collect();
     let keeps_addresses = vms.iter().any(|vm| has_address_rule(vm));
+    let disks = vms.iter().flat_map(|vm| &vm.spec).flat_map(|spec| &spec.disks);
+    let pools = disks.filter_map(|disk| match disk.location.as_ref()?.location.as_ref()? {
+        Location::Volume(volume) if volume.pool != "default" => Some(&volume.pool),
+        _ => None,
+    });
+    let remark = |pool| format!("pool {pool} is not included, and must be added first");
+    file.remarks.extend(BTreeSet::from_iter(pools).into_iter().map(remark));
     for vm in vms {
         file.vms
             .insert(vm.name.as_str().into(), vm_node(vm, &names, keeps_addresses));

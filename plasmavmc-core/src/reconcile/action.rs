@@ -177,8 +177,8 @@ pub enum KillReason {
     StartCancelled,
     /// This host is about to be switched off, and the guest cannot power off, or did not do so in time.
     HostShutdown,
-    /// QEMU has lost its locks on an NFS server, and can never write again.
-    LocksLost,
+    /// QEMU has lost its locks on an NFS server or is on Ceph's blocklist, and can never write again.
+    StorageLost,
 }
 
 /// A command for a machine.

@@ -25,8 +25,7 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     if !placed.should_run_here() || is_stopped_to_start {
         return record_stop(placed, Some(exit));
     }
-    if exit == QemuExit::Killed && kill::has_lost_locks(placed) {
-        let what = "a write to the NFS server failed, as it does when the host has been cut off from it for too long";
+    if let Some(what) = kill::lost_storage_reason(placed).filter(|_| exit == QemuExit::Killed) {
         return record_crash(placed, what, "", Some(exit));
     }
     if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {

@@ -239,6 +239,7 @@ pub struct HostVm {
     /// Whether a claim of this host would be leased.
     pub lease_decision: LeaseDecision,
     pub has_nfs_disk: bool,
+    pub has_ceph_disk: bool,
     pub local: LocalVmState,
 }
 
@@ -364,6 +365,7 @@ impl HostSnapshot {
             };
             let host_vm = HostVm {
                 has_nfs_disk: !crate::nfs::own_pools(view, &stored).is_empty(),
+                has_ceph_disk: crate::ceph::has_disk(view, &stored),
                 lease_decision,
                 stored,
                 operations: Vec::new(),

@@ -1,5 +1,5 @@
 //! Decides when a machine is killed: if there is proof that its VM belongs to a newer attempt or another host, if the
-//! VM was deleted, if a client orders it, if it has lost its locks, or if the host is about to be switched off and the
+//! VM was deleted, if a client orders it, if it has lost its storage, or if the host is about to be switched off and the
 //! guest did not power off in time.
 
 use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, PauseCause, QemuRunState};
@@ -78,15 +78,23 @@ fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillR
     if (is_fresh && !placed.should_run_here()) || is_unannounced {
         return Some(KillReason::StartCancelled);
     }
-    if machine.observed == MachinePhase::Paused(PauseCause::IoError) && has_lost_locks(placed) {
-        return Some(KillReason::LocksLost);
+    // A failed read does not pause the guest. On NFS, it may be only a bad block.
+    let is_certain = machine.observed == MachinePhase::Paused(PauseCause::IoError) || !placed.context.vm.has_nfs_disk;
+    if is_certain && lost_storage_reason(placed).is_some() {
+        return Some(KillReason::StorageLost);
     }
     host_shutdown::must_kill(placed, machine).then_some(KillReason::HostShutdown)
 }
 
-/// On a hard mount, an outage makes writes wait. They fail with EIO once the server has dropped the locks.
-pub(super) fn has_lost_locks(placed: &PlacedVm<'_>) -> bool {
-    let status = placed.status();
-    let error = status.and_then(|status| conditions::text_of(&status.value, conditions::DISK_ERROR));
-    placed.context.vm.has_nfs_disk && error.is_some_and(|text| text.ends_with("Input/output error"))
+/// Why QEMU can never write again, whatever is repaired.
+pub(super) fn lost_storage_reason(placed: &PlacedVm<'_>) -> Option<&'static str> {
+    let error = conditions::text_of(&placed.status()?.value, conditions::DISK_ERROR)?;
+    let vm = placed.context.vm;
+    // On a hard mount, an outage makes writes wait. They fail once the server has dropped the locks.
+    if vm.has_nfs_disk && error.ends_with("Input/output error") {
+        Some("a write to the NFS server failed, as it does when the host has been cut off from it for too long")
+    } else {
+        let is_blocklisted = vm.has_ceph_disk && error.ends_with("transport endpoint shutdown");
+        is_blocklisted.then_some("QEMU was put on Ceph's blocklist")
+    }
 }

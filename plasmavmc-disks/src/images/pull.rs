@@ -344,6 +344,15 @@ impl ImageManager {
         };
         running.commit::<PullError>(announce).await?;
         let image = pull.image(failpoint::IMPORT.wrap(converted.publish()).await?, published);
+        // So that it does not depend on this host. If this fails, the first VM that needs it tries again, and says why.
+        if self.deps.pools.ceph(&pull.pool).is_some() {
+            let format = if image.iso {
+                plasmavmc_types::DiskFormat::Raw
+            } else {
+                plasmavmc_types::DiskFormat::Qcow2
+            };
+            let _ = self.ensure_in_pool(&pull.pool, &digest.volume_name(), format).await;
+        }
         running
             .commit_and_finish(format!("image {} is ready", image.name), |view| {
                 put_image(view, Transaction::new(), pull, &image)

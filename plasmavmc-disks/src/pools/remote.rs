@@ -260,10 +260,12 @@ impl CephChecks {
 async fn usage(ceph: &Ceph) -> Result<RemoteStatus, CephError> {
     const MAX_HEALTH_BYTES: usize = 250;
     let (bytes, mut health) = tokio::try_join!(ceph.stored_and_free_bytes(), ceph.health())?;
+    // Also by a quota of objects, or by one full OSD.
+    let is_full = health.contains("full") && ceph.is_full().await?;
     health.truncate(health.floor_char_boundary(MAX_HEALTH_BYTES));
     let space = bytes.map(|(stored_bytes, free_bytes)| FilesystemSpace {
         total_bytes: stored_bytes.saturating_add(free_bytes),
-        free_bytes,
+        free_bytes: if is_full { 0 } else { free_bytes },
     });
     let health = (!health.starts_with("HEALTH_OK")).then_some(health);
     Ok(RemoteStatus::Ceph { space, health })

@@ -133,7 +133,7 @@ fn a_vm_that_has_lost_its_locks_on_nfs_is_restarted_and_says_why() {
     halted(with_a_disk(), "Input/output error").check("nothing");
     halted(on_nfs(), "Disk quota exceeded").check("nothing");
     let lost = halted(on_nfs(), "Input/output error");
-    lost.check("kill locks lost");
+    lost.check("kill storage lost");
     let ended = lost.seen(MachinePhase::Exited(plasmavmc_types::QemuExit::Killed));
     let ended = ended.written("report starting");
     let status = &ended.view().vms[&vm_id(1)].status.as_ref().unwrap().value;

@@ -232,7 +232,7 @@ fn word(action: Option<&HostAction>) -> String {
             KillReason::Requested(_) => "kill ordered".to_owned(),
             KillReason::StartCancelled => "kill not wanted".to_owned(),
             KillReason::HostShutdown => "kill host departs".to_owned(),
-            KillReason::LocksLost => "kill locks lost".to_owned(),
+            KillReason::StorageLost => "kill storage lost".to_owned(),
         },
         HostAction::Command(ordered) => match &ordered.command {
             LifecycleCommand::Stop {

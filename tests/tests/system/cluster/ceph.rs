@@ -58,6 +58,11 @@ mod slow {
     }
 
     #[test]
+    fn a_vm_recovers_from_the_blocklist_and_from_a_full_pool() {
+        run_case(1, "lost_access");
+    }
+
+    #[test]
     fn images_are_cloned_and_space_is_given_back() {
         run_case(2, "images_and_space");
     }

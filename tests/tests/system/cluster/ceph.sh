@@ -8,7 +8,7 @@ is_empty() { [[ -z $(images) ]] || { images >&2; false; }; }
 used_mib() { echo $(($(rbd du vms/$(rbd ls vms | grep "^$1") --format json | grep -oP '"used_size":\K\d+' | tail -1) >> 20)); }
 import_image() {
     truncate -s 16M base.raw; echo base | dd of=base.raw bs=1M seek=9 conv=notrunc
-    plasmavmc image import base.raw --name base --format raw
+    plasmavmc image import base.raw --name base --format raw "$@"
 }
 
 bad_input() {
@@ -38,8 +38,16 @@ bad_input() {
     ceph auth caps client.vms mon 'profile rbd' osd 'profile rbd pool=vms'
     has word
 
+    MONITORS=10.77.0.99 refuses 'cannot be changed' add_ceph_pool fast
+    says '# pool fast is not included' plasmavmc export
+
     plasmavmc vm delete db --force; soon is_empty
-    plasmavmc pool remove fast; add_ceph_pool twin
+    import_image --pool fast; soon says '^image-[0-9a-f]*$' rbd ls vms
+    plasmavmc pool remove fast
+    create local --image base --size 64M; VM=local has base 9
+    printf '%s\n' $(ceph auth get-key client.vms) >ceph.key
+    printf 'pools:\n  twin:\n    ceph:\n      pool: vms\n      monitors: ["%s"]\n      user: vms\n      key: !file ceph.key\n' $MONITORS >pool.yaml
+    plasmavmc apply -f pool.yaml --yes; says '^twin ' plasmavmc pool list
 }
 
 images_and_space() {
@@ -108,4 +116,18 @@ moves() {
         has grown 70; has base 9
     done
     refuses '' sh -c 'plasmavmc volume list | grep ^default'
+}
+
+lost_access() {
+    add_ceph_pool fast; create db --disk pool=fast,size=16M; put word
+    local boot=$(guest db 'micro boot-id')
+    ceph osd blocklist add $(rbd status vms/$(rbd ls vms) | grep -oP 'watcher=\K\S+')
+    is_restarted() { timeout 5 plasmavmc guest exec db -- dd if=/dev/zero of=/dev/vda count=1 conv=fsync || true; says . guest db 'micro boot-id' && [[ $(guest db 'micro boot-id') != $boot ]]; }
+    soon is_restarted; has word
+    soon says blocklist plasmavmc events
+
+    ceph osd pool set-quota vms max_objects 1
+    soon says 'waiting for disk space' plasmavmc vm get db
+    ceph osd pool set-quota vms max_objects 0
+    soon says '^state +running' plasmavmc vm get db; has word
 }
