@@ -52,12 +52,12 @@ fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
 #[test]
 fn status_without_a_quorum_shows_the_surviving_members() {
     with_hosts(4, async |cluster| {
-        run(&cluster, 0, "soon refuses '' says learner plasmavmc cluster status").await?;
+        run(&cluster, 0, "soon says 'h4 +learner' plasmavmc cluster status").await?;
+        cluster.lab()[1].power_cut()?;
         cluster.lab()[2].power_cut()?;
-        cluster.lab()[3].power_cut()?;
         let steps = r#"status() { plasmavmc cluster status || true; }
-            for dead in h3 h4; do soon says "$dead +(voter|leader) +no" status; done
-            says "h2 +(voter|leader) +yes" status"#;
+            for dead in h2 h3; do soon says "$dead +(voter|leader) +no" status; done
+            says "h4 +learner +yes" status"#;
         run(&cluster, 0, steps).await.map(drop)
     });
 }
