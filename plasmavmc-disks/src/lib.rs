@@ -22,6 +22,7 @@ mod firmware;
 pub mod images;
 pub mod layers;
 pub mod locks;
+mod nfs_locks;
 pub mod operations;
 pub mod pools;
 pub mod replicas;

@@ -8,7 +8,6 @@
 //! symbolic links are refused); use a pool whose file system is not mounted.
 
 pub mod identity;
-mod nfs_locks;
 pub mod remote;
 pub mod storage;
 
