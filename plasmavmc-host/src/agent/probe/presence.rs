@@ -24,7 +24,7 @@ use super::mount;
 use super::verdict::{PeerFile, PoolProbeResult, ProbeStamp};
 
 /// No volume has such a name, because it begins with a dot.
-const PROBE_DIRECTORY: &str = ".plasmavmc";
+pub(super) const PROBE_DIRECTORY: &str = ".plasmavmc";
 const MAX_FILE_BYTES: u64 = 4096;
 
 /// Content of the file. Later versions may add fields.
@@ -210,7 +210,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
 }
 
 /// Whether another process holds the lock. Takes no lock.
-fn is_locked(file: &File) -> io::Result<bool> {
+pub(super) fn is_locked(file: &File) -> io::Result<bool> {
     let mut request = whole_file_lock(libc::F_WRLCK);
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut request))?;
     Ok(request.l_type != libc::F_UNLCK as i16)

@@ -47,6 +47,16 @@ fn names(probes: &SharedPoolProbes) -> Vec<String> {
     probes.verified_pools().map(ToString::to_string).collect()
 }
 
+/// A server that exits has released its lock. Here, the thread of a dropped probe does so a moment later.
+fn wait_until_unlocked(number: u128, directory: &Path) {
+    let file = directory.join(presence::PROBE_DIRECTORY).join(host(number).to_string());
+    let (file, began) = (std::fs::File::open(file).unwrap(), std::time::Instant::now());
+    while presence::is_locked(&file).unwrap() {
+        assert!(began.elapsed() < Duration::from_secs(30), "the lock was not released");
+        std::thread::yield_now();
+    }
+}
+
 #[tokio::test]
 async fn two_hosts_in_one_directory_offer_it_and_one_alone_does_not() {
     let directory = tempfile::tempdir().unwrap();
@@ -62,6 +72,7 @@ async fn two_hosts_in_one_directory_offer_it_and_one_alone_does_not() {
     // The proof is written to the pool, so a restarted server has it at once, even if it is alone.
     one.check_if_due(2000, |_, _| company(&[2])).await;
     drop((one, two));
+    wait_until_unlocked(1, directory.path());
     let mut again = probes(1, directory.path());
     assert!(again.check_if_due(0, |_, _| company(&[])).await);
     assert_eq!((names(&again), again.warnings()), (vec!["nas".to_owned()], Vec::new()));
