@@ -210,7 +210,6 @@ impl Cluster {
         self.with_custom_vm(number, |_| ())
     }
 
-    /// A VM that is wanted on and placed nowhere.
     pub fn with_nfs_vm(mut self, number: u32) -> Self {
         use plasmavmc_types::{Disk, DiskLocation};
 
@@ -224,6 +223,7 @@ impl Cluster {
         self.with_custom_vm(number, |fields| fields.disks = vec![disk])
     }
 
+    /// A VM that is wanted on and placed nowhere.
     pub fn with_custom_vm(mut self, number: u32, edit: impl FnOnce(&mut VmSpecFields)) -> Self {
         let name = VmName::new(format!("vm{number}")).unwrap();
         let mut fields = VmSpecFields::new(name.clone(), 1, 1024);

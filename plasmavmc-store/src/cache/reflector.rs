@@ -14,8 +14,7 @@ use std::time::Duration;
 use chainfire::kv;
 use chainfire::kv::{Consistency, EventKind, Kv, KvError, RangeQuery, Revision, WatchBatch};
 use futures::StreamExt;
-use plasmavmc_core::stored::Changed;
-use plasmavmc_core::stored::Key;
+use plasmavmc_core::stored::{Changed, Key};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -24,8 +23,9 @@ use super::state::{CacheState, KeyUpdate};
 use super::{CacheChange, CacheInner, CacheSyncState};
 use crate::{KEY_PREFIX, kv_key};
 
-/// How long to wait for one page, or for the beginning of a watch.
+/// How often readers of the whole view are woken for heartbeats without news.
 const RENEWAL_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for one page, or for the beginning of a watch.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failure. It doubles with each failure, and a batch resets it.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
