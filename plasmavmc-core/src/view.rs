@@ -290,6 +290,12 @@ impl ClusterView {
         self.pools.get(pool)?.value.remote.as_ref()
     }
 
+    /// Whether a pool is on a storage server, even one that is down, or some host reports it as shared.
+    pub fn is_shared_pool(&self, pool: &PoolName) -> bool {
+        let mut heartbeats = self.hosts.values().filter_map(|host| host.heartbeat.as_ref());
+        self.remote_storage(pool).is_some() || heartbeats.any(|it| it.value.facts.shared_pools.contains(pool))
+    }
+
     pub fn is_ceph_pool(&self, pool: &PoolName) -> bool {
         matches!(self.remote_storage(pool), Some(RemoteStorage::Ceph(_)))
     }

@@ -73,12 +73,7 @@ pub fn decide_lease(view: &ClusterView, host: HostId, record: &VmRecord, voters:
 /// Whether the VM has a disk in a pool that no host shares. A host whose server has just started reports its shared
 /// pools a moment later, but then the other hosts still do.
 fn has_local_pool(view: &ClusterView, spec: &VmSpec) -> bool {
-    let heartbeats = || view.hosts.values().filter_map(last_heartbeat);
-    // No host reports a pool while its storage server is down.
-    let is_shared = |pool: &PoolName| {
-        view.remote_storage(pool).is_some() || heartbeats().any(|heartbeat| heartbeat.facts.shared_pools.contains(pool))
-    };
-    !spec.pools().into_iter().all(is_shared)
+    !spec.pools().into_iter().all(|pool| view.is_shared_pool(pool))
 }
 
 /// Why `ha = on` cannot be guaranteed for a specification. This is checked when a client requests it.

@@ -102,7 +102,7 @@ impl<'a> MigrationPlanner<'a> {
         }
         let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
-        let to = to.map_err(|why| refused(why + disk_requirements_hint(record.value.spec(), copies_disks)))?;
+        let to = to.map_err(|why| refused(why + disk_requirements_hint(view, record.value.spec(), copies_disks)))?;
         let next = placement
             .value
             .next_in_generation(view.settings().recovery.generation, to);
@@ -235,8 +235,9 @@ pub(crate) fn destination(
     Err(reasons.unwrap_or_else(|| "the cluster has no other host".to_owned()))
 }
 
-pub(crate) fn disk_requirements_hint(spec: &VmSpec, copies_disks: bool) -> &'static str {
-    match copies_disks || spec.writable_disks().next().is_none() {
+pub(crate) fn disk_requirements_hint(view: &ClusterView, spec: &VmSpec, copies_disks: bool) -> &'static str {
+    let mut volumes = spec.writable_disks().map(|disk| disk.own_volume());
+    match copies_disks || volumes.all(|volume| volume.is_some_and(|it| view.is_shared_pool(&it.pool))) {
         true => "",
         false => ". To migrate, its disks must all be in shared pools, or all be volumes in local pools",
     }

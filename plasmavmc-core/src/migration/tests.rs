@@ -24,6 +24,13 @@ fn prepared(cluster: &Cluster, vm: u32, to: Option<u32>) -> Result<Migration, St
     prepare_record(&cluster.view, &cluster.heard, request).map_err(|rejection| rejection.message)
 }
 
+#[test]
+fn a_refusal_gives_no_advice_about_disks_that_are_shared() {
+    let cluster = Cluster::with_hosts(1).with_nfs_vm(1).with_placement(1, 1);
+    let refusal = prepared(&cluster.with_vm_state(1, ObservedState::Running), 1, None).unwrap_err();
+    assert!(refusal.ends_with("the cluster has no other host"), "{refusal}");
+}
+
 fn migrating(cluster: Cluster, to: u32) -> Cluster {
     let write = begin(Transaction::new(), vm_id(1), prepared(&cluster, 1, Some(to)).unwrap());
     let mut cluster = cluster.with_custom_operation(1, 1, OperationKind::Migrate, |operation| {

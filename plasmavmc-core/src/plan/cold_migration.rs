@@ -55,7 +55,7 @@ pub fn migrate_cold(
             .is_some_and(|status| !status.value.volumes.is_empty());
     let query = if copies_disks { query.with_copied_disks() } else { query };
     let to = destination(view, &query, from, request)
-        .map_err(|why| cannot(&(why + disk_requirements_hint(record.value.spec(), copies_disks))))?;
+        .map_err(|why| cannot(&(why + disk_requirements_hint(view, record.value.spec(), copies_disks))))?;
     if planner.open_operations.contains_key(&id) {
         return Err(cannot("an operation is in progress: wait for it to finish"));
     }
