@@ -145,19 +145,15 @@ pub fn can_replicate(view: &ClusterView, spec: &VmSpec) -> bool {
 }
 
 fn shared_pool(view: &ClusterView, spec: &VmSpec) -> Option<PoolName> {
-    let heartbeats = || view.hosts.values().filter_map(|host| host.heartbeat.as_ref());
-    let mut pools = spec.own_pools().into_iter();
-    pools.find(|pool| {
-        view.remote_storage(pool).is_some()
-            || heartbeats().any(|heartbeat| heartbeat.value.facts.shared_pools.contains(pool))
-    })
+    spec.own_pools().into_iter().find(|pool| view.is_shared_pool(pool))
 }
 
 /// Why the disks of this specification cannot be replicated in this cluster.
 pub fn check_spec(view: &ClusterView, spec: &VmSpec) -> Option<String> {
     let pool = shared_pool(view, spec).filter(|_| spec.is_replicated())?;
     Some(format!(
-        "is {}, but pool {pool} is shared: its VMs fail over without replication",
+        "is {}, but pool {pool} is shared: keep all disks in shared pools to fail over without replicas, or all \
+         in local pools to replicate them",
         spec.replicas
     ))
 }
