@@ -58,7 +58,7 @@ impl<'a> ControlPlanner<'a> {
         }
         if kind == OperationKind::Delete && may_be_reassigned(self.view, vm) {
             let step = "its host was fenced: the VM is not running, and any remaining process will be \
-                 killed when the host returns";
+                 killed when the host returns. Its disks stay until then";
             return Some((OperationState::Done, step.to_owned()));
         }
         if kind == OperationKind::Delete && is_terminated(vm) && !self.is_host_alive(vm) {

@@ -63,9 +63,12 @@ images_and_space() {
     guest db 'blkdiscard -o 33554432 /dev/vda'; (($(used_mib db) < 32))
     says '^fast +db-root.* 64M ' plasmavmc volume list
 
+    refuses 'all disks in shared pools' plasmavmc vm update db --replicas 2
     put own; plasmavmc vm clone db copy; VM=copy has own; VM=copy has base 9
     plasmavmc vm create installer --disk pool=fast,size=8M --iso disc --agent none --memory 64M
-    for vm in copy installer; do plasmavmc vm delete $vm --force; done
+    plasmavmc vm delete installer --force
+    plasmavmc vm delete copy --force --keep-disks
+    soon plasmavmc volume delete fast/$(rbd ls vms | grep '^copy') --yes
 
     plasmavmc vm delete db --force --keep-disks
     create heir $(plasmavmc volume list --output json | grep -oP '"\K--disk [^"]*' | head -1)
