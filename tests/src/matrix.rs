@@ -132,14 +132,16 @@ impl Kind {
         let mut boot = micro_request("db", &format!("micro.{name}"))?
             .direct_boot
             .context("a kernel")?;
-        let file = if options.contains("--uefi") {
+        // With a TPM, QEMU loads the initrd of an uncompressed kernel over the ACPI tables of SeaBIOS.
+        let file = if options.contains("--uefi") || options.contains("--tpm") {
             "bzimage"
         } else {
             "kernel"
         };
         let mut kernel = std::path::Path::new(&boot.kernel).with_file_name(file);
         if pool == NFS_POOL {
-            (kernel, boot.initrd) = ("/srv/guests/guest-kernel".into(), "/srv/guests/guest-initrd".into());
+            kernel = format!("/srv/guests/guest-{file}").into();
+            boot.initrd = "/srv/guests/guest-initrd".into();
         }
         Ok((
             format!("KIND={name} STORES='{stores}' ADDED={added} DISK_POOL={pool}\n"),

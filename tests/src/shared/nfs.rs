@@ -66,7 +66,7 @@ impl NfsCluster {
         };
         let (metal, guest) = (&lab.metal, guest_dir("micro")?);
         metal.upload(&ALL, &guest.join("../../package").join(PACKAGE), "plasmavmc.deb")?;
-        for file in ["kernel", "initrd", "cmdline"] {
+        for file in ["kernel", "bzimage", "initrd", "cmdline"] {
             metal.upload(&ALL, &guest.join(file), &format!("guest-{file}"))?;
         }
         wait_for_all(ALL.map(|host| lab.spawn(host, "install_package")))?;
