@@ -22,7 +22,7 @@ pub enum Prerequisite {
     Ceph,
     /// The disk of one emulated machine.
     Machine,
-    /// The disks of emulated machines, and the release package for them.
+    /// The disks of emulated machines, the Debian guest that each is given, and the release package.
     Machines,
     /// Programs that call the API.
     Clients,
@@ -39,7 +39,9 @@ pub fn ensure(checkout: &Checkout, needs: &[Prerequisite]) -> Result<()> {
         Prerequisite::Mirror => guest::ensure_mirror(checkout),
         Prerequisite::Machine => guest::ensure_host(checkout),
         Prerequisite::Machines => {
-            guest::ensure_hosts(checkout).and_then(|()| crate::package::build_for_users(checkout).map(drop))
+            guest::ensure_debian(checkout)?;
+            guest::ensure_hosts(checkout)?;
+            crate::package::build_for_users(checkout).map(drop)
         }
         Prerequisite::Clients => setup::ensure_tools(checkout, ToolGroup::Clients),
         Prerequisite::Release => crate::release::build_for_lab(checkout),
