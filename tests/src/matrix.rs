@@ -18,6 +18,8 @@ use crate::snapshots::{SCRIPT_FUNCTIONS, run_script};
 
 const HOSTS: usize = 3;
 const NFS_POOL: &str = "nas";
+/// As in the other scripts for machines. A guest takes minutes to boot there, and each poll takes its processor.
+const MACHINE_TIMINGS: &str = "SOON_S=240 POLL_S=3\n";
 /// The VM is reverted and restored on hosts that have only received its snapshots.
 const ACTIONS: [&str; 12] = [
     "snapshot",
@@ -202,7 +204,7 @@ fn run_on_machines(lab: &mut NfsCluster, kind: Kind, report: &mut Report) -> Res
     let (variables, create) = kind.setup()?;
     let script = |lab: &NfsCluster, steps: &str| {
         let functions = format!(
-            "set -o pipefail; {variables}{SCRIPT_FUNCTIONS}{}",
+            "set -o pipefail; {variables}{SCRIPT_FUNCTIONS}{MACHINE_TIMINGS}{}",
             read_document("tests/src/matrix.sh")?
         );
         lab.run_with(0, &functions, steps)

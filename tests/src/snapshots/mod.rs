@@ -33,8 +33,9 @@ trap 'echo "failed: $BASH_COMMAND" >&2' ERR
 says() { local said; said=$("${@:2}" 2>&1) && grep -qE -- "$1" <<<"$said" || { echo "not '$1' in: $said" >&2; return 1; }; }
 # refuses TEXT COMMAND...: it fails, and prints this.
 refuses() { local said; ! said=$("${@:2}" 2>&1) && grep -qE -- "$1" <<<"$said" || { echo "not refused with '$1': $said" >&2; return 1; }; }
-# soon COMMAND...: it succeeds within two minutes.
-soon() { local end=$((SECONDS + 120)); until "$@" 2>/dev/null; do ((SECONDS < end)) || { "$@"; return; }; sleep 0.2; done; }
+# soon COMMAND...: it succeeds within $SOON_S seconds, and is tried again after $POLL_S.
+SOON_S=120 POLL_S=0.2
+soon() { local end=$((SECONDS + SOON_S)); until "$@" 2>/dev/null; do ((SECONDS < end)) || { "$@"; return; }; sleep $POLL_S; done; }
 guest() { plasmavmc guest exec "$1" -- sh -c "$2"; }
 "#;
 
