@@ -39,6 +39,7 @@ pub mod environments;
 pub mod events;
 pub mod explain;
 pub mod failover;
+pub mod firmware;
 pub mod images;
 pub mod migration;
 pub mod networks;

@@ -321,6 +321,7 @@ impl Cluster {
             generation,
             since_ms: NOW_MS - 60_000,
             volumes: BTreeSet::new(),
+            firmware: BTreeSet::new(),
             guest: ReportedGuestInfo::default(),
             ready_since_ms: None,
             memory_mb: None,

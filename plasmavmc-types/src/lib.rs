@@ -78,7 +78,9 @@ pub use spec::{
     ReadyCondition, RestartPolicy, SshKey, StaticIp, VmDefaults, VmSpec, VmSpecFields, Volume,
 };
 pub use state::{ParseVmStateError, PauseCause, QemuRunState, VmState};
-pub use status::{AgentHealth, Condition, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields};
+pub use status::{
+    AgentHealth, Condition, FirmwarePart, ObservedState, QemuExit, QemuProcess, VmStatus, VmStatusFields,
+};
 pub use storage::{is_plain_name, parse_nfs_export};
 pub use timings::{Timings, TimingsFields};
 pub use vlan::VlanId;

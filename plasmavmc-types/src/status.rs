@@ -126,6 +126,14 @@ pub struct Condition {
     pub text: String,
 }
 
+/// A part of the firmware state of a VM, which is stored beside its first volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum FirmwarePart {
+    UefiVars,
+    Tpm,
+}
+
 /// The fields of a status, to be filled in freely and then checked by [`VmStatus::new`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmStatusFields {
@@ -157,6 +165,9 @@ pub struct VmStatusFields {
     /// once the volumes of a deleted VM are removed.
     #[serde(default)]
     pub volumes: BTreeSet<Volume>,
+    /// The firmware state that the VM last ran with, on any host. Like a volume, it is never created again.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub firmware: BTreeSet<FirmwarePart>,
     #[serde(default, skip_serializing_if = "ReportedGuestInfo::is_empty")]
     pub guest: ReportedGuestInfo,
     /// Since when the VM has been ready in this boot, as its `ready_when` defines it, by the host's wall clock.
@@ -218,6 +229,7 @@ impl VmStatus {
             generation: 0,
             since_ms: 0,
             volumes: BTreeSet::new(),
+            firmware: BTreeSet::new(),
             guest: ReportedGuestInfo::default(),
             ready_since_ms: None,
             memory_mb: None,

@@ -113,6 +113,10 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
         if is_settled {
             fields.generation = placed.generation().get();
         }
+        // Only at its start: the variables do not move to a first volume that is plugged in later.
+        if let Some(runs) = machine.spec.as_ref().filter(|_| status.process.is_none()) {
+            fields.firmware = runs.firmware_parts();
+        }
         fields.process = machine.process.or(fields.process);
         // Until a guest has arrived, this says whether it was paused at the source.
         if fields.state != ObservedState::Migrating {

@@ -174,6 +174,7 @@ fn claim_vm(placed: &PlacedVm<'_>, kind: ClaimKind) -> Option<HostAction> {
         since_ms: placed.now_ms(),
         // Includes those that another host has created.
         volumes: on_any_host.map_or_else(BTreeSet::new, |status| status.value.volumes.clone()),
+        firmware: on_any_host.map_or_else(BTreeSet::new, |status| status.value.firmware.clone()),
         guest: ReportedGuestInfo::default(),
         ready_since_ms: None,
         memory_mb: Some(placed.record.value.spec().memory_mb),

@@ -14,7 +14,9 @@ use std::path::PathBuf;
 use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_types::{Disk, VmId, VmSpec};
 
-use super::{FirmwareFiles, FirmwareState, decode_archive, encode_archive, if_exists, write_state};
+use super::{
+    FirmwareFiles, FirmwareState, decode_archive, encode_archive, if_exists, only_parts, parts_of, write_state,
+};
 use crate::context::DiskContext;
 use crate::drivers::{DriverError, firmware_object};
 use crate::pools::identity::replace_synced;
@@ -77,7 +79,28 @@ impl CephFirmware<'_> {
         Ok(self.ceph.set(&self.object, key, &encode_archive(state)).await?)
     }
 
-    /// Updates the local files, if the VM has run elsewhere since. Only while it has no QEMU on this host.
+    async fn newest(&self) -> Result<FirmwareState, DriverError> {
+        match self.live_keys().await?.pop_last() {
+            Some(key) => Ok(self.get(&key).await?.ok_or(io::Error::from(io::ErrorKind::NotFound))?),
+            None => Ok(FirmwareState::new()),
+        }
+    }
+
+    /// Replaces local files that are lost.
+    async fn load_missing(&self) -> Result<(), DriverError> {
+        let found = self.files.run_io(FirmwareFiles::parts).await?;
+        let Some(missing) = self.context.firmware_lacking_in(self.files.vm, &found) else {
+            return Ok(());
+        };
+        let state = self.newest().await?;
+        Ok(self
+            .files
+            .run_io(move |files| files.install_parts(state, &missing.0))
+            .await?)
+    }
+
+    /// Updates the local files, if they are lost or the VM has run elsewhere since.
+    /// Only while it has no QEMU on this host.
     pub async fn load(&self) -> Result<(), DriverError> {
         let _lock = self.context.vm_locks.lock_firmware(self.files.vm).await;
         let local = self
@@ -90,7 +113,7 @@ impl CephFirmware<'_> {
             .pop_last()
             .filter(|newest| Some(newest) > local.as_ref())
         else {
-            return Ok(());
+            return self.load_missing().await;
         };
         let state = self.get(&key).await?.ok_or(io::Error::from(io::ErrorKind::NotFound))?;
         let install = move |files: &FirmwareFiles| {
@@ -108,10 +131,14 @@ impl CephFirmware<'_> {
             .context
             .cache
             .read(|view| Some(view.vms.get(&vm)?.placement.as_ref()?.value));
-        let state = self.files.run_io(FirmwareFiles::read).await?;
+        let mut state = self.files.run_io(FirmwareFiles::read).await?;
         let Some(placement) = placement.filter(|it| it.host == host && !state.is_empty()) else {
             return Ok(());
         };
+        // Ceph keeps what this host has lost.
+        if let Some(missing) = self.context.firmware_lacking_in(vm, &parts_of(&state)) {
+            state.extend(only_parts(self.newest().await?, &missing.0));
+        }
         let key = format!("{LIVE_PREFIX}{:020}", placement.incarnation.get());
         let version = key.clone();
         self.files

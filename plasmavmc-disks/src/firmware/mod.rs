@@ -10,8 +10,9 @@
 //! Must never: follow a link, or read without a limit. A guest that has taken over its swtpm controls that directory.
 
 mod ceph;
+mod required;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::mem::MaybeUninit;
@@ -24,7 +25,7 @@ use std::time::Duration;
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_proto::node::FirmwareArchive;
-use plasmavmc_types::{PoolName, VmId, Volume};
+use plasmavmc_types::{FirmwarePart, PoolName, VmId, Volume};
 use prost::Message;
 use rustix::fs::{OFlags, inotify};
 use tokio::sync::broadcast;
@@ -37,6 +38,8 @@ use crate::pools::identity::replace_synced;
 /// The key of the UEFI variables in a [`FirmwareState`].
 pub const UEFI_VARS: &str = "uefi-vars";
 const TPM_PREFIX: &str = "tpm-";
+/// The file with the keys of a TPM. Without it, swtpm makes a new TPM.
+const TPM_KEYS: &str = "tpm-tpm2-00.permall";
 const SNAPSHOT_INFIX: &str = ".snapshot-";
 /// swtpm has four.
 const MAX_TPM_FILES: usize = 16;
@@ -64,6 +67,31 @@ fn decode_archive(archive: &[u8]) -> io::Result<FirmwareState> {
         .filter(|(content, hash)| blake3::hash(content) == **hash);
     let (content, _) = intact.ok_or_else(|| io::Error::other("the saved UEFI variables and TPM state are damaged"))?;
     Ok(FirmwareArchive::decode(content)?.files)
+}
+
+/// The part that exists if this file does, and is not empty.
+fn part_in_file(name: &str, bytes: u64) -> Option<FirmwarePart> {
+    match name {
+        UEFI_VARS if bytes > 0 => Some(FirmwarePart::UefiVars),
+        TPM_KEYS if bytes > 0 => Some(FirmwarePart::Tpm),
+        _ => None,
+    }
+}
+
+pub(crate) fn parts_of(state: &FirmwareState) -> BTreeSet<FirmwarePart> {
+    let files = state.iter();
+    files
+        .filter_map(|(name, data)| part_in_file(name, data.len() as u64))
+        .collect()
+}
+
+/// The files of these parts.
+fn only_parts(mut state: FirmwareState, parts: &BTreeSet<FirmwarePart>) -> FirmwareState {
+    state.retain(|name, _| match name.as_str() {
+        UEFI_VARS => parts.contains(&FirmwarePart::UefiVars),
+        _ => parts.contains(&FirmwarePart::Tpm),
+    });
+    state
 }
 
 /// Where the firmware state of one VM is on this host.
@@ -161,6 +189,28 @@ impl FirmwareFiles {
         Err(io::Error::other(
             "the guest keeps changing its UEFI variables or its TPM",
         ))
+    }
+
+    /// The parts that exist on this host.
+    pub fn parts(&self) -> io::Result<BTreeSet<FirmwarePart>> {
+        let mut parts = BTreeSet::new();
+        for (name, file) in self.open_live_files()? {
+            parts.extend(part_in_file(&name, file.metadata()?.len()));
+        }
+        Ok(parts)
+    }
+
+    /// Takes these parts from another copy of the state. Only while the VM has no QEMU on this host.
+    pub fn install_parts(&self, state: FirmwareState, parts: &BTreeSet<FirmwarePart>) -> io::Result<()> {
+        write_state(self.live_paths(), only_parts(state, parts))
+    }
+
+    /// The newest state of a replica, whether it is installed or not.
+    pub fn read_newest(&self) -> io::Result<FirmwareState> {
+        match if_exists(fs::read(self.archive_path(None)))? {
+            Some(archive) => decode_archive(&archive),
+            None => self.read(),
+        }
     }
 
     /// Neither QEMU nor swtpm does this.

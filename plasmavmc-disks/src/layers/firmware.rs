@@ -6,21 +6,22 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use plasmavmc_core::replicas::{ReplicaSet, record};
+use plasmavmc_core::firmware::{MissingFirmware, recovery_sources};
+use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
-use plasmavmc_proto::node::StoreFirmwareStateRequest;
+use plasmavmc_proto::node::{ReadFirmwareStateRequest, StoreFirmwareStateRequest};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::boottime_ms;
 use plasmavmc_store::task;
-use plasmavmc_types::{Disk, HostId, OperationId, VmId, VmSpec};
+use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::stage::needed_tags;
 use super::{DiskManager, DisksError};
-use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive};
+use crate::firmware::{FirmwareFiles, FirmwareState, encode_archive, parts_of};
 
 /// Long enough for a restart of the replica's server.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,33 +30,68 @@ const NEW_VMS_INTERVAL: Duration = Duration::from_millis(500);
 
 impl DiskManager {
     pub(crate) fn firmware_files(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareFiles, DisksError> {
-        // Until the next start, it may be beside a disk that was removed.
-        let detached = self
-            .with_view(|view| record::detached_volumes(view, vm))
-            .into_iter()
-            .filter(|_| spec.has_firmware_state());
-        FirmwareFiles::new(
-            self.context.pools(),
-            vm,
-            spec.disks
-                .iter()
-                .filter_map(Disk::own_volume)
-                .chain(detached)
-                .map(|volume| volume.pool),
-        )
-        .ok_or(DisksError::VmInTransition)
+        self.context.firmware_files(vm, spec).ok_or(DisksError::VmInTransition)
     }
 
+    /// Fails if a part is lost, so that no replica, snapshot or backup gets a state without it.
     pub(crate) async fn firmware_state(&self, vm: VmId, spec: &VmSpec) -> Result<FirmwareState, DisksError> {
         if let Some(firmware) = self.context.ceph_firmware(vm, spec)
             && self.adopted_machine(vm)?.is_none()
         {
             firmware.load().await?;
         }
-        self.firmware_files(vm, spec)?
-            .run_io(FirmwareFiles::read)
-            .await
-            .map_err(DisksError::Firmware)
+        let state = self.firmware_files(vm, spec)?.run_io(FirmwareFiles::read).await;
+        let state = state.map_err(DisksError::Firmware)?;
+        match self.context.firmware_lacking_in(vm, &parts_of(&state)) {
+            Some(missing) => Err(DisksError::FirmwareMissing(missing)),
+            None => Ok(state),
+        }
+    }
+
+    pub(crate) async fn check_firmware_state(&self, vm: VmId) -> Result<(), DisksError> {
+        self.firmware_state(vm, &self.spec(vm)?).await.map(drop)
+    }
+
+    /// The state that this host's replica has.
+    pub async fn replica_firmware_state(&self, vm: VmId) -> Result<FirmwareState, DisksError> {
+        let spec = self.created_spec(vm)?;
+        self.vm_paths(vm, &spec).await?;
+        let state = self.firmware_files(vm, &spec)?.run_io(FirmwareFiles::read_newest).await;
+        state.map_err(DisksError::Firmware)
+    }
+
+    /// Fetches lost parts from the replicas, as far as they have them. Fails if one that may have them cannot be asked.
+    /// The caller holds the lock of the VM's disks, and the VM has no QEMU.
+    pub(crate) async fn fetch_firmware_state(&self, vm: VmId, missing: &MissingFirmware) -> Result<(), DisksError> {
+        let files = self.firmware_files(vm, &self.spec(vm)?)?;
+        let (mut missing, mut outcome) = (missing.0.clone(), Ok(()));
+        for host in self.with_view(|view| recovery_sources(view, vm)) {
+            let request = ReadFirmwareStateRequest { vm: vm.to_string() };
+            let read = self.call_host(
+                host,
+                |mut client| async move { client.read_firmware_state(request).await },
+            );
+            let name = self.with_view(|view| view.host_name(host));
+            let state = match read.await {
+                Ok(archive) => archive.files,
+                Err(error) => {
+                    outcome = Err(DisksError::Peer(format!(
+                        "the replica on {name} cannot be read: {error}"
+                    )));
+                    continue;
+                }
+            };
+            let parts = &missing & &parts_of(&state);
+            missing = &missing - &parts;
+            if !parts.is_empty() {
+                tracing::warn!(%vm, host = name, ?parts, "restoring lost firmware state from a replica");
+                files.run_io(move |files| files.install_parts(state, &parts)).await?;
+            }
+            if missing.is_empty() {
+                return Ok(());
+            }
+        }
+        outcome
     }
 
     async fn send_archive(

@@ -38,6 +38,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
@@ -109,6 +110,8 @@ pub enum DisksError {
     Io(#[from] io::Error),
     #[error("cannot read the UEFI variables and TPM state")]
     Firmware(#[source] io::Error),
+    #[error("{0}. Start or restart the VM: that takes the state from a replica, or says what else can be done")]
+    FirmwareMissing(MissingFirmware),
 }
 
 impl From<Rejection> for DisksError {

@@ -51,6 +51,10 @@ pub async fn run(job: &DiskJob, vm: VmId) -> Result<String, ApiError> {
             placement,
         ))
     })?;
+    if was_replicated {
+        // The move deletes the replica, which may have the only copy.
+        disks.check_firmware_state(vm).await?;
+    }
     let on_progress = |bytes| job.add_progress(bytes);
     let mover = DiskMover::new(disks, (vm, &moved), &record, &on_progress).await?;
     let is_mirrored = job.with_view(|view| disk_move::is_mirrored(view, &record));

@@ -33,6 +33,7 @@ use chainfire::kv::Kv;
 use parking_lot::Mutex;
 use plasmavmc_core::disk_space;
 use plasmavmc_core::disk_space::{PoolSpaceMap, VmSpaceStatus};
+use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::session::HostRights;
 use plasmavmc_core::transaction::Transaction;
@@ -318,6 +319,15 @@ impl Keepers {
         let answer = timeout(READY_TIMEOUT, request).await.ok().flatten();
         let answer = answer.unwrap_or_else(|| Err("the replicas are not ready yet".to_owned()));
         answer.map_err(StorageError::Replication)
+    }
+
+    /// Fetches firmware state that this host has lost from the replicas, for a VM that is about to start.
+    pub async fn fetch_firmware_state(&self, vm: VmId, missing: &MissingFirmware) -> Result<(), StorageError> {
+        let fetched = self.deps.disks.fetch_firmware_state(vm, missing).await;
+        fetched.map_err(|error| {
+            let (why, remedy) = (error_chain(&error), missing.remedy());
+            StorageError::Replication(format!("{missing}, and {why}. The VM waits for that replica. {remedy}"))
+        })
     }
 
     /// Returns once no storage daemon has the disks of a VM that has migrated here open.

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::snapshots::restore_points;
 use plasmavmc_core::view::ClusterView;
@@ -160,6 +161,15 @@ pub enum StartError {
         path.display()
     )]
     VolumeMissing { volume: Volume, path: PathBuf },
+    #[error("{0}, and there is no replica with a copy. {remedy}", remedy = .0.remedy())]
+    FirmwareMissing(MissingFirmware),
+    #[error(
+        "the UEFI variables in {} have another size than those of this host's firmware, which would erase them. \
+         Install the same OVMF firmware on all hosts. To get new variables instead, set firmware to bios, let the VM \
+         start, remove that file, set firmware back, and restart the VM",
+        path.display()
+    )]
+    UefiVarsIncompatible { path: PathBuf },
     #[error("{volume} cannot be taken over from VM {from}: {why}")]
     KeptVolumeUnavailable {
         volume: Volume,
@@ -198,6 +208,8 @@ impl StartError {
             Self::Refused(refusals) => !refusals.iter().any(is_transient),
             Self::Accelerator(_)
             | Self::KeptVolumeUnavailable { .. }
+            | Self::FirmwareMissing(_)
+            | Self::UefiVarsIncompatible { .. }
             | Self::DirectlyAttached { .. }
             | Self::Migration(_) => true,
             Self::Taps(error) => !matches!(error, TapError::Io { .. }),
@@ -360,6 +372,9 @@ impl Provisioner {
         placed.images = self.prepare_images(start, &facts, &placed).await?;
         if let Some(firmware) = self.ceph_firmware(*id, spec) {
             firmware.load().await?;
+        }
+        if let Some(missing) = self.missing_firmware(*id, spec).await? {
+            return Err(StartError::FirmwareMissing(missing));
         }
         placed.uefi_vars = self.ensure_uefi_vars(start).await?;
         self.finish_plan(start, facts, placed, lease).await

@@ -29,7 +29,8 @@ impl Provisioner {
         Ok(Some(Tpm::start(&state).await?))
     }
 
-    /// The directory with the state of a VM's TPM, which is created if there is none.
+    /// The directory with the state of a VM's TPM, which is created if there is none. A start checks before that none
+    /// is lost.
     pub(super) async fn ensure_tpm_state(&self, start: &StartAttempt) -> Result<Option<PathBuf>, StartError> {
         if !start.spec.tpm {
             return Ok(None);
@@ -55,40 +56,34 @@ impl Provisioner {
             find_or_create_state(candidates, kept.as_deref(), &pool, target)
         });
         let found = found.await.map_err(|stopped| self.task_join_error("access", stopped))?;
-        let (found, is_new) = found.map_err(|source| {
+        found.map(Some).map_err(|source| {
             let (action, path) = ("make", state);
             StartError::Image(ImageError::Io { action, path, source })
-        })?;
-        if is_new && !start.created_volumes.is_empty() {
-            let (vm, state) = (start.id, found.display());
-            tracing::warn!(%vm, %state, "TPM state not found; creating a new TPM");
-        }
-        Ok(Some(found))
+        })
     }
 }
 
-/// Returns the directory, and whether it is new. `earlier` are paths next to disks that the VM may no longer have. May
+/// Returns the directory. `earlier` are paths next to disks that the VM may no longer have. May
 /// block on unresponsive storage.
 fn find_or_create_state(
     (candidates, earlier): (&[PathBuf], &[PathBuf]),
     kept: Option<&Path>,
     pool: &Path,
     target: PathBuf,
-) -> io::Result<(PathBuf, bool)> {
+) -> io::Result<PathBuf> {
     if let Some(found) = candidates.iter().find(|path| path.is_dir()) {
-        return Ok((found.clone(), false));
+        return Ok(found.clone());
     }
     if let Some(left) = earlier.iter().find(|path| path.is_dir()) {
         move_state(left, &target, pool)?;
-        return Ok((target, false));
+        return Ok(target);
     }
-    let kept = kept.filter(|kept| kept.is_dir());
-    match kept {
+    match kept.filter(|kept| kept.is_dir()) {
         Some(kept) => fs::rename(kept, &target)?,
         None => DirBuilder::new().mode(0o700).create(&target)?,
     }
     File::open(pool)?.sync_all()?;
-    Ok((target, kept.is_none()))
+    Ok(target)
 }
 
 /// Moves a state to another pool, which may be another file system.
@@ -129,7 +124,7 @@ mod tests {
         for _ in 0..2 {
             let candidates = (std::slice::from_ref(&target), earlier.as_slice());
             let found = find_or_create_state(candidates, None, &path("new"), target.clone()).unwrap();
-            assert_eq!(found, (target.clone(), false));
+            assert_eq!(found, target);
             assert_eq!(fs::read_to_string(target.join("key")).unwrap(), "secret");
         }
         assert!(!path("old/tpm.1.state").exists());

@@ -25,20 +25,9 @@ impl Provisioner {
         create_parent_dir(&on_host)?;
         let (file, earlier) = self.uefi_vars_paths(start, &on_host);
         match ensure_uefi_vars(firmware, &file, &earlier).await? {
-            UefiVarsOutcome::New if !start.created_volumes.is_empty() && file != on_host => {
-                let (vm, file) = (start.id, file.display());
-                tracing::warn!(%vm, %file, "UEFI variables not found; creating new ones without boot entries");
-            }
-            UefiVarsOutcome::Kept | UefiVarsOutcome::New => {}
-            UefiVarsOutcome::Incompatible => {
-                let (vm, file) = (start.id, file.display());
-                tracing::warn!(%vm, %file, "UEFI variables are incompatible with the firmware of this host; using \
-                     different ones");
-                ensure_uefi_vars(firmware, &on_host, &[]).await?;
-                return Ok(Some(on_host));
-            }
+            UefiVarsOutcome::Kept | UefiVarsOutcome::New => Ok(Some(file)),
+            UefiVarsOutcome::Incompatible(path) => Err(StartError::UefiVarsIncompatible { path }),
         }
-        Ok(Some(file))
     }
 
     /// The same for a VM that migrates here. In a shared pool, its QEMU on the other host has the file open. Otherwise

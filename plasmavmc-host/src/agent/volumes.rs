@@ -61,8 +61,11 @@ impl Provisioner {
         for firmware in kept.iter().chain(&own) {
             firmware.load().await?;
         }
-        self.ensure_uefi_vars(start).await?;
-        self.ensure_tpm_state(start).await?;
+        // Otherwise the start does this, after it has checked that nothing is lost.
+        if self.required_firmware(start.id).is_empty() {
+            self.ensure_uefi_vars(start).await?;
+            self.ensure_tpm_state(start).await?;
+        }
         if let Some((kept, own)) = kept.zip(own) {
             own.save().await?;
             kept.remove().await?;

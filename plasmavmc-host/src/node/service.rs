@@ -28,7 +28,8 @@ use plasmavmc_proto::node::{
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    ReadClustersRequest, ReadClustersResponse, StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
+    FirmwareArchive, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest, StoreFirmwareStateRequest,
+    StoreFirmwareStateResponse, UsbData,
 };
 use plasmavmc_types::{ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -170,6 +171,13 @@ impl Node for NodeService {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         keepers.store_firmware_state(request.into_inner()).await?;
         Ok(Response::new(StoreFirmwareStateResponse {}))
+    }
+
+    async fn read_firmware_state(&self, request: Request<ReadFirmwareStateRequest>) -> RpcResult<FirmwareArchive> {
+        let vm = parse_vm_id(&request.get_ref().vm)?;
+        let state = require_disks(&self.local)?.replica_firmware_state(vm).await;
+        let files = state.map_err(ApiError::from)?;
+        Ok(Response::new(FirmwareArchive { files }))
     }
 
     async fn read_clusters(&self, request: Request<ReadClustersRequest>) -> RpcResult<ReadClustersResponse> {

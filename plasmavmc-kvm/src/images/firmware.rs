@@ -63,13 +63,13 @@ impl UefiFirmware {
 }
 
 /// The outcome of preparing a VM's own UEFI variables.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UefiVarsOutcome {
     Kept,
     /// There were none, so they were created from the template.
     New,
-    /// Those of firmware with another layout, which this firmware would erase.
-    Incompatible,
+    /// This file has those of firmware with another layout, which this firmware would erase.
+    Incompatible(PathBuf),
 }
 
 /// Creates the VM's copy of the firmware's variables, if it has none yet. An existing copy is kept: it holds the
@@ -90,7 +90,7 @@ pub async fn ensure_uefi_vars(
             return Err(refuse(PreflightReason::NotAFile { path: copy.to_owned() }));
         }
         Ok(probe) if fits(&probe) => return Ok(UefiVarsOutcome::Kept),
-        Ok(_) => return Ok(UefiVarsOutcome::Incompatible),
+        Ok(_) => return Ok(UefiVarsOutcome::Incompatible(copy.to_owned())),
         Err(PreflightReason::Missing { .. }) => {}
         Err(reason) => return Err(refuse(reason)),
     }
@@ -101,10 +101,9 @@ pub async fn ensure_uefi_vars(
                 return Ok(UefiVarsOutcome::Kept);
             }
             // New variables would replace these permanently, because this path is never checked again.
-            Err(reason @ (PreflightReason::InUse { .. } | PreflightReason::StorageHangs { .. })) => {
-                return Err(refuse(reason));
-            }
-            _ => {}
+            Ok(_) => return Ok(UefiVarsOutcome::Incompatible(path.clone())),
+            Err(PreflightReason::Missing { .. }) => {}
+            Err(reason) => return Err(refuse(reason)),
         }
     }
     copy_or_move(&firmware.vars_template, copy, false).await?;
@@ -193,8 +192,10 @@ mod tests {
         .await;
         assert!(!path("vars").exists());
         std::fs::write(path("moved"), "of other firmware").unwrap();
-        check("moved", &[], UefiVarsOutcome::Incompatible, "of other firmware").await;
-        check("vars", &[path("moved")], UefiVarsOutcome::New, "empty").await;
-        assert_eq!(directory.path().read_dir().unwrap().count(), 3);
+        let incompatible = UefiVarsOutcome::Incompatible(path("moved"));
+        check("moved", &[], incompatible.clone(), "of other firmware").await;
+        let elsewhere = ensure_uefi_vars(&firmware, &path("vars"), &[path("moved")]).await;
+        assert_eq!(elsewhere.unwrap(), incompatible);
+        assert_eq!(directory.path().read_dir().unwrap().count(), 2);
     }
 }

@@ -333,6 +333,7 @@ pub fn vm_status() -> VmStatus {
         generation: 6,
         since_ms: 1_700_000_000_700,
         volumes: BTreeSet::new(),
+        firmware: BTreeSet::new(),
         guest: ReportedGuestInfo::default(),
         ready_since_ms: None,
     })

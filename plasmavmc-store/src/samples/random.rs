@@ -309,6 +309,7 @@ prop_compose! {
             generation,
             since_ms,
             volumes: volumes.into_iter().map(volume).collect(),
+            firmware: leased.then_some(plasmavmc_types::FirmwarePart::Tpm).into_iter().collect(),
             guest: ReportedGuestInfo {
                 addresses: addresses.into_iter().map(Into::into).collect(),
                 cloud_init_errors,

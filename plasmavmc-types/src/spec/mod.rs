@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use crate::conversions::checked_fields;
 use crate::invalid::Validator;
 use crate::{
-    DeviceBus, LabelKey, LabelValue, MAX_DEVICES_PER_BUS, PoolName, ShortName, ValidationError, VmDevice, VmId, VmName,
+    DeviceBus, FirmwarePart, LabelKey, LabelValue, MAX_DEVICES_PER_BUS, PoolName, ShortName, ValidationError, VmDevice,
+    VmId, VmName,
 };
 
 pub use cloud_init::{CloudInit, PasswordHash, SshKey};
@@ -301,6 +302,14 @@ impl VmSpec {
     /// Whether it has UEFI variables or a TPM.
     pub fn has_firmware_state(&self) -> bool {
         self.tpm || self.firmware != Firmware::Bios
+    }
+
+    /// The firmware state that is stored beside its volumes. Without a volume, UEFI variables stay on each host.
+    pub fn firmware_parts(&self) -> BTreeSet<FirmwarePart> {
+        let has_volume = self.0.disks.iter().any(|disk| disk.own_volume().is_some());
+        let uefi = (self.firmware != Firmware::Bios).then_some(FirmwarePart::UefiVars);
+        let parts = uefi.into_iter().chain(self.tpm.then_some(FirmwarePart::Tpm));
+        parts.filter(|_| has_volume).collect()
     }
 
     /// Its USB and PCI devices.

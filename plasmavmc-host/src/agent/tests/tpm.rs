@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use plasmavmc_types::{DesiredPower, Disk, VmSpec};
+use plasmavmc_types::{DesiredPower, Disk, Firmware, ObservedState, VmSpec, VmSpecFields};
 
 use super::disks::{disk, stop, until_without_volumes};
 use super::place::{SOON, TestHost, at_a_place, small_with};
@@ -71,5 +71,46 @@ fn the_state_of_a_tpm_goes_to_the_vm_that_takes_over_the_disk() {
         heir.spec = with_tpm(vec![kept]);
         let taken = host.ensure_tpm_state(&heir).await.unwrap().unwrap();
         assert!(taken.join("key").exists());
+    });
+}
+
+#[test]
+fn lost_firmware_state_is_created_again_only_after_a_start_without_it() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let uefi = |fields: &mut VmSpecFields| {
+            (fields.memory_mb, fields.firmware) = (64, Firmware::Uefi { secure_boot: false });
+        };
+        let (vm, _) = place.create(with_tpm(vec![disk("root")]).edit(uefi).unwrap()).await;
+        place.until_running(vm).await;
+        stop(&place, vm).await;
+        let keys = place.pool().join(format!("tpm.{vm}.state/tpm2-00.permall"));
+        let vars = place.pool().join(format!("uefi-vars.{vm}"));
+        std::fs::remove_file(&keys).unwrap();
+        std::fs::remove_file(&vars).unwrap();
+        let start_with = async |change: fn(&mut VmSpecFields)| {
+            let changed = |record: &plasmavmc_types::VmRecord| {
+                let changed = record.with_spec(record.spec().edit(change).unwrap()).unwrap();
+                changed.with_desired_power(DesiredPower::On).unwrap()
+            };
+            place.want(vm, changed).await;
+        };
+
+        // Creating another disk must not create them either.
+        start_with(|fields| fields.disks.push(disk("data"))).await;
+        let is_refused = |state: &ObservedState| match state {
+            ObservedState::Failed { reason } => reason.contains("has lost its UEFI variables and TPM state"),
+            _ => false,
+        };
+        place.until_state(vm, is_refused, SOON).await;
+        assert!(!keys.exists() && !vars.exists());
+
+        start_with(|fields| (fields.tpm, fields.firmware) = (false, Firmware::Bios)).await;
+        place.until_running(vm).await;
+        stop(&place, vm).await;
+        start_with(|fields| (fields.tpm, fields.firmware) = (true, Firmware::Uefi { secure_boot: false })).await;
+        place.until_running(vm).await;
+        assert!(keys.exists() && vars.exists());
+        agent.stop().await;
     });
 }

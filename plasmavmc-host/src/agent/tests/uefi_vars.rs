@@ -61,9 +61,13 @@ fn boot_entries_are_there_on_every_host_that_has_the_disk() {
         // Another host shares only the pool.
         host.config.state_dir = place.directory.join("other-host");
         check(&host, &start, file.clone(), "entry").await;
-        // The VM starts although they are lost.
-        fs::remove_file(&file).unwrap();
-        check(&host, &start, file, "empty").await;
+        fs::write(&file, "of other firmware").unwrap();
+        let refused = host.ensure_uefi_vars(&start).await.unwrap_err();
+        assert!(
+            refused.is_permanent() && refused.to_string().contains("another size"),
+            "{refused}"
+        );
+        assert!(!host.local_uefi_vars_path(start.id).exists());
     });
 }
 

@@ -127,13 +127,19 @@ pub async fn start_qemu(
     let started = async {
         let is_replicated = keepers.prepare_vm_start(start.id, &start.spec).await?;
         let _lock = provisioner.vm_locks.lock(start.id).await;
-        let (_permit, mut plan) =
-            with_launch_permit(&provisioner, &permits, &start, provisioner.plan_start(&start)).await?;
+        let prepare = || with_launch_permit(&provisioner, &permits, &start, provisioner.plan_start(&start));
+        let (_permit, mut plan) = match prepare().await {
+            Err(StartError::FirmwareMissing(missing)) => {
+                keepers.fetch_firmware_state(start.id, &missing).await?;
+                prepare().await?
+            }
+            prepared => prepared?,
+        };
         plan.resources.copies |= is_replicated;
         let machine = failpoint::LAUNCH.wrap(launch(&provisioner.kvm, plan)).await?;
-        if let Err(error) = provisioner.register_machine(&machine).await {
+        if let Err(error) = record_launch(&provisioner, &start, &machine).await {
             machine.kill().await?;
-            return Err(error.into());
+            return Err(error);
         }
         Ok::<_, StartError>(machine)
     };
@@ -141,6 +147,14 @@ pub async fn start_qemu(
         Ok(machine) => Ok(machine),
         Err(error) => Err(diagnose_start_failure(&provisioner, &start, error).await),
     }
+}
+
+/// Stores what another host needs to take the VM over.
+async fn record_launch(provisioner: &Provisioner, start: &StartAttempt, machine: &Machine) -> Result<(), StartError> {
+    provisioner.register_machine(machine).await?;
+    let timeout = PREPARE_TIMEOUT;
+    let saved = tokio::time::timeout(timeout, provisioner.save_new_firmware(start.id, &start.spec)).await;
+    Ok(saved.map_err(|_| StartError::TimedOut { timeout })??)
 }
 
 /// Creates the volumes that the VM should have and never had.

@@ -148,6 +148,28 @@ mod slow {
     }
 
     #[test]
+    fn a_lost_tpm_comes_back_from_the_replica_or_a_snapshot_and_is_never_made_again() {
+        with_a_witness(async |cluster, _| {
+            // A new TPM would lack the marker.
+            let steps = "create --tpm --disk pool=default,size=8M; (cd $POOL/tpm.*/; echo mine >tpm2-marker)
+                plasmavmc vm update db --replicas 2; plasmavmc vm start db; protected; plasmavmc vm snapshot create db one
+                is_mine() { grep mine ${POOLS[1]}/tpm.*/tpm2-marker ${POOLS[2]}/tpm.*/tpm2-marker -h | wc -l | grep 2; }; soon is_mine
+                stop() { plasmavmc vm stop db --force; protected; }
+
+                stop; rm -r $POOL/tpm.*; refuses 'has lost its TPM state' plasmavmc vm snapshot create db two
+                plasmavmc vm start db; on h1; protected; soon is_mine
+
+                rm -r $POOL/tpm.*/*; soon says 'cannot sync: .*has lost its TPM state' plasmavmc cluster status
+                plasmavmc vm restart db --force; protected; soon is_mine
+
+                stop; plasmavmc vm update db --replicas 1; is_gone() { ! volumes 2; }; soon is_gone; rm -r $POOL/tpm.*
+                refuses 'has lost its TPM state.*snapshot' plasmavmc vm start db; refuses 'No such file' ls -d $POOL/tpm.*
+                plasmavmc vm snapshot revert db one; plasmavmc vm start db; grep mine $POOL/tpm.*/tpm2-marker";
+            script(cluster, 0, steps).await
+        });
+    }
+
+    #[test]
     fn three_replicas_survive_the_loss_of_two_hosts() {
         let cluster = NamespaceCluster::build_with_volatile_pools(5).unwrap();
         cluster

@@ -1,0 +1,68 @@
+//! The UEFI variables and the TPM state that a VM must find when it starts.
+//!
+//! The status names the parts that the VM last ran with. So a user gets a new part by running the VM once without it.
+//!
+//! Must never: create a part again that the status names. The guest may have encrypted its disks with it.
+
+use std::collections::BTreeSet;
+
+use plasmavmc_types::{FirmwarePart, HostId, VmId};
+
+use crate::replicas::ReplicaSet;
+use crate::view::ClusterView;
+
+/// The parts that the VM has had, and is still to have.
+pub fn required_parts(view: &ClusterView, vm: VmId) -> BTreeSet<FirmwarePart> {
+    let stored = view.vms.get(&vm);
+    let stored = stored.and_then(|vm| vm.record.as_ref().zip(vm.status.as_ref()));
+    stored
+        .map(|(record, status)| &status.value.firmware & &record.value.spec().firmware_parts())
+        .unwrap_or_default()
+}
+
+/// The hosts to ask for parts that the VM's host has lost. A replica that is out of sync may have an older state, so it
+/// is asked only if none is in sync. That is the case after a loss while the VM ran.
+pub fn recovery_sources(view: &ClusterView, vm: VmId) -> Vec<HostId> {
+    let Some(set) = ReplicaSet::for_vm(view, vm) else {
+        return Vec::new();
+    };
+    let in_sync: Vec<HostId> = set.set_members_except(set.primary()).map(|(host, _)| host).collect();
+    if !in_sync.is_empty() {
+        return in_sync;
+    }
+    let hosts = set.replicas.value.replicas.keys().copied();
+    hosts.filter(|host| *host != set.primary()).collect()
+}
+
+/// Parts that a host does not find.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MissingFirmware(pub BTreeSet<FirmwarePart>);
+
+impl MissingFirmware {
+    /// What a user can do if no replica has them.
+    pub fn remedy(&self) -> String {
+        let settings = self.0.iter().map(|part| match part {
+            FirmwarePart::UefiVars => "firmware to bios",
+            FirmwarePart::Tpm => "tpm to false",
+        });
+        format!(
+            "Revert to a snapshot, or restore a backup. To get a new state instead, set {}, let the VM start, set that \
+             back, and restart the VM: encrypted disks then need their recovery key",
+            settings.collect::<Vec<_>>().join(" and ")
+        )
+    }
+}
+
+impl std::fmt::Display for MissingFirmware {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let names = self.0.iter().map(|part| match part {
+            FirmwarePart::UefiVars => "UEFI variables",
+            FirmwarePart::Tpm => "TPM state",
+        });
+        write!(
+            f,
+            "the VM's host has lost its {}",
+            names.collect::<Vec<_>>().join(" and ")
+        )
+    }
+}
