@@ -69,8 +69,7 @@ impl VmRecordFields {
 }
 
 fn raw_volumes_of(spec: &VmSpec) -> BTreeSet<Volume> {
-    let raw = spec.disks.iter().filter(|disk| disk.format == DiskFormat::Raw);
-    raw.filter_map(|disk| disk.own_volume()).collect()
+    spec.raw_disks().filter_map(|disk| disk.own_volume()).collect()
 }
 
 impl VmRecord {

@@ -100,6 +100,13 @@ impl<'a> MigrationPlanner<'a> {
                 "it runs with PCI device {device}, whose state cannot be copied. A cold migration restarts it elsewhere"
             )));
         }
+        if let Some(disk) = record.value.spec().raw_disks().next().filter(|_| copies_disks) {
+            return Err(refused(format!(
+                "its local disk {} is raw, and can be copied only while the VM is off. A cold migration restarts it \
+                 elsewhere. To convert the disk to qcow2, stop and clone the VM",
+                disk.name
+            )));
+        }
         let query = self.placement_query(&record.value).ok_or_else(does_not_run)?;
         let to = destination(view, &query, placement.value.host, request);
         let to = to.map_err(|why| refused(why + disk_requirements_hint(view, record.value.spec(), copies_disks)))?;

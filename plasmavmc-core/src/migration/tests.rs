@@ -31,6 +31,29 @@ fn a_refusal_gives_no_advice_about_disks_that_are_shared() {
     assert!(refusal.ends_with("the cluster has no other host"), "{refusal}");
 }
 
+#[test]
+fn a_local_raw_disk_gets_no_replica_and_does_not_migrate_live() {
+    use plasmavmc_types::{Disk, DiskFormat, DiskLocation};
+    let location = DiskLocation::Volume {
+        pool: "default".parse().unwrap(),
+        volume: "data".parse().unwrap(),
+    };
+    let raw = Disk {
+        format: DiskFormat::Raw,
+        ..Disk::new("data".parse().unwrap(), location, 8)
+    };
+    let cluster = running(|fields| fields.disks = vec![raw]);
+    let refusal = prepared(&cluster, 1, None).unwrap_err();
+    assert!(
+        refusal.contains("disk data is raw") && refusal.contains("cold migration"),
+        "{refusal}"
+    );
+    let record = cluster.view.vm_record(vm_id(1)).unwrap();
+    assert!(needs_disk_replica(&cluster.view, record), "a cold migration copies it");
+    let refusal = record.spec().edit(|fields| fields.replicas = 2).unwrap_err();
+    assert!(refusal.mentions_field("disks[0].format"), "{refusal}");
+}
+
 fn migrating(cluster: Cluster, to: u32) -> Cluster {
     let write = begin(Transaction::new(), vm_id(1), prepared(&cluster, 1, Some(to)).unwrap());
     let mut cluster = cluster.with_custom_operation(1, 1, OperationKind::Migrate, |operation| {

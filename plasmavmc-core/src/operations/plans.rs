@@ -119,7 +119,7 @@ pub fn cold_migration_workflow(
     let name = view.vm_name(vm);
     let timeout_s = if timeout_s == 0 { COLD_STEP_TIMEOUT_S } else { timeout_s };
     let lifecycle = |kind| WorkAction::Lifecycle { vm, kind, timeout_s };
-    // The disks of a VM that cannot start, or has pending changes, may be copied only once it is off.
+    // The disks of a VM that cannot start, has pending changes or a raw disk may be copied only once it is off.
     let status = view.vms.get(&vm).and_then(|vm| vm.current_status());
     let runs_normally = status.is_some_and(|it| {
         it.value.state == ObservedState::Running
@@ -129,8 +129,14 @@ pub fn cold_migration_workflow(
                 .iter()
                 .any(|it| it.text.starts_with(RESTART_REQUIRED_PREFIX))
     });
+    let has_raw_disk = view
+        .vm_record(vm)
+        .is_some_and(|it| it.spec().raw_disks().next().is_some());
     let steps = [
-        (copies_disks && runs_normally, WorkAction::SyncDisks { vm, to }),
+        (
+            copies_disks && runs_normally && !has_raw_disk,
+            WorkAction::SyncDisks { vm, to },
+        ),
         (is_running, lifecycle(OperationKind::Stop { force: false })),
         (copies_disks, WorkAction::SyncDisks { vm, to }),
         (

@@ -147,7 +147,6 @@ impl PrimaryReplicator {
                 false => self.detached.push(name),
             }
         }
-        // The jobs of an earlier server would block every change.
         self.replication.detach_replicas(&self.detached).await?;
         Ok(())
     }

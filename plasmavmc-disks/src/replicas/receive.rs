@@ -257,26 +257,24 @@ impl LayerReceiver {
     async fn create_overlays(&self, seal: OperationId) -> Result<VmResources, DisksError> {
         let qemu_img = &self.manager.context.qemu_img;
         let mut placed = self.paths.0.clone();
-        for disk in &self.request.disks(&self.files.spec) {
+        let mut disks = self.request.disks(&self.files.spec);
+        // A raw disk has arrived like a layer.
+        disks.retain(|disk| disk.format == DiskFormat::Qcow2);
+        for disk in &disks {
             let path = self.path(disk, SYNC_INFIX, &self.tag)?;
             let below = self.path(disk, LAYER_INFIX, &snapshots::tag(seal))?;
-            match (disk.format, self.is_exported) {
-                (DiskFormat::Qcow2, true) => {
-                    qemu_img
-                        .create_sector_overlay(&path, &below, disk.size_mb << 20)
-                        .await?
-                }
-                (DiskFormat::Qcow2, false) => qemu_img.create_overlay(&path, &below, disk.size_mb << 20).await?,
-                (DiskFormat::Raw, true) => qemu_img.create("disk", &path, disk.format, disk.size_mb).await?,
-                // It has arrived like a layer.
-                (DiskFormat::Raw, false) => {}
+            if self.is_exported {
+                qemu_img
+                    .create_sector_overlay(&path, &below, disk.size_mb << 20)
+                    .await?;
+            } else {
+                qemu_img.create_overlay(&path, &below, disk.size_mb << 20).await?;
             }
             let overlay = VolumeLayer {
                 inode: tokio::fs::metadata(&path).await?.ino(),
                 path: path.clone(),
             };
-            let overlay = (disk.format == DiskFormat::Qcow2).then_some(overlay);
-            placed = placed.with_image_files(&disk.location, &path, overlay.as_slice());
+            placed = placed.with_image_files(&disk.location, &path, &[overlay]);
         }
         Ok(placed)
     }
@@ -290,7 +288,7 @@ impl LayerReceiver {
         for disk in &self.request.disks(spec) {
             let path = self.path(disk, SYNC_INFIX, &self.tag)?;
             let placed = self.with_top_file(disk, path.clone()).await?;
-            if self.is_exported && disk.format == DiskFormat::Qcow2 {
+            if self.is_exported {
                 let chain = self.manager.replica_chain(*vm, spec, &self.paths, disk).await?;
                 let chain = chain.ok_or_else(|| KeeperError::Peer("its storage daemon has exited".to_owned()))?;
                 replicas::attach_backing_layers(&chain.qmp, disk, &placed).await?;

@@ -7,7 +7,7 @@
 //! Nothing is copied in the pause. After it, the guest's writes reach the replica directly, so the rest no longer
 //! grows. If the guest writes faster than the link, the pause comes early.
 //!
-//! A raw disk has no layers. QEMU mirrors all of it before the pause.
+//! A raw disk has no layers. It is sent whole, for a cold migration, and only while the VM is off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
@@ -26,7 +26,7 @@ use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
-use plasmavmc_types::{Disk, DiskFormat, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
+use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -142,14 +142,6 @@ impl ResyncTarget {
         }
     }
 
-    fn raw_disks(&self) -> Vec<Disk> {
-        self.spec
-            .writable_disks()
-            .filter(|disk| disk.format == DiskFormat::Raw)
-            .cloned()
-            .collect()
-    }
-
     /// Connects QEMU to a replica that needs no resync.
     pub async fn connect(&self, replication: &Replication) -> Result<(), KeeperError> {
         let request = self.open_request();
@@ -171,6 +163,10 @@ impl ResyncTarget {
 
     /// Returns once the replica has everything on its disk. `source` is `None` if the VM is off.
     pub async fn resync(self, source: Option<ResyncSource>) -> Result<(), KeeperError> {
+        if source.is_some() && self.spec.raw_disks().next().is_some() {
+            let why = "a raw disk can be copied only while the VM is off";
+            return Err(KeeperError::Peer(why.to_owned()));
+        }
         let disks = &self.deps.disks;
         let paths = disks.vm_paths(self.vm, &self.spec).await?;
         for disk in layered_disks(&self.spec) {
@@ -245,8 +241,8 @@ impl LayerSender<'_> {
         if is_off {
             self.check_space(self.active_bytes().await?).await?;
             deps.disks.seal(*vm, self.last_seal, SealPurpose::Resync(*host)).await?;
-            for disk in self.target.raw_disks() {
-                self.send_layer(&disk, None).await?;
+            for disk in Vec::from_iter(self.target.spec.raw_disks()) {
+                self.send_layer(disk, None).await?;
             }
         } else if self.source.is_some() && deps.disks.changes_since(*vm, |_| true).await?.0 > SMALL_CHANGE_BYTES {
             deps.disks.seal(*vm, new_seal_id(), SealPurpose::Resync(*host)).await?;
@@ -400,10 +396,6 @@ impl LayerSender<'_> {
             .attach_replica(&self.target.endpoint(&exported))
             .await?;
         let attached = async {
-            source
-                .replication
-                .mirror_disks(name, &self.target.raw_disks(), deps.context.resync_mb)
-                .await?;
             let lock = deps.context.vm_locks.lock(*vm).await;
             let (qmp, devices) = source.machine.borrow_monitor().await?;
             let chains = open_chains(&source.machine, &qmp, &self.paths, layered_disks(spec))?;

@@ -36,7 +36,6 @@ impl Replication {
             .await?;
         self.halt_guest().await?;
         self.watch_writes().await?;
-        self.finish_mirrors(joining).await?;
         seal(self.qmp.clone()).await?;
         self.execute_plans(plans).await?;
         // A user or a thaw may have resumed the guest after the seal.

@@ -5,7 +5,7 @@
 //!   guest -> top -> set --+--> disk                          with replicas
 //!                         +--> replica --NBD--> the program of QEMU's that has the file open on another host
 //!
-//!   attach_replica -> [mirror_disks] -> add_replica -> resume_guest ... retain_replicas -> detach_replicas
+//!   attach_replica -> add_replica -> resume_guest ... retain_replicas -> detach_replicas
 //! ```
 //! A write or flush of the guest succeeds only when the disk and all replicas have it. If one fails, QEMU pauses the
 //! guest and keeps its requests. They are retried when the guest resumes: by then the caller has recorded that the
@@ -66,10 +66,6 @@ pub enum ReplicationError {
         disk_bytes: u64,
         replica_bytes: u64,
     },
-    #[error("failed to copy a raw disk: {0}")]
-    SyncFailed(String),
-    #[error("the copy of a raw disk made no progress for {} s", sync::STALL_TIMEOUT.as_secs())]
-    Stalled,
     #[error("writes to disk {disk} go to {found}, expected the disk and these replicas: {expected}")]
     MemberMismatch {
         disk: ShortName,

@@ -48,7 +48,7 @@ impl ReplicaName {
     }
 
     /// The block node of the replica of this disk.
-    pub(super) fn node_name(&self, disk: &Disk) -> String {
+    pub fn node_name(&self, disk: &Disk) -> String {
         format!("r{:09x}-{}", self.short_hash(), node_key(&disk.name))
     }
 }

@@ -1,29 +1,22 @@
-//! Connects QEMU to replicas, and mirrors the disks that have no layers to send.
+//! Connects QEMU to replicas, and disconnects it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 use plasmavmc_types::Disk;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::replica::{ReplicaEndpoint, ReplicaName};
 use super::{COMMAND_TIMEOUT, Replication, ReplicationError, ignore_refusal};
 use crate::argv::top_node;
-use crate::qmp::{QmpEvent, QmpEvents};
 
-const MIB: u64 = 1024 * 1024;
 /// Exists only during the pause in which a replica is added. It is coarse, because any write counts.
 const WRITES_BITMAP: &str = "writes";
 const BITMAP_GRANULARITY_BYTES: u64 = 1 << 30;
-/// A sync that makes no progress for this long has failed.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Events signal state changes of jobs. Their progress is polled at this interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// With a pre-shared key, GnuTLS would choose ChaCha20, which takes twice the processor time of AES.
 const CIPHERS: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM:+CHACHA20-POLY1305";
 /// What every NBD server sends first, before any encryption.
@@ -144,12 +137,10 @@ impl Replication {
         Ok(())
     }
 
-    /// Detaches replicas that are not quorum members: ends their sync jobs and their connections.
+    /// Detaches replicas that are not quorum members: ends their connections.
     pub async fn detach_replicas(&self, replicas: &[ReplicaName]) -> Result<(), ReplicationError> {
         self.disconnect_replicas(replicas).await?;
         for name in replicas {
-            // Without a connection they end by themselves. To cancel one that waits for a replica would stop QEMU.
-            let _ = self.finish_mirrors(name).await;
             for disk in &self.disks {
                 let node = json!({ "node-name": name.node_name(disk) });
                 ignore_refusal(self.execute_qmp("blockdev-del", node).await)?;
@@ -161,121 +152,6 @@ impl Replication {
         }
         Ok(())
     }
-
-    /// Copies whole disks to a replica whose files are new, and keeps them equal until [`Self::add_replica`]. The guest's
-    /// writes wait for the replica, so this always converges.
-    pub async fn mirror_disks(
-        &self,
-        to: &ReplicaName,
-        disks: &[Disk],
-        limit_mb: Option<NonZeroU64>,
-    ) -> Result<(), ReplicationError> {
-        self.end_abandoned_mirrors().await?;
-        for disk in disks {
-            let job = json!({
-                "job-id": to.node_name(disk),
-                "device": top_node(&disk.name),
-                "target": to.node_name(disk),
-                "sync": "top",
-                "copy-mode": "write-blocking",
-                "buf-size": 2 * MIB,
-                "speed": limit_mb.map_or(0, NonZeroU64::get) * MIB,
-                // So that its error is not lost if an event is.
-                "auto-dismiss": false,
-            });
-            self.execute_qmp("blockdev-mirror", job).await?;
-            self.await_jobs(&[to.node_name(disk)], false).await?;
-        }
-        Ok(())
-    }
-
-    /// Ends the mirror jobs of a replica, and fails unless they have copied everything.
-    pub(super) async fn finish_mirrors(&self, to: &ReplicaName) -> Result<(), ReplicationError> {
-        self.await_jobs(&self.replica_nodes(std::slice::from_ref(to)), true)
-            .await
-    }
-
-    /// A disk can have only one mirror job. An earlier resync leaves its own behind if QEMU was frozen when it ended.
-    async fn end_abandoned_mirrors(&self) -> Result<(), ReplicationError> {
-        let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
-        let mirrors = jobs
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter(|job| job["type"] == "mirror");
-        let nodes: Vec<String> = mirrors.filter_map(|job| Some(job["id"].as_str()?.to_owned())).collect();
-        self.yank_nodes(&nodes).await?;
-        match self.await_jobs(&nodes, true).await {
-            Ok(()) | Err(ReplicationError::SyncFailed(_)) => {}
-            Err(error) => return Err(error),
-        }
-        for node in nodes {
-            ignore_refusal(self.execute_qmp("blockdev-del", json!({ "node-name": node })).await)?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the jobs that copy to these nodes are ready, or with `finish`, until they are gone.
-    async fn await_jobs(&self, nodes: &[String], finish: bool) -> Result<(), ReplicationError> {
-        let mut events = self.qmp.events();
-        let (mut advanced, mut seen) = (Instant::now(), 0);
-        let mut failure = None;
-        loop {
-            let jobs = self.qmp.execute_raw("query-jobs", json!({}), COMMAND_TIMEOUT).await?;
-            let (mut progress, mut is_running) = (0, false);
-            for id in nodes {
-                let Some(job) = jobs
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .find(|job| job["id"] == id.as_str())
-                else {
-                    continue;
-                };
-                progress += job["current-progress"].as_u64().unwrap_or_default();
-                match job["status"].as_str() {
-                    Some("concluded") => {
-                        if let Some(problem) = job["error"].as_str() {
-                            failure = Some(ReplicationError::SyncFailed(problem.to_owned()));
-                        }
-                        self.execute_qmp("job-dismiss", json!({ "id": id })).await?;
-                        continue;
-                    }
-                    Some("ready") if !finish => continue,
-                    Some("ready") => {
-                        ignore_refusal(self.execute_qmp("block-job-cancel", json!({ "device": id })).await)?
-                    }
-                    _ => {}
-                }
-                is_running = true;
-            }
-            if !is_running {
-                return failure.map_or(Ok(()), Err);
-            }
-            if progress != seen {
-                (advanced, seen) = (Instant::now(), progress);
-            } else if advanced.elapsed() > STALL_TIMEOUT {
-                return Err(ReplicationError::Stalled);
-            }
-            wait_for_job_event(&mut events).await;
-        }
-    }
-}
-
-/// Waits until a job may have ended, and not for long.
-async fn wait_for_job_event(events: &mut QmpEvents) {
-    let is_job_event = |event: &QmpEvent| {
-        let status = event.data.get("status").and_then(Value::as_str);
-        event.name == "JOB_STATUS_CHANGE" && matches!(status, Some("ready" | "concluded"))
-    };
-    let job_event = async {
-        while let Ok(event) = events.next().await {
-            if is_job_event(&event) {
-                break;
-            }
-        }
-    };
-    let _ = timeout(POLL_INTERVAL, job_event).await;
 }
 
 pub(super) async fn probe_nbd(address: SocketAddr, time_limit: Duration) -> std::io::Result<()> {

@@ -293,10 +293,19 @@ impl VmSpec {
         self.replicas > 1 && self.writable_disks().next().is_some()
     }
 
-    /// Whether it has disks, and they could have a replica.
+    /// Whether it has disks, and they could have a replica. A raw volume has one only during a cold migration.
     pub fn can_be_replicated(&self) -> bool {
-        let replicated = self.edit(|fields| fields.replicas = replicas::MAX_REPLICAS);
+        let replicated = self.edit(|fields| {
+            fields.replicas = replicas::MAX_REPLICAS;
+            fields.disks.iter_mut().for_each(|disk| disk.format = DiskFormat::Qcow2);
+        });
         replicated.is_ok_and(|spec| spec.is_replicated())
+    }
+
+    /// Its raw volumes. They have no layers, so they can be copied only while the VM is off.
+    pub fn raw_disks(&self) -> impl Iterator<Item = &Disk> {
+        let disks = self.0.disks.iter();
+        disks.filter(|disk| disk.format == DiskFormat::Raw && disk.own_volume().is_some())
     }
 
     /// Whether it has UEFI variables or a TPM.

@@ -91,15 +91,9 @@ pub fn replica_daemons(cluster: &NamespaceCluster, host: usize) -> Vec<u32> {
 
 /// What a guest would read from the copy on a host.
 fn read_replica(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<u8>> {
-    let disk = vm.spec.iter().flat_map(|spec| &spec.disks).next().context("a disk")?;
-    let format = if disk.format() == DiskFormat::Raw {
-        "raw"
-    } else {
-        "qcow2"
-    };
     let raw = cluster.lab().directory().join("content");
     let converted = Command::new("qemu-img")
-        .args(["convert", "-U", "-f", format, "-O", "raw"])
+        .args(["convert", "-U", "-f", "qcow2", "-O", "raw"])
         .args([&disk_file(cluster, host, vm), &raw])
         .output()?;
     ensure!(converted.status.success(), "{converted:?}");

@@ -23,7 +23,7 @@ pub struct Options {
     /// Number of faults
     #[arg(long, default_value_t = 300)]
     pub faults: usize,
-    /// Number of guests; their disks are qcow2 and raw in turn, and the second has SCSI, UEFI and a TPM
+    /// Number of guests; the second has SCSI, UEFI and a TPM
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u8).range(1..))]
     pub guests: u8,
     /// The same seed gives the same order of faults
@@ -90,8 +90,8 @@ pub fn run(options: &Options) -> Result<Report> {
 
 async fn start_guests(cluster: &NamespaceCluster, guests: u8) -> Result<Vec<Guest>> {
     let mut all = Vec::new();
-    for (number, format) in (0..guests).zip([DiskFormat::Qcow2, DiskFormat::Raw].into_iter().cycle()) {
-        let mut request = journal_guest(&format!("guest-{number}"), format)?;
+    for number in 0..guests {
+        let mut request = journal_guest(&format!("guest-{number}"), DiskFormat::Qcow2)?;
         if number == 1 {
             super::use_other_devices(&mut request, plasmavmc_proto::api::DiskBus::VirtioScsi);
         }

@@ -1,7 +1,6 @@
 //! Running VMs move between three hosts.
 
-use std::fs::{File, Permissions};
-use std::io::Write;
+use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
@@ -12,6 +11,7 @@ use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_in_network, until};
 use plasmavmc_tests::lab::hosts::HostDiskKind;
 use plasmavmc_tests::migration::{DiskLocation, Guest, HOSTS, SETTLE_TIMEOUT, form_cluster, start_migration, vm_qemus};
 use plasmavmc_tests::replicas::primary_and_replica;
+use plasmavmc_tests::snapshots::run_script;
 use plasmavmc_types::Volume;
 
 fn on_three(test: impl AsyncFnOnce(&NamespaceCluster) -> Result<()> + Send) {
@@ -339,7 +339,7 @@ mod slow {
             let vm = create(
                 cluster,
                 "large",
-                &format!("--disk pool=default,size={DATA_MB}M,format=raw --replicas 1"),
+                &format!("--disk pool=default,size={DATA_MB}M --replicas 1"),
             )
             .await?;
             let files = |host| -> Result<Vec<PathBuf>> {
@@ -358,9 +358,15 @@ mod slow {
                 })
                 .await
             };
-            let data = vec![1; DATA_MB << 20];
-            File::options().write(true).open(&files(0)?[0])?.write_all(&data)?;
-            std::fs::write(cluster.local_pool(1).join("ballast"), &data)?;
+            let io = async |verb: &str| {
+                let script = format!("soon qemu-io -c '{verb} -P 1 0 {DATA_MB}M' $POOL/large-disk0.{}", vm.id);
+                run_script(cluster, 0, &script).await
+            };
+            cluster.client(0)?.stop_vm(&vm.id, true).await?;
+            io("write").await?;
+            cluster.client(0)?.start_vm(&vm.id).await?;
+            let vm = cluster.client(0)?.get_vm(&vm.id).await?;
+            std::fs::write(cluster.local_pool(1).join("ballast"), vec![1; DATA_MB << 20])?;
             typed(cluster, "vm migrate large h2", false, "insufficient space").await?;
             until_deleted(1).await?;
             let stays = cluster.client(0)?.get_vm(&vm.id).await?;
@@ -371,7 +377,7 @@ mod slow {
             typed(cluster, "vm migrate large h2 --cold", false, "insufficient space").await?;
             until_deleted(0).await?;
             typed(cluster, "vm migrate large h1 --cold", true, "moved to h1").await?;
-            ensure!(std::fs::read(&files(0)?[0])?.starts_with(&data));
+            io("read").await?;
             until_deleted(1).await?;
             until_deleted(2).await
         });

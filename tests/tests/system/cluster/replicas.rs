@@ -1,6 +1,5 @@
 //! Hosts with plain disks, usually two and a witness. A VM has a copy of its disk on two of them.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -113,7 +112,7 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
 #[test]
 fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
     with_a_witness(async |cluster, client| {
-        let id = client.create_running(journal_guest("db", DiskFormat::Raw)?).await?.id;
+        let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
         Journal::follow(cluster, &id).until_more_writes().await?;
         for after_ms in (0..400).step_by(20) {
             let (_, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
@@ -154,7 +153,6 @@ fn without_guest() -> CreateVmRequest {
     let mut request = bare_vm_request("db");
     request.disks = vec![pool_disk("default", "db")];
     request.disks[0].size_mb = 8;
-    request.disks[0].set_format(DiskFormat::Raw);
     request.set_ha(HaPolicy::On);
     request.replicas = 2;
     request
@@ -194,7 +192,7 @@ mod slow {
     #[test]
     fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {
         with_three(&[], async |cluster, client| {
-            let mut request = journal_guest("db", DiskFormat::Raw)?;
+            let mut request = journal_guest("db", DiskFormat::Qcow2)?;
             request.set_ha(HaPolicy::On);
             request.replicas = 0;
             // It is refused until the server knows of three voters, and of the room in their pools.
@@ -216,9 +214,6 @@ mod slow {
                 moved.pid == first.pid && primary_and_replica(cluster, &moved)?.1 != replica,
                 "{moved:?}"
             );
-
-            let new = disk_file(cluster, primary_and_replica(cluster, &moved)?.1, &moved).metadata()?;
-            ensure!(new.blocks() * 512 < new.len() / 2, "it is not thin: {new:?}");
 
             let (is_done, said) = typed(cluster, owner, "host prepare-shutdown --this-host --migrate-for 0s").await?;
             ensure!(is_done, "{said}");
@@ -268,7 +263,17 @@ mod slow {
                 if is_replica_away {
                     lose_replica(cluster, &client, &vm).await?;
                 }
-                let file = disk_file(cluster, owner, &vm).metadata()?.ino();
+                // Only the VM's host gets this write.
+                let pattern = 1 + u8::from(is_replica_away);
+                let io = |vm: &Vm, options: &str, verb: &str| {
+                    let file = disk_file(cluster, owner, vm);
+                    format!("soon qemu-io {options} -c '{verb} -P {pattern} 0 4k' {file:?}")
+                };
+                client.stop_vm(&vm.id, true).await?;
+                if !is_replica_away {
+                    run_script(cluster, owner, "soon says '^replicas +protected' plasmavmc vm get db").await?;
+                }
+                run_script(cluster, owner, &io(&vm, "", "write")).await?;
                 let (is_done, said) = typed(cluster, owner, "vm delete db --force --yes --keep-disks").await?;
                 ensure!(is_done, "{said}");
                 ensure!(files_of(cluster, replica, &vm)?.is_empty() != is_replica_away);
@@ -287,9 +292,8 @@ mod slow {
                 heir.affinity.get_or_insert_default().prefer_hosts = vec![cluster.host_name(replica)];
                 let id = client.create_running(heir).await?.id;
                 vm = until_protected(&client, &id).await?;
-                ensure!(
-                    vm.host == cluster.host_name(owner) && disk_file(cluster, owner, &vm).metadata()?.ino() == file
-                );
+                ensure!(vm.host == cluster.host_name(owner));
+                run_script(cluster, owner, &io(&vm, "-rU", "read")).await?;
             }
             Ok(())
         });
@@ -351,9 +355,9 @@ mod slow {
             let (is_done, said) = typed(cluster, owner, "vm update db --size 16M").await?;
             ensure!(is_done && !said.contains("restart to apply"), "{said}");
             let is_grown = |host| {
-                disk_file(cluster, host, &vm)
-                    .metadata()
-                    .is_ok_and(|file| file.len() == 16 << 20)
+                // The size in the header of a qcow2 file.
+                let file = std::fs::read(disk_file(cluster, host, &vm));
+                file.is_ok_and(|bytes| bytes.get(24..32) == Some(&(16_u64 << 20).to_be_bytes()[..]))
             };
             let has_grown = |seen: &Vm| is_grown(owner) && is_grown(replica) && is_protected(seen);
             client.until_vm(&id, "it to grow", PROTECTED_TIMEOUT, has_grown).await?;

@@ -255,11 +255,27 @@ mod slow {
     fn a_resync_says_that_the_pool_is_full_and_goes_on_when_there_is_space() {
         with_a_witness(async |cluster, _| {
             let steps = "cp -a $POOL pool; mount -t tmpfs -o size=200M pool $POOL; cp -a pool/. $POOL
-                create --disk pool=default,size=1G,cache=writeback,name=a --disk pool=default,size=8M,format=raw,cache=writeback,name=b
-                io 1 'write 0 300M'; qemu-io -f raw -c 'write 1M 1M' $(volumes 1 | tail -1); plasmavmc vm update db --replicas 2
+                create --disk pool=default,size=1G,cache=writeback,name=a --disk pool=default,size=8M,cache=writeback,name=b
+                io 1 'write 0 300M'; qemu-io -c 'write 1M 1M' $(volumes 1 | tail -1); plasmavmc vm update db --replicas 2
                 soon says 'cannot sync: pool default has insufficient space' plasmavmc cluster status
                 mount -o remount,size=2G $POOL; protected; POOLS[2]=$POOL; soon identical";
             script(cluster, 1, steps).await
+        });
+    }
+
+    #[test]
+    fn a_raw_disk_migrates_cold_and_gets_a_replica_once_it_is_converted() {
+        with_a_witness(async |cluster, _| {
+            let steps = "create --disk pool=default,size=8M,format=raw; io 1 'write -P 5 1M 1M' -f raw
+                refuses 'is raw.*clone' plasmavmc vm update db --replicas 2
+                plasmavmc vm start db; refuses 'is raw.*cold migration' plasmavmc vm migrate db h2
+                plasmavmc vm stop db --force; plasmavmc vm migrate db h2 --cold; plasmavmc vm start db; on h2
+                io 2 'read -P 5 1M 1M' -rU -f raw; is_gone() { ! volumes 1; }; soon is_gone
+
+                plasmavmc vm stop db --force; plasmavmc vm clone db new; plasmavmc vm delete db --yes
+                plasmavmc vm update new --replicas 2; soon says '^replicas +protected' plasmavmc vm get new
+                soon io 1 'read -P 5 1M 1M' -rU; soon io 2 'read -P 5 1M 1M' -rU";
+            script(cluster, 0, steps).await
         });
     }
 

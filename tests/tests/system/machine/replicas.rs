@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
+use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources, top_node};
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{Machine, launch};
+use plasmavmc_kvm::qmp::{Qmp, QmpError};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
 use plasmavmc_storage::replicas::{ReplicaExportParams, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{SOON, at_a_place, exec};
@@ -117,11 +119,26 @@ impl ReplicaFixture {
         Ok(ReplicaEndpoint { name, disks, key })
     }
 
+    /// Stands in for the layers that a server sends. The guest is paused.
+    async fn copy_disks(&self, qmp: &Qmp, to: &ReplicaName) -> Result<(), QmpError> {
+        for disk in &self.disks {
+            let (from, to) = (top_node(&disk.name), to.node_name(disk));
+            let job = json!({ "job-id": to, "device": from, "target": to, "sync": "full" });
+            qmp.execute_raw("blockdev-backup", job, SOON).await?;
+        }
+        let begun = Instant::now();
+        while qmp.execute_raw("query-jobs", json!({}), SOON).await? != json!([]) {
+            assert!(begun.elapsed() < SOON, "the copy does not end");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
     /// Joins a replica that is attached, and checks that it has everything. Returns how long the guest stood still.
     async fn join(&self, replica: &ReplicaEndpoint) -> Result<Duration> {
-        self.copies.mirror_disks(&replica.name, &self.disks, None).await?;
         let (members, begun) = ([replica.name.clone()], Instant::now());
-        self.copies.add_replica(&replica.name, &[], async |_| Ok(())).await?;
+        let copy = async |qmp| self.copy_disks(&qmp, &replica.name).await;
+        self.copies.add_replica(&replica.name, &[], copy).await?;
         let pause = begun.elapsed();
         ensure!(self.copies.is_guest_halted());
         self.copies.flush_members(&members).await?;
@@ -263,16 +280,6 @@ fn every_acknowledged_write_is_on_the_replica_whatever_happens_to_it() {
             scene.copies.attach_replica(&stranger).await.is_err(),
             "any key is accepted"
         );
-        scene.copies.attach_replica(&replica).await?;
-
-        // A resync that ends without a cleanup must not block the next one.
-        scene.copies.mirror_disks(&replica.name, &scene.disks, None).await?;
-        scene.machine.pause().await?;
-        replica = scene.open().await?;
-        scene.copies.attach_replica(&replica).await?;
-        scene.copies.mirror_disks(&replica.name, &scene.disks, None).await?;
-        scene.machine.resume().await?;
-        replica = scene.open().await?;
         scene.copies.attach_replica(&replica).await?;
 
         let first = scene.join(&replica).await?;

@@ -95,7 +95,7 @@ mod slow {
         with(three_hosts(), async |cluster| {
             let id = cluster
                 .client(0)?
-                .create_running(journal_guest("db", DiskFormat::Raw)?)
+                .create_running(journal_guest("db", DiskFormat::Qcow2)?)
                 .await?
                 .id;
             let journal = Journal::follow(cluster, &id);
