@@ -48,6 +48,10 @@ impl DiskMirror {
             // Otherwise the job may never catch up with a busy guest.
             "copy-mode": "write-blocking",
             "auto-dismiss": false,
+            // A job that fails while a pause or a freeze flushes the disks leaves its filter node in QEMU 7.2 for good.
+            // So it waits after an error, until `state` cancels it.
+            "on-source-error": "stop",
+            "on-target-error": "stop",
         });
         self.qmp.execute_io("blockdev-mirror", arguments).await?;
         Ok(())
@@ -60,6 +64,9 @@ impl DiskMirror {
         let Some(job) = jobs.as_array().into_iter().flatten().find(is_ours) else {
             return Ok(MirrorState::Absent);
         };
+        if job["status"] == "paused" || job["status"] == "standby" {
+            self.cancel_if_failed().await?;
+        }
         if job["status"] == "ready" || job["status"] == "standby" {
             return Ok(MirrorState::Ready);
         }
@@ -71,6 +78,21 @@ impl DiskMirror {
             let (disk, problem) = (self.disk.clone(), problem.to_owned());
             Err(LayerError::MirrorFailed { disk, problem })
         })
+    }
+
+    /// Fails if the job waits because of an I/O error. It also waits briefly while QEMU drains the disk.
+    async fn cancel_if_failed(&self) -> Result<(), LayerError> {
+        let jobs = self.qmp.execute_io("query-block-jobs", json!({})).await?;
+        let mut jobs = jobs.as_array().into_iter().flatten();
+        let job = jobs.find(|job| job["device"] == self.job_id());
+        let problem = match job.and_then(|job| job["io-status"].as_str()) {
+            None | Some("ok") => return Ok(()),
+            Some("nospace") => "no space is left in the new pool",
+            Some(_) => "a read or a write failed: check both pools",
+        };
+        self.job_command("job-cancel").await?;
+        let (disk, problem) = (self.disk.clone(), problem.to_owned());
+        Err(LayerError::MirrorFailed { disk, problem })
     }
 
     /// Whether the guest uses only this node.
