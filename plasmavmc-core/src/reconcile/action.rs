@@ -179,6 +179,8 @@ pub enum KillReason {
     HostShutdown,
     /// QEMU has lost its locks on an NFS server or is on Ceph's blocklist, and can never write again.
     StorageLost,
+    /// QEMU has not responded for a long time, and nothing explains that.
+    Hung,
 }
 
 /// A command for a machine.

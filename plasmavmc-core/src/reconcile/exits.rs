@@ -7,7 +7,7 @@ use plasmavmc_types::{
 
 use super::context::PlacedVm;
 use super::report::advance_start_operations;
-use super::{HostAction, WriteKind, disk_space, kill};
+use super::{HostAction, WriteKind, disk_space, hang, kill};
 use crate::code::Code;
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
@@ -27,6 +27,9 @@ pub(super) fn record_exit(placed: &PlacedVm<'_>, exit: QemuExit, log_tail: &str)
     }
     if let Some(what) = kill::lost_storage_reason(placed).filter(|_| exit == QemuExit::Killed) {
         return record_crash(placed, what, "", Some(exit));
+    }
+    if exit == QemuExit::Killed && hang::is_declared_hung(status) {
+        return record_crash(placed, hang::HUNG_MESSAGE, log_tail, Some(exit));
     }
     if !matches!(exit, QemuExit::GuestPoweredOff | QemuExit::Stopped) {
         return record_crash(placed, &format!("QEMU {}", exit), log_tail, Some(exit));

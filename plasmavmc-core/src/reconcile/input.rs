@@ -147,6 +147,15 @@ pub enum LaunchFailureKind {
     Transient,
 }
 
+/// What is known about a QEMU whose monitor does not respond.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MonitorSilence {
+    /// It may be healthy, for this reason. For example, its storage hangs.
+    Explained(String),
+    /// For this long, every check has found no such reason.
+    Unexplained { for_ms: u64 },
+}
+
 /// What only this process knows about one VM. By default nothing exists here and nothing is in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalVmState {
@@ -168,6 +177,8 @@ pub struct LocalVmState {
     pub launch_failure: Option<LaunchFailure>,
     /// Its storage did not respond when the VM was to be launched, and still does not.
     pub is_storage_unresponsive: bool,
+    /// Set while the monitor of its machine does not respond, from the first check on.
+    pub silence: Option<MonitorSilence>,
     /// Whether its disks may grow.
     pub disk_space: VmSpaceStatus,
     /// The volumes that exist after this process created or removed some, and the attempt for which it did so.
@@ -208,6 +219,7 @@ impl LocalVmState {
             claimed_attempt: None,
             launch_failure: None,
             is_storage_unresponsive: false,
+            silence: None,
             disk_space: VmSpaceStatus::Unknown,
             volumes: None,
             failed_changes: None,

@@ -1,12 +1,12 @@
 //! Decides when a machine is killed: if there is proof that its VM belongs to a newer attempt or another host, if the
-//! VM was deleted, if a client orders it, if it has lost its storage, or if the host is about to be switched off and the
-//! guest did not power off in time.
+//! VM was deleted, if a client orders it, if it hangs or has lost its storage, or if the host is about to be switched
+//! off and the guest did not power off in time.
 
 use plasmavmc_types::{DesiredPower, ObservedState, OperationKind, PauseCause, QemuRunState};
 
 use super::context::{PlacedVm, VmContext};
 use super::input::{MachinePhase, ObservedMachine};
-use super::{HostAction, KillReason, host_shutdown};
+use super::{HostAction, KillReason, hang, host_shutdown};
 use crate::vms::conditions;
 
 pub(super) fn next_action(context: &VmContext<'_>) -> Option<HostAction> {
@@ -82,6 +82,9 @@ fn kill_reason(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<KillR
     let is_certain = machine.observed == MachinePhase::Paused(PauseCause::IoError) || !placed.context.vm.has_nfs_disk;
     if is_certain && lost_storage_reason(placed).is_some() {
         return Some(KillReason::StorageLost);
+    }
+    if hang::must_kill(placed, &status.value, machine) {
+        return Some(KillReason::Hung);
     }
     host_shutdown::must_kill(placed, machine).then_some(KillReason::HostShutdown)
 }

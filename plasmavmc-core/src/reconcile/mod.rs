@@ -13,6 +13,8 @@
 //!
 //!  live migration: Receive there, Send here, commit -> Arrive there, Kill here; without a commit -> Kill there, Stay here
 //!
+//!  QEMU hangs -> Report, Kill -> gone -> as after a crash
+//!
 //!  pool nearly full -> Report, Pause ... room again -> Resume
 //!
 //!  leased: lease nearly over -> Freeze ... contact again, and no other host has it -> Thaw
@@ -33,6 +35,7 @@ mod disk_space;
 mod disks;
 mod exits;
 mod freeze;
+mod hang;
 mod host_shutdown;
 mod input;
 mod kill;
@@ -45,8 +48,8 @@ pub use action::{AgentCheck, CommandRequest, HostAction, HostWrite, KillReason, 
 pub use freeze::FREEZE_EARLY_MS;
 pub use input::{
     CommandOutcome, FailedDeviceChange, HostSnapshot, HostVm, LaunchFailure, LaunchFailureKind, LeaseActivity,
-    LocalVmState, MachineActivity, MachinePhase, MemoryTransferState, ObservedMachine, OwnLease, OwnSession,
-    UnstoredDeparture,
+    LocalVmState, MachineActivity, MachinePhase, MemoryTransferState, MonitorSilence, ObservedMachine, OwnLease,
+    OwnSession, UnstoredDeparture,
 };
 
 use std::ops::ControlFlow;

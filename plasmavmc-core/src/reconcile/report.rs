@@ -9,7 +9,7 @@ use super::commands::GUEST_SHUTDOWN_GRACE_MS;
 use super::context::{PlacedVm, is_exit_recorded};
 use super::input::{LaunchFailureKind, MachineActivity, MachinePhase, ObservedMachine};
 use super::start::retry_soon;
-use super::{HostAction, devices, disk_space, exits, migrate};
+use super::{HostAction, devices, disk_space, exits, hang, migrate};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::Stored;
 use crate::vms::conditions;
@@ -142,12 +142,8 @@ fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &Obser
         if let Some(text) = not_removed {
             conditions::set(&mut fields.conditions, conditions::DEVICE_NOT_REMOVED, text);
         }
-        if machine.observed == MachinePhase::Unreachable {
-            conditions::set(
-                &mut fields.conditions,
-                conditions::MONITOR_UNRESPONSIVE,
-                "QEMU is running but not responding",
-            );
+        if let Some(text) = hang::silence_message(placed, status, machine) {
+            conditions::set(&mut fields.conditions, conditions::MONITOR_UNRESPONSIVE, text);
         }
     })?;
     if next == *status {

@@ -187,6 +187,11 @@ impl Machine {
         Arc::clone(&self.channels.pause_lock).lock_owned().await
     }
 
+    /// Whether an action, or a change of its devices or layers, is in progress.
+    pub fn is_busy(&self) -> bool {
+        self.state.borrow().action.is_some() || self.channels.change_lock.try_lock().is_err()
+    }
+
     /// Lets the guest execute for the first time.
     pub async fn cont(&self) -> Result<(), MachineError> {
         self.send_command(MachineCommand::Cont).await.map(drop)

@@ -2,6 +2,7 @@
 
 mod devices;
 mod disks;
+mod hang;
 mod lease;
 mod leave;
 mod orders;
@@ -233,6 +234,7 @@ fn word(action: Option<&HostAction>) -> String {
             KillReason::StartCancelled => "kill not wanted".to_owned(),
             KillReason::HostShutdown => "kill host departs".to_owned(),
             KillReason::StorageLost => "kill storage lost".to_owned(),
+            KillReason::Hung => "kill hung".to_owned(),
         },
         HostAction::Command(ordered) => match &ordered.command {
             LifecycleCommand::Stop {

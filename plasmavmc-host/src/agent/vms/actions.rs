@@ -19,7 +19,7 @@ use super::guest::ObservedGuest;
 use super::observe::{identify_process, observe_machine};
 use super::ready::ReadinessState;
 use super::work::{ActionResult, FailedStart, HostEvent, WatcherHandle, spawn_watcher};
-use super::{VmManager, health, work};
+use super::{VmManager, health, silence, work};
 use crate::agent::prepare::StartAttempt;
 
 /// Pause before the remains of a failed start are checked again.
@@ -238,6 +238,12 @@ impl VmManager {
                     self.dirty.insert(vm);
                 }
             }
+            HostEvent::Silence { vm, attempt, silence } => {
+                if let Some(tracked) = self.tracked_machine(vm, attempt) {
+                    tracked.silence = silence;
+                    self.dirty.insert(vm);
+                }
+            }
             HostEvent::GuestStatus { vm, attempt, guest } => self.on_guest_status(vm, attempt, guest),
             HostEvent::Readiness { vm, attempt, ready } => self.on_readiness(vm, attempt, ready),
         }
@@ -357,6 +363,7 @@ impl VmManager {
             process,
             guest,
             ready: ReadinessState::default(),
+            silence: None,
             starts_paused,
             _state_watcher: Some(watching),
             agent_probe: None,
@@ -367,14 +374,20 @@ impl VmManager {
 
     fn watch_machine_state(&self, vm: VmId, machine: &Machine) -> WatcherHandle {
         let (mut state, attempt, news) = (machine.state(), machine.key().attempt, self.events.clone());
-        spawn_watcher(&self.tasks, &self.cancel, async move {
+        let silences = silence::watch(Arc::clone(&self.deps.provisioner), machine.clone(), news.clone());
+        let changes = async move {
             while state.changed().await.is_ok() {
                 let is_gone = matches!(state.borrow().phase, QemuPhase::Gone(_));
                 if news.send(HostEvent::StateChanged { vm, attempt }).await.is_err() || is_gone {
                     return;
                 }
             }
-        })
+        };
+        spawn_watcher(
+            &self.tasks,
+            &self.cancel,
+            futures::future::join(changes, silences).map(drop),
+        )
     }
 
     /// Checks the guest agent of a VM for as long as the VM should have one.

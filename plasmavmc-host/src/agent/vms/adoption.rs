@@ -83,6 +83,7 @@ impl VmManager {
                 process: None,
                 guest: ObservedGuest::default(),
                 ready: ReadinessState::default(),
+                silence: None,
                 starts_paused: false,
                 _state_watcher: None,
                 agent_probe: None,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plasmavmc_core::disk_space::VmSpaceStatus;
 use plasmavmc_core::reconcile::{
     CommandOutcome, FailedDeviceChange, LaunchFailure, LeaseActivity as Lease, LocalVmState, MachineActivity,
-    MemoryTransferState, ObservedMachine as Seen,
+    MemoryTransferState, MonitorSilence, ObservedMachine as Seen,
 };
 use plasmavmc_disks::pools::storage::{StorageLocation, StorageMonitor};
 use plasmavmc_disks::replicas::QemuPresence;
@@ -27,6 +27,7 @@ pub struct TrackedMachine {
     pub process: Option<QemuProcess>,
     pub guest: ObservedGuest,
     pub ready: ReadinessState,
+    pub silence: Option<MonitorSilence>,
     /// Its guest has to stay paused until it is resumed for the first time.
     pub starts_paused: bool,
     /// The task that watches its state.
@@ -124,6 +125,7 @@ impl VmEntry {
             claimed_attempt: self.claimed,
             launch_failure: self.launch_failed.clone(),
             is_storage_unresponsive: self.launch_failed.is_some() && storage.is_unresponsive(&self.locations),
+            silence: self.tracked.as_ref().and_then(|tracked| tracked.silence.clone()),
             disk_space,
             volumes: self.volumes.clone(),
             failed_changes: self.failed_changes.clone(),

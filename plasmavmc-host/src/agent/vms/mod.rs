@@ -26,6 +26,7 @@ mod migrate;
 mod observe;
 mod power;
 mod ready;
+mod silence;
 mod space;
 mod work;
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::reconcile::{
-    CommandOutcome, FailedDeviceChange, LaunchFailure, LaunchFailureKind, MemoryTransferState,
+    CommandOutcome, FailedDeviceChange, LaunchFailure, LaunchFailureKind, MemoryTransferState, MonitorSilence,
 };
 use plasmavmc_core::vms::devices::DeviceChange;
 use plasmavmc_disks::pools::storage;
@@ -77,6 +77,12 @@ pub enum HostEvent {
     },
     /// The state of the machine has changed.
     StateChanged { vm: VmId, attempt: AttemptId },
+    /// What is known about a monitor that does not respond. `None`: it responds again.
+    Silence {
+        vm: VmId,
+        attempt: AttemptId,
+        silence: Option<MonitorSilence>,
+    },
     GuestStatus {
         vm: VmId,
         attempt: AttemptId,

@@ -147,6 +147,7 @@ impl World {
             claimed_attempt,
             launch_failure: entry.launch_failed.clone(),
             is_storage_unresponsive: false,
+            silence: None,
             disk_space: self.disk_space_status(site, vm, view),
             volumes: entry.volumes.clone(),
             failed_changes: None,
