@@ -181,9 +181,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.state.window_mut().replace_base(base, tip);
         self.state.notify_state_replaced();
         self.directory.remove_other_generations(generation);
-        self.snapshots.delete_all_except(&snapshot);
-        self.state.set_snapshot_bytes(snapshot.bytes);
-        self.current.lock().replace(*snapshot);
+        keep_if_newest(&snapshot, &self.current, &self.snapshots, &self.state);
         self.metrics.snapshots_installed.inc();
         Ok(())
     }
@@ -217,11 +215,26 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             .map_err(|error| write_error(&error))?;
         self.metrics.snapshot_seconds.observe(begun.elapsed().as_secs_f64());
         self.metrics.snapshots_built.inc();
-        self.snapshots.delete_all_except(&file);
-        self.state.set_snapshot_bytes(file.bytes);
-        self.current.lock().replace(file.clone());
+        keep_if_newest(&file, &self.current, &self.snapshots, &self.state);
         to_snapshot(file)
     }
+}
+
+/// A snapshot from the leader may arrive while an older one is being built, and the log is then purged up to it.
+fn keep_if_newest(
+    file: &SnapshotFile,
+    current: &Mutex<Option<SnapshotFile>>,
+    snapshots: &SnapshotStore,
+    state: &AppliedState,
+) {
+    let newest = {
+        let mut current = current.lock();
+        current.take_if(|current| current.last_log_id() <= file.last_log_id());
+        let newest = current.get_or_insert_with(|| file.clone());
+        state.set_snapshot_bytes(newest.bytes);
+        newest.clone()
+    };
+    snapshots.delete_older_than(&newest);
 }
 
 fn write_snapshot(state: &AppliedState, snapshots: &SnapshotStore) -> Result<SnapshotFile, SnapshotError> {
@@ -259,4 +272,55 @@ fn snapshot_error(meta: &SnapshotMeta<MemberId, Peer>, error: &(impl std::error:
 pub fn encode_commands(commands: Vec<proto::Command>, progress: Vec<proto::Progress>) -> Bytes {
     use prost::Message;
     proto::CommandBatch { commands, progress }.encode_to_vec().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::CommittedLeaderId;
+
+    use super::*;
+    use crate::kv::KvLimits;
+    use crate::metrics::Metrics;
+    use crate::state::{LogExtent, StateOptions};
+
+    /// A state that has applied this many entries.
+    async fn machine(entries: u64) -> (StateMachine, tempfile::TempDir) {
+        let directory = tempfile::tempdir().unwrap();
+        let options = StateOptions {
+            directory: directory.path().to_owned(),
+            limits: KvLimits::default(),
+            flush: FlushLimits::default(),
+        };
+        let opened = open::open(&options, LogExtent::default(), Arc::clone(&Metrics::default().state));
+        let mut machine = opened.unwrap().machine;
+        let blank = |index| Entry {
+            log_id: LogId::new(CommittedLeaderId::new(1, 1), index),
+            payload: EntryPayload::Blank,
+        };
+        machine.apply((1..=entries).map(blank)).await.unwrap();
+        (machine, directory)
+    }
+
+    async fn build(machine: &mut StateMachine) -> Snapshot<TypeConfig> {
+        machine.get_snapshot_builder().await.build_snapshot().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_is_built_late_does_not_displace_a_newer_one_from_the_leader() {
+        let ((mut leader, _leader_files), (mut follower, _files)) = (machine(9).await, machine(3).await);
+        let sent = build(&mut leader).await;
+        let (path, _) = follower.snapshots.begin_receiving().unwrap();
+        std::fs::copy(&sent.snapshot.path, &path).unwrap();
+        let received = follower.snapshots.adopt_received(&path).unwrap();
+
+        // One build ends between the arrival and the installation, and one after both.
+        let old = build(&mut follower).await.snapshot;
+        let installed = follower.install_snapshot(&sent.meta, Box::new(received.clone()));
+        installed.await.unwrap();
+        keep_if_newest(&old, &follower.current, &follower.snapshots, &follower.state);
+
+        let current = follower.get_current_snapshot().await.unwrap().unwrap();
+        assert_eq!(current.meta.last_log_id, sent.meta.last_log_id);
+        assert_eq!((received.path.exists(), old.path.exists()), (true, false));
+    }
 }

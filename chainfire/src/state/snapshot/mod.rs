@@ -147,8 +147,12 @@ impl SnapshotStore {
         rows: impl Iterator<Item = Result<(Bytes, Row), SnapshotError>>,
     ) -> Result<SnapshotFile, SnapshotError> {
         let path = Self::snapshot_path(&self.directory, &meta);
-        write_file(&path, &meta, rows)?;
-        SnapshotFile::open_with_meta(&path, meta)
+        // It is opened before it gets its name, because the installation of a newer snapshot may then delete it.
+        let unnamed = path.with_extension(BACKUP_EXTENSION);
+        write_file(&unnamed, &meta, rows)?;
+        let file = SnapshotFile::open_with_meta(&unnamed, meta)?;
+        rename_durably(&unnamed, &path)?;
+        Ok(SnapshotFile { path, ..file })
     }
 
     /// Takes a snapshot of the current state for a backup. The file is already unlinked and disappears with its last
@@ -194,10 +198,10 @@ impl SnapshotStore {
         SnapshotFile::open_with_meta(&path, checked.meta)
     }
 
-    /// Deletes all other snapshots.
-    pub fn delete_all_except(&self, newest: &SnapshotFile) {
+    /// A newer one stays: it was received, and is about to be installed. Names sort by log index.
+    pub fn delete_older_than(&self, kept: &SnapshotFile) {
         for path in self.files() {
-            if path != newest.path {
+            if path.file_name() < kept.path.file_name() {
                 // If this fails, the next call deletes the rest.
                 let _ = std::fs::remove_file(path);
             }
