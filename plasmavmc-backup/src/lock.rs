@@ -2,6 +2,7 @@
 //!
 //! A lock is a file in `locks/`, encrypted like all others. Its owner replaces it every five minutes, and after thirty it is stale.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
@@ -29,6 +30,8 @@ const NONCE_BYTES: usize = 16;
 /// The first byte of a file that is compressed.
 const ZSTD_MARKER: u8 = 2;
 const MAX_LOCK_BYTES: usize = 64 << 10;
+/// How often the locks are listed, if some disappear each time.
+const MAX_LISTINGS: usize = 10;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct ResticLock {
@@ -59,7 +62,10 @@ impl LockStore {
             Self::Directory(root) => {
                 let names = fs::read_dir(root.join(LOCKS_DIR))?
                     .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-                names.collect()
+                let mut names: Vec<String> = names.collect::<io::Result<_>>()?;
+                // Other files are locks that are still being written.
+                names.retain(|name| name.parse::<Id>().is_ok());
+                Ok(names)
             }
             Self::Rest(rest) => {
                 let listed = rest
@@ -87,6 +93,8 @@ impl LockStore {
                 }
                 let file = tempfile::NamedTempFile::new_in(root.join(LOCKS_DIR))?;
                 fs::write(&file, content)?;
+                // A lock that a power cut has torn would stop all backups.
+                file.as_file().sync_all()?;
                 Ok(file.persist(root.join(LOCKS_DIR).join(id)).map(drop)?)
             }
             Self::Rest(rest) => Self::rest_request(rest, &Method::POST, id, content).map(drop),
@@ -164,9 +172,7 @@ impl RepositoryLocks {
         self.store.write(&id, &content).map(|()| id)
     }
 
-    /// `None`: it is gone, or is no lock.
-    fn read(&self, id: &str) -> Option<ResticLock> {
-        let content = self.store.read(id).ok()?;
+    fn decode(&self, content: &[u8]) -> Option<ResticLock> {
         let (nonce, encrypted) = content.split_at_checked(NONCE_BYTES)?;
         let nonce = Nonce::<Cipher>::from_slice(nonce);
         let plain = self.cipher.decrypt(nonce, encrypted).ok()?;
@@ -178,20 +184,77 @@ impl RepositoryLocks {
         }
     }
 
+    /// `None`: it is gone, or its upload has not finished. A lock that cannot be read may be exclusive, so that is an error.
+    fn read(&self, id: &str) -> io::Result<Option<ResticLock>> {
+        match self.store.read(id) {
+            Ok(content) if content.is_empty() => Ok(None),
+            Ok(content) => self.decode(&content).map(Some).ok_or_else(|| {
+                io::Error::other(format!(
+                    "{LOCKS_DIR}/{id} is damaged. If restic is not running on the repository, delete that file"
+                ))
+            }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io::Error::other(format!("cannot read {LOCKS_DIR}/{id}: {error}"))),
+        }
+    }
+
     /// Also removes the stale locks of workers that were killed.
     fn find_exclusive(&self) -> io::Result<Option<ResticLock>> {
-        for id in self.store.list()? {
-            let Some(lock) = self.read(&id) else { continue };
-            let is_stale = lock
-                .time
-                .parse()
-                .is_ok_and(|time| Timestamp::now().duration_since(time) > STALE_AFTER);
-            if is_stale && lock.username == LOCK_USERNAME {
-                self.store.remove(&id);
-            } else if !is_stale && lock.exclusive {
-                return Ok(Some(lock));
+        let mut seen = BTreeSet::new();
+        for _ in 0..MAX_LISTINGS {
+            // An owner that refreshes its lock replaces it with one that this list may lack.
+            let mut is_complete = true;
+            for id in self.store.list()?.into_iter().filter(|id| seen.insert(id.clone())) {
+                let Some(lock) = self.read(&id)? else {
+                    is_complete = false;
+                    continue;
+                };
+                let is_stale = lock
+                    .time
+                    .parse()
+                    .is_ok_and(|time| Timestamp::now().duration_since(time) > STALE_AFTER);
+                if is_stale && lock.username == LOCK_USERNAME {
+                    self.store.remove(&id);
+                } else if !is_stale && lock.exclusive {
+                    return Ok(Some(lock));
+                }
+            }
+            if is_complete {
+                return Ok(None);
             }
         }
-        Ok(None)
+        Err(io::Error::other("its locks keep changing. Try again"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    /// Tries to work in a repository that has one other file among its locks.
+    fn check(name: &str, create: fn(&Path) -> io::Result<()>, refusal: Option<&str>) {
+        let root = tempfile::tempdir().unwrap();
+        let directory = root.path().join(LOCKS_DIR);
+        fs::create_dir(&directory).unwrap();
+        create(&directory.join(name)).unwrap();
+        let locks = RepositoryLocks::new(LockStore::Directory(root.path().to_owned()), &MasterKey::default());
+        match (locks.with_shared_lock(&TargetWatchdog::default(), || Ok(())), refusal) {
+            (Ok(()), None) => {}
+            (Err(error), Some(words)) => assert!(error.to_string().contains(words), "{error}"),
+            (outcome, _) => panic!("{outcome:?}, expected {refusal:?}"),
+        }
+        assert_eq!(fs::read_dir(directory).unwrap().count(), 1, "its own lock is left");
+    }
+
+    #[test]
+    fn a_lock_that_cannot_be_read_stops_the_work_unless_it_is_gone() {
+        let id = "ab".repeat(32);
+        check(&id, |path| fs::create_dir(path), Some("cannot read locks/abab"));
+        check(&id, |path| fs::write(path, [7; 100]), Some("is damaged"));
+        check(&id, |path| std::os::unix::fs::symlink("gone", path), None);
+        check(&id, |path| fs::write(path, []), None);
+        check(&format!("{id}-tmp-1"), |path| fs::write(path, [7; 100]), None);
     }
 }
