@@ -1,8 +1,10 @@
-//! Removing a host from the cluster: first its vote, then everything stored about it.
+//! Removing a host from the cluster: first everything stored about it, then its member of the store. Only the first step
+//! compares, and the second cannot be undone. A removal that ends between them is completed by repeating it.
 //!
 //! Must never: remove a host that may run a VM, or one that continues as if it were a member. Only the operator can
 //! confirm that a silent host runs nothing; the removal is the durable record of that confirmation.
 
+use chainfire::proto::cluster_server::Cluster as _;
 use chainfire::service::ClusterService as MemberService;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
 use plasmavmc_core::images::unstarted_clone;
@@ -10,6 +12,7 @@ use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_store::clock::wall_ms;
+use plasmavmc_store::peers::member_addresses;
 use plasmavmc_store::{Key, Transaction, commit};
 use plasmavmc_types::{Decision, HostId, HostRecord, Session};
 
@@ -19,11 +22,25 @@ use super::reachability;
 const MAX_LISTED_VMS: usize = 5;
 
 pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<(), ApiError> {
+    match find_removable(place, host, is_dead).await {
+        Ok(candidate) => remove_found(place, &candidate, is_dead).await,
+        Err(not_found @ ApiError::HostNotFound(_)) => match leftover_member(place, host).await? {
+            Some(member) => remove_raft_member(place, &member).await,
+            None => Err(not_found),
+        },
+        Err(refusal) => Err(refusal),
+    }
+}
+
+pub(super) async fn find_removable(place: &Member, host: &str, is_dead: bool) -> Result<RemovableHost, ApiError> {
     let backend = &place.backend;
     backend.catch_up().await?;
-    let candidate = backend.read_with_heartbeats(|view, heartbeat_ages| {
-        check_removable(view, heartbeat_ages, backend.host, host, is_dead)
-    })?;
+    backend
+        .read_with_heartbeats(|view, heartbeat_ages| check_removable(view, heartbeat_ages, backend.host, host, is_dead))
+}
+
+pub(super) async fn remove_found(place: &Member, candidate: &RemovableHost, is_dead: bool) -> Result<(), ApiError> {
+    let backend = &place.backend;
     let (id, record) = (candidate.record.value.id(), &candidate.record.value);
     let address = record.cluster_address().map(ToString::to_string).unwrap_or_default();
     if record.is_witness()
@@ -34,7 +51,9 @@ pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<()
         let host = record.name().to_string();
         return Err(ClusterError::HostAlive { host }.into());
     }
-    remove_raft_member(place, &address).await?;
+    let mut members = raft_members(place).await?;
+    check_quorum_without(place, &members, &address).await?;
+    members.retain(|member| member.address == address);
     let decision = Decision {
         at_ms: wall_ms(),
         kind: "remove".to_owned(),
@@ -60,11 +79,14 @@ pub async fn remove_host(place: &Member, host: &str, is_dead: bool) -> Result<()
     let committed = commit(&*backend.kv, write).await?;
     backend.wait_for_revision(committed.revision).await?;
     tracing::info!(host = %record.name(), %id, "removed from the cluster");
+    for member in &members {
+        remove_raft_member(place, member).await?;
+    }
     Ok(())
 }
 
 /// A host that may be removed, as it was read.
-struct RemovableHost {
+pub(super) struct RemovableHost {
     record: Stored<HostRecord>,
     session: Option<Stored<Session>>,
 }
@@ -128,23 +150,62 @@ fn check_removable(
     }
 }
 
-/// Removes the Raft member at this address, if there is one.
-async fn remove_raft_member(place: &Member, address: &str) -> Result<(), ApiError> {
-    use chainfire::proto::cluster_server::Cluster as _;
-    let service = MemberService::new(place.node.clone());
-    let refused = |status: tonic::Status| {
-        let reason = status.message().to_owned();
-        ApiError::from(ClusterError::Membership { reason })
-    };
-    let list = tonic::Request::new(chainfire::proto::MemberListRequest {});
-    let members = service.member_list(list).await.map_err(refused)?.into_inner().members;
-    let Some(member) = members.into_iter().find(|member| member.address == address) else {
+async fn raft_members(place: &Member) -> Result<Vec<chainfire::proto::Member>, ApiError> {
+    let request = tonic::Request::new(chainfire::proto::MemberListRequest {});
+    let listed = MemberService::new(place.node.clone()).member_list(request).await;
+    let listed = listed.map_err(|status| ClusterError::Membership {
+        reason: status.message().to_owned(),
+    })?;
+    Ok(listed.into_inner().members)
+}
+
+/// Refuses to remove a voter that the quorum depends on. The store would refuse as well, but only after the host has lost
+/// its records.
+async fn check_quorum_without(
+    place: &Member,
+    members: &[chainfire::proto::Member],
+    address: &str,
+) -> Result<(), ApiError> {
+    let voters = members.iter().filter(|member| member.voter);
+    let voters: Vec<String> = voters.map(|member| member.address.clone()).collect();
+    let mut responding = reachability::reachable_members(&place.node, &voters).await;
+    if !responding.remove(address) || responding.len() * 2 >= voters.len() {
         return Ok(());
-    };
-    let request = chainfire::proto::MemberRemoveRequest { member_id: member.id };
-    service
-        .member_remove(tonic::Request::new(request))
-        .await
-        .map_err(refused)?;
-    Ok(())
+    }
+    let reason = format!(
+        "the server at {address} still votes, and only {} of the {} other voters respond. Bring the others back first",
+        responding.len(),
+        voters.len() - 1
+    );
+    Err(ClusterError::Membership { reason }.into())
+}
+
+/// The member of this name whose host was removed. One that responds may belong to a host that is changing its address.
+async fn leftover_member(place: &Member, name: &str) -> Result<Option<chainfire::proto::Member>, ApiError> {
+    let members = raft_members(place).await?;
+    let found = place.backend.read_view(|view| {
+        let has_host = |address: &str| member_addresses(view).any(|(.., known)| known.as_str() == address);
+        members
+            .into_iter()
+            .find(|member| member.name == name && !has_host(&member.address))
+    });
+    let Some(member) = found else { return Ok(None) };
+    let responding = reachability::reachable_members(&place.node, std::slice::from_ref(&member.address)).await;
+    if !responding.is_empty() {
+        return Err(ClusterError::HostAlive { host: member.name }.into());
+    }
+    Ok(Some(member))
+}
+
+async fn remove_raft_member(place: &Member, member: &chainfire::proto::Member) -> Result<(), ApiError> {
+    let request = tonic::Request::new(chainfire::proto::MemberRemoveRequest { member_id: member.id });
+    let removed = MemberService::new(place.node.clone()).member_remove(request).await;
+    removed.map(drop).map_err(|status| {
+        let (name, why) = (&member.name, status.message());
+        let reason = format!(
+            "the host was removed, but is still a member of the store: {why}. To finish, run: \
+             plasmavmc cluster remove {name}"
+        );
+        ClusterError::Membership { reason }.into()
+    })
 }

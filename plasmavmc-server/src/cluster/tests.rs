@@ -3,22 +3,23 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use chainfire::node::membership;
 use chainfire::proto::cluster_client::ClusterClient;
 use chainfire::proto::raft_client::RaftClient;
-use chainfire::proto::{BackupRequest, ProposeRequest, StatusRequest};
+use chainfire::proto::{BackupRequest, MemberAddRequest, ProposeRequest, StatusRequest};
 use chainfire::service::serve_connections;
 use chainfire::transport::{ConnectOptions, connect};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Authority, Invitation, Secret};
 use plasmavmc_proto::api::add_cluster_service;
 use plasmavmc_store::{Entry, Transaction, User};
-use plasmavmc_types::{HostId, Role, UserName};
+use plasmavmc_types::{HostId, HostMode, HostRecord, Role, UserName};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use uuid::Uuid;
 
-use super::{ClusterService, Enrolment, MemberStarter, rotate, tokens};
+use super::{ClusterService, Enrolment, MemberStarter, remove, rotate, tokens};
 use crate::config::Config;
 use crate::serve::load_identity;
 
@@ -190,6 +191,48 @@ async fn a_host_that_was_removed_gets_nothing_from_the_store_and_writes_nothing(
         let error = write.unwrap_err();
         assert_eq!(error.message().contains("was removed"), is_refused, "{error}");
     }
+    server.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_refused_removal_leaves_the_member_and_an_interrupted_one_can_be_repeated() {
+    let server = TestServer::start("h1").await;
+    let place = server.enrolment.bootstrap().await.unwrap();
+    let raft = place.node.member().unwrap();
+    let is_member = |name: &str| raft.membership().nodes().any(|(_, peer)| peer.name == name);
+    for (name, address) in [("dead", "127.0.0.1:1"), ("half", "127.0.0.1:2")] {
+        let request = MemberAddRequest {
+            name: name.to_owned(),
+            address: address.to_owned(),
+            ..MemberAddRequest::default()
+        };
+        membership::add_learner(&raft, &request).await.unwrap();
+    }
+    let (id, api) = (HostId::from_uuid(Uuid::from_u128(9)), "127.0.0.1:3".parse().unwrap());
+    let record = HostRecord::new(id, "dead".parse().unwrap(), vec![api]).unwrap();
+    let record = record.with_cluster_address("127.0.0.1:1".parse().ok());
+    let store = async |record: HostRecord| {
+        let entry = Entry::from(record);
+        let put = |view: &ClusterView| {
+            let revision = view.revision_of(&entry.key());
+            Ok(Some(
+                Transaction::new().expect(entry.key(), revision).put(entry.clone()),
+            ))
+        };
+        place.backend.change(put).await.unwrap();
+    };
+    store(record.clone()).await;
+
+    let checked = remove::find_removable(&place, "dead", true).await.unwrap();
+    store(record.with_mode(HostMode::Draining)).await;
+    remove::remove_found(&place, &checked, true).await.unwrap_err();
+    assert!(is_member("dead"));
+
+    for name in ["dead", "half"] {
+        remove::remove_host(&place, name, true).await.unwrap();
+        assert!(!is_member(name));
+    }
+    remove::remove_host(&place, "half", true).await.unwrap_err();
     server.ends().await;
 }
 
