@@ -59,25 +59,34 @@ pub struct HostUse {
 }
 
 impl HostUse {
-    pub fn read() -> Self {
+    /// Reads the disks from the kernel's and udev's files below `root`.
+    fn read_disks(root: &Path) -> Self {
         let mut all = Self::default();
-        let mounts = ["/proc/self/mountinfo", "/proc/swaps"].map(|file| fs::read_to_string(file).unwrap_or_default());
+        let read = |file: &str| fs::read_to_string(root.join(file)).unwrap_or_default();
+        let mounts = ["proc/self/mountinfo", "proc/swaps"].map(read);
         let mounted: BTreeSet<&str> = mounts.iter().flat_map(|text| text.split_whitespace()).collect();
-        let btrfs = entries("/sys/fs/btrfs")
+        let btrfs = entries(root.join("sys/fs/btrfs"))
             .into_iter()
             .flat_map(|it| entries(it.join("devices")));
         let btrfs: BTreeSet<String> = btrfs.map(|member| file_name(&member)).collect();
-        for disk in entries("/sys/class/block") {
-            let name = file_name(&disk);
-            let is_used = mounted.contains(&*attribute(&disk, "dev"))
+        let zfs_pools = entries(root.join("proc/spl/kstat/zfs"));
+        for disk in entries(root.join("sys/class/block")) {
+            let (name, number) = (file_name(&disk), attribute(&disk, "dev"));
+            let is_used = mounted.contains(&*number)
                 || mounted.contains(&*format!("/dev/{name}"))
                 || btrfs.contains(&name)
-                || !entries(disk.join("holders")).is_empty();
+                || !entries(disk.join("holders")).is_empty()
+                || is_in_zfs_pool(&read(&format!("run/udev/data/b{number}")), &zfs_pools);
             for path in disk_paths(&disk) {
                 all.used.extend(is_used.then(|| (path.clone(), format!("disk {name}"))));
                 all.disks.push((path, name.clone()));
             }
         }
+        all
+    }
+
+    pub fn read() -> Self {
+        let mut all = Self::read_disks(Path::new("/"));
         let addressed = addressed_interfaces();
         for card in entries("/sys/class/net") {
             let name = file_name(&card);
@@ -111,6 +120,17 @@ impl HostUse {
         }
         Ok(())
     }
+}
+
+/// Whether the signature that udev has read names one of the imported pools. Any other pool may be that of a guest.
+fn is_in_zfs_pool(udev: &str, imported: &[PathBuf]) -> bool {
+    let property = |prefix| udev.lines().find_map(|line| line.strip_prefix(prefix));
+    property("E:ID_FS_TYPE=") == Some("zfs_member")
+        && imported.iter().any(|pool| match attribute(pool, "guid").as_str() {
+            // Older versions of ZFS do not show it.
+            "" => property("E:ID_FS_LABEL=") == Some(file_name(pool).as_str()),
+            guid => property("E:ID_FS_UUID=") == Some(guid),
+        })
 }
 
 /// Where a disk is. With multipath, an NVMe disk is below its subsystem, which links to the controllers.
@@ -304,5 +324,34 @@ mod tests {
         let name = |id: &str| pci_name(names, &HardwareId::new(id).unwrap());
         assert_eq!(name("10de:2504").as_deref(), Some("NVIDIA GA106"));
         assert_eq!(name("10de:10d3"), None);
+    }
+
+    #[test]
+    fn a_disk_is_used_if_the_host_has_imported_its_zfs_pool() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        write("proc/spl/kstat/zfs/tank/guid", "11\n");
+        write("proc/spl/kstat/zfs/old/state", "ONLINE\n");
+        for (name, kind, pool, guid, is_used) in [
+            ("sda", "zfs_member", "tank", 11, true),
+            ("sdb", "zfs_member", "old", 12, true),
+            ("sdc", "zfs_member", "tank", 13, false),
+            ("sdd", "zfs_member", "of-a-guest", 14, false),
+            ("sde", "ext4", "old", 15, false),
+        ] {
+            let (disk, partition) = (format!("sys/devices/{name}"), format!("{name}1"));
+            write(&format!("{disk}/{partition}/dev"), &format!("8:{guid}\n"));
+            let signature = format!("E:ID_FS_LABEL={pool}\nE:ID_FS_UUID={guid}\nE:ID_FS_TYPE={kind}\n");
+            write(&format!("run/udev/data/b8:{guid}"), &signature);
+            let (disk, class) = (root.path().join(disk), root.path().join("sys/class/block"));
+            fs::create_dir_all(&class).unwrap();
+            symlink(disk.join(&partition), class.join(&partition)).unwrap();
+            let obstacle = HostUse::read_disks(root.path()).obstacle(&disk);
+            assert_eq!(obstacle.is_some(), is_used, "{name}: {obstacle:?}");
+        }
     }
 }
