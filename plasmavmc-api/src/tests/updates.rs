@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::prepare_host_shutdown_request::Vms;
 use plasmavmc_store::{Entry, Key, Transaction, samples};
-use plasmavmc_types::{DeparturePolicy, HostMode, Image, ImageDigest};
+use plasmavmc_types::{DeparturePolicy, DiskMove, DiskMovePhase, HostMode, Image, ImageDigest};
 
 use super::images::made_from;
 use super::networks::{plugged, private};
@@ -63,6 +64,45 @@ async fn the_name_and_the_number_of_a_deleted_vm_are_free_while_its_host_is_dead
     assert_eq!(found(&old.vmid.to_string()).await.id, new.id);
     // Its host will be told by the id.
     assert!(found(&old.id).await.deleting);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_restore_keeps_half_moved_disks_on_a_dead_host() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let vm = running(&cluster, "web").await.id.parse().unwrap();
+    cluster.stop_hosts();
+    let host = cluster.hosts[0];
+    let write = cluster.cache.read(|view| {
+        let moving = DiskMove {
+            job: plasmavmc_store::new_operation_id(),
+            sources: Vec::new(),
+            pool: "fast".parse().unwrap(),
+            phase: DiskMovePhase::Committed,
+            problem: None,
+        };
+        let session = view.hosts[&host].session.clone().unwrap();
+        let write = edit_restore_points(view, vm, |points| points.disk_move = Some(moving)).unwrap();
+        write
+            .expect(Key::Session(host), session.revision)
+            .put(Entry::Session(host, session.value.fenced()))
+    });
+    cluster.commit_txn(write).await;
+    let delete_keeping = async |is_replaced_by_restore| {
+        let order = VmActionRequest {
+            force_delete: true,
+            keep_disks: true,
+            is_replaced_by_restore,
+            ..VmActionRequest::for_vm(vm, OperationKind::Delete)
+        };
+        run_action(&cluster.backend, order, anonymous(), patient()).await
+    };
+    check(
+        delete_keeping(false).await,
+        Code::Aborted,
+        "DISKS_BUSY",
+        "being moved to pool fast",
+    );
+    delete_keeping(true).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -40,6 +40,8 @@ pub struct VmActionRequest {
     pub force_delete: bool,
     /// Keep the disks of a deleted VM where they are.
     pub keep_disks: bool,
+    /// A restore replaces the deleted VM, so the kept disks need not be usable.
+    pub is_replaced_by_restore: bool,
     /// Where a migration goes; `None`: to the best host.
     pub destination: Option<String>,
     pub bandwidth_mb: Option<NonZeroU64>,
@@ -61,6 +63,7 @@ impl VmActionRequest {
             kind,
             force_delete: false,
             keep_disks: false,
+            is_replaced_by_restore: false,
             destination: None,
             bandwidth_mb: None,
             is_cold: false,
@@ -206,8 +209,7 @@ pub fn action_transaction(
     }
     if order.keep_disks {
         check_not_restoring(vm)?;
-        // The VM of a dead host is deleted like this when it is restored.
-        if vm.host().is_some_and(|host| view.open_session_epoch(host).is_some()) {
+        if !order.is_replaced_by_restore {
             check_not_moving_disks(vm)?;
         }
         admission.record = admission.record.map(VmRecord::with_disks_kept);

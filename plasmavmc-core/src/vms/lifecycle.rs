@@ -294,7 +294,7 @@ pub fn check_not_moving_disks(vm: &VmView) -> Result<(), Rejection> {
         return Ok(());
     };
     let message = format!(
-        "the disks of VM {} are being moved to pool {} (operation {}): wait for that to finish",
+        "the disks of VM {} are being moved to pool {} (operation {}): wait for that to finish. It needs the host of the VM",
         record.value.spec().name,
         moving.pool,
         moving.job

@@ -85,6 +85,7 @@ async fn delete_predecessor(backend: &Backend, old: VmId) -> Result<(), ApiError
         force_delete: true,
         // They are newer than the backup, should their host come back.
         keep_disks: true,
+        is_replaced_by_restore: true,
         ..VmActionRequest::new(old.to_string(), OperationKind::Delete, false, 0)
     };
     request_as_admin(backend, deletion).await
