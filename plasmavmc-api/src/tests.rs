@@ -1,5 +1,6 @@
 //! The API calls, on a cluster of simulated hosts.
 
+mod backups;
 mod environments;
 mod exposed;
 mod images;

@@ -20,8 +20,8 @@ use crate::{ApiError, Backend, LocalHost};
 
 /// 190 bits.
 const KEY_LENGTH: usize = 32;
-/// A backup takes some seconds even if nothing has changed.
-const MIN_INTERVAL_S: u64 = 60;
+/// No layers are merged during a backup. Without a gap between backups they pile up, until a replica cannot resync.
+const MIN_INTERVAL_S: u64 = 3600;
 const MAX_CONCURRENCY: u32 = 16;
 const UTC: &str = "UTC";
 
@@ -229,7 +229,13 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         yearly: requested.keep_yearly,
     };
     if requested.every_s < MIN_INTERVAL_S {
-        checks.reject("every_s", format!("must be at least {MIN_INTERVAL_S} s"));
+        checks.reject(
+            "every_s",
+            format!(
+                "must be at least one hour, not {} s: more frequent backups can keep replicas from syncing",
+                requested.every_s
+            ),
+        );
     }
     if keep == Retention::default() {
         checks.reject("keep_last", "or another retention count must be greater than 0");

@@ -330,7 +330,7 @@ pub struct PlanArgs {
     /// Only VMs with this label (repeatable; all must match)
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse_label)]
     pub labels: Vec<(String, String)>,
-    /// Interval between backups
+    /// Interval between backups; at least 1h
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
     pub every: Duration,
     /// Time of day that the schedule is aligned to

@@ -103,9 +103,9 @@ impl Client {
     }
 
     /// Changes a stored JSON value as a cluster member could, for example a timestamp. This node must be the leader.
-    pub async fn edit_stored(&self, key: &'static str, edit: impl FnOnce(&mut serde_json::Value)) -> Result<()> {
+    pub async fn edit_stored(&self, key: &str, edit: impl FnOnce(&mut serde_json::Value)) -> Result<()> {
         let get = store::GetRequest {
-            key: key.into(),
+            key: key.to_owned().into(),
             stale: false,
         };
         let row = store::kv_client::KvClient::new(self.channel.clone())

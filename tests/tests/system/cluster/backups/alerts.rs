@@ -70,7 +70,7 @@ mod slow {
         plasmavmc vm stop $vm --force
         plasmavmc backup target add $vm $LAB/$vm >$vm.key; plasmavmc backup target confirm $vm <$vm.key
         [[ $vm == label ]] && which="--label plan=$vm" || which="--vm $vm"
-        plasmavmc backup plan set $vm --target $vm $which --every 1m --parallel 4 --no-test
+        plasmavmc backup plan set $vm --target $vm $which --every 1h --parallel 4 --no-test
         soon bash -c "ls $vm/snapshots | grep -q ."
     }
     "#;
@@ -92,6 +92,20 @@ mod slow {
         }
     }
 
+    /// The API refuses such a short interval, and with an hour this test would take two.
+    async fn run_every_minute(cluster: &NamespaceCluster, plan: &str) -> Result<()> {
+        let key = format!("/backup-plans/{plan}");
+        for host in 0..cluster.lab().hosts().len() {
+            // Only the leader takes it.
+            let _ = cluster
+                .client(host)?
+                .edit_stored(&key, |plan| plan["every_s"] = 60.into())
+                .await;
+        }
+        let check = format!("says '^{plan} .* 1m ' plasmavmc backup plan list");
+        run_script(cluster, 0, &check).await.map(drop)
+    }
+
     #[test]
     fn however_a_plan_breaks_an_alert_reaches_the_receiver() {
         with(NamespaceCluster::build(3), async |cluster| {
@@ -101,10 +115,11 @@ mod slow {
             let (url, received) = (format!("http://{}/", listener.local_addr()?), Arc::default());
             let receiver = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&received)));
             let host_of = |case: &str| cluster.host_name(if case == "dead" { 2 } else { 0 });
-            let all: String = CASES
-                .map(|(case, ..)| format!("new {case} {}\n", host_of(case)))
-                .concat();
-            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}\n{PREPARE}{all}")).await?;
+            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}")).await?;
+            for (case, ..) in CASES {
+                run_script(cluster, 0, &format!("{PREPARE}new {case} {}", host_of(case))).await?;
+                run_every_minute(cluster, case).await?;
+            }
             ensure!(
                 !received.lock().contains("backup"),
                 "a false alert: {}",
