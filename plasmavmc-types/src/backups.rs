@@ -81,6 +81,9 @@ pub struct BackupPlan {
     /// How many VMs each host works on at the same time.
     #[serde(rename = "at_once")]
     pub parallel: NonZeroU32,
+    /// It creates, tests and deletes no backups.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_disabled: bool,
 }
 
 impl BackupPlan {

@@ -143,6 +143,11 @@ impl BackupService for Api {
             .await
     }
 
+    async fn enable_backup_plan(&self, request: Request<api::EnableBackupPlanRequest>) -> RpcResult<BackupSettings> {
+        self.change_backup_settings(|view| targets::enable_plan(view, &request.get_ref().name))
+            .await
+    }
+
     async fn delete_backup_plan(&self, request: Request<DeleteBackupPlanRequest>) -> RpcResult<BackupSettings> {
         self.change_backup_settings(|view| targets::delete_plan(view, &request.get_ref().name))
             .await

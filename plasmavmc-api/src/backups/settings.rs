@@ -11,7 +11,7 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
-use plasmavmc_types::{BackupManifest, DesiredPower, Network, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, ShortName, VmId, VmRecord, VmSpec};
 use serde_json::Value;
 
 use super::restore::{new_vm_record, read_manifest};
@@ -116,7 +116,10 @@ pub async fn restore(
 }
 
 /// Restores one entry unless the cluster has it, and returns a note for the user.
-fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transaction>, Option<String>), ApiError> {
+pub(crate) fn restore_entry(
+    view: &ClusterView,
+    entry: &Entry,
+) -> Result<(Option<Transaction>, Option<String>), ApiError> {
     let (key, write) = (entry.key(), Transaction::new());
     let exists = view.get(&key).is_some();
     let (write, what) = match entry {
@@ -171,7 +174,7 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
         Entry::Device(name, _) => (write.create(entry.clone()), format!("device {name}")),
         Entry::User(name, _) => (write.create(entry.clone()), format!("user {name}")),
         Entry::Environment(name, _) => (write.create(entry.clone()), format!("environment {name}")),
-        Entry::BackupPlan(name, _) => (write.create(entry.clone()), format!("backup plan {name}")),
+        Entry::BackupPlan(name, plan) => restore_plan(name, plan),
         Entry::Oidc(..) => (
             write.create(entry.clone()),
             "the settings for single sign-on".to_owned(),
@@ -180,6 +183,16 @@ fn restore_entry(view: &ClusterView, entry: &Entry) -> Result<(Option<Transactio
         _ => return Ok((None, None)),
     };
     Ok((Some(write), Some(format!("restored: {what}"))))
+}
+
+/// The old cluster may still be running. With the same plan and VM ids, each would expire the backups of the other.
+fn restore_plan(name: &ShortName, plan: &BackupPlan) -> (Transaction, String) {
+    let plan = BackupPlan {
+        is_disabled: true,
+        ..plan.clone()
+    };
+    let note = format!("backup plan {name}, disabled. Enable it once the old cluster is gone for good");
+    (Transaction::new().create(Entry::BackupPlan(name.clone(), plan)), note)
 }
 
 /// A new cluster has default networks. They are replaced if no VM uses them, because the restored VMs have addresses in

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
 
 use plasmavmc_core::code::Code;
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
@@ -78,6 +78,7 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
         keep_yearly: plan.keep.yearly,
         test_every_s: plan.test_every_s.map_or(0, NonZeroU64::get),
         parallel: plan.parallel.get(),
+        is_disabled: plan.is_disabled,
     };
     BackupSettings {
         targets: view
@@ -251,6 +252,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         created_at_ms: view
             .backup_plans
             .get(&name)
+            .filter(|existing| !existing.value.is_disabled)
             .map_or(Some(wall_ms()), |existing| existing.value.created_at_ms),
         labels: labels.unwrap_or_default(),
         every_s: NonZeroU64::new(requested.every_s).unwrap_or(NonZeroU64::MIN),
@@ -258,6 +260,8 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         keep,
         test_every_s: NonZeroU64::new(requested.test_every_s),
         parallel: NonZeroU32::new(requested.parallel).unwrap_or(NonZeroU32::MIN),
+        // Only `enable_plan` enables a plan: a client that edits one may not know that it is disabled.
+        is_disabled: requested.is_disabled || view.backup_plans.get(&name).is_some_and(|it| it.value.is_disabled),
     })?;
     let keys = [Key::BackupPlan(name.clone()), Key::BackupTarget(target)].into_iter();
     let write = keys.fold(Transaction::new(), |write, key| {
@@ -283,11 +287,28 @@ fn find_vms(view: &ClusterView, names: &[String], checks: &mut Validator) -> BTr
     found
 }
 
-pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
-    let name = parse_name("name", name)?;
-    let message = format!("backup plan {name} not found");
-    match view.backup_plans.contains_key(&name) {
-        true => Ok(delete_store_key(view, Key::BackupPlan(name))),
-        false => Err(rejection_error(Code::NotFound, "PLAN_NOT_FOUND", message)),
+fn find_plan<'a>(view: &'a ClusterView, name: &str) -> Result<(&'a ShortName, &'a Stored<BackupPlan>), ApiError> {
+    let found = view.backup_plans.get_key_value(&parse_name("name", name)?);
+    found.ok_or_else(|| {
+        rejection_error(
+            Code::NotFound,
+            "PLAN_NOT_FOUND",
+            format!("backup plan {name} not found"),
+        )
+    })
+}
+
+pub fn enable_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
+    let (name, stored) = find_plan(view, name)?;
+    let mut plan = stored.value.clone();
+    if std::mem::take(&mut plan.is_disabled) {
+        // The first backups are not overdue yet.
+        plan.created_at_ms = Some(wall_ms());
     }
+    Ok(expect_unchanged(view, &Key::BackupPlan(name.clone())).put(Entry::BackupPlan(name.clone(), plan)))
+}
+
+pub fn delete_plan(view: &ClusterView, name: &str) -> Result<Transaction, ApiError> {
+    let (name, _) = find_plan(view, name)?;
+    Ok(delete_store_key(view, Key::BackupPlan(name.clone())))
 }

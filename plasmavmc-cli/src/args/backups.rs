@@ -164,7 +164,7 @@ pub enum BackupCommand {
     ///
     /// Add the backup target first, with its key. Existing objects are not replaced, so the command
     /// is safe to repeat. VMs that were running are started: make sure that the old hosts are
-    /// powered off.
+    /// powered off. Backup plans are disabled until you run 'backup plan enable'.
     #[command(after_help = "Example:\n  plasmavmc backup restore-cluster --from /mnt/nas/vms --key-file nas.key")]
     RestoreCluster {
         /// Add this repository as a backup target first
@@ -307,6 +307,15 @@ pub enum PlanCommand {
     /// List backup plans
     #[command(visible_alias = "ls", after_help = "Example:\n  plasmavmc backup plan list")]
     List,
+    /// Enable a backup plan that 'restore-cluster' has restored
+    ///
+    /// Make sure that the old cluster no longer runs. Two clusters with the same plan delete each
+    /// other's backups.
+    #[command(after_help = "Example:\n  plasmavmc backup plan enable nightly")]
+    Enable {
+        /// Backup plan name
+        name: String,
+    },
     /// Delete a backup plan. Existing backups are kept
     #[command(
         visible_alias = "rm",

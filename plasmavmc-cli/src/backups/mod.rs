@@ -10,8 +10,9 @@ use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{
     AddBackupTargetRequest, AddBackupTargetResponse, AgentPolicy, BackupPlan, BackupState, CheckBackupTargetRequest,
     ConfirmBackupKeyRequest, CreateBackupRequest, DeleteBackupPlanRequest, DeleteBackupRequest,
-    GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation, RemoveBackupTargetRequest,
-    RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest, VmBackup,
+    EnableBackupPlanRequest, GetBackupSettingsRequest, ListBackupStatesRequest, ListBackupsRequest, Operation,
+    RemoveBackupTargetRequest, RestoreBackupRequest, RestoreSettingsRequest, StartVmRequest, TestBackupRequest,
+    VmBackup,
 };
 
 use crate::args::{
@@ -288,6 +289,12 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
     for_each_vm(context, vms, restore).await?;
     context.print_note("restore complete: the cluster has all objects in the backups");
+    let settings = context.call("list backup plans", GetBackupSettingsRequest {}).await?;
+    for BackupPlan { name, .. } in settings.plans.iter().filter(|plan| plan.is_disabled) {
+        context.print_note(&format!(
+            "backup plan {name} is disabled. Unless this is only a trial, run: plasmavmc backup plan enable {name}"
+        ));
+    }
     Ok(())
 }
 
@@ -399,6 +406,7 @@ fn plan_from_args(args: PlanArgs) -> BackupPlan {
         keep_yearly: args.keep_yearly,
         test_every_s: if args.no_test { 0 } else { args.test_every.as_secs() },
         parallel: args.parallel,
+        is_disabled: false,
     }
 }
 
@@ -407,6 +415,11 @@ async fn run_plan_command(context: &Context, command: PlanCommand) -> Result<(),
     let settings = match command {
         PlanCommand::Set(args) => client.call("set the backup plan", plan_from_args(args)).await?,
         PlanCommand::List => client.call("list backup plans", GetBackupSettingsRequest {}).await?,
+        PlanCommand::Enable { name } => {
+            client
+                .call("enable the backup plan", EnableBackupPlanRequest { name })
+                .await?
+        }
         PlanCommand::Delete { name } => {
             client
                 .call("delete the backup plan", DeleteBackupPlanRequest { name })

@@ -104,6 +104,10 @@ pub fn plans_table(plans: &[BackupPlan], colours: bool) -> String {
     let time = |seconds| humantime::format_duration(std::time::Duration::from_secs(seconds)).to_string();
     Table::new(plans)
         .column("NAME", |plan| &plan.name)
+        .column("STATE", |plan| match plan.is_disabled {
+            true => Cell::to_styled_cell("disabled", CellStyle::Warning),
+            false => "enabled".to_owned().into(),
+        })
         .column("TARGET", |plan| &plan.target)
         .column("VMS", |plan| {
             let labels = plan.labels.iter().map(|(key, value)| format!("{key}={value}"));

@@ -89,12 +89,12 @@ fn cleanup_problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     view.vm_records().filter_map(leftover).collect()
 }
 
-/// The plans of a VM, with their names. Each makes and keeps its own backups.
+/// The enabled plans of a VM, with their names. Each makes and keeps its own backups.
 pub fn plans_for_vm<'a>(view: &'a ClusterView, record: &VmRecord) -> Vec<(&'a ShortName, &'a BackupPlan)> {
     let is_saved = has_data_to_back_up(record);
     let plans = view.backup_plans.iter().map(|(name, plan)| (name, &plan.value));
     plans
-        .filter(|(_, plan)| is_saved && plan.covers_vm(record.id(), record.spec()))
+        .filter(|(_, plan)| is_saved && !plan.is_disabled && plan.covers_vm(record.id(), record.spec()))
         .collect()
 }
 
@@ -238,8 +238,17 @@ fn due_maintenance(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Task
         .backup_targets
         .iter()
         .filter(|_| snapshots::is_first_online_host(view, host));
+    // While all its plans are disabled, a target may still belong to the cluster that they were restored from.
+    let is_dormant = |name: &ShortName| {
+        let mut plans = view
+            .backup_plans
+            .values()
+            .filter(|plan| plan.value.target == *name)
+            .peekable();
+        plans.peek().is_some() && plans.all(|plan| plan.value.is_disabled)
+    };
     targets
-        .filter(|(name, _)| !is_target_in_use(view, name))
+        .filter(|(name, _)| !is_target_in_use(view, name) && !is_dormant(name))
         .find_map(|(name, target)| {
             let work = if !target.value.is_append_only && now_ms.abs_diff(target.value.pruned_at_ms) >= DAY_MS {
                 RepositoryTask::Prune
@@ -305,7 +314,14 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
         }
     }
     for (name, plan) in &view.backup_plans {
-        if let Some(why) = selector_problem(view, &plan.value) {
+        if plan.value.is_disabled {
+            let text = format!(
+                "backup plan {name} is disabled, so it backs up nothing. Enable it, unless another cluster still \
+                 backs up the same VMs to {}",
+                plan.value.target
+            );
+            add(format!("plan {name}"), LONG_DELAY_MS, text);
+        } else if let Some(why) = selector_problem(view, &plan.value) {
             let text = format!("backup plan {name} {why}: change the plan, or delete it");
             add(format!("plan {name}"), SHORT_DELAY_MS, text);
         }

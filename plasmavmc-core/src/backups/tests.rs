@@ -26,6 +26,7 @@ pub fn plan() -> BackupPlan {
         keep: Retention::default(),
         test_every_s: NonZeroU64::new(7 * DAY_MS / 1000),
         parallel: std::num::NonZeroU32::MIN,
+        is_disabled: false,
     }
 }
 
@@ -186,6 +187,24 @@ fn each_plan_for_one_vm_and_target_makes_its_own_backups() {
     let next = next_due_task(&cluster.view, host_id(1), now_ms, |_| 0);
     assert!(
         matches!(next, Some(Task::Disks { work: DiskTask::Backup { plan: Some(plan), .. }, .. }) if plan == name("often"))
+    );
+}
+
+#[test]
+fn a_disabled_plan_leaves_its_target_alone_and_is_reported() {
+    // Backups, tests, pruning and the check would all be due.
+    let (mut cluster, now_ms) = (with_backups_at(TODAY_MS), TODAY_MS + 9 * DAY_MS);
+    assert!(next_due_task(&cluster.view, host_id(1), now_ms, |_| 0).is_some());
+    let disabled = BackupPlan {
+        is_disabled: true,
+        ..plan()
+    };
+    cluster.view.put(Entry::BackupPlan(name("nightly"), disabled), 2);
+    assert_eq!(next_due_task(&cluster.view, host_id(1), now_ms, |_| 0), None);
+    let told = told(&cluster, now_ms).join("\n");
+    assert!(
+        told.contains("plan nightly is disabled") && !told.contains("overdue"),
+        "{told}"
     );
 }
 

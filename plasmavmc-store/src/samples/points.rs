@@ -101,5 +101,6 @@ pub fn backup_plan() -> BackupPlan {
         },
         test_every_s: None,
         parallel: 2.try_into().unwrap(),
+        is_disabled: false,
     }
 }

@@ -247,6 +247,7 @@ export function EditPlan({ targets, plan }: { targets: BackupTarget[]; plan?: Ba
       timeZone: values.time_zone.trim(),
       testEveryS: BigInt(values.test_every_s),
       parallel: plan?.parallel,
+      isDisabled: plan?.isDisabled,
       ...Object.fromEntries(KEPT.map((name) => [name, Number(values[name])])),
     });
     announce(`Backup plan ${values.name} is saved.`);
@@ -323,7 +324,7 @@ function SettingsRestored({ target, restored: { notes, vms } }: { target: string
 export const restoreSettings = (name: string) =>
   confirm(
     `Restore the cluster’s settings from ${name}?`,
-    'Users, networks, pools, plans and alert settings that are missing here are created from the newest backup. Nothing is replaced.',
+    'Users, networks, pools, plans and alert settings that are missing here are created from the newest backup. Nothing is replaced. The plans stay disabled until you enable them.',
     'Restore',
     async () => open(<SettingsRestored target={name} restored={await api.backups.restoreSettings({ name })} />),
     { isDangerous: false },

@@ -95,6 +95,13 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
     confirm(`Delete plan ${name}?`, 'Existing backups are kept.', 'Delete', () =>
       api.backups.deleteBackupPlan({ name }),
     );
+  const enable = ({ name, target }: BackupPlan) =>
+    confirm(
+      `Enable plan ${name}?`,
+      `Make sure that no other cluster still backs up these VMs to ${target}. The two would delete each other’s backups.`,
+      'Enable',
+      () => api.backups.enableBackupPlan({ name }),
+    );
   const kept = ({ keepLast, keepDaily, keepWeekly, keepMonthly, keepYearly }: BackupPlan) =>
     Object.entries({ newest: keepLast, daily: keepDaily, weekly: keepWeekly, monthly: keepMonthly, yearly: keepYearly })
       .flatMap(([name, amount]) => (amount ? [`${amount} ${name}`] : []))
@@ -125,10 +132,16 @@ function Plans({ plans, targets }: { plans: BackupPlan[]; targets: BackupTarget[
           Schedule: ({ everyS, atS, timeZone }) => `${intervalText(everyS)}, at ${clockText(atS)} ${timeZone || 'UTC'}`,
           Target: ({ target }) => target,
           Keeps: kept,
+          Status: ({ isDisabled }) => <State of={isDisabled ? ['disabled', 'warn'] : ['enabled', 'good']} />,
           Actions:
             isAdmin.value &&
             ((plan) => (
               <>
+                {plan.isDisabled && (
+                  <Button label={`Enable plan ${plan.name}`} onClick={() => enable(plan)}>
+                    Enable…
+                  </Button>
+                )}
                 <Button
                   label={`Edit plan ${plan.name}`}
                   onClick={() => open(<EditPlan targets={targets} plan={plan} />)}
@@ -153,7 +166,7 @@ function States({ fallback, plans = [] }: { fallback?: string; plans?: BackupPla
     () => api.backups.listBackupStates({}),
     [
       operations.value.filter(isUnderWay).length,
-      plans.map(({ name, vms, labels }) => JSON.stringify([name, vms, labels])).join(),
+      plans.map(({ name, vms, labels, isDisabled }) => JSON.stringify([name, vms, labels, isDisabled])).join(),
     ],
   );
   const backUp = ({ vmId, vmName, target }: BackupState) =>
