@@ -115,7 +115,13 @@ impl SnapshotService for Api {
             IdempotencyKey::new("RevertSnapshot", &std::mem::take(&mut request.request_id), &request)?;
         let snapshot = parse_name("snapshot", &request.snapshot)?;
         let work = DiskTask::Revert { snapshot };
-        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), |_| Ok(work.clone())).await)
+        let consented = |view: &ClusterView| {
+            if !request.discard_undo {
+                snapshots::check_keeps_undo(view, backend.find_vm(view, &request.id)?, &work)?;
+            }
+            Ok(work.clone())
+        };
+        to_rpc_result(submit_for_vm(&backend, (&idempotency_key, &request.id), consented).await)
     }
 
     async fn scrub_vm(&self, request: Request<ScrubVmRequest>) -> RpcResult<Operation> {

@@ -28,8 +28,8 @@ create() {
     plasmavmc vm create db --vcpus 1 --memory 256M "$@"
     protected
 }
-branches() { for word in root left right; do put $word; plasmavmc vm snapshot create db $word; [[ $word != left ]] || plasmavmc vm snapshot revert db root; protected; done; }
-has_branches() { for word in left right; do plasmavmc vm snapshot revert db $word; has $word; done; }
+branches() { for word in root left right; do put $word; plasmavmc vm snapshot create db $word; [[ $word != left ]] || plasmavmc vm snapshot revert db root --discard-undo; protected; done; }
+has_branches() { for word in left right; do plasmavmc vm snapshot revert db $word --discard-undo; has $word; done; }
 
 snapshot() { for word in one two; do put $word; plasmavmc vm snapshot create db $word; done; has two; }
 backup() { put saved; plasmavmc backup create db; }
@@ -47,8 +47,8 @@ cold_migration() {
     moves cold plasmavmc vm migrate db $to --cold
 }
 drain() { local from=$(field host); moves_live drained plasmavmc host drain $from; plasmavmc host activate $from; }
-back_and_forth() { for word in one two; do plasmavmc vm snapshot revert db $word; has $word; done; }
-restore() { plasmavmc backup restore db; has saved; }
+back_and_forth() { for word in one two; do plasmavmc vm snapshot revert db $word --discard-undo; has $word; done; }
+restore() { plasmavmc backup restore db --discard-undo; has saved; }
 grow_disk() {
     plasmavmc vm update db --size 32M
     # SATA cannot tell a guest.
@@ -81,7 +81,7 @@ move_disk() {
         fi
         has $pool; has added $ADDED
     done
-    [[ $DISK_POOL == ceph ]] || { plasmavmc vm snapshot revert db unmoved; has unmoved; }
+    [[ $DISK_POOL == ceph ]] || { plasmavmc vm snapshot revert db unmoved --discard-undo; has unmoved; }
 }
 failover() { has last; has grown ${STORES%% *} 30; has added $ADDED; }
 # A clone has new UEFI variables and a new TPM.

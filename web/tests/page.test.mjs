@@ -337,7 +337,8 @@ step('snapshots form a tree, and a backup is made', async () => {
   await audit(page);
   await page.confirms('Close');
   await page.picks('Restore', 'Replace the disks of files…');
-  await page.confirms('Restore');
+  await page.presses('Restore');
+  await page.confirms('Delete and restore');
   await until('the restore', async () => /restore.*files.*done/.test(await cli('op list --all')));
   await page.opensView('Backups');
   await page.sees('key not saved');

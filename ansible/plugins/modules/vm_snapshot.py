@@ -25,6 +25,10 @@ options:
     type: str
     choices: [present, absent, reverted]
     default: present
+  discard_undo:
+    description: For V(reverted). Deletes the snapshot C(undo) of an earlier revert or restore. Otherwise the task fails if there is one.
+    type: bool
+    default: false
 """
 
 EXAMPLES = r"""
@@ -58,7 +62,7 @@ def ensure(module, api):
         if state == "present":
             api.run(vm_path(vm, "snapshots"), snapshot=name, description=module.params["description"])
         elif state == "reverted":
-            api.run(vm_path(vm, "snapshots", name, "revert"))
+            api.run(vm_path(vm, "snapshots", name, "revert"), discard_undo=module.params["discard_undo"])
         else:
             warning = api.call("DELETE", vm_path(vm, "snapshots", name))["warning"]
             if warning:
@@ -74,6 +78,7 @@ def main():
         name={"type": "str", "required": True},
         description={"type": "str", "default": ""},
         state={"type": "str", "choices": ["present", "absent", "reverted"], "default": "present"},
+        discard_undo={"type": "bool", "default": False},
     )
 
 

@@ -178,16 +178,16 @@ pub async fn begin_restore(
                 check_replaceable(backend, view, old, &request)?;
                 if !request.host_is_dead {
                     check_disks_fit(&VmDisks::for_vm(view, old_id)?, &saved)?;
-                    let task = jobs::disk_task(
-                        view,
-                        old_id,
-                        DiskTask::Restore {
-                            target,
-                            backup,
-                            is_live: request.live,
-                        },
-                    )?;
-                    return Ok((task, backend.host));
+                    let is_live = request.live;
+                    let work = DiskTask::Restore {
+                        target,
+                        backup,
+                        is_live,
+                    };
+                    if !request.discard_undo {
+                        snapshots::check_keeps_undo(view, old_id, &work)?;
+                    }
+                    return Ok((jobs::disk_task(view, old_id, work)?, backend.host));
                 }
                 (new_id, old.spec().name.clone(), RestoreMode::Original)
             }

@@ -51,6 +51,9 @@ pub enum SnapshotCommand {
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
+        /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
+        #[arg(long)]
+        discard_undo: bool,
     },
     /// Delete a snapshot. The current disk contents are not affected
     #[command(
@@ -225,6 +228,9 @@ pub struct RestoreArgs {
     /// Until `vm get` no longer shows the restore, the guest waits whenever the target is unreachable
     #[arg(long)]
     pub live: bool,
+    /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
+    #[arg(long, conflicts_with = "new_name")]
+    pub discard_undo: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]
     pub yes: bool,

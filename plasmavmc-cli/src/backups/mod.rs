@@ -191,14 +191,13 @@ async fn find_backup(context: &Context, which: &BackupSelector) -> Result<(VmBac
 
 async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (vm, (backup, exists)) = (&args.which.vm, find_backup(context, &args.which).await?);
-    let overwrites = exists && args.new_name.is_none();
-    if overwrites {
-        snapshots::warn_undo_replaced(context, vm, &snapshots::fetch_all(context, vm).await?);
-    }
-    if overwrites && !args.yes {
-        confirm(&format!(
+    let mut discard_undo = args.discard_undo;
+    if exists && args.new_name.is_none() && !args.yes {
+        let question = format!(
             "Replace the disks and snapshots of {vm} with this backup? (--as NAME restores to a new VM instead.)"
-        ))?;
+        );
+        discard_undo |=
+            snapshots::confirm_replacement(context, vm, &snapshots::fetch_all(context, vm).await?, &question)?;
     }
     let request = RestoreBackupRequest {
         replaces: if exists { backup.vm_id } else { String::new() },
@@ -211,6 +210,7 @@ async fn restore(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
         live: args.live,
         request_id: context.request_id(),
         temporary: false,
+        discard_undo,
     };
     let operation = context.client.call_slow(&format!("restore vm {vm}"), request).await?;
     progress::wait_or_detach(context, operation, args.wait, restored_message).await

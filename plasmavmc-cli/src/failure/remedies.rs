@@ -55,6 +55,10 @@ fn templates(reason: &str) -> &'static [&'static str] {
             "to replace the disks: plasmavmc backup restore {vm}",
         ],
         "RESTORE_HOST_OFFLINE" => &["once the host is off: plasmavmc backup restore {vm} --host-is-dead --start"],
+        "UNDO_EXISTS" => &[
+            "to delete those disks, add --discard-undo",
+            "to get them back: plasmavmc vm snapshot revert {vm} undo",
+        ],
         "LOSS_NOT_ACCEPTED" => &["to accept the loss, add --accept-loss"],
         _ => access_templates(reason),
     }

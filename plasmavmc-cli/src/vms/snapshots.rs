@@ -5,7 +5,7 @@ use plasmavmc_proto::api::{
     RevertSnapshotRequest, ScrubVmRequest, Snapshot,
 };
 
-use super::confirm;
+use super::{confirm, is_interactive};
 use crate::args::{SnapshotCommand, WaitArgs};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -84,15 +84,25 @@ pub async fn fetch_all(context: &Context, vm: &str) -> Result<Vec<Snapshot>, Fai
         .snapshots)
 }
 
-/// Only the last restore or revert can be undone.
-pub fn warn_undo_replaced(context: &Context, vm: &str, snapshots: &[Snapshot]) {
-    if let Some(undo) = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT) {
+/// Asks before disks are replaced, if there is a terminal. Returns whether the user has agreed to lose `undo`, too.
+pub fn confirm_replacement(
+    context: &Context,
+    vm: &str,
+    snapshots: &[Snapshot],
+    question: &str,
+) -> Result<bool, Failure> {
+    if !is_interactive() {
+        return Ok(false);
+    }
+    let undo = snapshots.iter().find(|snapshot| snapshot.name == UNDO_SNAPSHOT);
+    if let Some(undo) = undo {
         context.print_note(&format!(
             "This permanently deletes the disks that {vm} had before the restore or revert {} ago. To keep those \
              instead of the current ones, first run: plasmavmc vm snapshot revert {vm} {UNDO_SNAPSHOT}",
             age(now_ms(), undo.created_at_ms)
         ));
     }
+    confirm(question).map(|()| undo.is_some())
 }
 
 pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
@@ -110,21 +120,25 @@ pub async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Fail
             let snapshots = fetch_all(context, &vm).await?;
             screen.print_list(&snapshots, || snapshots_table(&snapshots, screen.colours, now_ms()))
         }
-        SnapshotCommand::Revert { vm, name, yes } => {
+        SnapshotCommand::Revert {
+            vm,
+            name,
+            yes,
+            mut discard_undo,
+        } => {
             let snapshots = fetch_all(context, &vm).await?;
-            if name != UNDO_SNAPSHOT {
-                warn_undo_replaced(context, &vm, &snapshots);
-            }
             if let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.name == name && !yes) {
                 let age = age(now_ms(), snapshot.created_at_ms);
-                confirm(&format!(
-                    "Revert {vm} to a snapshot from {age} ago? Data that is in no snapshot is discarded."
-                ))?;
+                let question =
+                    format!("Revert {vm} to a snapshot from {age} ago? Data that is in no snapshot is discarded.");
+                let at_risk: &[Snapshot] = if name == UNDO_SNAPSHOT { &[] } else { &snapshots };
+                discard_undo |= confirm_replacement(context, &vm, at_risk, &question)?;
             }
             let request = RevertSnapshotRequest {
                 id: vm.clone(),
                 snapshot: name.clone(),
                 request_id: context.request_id(),
+                discard_undo,
             };
             let operation = context.call(&format!("revert vm {vm}"), request).await?;
             progress::wait_or_detach(context, operation, ALWAYS_WAIT, |ended| {

@@ -514,6 +514,26 @@ pub fn replaced_disks(view: &ClusterView, vm: VmId, name: &ShortName) -> Option<
         .filter(|_| name.as_str() == ReplacedDisks::SNAPSHOT_NAME)
 }
 
+/// Refuses a revert or a restore that would delete the disks which an earlier one has replaced. They may be the only
+/// ones with the VM's real data, for example when a script runs twice.
+pub fn check_keeps_undo(view: &ClusterView, vm: VmId, work: &DiskTask) -> Result<(), Rejection> {
+    let (points, undo) = (restore_points(view, vm), ReplacedDisks::SNAPSHOT_NAME);
+    let replaces_undo = match work {
+        DiskTask::Revert { snapshot } => find(view, vm, snapshot).is_ok(),
+        DiskTask::Restore { .. } => points.live_restore.is_none(),
+        _ => false,
+    };
+    if !replaces_undo || points.replaced.is_none() {
+        return Ok(());
+    }
+    let name = view.vm_name(vm);
+    let message = format!(
+        "this would permanently delete snapshot {undo}: the disks that VM {name} had before its last revert or \
+         restore. Confirm that, or delete the snapshot first"
+    );
+    Err(failed_precondition("UNDO_EXISTS", message).with_detail("vm", name))
+}
+
 /// Releases the expired replaced disks of one VM on this host.
 pub fn expire_replaced_disks(view: &ClusterView, host: HostId, now_ms: u64) -> Option<Transaction> {
     let is_expired = |vm: &VmView| {

@@ -109,6 +109,35 @@ fn layers_are_kept_for_snapshots_and_running_jobs() {
 }
 
 #[test]
+fn a_second_revert_or_restore_needs_consent_unless_it_goes_back_to_undo() {
+    let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
+    change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);
+    let revert = |text| DiskTask::Revert { snapshot: name(text) };
+    let restore = DiskTask::Restore {
+        target: name("nas"),
+        backup: String::new(),
+        is_live: false,
+    };
+    let works = [revert("s7"), restore, revert("undo")];
+    let refused = |cluster: &Cluster| {
+        works
+            .each_ref()
+            .map(|work| check_keeps_undo(&cluster.view, vm_id(1), work).is_err())
+    };
+    assert_eq!(refused(&cluster), [false; 3]);
+    change(&mut cluster, 1, |points| {
+        points.replaced = Some(ReplacedDisks {
+            job: operation_id(8),
+            at_ms: 0,
+            host: None,
+            snapshots: Vec::new(),
+            live_restore: None,
+        });
+    });
+    assert_eq!(refused(&cluster), [true, true, false]);
+}
+
+#[test]
 fn jobs_that_would_disturb_each_other_are_refused() {
     let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
     change(&mut cluster, 1, |points| points.snapshots = vec![snapshot(7, false)]);

@@ -223,13 +223,13 @@ impl Torture<'_> {
             (0..2, Some((name, _)), _) => (DiskOperation::Merge, format!("vm snapshot delete {VM} {name}"), None),
             (2..4, Some((name, moment)), _) => (
                 DiskOperation::Revert,
-                format!("vm snapshot revert {VM} {name}"),
+                format!("vm snapshot revert {VM} {name} --discard-undo"),
                 Some(moment),
             ),
             (4 | 14, _, Some((id, moment))) => (
                 DiskOperation::Restore,
                 format!(
-                    "backup restore {VM} --backup {id} {}",
+                    "backup restore {VM} --discard-undo --backup {id} {}",
                     if random.random() { "--live" } else { "" }
                 ),
                 Some(moment),

@@ -156,6 +156,7 @@ const WORDS: Record<string, string> = {
   TOO_MANY_TOKENS: 'This user has as many API tokens as a user can have. Revoke one first.',
   OIDC_REFUSED: 'You are not logged in. %',
   TOTP_REQUIRED: 'Enter the code from your authenticator app.',
+  UNDO_EXISTS: 'This would delete the snapshot “undo” of the last revert or restore. Delete that snapshot first.',
   UPGRADE_FAILED: 'The upgrade has stopped. %',
   URL_NOT_FOUND: 'There is no file at this address. Check it for typos.',
   USER_NOT_FOUND: 'This user no longer exists.',

@@ -89,7 +89,7 @@ snapshots_and_backups() {
     put three; plasmavmc vm snapshot revert db undo; has two
     says '^fast +db-data' plasmavmc volume list
     plasmavmc vm stop db --force; plasmavmc vm snapshot create db off; plasmavmc vm start db
-    soon put four; plasmavmc backup restore db --live; has two
+    soon put four; plasmavmc backup restore db --live --discard-undo; has two
     plasmavmc backup test db
 
     plasmavmc vm snapshot delete db undo

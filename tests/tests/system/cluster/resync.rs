@@ -34,7 +34,7 @@ fn a_stopped_vm_gets_a_replica_with_every_branch_of_its_snapshots() {
         io 1 'write -z 1M 1M'; io 1 'write -P 2 900G 4k'; plasmavmc vm snapshot create db two
         plasmavmc vm snapshot revert db one; io 1 'write -P 3 512 512'
         plasmavmc vm update db --replicas 2; protected; soon identical
-        plasmavmc vm migrate db h2 --cold; plasmavmc vm snapshot revert db two; protected
+        plasmavmc vm migrate db h2 --cold; plasmavmc vm snapshot revert db two --discard-undo; protected
         soon io 1 'read -P 1 0 1M' -rU; soon io 1 'read -P 0 1M 1M' -rU; soon io 1 'read -P 2 900G 4k' -rU
 
         # The replica has lost the seals that both had.
@@ -200,7 +200,7 @@ mod slow {
                 script(
                     &cluster,
                     4,
-                    "on h1; has db four; plasmavmc vm snapshot revert db s; has db one",
+                    "on h1; has db four; plasmavmc vm snapshot revert db s --discard-undo; has db one",
                 )
                 .await
             })
@@ -317,7 +317,7 @@ mod slow {
             script(cluster, first, steps).await?;
             cluster.lab()[1 - first].power_cut()?;
             let steps = "has db three 70; says ' 4.0 MiB read' plasmavmc backup create db
-                plasmavmc backup restore db; has db one; has db '' 8; has db old 20; has db last 61; has db three 70";
+                plasmavmc backup restore db --discard-undo; has db one; has db '' 8; has db old 20; has db last 61; has db three 70";
             script(cluster, first, &format!("on {}; {steps}", vm.host)).await
         });
     }

@@ -64,7 +64,7 @@ fn a_snapshot_survives_a_failover_and_goes_with_a_migration() {
         cluster.lab()[owner].power_cut()?;
         until_failed_over(cluster, third, &vm, PROTECTED_TIMEOUT).await?;
         ensure!(journal.until_more_writes().await?.setbacks.is_empty());
-        let revert = "plasmavmc vm snapshot revert db one; plasmavmc vm start db --wait=agent";
+        let revert = "plasmavmc vm snapshot revert db one --discard-undo; plasmavmc vm start db --wait=agent";
         run_script(cluster, third, revert).await?;
         let first = journal.until_more_writes().await?.setbacks;
         ensure!(first.len() == 1 && moment.contains(&first[0]), "{first:?} {moment:?}");
@@ -121,8 +121,9 @@ mod slow {
             says 'remains stopped' plasmavmc vm snapshot revert web one; plasmavmc vm start web
             has web one; has web '' 9; has web '' 70; layers data 2
             plasmavmc vm snapshot revert web undo; has web three; has web grown 70; plasmavmc vm snapshot revert web undo; has web one
-            plasmavmc vm snapshot revert web four; has web three; has web grown 70
-            says 'permanently deletes the disks that web had' plasmavmc vm snapshot revert web one --yes; has web one
+            plasmavmc vm snapshot revert web four --discard-undo; has web three; has web grown 70
+            refuses 'add --discard-undo' plasmavmc vm snapshot revert web one --yes
+            plasmavmc vm snapshot revert web one --discard-undo; has web one
 
             # A disk with layers is unplugged. Without an agent, the snapshot says so.
             plasmavmc vm update web --disk pool=default,size=8M,name=more; soon guest web 'test -b /dev/vda'
@@ -199,7 +200,7 @@ mod slow {
                 let steps = "put web one; plasmavmc vm snapshot create web one; put web two 1; plasmavmc vm migrate web
             has web one; has web two 1; put web three 2; plasmavmc vm snapshot create web two; put web four 3
             plasmavmc vm snapshot delete web one; plasmavmc vm migrate web; has web one; has web four 3
-            plasmavmc vm snapshot revert web two; has web '' 3; has web three 2; has web one";
+            plasmavmc vm snapshot revert web two --discard-undo; has web '' 3; has web three 2; has web one";
                 run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
             },
         );

@@ -12,6 +12,7 @@ import { Menu } from '../../parts/menu';
 import { Consistency, Button, Table } from '../../parts/show';
 import { go } from '../../route';
 import { isAdmin } from '../../session';
+import { reasonOf } from '../../words';
 import { wrongName } from '../vm/fields';
 import { BackupFiles } from './files';
 
@@ -26,13 +27,24 @@ const shortId = ({ id }: VmBackup) => id.slice(0, 8);
 function RestoreInPlace({ vm, backup }: { vm: Vm; backup: VmBackup }) {
   const form = useForm({ live: '', dead: '' });
   async function send({ live, dead }: typeof form.values) {
-    await api.backups.restoreBackup({
-      id: backup.id,
-      target: backup.target,
-      replaces: vm.id,
-      live: !!live,
-      hostIsDead: !!dead,
-      start: !!dead,
+    const restore = (discardUndo: boolean) =>
+      api.backups.restoreBackup({
+        id: backup.id,
+        target: backup.target,
+        replaces: vm.id,
+        live: !!live,
+        hostIsDead: !!dead,
+        start: !!dead,
+        discardUndo,
+      });
+    await restore(false).catch((error) => {
+      if (reasonOf(error) !== 'UNDO_EXISTS') throw error;
+      confirm(
+        'Delete the snapshot “undo”?',
+        `It has the disks that ${vm.name} had before its last revert or restore. This restore permanently deletes them.`,
+        'Delete and restore',
+        () => restore(true),
+      );
     });
     // The VM gets a new id then.
     if (dead) go('');

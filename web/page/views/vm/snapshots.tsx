@@ -142,7 +142,7 @@ async function revert(vm: Vm, snapshot: Snapshot) {
     'You can undo this for 24 hours, or until the next revert: revert to the snapshot “undo”.' +
     (hasUndo && snapshot.name !== 'undo' ? ' The “undo” of the previous revert is deleted now.' : '');
   confirm(`Revert ${vm.name} to ${snapshot.name}?`, consequence, 'Revert', () =>
-    api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name }),
+    api.snapshots.revertSnapshot({ id: vm.id, snapshot: snapshot.name, discardUndo: hasUndo }),
   );
 }
 

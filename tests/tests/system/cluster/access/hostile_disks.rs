@@ -49,7 +49,7 @@ mod slow {
             try vm snapshot delete $vm one; try vm export $vm out-$vm; try vm snapshot create $vm four
             try backup create $vm; try vm clone $vm clone-$vm --stopped; try image create $vm --vm $vm
             try vm update $vm --size 16M; try vm start $vm; try vm stop $vm --force
-            try vm snapshot revert $vm two; try vm export $vm again-$vm; try backup restore $vm --yes
+            try vm snapshot revert $vm two --discard-undo; try vm export $vm again-$vm; try backup restore $vm --yes --discard-undo
             try vm delete $vm --force --yes
         done
         for file in $POOL/image-*; do

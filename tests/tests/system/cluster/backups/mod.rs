@@ -52,6 +52,7 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
         plasmavmc vm delete $opened --force
         put web three 50; plasmavmc vm snapshot create web lost; plasmavmc backup restore web
         has web '' 50; has web '' 40; has web two; has web stays 20; [[ $(plasmavmc vm snapshot list web) != *lost* ]]
+        refuses 'add --discard-undo' plasmavmc backup restore web --yes
         plasmavmc vm snapshot revert web undo; has web three 50; says lost plasmavmc vm snapshot list web
         plasmavmc vm snapshot delete web undo; soon bash -c "! ls -A $POOL | grep -q replaced"
         plasmavmc vm update web --set name=old; refuses 'now named old' plasmavmc backup restore web --yes

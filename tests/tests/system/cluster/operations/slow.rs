@@ -135,7 +135,7 @@ const DISKS: &[OperationCase] = &[
     OperationCase {
         kind: "revert",
         prepare: "",
-        command: "plasmavmc vm snapshot revert a first --yes",
+        command: "plasmavmc vm snapshot revert a first --yes --discard-undo",
         resumes: false,
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
@@ -170,7 +170,7 @@ const BACKUPS: &[OperationCase] = &[
     OperationCase {
         kind: "restore",
         prepare: "",
-        command: "plasmavmc backup restore a --yes",
+        command: "plasmavmc backup restore a --yes --discard-undo",
         resumes: false,
         when_done: "",
         undo: "plasmavmc vm snapshot delete a undo || true",
