@@ -9,6 +9,7 @@ use plasmavmc_core::failover::protection;
 use plasmavmc_core::migration::cpu::common_model;
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
+use plasmavmc_core::vms::rules::without_lapsed_rules;
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api;
@@ -82,7 +83,7 @@ impl<'a> VmPresenter<'a> {
                 .get(&record.id())
                 .and_then(VmView::live_restore)
                 .map(|restore| live_restore::describe(record, restore)),
-            ..with_status(record_to_api(record), status)
+            ..with_status(record_to_api(self.view, record), status)
         };
         presented
             .conditions
@@ -115,13 +116,13 @@ impl<'a> VmPresenter<'a> {
     }
 }
 
-fn record_to_api(record: &VmRecord) -> api::Vm {
+fn record_to_api(view: &ClusterView, record: &VmRecord) -> api::Vm {
     api::Vm {
         id: record.id().to_string(),
         name: record.spec().name.to_string(),
         vmid: record.number().get(),
         power_on: record.power() == DesiredPower::On,
-        spec: Some(record.spec().into()),
+        spec: Some(api::VmSpec::from(&*without_lapsed_rules(view, record.spec()))),
         generation: record.generation().get(),
         deleting: record.is_deleted(),
         created_at_ms: record.created_at_ms(),

@@ -106,6 +106,52 @@ async fn only_a_restore_keeps_half_moved_disks_on_a_dead_host() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_vm_whose_rules_name_a_deleted_vm_can_be_exported_cloned_started_and_changed() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let db = made(&cluster, "db").await;
+    let request = api::CreateVmRequest {
+        powered_off: true,
+        depends_on: vec![api::Dependency {
+            vm: db.id.clone(),
+            ..Default::default()
+        }],
+        affinity: Some(api::Affinity {
+            apart_from: vec![db.id.clone()],
+            ..Default::default()
+        }),
+        ..small("web")
+    };
+    let web = create::create(&cluster.backend, request, patient()).await.unwrap();
+    let id = web.id.parse().unwrap();
+    done(&cluster, "db", OperationKind::Delete).await;
+
+    // The spec from before the deletion and the one that is shown now both describe the VM as it is.
+    let unchanged = change(&cluster, "web", &[], web.spec.unwrap()).await.unwrap();
+    let shown = unchanged.spec.unwrap();
+    assert!(!format!("{shown:?}").contains(&db.id), "{shown:?}");
+    let applied = change(&cluster, "web", &[], shown).await.unwrap();
+    assert_eq!(applied.generation, web.generation);
+
+    let clone = cluster
+        .cache
+        .read(|view| crate::vms::clone::create_request(view, id, "twin", |_| None));
+    create::create(&cluster.backend, clone.unwrap(), patient())
+        .await
+        .unwrap();
+    done(&cluster, "web", OperationKind::Start).await;
+
+    let larger = api::VmSpec {
+        memory_mb: 80,
+        ..Default::default()
+    };
+    change(&cluster, "web", &["memory_mb"], larger).await.unwrap();
+    let left = cluster
+        .cache
+        .read(|view| view.vm_record(id).unwrap().spec().referenced_vms());
+    assert_eq!(left, BTreeSet::new());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_mask_says_which_fields_count() {
     let cluster = SimulatedCluster::with_hosts(1).await;
     let request = api::CreateVmRequest {

@@ -6,6 +6,7 @@ use plasmavmc_core::admission::check_name_free;
 use plasmavmc_core::operations::plans;
 use plasmavmc_core::operations::workflow::WorkflowBuilder;
 use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::rules::without_lapsed_rules;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::disk_location::Location;
 use plasmavmc_store::new_operation_id;
@@ -77,7 +78,7 @@ pub fn create_request<'a>(
         .get(&source)
         .and_then(|vm| Some(&vm.status.as_ref()?.value.volumes));
     request_from_spec(
-        vm_record(view, source)?.spec(),
+        &without_lapsed_rules(view, vm_record(view, source)?.spec()),
         created.unwrap_or(&BTreeSet::new()),
         name,
         copy_of,

@@ -19,6 +19,7 @@ use crate::stored::{Entry, User, UserScope};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::{Rejection, rejection};
+use crate::vms::rules;
 use crate::vms::visible::running_memory_mb;
 
 /// The name of a hidden VM in messages to a limited user.
@@ -243,14 +244,19 @@ impl Scope {
 }
 
 /// Finds a VM that a specification refers to, in a view from [`Scope::redacted_view`]. A rule about a VM binds that one too, so
-/// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid.
+/// knowing the id of a hidden VM is not enough. References that the specification had `before` stay valid,
+/// also if their VM has been deleted.
 pub fn find_referenced_vm(redacted: &ClusterView, reference: &VmRef, before: Option<&VmSpec>) -> Option<VmId> {
     let is_hidden =
         |vm: VmId| redacted.vm_name(vm) == REDACTED_NAME && redacted.names.values().all(|named| named.value != vm);
-    let was_referenced = |vm: &VmId| before.is_some_and(|before| before.referenced_vms().contains(vm));
+    if let VmRef::Id(vm) = reference
+        && before.is_some_and(|before| before.referenced_vms().contains(vm))
+    {
+        return Some(*vm);
+    }
     redacted
         .find_vm(reference)
-        .filter(|vm| !is_hidden(*vm) || was_referenced(vm))
+        .filter(|vm| !is_hidden(*vm) && !rules::is_gone(redacted, *vm))
 }
 
 fn vm_spec(view: &ClusterView, vm: VmId) -> Option<&VmSpec> {

@@ -34,6 +34,7 @@ use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::hardware::substitute_machine_type;
 use crate::vms::lifecycle::{Rejection, check_not_deleted, rejection};
+use crate::vms::rules::without_lapsed_rules;
 
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AdmissionError {
@@ -182,8 +183,15 @@ impl AdmissionControl<'_> {
         requested: &VmSpec,
     ) -> Result<VmSpec, AdmissionError> {
         let (id, old) = (current.id(), current.spec());
-        let spec = assign_addresses(visible, &requested.clone().with_list_order_of(old), Some(id), 0)?;
+        let requested = without_lapsed_rules(visible, requested).into_owned();
+        let spec = assign_addresses(visible, &requested.with_list_order_of(old), Some(id), 0)?;
         let spec = keep_password_hash(&spec, old)?;
+        // Dropping rules that nobody sees is no change by itself.
+        let spec = if spec == *without_lapsed_rules(visible, old) {
+            old.clone()
+        } else {
+            spec
+        };
         // For `apply` and previews, which store no record.
         current.with_spec(spec.clone())?;
         // Before `apply` would offer to recreate the VM for it.

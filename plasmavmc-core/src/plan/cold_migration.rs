@@ -12,6 +12,7 @@ use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot::is_off_on_purpose;
 use crate::vms::lifecycle::{Admission, Rejection, check_disks_settled, rejection};
+use crate::vms::rules::is_gone;
 use crate::vms::visible::is_confirmed_stopped;
 
 #[derive(Debug)]
@@ -61,7 +62,7 @@ pub fn migrate_cold(
     }
     let is_running = should_run(&record.value) || vm.current_status().is_some() && !is_confirmed_stopped(vm);
     let mut needed = record.value.spec().depends_on.iter();
-    if let Some(off) = needed.find(|it| is_running && is_off_on_purpose(view, it.vm)) {
+    if let Some(off) = needed.find(|it| is_running && is_off_on_purpose(view, it.vm) && !is_gone(view, it.vm)) {
         let name = view.vm_name(off.vm);
         return Err(cannot(&format!("it depends on VM {name}: start that first")));
     }

@@ -1,7 +1,8 @@
 //! The order in which VMs start, and what each VM waits for.
 //!
 //! Must never: delay a VM that runs, or that ran before its host died, because one of its dependencies was stopped
-//! since; start a new VM without its dependencies (it waits, the reason is reported, and a person decides).
+//! since; start a new VM without its dependencies (it waits, the reason is reported, and a person decides); wait for a
+//! deleted VM.
 
 use plasmavmc_types::{
     AgentHealth, AgentPolicy, Dependency, DependencyCondition, DesiredPower, ObservedState, ReadyCondition, VmId,
@@ -9,8 +10,8 @@ use plasmavmc_types::{
 };
 
 use crate::view::{ClusterView, VmView};
-use crate::vms::ready;
 use crate::vms::visible::format_duration;
+use crate::vms::{ready, rules};
 
 /// What VMs are sorted by when many have to start: higher priority first, then older first.
 pub fn sort_key(record: &VmRecord) -> (u8, u64, VmId) {
@@ -52,9 +53,10 @@ fn unmet_dependency_reason(
     now_ms: u64,
 ) -> Option<String> {
     let name = view.vm_name(dependency.vm);
-    let Some(needed) = view.vms.get(&dependency.vm).filter(|vm| vm.record.is_some()) else {
-        return Some(format!("VM {name}, which does not exist"));
-    };
+    let needed = view
+        .vms
+        .get(&dependency.vm)
+        .filter(|_| !rules::is_gone(view, dependency.vm))?;
     let Some(since_ms) = dependency_met_since(needed, dependency.until) else {
         return Some(describe_dependency(view, needed, dependency));
     };

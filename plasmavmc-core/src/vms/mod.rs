@@ -8,5 +8,6 @@ pub mod hardware;
 pub mod lifecycle;
 pub mod ready;
 pub mod restart;
+pub mod rules;
 pub mod visible;
 pub mod volumes;

@@ -104,8 +104,23 @@ fn a_delay_counts_from_when_the_dependency_was_there() {
 }
 
 #[test]
-fn what_does_not_exist_is_said_so() {
-    check(needing(DependencyCondition::Ready), Some("which does not exist"));
+fn a_deleted_vm_is_waited_for_only_while_a_restore_replaces_it() {
+    use plasmavmc_types::{DiskTask, OperationState, Task};
+    check(needing(DependencyCondition::Ready), None);
+    let deleted = needing(DependencyCondition::Ready).with_vm(2).with_deleted_vm(2);
+    check(deleted.clone(), None);
+    let restoring = deleted.with_pull_job(1, 1, |job| {
+        let work = DiskTask::Recreate {
+            target: "nas".parse().unwrap(),
+            backup: String::new(),
+            start: true,
+            succeeds: true,
+            is_live: false,
+        };
+        let (vm, name) = (vm_id(3), "vm2".parse().unwrap());
+        (job.state, job.task) = (OperationState::Running, Task::Disks { vm, name, work });
+    });
+    check(restoring, Some("VM vm2"));
 }
 
 #[test]
