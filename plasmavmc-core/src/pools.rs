@@ -6,14 +6,14 @@ use core::net::{IpAddr, SocketAddr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use plasmavmc_types::{HostId, HostInfo, PoolName, is_plain_name, parse_nfs_export};
+use plasmavmc_types::{DiskLocation, HostId, HostInfo, PoolName, VmRecord, is_plain_name, parse_nfs_export};
 
 use crate::admission::AdmissionError;
 use crate::code::Code;
 use crate::stored::{CephSource, Entry, Key, PoolRecord, RemoteStorage};
 use crate::transaction::Transaction;
 pub use crate::values::DEFAULT_POOL;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 
 /// Heartbeats report at most 64 pools, including those of the configuration file.
@@ -228,6 +228,19 @@ pub fn is_system_directory(directory: &Path) -> bool {
     SYSTEM_DIRECTORIES.iter().any(|system| directory.starts_with(system))
 }
 
+/// The pools that a VM names, and both ends of a move of its disks.
+fn used_pools<'a>(view: &'a ClusterView, record: &'a VmRecord) -> BTreeSet<&'a PoolName> {
+    let mut pools = record.spec().pools();
+    if let Some(moving) = view.vms.get(&record.id()).and_then(VmView::disk_move) {
+        pools.insert(&moving.pool);
+        pools.extend(moving.sources.iter().filter_map(|disk| match &disk.location {
+            DiskLocation::Volume { pool, .. } => Some(pool),
+            DiskLocation::File { .. } => None,
+        }));
+    }
+    pools
+}
+
 /// Removes a pool that no VM uses.
 pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Rejection> {
     let Some(existing) = view.pools.get(name) else {
@@ -242,9 +255,11 @@ pub fn delete(view: &ClusterView, name: &PoolName) -> Result<Transaction, Reject
             format!("pool {name} not found"),
         ));
     };
-    if let Some(vm) = view.vm_records().find(|vm| vm.spec().pools().contains(name)) {
+    if let Some(vm) = view.vm_records().find(|vm| used_pools(view, vm).contains(name)) {
         let vm = &vm.spec().name;
-        let message = format!("pool {name} is in use by VM {vm}: move its disks to another pool, or delete the VM");
+        let message = format!(
+            "pool {name} is in use by VM {vm}: move its disks to another pool and wait for that to finish, or delete the VM"
+        );
         return Err(rejection(Code::FailedPrecondition, "POOL_IN_USE", message).with_detail("vm", vm));
     }
     Ok(Transaction::new().delete_if_unchanged(existing.value.key(name), Some(existing)))
@@ -275,7 +290,7 @@ pub fn desired_on_host(
     let stored = view.pools.iter().filter(|(_, pool)| pool.value.is_for_host(view, host));
     let mut desired: BTreeMap<_, _> = stored.map(|(name, pool)| (name.clone(), pool.value.clone())).collect();
     if desired != *current {
-        let used: BTreeSet<&PoolName> = view.vm_records().flat_map(|vm| vm.spec().pools()).collect();
+        let used: BTreeSet<&PoolName> = view.vm_records().flat_map(|vm| used_pools(view, vm)).collect();
         desired.extend(current.clone().into_iter().filter(|(name, _)| used.contains(name)));
     }
     desired
@@ -283,10 +298,11 @@ pub fn desired_on_host(
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{Disk, DiskLocation, HostName, ShortName};
+    use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, HostName, ShortName};
 
     use super::*;
-    use crate::samples::{Cluster, host_id};
+    use crate::samples::{Cluster, host_id, operation_id};
+    use crate::snapshots::tests::{change, disk, with_disk};
 
     fn fast() -> PoolName {
         PoolName::new("fast").unwrap()
@@ -378,5 +394,29 @@ mod tests {
         assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
         assert!(removal.apply_to(&mut cluster.view, 2000));
         assert_eq!(desired_on_host(&cluster.view, host_id(1), &current), current);
+    }
+
+    #[test]
+    fn a_pool_stays_while_disks_move_out_of_it_or_into_it() {
+        let default = PoolName::new(DEFAULT_POOL).unwrap();
+        let in_fast = crate::snapshots::disk_move::moved_disk(&disk("root"), &fast());
+        for (source, pool, phase) in [
+            (in_fast, default, DiskMovePhase::Committed),
+            (disk("root"), fast(), DiskMovePhase::Copying),
+        ] {
+            let mut cluster = with_disk(Cluster::with_hosts(1), 1, 1);
+            cluster.view.put(at("/mnt/ssd").entry(&fast()), 1);
+            assert!(delete(&cluster.view, &fast()).is_ok());
+            change(&mut cluster, 1, |points| {
+                points.disk_move = Some(DiskMove {
+                    job: operation_id(1),
+                    sources: vec![source],
+                    pool,
+                    phase,
+                    problem: None,
+                });
+            });
+            assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
+        }
     }
 }
