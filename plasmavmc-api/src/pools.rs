@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use plasmavmc_core::code::Code;
-use plasmavmc_core::pools;
+use plasmavmc_core::pools::{self, DEFAULT_POOL};
 use plasmavmc_core::stored::{CephSource, RemoteStorage};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::rejection;
@@ -13,19 +14,22 @@ use plasmavmc_proto::api::{
     CephPool, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse,
     ListVolumesRequest, PoolDefinition,
 };
-use plasmavmc_store::PoolRecord;
-use plasmavmc_types::{HostName, PoolName, Validator};
+use plasmavmc_proto::node::KeepImagesRequest;
+use plasmavmc_store::{PoolRecord, peers};
+use plasmavmc_types::{Address, HostName, PoolName, Validator};
 use tokio::time::timeout;
 use tonic::{Request, Response};
 
-use crate::Api;
 use crate::backend::Backend;
 use crate::error::{ApiError, RpcResult};
+use crate::{Api, Member};
 
 /// How long a call waits for the hosts to report a change.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// The same if they have to wait for a storage server that does not answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(25);
+/// A host answers sooner, also if it is still copying.
+const COPY_TIMEOUT: Duration = Duration::from_secs(12);
 
 fn pool_to_api(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> PoolDefinition {
     let directory = pool.directory.as_ref().map(|path| path.display().to_string());
@@ -138,6 +142,31 @@ pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord
     Err(rejection(Code::FailedPrecondition, "POOL_UNUSABLE", message).into())
 }
 
+/// Lets the hosts copy the images out of a pool, which may have their only files. The error names a host that has not.
+async fn keep_images(member: &Member, name: &PoolName, pool: &PoolRecord) -> Result<(), String> {
+    // Beside a Ceph pool, each host has files of its own.
+    let is_one_directory = pool.is_shared && pool.directory.is_some();
+    let hosts: Vec<(String, Address)> = member.backend.read_view(|view| {
+        let hosts = peers::vm_host_addresses(view).filter(|(id, ..)| {
+            pool.is_for_host(view, *id)
+                && view.open_session_epoch(*id).is_some()
+                && (!is_one_directory || pools::is_caretaker(view, name, *id))
+        });
+        hosts
+            .map(|(_, host, address)| (host.to_string(), address.clone()))
+            .collect()
+    });
+    let copies = hosts.iter().map(|(_, address)| {
+        let request = KeepImagesRequest { pool: name.to_string() };
+        let ask = |mut server: peers::NodeRpcClient| async move { server.keep_images(request).await };
+        peers::call(&member.tls.client_config, address, COPY_TIMEOUT, ask)
+    });
+    for (answer, (host, _)) in join_all(copies).await.into_iter().zip(&hosts) {
+        answer.map_err(|status| format!("host {host}: {}", status.message()))?;
+    }
+    Ok(())
+}
+
 async fn remove(backend: &Backend, name: &PoolName, pool: &PoolRecord) -> Result<(), ApiError> {
     backend.change(|view| Ok(Some(pools::delete(view, name)?))).await?;
     // Until the hosts have dropped the pool, its name cannot be used again.
@@ -199,6 +228,14 @@ impl PoolService for Api {
             let message =
                 format!("cannot check that pool {name} is empty ({why}): try again later, or force the removal");
             return Err(refusal("POOL_NOT_CHECKED", message));
+        }
+        let kept = keep_images(&*self.member()?, &name, &pool).await;
+        if let Some(why) = kept.err().filter(|_| !force) {
+            let message = format!(
+                "pool {name} has images that are not copied to pool {DEFAULT_POOL} yet ({why}): try again later, \
+                 or delete those images"
+            );
+            return Err(refusal("POOL_HAS_IMAGES", message));
         }
         remove(&backend, &name, &pool).await?;
         Ok(Response::new(DeletePoolResponse {}))

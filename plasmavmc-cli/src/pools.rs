@@ -18,7 +18,10 @@ pub async fn run(context: &Context, command: PoolCommand) -> Result<(), Failure>
                 name: name.clone(),
                 force,
             };
-            context.call(&format!("remove pool {name}"), request).await?;
+            context
+                .client
+                .call_slow(&format!("remove pool {name}"), request)
+                .await?;
             context.print_note(&format!("removed pool {name}; its storage was not erased"));
             Ok(())
         }

@@ -26,6 +26,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
         "URL_NOT_FOUND" => &["from another URL: plasmavmc image pull {image} --url URL"],
         "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
         "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
+        "POOL_HAS_IMAGES" => &["to remove it and lose those images, add --force"],
         "POOL_NOT_CHECKED" => &["to remove it without this check, add --force"],
         "OPERATION_IN_PROGRESS" | "STILL_IN_PROGRESS" | "IN_PROGRESS" => &[
             "wait for it: plasmavmc op wait {operation}",

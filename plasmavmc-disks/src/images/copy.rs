@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use plasmavmc_core::pools::DEFAULT_POOL;
+use plasmavmc_core::vms::volumes::unused_images;
 use plasmavmc_kvm::images::write_protect;
 use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
 use plasmavmc_store::chain::error_chain;
@@ -28,6 +30,7 @@ use super::ceph::has_image;
 
 /// A copy over a fast network may be done before anybody has to wait.
 const INITIAL_WAIT: Duration = Duration::from_secs(2);
+const COPY_OUT_WAIT: Duration = Duration::from_secs(8);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Another host that sends nothing for this long has gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,6 +118,55 @@ impl ImageManager {
         } = state.borrow().clone();
         let image = self.display_name(volume);
         outcome.unwrap_or(Err(ImageCopyError::InProgress { image, host, progress }))
+    }
+
+    /// Copies the images of a pool to the pool `default`, one at a time, so that each copy knows the free space. If that
+    /// takes long, it continues after the error.
+    pub async fn copy_out_of(&self, pool: PoolName) -> Result<(), String> {
+        let images = self.clone();
+        let copies = self.tasks.spawn(task::boxed(async move {
+            let copied = images
+                .deps
+                .stop
+                .run_until_cancelled(images.copy_all_out_of(&pool))
+                .await;
+            copied.unwrap_or_else(|| Err("the server is shutting down".to_owned()))
+        }));
+        match timeout(COPY_OUT_WAIT, copies).await {
+            Ok(ended) => ended.map_err(|stopped| stopped.to_string())?,
+            Err(_) => Err("the copy is still in progress".to_owned()),
+        }
+    }
+
+    async fn copy_all_out_of(&self, pool: &PoolName) -> Result<(), String> {
+        let Some(from) = self.deps.pools.directory(pool) else {
+            return Ok(());
+        };
+        let default = PoolName::new(DEFAULT_POOL).map_err(|invalid| invalid.to_string())?;
+        let needed: Vec<ShortName> = self.deps.cache.read(|view| {
+            let listed = view.images.values().map(|image| &image.value.digest);
+            let (all, unused) = (listed.chain(view.dropped_images.keys()), unused_images(view));
+            all.map(|digest| digest.volume_name())
+                .filter(|volume| !unused.contains(volume))
+                .collect()
+        });
+        for volume in needed {
+            if !file_exists(from.join(volume.as_str())).await? {
+                continue;
+            }
+            let to = self.deps.pools.directory(&default);
+            let to = to.filter(|_| default != *pool && self.deps.pools.ceph(&default).is_none());
+            let to = to.ok_or("the host has no directory of that name to take them")?;
+            while !file_exists(to.join(volume.as_str())).await? {
+                // Each call waits for some seconds. Only Ceph needs the format.
+                match self.ensure_in_pool(&default, &volume, DiskFormat::Raw).await {
+                    Ok(()) | Err(ImageCopyError::InProgress { .. }) => {}
+                    Err(ImageCopyError::Unavailable { image, why }) => return Err(format!("{image}: {why}")),
+                    Err(error) => return Err(error.to_string()),
+                }
+            }
+        }
+        Ok(())
     }
 
     fn ceph_error(&self, volume: &ShortName, error: &impl std::error::Error) -> ImageCopyError {
@@ -324,6 +376,11 @@ async fn receive_image(
         true => write_protect(partial).await.map_err(failed),
         false => Err("the received image is corrupt".to_owned()),
     }
+}
+
+async fn file_exists(path: PathBuf) -> Result<bool, String> {
+    let exists = tokio::fs::try_exists(&path).await;
+    exists.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
 fn write_error(file: &Path, error: io::Error) -> String {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use futures::future::join_all;
-use plasmavmc_core::pools::{DEFAULT_POOL, desired_on_host, is_system_directory};
+use plasmavmc_core::pools::{desired_on_host, is_system_directory};
 use plasmavmc_core::stored::RemoteStorage;
 use plasmavmc_disks::pools::identity::{ExpectedPoolIds, METADATA_DIR, check_mounted, replace_synced};
 use plasmavmc_disks::pools::remote::{RemoteConnection, RemotePool, ceph_client};
@@ -20,7 +20,7 @@ use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, RemoteStatus, StorageLocati
 use plasmavmc_disks::pools::{LocalPool, PoolMap};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_store::PoolRecord;
-use plasmavmc_types::{HostId, ImageDigest, PoolName};
+use plasmavmc_types::{HostId, PoolName};
 use tokio::time::timeout;
 
 use super::AgentConfig;
@@ -195,30 +195,12 @@ impl ClusterPools {
         let removed = removed.filter(|(name, _)| !self.configured.contains_key(name));
         let removed: Vec<PoolName> = removed.map(|(name, _)| name.clone()).collect();
         let (state_dir, bytes) = (self.state_dir.clone(), serde_json::to_vec(pools)?);
-        let default = self.configured.iter().find(|(name, _)| name.as_str() == DEFAULT_POOL);
-        let default = default.map(|(_, pool)| pool.directory.clone());
         blocking_io(move || {
-            for (name, default) in removed.iter().zip(default.iter().cycle()) {
-                keep_images(&state_dir.join("pools").join(name.as_str()), default);
-            }
             let ids = ExpectedPoolIds::new(&state_dir);
             removed.iter().try_for_each(|name| ids.forget(name))?;
             replace_synced(&state_dir.join(ACCEPTED_FILE), &bytes)
         })
         .await
-    }
-}
-
-/// A removed pool may have the only copy of an image. Across file systems, it stays where it is.
-fn keep_images(removed: &Path, default: &Path) {
-    for file in fs::read_dir(removed).into_iter().flatten().flatten() {
-        if file
-            .file_name()
-            .to_string_lossy()
-            .starts_with(ImageDigest::VOLUME_PREFIX)
-        {
-            let _ = fs::rename(file.path(), default.join(file.file_name()));
-        }
     }
 }
 

@@ -28,10 +28,10 @@ use plasmavmc_proto::node::{
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    FirmwareArchive, ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest, StoreFirmwareStateRequest,
-    StoreFirmwareStateResponse, UsbData,
+    FirmwareArchive, KeepImagesRequest, KeepImagesResponse, ReadClustersRequest, ReadClustersResponse,
+    ReadFirmwareStateRequest, StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
 };
-use plasmavmc_types::{ReplicaEpoch, VmId};
+use plasmavmc_types::{PoolName, ReplicaEpoch, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -98,6 +98,14 @@ impl Node for NodeService {
         let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
         let pieces = images.send_to_peer(&request.get_ref().volume).await?;
         Ok(Response::new(ReceiverStream::new(pieces).boxed()))
+    }
+
+    async fn keep_images(&self, request: Request<KeepImagesRequest>) -> RpcResult<KeepImagesResponse> {
+        let images = self.local.images.as_ref().ok_or(ApiError::Witness)?;
+        let pool = PoolName::new(request.into_inner().pool).map_err(ApiError::from)?;
+        self.local.backend.catch_up().await?;
+        images.copy_out_of(pool).await.map_err(Status::failed_precondition)?;
+        Ok(Response::new(KeepImagesResponse {}))
     }
 
     type OpenReplicaStream = BoxStream<'static, Result<OpenReplicaResponse, Status>>;

@@ -103,8 +103,8 @@ function RemovePool({ name, done }: { name: string; done: () => void }) {
   const send = ({ force }: typeof form.values) => api.pools.deletePool({ name, force: !!force }).then(done);
   return (
     <FormDialog title={`Remove pool ${name}?`} form={form} action="Remove" send={send} isDangerous>
-      <p>It must contain no volumes. Its directories are kept. Images that are stored only there become unavailable.</p>
-      <Check label="Remove it even if a host cannot confirm that it is empty" {...form.field('force')} />
+      <p>It must contain no volumes. Its directories are kept. Its images are first copied to the pool “default”.</p>
+      <Check label="Remove it even if a host cannot confirm that it is empty" hint="Images that cannot be copied then become unavailable." {...form.field('force')} />
     </FormDialog>
   );
 }

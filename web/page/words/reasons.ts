@@ -122,6 +122,7 @@ const WORDS: Record<string, string> = {
   PLAN_CHANGED: 'The cluster has changed since the preview. Apply the environment again.',
   PLAN_NOT_FOUND: 'This backup plan no longer exists.',
   POOL_ELSEWHERE: 'The host that serves this page does not have the pool. Open the page on a host that has it.',
+  POOL_HAS_IMAGES: 'The pool was not removed. %',
   POOL_IN_USE: 'A VM still has a disk in this pool. Move its disks to another pool first.',
   POOL_NOT_CHECKED: 'A host is offline or cannot read the pool, so it may still contain volumes.',
   POOL_NOT_EMPTY: 'The pool still contains volumes. Delete them first.',

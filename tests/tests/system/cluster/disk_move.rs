@@ -23,6 +23,17 @@ fn with_vm(hosts: usize, steps: &str) {
 }
 
 #[test]
+fn an_image_outlives_the_pool_that_had_its_only_file() {
+    super::snapshots::with(NamespaceCluster::build(1), async |cluster| {
+        let steps = "echo base >base.raw; truncate -s 1M base.raw
+            plasmavmc pool add extra --path $LAB/extra; plasmavmc image import base.raw --pool extra
+            mount --bind -o ro $POOL $POOL; refuses 'not copied to pool default' plasmavmc pool remove extra
+            umount -l $POOL; soon plasmavmc pool remove extra; cmp extra/image-* $POOL/image-*";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
 fn a_running_vm_takes_its_snapshots_to_another_pool() {
     with_vm(
         1,
