@@ -37,6 +37,8 @@ pub trait LocalHost: std::fmt::Debug + Send + Sync {
         file: Streaming<api::ImportImageRequest>,
     ) -> Result<api::Operation, ApiError>;
     async fn create_repository(&self, repository: &Repository) -> Result<(), ApiError>;
+    /// Removes a repository that was just created, and is still empty.
+    async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError>;
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError>;
     /// All of a backup except the content of its disks.
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError>;

@@ -12,8 +12,8 @@ use plasmavmc_storage::backups::{Backup, BackupError, WorkerFrame, WorkerRequest
 use plasmavmc_types::{Repository, Retention};
 use rustic_core::repofile::{Chunker, SnapshotFile};
 use rustic_core::{
-    CheckOptions, ConfigOptions, Credentials, KeepOptions, KeyOptions, PruneOptions, ReadSubsetOption,
-    RepositoryBackends, RepositoryOptions,
+    CheckOptions, ConfigOptions, Credentials, FileType, KeepOptions, KeyOptions, PruneOptions, ReadBackend,
+    ReadSubsetOption, RepositoryBackends, RepositoryOptions, WriteBackend,
 };
 
 use crate::backend::MonitoredBackend;
@@ -90,7 +90,8 @@ fn handle_request(
 ) -> Result<WorkerFrame, BackupError> {
     let (opened, locks, backend) = open_repository(&repository, watch, request == WorkerRequest::Create)?;
     match request {
-        WorkerRequest::Create => {}
+        WorkerRequest::Create | WorkerRequest::Open => {}
+        WorkerRequest::Discard => discard_repository(&backend)?,
         WorkerRequest::List => {
             let snapshots = opened.get_all_snapshots().map_err(from_rustic)?;
             let mut backups: Vec<Backup> = snapshots.iter().filter_map(parse_backup).collect();
@@ -144,6 +145,19 @@ fn handle_request(
         }
     }
     Ok(WorkerFrame::Done)
+}
+
+fn discard_repository(backend: &MonitoredBackend) -> Result<(), BackupError> {
+    let list = |kind| backend.list(kind).map_err(from_rustic);
+    if !list(FileType::Snapshot)?.is_empty() || !list(FileType::Index)?.is_empty() {
+        return Err(BackupError::Target("the repository is not empty".to_owned()));
+    }
+    for kind in [FileType::Config, FileType::Key] {
+        for id in list(kind)? {
+            backend.remove(kind, &id, false).map_err(from_rustic)?;
+        }
+    }
+    Ok(())
 }
 
 pub fn check_repository(opened: &OpenRepository, options: CheckOptions) -> Result<(), BackupError> {

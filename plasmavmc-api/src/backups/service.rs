@@ -107,15 +107,16 @@ impl Api {
 #[tonic::async_trait]
 impl BackupService for Api {
     async fn add_backup_target(&self, request: Request<AddBackupTargetRequest>) -> RpcResult<AddBackupTargetResponse> {
-        to_rpc_result(targets::add(&*self.member()?.local, &self.backend(&request)?, request.into_inner()).await)
+        to_rpc_result(targets::add(&*self.member()?, &self.backend(&request)?, request.into_inner()).await)
     }
 
     async fn confirm_backup_key(&self, request: Request<ConfirmBackupKeyRequest>) -> RpcResult<api::BackupTarget> {
         let ConfirmBackupKeyRequest { name, key } = request.get_ref();
         self.change_backup_settings(|view| targets::confirm_repository_key(view, name, key))
             .await?;
-        let (name, target) = self.member()?.backend.read_view(|view| targets::find(view, name))?;
-        Ok(Response::new(targets::target_to_api(&name, &target)))
+        to_rpc_result(self.member()?.backend.read_view(|view| {
+            targets::find(view, name).map(|(name, target)| targets::target_to_api(view, &name, &target))
+        }))
     }
 
     async fn remove_backup_target(&self, request: Request<RemoveBackupTargetRequest>) -> RpcResult<BackupSettings> {

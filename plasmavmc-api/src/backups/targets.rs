@@ -2,27 +2,32 @@
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
+use std::time::Duration;
 
+use futures::future::join_all;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::{backups, snapshots};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{AddBackupTargetRequest, AddBackupTargetResponse, BackupSettings};
+use plasmavmc_proto::node::OpenRepositoryRequest;
 use plasmavmc_store::clock::{utc_offset_s, wall_ms};
-use plasmavmc_store::{Entry, Key, Transaction};
+use plasmavmc_store::{Entry, Key, Transaction, peers};
 use plasmavmc_types::{
-    BackupPlan, BackupTarget, LabelKey, LabelValue, Repository, Retention, ShortName, Validator, VmId, VmName,
+    Address, BackupPlan, BackupTarget, LabelKey, LabelValue, Repository, Retention, ShortName, Validator, VmId, VmName,
 };
 use rand::distr::{Alphanumeric, SampleString};
 
 use super::{expect_unchanged, failed_precondition, parse_name, rejection_error};
-use crate::{ApiError, Backend, LocalHost};
+use crate::{ApiError, Backend, LocalHost, Member};
 
 /// 190 bits.
 const KEY_LENGTH: usize = 32;
 /// No layers are merged during a backup. Without a gap between backups they pile up, until a replica cannot resync.
 const MIN_INTERVAL_S: u64 = 3600;
 const MAX_CONCURRENCY: u32 = 16;
+/// Leaves time to answer a client with the default timeout.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const UTC: &str = "UTC";
 
 /// The target that a caller names, or else the only one.
@@ -45,13 +50,13 @@ pub fn repository(backend: &Backend, target: &ShortName) -> Result<Repository, A
     Ok(backend.read_view(|view| find(view, target.as_str()))?.1.repository)
 }
 
-pub fn target_to_api(name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
+pub fn target_to_api(view: &ClusterView, name: &ShortName, target: &BackupTarget) -> api::BackupTarget {
     api::BackupTarget {
         name: name.to_string(),
         url: target.repository.redacted_url(),
         is_append_only: target.is_append_only,
         is_key_confirmed: target.is_key_confirmed,
-        problem: target.problem.clone(),
+        problem: backups::target_problem(view, name, target).unwrap_or_default(),
     }
 }
 
@@ -84,7 +89,7 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
         targets: view
             .backup_targets
             .iter()
-            .map(|(name, target)| target_to_api(name, &target.value))
+            .map(|(name, target)| target_to_api(view, name, &target.value))
             .collect(),
         plans: view
             .backup_plans
@@ -95,7 +100,7 @@ pub fn settings_to_api(view: &ClusterView) -> BackupSettings {
 }
 
 pub async fn add(
-    host: &dyn LocalHost,
+    member: &Member,
     backend: &Backend,
     request: AddBackupTargetRequest,
 ) -> Result<AddBackupTargetResponse, ApiError> {
@@ -120,7 +125,10 @@ pub async fn add(
     };
     backend.catch_up().await?;
     let is_new = backend.read_view(check)?.is_none();
-    ensure_repository(host, &repository, is_given).await?;
+    ensure_repository(&*member.local, &repository, is_given).await?;
+    if !request.force {
+        check_other_hosts(member, &repository, !is_given).await?;
+    }
     let stale = |view: &ClusterView| -> Vec<VmId> {
         let vms = view.vms.keys().copied();
         vms.filter(|vm| is_new && snapshots::restore_points(view, *vm).backups.contains_key(&name))
@@ -150,7 +158,7 @@ pub async fn add(
     };
     backend.change(store).await?;
     Ok(AddBackupTargetResponse {
-        target: Some(target_to_api(&name, &target)),
+        target: Some(backend.read_view(|view| target_to_api(view, &name, &target))),
         key: if is_given { String::new() } else { repository.key },
     })
 }
@@ -172,6 +180,42 @@ async fn ensure_repository(host: &dyn LocalHost, repository: &Repository, has_ke
         }
         opened => opened,
     }
+}
+
+/// Each host backs up its own VMs, so each must find the repository that this one has opened.
+async fn check_other_hosts(member: &Member, repository: &Repository, was_created: bool) -> Result<(), ApiError> {
+    let hosts: Vec<(String, Address)> = member.backend.read_view(|view| {
+        let hosts = peers::vm_host_addresses(view);
+        let others = hosts.filter(|(id, ..)| *id != member.backend.host && view.open_session_epoch(*id).is_some());
+        others
+            .map(|(_, host, address)| (host.to_string(), address.clone()))
+            .collect()
+    });
+    let answers = hosts.iter().map(|(_, address)| {
+        let Repository { url, key, credentials } = repository.clone();
+        let request = OpenRepositoryRequest { url, key, credentials };
+        let ask = |mut server: peers::NodeRpcClient| async move { server.open_repository(request).await };
+        peers::call(&member.tls.client_config, address, OPEN_TIMEOUT, ask)
+    });
+    let answers = join_all(answers).await.into_iter().zip(&hosts);
+    let failed: Vec<_> = answers
+        .filter_map(|(answer, (host, _))| Some((host.as_str(), answer.err()?)))
+        .collect();
+    let Some((_, first)) = failed.first() else {
+        return Ok(());
+    };
+    let names: Vec<&str> = failed.iter().map(|(host, _)| *host).collect();
+    let mut message = format!(
+        "the backup target was not added, because it cannot be opened on {}: {}",
+        names.join(", "),
+        first.message()
+    );
+    // Nobody has seen the key of a new repository, so it would be in the way of the next attempt.
+    if was_created && let Err(error) = member.local.discard_repository(repository).await {
+        let url = repository.redacted_url();
+        message = format!("{message}. Before you try again, delete the empty repository at {url} ({error})");
+    }
+    Err(failed_precondition("TARGET_UNREACHABLE", message))
 }
 
 pub fn confirm_repository_key(view: &ClusterView, name: &str, key: &str) -> Result<Transaction, ApiError> {

@@ -253,6 +253,9 @@ pub struct RepositoryAccessArgs {
     /// expire' on the backup server instead
     #[arg(long)]
     pub append_only: bool,
+    /// Add the backup target even if some hosts cannot open it. Backups of their VMs will fail
+    #[arg(long)]
+    pub force: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -261,6 +264,8 @@ pub enum TargetCommand {
     ///
     /// For S3, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION are read from the
     /// environment. S3 and SFTP require rclone on every host.
+    ///
+    /// To change the address or the credentials of a target, add it again with --key-file.
     #[command(
         after_help = "Examples:\n  plasmavmc backup target add nas nfs:192.168.1.9:/volume1/backups\n  plasmavmc backup target add share /mnt/share/vms\n  plasmavmc backup target add vault rest:https://vms:secret@vault:8000/vms --append-only\n  plasmavmc backup target add cloud s3:https://s3.example.org/bucket\n  plasmavmc backup target add far sftp:me@far:vms --ssh-key far.key --known-hosts far.pub"
     )]

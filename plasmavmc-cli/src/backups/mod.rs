@@ -332,6 +332,7 @@ async fn add_target(
         key: key.unwrap_or_default(),
         credentials,
         is_append_only: access.append_only,
+        force: access.force,
     };
     context.client.call_slow("add the backup target", request).await
 }

@@ -18,6 +18,7 @@ fn templates(reason: &str) -> &'static [&'static str] {
         "BACKUP_NOT_FOUND" => &["list the backups: plasmavmc backup list"],
         "PLAN_NOT_FOUND" => &["list the plans: plasmavmc backup plan list"],
         "TARGET_NOT_FOUND" => &["add one: plasmavmc backup target add --help"],
+        "TARGET_UNREACHABLE" => &["if those hosts have no VMs to back up there, add --force"],
         "IMAGE_UNKNOWN" => &[
             "list the catalogue: plasmavmc image list --available",
             "from a URL: plasmavmc image pull {image} --url URL",

@@ -363,6 +363,22 @@ pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     found
 }
 
+/// Why a target is not in order: its last pruning or check has failed, or the last backup of a VM.
+pub fn target_problem(view: &ClusterView, name: &ShortName, target: &BackupTarget) -> Option<String> {
+    if !target.problem.is_empty() {
+        return Some(target.problem.clone());
+    }
+    let mut records = view.vm_records().filter(|record| has_data_to_back_up(record));
+    records.find_map(|record| {
+        let failure = backup_state(view, record.id(), name).failure?;
+        Some(format!(
+            "the last backup of VM {} failed: {}",
+            record.spec().name,
+            failure.text
+        ))
+    })
+}
+
 /// The VMs with a planned backup that is overdue or failing.
 pub fn overdue_vms(view: &ClusterView, now_ms: u64) -> std::collections::BTreeSet<VmId> {
     let vm_of = |subject: String| subject.strip_prefix("backup ")?.split_once(' ')?.0.parse().ok();

@@ -140,6 +140,20 @@ fn people_are_told_of_an_unconfirmed_key_and_of_failures() {
 }
 
 #[test]
+fn a_target_is_not_in_order_while_backups_to_it_fail() {
+    let problem = |cluster: &Cluster| {
+        let target = &cluster.view.backup_targets[&name("nas")].value;
+        target_problem(&cluster.view, &name("nas"), target)
+    };
+    let mut cluster = with_backups_at(TODAY_MS);
+    assert_eq!(problem(&cluster), None);
+    change(&mut cluster, 2, |points| {
+        points.backups.entry(name("nas")).or_default().failure = failed(1)
+    });
+    assert_eq!(problem(&cluster).unwrap(), "the last backup of VM vm2 failed: no space");
+}
+
+#[test]
 fn only_the_same_volume_with_the_same_size_is_backed_up_incrementally() {
     let (root, mut last) = (disk("root"), backed_up(0).last.unwrap());
     assert_eq!(incremental_base(&last, &root, 8, Some(8)), None);

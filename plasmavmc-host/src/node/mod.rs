@@ -156,6 +156,11 @@ impl LocalHost for LocalNode {
         worker.receive_frame().await.map_err(repository_error).map(drop)
     }
 
+    async fn discard_repository(&self, repository: &Repository) -> Result<(), ApiError> {
+        let discarded = BackupWorker::run_request(repository, WorkerRequest::Discard).await;
+        discarded.map_err(repository_error)
+    }
+
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
         let mut worker = start_backup_worker(repository, WorkerRequest::List).await?;
         worker.read_backup_list().await.map_err(repository_error)

@@ -10,7 +10,7 @@ use plasmavmc_api::error::{ApiError, RpcResult, to_rpc_result};
 use plasmavmc_api::guests::ResponseStream as Messages;
 use plasmavmc_api::permits::ClientPermit;
 use plasmavmc_disks::layers::DiskManager;
-use plasmavmc_disks::operations::transfer;
+use plasmavmc_disks::operations::{repository_error, transfer};
 use plasmavmc_identity::certificate_host_id;
 use plasmavmc_proto::api::{
     CheckGuestRequest, ConnectRequest, ConsoleInput, CreateImageRequest, DeleteVolumeRequest, DeleteVolumeResponse,
@@ -28,10 +28,12 @@ use plasmavmc_proto::node::{
     SealReplicaRequest, SealReplicaResponse, SwitchPowerRequest, SwitchPowerResponse, SyncReplicaRequest,
 };
 use plasmavmc_proto::node::{
-    FirmwareArchive, KeepImagesRequest, KeepImagesResponse, ReadClustersRequest, ReadClustersResponse,
-    ReadFirmwareStateRequest, StoreFirmwareStateRequest, StoreFirmwareStateResponse, UsbData,
+    FirmwareArchive, KeepImagesRequest, KeepImagesResponse, OpenRepositoryRequest, OpenRepositoryResponse,
+    ReadClustersRequest, ReadClustersResponse, ReadFirmwareStateRequest, StoreFirmwareStateRequest,
+    StoreFirmwareStateResponse, UsbData,
 };
-use plasmavmc_types::{PoolName, ReplicaEpoch, VmId};
+use plasmavmc_storage::backups::{BackupWorker, WorkerRequest};
+use plasmavmc_types::{PoolName, ReplicaEpoch, Repository, VmId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -142,6 +144,13 @@ impl Node for NodeService {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
         let responses = keepers.sync_replica(request.into_inner()).await?;
         Ok(Response::new(ReceiverStream::new(responses).boxed()))
+    }
+
+    async fn open_repository(&self, request: Request<OpenRepositoryRequest>) -> RpcResult<OpenRepositoryResponse> {
+        let OpenRepositoryRequest { url, key, credentials } = request.into_inner();
+        let opened = BackupWorker::run_request(&Repository { url, key, credentials }, WorkerRequest::Open).await;
+        opened.map_err(repository_error)?;
+        Ok(Response::new(OpenRepositoryResponse {}))
     }
 
     async fn list_layers(&self, request: Request<LayersRequest>) -> RpcResult<ListLayersResponse> {

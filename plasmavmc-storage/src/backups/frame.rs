@@ -18,6 +18,10 @@ pub const CHUNK_BYTES: u64 = 256 << 10;
 pub enum WorkerRequest {
     /// Creates the repository if there is none, and otherwise checks the key.
     Create,
+    /// Only checks that the repository is there, and the key.
+    Open,
+    /// Undoes [`Self::Create`], so that another key can be used. Fails if the repository has backups.
+    Discard,
     /// Answered with [`WorkerFrame::Backups`], oldest first.
     List,
     /// Answered with [`WorkerFrame::Backups`], [`WorkerFrame::Sizes`] and the files; then, if wanted, with the disks.

@@ -132,7 +132,7 @@ use_other_file_systems() {
     soon says 'btrfs.*xfs' plasmavmc pool list
     micro files --replicas 1 --disk pool=xfs,size=8M --disk pool=btrfs,size=8M
     guest files 'echo one | tee /dev/vda /dev/vdb; sync'
-    plasmavmc backup target add local /mnt/xfs/backups
+    plasmavmc backup target add local /mnt/xfs/backups --force
     plasmavmc backup create files
     guest files 'echo two | tee /dev/vda /dev/vdb; sync'
     plasmavmc backup restore files

@@ -147,6 +147,7 @@ const WORDS: Record<string, string> = {
   TARGET_FAILS: 'The backup target cannot be used. Check its address and credentials. %',
   TARGET_IN_USE: 'The backup target is still in use. %',
   TARGET_NOT_FOUND: 'This backup target does not exist. An admin can add one under Backups.',
+  TARGET_UNREACHABLE: 'Every host backs up its own VMs, and needs access to the target. %',
   'TOKEN_EXPIRED TOKEN_UNKNOWN TOKEN_USED_UP': 'The join command is no longer valid. Create a new one with Add a host.',
   TOO_LARGE: 'This is too large to store. Shorten the longest text.',
   'TOO_MANY_CONNECTIONS TOO_MANY_CONSOLES TOO_MANY_WATCHES': 'Too many pages or consoles are open. Close some tabs.',

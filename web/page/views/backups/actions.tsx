@@ -66,22 +66,25 @@ export async function backUpNow() {
     );
 }
 
-export function NewTarget() {
+/** With its key, an existing target gets another location or other credentials. */
+export function NewTarget({ target }: { target?: BackupTarget }) {
   const form = useForm({
-    name: '',
-    kind: '',
-    url: '',
+    name: target?.name ?? '',
+    kind: Object.keys(KINDS).find((prefix) => prefix && target?.url.startsWith(prefix)) ?? '',
+    // The server hides a password.
+    url: target?.url.includes(':***@') ? '' : (target?.url ?? ''),
     key: '',
     access_key_id: '',
     secret_access_key: '',
     region: '',
     ssh_key: '',
     known_hosts: '',
-    appendOnly: '',
+    appendOnly: target?.isAppendOnly ? 'yes' : '',
+    force: '',
   });
   const kind = form.values.kind as keyof typeof KINDS;
-  async function send({ name, url, key, appendOnly, ...values }: typeof form.values) {
-    Mistakes.check({ name: wrongName(name), url: !url.trim() && 'Enter where the backups are stored.' });
+  async function send({ name, url, key, appendOnly, force, ...values }: typeof form.values) {
+    Mistakes.check({ name: wrongName(name), url: !url.trim() && 'Enter where the backups are stored.', key: !!target && !key.trim() && 'Paste the key from where you have saved it.' });
     const needed =
       { 's3:': ['access_key_id', 'secret_access_key', 'region'], 'sftp:': ['ssh_key', 'known_hosts'] }[
         kind as string
@@ -96,16 +99,18 @@ export function NewTarget() {
       key: key.trim(),
       credentials,
       isAppendOnly: !!appendOnly,
+      force: !!force,
     });
     if (added.key) open(<ConfirmKey name={name} shownKey={added.key} />);
   }
   return (
-    <FormDialog title="Add a backup target" form={form} action="Add" send={send}>
+    <FormDialog title={target ? `Backup target ${target.name}` : 'Add a backup target'} form={form} action={target ? 'Save' : 'Add'} send={send}>
       <p>
-        A target is where backups are stored. They are encrypted and deduplicated. Next, you save its key, and choose a
-        schedule.
+        {target
+          ? 'Move the existing backups to the new location first. Enter the credentials and the key again.'
+          : 'A target is where backups are stored. They are encrypted and deduplicated. Next, you save its key, and choose a schedule.'}
       </p>
-      <Field label="Name" hint="Such as nas." {...form.field('name')} />
+      {!target && <Field label="Name" hint="Such as nas." {...form.field('name')} />}
       <Field
         label="Type"
         options={Object.entries(KINDS).map(([prefix, [text]]) => [prefix, text])}
@@ -128,7 +133,7 @@ export function NewTarget() {
           {...form.field('known_hosts')}
         />
       )}
-      <details>
+      <details open={!!target || undefined}>
         <summary>Advanced</summary>
         <Field
           label="Existing encryption key"
@@ -137,6 +142,7 @@ export function NewTarget() {
           {...form.field('key')}
         />
         <Check label="Append-only: the cluster never deletes backups there" {...form.field('appendOnly')} />
+        <Check label="Use it even if some hosts cannot open it" hint="Backups of their VMs will fail." {...form.field('force')} />
       </details>
     </FormDialog>
   );

@@ -1,6 +1,6 @@
 // Backup targets and plans, the state of each VM's backups, and all backups in a target.
 import { useSignal } from '@preact/signals';
-import { Archive, CalendarClock, HardDrive, History, Monitor, Plus, SearchCheck, Trash2 } from 'lucide';
+import { Archive, CalendarClock, HardDrive, History, Monitor, Pencil, Plus, SearchCheck, Trash2 } from 'lucide';
 import { api } from '../../api';
 import { isUnderWay, now, operations } from '../../cluster';
 import { age, some, time } from '../../format';
@@ -28,10 +28,11 @@ export const Age = ({ atMs }: { atMs?: bigint }) =>
   );
 
 function TargetState({ target: { name, problem, isKeyConfirmed } }: { target: BackupTarget }) {
-  if (problem) return <span class="problem">{sentence(problem)}</span>;
-  if (isKeyConfirmed) return <State of={['ready', 'good']} />;
+  const failure = problem && <div class="problem">{sentence(problem)}</div>;
+  if (isKeyConfirmed) return failure || <State of={['ready', 'good']} />;
   return (
     <>
+      {failure}
       <State of={['key not saved', 'warn']} />{' '}
       {isAdmin.value && <Button onClick={() => open(<ConfirmKey name={name} />)}>Confirm the key…</Button>}
     </>
@@ -47,6 +48,7 @@ function Targets({ targets }: { targets: BackupTarget[] }) {
       () => api.backups.removeBackupTarget({ name }),
     );
   const actions = (name: string) => [
+    { label: 'Edit…', icon: Pencil, run: () => open(<NewTarget target={targets.find((it) => it.name === name)} />) },
     { label: 'Check for damage…', icon: SearchCheck, run: () => open(<CheckTarget name={name} />) },
     { label: 'Restore cluster settings…', icon: History, run: () => restoreSettings(name) },
     { label: 'Remove…', icon: Trash2, run: () => remove(name), isDangerous: true },

@@ -68,7 +68,7 @@ mod slow {
         vm=$1; mkdir $vm; [[ $vm != @(full|read-only) ]] || mount -t tmpfs -o size=8M $vm $vm
         plasmavmc vm create $vm --host $2 --memory 64M --vcpus 1 --agent none --replicas 1 --label plan=$vm --disk pool=default,size=8M
         plasmavmc vm stop $vm --force
-        plasmavmc backup target add $vm $LAB/$vm >$vm.key; plasmavmc backup target confirm $vm <$vm.key
+        plasmavmc backup target add $vm $LAB/$vm --force >$vm.key; plasmavmc backup target confirm $vm <$vm.key
         [[ $vm == label ]] && which="--label plan=$vm" || which="--vm $vm"
         plasmavmc backup plan set $vm --target $vm $which --every 1h --parallel 4 --no-test
         soon bash -c "ls $vm/snapshots | grep -q ."

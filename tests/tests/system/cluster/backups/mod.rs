@@ -113,6 +113,20 @@ mod slow {
     }
 
     #[test]
+    fn a_directory_that_only_one_host_has_is_refused_and_leaves_no_repository() {
+        with(NamespaceCluster::build(3), async |cluster| {
+            let steps = format!(
+                "mkdir local; mount -t tmpfs local local
+                 refuses 'cannot be opened on .*{}.*no repository found' plasmavmc backup target add usb $LAB/local/vms
+                 [[ -z $(find local -type f) ]]; says 'no backup targets' plasmavmc backup target list
+                 plasmavmc backup target add usb $LAB/local/vms --force; plasmavmc backup target add nas $LAB/nas",
+                cluster.host_name(2)
+            );
+            run_script(cluster, 0, &steps).await.map(drop)
+        });
+    }
+
+    #[test]
     fn one_command_restores_the_vm_of_a_dead_host_that_had_the_only_file_of_its_image() {
         with(NamespaceCluster::build(3), async |cluster| {
             let prepare = format!(
