@@ -211,7 +211,13 @@ step('several VMs at a time, a refusal, and a VM that is gone', async () => {
   await page.confirms('Power off');
   await page.sees('2 VMs running, 2 stopped.');
   await page.opens('by-file');
+  // Enter cancels a dialog that destroys something, and does nothing in its fields.
   await page.picks('More actions', 'Delete…');
+  await page.keyboard.press('Enter');
+  await page.locator('dialog[open]').waitFor({ state: 'detached' });
+  await page.picks('More actions', 'Delete…');
+  await page.field('Keep the disks').press('Enter');
+  assert(!(await vm('by-file')).deleting);
   await page.confirms('Delete');
   await page.goto(`${origins[0]}/#/vms/by-file`);
   await page.sees('VM not found');

@@ -56,7 +56,7 @@ interface FormProps<T extends Record<string, string>> extends Props {
   closeLabel?: string;
 }
 
-/** It closes once it is sent, unless sending opens another one. */
+/** It closes once it is sent, unless sending opens another one. A dangerous one opens with the focus on Cancel. */
 export function FormDialog<T extends Record<string, string>>({
   title,
   isWide,
@@ -76,7 +76,7 @@ export function FormDialog<T extends Record<string, string>>({
         {...form}
         send={sendAndClose}
         buttons={
-          <button type="button" onClick={close}>
+          <button type="button" onClick={close} autofocus={form.isDangerous}>
             {closeLabel}
           </button>
         }

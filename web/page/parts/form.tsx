@@ -100,6 +100,7 @@ interface FormProps<T extends Values> {
   action: string;
   /** May return a text that says what was done. */
   send: (values: T) => Promise<unknown>;
+  /** Only its button sends it: Enter in a field does not. */
   isDangerous?: boolean;
   buttons?: ComponentChildren;
   children?: ComponentChildren;
@@ -129,11 +130,11 @@ export function Form<T extends Values>({ form, action, send, isDangerous, button
     isSending.value = false;
   }
   return (
-    <form ref={element} onSubmit={submit} onInput={() => (done.value = '')} noValidate>
+    <form ref={element} onSubmit={isDangerous ? (event) => event.preventDefault() : submit} onInput={() => (done.value = '')} noValidate>
       {children}
       <Failure error={form.failure.value} />
       <div class="buttons">
-        <button class={isDangerous ? 'danger' : 'primary'} aria-busy={isSending.value}>
+        <button type={isDangerous ? 'button' : 'submit'} class={isDangerous ? 'danger' : 'primary'} onClick={isDangerous ? submit : undefined} aria-busy={isSending.value}>
           {action}
         </button>
         {buttons}
