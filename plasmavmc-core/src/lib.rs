@@ -12,7 +12,7 @@
 //!   session       the heartbeats and the lease of a host
 //!
 //!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
-//!   certificate, operations
+//!   certificate, operations, ports
 //!                 the rules of each feature
 //!   events, alerts, explain, audit
 //!                 what users are told
@@ -49,6 +49,7 @@ pub mod pacing;
 pub mod placement;
 pub mod plan;
 pub mod pools;
+pub mod ports;
 pub mod problem;
 pub mod reconcile;
 pub mod replicas;

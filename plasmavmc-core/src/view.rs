@@ -10,8 +10,8 @@ use plasmavmc_types::{
     BackupPlan, BackupTarget, BridgeName, Decision, Departure, DesiredPower, Device, DeviceReport, DiskCopy, DiskMove,
     DiskMovePhase, Environment, Epoch, Heartbeat, HostId, HostInfo, HostName, HostRecord, Image, ImageDigest,
     ImageName, InterfaceName, LiveRestore, Migration, Network, NetworkAddress, NetworkKind, Nic, NicNetwork,
-    ObservedState, Operation, OperationId, Placement, PoolName, PoolStamps, ReplicaRecord, RequestId, RestorePoints,
-    Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
+    ObservedState, Operation, OperationId, Placement, PoolName, PoolStamps, PortReport, ReplicaRecord, RequestId,
+    RestorePoints, Session, ShortName, Timings, TokenId, UserName, VmId, VmName, VmNumber, VmRecord, VmRef, VmStatus,
 };
 
 use crate::audit::AuditRecord;
@@ -298,6 +298,11 @@ impl ClusterView {
 
     pub fn is_ceph_pool(&self, pool: &PoolName) -> bool {
         matches!(self.remote_storage(pool), Some(RemoteStorage::Ceph(_)))
+    }
+
+    /// What a host has reported about ports in its last heartbeat.
+    pub fn port_report(&self, host: HostId) -> Option<&PortReport> {
+        self.hosts.get(&host)?.heartbeat.as_ref()?.value.facts.ports.as_ref()
     }
 
     pub fn host_record(&self, host: HostId) -> Option<&HostRecord> {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroU64};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -44,6 +45,7 @@ pub struct DiskContext {
     pub vm_locks: Arc<VmDiskLocks>,
     /// The settings of the server with these names.
     pub storage_address: Option<IpAddr>,
+    pub replica_ports: RangeInclusive<u16>,
     pub resync_mb: Option<NonZeroU64>,
     pub backup_percent: Option<NonZeroU32>,
     pub scrub_days: Option<u32>,

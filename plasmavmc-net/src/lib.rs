@@ -27,6 +27,7 @@ mod routing;
 mod rules;
 pub mod seed;
 mod transparent;
+mod udp_probe;
 mod uplink;
 mod wireguard;
 
@@ -40,6 +41,7 @@ pub use error::NetError;
 pub use host::HostNetwork;
 pub use links::{connect_trunk, vlan_batch};
 pub use macvtap::Macvtap;
+pub use udp_probe::{UdpResponder, probe_udp};
 pub use uplink::uplink;
 
 /// What the VMs on this host need.
@@ -47,6 +49,8 @@ pub use uplink::uplink;
 pub struct DesiredNetworks {
     /// This host's address, as other hosts reach it.
     pub local_address: Option<IpAddr>,
+    /// The addresses at which the other hosts receive the writes to replicas.
+    pub storage_addresses: BTreeSet<IpAddr>,
     /// The private networks that VMs on this host use.
     pub private_networks: Vec<PrivateNet>,
     /// The VLANs that VMs on this host use.

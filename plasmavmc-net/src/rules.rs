@@ -105,11 +105,9 @@ fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
         let network = &private.network;
         let (bridge, subnet) = (network.bridge(), network.subnet);
         input += &host_input_rules(bridge.as_str());
-        let hosts: Vec<IpAddr> = desired
-            .tunnel_peers(private)
-            .into_iter()
-            .filter(IpAddr::is_ipv4)
-            .collect();
+        // Replicas admit the address of this host, which its guests have after NAT.
+        let mut hosts = &desired.tunnel_peers(private) | &desired.storage_addresses;
+        hosts.retain(IpAddr::is_ipv4);
         if !hosts.is_empty() {
             let hosts = comma_separated(&hosts);
             forward += &format!("        iifname \"{bridge}\" ct state new ip daddr {{ {hosts} }} counter drop\n");
@@ -387,6 +385,17 @@ mod tests {
             nfs_servers: [[10, 77, 0, 9].into()].into(),
         };
         assert_eq!(nft_ruleset(&sample(), &BTreeSet::new(), &routing), expected);
+    }
+
+    #[test]
+    fn guests_do_not_reach_the_replicas_on_other_hosts() {
+        let desired = DesiredNetworks {
+            storage_addresses: [[10, 1, 0, 2].into()].into(),
+            ..sample()
+        };
+        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default());
+        let expected = "iifname \"pn7\" ct state new ip daddr { 10.1.0.2, 10.77.0.2, 10.77.0.3 } counter drop";
+        assert!(rules.contains(expected), "{rules}");
     }
 
     #[test]

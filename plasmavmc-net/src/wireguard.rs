@@ -11,6 +11,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 
+use plasmavmc_types::WIREGUARD_PORT;
 use tokio::fs::{self, OpenOptions};
 use tokio::io::AsyncWriteExt;
 
@@ -18,8 +19,6 @@ use crate::program::{IP, WG, WIREGUARD_GO};
 use crate::{DesiredNetworks, NetError};
 
 pub const LINK_PREFIX: &str = "pw";
-/// The number of the servers' TCP port, which no VM can expose.
-const PORT: u16 = 50052;
 /// A unique local /96.
 const INNER_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd70, 0x6c76, 0x6d63, 0, 0, 0, 0, 0);
 const PRIVATE_KEY_FILE: &str = "wireguard.key";
@@ -104,11 +103,11 @@ fn configuration(private_key: &str, desired: &DesiredNetworks) -> String {
     let peers = peers.filter_map(|(address, key)| {
         let inner = inner_address(*address)?;
         Some(format!(
-            "[Peer]\nPublicKey = {key}\nEndpoint = {address}:{PORT}\nAllowedIPs = {inner}/128\n"
+            "[Peer]\nPublicKey = {key}\nEndpoint = {address}:{WIREGUARD_PORT}\nAllowedIPs = {inner}/128\n"
         ))
     });
     let interface = format!(
-        "[Interface]\nPrivateKey = {}\nListenPort = {PORT}\n",
+        "[Interface]\nPrivateKey = {}\nListenPort = {WIREGUARD_PORT}\n",
         private_key.trim()
     );
     interface + &peers.collect::<String>()

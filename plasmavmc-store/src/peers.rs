@@ -20,6 +20,8 @@ use tower::util::BoxCloneSyncService;
 
 use crate::task;
 
+const NO_RESPONSE: &str = "no response within";
+
 /// A client of the service Node, of another server or of this one.
 pub type NodeRpcClient = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
 
@@ -101,9 +103,18 @@ pub async fn await_response<T>(
 ) -> Result<T, Status> {
     match timeout(call_timeout, task::boxed(call)).await {
         Ok(answer) => Ok(answer?.into_inner()),
-        Err(_) => {
-            let seconds = call_timeout.as_secs();
-            Err(Status::unavailable(format!("no response within {seconds} s")))
-        }
+        Err(_) => Err(Status::unavailable(format!(
+            "{NO_RESPONSE} {} s",
+            call_timeout.as_secs()
+        ))),
     }
+}
+
+/// Why a call has failed, for users. Names the address if the server there did not answer.
+pub fn describe_failure(address: &Address, status: &Status) -> String {
+    // Only an error of the connection has a source.
+    if std::error::Error::source(status).is_none() && !status.message().starts_with(NO_RESPONSE) {
+        return status.message().to_owned();
+    }
+    format!("no answer from {address}: the server may be down, or a firewall may block this TCP port")
 }

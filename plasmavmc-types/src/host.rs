@@ -12,7 +12,7 @@ use crate::cpu_features::CpuFeatureSet;
 use crate::invalid::Validator;
 use crate::{
     BootId, BridgeName, CpuModel, Epoch, HostId, HostName, InstanceNonce, InterfaceName, MachineType, MachineVersion,
-    PoolId, PoolName, ShortName, Timings, ValidationError,
+    PoolId, PoolName, PortReport, ShortName, Timings, ValidationError,
 };
 
 const MAX_ADDRESSES: usize = 8;
@@ -320,6 +320,8 @@ pub struct HostInfo {
     /// Its public key for encrypted networks, once it has had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wireguard_key: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ports: Option<PortReport>,
     /// Configured pools that are unavailable now: not mounted, or their storage does not respond.
     #[serde(default)]
     pub absent_pools: Vec<PoolName>,
@@ -381,6 +383,8 @@ impl HostInfo {
         checks.require_max_entries("facts.files", self.files.len(), MAX_INFO_ENTRIES);
         checks.require_max_entries("facts.warnings", self.warnings.len(), MAX_INFO_ENTRIES);
         checks.require_max_entries("facts.limitations", self.limitations.len(), MAX_INFO_ENTRIES);
+        let blocked = self.ports.as_ref().map_or(0, |it| it.blocked.len());
+        checks.require_max_entries("facts.ports.blocked", blocked, MAX_INFO_ENTRIES);
         let models = self.processor.as_ref().map_or(0, |it| it.models.len());
         checks.require_max_entries("facts.processor.models", models, MAX_INFO_ENTRIES);
         let mut require_short = |field: &str, text: &str| checks.require_max_bytes(field, text, MAX_INFO_TEXT_BYTES);

@@ -102,7 +102,10 @@ pub fn check_ports(view: &ClusterView, requested: &VmSpec, before: Option<&VmSpe
         }
         let owner = view.exposed_ports.get(&port);
         let owner = owner.map(|owner| format!("which is already used by VM {}", view.vm_name(owner.value)));
-        if let Some(taken) = owner.or_else(|| server_using_port(view, port)) {
+        if let Some(taken) = owner
+            .or_else(|| server_using_port(view, port))
+            .or_else(|| replicas_using_port(view, port))
+        {
             let field = format!("exposed_ports[{index}].port");
             refusals.push((field, format!("is {port}, {taken}: choose another port")));
         }
@@ -121,9 +124,26 @@ fn server_using_port(view: &ClusterView, port: NonZeroU16) -> Option<String> {
     Some(format!("which is used by the server on host {}", record.name()))
 }
 
+fn replicas_using_port(view: &ClusterView, port: NonZeroU16) -> Option<String> {
+    view.hosts.keys().find_map(|host| {
+        let ports = &view.port_report(*host)?.replica_ports;
+        ports.contains(&port.get()).then(|| {
+            let name = view.host_name(*host);
+            format!(
+                "and host {name} uses the ports {}-{} for replicas",
+                ports.start(),
+                ports.end()
+            )
+        })
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{ExposedPort, MacAddress, Network, NetworkKind, PrivateNetwork, ShortName, VmSpecFields};
+    use plasmavmc_types::{
+        ExposedPort, MacAddress, Network, NetworkKind, PortReport, PrivateNetwork, REPLICA_PORTS, ShortName,
+        VmSpecFields,
+    };
 
     use super::*;
     use crate::samples::{Cluster, vm_id};
@@ -157,7 +177,8 @@ mod tests {
 
     /// VM 1 has port 8080. Host 1 is called by clients at port 50051.
     fn cluster() -> Cluster {
-        let mut cluster = Cluster::with_hosts(1).with_custom_vm(1, exposing(&[8080])).with_vm(2);
+        let host = Cluster::default().with_host(1, |it| it.facts.ports = Some(PortReport::new(REPLICA_PORTS)));
+        let mut cluster = host.with_custom_vm(1, exposing(&[8080])).with_vm(2);
         cluster.view.put(Entry::ExposedPort(port(8080), vm_id(1)), 1);
         cluster
     }
@@ -182,8 +203,12 @@ mod tests {
     #[test]
     fn a_port_that_a_vm_or_a_server_has_is_refused_and_says_whose_it_is() {
         let view = cluster().view;
-        let table: [(&[u16], &[&str]); 4] = [
-            (&[8081], &[]),
+        let table: [(&[u16], &[&str]); 5] = [
+            (&[8081, 60999, 61256], &[]),
+            (
+                &[61255],
+                &["exposed_ports[0].port is 61255, and host h1 uses the ports 61000-61255 for replicas"],
+            ),
             (
                 &[8080],
                 &["exposed_ports[0].port is 8080, which is already used by VM vm1"],

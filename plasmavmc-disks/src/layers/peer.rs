@@ -52,8 +52,11 @@ impl DiskManager {
     /// Fails unless the server of a host answers at once.
     pub(crate) async fn ping_host(&self, host: HostId) -> Result<(), DisksError> {
         let call = |mut client: NodeRpcClient| async move { client.listening(ListeningRequest {}).await };
-        peers::call(&self.tls, &self.host_address(host)?, PING_TIMEOUT, call).await?;
-        Ok(())
+        let address = self.host_address(host)?;
+        let answer = peers::call(&self.tls, &address, PING_TIMEOUT, call).await;
+        answer
+            .map(drop)
+            .map_err(|status| DisksError::Peer(peers::describe_failure(&address, &status)))
     }
 
     pub(crate) fn host_address(&self, host: HostId) -> Result<plasmavmc_types::Address, DisksError> {

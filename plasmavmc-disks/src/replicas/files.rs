@@ -9,7 +9,7 @@
 //! Must never: touch files that another host uses under the same path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, StallWatch};
+use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener, StallWatch};
 use plasmavmc_types::{HostId, PoolName, ReplicaEpoch, VmId, VmSpec, Volume};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
@@ -358,14 +358,18 @@ impl ReplicaFiles {
     ) -> Result<OpenReplicaResponse, KeeperError> {
         let key = request.key;
         self.run_blocking(move |files| Ok(key.write(&files.meta_dir)?)).await?;
-        let address = SocketAddr::new(self.listen_address().await?, 0);
+        let listener = ReplicaListener {
+            address: self.listen_address().await?,
+            ports: self.deps.context.replica_ports.clone(),
+            admitted: request.primary_addresses.clone(),
+        };
         let mut response = OpenReplicaResponse::default();
         for disk in &request.disks(&self.spec) {
             let address = replicas::export_replica(ReplicaExportParams {
                 disk,
                 placed,
                 name,
-                address,
+                listener: &listener,
                 keys: &self.meta_dir,
             })
             .await?;

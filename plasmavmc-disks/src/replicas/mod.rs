@@ -25,6 +25,7 @@ mod stamps;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -145,6 +146,8 @@ struct ExportRequest {
     export: ReplicaEpoch,
 
     key: ReplicaKey,
+    /// The addresses from which its QEMU may connect.
+    primary_addresses: Vec<IpAddr>,
     sizes_mb: BTreeMap<String, u64>,
     detached_volumes: Vec<String>,
     /// The further requests of a resync. `None`: the replica is in sync.
@@ -360,13 +363,14 @@ impl Keepers {
     /// Lets another host resync this host's replica.
     pub async fn sync_replica(
         &self,
+        caller: Option<SocketAddr>,
         mut requests: Streaming<SyncReplicaRequest>,
     ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
         match next_message(&mut requests, CACHE_SYNC_TIMEOUT)
             .await
             .map(|first| first.step)
         {
-            Ok(Some(Step::Open(open))) => self.export_replica(open, Some(requests)).await,
+            Ok(Some(Step::Open(open))) => self.export_replica(caller, open, Some(requests)).await,
             _ => Err(Status::invalid_argument("the first request must open the replica")),
         }
     }
@@ -374,6 +378,7 @@ impl Keepers {
     /// Exports this host's replica to the QEMU of another host.
     pub async fn export_replica(
         &self,
+        caller: Option<SocketAddr>,
         request: OpenReplicaRequest,
         resync: Option<Streaming<SyncReplicaRequest>>,
     ) -> Result<mpsc::Receiver<Result<OpenReplicaResponse, Status>>, Status> {
@@ -381,10 +386,13 @@ impl Keepers {
             return Err(Status::invalid_argument("invalid VM ID or key"));
         };
         let (responses, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        // They differ if replicas have a network of their own, or if a router translates addresses.
+        let primary_addresses = [request.source_address.parse().ok(), caller.map(|caller| caller.ip())];
         let open = ExportRequest {
             export: ReplicaEpoch::from_raw(request.export),
 
             key: ReplicaKey(key),
+            primary_addresses: primary_addresses.into_iter().flatten().collect(),
             sizes_mb: request.sizes_mb,
             detached_volumes: request.detached_volumes,
             resync: resync.map(Box::new),

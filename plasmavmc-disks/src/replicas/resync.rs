@@ -26,6 +26,7 @@ use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
+use plasmavmc_storage::replicas::source_address;
 use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -121,7 +122,11 @@ impl ResyncTarget {
 
     fn open_request(&self) -> OpenReplicaRequest {
         let disks = self.spec.writable_disks();
+        let replica = self.deps.cache.read(|view| view.port_report(self.host)?.replica_probe);
+        // Without a route, QEMU's connection fails and reports it.
+        let source = replica.and_then(|replica| source_address(replica.ip()).ok());
         OpenReplicaRequest {
+            source_address: source.map(|address| address.to_string()).unwrap_or_default(),
             vm: self.vm.to_string(),
             export: self.export.get(),
             revision: self.deps.cache.read(|view| view.revision),

@@ -19,6 +19,7 @@ use plasmavmc_types::{
     BridgeName, HostCapacity, HostId, HostInfo, PoolId, PoolName, VmName, VmSpec, VmSpecFields, is_unmanaged_bridge,
 };
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
@@ -26,6 +27,7 @@ use super::cluster_pools::ClusterPools;
 use super::heartbeat::HeartbeatPayload;
 use super::instance::HostInstance;
 use super::limitations::Limitations;
+use super::ports::{self, PortStatus};
 use super::prepare::Provisioner;
 use super::probe;
 use super::probe::SharedPoolProbes;
@@ -100,6 +102,8 @@ pub struct InventoryCollector {
     probes: SharedPoolProbes,
     files: ReferencedFiles,
     limitations: Limitations,
+    ports: watch::Receiver<PortStatus>,
+    port_prober: JoinHandle<Option<()>>,
     usage: watch::Receiver<HostUsage>,
 }
 
@@ -110,8 +114,12 @@ impl InventoryCollector {
         host: HostId,
         instance: &HostInstance,
         usage: watch::Receiver<HostUsage>,
+        stop: &CancellationToken,
     ) -> Self {
+        let (ports, port_prober) = ports::start(host, provisioner.cache.clone(), &provisioner.config, stop.clone());
         Self {
+            ports,
+            port_prober,
             probes: SharedPoolProbes::new(host, instance.life.nonce, provisioner.pools()),
             provisioner,
             pools,
@@ -146,7 +154,7 @@ impl InventoryCollector {
         loop {
             let warnings = self.usage.borrow().warnings.clone();
             let is_tick = tokio::select! {
-                () = stop.cancelled() => return,
+                () = stop.cancelled() => break,
                 Ok(()) = self.usage.changed() => false,
                 _ = ticker.tick() => true,
             };
@@ -163,6 +171,7 @@ impl InventoryCollector {
             let has_new_key = self.provisioner.networks.wireguard_key() != load.borrow().facts.wireguard_key;
             let has_changed = has_changed || network_warnings != before || has_new_key;
             let has_changed = has_changed | remote.borrow_and_update().has_changed();
+            let has_changed = has_changed || self.ports.has_changed().unwrap_or(false);
             let is_time = looked.is_none_or(|looked| looked.elapsed() >= COLLECT_INTERVAL);
             let known = self.usage.borrow_and_update().clone();
             let facts = match has_changed || is_time || known.warnings != warnings {
@@ -179,6 +188,8 @@ impl InventoryCollector {
                 }
             });
         }
+        // The runtime has already reported a panic of the task.
+        let _ = self.port_prober.await;
     }
 
     /// Returns the available pools, and warnings about the others. A pool whose storage hangs does not affect the
@@ -271,6 +282,9 @@ impl InventoryCollector {
         all_warnings.extend(problems.map(|(pool, why)| format!("pool {pool} is unavailable: {why}")));
         all_warnings.extend(self.probes.warnings());
         all_warnings.extend(self.provisioner.networks.warnings());
+        let mut ports = self.ports.borrow_and_update().clone();
+        ports.report.blocked.truncate(MAX_LIST_LEN);
+        all_warnings.extend(ports.warning);
         all_warnings.extend(warnings.iter().cloned());
         let processor_facts = self.detect_processor(&mut all_warnings).await;
         all_warnings.truncate(MAX_LIST_LEN);
@@ -293,6 +307,7 @@ impl InventoryCollector {
             bridges,
             uplink,
             wireguard_key: self.provisioner.networks.wireguard_key(),
+            ports: Some(ports.report),
             files: self.files.present().to_vec(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             warnings: all_warnings.iter().map(|text| truncate_text(text)).collect(),

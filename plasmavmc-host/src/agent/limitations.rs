@@ -7,6 +7,7 @@ use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
 use plasmavmc_kvm::{cgroups, tool};
 use plasmavmc_sandbox::{can_switch_users, has_landlock};
+use plasmavmc_storage::replicas::can_filter_connections;
 use plasmavmc_types::{HostInfo, PoolName, VmId};
 
 #[derive(Debug, Default)]
@@ -25,6 +26,11 @@ impl Limitations {
         }
         if !has_landlock() {
             found.push("the kernel has no Landlock, so VMs can open the files that their user may: add landlock to the boot parameter lsm".to_owned());
+        }
+        if let Err(why) = can_filter_connections() {
+            found.push(format!(
+                "other machines can use up the connections of replicas on this host, because the server cannot filter them without root: {why}"
+            ));
         }
         if let Err(why) = cgroups::root() {
             found.push(format!(

@@ -76,7 +76,7 @@ impl MigrationLink {
         });
         let address = address.ok_or_else(|| self.peer_error(side, "the host has left the cluster"))?;
         let answer = peers::call(&self.tls, &address, RESPONSE_TIMEOUT, call).await;
-        answer.map_err(|status| self.peer_error(side, status.message()))
+        answer.map_err(|status| self.peer_error(side, &peers::describe_failure(&address, &status)))
     }
 
     fn peer_error(&self, side: MigrationSide, why: &str) -> MigrationError {

@@ -9,6 +9,7 @@
 //!   shutdown             a shutdown of this host without a quorum
 //!   prepare              what a VM needs before its QEMU is started
 //!   networks             links and rules for the networks of VMs
+//!   ports                tries the ports of the other hosts, to find a firewall
 //!   disk_space           the free space of the pools
 //!   volumes              the disks of a VM: created once, and removed with it
 //!   migration            carries the memory of a running VM to another host
@@ -37,6 +38,7 @@ mod limitations;
 pub mod migration;
 mod networks;
 pub mod pool_volumes;
+mod ports;
 mod prepare;
 mod probe;
 mod referenced_files;
@@ -58,6 +60,7 @@ use plasmavmc_store::Store;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroU64};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -67,7 +70,7 @@ use plasmavmc_kvm::accel;
 use plasmavmc_kvm::machine::SharedHypervisor;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::catalogue::{Catalogue, CatalogueError};
-use plasmavmc_types::{HostId, PoolName};
+use plasmavmc_types::{HostId, PoolName, REPLICA_PORTS};
 use rustls::ClientConfig;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -117,6 +120,7 @@ pub struct AgentConfig {
     pub qemu_img: Option<PathBuf>,
     /// The address on which this host receives replication traffic, if not its cluster address.
     pub storage_address: Option<IpAddr>,
+    pub replica_ports: RangeInclusive<u16>,
     /// The bandwidth limit for resyncing the replica of one disk, in MiB/s.
     pub resync_mb: Option<NonZeroU64>,
     /// The least part of the time in which a backup reads while it slows guests down.
@@ -141,6 +145,7 @@ impl AgentConfig {
             accelerator: accel::AccelSetting::default(),
             qemu_img: None,
             storage_address: None,
+            replica_ports: REPLICA_PORTS,
             resync_mb: None,
             backup_percent: None,
             scrub_days: None,
@@ -215,7 +220,7 @@ impl HostAgent {
         let keepers = start_keepers(&deps, &disks, &rights_rx, &stop);
         let HostAgentDeps { host, kv, cache, .. } = deps;
         let (usage, usage_rx) = watch::channel(HostUsage::default());
-        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, host, &instance, usage_rx);
+        let mut inventory = InventoryCollector::new(Arc::clone(&provisioner), pools, host, &instance, usage_rx, &stop);
         let (load, load_rx) = watch::channel(inventory.initial_payload().await);
         let (guard, guard_rx) = watch::channel(GuardHealth::initial());
         let heartbeats = HeartbeatTask {

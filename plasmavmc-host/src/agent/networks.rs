@@ -401,7 +401,12 @@ fn desired_state(
         let heartbeat = view.hosts.get(host)?.heartbeat.as_ref()?;
         Some((*address, heartbeat.value.facts.wireguard_key.clone()?))
     });
+    let storage = hosts
+        .keys()
+        .filter(|host| **host != me)
+        .filter_map(|host| view.port_report(*host)?.replica_probe);
     DesiredNetworks {
+        storage_addresses: storage.map(|address| address.ip()).collect(),
         public_keys: public_keys.collect(),
         lacks_wireguard: false,
         local_address: hosts.get(&me).copied(),
@@ -483,10 +488,10 @@ fn nic_rules(view: &ClusterView, vm: VmId, spec: &VmSpec, nic: &Nic) -> GuestNic
 
 /// The addresses of hosts, some of which are known by name only, and when they were looked up.
 #[derive(Debug, Default)]
-struct AddressCache(BTreeMap<Address, (Option<IpAddr>, Instant)>);
+pub(super) struct AddressCache(BTreeMap<Address, (Option<IpAddr>, Instant)>);
 
 impl AddressCache {
-    async fn resolve(&mut self, address: Address) -> Option<IpAddr> {
+    pub async fn resolve(&mut self, address: Address) -> Option<IpAddr> {
         let last = self.0.get(&address).copied();
         if let Some((known, at)) = last {
             // A host may get another address from its router.

@@ -320,6 +320,7 @@ impl Provisioner {
             vm_locks: Arc::clone(&deps.images.vm_locks),
             images: deps.images,
             storage_address: config.storage_address,
+            replica_ports: config.replica_ports.clone(),
             resync_mb: config.resync_mb,
             backup_percent: config.backup_percent,
             scrub_days: config.scrub_days,

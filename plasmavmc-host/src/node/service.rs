@@ -114,7 +114,9 @@ impl Node for NodeService {
 
     async fn open_replica(&self, request: Request<OpenReplicaRequest>) -> RpcResult<Self::OpenReplicaStream> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
-        let answers = keepers.export_replica(request.into_inner(), None).await?;
+        let answers = keepers
+            .export_replica(request.remote_addr(), request.into_inner(), None)
+            .await?;
         Ok(Response::new(ReceiverStream::new(answers).boxed()))
     }
 
@@ -142,7 +144,9 @@ impl Node for NodeService {
         request: Request<Streaming<SyncReplicaRequest>>,
     ) -> RpcResult<Self::SyncReplicaStream> {
         let keepers = self.local.keepers.as_ref().ok_or(ApiError::Witness)?;
-        let responses = keepers.sync_replica(request.into_inner()).await?;
+        let responses = keepers
+            .sync_replica(request.remote_addr(), request.into_inner())
+            .await?;
         Ok(Response::new(ReceiverStream::new(responses).boxed()))
     }
 

@@ -25,6 +25,7 @@ mod sync;
 mod watch;
 
 use crate::qmp::{COMMAND_TIMEOUT, DISK_COMMAND_TIMEOUT};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use futures::FutureExt;
@@ -48,12 +49,9 @@ pub enum ReplicationError {
     /// If QEMU did not answer, a replica may be silent: [`Replication::retain_replicas`] takes it out all the same.
     #[error("QEMU command failed")]
     Qmp(#[from] QmpError),
-    #[error("the storage daemon of replica {replica} is unreachable at {address}: {problem}")]
-    Unreachable {
-        replica: ReplicaName,
-        address: String,
-        problem: String,
-    },
+    #[error("cannot connect to TCP port {} of {}: {problem}. A firewall may be the cause: the hosts must reach each other \
+         at their replica ports", address.port(), address.ip())]
+    Unreachable { address: SocketAddr, problem: String },
     #[error("cannot write to the runtime directory of the VM")]
     Directory(#[from] std::io::Error),
     #[error("the guest wrote to the disk while the replica was being attached")]

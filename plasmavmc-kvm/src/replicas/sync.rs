@@ -115,8 +115,7 @@ impl Replication {
             probe_nbd(*address, COMMAND_TIMEOUT)
                 .await
                 .map_err(|problem| ReplicationError::Unreachable {
-                    replica: replica.name.clone(),
-                    address: address.to_string(),
+                    address: *address,
                     problem: problem.to_string(),
                 })?;
             let options = replica.blockdev_options(disk, *address);

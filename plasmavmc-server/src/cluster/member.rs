@@ -461,6 +461,7 @@ fn agent_config(config: &Config) -> AgentConfig {
         image_catalogue: config.files.images.clone(),
         guest_agent: Some(vms.guest_agent.clone()).filter(|program| program.is_file()),
         storage_address: config.server.storage_address,
+        replica_ports: config.server.replica_ports.clone(),
         resync_mb: config.server.resync_mb,
         backup_percent: config.server.backup_percent,
         scrub_days: config.server.scrub_days,

@@ -109,6 +109,7 @@ fn status_from_view(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> Clust
     let problems = backups::problems(view, now_ms).into_values();
     let problems = problems.chain(plasmavmc_core::snapshots::problems(view).into_values());
     let problems = problems.chain(plasmavmc_core::certificate::problems(view, now_ms).into_values());
+    let problems = problems.chain(plasmavmc_core::ports::problems(view, heartbeat_ages).into_values());
     warnings.extend(problems.map(|problem| problem.text));
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heartbeat_ages, **id).state);

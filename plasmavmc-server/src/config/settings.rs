@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 use std::num::{NonZeroU32, NonZeroU64};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use chainfire::transport::Address as Listen;
@@ -73,10 +74,14 @@ pub struct ServerSettings {
     /// Address advertised to other servers [default: chosen as for --advertise]
     #[arg(long, value_name = "HOST:PORT")]
     pub cluster_advertise: Option<Address>,
-    /// Address on which this host receives disk replication traffic, on ephemeral ports [default:
-    /// that of --cluster-advertise]
+    /// Address on which this host receives disk replication traffic [default: that of
+    /// --cluster-advertise]
     #[arg(long, value_name = "ADDRESS")]
     pub storage_address: Option<IpAddr>,
+    /// TCP ports on which this host receives disk replication traffic. Each disk of a replica takes
+    /// one, and the last one answers the probes of other hosts
+    #[arg(long, value_name = "FIRST-LAST", default_value = "61000-61255", value_parser = parse_port_range)]
+    pub replica_ports: RangeInclusive<u16>,
     /// Outgoing bandwidth limit for syncing a replica, in MiB/s per disk [default: no limit]
     #[arg(long, value_name = "MIB")]
     pub resync_mb: Option<NonZeroU64>,
@@ -282,6 +287,14 @@ fn parse_fixed_port(text: &str) -> Result<Listen, String> {
             Err("port 0 is not allowed: the cluster requires a fixed port for this server".to_owned())
         }
         parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+fn parse_port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let (first, last) = text.split_once('-').unwrap_or_default();
+    match (first.parse::<u16>(), last.parse::<u16>()) {
+        (Ok(first), Ok(last)) if 0 < first && first < last => Ok(first..=last),
+        _ => Err("expected a range of at least two ports, such as 61000-61255".to_owned()),
     }
 }
 

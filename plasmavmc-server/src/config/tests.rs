@@ -65,6 +65,16 @@ fn one_directory_holds_everything_by_default() {
 }
 
 #[test]
+fn the_ports_of_replicas_are_a_range() {
+    let ports = |file: &str| ConfigFixture::new(file).load(&[]).unwrap().server.replica_ports;
+    assert_eq!(ports(""), plasmavmc_types::REPLICA_PORTS);
+    assert_eq!(ports("[server]\nreplica_ports = \"7000-7999\"\n"), 7000..=7999);
+    for wrong in ["7000", "7000-7000", "7001-7000", "0-9", "7000-70000"] {
+        check("", &["--replica-ports", wrong], &["a range of at least two ports"]);
+    }
+}
+
+#[test]
 fn an_installed_host_keeps_what_tells_its_boots_apart_when_it_is_booted() {
     let site = ConfigFixture::new("");
     let file = site.directory.path().join("server.toml");

@@ -25,12 +25,12 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Child;
 use tokio::time::{Instant, timeout};
 
-use super::ReplicaError;
 use super::stall::is_process_busy;
+use super::{ReplicaError, ReplicaListener};
 use crate::import::read_stderr;
 use crate::nbd::NbdClient;
 
@@ -47,8 +47,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The kernel ends a process at once, unless its storage hangs.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// One for QEMU, and one for each liveness probe. Unauthenticated connections count too: a port scanner must not make a
-/// replica look unresponsive.
+/// One for QEMU, and one for each liveness probe. Unauthenticated connections count too, so only the primary can
+/// connect: see [`ReplicaListener`].
 const MAX_CONNECTIONS: u32 = 256;
 
 /// What to open, and for whom.
@@ -57,8 +57,7 @@ pub struct ReplicaExportParams<'a> {
     pub disk: &'a Disk,
     pub placed: &'a VmResources,
     pub name: &'a ReplicaName,
-    /// Port 0: any that is free.
-    pub address: SocketAddr,
+    pub listener: &'a ReplicaListener,
     /// The directory with the [`plasmavmc_kvm::replicas::ReplicaKey`]. Only a QEMU that has the key can connect.
     pub keys: &'a Path,
 }
@@ -119,7 +118,10 @@ pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAdd
     let ReplicaExportParams { disk, placed, keys, .. } = params;
     let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
     close_replica(&volume_of(path)).await?;
-    let (socket, address) = listen_tcp(params.address).map_err(ReplicaError::io("listen for the replica", path))?;
+    let socket = params.listener.listen()?;
+    let address = socket
+        .local_addr()
+        .map_err(ReplicaError::io("listen for the replica", path))?;
     let export = json!({
         "type": "nbd",
         "id": "replica",
@@ -129,7 +131,10 @@ pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAdd
     });
     // Without it the replica works as well, but gets no snapshots.
     let monitor = listen_unix(keys, &monitor_socket_name(disk)).ok();
-    let sockets = DaemonSockets { nbd: socket, monitor };
+    let sockets = DaemonSockets {
+        nbd: socket.into(),
+        monitor,
+    };
     let mut child = start(disk, placed, sockets, &export, Some(keys)).await?;
     let greeted = timeout(START_TIMEOUT, wait_for_nbd_greeting(address));
     let problem = tokio::select! {
@@ -307,21 +312,6 @@ pub async fn monitor(keys: &Path, disk: &Disk) -> Result<Qmp, ConnectError> {
     Ok(qmp::connect(&keys.join(monitor_socket_name(disk)), START_TIMEOUT)
         .await?
         .qmp)
-}
-
-/// QEMU 7.2 does not set `TCP_NODELAY` for its connections, which makes them ten times slower. They inherit it.
-fn listen_tcp(address: SocketAddr) -> io::Result<(OwnedFd, SocketAddr)> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4(),
-        SocketAddr::V6(_) => TcpSocket::new_v6(),
-    }?;
-    socket.set_reuseaddr(true)?;
-    socket.set_nodelay(true)?;
-    socket.bind(address)?;
-    let listener = socket.listen(MAX_CONNECTIONS)?.into_std()?;
-    listener.set_nonblocking(false)?;
-    let address = listener.local_addr()?;
-    Ok((listener.into(), address))
 }
 
 /// The program greets when it has opened the disk.

@@ -13,9 +13,12 @@
 //! that was moved aside.
 
 mod daemon;
+mod listener;
 mod stall;
 
 use std::io;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,6 +33,7 @@ pub use daemon::{
     LocalExport, ReplicaExport, ReplicaExportParams, attach_backing_layers, close_replica, close_replicas,
     export_locally, export_replica, for_daemon, list_exports, monitor,
 };
+pub use listener::{ReplicaListener, can_filter_connections, listen_for_probes, source_address};
 pub use stall::StallWatch;
 
 /// How many files may be put aside for one disk.
@@ -49,6 +53,11 @@ pub enum ReplicaError {
         path: PathBuf,
         source: io::Error,
     },
+    #[error("cannot listen for replicas at {address}")]
+    Listen { address: SocketAddr, source: io::Error },
+    #[error("the TCP ports {}-{} are all in use, and each replicated disk needs one: widen replica_ports in the server.toml \
+         of that host, and open the new ports in its firewall", .0.start(), .0.end())]
+    NoFreePort(RangeInclusive<u16>),
     #[error("the storage daemon for {} failed to start: {stderr}", path.display())]
     NotStarted { path: PathBuf, stderr: String },
     #[error("process {pid} still has {} open, {} s after it was killed: the storage might be \

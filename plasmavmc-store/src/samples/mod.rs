@@ -85,6 +85,7 @@ pub fn heartbeat(sequence: u64) -> Heartbeat {
             bridges: vec![BridgeName::new("br0").unwrap()],
             uplink: None,
             wireguard_key: None,
+            ports: None,
             absent_pools: Vec::new(),
             files: Vec::new(),
             accelerator: "tcg: no /dev/kvm".to_owned(),

@@ -533,6 +533,7 @@ prop_compose! {
                 bridges: vec![BridgeName::new("br0").unwrap()],
                 uplink: Some(InterfaceName::new("eth0").unwrap()),
 wireguard_key: None,
+                ports: None,
                 absent_pools: vec![PoolName::new("nas").unwrap()],
                 files: vec!["/isos/a.iso".into()],
                 kvm_problem: Some(accelerator.clone()),

@@ -15,7 +15,7 @@ use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_kvm::qmp::connect_oob;
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::ReplicaExportParams;
+use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener};
 use plasmavmc_types::{Disk, DiskFormat, VmName, VmSpec, VmSpecFields};
 use serde::Serialize;
 use serde_json::json;
@@ -161,7 +161,11 @@ async fn attach_replica(copies: &Replication, file: &Path) -> Result<u32> {
         disk: &disk,
         placed: &VmResources::default(),
         name: &name,
-        address: "127.0.0.1:0".parse()?,
+        listener: &ReplicaListener {
+            address: [127, 0, 0, 1].into(),
+            ports: plasmavmc_types::REPLICA_PORTS,
+            admitted: Vec::new(),
+        },
         keys,
     };
     let disks = [(

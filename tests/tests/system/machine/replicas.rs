@@ -13,7 +13,7 @@ use plasmavmc_kvm::mirror::{DiskMirror, MirrorState};
 use plasmavmc_kvm::qmp::{Qmp, QmpError};
 use plasmavmc_kvm::replicas::{ReplicaEndpoint, ReplicaKey, ReplicaName, Replication, failing_node};
 use plasmavmc_storage::replicas;
-use plasmavmc_storage::replicas::{ReplicaExportParams, list_exports};
+use plasmavmc_storage::replicas::{ReplicaExportParams, ReplicaListener, list_exports};
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation, VmId};
 use rustix::process::{Pid, Signal, kill_process};
@@ -109,7 +109,11 @@ impl ReplicaFixture {
                 disk,
                 placed: &self.there,
                 name: &name,
-                address: "127.0.0.1:0".parse()?,
+                listener: &ReplicaListener {
+                    address: [127, 0, 0, 1].into(),
+                    ports: plasmavmc_types::REPLICA_PORTS,
+                    admitted: Vec::new(),
+                },
                 keys: &self.keys,
             };
             disks.insert(

@@ -1,0 +1,292 @@
+//! Finds the ports that a firewall blocks between hosts.
+//!
+//! Each host tries the ports of all others ([`probe_targets`]), and reports in its heartbeats which of them keep failing
+//! ([`ProbeFailures`]). [`problems`] turns these reports into texts.
+//!
+//! Must never: blame a firewall for a host that is down, or for a server that restarts.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{Address, HostId, HostPort, PortPurpose, PortReport, VXLAN_PORT, WIREGUARD_PORT};
+
+use crate::problem::{BySubject, Problem, SHORT_DELAY_MS};
+use crate::replicas::{ReplicaSet, join_with_and};
+use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::visible::{self, HostState};
+
+/// A port is blocked after this many consecutive failures, if its host has sent a heartbeat between any two of them.
+const BLOCKED_AFTER_FAILURES: u32 = 3;
+/// A host is warned when the disks that it has would take this share of its replica ports.
+const NEARLY_FULL_PERCENT: usize = 90;
+
+/// A port to try.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeTarget {
+    pub port: HostPort,
+    /// For a UDP port, the cluster address of the host: only its IP address counts.
+    pub address: Address,
+    /// The revision of the host's last heartbeat.
+    pub heartbeat: u64,
+}
+
+/// The ports of other hosts that this one needs. A witness sends no heartbeats; the list of members shows whether it is
+/// reachable.
+pub fn probe_targets(view: &ClusterView, me: HostId) -> Vec<ProbeTarget> {
+    let private = view.networks.values().filter_map(|network| network.value.as_private());
+    let tunnels = private.map(|network| match network.encrypted {
+        true => PortPurpose::EncryptedNetworks,
+        false => PortPurpose::PrivateNetworks,
+    });
+    let tunnels: BTreeSet<PortPurpose> = tunnels.collect();
+    let mut targets = Vec::new();
+    for (&host, known) in view.hosts.iter().filter(|(host, _)| **host != me) {
+        let cluster = view.host_record(host).and_then(|record| record.cluster_address());
+        let (Some(cluster), Some(heartbeat), Some(report)) = (cluster, &known.heartbeat, view.port_report(host)) else {
+            continue;
+        };
+        let mut addresses = vec![(PortPurpose::Cluster, cluster.clone())];
+        let replicas = report
+            .replica_probe
+            .and_then(|probe| probe.to_string().parse::<Address>().ok());
+        addresses.extend(replicas.map(|address| (PortPurpose::Replicas, address)));
+        if report.answers_udp {
+            addresses.extend(tunnels.iter().map(|purpose| (*purpose, cluster.clone())));
+        }
+        targets.extend(addresses.into_iter().map(|(purpose, address)| ProbeTarget {
+            port: HostPort { host, purpose },
+            address,
+            heartbeat: heartbeat.revision,
+        }));
+    }
+    targets
+}
+
+/// For each port that failed in the last round of probes: how often it has failed, and the last heartbeat of its host.
+#[derive(Debug, Default)]
+pub struct ProbeFailures(BTreeMap<HostPort, (u32, u64)>);
+
+impl ProbeFailures {
+    /// Records the targets that have failed in a round, and returns the ports that count as blocked.
+    pub fn record_round(&mut self, failed: &[ProbeTarget]) -> Vec<HostPort> {
+        let count = |target: &ProbeTarget| {
+            let failures = match self.0.get(&target.port) {
+                Some((failures, heartbeat)) if *heartbeat == target.heartbeat => *failures,
+                Some((failures, _)) => failures.saturating_add(1),
+                None => 1,
+            };
+            (target.port, (failures, target.heartbeat))
+        };
+        self.0 = failed.iter().map(count).collect();
+        let blocked = self
+            .0
+            .iter()
+            .filter(|(_, (failures, _))| *failures >= BLOCKED_AFTER_FAILURES);
+        blocked.map(|(port, _)| *port).collect()
+    }
+}
+
+/// The ports that are blocked between hosts that are online, and the hosts that are about to run out of replica ports.
+pub fn problems(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> BySubject<Problem> {
+    let is_online = |host: HostId| visible::host(view, heartbeat_ages, host).state == HostState::Alive;
+    let mut texts = BySubject::<String>::new();
+    let mut reporters: BTreeMap<HostPort, Vec<String>> = BTreeMap::new();
+    for &host in view.hosts.keys().filter(|host| is_online(**host)) {
+        let Some(report) = view.port_report(host) else { continue };
+        for port in report.blocked.iter().filter(|port| is_online(port.host)) {
+            reporters.entry(*port).or_default().push(view.host_name(host));
+        }
+        texts.extend(describe_shortage(view, host, report).map(|text| (format!("ports/{host}/shortage"), text)));
+    }
+    for (port, mut names) in reporters {
+        names.sort();
+        let subject = format!("ports/{}/{:?}", port.host, port.purpose);
+        texts.extend(describe_blocked(view, port, &names).map(|text| (subject, text)));
+    }
+    let problem = |(subject, text)| (subject, Problem::with_delay(SHORT_DELAY_MS, text));
+    texts.into_iter().map(problem).collect()
+}
+
+fn describe_blocked(view: &ClusterView, port: HostPort, reporters: &[String]) -> Option<String> {
+    let (ip, cluster_port) = view
+        .host_record(port.host)?
+        .cluster_address()?
+        .as_str()
+        .rsplit_once(':')?;
+    let (ports, effect) = match port.purpose {
+        PortPurpose::Cluster => (
+            format!("TCP port {cluster_port} of {ip}"),
+            "migrations, replicas and consoles fail",
+        ),
+        PortPurpose::Replicas => {
+            let report = view.port_report(port.host)?;
+            (
+                format!("TCP ports {} of {}", describe_range(report), report.replica_probe?.ip()),
+                "replicas on that host cannot sync, and VMs with local disks cannot migrate to it",
+            )
+        }
+        PortPurpose::PrivateNetworks => (
+            format!("UDP port {VXLAN_PORT} of {ip}"),
+            "VMs in private networks cannot reach the VMs on that host",
+        ),
+        PortPurpose::EncryptedNetworks => (
+            format!("UDP port {WIREGUARD_PORT} of {ip}"),
+            "VMs in encrypted networks cannot reach the VMs on that host",
+        ),
+    };
+    Some(format!(
+        "{} cannot reach host {} at {ports}, so {effect}. A firewall is the likely cause: allow this traffic on the \
+         hosts and between them",
+        join_with_and(reporters),
+        view.host_name(port.host),
+    ))
+}
+
+/// Counts the disks of the VMs that run on the host, too: they become replicas when these VMs move.
+fn describe_shortage(view: &ClusterView, host: HostId, report: &PortReport) -> Option<String> {
+    let sets = view.vms.keys().filter_map(|vm| ReplicaSet::for_vm(view, *vm));
+    let specs = sets
+        .filter(|set| set.replica(host).is_some())
+        .filter_map(|set| set.spec());
+    let disks: usize = specs.map(|spec| spec.writable_disks().count()).sum();
+    // One port accepts the probes.
+    let capacity = report.replica_ports.len().saturating_sub(1);
+    (disks > 0 && disks * 100 >= capacity * NEARLY_FULL_PERCENT).then(|| {
+        format!(
+            "host {} has {disks} replicated disks, and its TCP ports {} are enough for {capacity}. Further VMs may stay \
+             unprotected: widen replica_ports in its server.toml, and open the new ports in its firewall",
+            view.host_name(host),
+            describe_range(report),
+        )
+    })
+}
+
+fn describe_range(report: &PortReport) -> String {
+    format!("{}-{}", report.replica_ports.start(), report.replica_ports.end())
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{REPLICA_PORTS, Replica, ReplicaEpoch, ReplicaRecord};
+
+    use super::*;
+    use crate::samples::{Cluster, host_id, vm_id};
+    use crate::stored::Entry;
+
+    fn with_report(cluster: Cluster, host: u32, edit: impl FnOnce(&mut PortReport)) -> Cluster {
+        let mut report = PortReport {
+            replica_probe: format!("10.1.0.{host}:61255").parse().ok(),
+            answers_udp: true,
+            ..PortReport::new(REPLICA_PORTS)
+        };
+        edit(&mut report);
+        let address = format!("10.0.0.{host}:50052").parse().ok();
+        cluster
+            .with_host(host, |heartbeat| heartbeat.facts.ports = Some(report))
+            .change_host(host, |record| record.with_cluster_address(address))
+    }
+
+    fn three_hosts() -> Cluster {
+        (1..=3).fold(Cluster::default(), |cluster, host| with_report(cluster, host, |_| ()))
+    }
+
+    fn texts(cluster: &Cluster) -> Vec<String> {
+        let problems = problems(&cluster.view, &cluster.heard).into_values();
+        problems.map(|problem| problem.text).collect()
+    }
+
+    #[test]
+    fn a_host_tries_the_ports_that_the_others_answer_at_and_that_are_needed() {
+        let tried = |cluster: &Cluster| -> Vec<String> {
+            let targets = probe_targets(&cluster.view, host_id(1)).into_iter();
+            targets
+                .map(|it| format!("{:?} {}", it.port.purpose, it.address))
+                .collect()
+        };
+        let cluster = with_report(three_hosts(), 3, |report| *report = PortReport::new(REPLICA_PORTS));
+        let mut expected = vec![
+            "Cluster 10.0.0.2:50052",
+            "Replicas 10.1.0.2:61255",
+            "Cluster 10.0.0.3:50052",
+        ];
+        assert_eq!(tried(&cluster), expected);
+        expected.insert(2, "PrivateNetworks 10.0.0.2:50052");
+        assert_eq!(tried(&cluster.with_private_network("blue", "10.90.1.0/24")), expected);
+    }
+
+    #[test]
+    fn a_port_is_blocked_only_if_it_keeps_failing_while_its_host_sends_heartbeats() {
+        // Each round fails at this heartbeat, or succeeds.
+        let table: [(&[Option<u64>], bool); 6] = [
+            (&[Some(1), Some(2)], false),
+            (&[Some(1), Some(2), Some(3)], true),
+            (&[Some(1), Some(2), Some(3), Some(3)], true),
+            (&[Some(1), Some(2), Some(3), None], false),
+            (&[Some(1), Some(2), None, Some(4)], false),
+            (&[Some(1), Some(1), Some(1), Some(1), Some(2)], false),
+        ];
+        let target = probe_targets(&three_hosts().view, host_id(1)).remove(0);
+        for (rounds, expected) in table {
+            let (mut failures, mut blocked) = (ProbeFailures::default(), Vec::new());
+            for round in rounds {
+                let failed = round.map(|heartbeat| ProbeTarget {
+                    heartbeat,
+                    ..target.clone()
+                });
+                blocked = failures.record_round(failed.as_slice());
+            }
+            assert_eq!(blocked == [target.port], expected, "{rounds:?}");
+        }
+    }
+
+    #[test]
+    fn blocked_ports_are_named_with_their_hosts_while_these_are_online() {
+        for (purpose, ports) in [
+            (PortPurpose::Cluster, "TCP port 50052 of 10.0.0.3"),
+            (PortPurpose::Replicas, "TCP ports 61000-61255 of 10.1.0.3"),
+            (PortPurpose::PrivateNetworks, "UDP port 4789 of 10.0.0.3"),
+            (PortPurpose::EncryptedNetworks, "UDP port 50052 of 10.0.0.3"),
+        ] {
+            let host = host_id(3);
+            let blocked = |report: &mut PortReport| report.blocked = vec![HostPort { host, purpose }];
+            let cluster = with_report(with_report(three_hosts(), 1, blocked), 2, blocked);
+            let check = |cluster: &Cluster, reporters: &str| {
+                let (texts, start) = (
+                    texts(cluster),
+                    format!("{reporters} cannot reach host h3 at {ports}, so "),
+                );
+                assert!(
+                    matches!(&texts[..], [text] if text.starts_with(&start) && text.contains("firewall")),
+                    "{texts:?}"
+                );
+            };
+            check(&cluster, "h1 and h2");
+            check(&cluster.clone().with_silent_host(1, 60_000), "h2");
+            assert!(texts(&cluster.with_silent_host(3, 60_000)).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_host_is_warned_before_its_replica_ports_run_out() {
+        let mut cluster = with_report(three_hosts(), 1, |report| report.replica_ports = 61000..=61010);
+        let boot = cluster.view.hosts[&host_id(1)].session.as_ref().unwrap().value.boot_id;
+        for vm in 1..=9 {
+            assert!(texts(&cluster).is_empty(), "before VM {vm}");
+            cluster = cluster.with_nfs_vm(vm).with_placement(vm, 2);
+            let epoch = ReplicaEpoch::FIRST;
+            let record = ReplicaRecord {
+                epoch,
+                live: true,
+                clean: false,
+                moving: None,
+                handover: None,
+                replicas: [(host_id(1), Replica::in_sync(epoch, boot, epoch))].into(),
+            };
+            cluster
+                .view
+                .put(Entry::Replicas(vm_id(vm), record), cluster.view.revision);
+        }
+        let expected = "host h1 has 9 replicated disks, and its TCP ports 61000-61010 are enough for 10.";
+        let texts = texts(&cluster);
+        assert!(matches!(&texts[..], [text] if text.starts_with(expected)), "{texts:?}");
+    }
+}
