@@ -143,6 +143,8 @@ fn stage_files(checkout: &Checkout, profile: Profile, files: &Path) -> Result<()
         ("prometheus-rules.yml", "usr/share/plasmavmc/prometheus-rules.yml"),
         ("server.toml", "etc/plasmavmc/server.toml"),
         ("default", "etc/default/plasmavmc-server"),
+        ("firewall/ufw", "etc/ufw/applications.d/plasmavmc"),
+        ("firewall/firewalld.xml", "usr/lib/firewalld/services/plasmavmc.xml"),
         ("uefi/OVMF_VARS_4M.ms.fd", "usr/share/plasmavmc/OVMF_VARS_4M.ms.fd"),
     ] {
         copy_file(&packaging.join(from), &files.join(to), 0o644)?;

@@ -142,8 +142,8 @@ use_other_file_systems() {
 
 # The guest gets out once the rules that `host get` prints are added.
 add_firewalls() {
-    ufw allow 22,50051,50052,32768:60999/tcp
-    ufw allow 4789/udp
+    ufw allow 22/tcp
+    ufw allow PlasmaVMC
     ufw --force enable
     systemctl start docker
     soon says 'typical of Docker' plasmavmc host get $HOSTNAME

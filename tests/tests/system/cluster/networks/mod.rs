@@ -2,6 +2,7 @@
 
 pub mod bridge;
 pub mod exposed;
+mod firewall;
 pub mod lan;
 pub mod private_network;
 pub mod servers;
