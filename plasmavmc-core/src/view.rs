@@ -114,6 +114,11 @@ impl VmView {
             .is_some_and(|status| status.value.state == ObservedState::Migrating)
     }
 
+    /// See [`ReplicaRecord::handover`].
+    pub fn handover(&self) -> Option<HostId> {
+        self.replicas.as_ref()?.value.handover
+    }
+
     /// Whether the VM is leased by its current claim, so that it may be started elsewhere once its host is fenced.
     pub fn is_leased(&self) -> bool {
         self.current_status().is_some_and(|status| status.value.leased)

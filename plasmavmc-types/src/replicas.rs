@@ -19,6 +19,9 @@ pub struct ReplicaRecord {
     /// Set while the VM live-migrates to a host that has a replica.
     #[serde(rename = "move", default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<ReplicaMigration>,
+    /// Set while the VM's host may not run it, and only sends its disks to this host, which may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handover: Option<HostId>,
     #[serde(rename = "copies")]
     pub replicas: BTreeMap<HostId, Replica>,
 }
@@ -76,8 +79,8 @@ pub enum ReplicaState {
     /// Receiving what it lacks. Its older data, if it has any, stays unchanged until that is complete.
     #[serde(rename = "copying")]
     Syncing,
-    /// It may have data that the VM lacks, because an operator accepted an older replica or recovered the cluster. Its
-    /// files are never overwritten.
+    /// It may have data that the VM lacks, because an operator accepted an older replica or recovered the cluster, or
+    /// because it cannot be opened. Its files are never overwritten.
     #[serde(rename = "spared")]
     Diverged,
 }

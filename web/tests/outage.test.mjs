@@ -111,7 +111,7 @@ step('a plan does not accept a VM that its labels would leave out', async () => 
   await page.confirms('Cancel');
 });
 
-step('a VM that may not run where its data is says so, and starts when that is allowed', async () => {
+step('a VM that may not run where its replica is starts on its own host again', async () => {
   await cli(`vm create bound ${SMALL} --replicas 2 --host h2 --host h3 --prefer-host h3`, { more: lab.micro });
   await untilProtected('bound');
   await cli('vm update bound --host h3');
@@ -120,9 +120,7 @@ step('a VM that may not run where its data is says so, and starts when that is a
   await ask('power-cut', 2);
   await page.sees('offline (fenced)');
   await ask('power-on', 2);
-  await page.sees('so it has to start on h2, which has the in-sync replica');
-  await cli('vm update bound --host h2 --host h3');
-  await page.sees('running on h2');
+  await page.sees('running on h3');
   await cli('vm delete bound --force --yes');
   await untilIdle();
 });

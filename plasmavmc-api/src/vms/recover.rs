@@ -70,9 +70,12 @@ fn recovery_transaction(
     let host = host.ok_or_else(|| rejection("NO_REPLICA", format!("host {from} not found")))?;
     let write =
         accept_stale_replica(&replica_set, host, files).map_err(|error| rejection("NO_REPLICA", error.to_string()))?;
-    let since = match replica_set.replica(host) {
-        Some(replica) => format_time(replica.left_at_ms),
-        None => "the backup that its pool was restored from".to_owned(),
+    let dated =
+        |since: &str| format!("dates from {since}: everything that VM {name} has written since then would be lost");
+    let loss = match replica_set.replica(host) {
+        Some(replica) if replica.is_stale() => dated(&format_time(replica.left_at_ms)),
+        Some(_) => format!("is up to date, but a scrub found damaged data in it, which VM {name} would read"),
+        None => dated("the backup that its pool was restored from"),
     };
     if !request.accept_loss {
         let first = match replica_set.has_open_session(replica_set.primary()) {
@@ -82,10 +85,7 @@ fn recovery_transaction(
                 view.host_name(replica_set.primary())
             ),
         };
-        let message = format!(
-            "the replica on {from} dates from {since}: everything that VM {name} has written \
-             since then would be lost. To continue, {first}accept the data loss"
-        );
+        let message = format!("the replica on {from} {loss}. To continue, {first}accept the data loss");
         return Err(rejection("LOSS_NOT_ACCEPTED", message));
     }
     let rollback = view
@@ -100,9 +100,7 @@ fn recovery_transaction(
         kind: "recover".to_owned(),
         vm: Some(vm),
         host: Some(host),
-        text: format!(
-            "moved to {from}, whose replica dates from {since}: an operator accepted the loss of later writes"
-        ),
+        text: format!("moved to {from}: an operator accepted that its replica {loss}"),
         evidence: Vec::new(),
     }))
 }

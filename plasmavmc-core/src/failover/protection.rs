@@ -81,7 +81,7 @@ fn would_fail_over(view: &ClusterView, vm: VmId) -> bool {
 }
 
 fn lacks_replica(view: &ClusterView, vm: VmId) -> bool {
-    ReplicaSet::for_vm(view, vm).is_some_and(|known| leader::promotion_candidates(&known, 0).is_empty())
+    ReplicaSet::for_vm(view, vm).is_some_and(|known| leader::promotion_candidates(&known).is_empty())
 }
 
 /// The time that is left of a host's lease, according to the heartbeats received.
@@ -159,7 +159,7 @@ pub fn simulate_failure(
     let scheduler = Scheduler::new(view, heartbeat_ages);
     let moves = failover_targets(view, &scheduler, ClusterLoad::new(view), lost, leased).into_iter();
     let waits = |vm| {
-        let heirs = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set, 0));
+        let heirs = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set));
         FailoverOutcome::Waits(
             match heirs.is_some_and(|heirs| heirs.iter().all(|host| lost.contains(host))) {
                 true => "its replica is in the same zone".to_owned(),

@@ -231,7 +231,12 @@ pub(crate) fn destination(
     if request.to == Some(from) {
         return Err(format!("it is already on {}", view.host_name(from)));
     }
-    let is_eligible = |host: HostId| host != from && request.to.is_none_or(|to| to == host);
+    let set = ReplicaSet::for_vm(view, request.vm);
+    let is_damaged = |host| set.is_some_and(|set| set.is_member(host) && !set.can_run_vm(host));
+    if let Some(to) = request.to.filter(|to| is_damaged(*to)) {
+        return Err(format!("its replica on {} is damaged", view.host_name(to)));
+    }
+    let is_eligible = |host: HostId| host != from && request.to.is_none_or(|to| to == host) && !is_damaged(host);
     let chosen = query.choose_host_where(|host| is_eligible(host) && has_replica(view, request.vm, host));
     if let Some(chosen) = chosen.or_else(|| query.choose_host_where(is_eligible)) {
         return Ok(chosen.host);

@@ -24,7 +24,7 @@ use crate::vms::visible::{HostState, host, is_host_removed};
 use crate::vms::volumes::kept_volume_host;
 
 /// A replica on a host that has been offline this long is replaced, if another host can take it. A reboot takes less.
-const REPLACE_REPLICA_AFTER_MS: u64 = 600_000;
+pub const REPLACE_REPLICA_AFTER_MS: u64 = 600_000;
 
 /// A host, with all data that does not depend on the VM.
 #[derive(Debug)]
@@ -170,6 +170,8 @@ pub(super) struct VmConstraints<'a> {
     data_locality: Option<DataLocality>,
     /// The host of the kept disks that a new VM takes over.
     kept_disks_host: Option<HostId>,
+    /// `false`: it is off, and moves only to get its replicas back.
+    needs_capacity: bool,
 }
 
 /// Where the data of a claimed VM is: on the host that it is placed on.
@@ -184,12 +186,7 @@ struct DataLocality {
 }
 
 impl<'a> VmConstraints<'a> {
-    pub fn new(
-        view: &'a ClusterView,
-        heartbeat_ages: &HeartbeatAges,
-        loads: &'a ClusterLoad,
-        record: &'a VmRecord,
-    ) -> Self {
+    pub fn new(view: &'a ClusterView, loads: &'a ClusterLoad, record: &'a VmRecord) -> Self {
         let placed = |vm: VmId| Some((vm, loads.active_host(vm)?));
         let incoming = |vm: VmId| Some((vm, loads.migration_destination(vm)?));
         let affinity = &record.spec().affinity;
@@ -216,8 +213,10 @@ impl<'a> VmConstraints<'a> {
             prefer_together: all(&affinity.prefer_together_with),
             pools: record.spec().pools(),
             cpu_features: required_cpu_features(view, record.spec()),
-            data_locality: data_locality(view, heartbeat_ages, record),
+            data_locality: data_locality(view, record),
             kept_disks_host: host_of_kept_disks(view, record),
+            needs_capacity: ReplicaSet::for_vm(view, record.id())
+                .is_none_or(|set| set.is_desired_on() || set.is_member(set.primary()) && set.handover().is_none()),
         }
     }
 
@@ -292,6 +291,11 @@ impl<'a> VmConstraints<'a> {
         may
     }
 
+    /// Whether a host has a VM that this one is kept apart from, so that it could not fail over there now.
+    pub fn is_barred_by_anti_affinity(&self, candidate: &HostCandidate<'_>) -> bool {
+        self.apart.iter().any(|(_, host)| *host == candidate.host)
+    }
+
     /// Whether a host is in the zone of the VM's host.
     pub fn shares_zone(&self, candidate: &HostCandidate<'_>) -> bool {
         candidate
@@ -329,7 +333,9 @@ impl<'a> VmConstraints<'a> {
         }
         match candidate.heartbeat {
             Some(heartbeat) => {
-                self.check_capacity(heartbeat, candidate.host, report);
+                if self.needs_capacity {
+                    self.check_capacity(heartbeat, candidate.host, report);
+                }
                 self.check_pools_and_networks(host.name(), heartbeat, report);
                 if !heartbeat.facts.has_kvm() && self.needs_kvm_on(host.name()) {
                     report(UnfitReason::NoKvm);
@@ -418,7 +424,7 @@ impl<'a> VmConstraints<'a> {
             || ReplicaSet::for_vm(self.view, self.record.id()).is_some_and(|set| set.is_in_sync(host))
     }
 
-    fn current_host(&self) -> Option<HostId> {
+    pub fn current_host(&self) -> Option<HostId> {
         self.view.vms.get(&self.record.id())?.host()
     }
 
@@ -505,7 +511,7 @@ fn host_of_kept_disks(view: &ClusterView, record: &VmRecord) -> Option<HostId> {
     (!has_volumes).then_some(host)
 }
 
-fn data_locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &VmRecord) -> Option<DataLocality> {
+fn data_locality(view: &ClusterView, record: &VmRecord) -> Option<DataLocality> {
     let vm = view.vms.get(&record.id())?;
     let owner = vm.host()?;
     // Before the first claim, the VM has no data on any host.
@@ -531,7 +537,6 @@ fn data_locality(view: &ClusterView, heartbeat_ages: &HeartbeatAges, record: &Vm
             .disk_move()
             .is_some_and(|record| record.phase == DiskMovePhase::Committed),
         shared: (!is_host_removed(view, vm)).then_some(shared),
-        replica_hosts: ReplicaSet::for_vm(view, record.id())
-            .map(|known| leader::promotion_candidates(&known, known.unavailable_ms(heartbeat_ages))),
+        replica_hosts: ReplicaSet::for_vm(view, record.id()).map(|known| leader::promotion_candidates(&known)),
     })
 }

@@ -79,7 +79,7 @@ impl ClusterLoad {
                 loads.apart.entry(*other).or_default().insert(*id);
             }
             if let Some(placement) = &vm.placement {
-                let host = placement.value.host;
+                let host = vm.handover().unwrap_or(placement.value.host);
                 let session = view.hosts.get(&host).and_then(|host| host.session.as_ref());
                 let is_closed = session.is_some_and(|session| !session.value.is_open());
                 let is_host_alive = !is_closed && !is_host_removed(view, vm);

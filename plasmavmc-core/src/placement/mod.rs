@@ -15,6 +15,7 @@ use plasmavmc_types::{HostId, VmId};
 use crate::stored::PlacementMode;
 use crate::view::{ClusterView, HeartbeatAges};
 
+pub(crate) use fit::REPLACE_REPLICA_AFTER_MS;
 pub use load::ClusterLoad;
 pub use size::check_size;
 
@@ -66,7 +67,7 @@ pub fn missing_host_resources(view: &ClusterView, vm: VmId) -> Vec<String> {
     let host = host.and_then(|host| Some((host.record.as_ref()?, host.heartbeat.as_ref()?)));
     if let (Some(vm), Some((record, heartbeat))) = (&entry.record, host) {
         let loads = ClusterLoad::new(view);
-        let constraints = VmConstraints::new(view, &HeartbeatAges::default(), &loads, &vm.value);
+        let constraints = VmConstraints::new(view, &loads, &vm.value);
         constraints.check_pools_and_networks(record.value.name(), &heartbeat.value, &mut |reason| {
             reasons.push(reason.to_string());
         });
@@ -100,7 +101,7 @@ impl<'a> Scheduler<'a> {
     pub fn placement_query<'p>(&'p self, loads: &'p ClusterLoad, vm: VmId) -> Option<PlacementQuery<'p>> {
         let constraints = |vm: VmId| {
             let record = self.view.vm_record(vm)?;
-            Some(VmConstraints::new(self.view, &self.heartbeat_ages, loads, record))
+            Some(VmConstraints::new(self.view, loads, record))
         };
         Some(PlacementQuery {
             candidates: &self.candidates,
@@ -124,9 +125,15 @@ pub struct PlacementQuery<'p> {
 impl<'p> PlacementQuery<'p> {
     /// The same for a live migration that copies the disks to its destination first.
     #[must_use]
-    pub fn with_copied_disks(mut self) -> Self {
-        let hosts = self.candidates.iter().map(|candidate| candidate.host);
-        self.constraints.assume_replicas_on(hosts.collect());
+    pub fn with_copied_disks(self) -> Self {
+        let hosts = self.candidates.iter().map(|candidate| candidate.host).collect();
+        self.with_replicas_on(hosts)
+    }
+
+    /// The same if the VM may start from the replicas on these hosts.
+    #[must_use]
+    pub fn with_replicas_on(mut self, hosts: Vec<HostId>) -> Self {
+        self.constraints.assume_replicas_on(hosts);
         self
     }
 
@@ -161,22 +168,24 @@ impl<'p> PlacementQuery<'p> {
     }
 
     /// The hosts that may hold a replica of the VM's disks: first those with room for it, then those in other zones,
-    /// then the least loaded. The VM's own zone is left out if the others suffice, so that a replica there is replaced.
+    /// then the least loaded. The hosts of VMs that it is kept apart from, and its own zone, are left out if the others
+    /// suffice, so that a replica there is replaced.
     pub fn replica_candidates(&self) -> Vec<HostId> {
         let candidates = self.candidates.iter();
         let mut hosts: Vec<_> = candidates
             .filter(|host| self.constraints.can_host_replica(host))
             .collect();
-        let is_far = |host: &&HostCandidate<'_>| !self.constraints.shares_zone(host);
         let needed = self.constraints.record.spec().replicas.saturating_sub(1) as usize;
-        let ready = hosts
-            .iter()
-            .copied()
-            .filter(is_far)
-            .filter(|host| self.constraints.is_ready_for_replica(host));
-        if ready.take(needed).count() == needed {
-            hosts.retain(is_far);
-        }
+        let own = self.constraints.current_host();
+        let mut prefer = |is_better: &dyn Fn(&HostCandidate<'_>) -> bool| {
+            let others = hosts.iter().filter(|host| Some(host.host) != own && is_better(host));
+            let ready = others.filter(|host| self.constraints.is_ready_for_replica(host));
+            if ready.take(needed).count() == needed {
+                hosts.retain(|host| is_better(host));
+            }
+        };
+        prefer(&|host| !self.constraints.is_barred_by_anti_affinity(host));
+        prefer(&|host| !self.constraints.shares_zone(host));
         hosts.sort_by_cached_key(|host| {
             (
                 std::cmp::Reverse(self.constraints.room_for_replica(host)),
@@ -186,6 +195,12 @@ impl<'p> PlacementQuery<'p> {
             )
         });
         hosts.into_iter().map(|candidate| candidate.host).collect()
+    }
+
+    /// Whether the pools of a host can hold the VM's disks at their full size.
+    pub fn has_space_for_disks(&self, host: HostId) -> bool {
+        let mut candidates = self.candidates.iter();
+        candidates.any(|candidate| candidate.host == host && self.constraints.room_for_replica(candidate).1)
     }
 
     /// The result for each host, with the reasons as text, in the order of host names.

@@ -55,7 +55,7 @@ impl<'a> ControlPlanner<'a> {
                 continue;
             }
             let is_free = |host: HostId| starting.get(&host).is_none_or(|count| *count < MAX_STARTS_PER_HOST);
-            match self.find_host(id, is_free) {
+            match self.find_way_out(id, is_free) {
                 HostSearchResult::Found(choice) => {
                     let host = choice.host;
                     if self.move_from_fenced_host(vm, record, choice) {
@@ -81,7 +81,11 @@ impl<'a> ControlPlanner<'a> {
                 None => true,
                 Some(status) => status.value.state == ObservedState::Starting && status.value.conditions.is_empty(),
             };
-            if has_begun && !is_desired_off(vm) && !is_fenced(self.view, placement.value.host) {
+            if has_begun
+                && !is_desired_off(vm)
+                && vm.handover().is_none()
+                && !is_fenced(self.view, placement.value.host)
+            {
                 *starting.entry(placement.value.host).or_default() += 1;
             }
         }

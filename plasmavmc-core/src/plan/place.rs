@@ -27,6 +27,8 @@ pub(super) enum HostSearchResult {
 pub(super) struct HostChoice {
     pub host: HostId,
     pub name: String,
+    /// The VM may not run on `host`, which only sends its disks to this one.
+    pub handover: Option<HostId>,
     evidence: Vec<String>,
 }
 
@@ -62,12 +64,18 @@ impl<'a> ControlPlanner<'a> {
         }
     }
 
-    /// Searches for a host among those that match the filter.
+    /// Searches for a host among those that match the filter. A cold start is the second choice.
     pub(super) fn find_host(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearchResult {
-        let Some(query) = self.scheduler.placement_query(&self.loads, vm) else {
+        let Some(mut query) = self.scheduler.placement_query(&self.loads, vm) else {
             return HostSearchResult::NotYet;
         };
-        match query.choose_host_where(filter) {
+        let mut chosen = query.choose_host_where(&filter);
+        if let Some(set) = ReplicaSet::for_vm(self.view, vm).filter(|_| chosen.is_none()) {
+            let rebooted = leader::cold_start_candidates(&set, self.heartbeat_ages);
+            query = query.with_replicas_on([leader::promotion_candidates(&set), rebooted].concat());
+            chosen = query.choose_host_where(&filter);
+        }
+        match chosen {
             // Wait for a heartbeat from this host or another one that fits. If this host died together with the
             // previous leader, a VM that is placed there would have to wait until the host is fenced.
             Some(chosen) if chosen.is_suspect && self.heartbeat_ages.is_new_leader(&self.view.timings()) => {
@@ -76,6 +84,7 @@ impl<'a> ControlPlanner<'a> {
             Some(chosen) => HostSearchResult::Found(HostChoice {
                 host: chosen.host,
                 name: chosen.name.to_owned(),
+                handover: None,
                 evidence: Self::placement_evidence(&query),
             }),
             None if query.choose_host().is_some() => HostSearchResult::NotYet,
@@ -83,6 +92,49 @@ impl<'a> ControlPlanner<'a> {
                 reason: query.unschedulable_reason(),
                 evidence: Self::placement_evidence(&query),
             },
+        }
+    }
+
+    /// For a VM that may run on no host with its data: a host that can send the disks to one where it may. Both match
+    /// the filter.
+    pub(super) fn find_handover(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> Option<HostChoice> {
+        let set = ReplicaSet::for_vm(self.view, vm).filter(|set| !set.is_restoring())?;
+        let timings = self.view.timings();
+        let is_usable = |host: &HostId| {
+            filter(*host) && set.has_open_session(*host) && !self.heartbeat_ages.is_suspect(*host, &timings)
+        };
+        let own = Some(set.primary()).filter(|host| set.is_in_sync(*host) && set.can_run_vm(*host));
+        let rebooted = leader::cold_start_candidates(&set, self.heartbeat_ages);
+        let sources = own
+            .into_iter()
+            .chain(leader::promotion_candidates(&set))
+            .chain(rebooted);
+        let source = sources
+            .filter(is_usable)
+            .min_by_key(|host| self.view.departure(*host).is_some())?;
+        let query = self.scheduler.placement_query(&self.loads, vm)?.with_copied_disks();
+        // A member of the set needs no copy: it takes the VM as soon as it can.
+        let needs_copy = |host: HostId| !set.is_member(host) && is_usable(&host);
+        let chosen = query
+            .choose_host_where(|host| needs_copy(host) && set.handover() == Some(host))
+            .or_else(|| query.choose_host_where(|host| needs_copy(host) && set.replica(host).is_some()))
+            .or_else(|| query.choose_host_where(|host| needs_copy(host) && query.has_space_for_disks(host)))
+            .or_else(|| query.choose_host_where(needs_copy))?;
+        Some(HostChoice {
+            host: source,
+            name: self.view.host_name(source),
+            handover: Some(chosen.host),
+            evidence: Self::placement_evidence(&query),
+        })
+    }
+
+    /// As [`Self::find_host`], for a VM that cannot stay. A handover is the last choice.
+    pub(super) fn find_way_out(&self, vm: VmId, filter: impl Fn(HostId) -> bool) -> HostSearchResult {
+        match self.find_host(vm, filter) {
+            HostSearchResult::Unschedulable { .. } if let Some(choice) = self.find_handover(vm, |_| true) => {
+                HostSearchResult::Found(choice)
+            }
+            result => result,
         }
     }
 
@@ -120,9 +172,13 @@ impl<'a> ControlPlanner<'a> {
         // The incarnations are used up, which happens in no real cluster.
         let Some(placement) = placement else { return false };
         let id = record.value.id();
+        let text = match choice.handover.map(|to| self.view.host_name(to)) {
+            Some(to) => format!("{text}. It may not run there, so its disks are copied to {to} first"),
+            None => text,
+        };
         let change = self.placement_transaction(id, vm, placement, &text).merge(also);
         let change = match ReplicaSet::for_vm(self.view, id) {
-            Some(replicas) => leader::promote(&replicas, choice.host, change),
+            Some(replicas) => leader::promote(&replicas, choice.host, choice.handover, change),
             None => Some(change),
         };
         let Some(change) = change else { return false };
@@ -132,7 +188,8 @@ impl<'a> ControlPlanner<'a> {
             decision.evidence.push(self.host_evidence(host));
         }
         decision.evidence.extend(choice.evidence);
-        self.loads.place_vm(&record.value, choice.host);
+        self.loads
+            .place_vm(&record.value, choice.handover.unwrap_or(choice.host));
         self.push_action(kind, Some(id), change.with_decision(decision));
         true
     }

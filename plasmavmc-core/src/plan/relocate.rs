@@ -42,6 +42,9 @@ impl ControlPlanner<'_> {
                 continue;
             }
             let is_lost = is_host_removed(self.view, vm);
+            if vm.handover().is_some() && !is_lost {
+                continue;
+            }
             let starts = waits_for_start(vm, &record.value) || (is_lost && should_run(&record.value));
             if let Some(why) = self.retry_reason(id, vm, &record.value) {
                 left -= usize::from(self.retry_elsewhere(id, vm, record, &why));
@@ -97,13 +100,16 @@ impl ControlPlanner<'_> {
     /// Why a VM that failed on its host should be tried on another one.
     fn retry_reason(&self, id: VmId, vm: &VmView, record: &VmRecord) -> Option<String> {
         let spec = record.spec();
-        if spec.ha == HaPolicy::Off || spec.restart == RestartPolicy::Never || !should_run(record) {
+        let status = &vm.current_status()?.value;
+        // It has not run, so it follows its data whatever it is to do after a failure.
+        let lacks_replica = vm.replicas.is_some() && has(status, NO_DISKS);
+        let stays = spec.ha == HaPolicy::Off || spec.restart == RestartPolicy::Never;
+        if stays && !lacks_replica || !should_run(record) {
             return None;
         }
-        let status = &vm.current_status()?.value;
         let reason = match &status.state {
             ObservedState::Failed { reason } => reason.clone(),
-            ObservedState::Starting if status.leased => match missing_disks_message(status) {
+            ObservedState::Starting if status.leased || lacks_replica => match missing_disks_message(status) {
                 Some(why) => why.to_owned(),
                 None => self.missing_network(vm, status, record)?,
             },
@@ -127,10 +133,16 @@ impl ControlPlanner<'_> {
         if failed_hosts.len() > MAX_HOSTS_TRIED {
             return false;
         }
-        match self.find_host(id, |host| !failed_hosts.contains(&host)) {
-            HostSearchResult::Found(choice) => self.relocate(ControlActionKind::Retry, vm, record, choice, why),
-            HostSearchResult::NotYet | HostSearchResult::Unschedulable { .. } => false,
-        }
+        let is_untried = |host| !failed_hosts.contains(&host);
+        let found = match self.find_host(id, is_untried) {
+            HostSearchResult::Found(choice) => Some(choice),
+            // A VM that fails for another reason is not worth a copy of its disks on every host.
+            _ if vm.current_status().is_some_and(|status| has(&status.value, NO_DISKS)) => {
+                self.find_handover(id, is_untried)
+            }
+            _ => None,
+        };
+        found.is_some_and(|choice| self.relocate(ControlActionKind::Retry, vm, record, choice, why))
     }
 
     /// The hosts on which the VM failed in its current generation: its current host, and its host before each retry.
@@ -150,7 +162,12 @@ impl ControlPlanner<'_> {
     }
 
     fn evacuate(&mut self, id: VmId, vm: &VmView, record: &Stored<VmRecord>, starts: bool, why: &str) -> bool {
-        match self.find_host(id, |_| true) {
+        let found = if starts || is_host_removed(self.view, vm) {
+            self.find_way_out(id, |_| true)
+        } else {
+            self.find_host(id, |_| true)
+        };
+        match found {
             HostSearchResult::Found(choice) => {
                 return self.relocate(ControlActionKind::Relocate, vm, record, choice, why);
             }

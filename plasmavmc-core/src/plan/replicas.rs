@@ -3,6 +3,13 @@
 //! The VMs of a fenced host are moved by `failover`, like all leased VMs. Placement restricts them to hosts with an
 //! in-sync replica.
 //!
+//! A VM that cannot go on where it is gets the first of these that is possible:
+//! ```text
+//!   failover     to a host with an in-sync replica
+//!   cold start   from a replica of the set whose host has rebooted; its own first
+//!   handover     a host with its data sends the disks to a host that may run it
+//! ```
+//!
 //! Must never: move a VM that may execute.
 
 use std::collections::BTreeSet;
@@ -11,12 +18,13 @@ use plasmavmc_types::{HaPolicy, HostId, ObservedState, VmId, VmRecord};
 
 use super::place::HostSearchResult;
 use super::{ControlActionKind, ControlPlanner, should_run};
-use crate::replicas::{ReplicaSet, leader};
+use crate::placement::REPLACE_REPLICA_AFTER_MS;
+use crate::replicas::{ReplicaSet, damage, join_with_and, leader};
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
 use crate::vms::conditions::{CRASHED, has, is_waiting};
-use crate::vms::visible::is_fenced;
+use crate::vms::visible::{is_fenced, is_off};
 
 impl ControlPlanner<'_> {
     pub(super) fn plan_replicas(&mut self) {
@@ -29,46 +37,125 @@ impl ControlPlanner<'_> {
         for (id, vm, record) in
             self.vms_in_boot_order(|vm, record| vm.replicas.is_some() && !moved.contains(&record.id()))
         {
-            match ReplicaSet::for_vm(self.view, id) {
-                Some(replicas) if leader::has_lost_primary(&replicas) => {
-                    self.fail_over_to_replica(&replicas, vm, record)
-                }
-                Some(replicas) => self.place_replicas(&replicas, &record.value),
-                None => {}
+            let Some(set) = ReplicaSet::for_vm(self.view, id) else {
+                continue;
+            };
+            if let Some((host, change)) = damage::give_up_unreadable(&set, self.now_ms) {
+                let name = self.view.host_name(host);
+                let text = format!("its replica on {name} cannot be opened, so it is moved aside and rebuilt");
+                self.change_replicas(id, Some(host), change, text);
+            } else if leader::has_lost_primary(&set) {
+                self.replace_primary(&set, vm, record);
+            } else if set.handover().is_some() {
+                self.continue_handover(&set, vm, record);
+            } else {
+                self.place_replicas(&set, &record.value);
             }
         }
     }
 
-    fn fail_over_to_replica(&mut self, replicas: &ReplicaSet<'_>, vm: &VmView, record: &Stored<VmRecord>) {
-        let primary = replicas.primary();
+    fn change_replicas(&mut self, vm: VmId, host: Option<HostId>, change: Transaction, text: String) {
+        let mut decision = self.new_decision(ControlActionKind::Replicas, vm, None, text);
+        decision.evidence = host.into_iter().map(|host| self.host_evidence(host)).collect();
+        self.push_action(ControlActionKind::Replicas, Some(vm), change.with_decision(decision));
+    }
+
+    fn replace_primary(&mut self, set: &ReplicaSet<'_>, vm: &VmView, record: &Stored<VmRecord>) {
+        let primary = set.primary();
         let name = self.view.host_name(primary);
-        let is_unstarted = is_fenced(self.view, primary) && !replicas.replicas.value.live;
-        let why = if replicas.has_open_session(primary) {
-            format!("host {name} might have lost disk writes, usually because of a reboot")
-        } else if is_unstarted && record.value.spec().ha != HaPolicy::Off {
+        let should_run = should_run(&record.value);
+        let may_leave = record.value.spec().ha != HaPolicy::Off || set.handover().is_some();
+        let why = if set.has_open_session(primary) && set.is_member(primary) {
+            // The host of a VM that is off rejoins by itself.
+            if should_run && !is_primary_rejoining(set, vm) {
+                self.restart_after_reboot(set, vm, record);
+            }
+            return;
+        } else if set.has_open_session(primary) && (should_run || is_off(vm)) {
+            format!("host {name} has no usable replica")
+        } else if !is_fenced(self.view, primary) || !may_leave {
+            return;
+        } else if should_run && !set.replicas.value.live {
             format!("host {name} was fenced before it started the guest")
+        } else if is_off(vm) && self.heartbeat_ages.silent_ms(primary) >= REPLACE_REPLICA_AFTER_MS {
+            format!("host {name} has been offline for long, and only the VM's host can make a new replica")
         } else {
             return;
         };
-        if !should_run(&record.value) || is_primary_rejoining(replicas, vm) {
-            return;
-        }
-        if let HostSearchResult::Found(choice) = self.find_host(replicas.vm, |host| host != primary) {
-            self.relocate(ControlActionKind::Failover, vm, record, choice, &why);
-        } else if let Some(obstacle) = self.failover_blocker(replicas) {
-            self.record_waiting(replicas.vm, vm, format!("{why}; {obstacle}"), Vec::new());
+        let found = match self.find_host(set.vm, |host| host != primary) {
+            HostSearchResult::Found(choice) => Some(choice),
+            _ => self.find_handover(set.vm, |_| true),
+        };
+        match found {
+            Some(choice) => drop(self.relocate(ControlActionKind::Failover, vm, record, choice, &why)),
+            None if should_run => {
+                let obstacle = self.failover_blocker(set).unwrap_or_else(|| self.missing_data(set));
+                self.record_waiting(set.vm, vm, format!("{why}; {obstacle}"), Vec::new());
+            }
+            None => {}
         }
     }
 
-    /// Why the host with the in-sync replica cannot run the VM.
-    fn failover_blocker(&self, replicas: &ReplicaSet<'_>) -> Option<String> {
-        let query = self.scheduler.placement_query(&self.loads, replicas.vm)?;
-        let mut verdicts = query.evaluate_hosts();
-        let candidate = verdicts.find(|verdict| replicas.is_in_sync(verdict.host) && !verdict.reasons.is_empty())?;
+    /// The primary has every flushed write. A host that also has the others is preferred.
+    fn restart_after_reboot(&mut self, set: &ReplicaSet<'_>, vm: &VmView, record: &Stored<VmRecord>) {
+        let primary = set.primary();
+        let name = self.view.host_name(primary);
+        let why = format!("host {name} might have lost disk writes, usually because of a reboot");
+        let better = leader::promotion_candidates(set);
+        if let HostSearchResult::Found(choice) = self.find_host(set.vm, |host| better.contains(&host)) {
+            self.relocate(ControlActionKind::Failover, vm, record, choice, &why);
+        } else if !set.awaited_hosts(self.heartbeat_ages).is_empty() {
+            self.record_waiting(set.vm, vm, format!("{why}; {}", self.missing_data(set)), Vec::new());
+        } else if let Some(change) = leader::promote(set, primary, set.handover(), Transaction::new()) {
+            let text = format!("it goes on with the flushed writes on {name}: no host with a newer replica can run it");
+            self.change_replicas(set.vm, Some(primary), change, text);
+        }
+    }
+
+    /// What a VM waits for if no online host has its data.
+    fn missing_data(&self, set: &ReplicaSet<'_>) -> String {
+        let names =
+            |hosts: Vec<HostId>| join_with_and(&Vec::from_iter(hosts.iter().map(|it| self.view.host_name(*it))));
+        let members = set.set_members_except(set.primary()).map(|(host, _)| host).collect();
+        match (names(set.awaited_hosts(self.heartbeat_ages)), names(members)) {
+            (awaited, _) if !awaited.is_empty() => {
+                format!("waiting up to 3 minutes for {awaited}, which may have them")
+            }
+            (_, members) if !members.is_empty() => format!("its data is on {members}, which is offline or damaged"),
+            _ => "no other host has all of its data: recover it from an older replica, or restore a backup".to_owned(),
+        }
+    }
+
+    /// Why a host with the data cannot run the VM.
+    fn failover_blocker(&self, set: &ReplicaSet<'_>) -> Option<String> {
+        let query = self.scheduler.placement_query(&self.loads, set.vm)?.with_copied_disks();
+        let has_data = |host| set.has_open_session(host) && set.can_run_vm(host);
+        let candidate = query.evaluate_hosts().find(|it| has_data(it.host) && !it.fits())?;
         let (name, reasons) = (candidate.host_name, candidate.reasons.join(", "));
         Some(format!(
-            "the in-sync replica is on {name}: {reasons}. The VM starts there once that is resolved"
+            "its data is on {name}: {reasons}. No other host can run it either"
         ))
+    }
+
+    /// Ends a handover as soon as a host with the data may run the VM.
+    fn continue_handover(&mut self, set: &ReplicaSet<'_>, vm: &VmView, record: &Stored<VmRecord>) {
+        if let HostSearchResult::Found(choice) = self.find_host(set.vm, |_| true) {
+            let why = "this host has its disks and may run it";
+            self.relocate(ControlActionKind::Relocate, vm, record, choice, why);
+            return;
+        }
+        let Some(choice) = self.find_handover(set.vm, |_| true) else {
+            if let Some(obstacle) = self.failover_blocker(set).filter(|_| should_run(&record.value)) {
+                self.record_waiting(set.vm, vm, obstacle, Vec::new());
+            }
+            return;
+        };
+        if (choice.host, choice.handover) == (set.primary(), set.handover()) {
+            self.place_replicas(set, &record.value);
+        } else {
+            let why = "a host that was to send or get its disks is no longer available";
+            self.relocate(ControlActionKind::Relocate, vm, record, choice, why);
+        }
     }
 
     fn place_replicas(&mut self, replicas: &ReplicaSet<'_>, record: &VmRecord) {
@@ -79,7 +166,6 @@ impl ControlPlanner<'_> {
         let facts = leader::ReplicaLeaderInput {
             set: replicas,
             hosts: &hosts,
-            unavailable_ms: replicas.unavailable_ms(self.heartbeat_ages),
             now_ms: self.now_ms,
         };
         let Some(change) = leader::prune_removed_host(replicas).or_else(|| leader::next_record_change(&facts)) else {
@@ -88,10 +174,7 @@ impl ControlPlanner<'_> {
         let keeping: Vec<HostId> = replica_hosts(&change).collect();
         keeping.iter().for_each(|host| self.loads.place_disks(record, *host));
         let names: Vec<String> = keeping.iter().map(|host| self.view.host_name(*host)).collect();
-        let text = format!(
-            "it now has copies of its disks on {}",
-            crate::replicas::join_with_and(&names)
-        );
+        let text = format!("it now has copies of its disks on {}", join_with_and(&names));
         let mut decision = self.new_decision(ControlActionKind::Replicas, replicas.vm, None, text);
         decision.evidence = keeping.into_iter().map(|host| self.host_evidence(host)).collect();
         self.push_action(
@@ -109,7 +192,7 @@ fn is_primary_rejoining(replicas: &ReplicaSet<'_>, vm: &VmView) -> bool {
         let status = &status.value;
         is_waiting(status) || has(status, CRASHED) || matches!(status.state, ObservedState::Failed { .. })
     });
-    replicas.has_open_session(replicas.primary()) && replicas.was_closed_cleanly(replicas.primary()) && !has_failed
+    replicas.was_closed_cleanly(replicas.primary()) && !has_failed
 }
 
 /// The hosts that should have a replica after this change.

@@ -13,6 +13,7 @@ use crate::code::Code;
 use crate::disk_space::VmSpaceStatus;
 use crate::failover::ha;
 use crate::failover::ha::LeaseDecision;
+use crate::replicas::ReplicaSet;
 use crate::view::{ClusterView, Stored, VmView, revision_of};
 use crate::vms::boot;
 use crate::vms::devices::DeviceChange;
@@ -246,6 +247,8 @@ pub struct HostVm {
     pub restart_failed_at_ms: Option<u64>,
     /// The unmet dependencies of the VM, for display.
     pub waits_for: Option<String>,
+    /// See [`ReplicaSet::awaits_leader`].
+    pub awaits_leader: bool,
     /// The cluster is shutting down, and VMs that depend on this one are still running.
     pub is_still_needed: bool,
     /// Whether a claim of this host would be leased.
@@ -383,6 +386,7 @@ impl HostSnapshot {
                 operations: Vec::new(),
                 restart_failed_at_ms: None,
                 waits_for: boot::unmet_dependencies(view, id, now_ms),
+                awaits_leader: ReplicaSet::for_vm(view, id).is_some_and(|set| set.awaits_leader()),
                 is_still_needed: still_needed.contains(&id),
                 local: local(id),
             };

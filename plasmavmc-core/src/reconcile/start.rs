@@ -42,6 +42,9 @@ pub(super) fn claim_or_report_stopped(placed: &PlacedVm<'_>) -> Option<HostActio
     if !placed.should_run_here() {
         return None;
     }
+    if placed.context.vm.awaits_leader {
+        return Some(retry_at(placed, placed.now_ms() + RECHECK_INTERVAL_MS));
+    }
     let Some(status) = status else {
         return claim_when_ready(placed, ClaimKind::Fresh);
     };

@@ -1,12 +1,13 @@
-//! Lets an operator promote a stale replica when all newer ones are unreachable.
+//! Lets an operator promote a stale replica when all newer ones are unreachable or unusable.
 //!
 //! Must never: use a partially synced replica; let a newer replica be overwritten when it comes back.
 
-use plasmavmc_types::{HostId, Replica, ReplicaEpoch, ReplicaState};
+use plasmavmc_types::{HostId, ObservedState, Replica, ReplicaEpoch, ReplicaState};
 use thiserror::Error;
 
 use super::ReplicaSet;
 use crate::transaction::Transaction;
+use crate::vms::conditions::{NO_DISKS, has};
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AcceptReplicaError {
@@ -33,10 +34,11 @@ pub fn accept_stale_replica(
     let name = |host| set.view.host_name(host);
     let replicas = &set.replicas.value.replicas;
     let is_in = |replica: &Replica| replica.state == ReplicaState::InSync;
-    if let Some((better, _)) = replicas
-        .iter()
-        .find(|(at, replica)| is_in(replica) && set.has_open_session(**at))
-    {
+    let can_run = |at: HostId| match at == set.primary() {
+        true => set.is_member(at) && (set.replicas.value.live || !has_start_failed(set)),
+        false => set.can_run_vm(at),
+    };
+    if let Some(better) = replicas.keys().find(|at| can_run(**at) && set.has_open_session(**at)) {
         return Err(AcceptReplicaError::InSyncReplicaOnline(name(*better)));
     }
     let boot = set.boot_id(host).filter(|_| set.has_open_session(host));
@@ -46,6 +48,8 @@ pub fn accept_stale_replica(
             return Err(AcceptReplicaError::Incomplete(name(host)));
         }
         (Some(replica), Some(id)) if replica.is_stale() && replica.id == id => id,
+        // The damage is accepted like a loss.
+        (Some(replica), Some(id)) if is_in(replica) && set.is_damaged(host) && replica.id == id => id,
         (None, Some(id)) => id,
         _ => return Err(AcceptReplicaError::NoReplica(name(host))),
     };
@@ -62,6 +66,13 @@ pub fn accept_stale_replica(
     next.live = false;
     next.clean = false;
     next.moving = None;
+    next.handover = None;
     let write = set.expect_sessions(set.write_record(next), newer.into_iter().chain([host]));
     set.set_primary(host, write).ok_or(AcceptReplicaError::CounterExhausted)
+}
+
+/// Whether the primary has tried to start the VM from its replica, and could not.
+fn has_start_failed(set: &ReplicaSet<'_>) -> bool {
+    let status = set.view.vms.get(&set.vm).and_then(|vm| vm.current_status());
+    status.is_some_and(|it| matches!(it.value.state, ObservedState::Failed { .. }) || has(&it.value, NO_DISKS))
 }

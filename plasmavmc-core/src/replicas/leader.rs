@@ -1,12 +1,13 @@
 //! Places the replicas of a VM and chooses the primary.
 //!
-//! Must never: promote a replica that lacks a write while one that has it may come back by itself; demote a primary
+//! Must never: promote a replica that lacks a flushed write; demote a primary
 //! that may still execute the VM.
 
 use plasmavmc_types::{AttemptId, HostId, Replica, ReplicaMigration, ReplicaState};
 
 use super::{ReplicaSet, mark_out_of_sync};
 use crate::transaction::Transaction;
+use crate::view::HeartbeatAges;
 
 /// The input of the leader's decisions.
 #[derive(Debug, Clone, Copy)]
@@ -15,8 +16,6 @@ pub struct ReplicaLeaderInput<'a> {
     /// The hosts eligible for a replica, best first. Excludes drained and long-offline hosts: their replicas are
     /// replaced.
     pub hosts: &'a [HostId],
-    /// How long no in-sync replica has been available.
-    pub unavailable_ms: u64,
     pub now_ms: u64,
 }
 
@@ -24,11 +23,6 @@ pub struct ReplicaLeaderInput<'a> {
 pub fn next_record_change(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     if input.set.is_deleted() {
         return delete_empty_record(input.set);
-    }
-    if let Some(heir) = next_primary(input) {
-        return input
-            .set
-            .set_primary(heir, promote(input.set, heir, Transaction::new())?);
     }
     cancel_replica_drop(input)
         .or_else(|| add_replica(input))
@@ -42,13 +36,6 @@ fn delete_empty_record(set: &ReplicaSet<'_>) -> Option<Transaction> {
     replicas.replicas.is_empty().then(|| set.write_record(replicas.clone()))
 }
 
-/// The host to promote if the primary is lost.
-fn next_primary(input: &ReplicaLeaderInput<'_>) -> Option<HostId> {
-    let candidates = promotion_candidates(input.set, input.unavailable_ms).into_iter();
-    let successor = candidates.min_by_key(|host| host_rank(input, *host));
-    successor.filter(|_| has_lost_primary(input.set))
-}
-
 /// Whether the primary neither executes the VM nor is known to be in sync.
 pub fn has_lost_primary(set: &ReplicaSet<'_>) -> bool {
     let primary = set.primary();
@@ -58,18 +45,20 @@ pub fn has_lost_primary(set: &ReplicaSet<'_>) -> bool {
     is_stopped && !set.is_in_sync(primary)
 }
 
-/// The other hosts on which the VM may start.
-pub fn promotion_candidates(set: &ReplicaSet<'_>, unavailable_ms: u64) -> Vec<HostId> {
-    let primary = set.primary();
-    // If no replica is known to be in sync, the primary has priority as long as it can start.
-    let can_primary_start = set.has_open_session(primary)
-        && set
-            .replica(primary)
-            .is_some_and(|replica| replica.state == ReplicaState::InSync);
-    let is_cold = !can_primary_start && set.may_cold_start(unavailable_ms);
-    let others = set.set_members_except(primary).map(|(host, _)| host);
+/// The other hosts that can take over the VM with every acknowledged write.
+pub fn promotion_candidates(set: &ReplicaSet<'_>) -> Vec<HostId> {
+    let others = set.in_sync_except(set.primary());
+    others.filter(|host| set.can_run_vm(*host)).collect()
+}
+
+/// The other hosts that can take over the VM with every flushed write. None while it is worth waiting for a better one.
+pub fn cold_start_candidates(set: &ReplicaSet<'_>, heartbeat_ages: &HeartbeatAges) -> Vec<HostId> {
+    if !set.awaited_hosts(heartbeat_ages).is_empty() {
+        return Vec::new();
+    }
+    let others = set.set_members_except(set.primary()).map(|(host, _)| host);
     others
-        .filter(|host| set.is_in_sync(*host) || is_cold && set.has_open_session(*host))
+        .filter(|host| set.has_open_session(*host) && set.can_run_vm(*host))
         .collect()
 }
 
@@ -78,12 +67,26 @@ fn host_rank(input: &ReplicaLeaderInput<'_>, host: HostId) -> usize {
     position.unwrap_or(usize::MAX)
 }
 
-/// Adds the replica record update to a transaction that places the VM on one of its [`promotion_candidates`].
-pub fn promote(set: &ReplicaSet<'_>, successor: HostId, write: Transaction) -> Option<Transaction> {
+/// Adds the replica record update to a transaction that leaves the VM, which does not execute, on this member of the
+/// set. With `handover`, that host only sends the disks on.
+///
+/// After a cold start the other members differ from this one. They stay in the set until it has opened its disks, and
+/// leave it by the commit that lets the guest run.
+pub fn promote(
+    set: &ReplicaSet<'_>,
+    successor: HostId,
+    handover: Option<HostId>,
+    write: Transaction,
+) -> Option<Transaction> {
     let mut next = set.next_record()?;
-    next.live = false;
-    next.moving = None;
-    Some(set.expect_sessions(set.write_record_with(write, next), [set.primary(), successor]))
+    (next.live, next.moving, next.handover) = (false, None, handover);
+    let mut hosts = vec![set.primary(), successor];
+    if set.is_member(successor) && !set.is_in_sync(successor) {
+        set.accept_reboot(&mut next, successor)?;
+        // A host that comes back at this moment may have newer data.
+        hosts.extend(set.set_members_except(successor).map(|(host, _)| host));
+    }
+    Some(set.expect_sessions(set.write_record_with(write, next), hosts))
 }
 
 /// Removes the replica of a host that was removed from the cluster. The entry stays while no other host is in sync: it
@@ -178,7 +181,7 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
 }
 
 /// Whether dropping this host's replica would lose a snapshot. The others may have lost its layers.
-fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
+pub(super) fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
     let points = set.view.vms.get(&set.vm).and_then(|vm| vm.restore_points.as_ref());
     let mut snapshots = points.iter().flat_map(|points| &points.value.snapshots);
     snapshots.any(|snapshot| {

@@ -24,11 +24,12 @@ impl<'a> ReplicaSet<'a> {
         self.view.vms.get(&self.vm)?.current_migration()
     }
 
-    /// The migration destination, which needs a replica regardless of the desired replica count.
+    /// The destination of a migration or a handover, which needs a replica regardless of the desired replica count.
     pub fn destination(&self) -> Option<HostId> {
         self.migration()
             .map(|migration| migration.value.to.placement.host)
             .or_else(|| Some(self.view.vms.get(&self.vm)?.disk_copy()?.to))
+            .or(self.handover())
     }
 
     /// Lets the migration proceed if its destination is in sync. Called by a primary that is otherwise idle.

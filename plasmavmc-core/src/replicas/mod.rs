@@ -13,10 +13,12 @@
 //! ```
 //!
 //! A reboot loses unflushed writes, so membership in the set is tied to the host's boot: a replica is *in sync* if it
-//! is `in`, its host's session is open, and the host has not rebooted since.
+//! is `in`, its host's session is open, and the host has not rebooted since. A rebooted replica still has every flushed
+//! write. It counts as in sync again by a commit: of its host if no guest needs the other writes, or of the leader if
+//! no better replica can run the VM. That is a *cold start*, as after a power cut.
 //!
-//! Must never: let a guest read a replica that lacks an acknowledged write; overwrite the only replica that has it;
-//! write to a file from two hosts.
+//! Must never: let a guest read a replica that lacks a flushed write, or an acknowledged one except in a cold start;
+//! overwrite the only replica that has it; write to a file from two hosts; take the last replica out of the set.
 
 use plasmavmc_types::{
     BootId, DesiredPower, HostId, Placement, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState, ScrubReport, Session,
@@ -29,6 +31,7 @@ use crate::transaction::Transaction;
 use crate::view::{ClusterView, HeartbeatAges, Stored};
 
 pub mod accept;
+pub mod damage;
 pub mod leader;
 pub(crate) mod migration;
 pub mod primary;
@@ -41,8 +44,7 @@ pub use summary::{describe_replication, join_with_and};
 /// The number of replicas needed to survive the loss of a host.
 pub const MIN_REPLICAS: usize = 2;
 
-/// A replica whose host has rebooted has all flushed writes. It may start the VM, as after a power cut, if no better
-/// one can come back, or none has within this time.
+/// A cold start waits this long for a host that may still have the unflushed writes.
 pub const COLD_START_AFTER_MS: u64 = 180_000;
 
 /// The stored replication state of one VM.
@@ -82,7 +84,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// The primary does not have all data yet.
-    fn is_restoring(&self) -> bool {
+    pub(crate) fn is_restoring(&self) -> bool {
         self.view
             .vms
             .get(&self.vm)
@@ -148,6 +150,34 @@ impl<'a> ReplicaSet<'a> {
         self.scrub_report(host).is_some_and(ScrubReport::has_damage)
     }
 
+    fn is_unreadable(&self, host: HostId) -> bool {
+        self.scrub_report(host).is_some_and(|report| report.is_unreadable)
+    }
+
+    pub(crate) fn is_member(&self, host: HostId) -> bool {
+        self.replica(host).is_some_and(|it| it.state == ReplicaState::InSync)
+    }
+
+    /// Whether the replica on a host is good enough to take over the VM, as far as its data goes. One with damaged data
+    /// is, once the cluster has no intact one.
+    pub fn can_run_vm(&self, host: HostId) -> bool {
+        let is_intact = |(other, _): (HostId, _)| !self.is_damaged(other) && self.view.host_record(other).is_some();
+        self.is_member(host)
+            && !self.is_unreadable(host)
+            && !(self.is_damaged(host) && self.set_members_except(host).any(is_intact))
+    }
+
+    /// The host that gets the disks, and then the VM, because the primary may not run it.
+    pub fn handover(&self) -> Option<HostId> {
+        self.replicas.value.handover
+    }
+
+    /// Whether the primary has to leave the VM alone until the leader has decided where it starts.
+    pub fn awaits_leader(&self) -> bool {
+        let primary = self.primary();
+        self.handover().is_some() || self.is_member(primary) && !self.is_in_sync(primary) && !self.replicas.value.clean
+    }
+
     /// Whether a new replica would get damaged data and record it as correct, although another one may be intact.
     pub fn would_spread_damage(&self, to: HostId) -> bool {
         let mut replicas = self.replicas.value.replicas.iter();
@@ -186,7 +216,7 @@ impl<'a> ReplicaSet<'a> {
     /// Whether the VM is off and all of its writes are flushed on this host, so that a reboot loses nothing.
     pub fn was_closed_cleanly(&self, host: HostId) -> bool {
         let record = &self.replicas.value;
-        record.clean && !record.live && self.replica(host).is_some_and(|it| it.state == ReplicaState::InSync)
+        record.clean && !record.live && self.is_member(host)
     }
 
     /// The hosts with in-sync replicas, except `host`.
@@ -235,30 +265,25 @@ impl<'a> ReplicaSet<'a> {
         hosts.map(|(id, _)| *id).collect()
     }
 
-    /// How long all offline hosts of the set have been silent.
-    pub fn unavailable_ms(&self, heartbeat_ages: &HeartbeatAges) -> u64 {
-        let replicas = self.replicas.value.replicas.iter();
-        let offline =
-            replicas.filter(|(host, replica)| replica.state == ReplicaState::InSync && !self.has_open_session(**host));
-        offline
-            .map(|(host, _)| heartbeat_ages.silent_ms(*host))
-            .min()
-            .unwrap_or_default()
+    /// The hosts that a cold start still waits for: they do not answer, but may have the unflushed writes in their cache.
+    pub fn awaited_hosts(&self, heartbeat_ages: &HeartbeatAges) -> Vec<HostId> {
+        let is_awaited = |host: &HostId| {
+            let has_cache = self.replica(*host).is_some_and(|it| it.boot == self.boot_id(*host));
+            let is_silent = !self.has_open_session(*host) || heartbeat_ages.is_suspect(*host, &self.view.timings());
+            has_cache && is_silent && heartbeat_ages.silent_ms(*host) < COLD_START_AFTER_MS
+        };
+        let hosts = self.replicas.value.replicas.keys().copied();
+        hosts.filter(|host| self.is_member(*host)).filter(is_awaited).collect()
     }
 
-    /// Whether a replica that is `in`, but whose host has rebooted, is the best available.
-    fn may_cold_start(&self, unavailable_ms: u64) -> bool {
-        let in_set = || {
-            self.replicas
-                .value
-                .replicas
-                .iter()
-                .filter(|(_, replica)| replica.state == ReplicaState::InSync)
-        };
-        // A host that is back after a reboot has lost its page cache. An offline host may still have it.
-        let are_all_back = in_set().all(|(host, _)| self.has_open_session(*host));
-        let is_any_in_sync = in_set().any(|(host, _)| self.is_in_sync(*host));
-        !is_any_in_sync && (are_all_back || unavailable_ms >= COLD_START_AFTER_MS)
+    /// Counts a member of the set as in sync under the current boot of its host, without its unflushed writes.
+    fn accept_reboot(&self, next: &mut ReplicaRecord, host: HostId) -> Option<()> {
+        let replica = next.replicas.get_mut(&host)?;
+        replica.boot = self.boot_id(host);
+        if !self.predates_recovery(replica) {
+            replica.export = next.epoch;
+        }
+        Some(())
     }
 
     /// How often the cluster was recovered from the loss of its majority.

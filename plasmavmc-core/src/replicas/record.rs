@@ -13,7 +13,7 @@ use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, VmView};
 use crate::vms::devices::{DeviceChange, SpecDiff};
-use crate::vms::visible::is_off;
+use crate::vms::visible::is_idle;
 
 /// The first record of a VM on this host, and the id of its only replica. `live`: its QEMU is running; otherwise it is
 /// off or about to start. `None`: the VM is deleted, is not placed here, or has a record.
@@ -43,6 +43,7 @@ pub fn create(
         live,
         clean: false,
         moving: None,
+        handover: None,
         replicas: [(me, Replica::in_sync(id, boot, id))].into(),
     };
     Some((id, write.create(Entry::Replicas(vm, replicas))))
@@ -111,7 +112,7 @@ fn with_resync(
     Some(next)
 }
 
-/// Whether the VM is off and has disks, so that they can be sent without QEMU.
+/// Whether the VM is idle and has disks, so that they can be sent without QEMU.
 pub fn is_at_rest(vm: &VmView) -> bool {
     let has_disks = vm
         .record
@@ -119,7 +120,7 @@ pub fn is_at_rest(vm: &VmView) -> bool {
         .zip(vm.status.as_ref())
         .is_some_and(|(record, status)| !record.value.spec().own_volumes().is_disjoint(&status.value.volumes));
     let points = vm.restore_points.as_ref().map(|points| &points.value);
-    is_off(vm) && has_disks && points.is_none_or(|points| points.replacing.or(points.stopped_by).is_none())
+    is_idle(vm) && has_disks && points.is_none_or(|points| points.replacing.or(points.stopped_by).is_none())
 }
 
 /// Whether a VM is to have a record: for a replica, or because a migration copies its disks.

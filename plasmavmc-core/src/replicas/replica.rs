@@ -11,7 +11,9 @@ use std::collections::BTreeSet;
 use plasmavmc_types::{BootId, HostId, Replica, ReplicaEpoch, ReplicaRecord, ReplicaState};
 
 use super::ReplicaSet;
+use crate::stored::Key;
 use crate::transaction::Transaction;
+use crate::vms::visible::is_off;
 
 /// Whether the disk of a pool is the one that the store knows: see [`plasmavmc_types::PoolStamps`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,10 +79,8 @@ pub fn next_action(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
             (None, files) => files.map(|_| ReplicaAction::Quarantine),
         };
     }
-    if let Some(local) = local
-        && was_clean_before_reboot(input, local)
-    {
-        return rejoin_after_reboot(input, local);
+    if local.is_some_and(|local| local.boot != Some(input.boot)) && needs_only_flushed_writes(input) {
+        return rejoin_after_reboot(input);
     }
     let is_primary = set.primary() == input.host && !set.is_deleted();
     if !is_primary && input.has_qemu {
@@ -111,19 +111,25 @@ fn is_exported(input: &ReplicaInput<'_>, local: &Replica) -> bool {
     is_reached && !local.is_surplus && !input.set.is_deleted()
 }
 
-fn was_clean_before_reboot(input: &ReplicaInput<'_>, local: &Replica) -> bool {
-    input.set.was_closed_cleanly(input.host) && !input.set.is_deleted() && local.boot != Some(input.boot)
+/// A clean shutdown has flushed everything. A guest that was killed has no claim to more, as after a power cut.
+fn needs_only_flushed_writes(input: &ReplicaInput<'_>) -> bool {
+    let (set, record) = (input.set, &input.set.replicas.value);
+    let is_off = set.view.vms.get(&set.vm).is_some_and(is_off);
+    set.is_member(input.host) && !set.is_deleted() && !record.live && (record.clean || is_off)
 }
 
-fn rejoin_after_reboot(input: &ReplicaInput<'_>, local: &Replica) -> Option<ReplicaAction> {
+fn rejoin_after_reboot(input: &ReplicaInput<'_>) -> Option<ReplicaAction> {
     let mut next = input.set.next_record()?;
-    let replica = Replica {
-        boot: Some(input.boot),
-        export: next.epoch,
-        ..*local
-    };
-    next.replicas.insert(input.host, replica);
-    Some(commit_action(input, next))
+    let set = input.set;
+    set.accept_reboot(&mut next, input.host)?;
+    // Once the VM is to start, that is the leader's decision.
+    let record = Key::VmRecord(set.vm);
+    let write = set
+        .write_record(next)
+        .expect(record.clone(), set.view.revision_of(&record));
+    Some(ReplicaAction::Commit(Box::new(
+        set.expect_sessions(write, [input.host]),
+    )))
 }
 
 fn commit_action(input: &ReplicaInput<'_>, next: ReplicaRecord) -> ReplicaAction {

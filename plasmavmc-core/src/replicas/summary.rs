@@ -66,6 +66,9 @@ pub fn describe_replication(set: &ReplicaSet<'_>, clock: impl Fn(u64) -> String)
         }
     };
     let others = replicas.iter().filter_map(|(host, replica)| {
+        if replica.state == ReplicaState::Diverged && set.is_unreadable(*host) {
+            return Some(format!("replica on {} cannot be opened and is rebuilt", name(*host)));
+        }
         Some(describe_replica(&name(*host), replica, &clock)? + &describe_progress(set, replica).unwrap_or_default())
     });
     let is_alone = replicas.len() < set.desired_count();

@@ -38,6 +38,7 @@ fn cluster(third: Option<ReplicaState>) -> Cluster {
         live: true,
         clean: false,
         moving: None,
+        handover: None,
         replicas,
     };
     with(cluster, |known| *known = replicas)
@@ -51,6 +52,7 @@ fn with(mut cluster: Cluster, change: impl FnOnce(&mut ReplicaRecord)) -> Cluste
             live: false,
             clean: true,
             moving: None,
+            handover: None,
             replicas: BTreeMap::new(),
         },
         |stored| stored.value,
@@ -93,7 +95,7 @@ fn qemu(guest: GuestRunState, replicas: &[(u32, AttachedReplica)]) -> PrimaryQem
     }
 }
 
-fn owner_step(cluster: &Cluster, qemu: Option<&PrimaryQemu>, unavailable_ms: u64) -> Option<PrimaryAction> {
+fn owner_step(cluster: &Cluster, qemu: Option<&PrimaryQemu>) -> Option<PrimaryAction> {
     primary::next_action(&primary::PrimaryInput {
         set: &known(cluster),
         host: host_id(1),
@@ -101,7 +103,6 @@ fn owner_step(cluster: &Cluster, qemu: Option<&PrimaryQemu>, unavailable_ms: u64
         has_disks: true,
         is_commit_resolved: true,
         flushed_at: None,
-        unavailable_ms,
         now_ms: 17,
         failed_hosts: &BTreeSet::new(),
         qemu,
@@ -141,27 +142,27 @@ fn state(copies: &ReplicaRecord, host: u32) -> ReplicaState {
 fn a_replica_leaves_the_record_before_qemu_and_the_guest_goes_on_last() {
     let before = cluster(None);
     let stopped = qemu(GuestRunState::Paused, &[(2, replica(true, false))]);
-    let (copies, _) = commit_of(&before, owner_step(&before, Some(&stopped), 0));
+    let (copies, _) = commit_of(&before, owner_step(&before, Some(&stopped)));
     assert_eq!(
         (state(&copies, 2), copies.replicas[&host_id(2)].left_at_ms),
         (ReplicaState::OutOfSync, 17)
     );
     let after = with(before, |known| *known = copies);
     assert_eq!(
-        owner_step(&after, Some(&stopped), 0),
+        owner_step(&after, Some(&stopped)),
         Some(PrimaryAction::Detach(host_id(2)))
     );
     let alone = qemu(GuestRunState::Paused, &[]);
-    assert_eq!(owner_step(&after, Some(&alone), 0), Some(PrimaryAction::Continue));
+    assert_eq!(owner_step(&after, Some(&alone)), Some(PrimaryAction::Continue));
 }
 
 #[test]
 fn a_reboot_of_a_replica_is_noticed_while_the_guest_is_idle() {
     let cluster = cluster(None);
     let running = qemu(GuestRunState::Running, &[(2, replica(true, true))]);
-    assert_eq!(owner_step(&cluster, Some(&running), 0), None);
+    assert_eq!(owner_step(&cluster, Some(&running)), None);
     let cluster = cluster.with_rebooted_host(2);
-    let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&running), 0));
+    let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&running)));
     assert_eq!(state(&copies, 2), ReplicaState::OutOfSync);
 }
 
@@ -185,7 +186,7 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
 
             ..qemu(guest, replicas)
         };
-        assert_eq!(owner_step(&cluster, Some(&seen), 0), expected, "{guest:?} {phase:?}");
+        assert_eq!(owner_step(&cluster, Some(&seen)), expected, "{guest:?} {phase:?}");
     };
     check(GuestRunState::Running, ResyncPhase::Copying, None);
     check(
@@ -208,7 +209,7 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
         resync,
         ..qemu(GuestRunState::Running, &all)
     };
-    let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&done), 0));
+    let (copies, _) = commit_of(&cluster, owner_step(&cluster, Some(&done)));
     assert_eq!(state(&copies, 3), ReplicaState::InSync);
 }
 
@@ -216,7 +217,7 @@ fn a_copy_enters_the_set_after_it_was_written_and_flushed_under_one_boot() {
 fn a_resync_uses_a_new_export_and_leaves_a_stale_replica_usable() {
     let all_but_one = qemu(GuestRunState::Running, &[(2, replica(true, true))]);
     let check = |cluster: &Cluster, expected: bool| {
-        let action = owner_step(cluster, Some(&all_but_one), 0);
+        let action = owner_step(cluster, Some(&all_but_one));
         let Some(PrimaryAction::StartResync { export, .. }) = &action else {
             panic!("{action:?}")
         };
@@ -242,7 +243,7 @@ fn a_host_whose_disk_fails_gives_the_vm_to_one_that_has_everything() {
         has_failed_disk: true,
         ..qemu(GuestRunState::Paused, &[(2, replica(true, true))])
     };
-    let (copies, owner) = commit_of(&cluster, owner_step(&cluster, Some(&failed), 0));
+    let (copies, owner) = commit_of(&cluster, owner_step(&cluster, Some(&failed)));
     assert_eq!(
         (state(&copies, 1), owner, copies.live),
         (ReplicaState::OutOfSync, host_id(2), false)
@@ -250,22 +251,21 @@ fn a_host_whose_disk_fails_gives_the_vm_to_one_that_has_everything() {
 }
 
 #[test]
-fn after_a_reboot_a_copy_starts_only_if_no_better_one_comes_back() {
-    let rebooted = cluster(None).with_rebooted_host(1);
-    assert_eq!(owner_step(&rebooted, None, COLD_START_AFTER_MS), None);
-    let starts = |cluster: &Cluster, ms| matches!(owner_step(cluster, None, ms), Some(PrimaryAction::Start(_)));
-    // The other host may have kept its cache, unless it is back after a reboot too.
-    let away = fenced(rebooted.clone(), 2);
-    assert!(!starts(&away, COLD_START_AFTER_MS - 1) && starts(&away, COLD_START_AFTER_MS));
-    assert!(starts(&rebooted.with_rebooted_host(2), 0));
-    let started = with(away, |copies| copies.live = false);
+fn a_rebooted_copy_starts_only_after_the_leader_has_accepted_it_and_the_others_leave_before_the_guest_runs() {
+    let rebooted = with(cluster(None).with_rebooted_host(1), |copies| copies.live = false);
     let new = qemu(GuestRunState::Running, &[]);
-    assert_eq!(owner_step(&started, Some(&new), 0), Some(PrimaryAction::Kill));
-    let Some(PrimaryAction::Commit(write)) = owner_step(&started, Some(&new), COLD_START_AFTER_MS) else {
-        panic!("no commit")
-    };
+    assert!(known(&rebooted).awaits_leader());
+    assert_eq!(owner_step(&rebooted, None), None);
+    assert_eq!(owner_step(&rebooted, Some(&new)), Some(PrimaryAction::Kill));
+
+    let write = leader::promote(&known(&rebooted), host_id(1), None, Transaction::new()).unwrap();
     assert!(write.expects.contains_key(&Key::Session(host_id(2))));
-    assert_eq!(state(&committed(&started, &write).0, 2), ReplicaState::OutOfSync);
+    let (copies, _) = committed(&rebooted, &write);
+    assert_eq!(state(&copies, 2), ReplicaState::InSync);
+    let accepted = with(rebooted, |known| *known = copies);
+    assert!(matches!(owner_step(&accepted, None), Some(PrimaryAction::Start(_))));
+    let (copies, _) = commit_of(&accepted, owner_step(&accepted, Some(&new)));
+    assert_eq!((state(&copies, 2), copies.live), (ReplicaState::OutOfSync, true));
 }
 
 #[test]
@@ -273,12 +273,12 @@ fn after_a_clean_end_the_others_are_attached_without_copying() {
     let stopped = with(cluster(None), |copies| (copies.live, copies.clean) = (false, true));
     let new = qemu(GuestRunState::Running, &[]);
     assert_eq!(
-        owner_step(&stopped, Some(&new), 0),
+        owner_step(&stopped, Some(&new)),
         Some(PrimaryAction::Attach(host_id(2)))
     );
     for (is_well, expected) in [(true, ReplicaState::InSync), (false, ReplicaState::OutOfSync)] {
         let tried = qemu(GuestRunState::Running, &[(2, replica(true, is_well))]);
-        let (copies, _) = commit_of(&stopped, owner_step(&stopped, Some(&tried), 0));
+        let (copies, _) = commit_of(&stopped, owner_step(&stopped, Some(&tried)));
         assert_eq!((state(&copies, 2), copies.live, copies.clean), (expected, true, false));
         assert!(!copies.replicas[&host_id(2)].is_incomplete);
     }
@@ -386,7 +386,7 @@ fn a_copy_from_before_a_recovery_of_the_cluster_is_not_overwritten() {
     config.recovery = config.recovery.next(1);
     recovered.view.put(config.into(), 1);
     let running = qemu(GuestRunState::Running, &[(2, replica(true, true))]);
-    let (copies, _) = commit_of(&recovered, owner_step(&recovered, Some(&running), 0));
+    let (copies, _) = commit_of(&recovered, owner_step(&recovered, Some(&running)));
     assert_eq!(state(&copies, 3), ReplicaState::Diverged);
 }
 
@@ -424,12 +424,11 @@ fn a_surplus_copy_is_deleted_only_while_two_others_are_there() {
     check(&surplus.with_deleted_vm(1), &[], Some(replica::ReplicaAction::Delete));
 }
 
-fn leader_step(cluster: &Cluster, hosts: &[u32], unavailable_ms: u64) -> Option<(ReplicaRecord, HostId)> {
+fn leader_step(cluster: &Cluster, hosts: &[u32]) -> Option<(ReplicaRecord, HostId)> {
     let hosts: Vec<HostId> = hosts.iter().copied().map(host_id).collect();
     let write = leader::next_record_change(&leader::ReplicaLeaderInput {
         set: &known(cluster),
         hosts: &hosts,
-        unavailable_ms,
         now_ms: 17,
     })?;
     Some(committed(cluster, &write))
@@ -442,24 +441,71 @@ fn fenced(mut cluster: Cluster, host: u32) -> Cluster {
     cluster
 }
 
+fn with_scrub(mut cluster: Cluster, host: u32, is_unreadable: bool) -> Cluster {
+    let report = ScrubReport {
+        replica: Some(ReplicaEpoch::FIRST),
+        damaged_bytes: u64::from(!is_unreadable),
+        is_unreadable,
+        ..ScrubReport::default()
+    };
+    let note = |points: &mut plasmavmc_types::RestorePoints| drop(points.scrubs.insert(host_id(host), report));
+    let write = crate::snapshots::edit_restore_points(&cluster.view, vm_id(1), note).unwrap();
+    let revision = cluster.view.revision + 1;
+    assert!(write.apply_to(&mut cluster.view, revision));
+    cluster
+}
+
 #[test]
-fn only_a_copy_that_has_everything_takes_over_and_only_from_an_owner_that_has_stopped() {
-    let healthy = cluster(None);
-    assert_eq!(leader_step(&healthy, &[1, 2], 0), None);
-    let dead = fenced(healthy, 1);
-    let owner = |cluster: &Cluster, cold_ms| leader_step(cluster, &[1, 2], cold_ms).map(|(_, owner)| owner);
-    assert_eq!(owner(&dead, 0), Some(host_id(2)));
-    // The replica has rebooted too: its cache is gone, and the owner may come back.
-    let both = dead.with_rebooted_host(2);
-    assert_eq!(owner(&both, COLD_START_AFTER_MS - 1), None);
-    assert_eq!(owner(&both, COLD_START_AFTER_MS), Some(host_id(2)));
+fn a_damaged_copy_takes_over_only_if_it_opens_and_there_is_no_intact_one() {
+    let heirs = |cluster: &Cluster| leader::promotion_candidates(&known(cluster));
+    assert_eq!(heirs(&cluster(None)), [host_id(2)]);
+    let damaged = with_scrub(cluster(None), 2, false);
+    assert_eq!(heirs(&damaged), []);
+    assert_eq!(heirs(&with_scrub(damaged.clone(), 1, false)), [host_id(2)]);
+    assert_eq!(heirs(&with_scrub(with_scrub(cluster(None), 2, true), 1, false)), []);
+
+    let recover = |cluster: &Cluster| accept_stale_replica(&known(cluster), host_id(2), Some(ReplicaEpoch::FIRST));
+    assert!(recover(&damaged).is_err() && recover(&fenced(damaged, 1)).is_ok());
+}
+
+#[test]
+fn a_copy_that_cannot_be_opened_leaves_the_set_unless_it_is_the_last_one_or_in_use() {
+    let given_up = |cluster: &Cluster| {
+        let (host, write) = damage::give_up_unreadable(&known(cluster), 17)?;
+        assert_eq!(
+            committed(cluster, &write).0.replicas[&host].state,
+            ReplicaState::Diverged
+        );
+        Some(host)
+    };
+    let replica = with_scrub(cluster(None), 2, true);
+    assert_eq!(given_up(&replica), Some(host_id(2)));
+    assert_eq!(given_up(&with_scrub(cluster(None), 2, false)), None);
+    assert_eq!(given_up(&fenced(replica.clone(), 1)), None);
+    assert_eq!(given_up(&with_scrub(replica, 1, true)), None);
+
+    let primary = with_scrub(cluster(None), 1, true);
+    assert_eq!(given_up(&primary), None);
+    assert_eq!(given_up(&with(primary, |copies| copies.live = false)), Some(host_id(1)));
+    let alone = with_copy(cluster(None), 2, |copy| copy.state = ReplicaState::OutOfSync);
+    assert_eq!(damage::give_up_own(&known(&alone), "no header", 17), None);
+}
+
+#[test]
+fn an_older_copy_can_replace_a_last_one_that_fails_to_start() {
+    let alone = with_copy(cluster(None), 2, |copy| copy.state = ReplicaState::OutOfSync);
+    let recover = |cluster: &Cluster| accept_stale_replica(&known(cluster), host_id(2), Some(ReplicaEpoch::FIRST));
+    let idle = with(alone, |copies| copies.live = false);
+    assert!(recover(&idle).is_err());
+    let reason = "no header".to_owned();
+    assert!(recover(&idle.with_vm_state(1, plasmavmc_types::ObservedState::Failed { reason })).is_ok());
 }
 
 #[test]
 fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
     let two = cluster(None);
-    assert_eq!(leader_step(&two, &[1, 4, 2], 0), None);
-    let (copies, _) = leader_step(&two, &[1, 4], 0).unwrap();
+    assert_eq!(leader_step(&two, &[1, 4, 2]), None);
+    let (copies, _) = leader_step(&two, &[1, 4]).unwrap();
     let added = &copies.replicas[&host_id(4)];
     assert_eq!(
         (added.state, added.is_incomplete, added.id),
@@ -467,28 +513,27 @@ fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
     );
     // The new copy stays while it is being made, and the owner's stays even on a drained host.
     assert_eq!(
-        leader_step(&with(two.clone(), |known| *known = copies.clone()), &[1, 4], 0),
+        leader_step(&with(two.clone(), |known| *known = copies.clone()), &[1, 4]),
         None
     );
-    assert_eq!(leader_step(&two, &[2, 4], 0), None);
+    assert_eq!(leader_step(&two, &[2, 4]), None);
     let three = cluster(Some(ReplicaState::InSync));
-    let (copies, _) = leader_step(&three, &[1, 3], 0).unwrap();
+    let (copies, _) = leader_step(&three, &[1, 3]).unwrap();
     let given_up = &copies.replicas[&host_id(2)];
     assert_eq!((given_up.state, given_up.is_surplus), (ReplicaState::OutOfSync, true));
     // It is needed again.
     let needed = fenced(with(three, |known| *known = copies), 3);
-    assert!(!leader_step(&needed, &[1, 3], 0).unwrap().0.replicas[&host_id(2)].is_surplus);
+    assert!(!leader_step(&needed, &[1, 3]).unwrap().0.replicas[&host_id(2)].is_surplus);
 }
 
 #[test]
 fn the_leader_deletes_the_record_of_a_deleted_vm_that_has_no_copy() {
     let deleted = cluster(None).with_deleted_vm(1);
-    assert_eq!(leader_step(&deleted, &[1, 2], 0), None);
+    assert_eq!(leader_step(&deleted, &[1, 2]), None);
     let empty = with(deleted, |copies| copies.replicas.clear());
     let write = leader::next_record_change(&leader::ReplicaLeaderInput {
         set: &known(&empty),
         hosts: &[],
-        unavailable_ms: 0,
         now_ms: 17,
     });
     let write = write.unwrap();

@@ -234,6 +234,11 @@ impl<'a> VmDisks<'a> {
         is_off(self.vm)
     }
 
+    /// Whether no QEMU has the disks open, or is about to.
+    pub fn is_idle(&self) -> bool {
+        crate::vms::visible::is_idle(self.vm)
+    }
+
     /// Also true while the VM is stopped only for a job.
     pub fn should_run(&self) -> bool {
         self.record.value.power() == DesiredPower::On || restore_points(self.view, self.id()).stopped_by.is_some()
@@ -351,6 +356,8 @@ impl<'a> VmDisks<'a> {
         });
         let write = self.edit_restore_points(|points| {
             points.replacing = Some(job);
+            // These reports are about the old files.
+            points.scrubs.retain(|_, report| !report.is_unreadable);
             note_rollback(points, self.record.value.spec(), job);
             // The last whole disks are worth more than those of an unfinished live restore.
             let is_restore = disk_jobs(self.view, self.id())

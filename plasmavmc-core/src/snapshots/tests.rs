@@ -190,6 +190,7 @@ fn disks_are_replaced_only_while_off_and_their_replica_no_longer_counts() {
         live,
         clean: !live,
         moving: None,
+        handover: None,
         replicas: [(host_id(1), copy), (host_id(2), copy)].into(),
     };
     off.view.put(Entry::Replicas(vm_id(1), copies(true)), 900);

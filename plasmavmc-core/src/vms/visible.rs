@@ -85,6 +85,13 @@ pub fn vm(view: &ClusterView, heartbeat_ages: &HeartbeatAges, id: VmId) -> Visib
     let host_name = view.host_name(host);
     let visible_host = self::host(view, heartbeat_ages, host);
     let (state, reason) = match current {
+        _ if let Some(to) = vm.handover().filter(|_| vm.is_desired_on()) => (
+            VmState::Pending,
+            format!(
+                "it may not run on {host_name}, so its disks are copied to {} first",
+                view.host_name(to)
+            ),
+        ),
         Some(status) => (status.state.vm_state(), reported_reason(vm, status)),
         // A VM that was placed and not claimed runs nowhere.
         None => (
@@ -207,6 +214,11 @@ pub fn is_confirmed_stopped(vm: &VmView) -> bool {
 /// Whether the VM's desired power is off, and it has no process left.
 pub fn is_off(vm: &VmView) -> bool {
     !vm.is_desired_on() && (vm.current_status().is_none() || is_confirmed_stopped(vm))
+}
+
+/// Whether the VM has no process, and its host will not start one: it is off, or its disks are handed over first.
+pub fn is_idle(vm: &VmView) -> bool {
+    is_off(vm) || vm.handover().is_some()
 }
 
 /// Whether the VM's host was removed from the cluster. That happens only to a host without VMs, or to one that its

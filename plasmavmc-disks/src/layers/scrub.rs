@@ -19,7 +19,7 @@ use plasmavmc_storage::checksums::{CLUSTER_BYTES, ChecksumTable, Checksums, Seal
 use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::wall_ms;
-use plasmavmc_types::{Disk, ScrubReport, VmId};
+use plasmavmc_types::{Disk, ScrubReport, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 
 use super::pacer::Pacer;
@@ -225,6 +225,20 @@ impl<'a> SealedLayers<'a> {
 }
 
 impl DiskManager {
+    /// Says why, if a disk cannot be opened because one of its layers is missing or has a damaged header.
+    pub(crate) async fn find_broken_chain(&self, vm: VmId, spec: &VmSpec) -> Result<Option<String>, DisksError> {
+        // A merge renames layers.
+        let _lock = self.context.vm_locks.lock(vm).await;
+        let paths = self.vm_paths(vm, spec).await?;
+        for disk in layered_disks(spec) {
+            match paths.layers(disk).await {
+                Err(error) if is_caused_by_files(&error) => return Ok(Some(error_chain(&error))),
+                read => drop(read?),
+            }
+        }
+        Ok(None)
+    }
+
     /// Continues the scrub of a VM if one is due. Returns whether nothing is left to do.
     pub(super) async fn scrub_if_due(&self, vm: VmId, current: &mut Option<Scrub>) -> Result<bool, DisksError> {
         let days = self.context.scrub_days.unwrap_or(scrub::DEFAULT_INTERVAL_DAYS);

@@ -118,7 +118,7 @@ impl DiskManager {
             Ok((
                 vm_disks.record.value.spec().clone(),
                 vm_disks.disks(),
-                vm_disks.is_off(),
+                vm_disks.is_idle(),
             ))
         })?;
         made.retain(|disk| disk.format == DiskFormat::Qcow2);
@@ -219,7 +219,7 @@ impl DiskManager {
             let vm_disks = self.local_disks(view, vm)?;
             let write = vm_disks.edit_restore_points(|points| points.sealing = Some(id));
             vm_disks
-                .is_off()
+                .is_idle()
                 .then_some(Some(write))
                 .ok_or(DisksError::VmInTransition)
         };

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use plasmavmc_core::migration;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
-use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
+use plasmavmc_core::replicas::{ReplicaSet, damage, describe_replication, primary, record, replica};
 use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_kvm::images::layers;
@@ -300,14 +300,8 @@ impl Keeper {
             return Ok(false);
         }
         match machine {
-            Some(machine) => {
-                self.reconcile_with_qemu(&replica_set, &heartbeat_ages, boot, &machine)
-                    .await
-            }
-            None => {
-                self.reconcile_without_qemu(&replica_set, &heartbeat_ages, boot, found)
-                    .await
-            }
+            Some(machine) => self.reconcile_with_qemu(&replica_set, boot, &machine).await,
+            None => self.reconcile_without_qemu(&replica_set, boot, found).await,
         }
     }
 
@@ -487,12 +481,7 @@ impl Keeper {
         Ok(true)
     }
 
-    fn primary_inputs<'a>(
-        &self,
-        replica_set: &'a ReplicaSet<'a>,
-        heartbeat_ages: &HeartbeatAges,
-        boot: BootId,
-    ) -> primary::PrimaryInput<'a> {
+    fn primary_inputs<'a>(&self, replica_set: &'a ReplicaSet<'a>, boot: BootId) -> primary::PrimaryInput<'a> {
         const NO_HOSTS: &BTreeSet<HostId> = &BTreeSet::new();
         primary::PrimaryInput {
             set: replica_set,
@@ -501,7 +490,6 @@ impl Keeper {
             has_disks: true,
             is_commit_resolved: self.is_commit_known,
             flushed_at: self.flushed_at,
-            unavailable_ms: replica_set.unavailable_ms(heartbeat_ages),
             now_ms: wall_ms(),
             failed_hosts: NO_HOSTS,
             qemu: None,
@@ -529,10 +517,35 @@ impl Keeper {
         Ok(())
     }
 
+    /// Before a start, lets another host take over if this one's files are missing or damaged. The last replica of the
+    /// set stays, and its start fails with the cause.
+    async fn give_up_unusable_files(
+        &mut self,
+        set: &ReplicaSet<'_>,
+        found: &LocalReplica,
+    ) -> Result<bool, KeeperError> {
+        let has_alternative = set.set_members_except(self.deps.host).next().is_some();
+        let Some(files) = found
+            .files
+            .as_ref()
+            .filter(|_| self.pending_start.is_some() && has_alternative)
+        else {
+            return Ok(false);
+        };
+        let damage = if found.replica_id == set.replica(self.deps.host).map(|replica| replica.id) {
+            self.deps.disks.find_broken_chain(self.vm, &files.spec).await?
+        } else {
+            Some("the disk files are missing".to_owned())
+        };
+        let Some(write) = damage.and_then(|why| damage::give_up_own(set, &why, wall_ms())) else {
+            return Ok(false);
+        };
+        self.commit(write).await.map(|_| true)
+    }
+
     async fn reconcile_without_qemu(
         &mut self,
         replica_set: &ReplicaSet<'_>,
-        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
         found: LocalReplica,
     ) -> Result<bool, KeeperError> {
@@ -546,6 +559,9 @@ impl Keeper {
         if found.replica_id == mine {
             self.send_final_firmware(replica_set).await?;
         }
+        if self.give_up_unusable_files(replica_set, &found).await? {
+            return Ok(true);
+        }
         self.offline_joins.update(replica_set);
         if let Some(why) = replica_set
             .destination()
@@ -557,7 +573,7 @@ impl Keeper {
         let inputs = primary::PrimaryInput {
             has_disks: found.replica_id == mine,
             failed_hosts: &failed_hosts,
-            ..self.primary_inputs(replica_set, heartbeat_ages, boot)
+            ..self.primary_inputs(replica_set, boot)
         };
         match primary::next_offline_action(&inputs, self.offline_joins.resync())
             .or_else(|| primary::next_action(&inputs))
@@ -594,7 +610,6 @@ impl Keeper {
     async fn reconcile_with_qemu(
         &mut self,
         replica_set: &ReplicaSet<'_>,
-        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
         machine: &Machine,
     ) -> Result<bool, KeeperError> {
@@ -614,9 +629,7 @@ impl Keeper {
         if std::mem::take(&mut self.has_unplugged_disk) {
             running.drop_members();
         }
-        let stepped = self
-            .reconcile_primary(&mut running, replica_set, heartbeat_ages, boot)
-            .await;
+        let stepped = self.reconcile_primary(&mut running, replica_set, boot).await;
         self.primary = Some(running);
         stepped
     }
@@ -625,7 +638,6 @@ impl Keeper {
         &mut self,
         running: &mut PrimaryReplicator,
         replica_set: &ReplicaSet<'_>,
-        heartbeat_ages: &HeartbeatAges,
         boot: BootId,
     ) -> Result<bool, KeeperError> {
         use primary::PrimaryAction;
@@ -633,7 +645,7 @@ impl Keeper {
         let inputs = primary::PrimaryInput {
             qemu: Some(&qemu),
             failed_hosts: &unfit,
-            ..self.primary_inputs(replica_set, heartbeat_ages, boot)
+            ..self.primary_inputs(replica_set, boot)
         };
         match primary::next_action(&inputs) {
             Some(PrimaryAction::Commit(write)) => drop(self.commit(*write).await?),

@@ -484,6 +484,7 @@ pub fn replica_record() -> ReplicaRecord {
             to: host_id(2),
             attempt: AttemptId::from_uuid(uuid(4)),
         }),
+        handover: None,
         replicas: [
             (host_id(2), copy(ReplicaState::InSync, 0)),
             (host_id(3), copy(ReplicaState::OutOfSync, 17)),

@@ -64,6 +64,14 @@ fn moved_to(cluster: &Cluster) -> Option<HostId> {
     Some(host).filter(|host| *host != host_id(1))
 }
 
+/// After this plan: the VM's host, whether that may start it, and where it hands the disks over to.
+fn outcome(cluster: &Cluster) -> (HostId, bool, Option<HostId>) {
+    let planned = after(cluster, &plan_of(cluster));
+    let set = crate::replicas::ReplicaSet::for_vm(&planned.view, vm_id(1)).unwrap();
+    let may_start = set.is_in_sync(set.primary()) && !set.awaits_leader();
+    (set.primary(), may_start, set.handover())
+}
+
 fn hosts_after_plan(cluster: &Cluster) -> Vec<HostId> {
     let mut planned = after(cluster, &plan_of(cluster));
     copies(&mut planned).replicas.keys().copied().collect()
@@ -136,7 +144,8 @@ fn a_host_that_has_rebooted_gives_way_to_one_that_has_not() {
     };
     let cluster = with_replica(ReplicaState::InSync).change_vm(1, stays);
     assert_eq!(moved_to(&cluster.clone().with_rebooted_host(1)), Some(host_id(3)));
-    assert_eq!(moved_to(&cluster.with_rebooted_host(1).with_rebooted_host(3)), None);
+    let both = cluster.with_rebooted_host(1).with_rebooted_host(3);
+    assert_eq!(outcome(&both), (host_id(1), true, None));
 }
 
 #[test]
@@ -161,16 +170,59 @@ fn after_a_clean_shutdown_a_rebooted_host_keeps_its_vm_unless_the_start_fails() 
 }
 
 #[test]
-fn a_vm_that_can_run_nowhere_after_a_reboot_says_why() {
-    let cluster = with_replica(ReplicaState::InSync)
-        .with_host_mode(3, HostMode::Draining)
-        .with_rebooted_host(1);
-    let decisions = after(&cluster, &plan_of(&cluster)).view.decisions;
-    let says = |text: &str| text.contains("might have lost disk writes") && text.contains("h3: ");
-    assert!(
-        decisions.values().any(|decision| says(&decision.value.text)),
-        "{decisions:?}"
-    );
+fn a_rebooted_host_starts_its_vm_if_the_host_of_the_replica_cannot() {
+    let cluster = with_replica(ReplicaState::InSync).with_rebooted_host(1);
+    let draining = cluster.clone().with_host_mode(3, HostMode::Draining);
+    assert_eq!(outcome(&draining), (host_id(1), true, None));
+    let away = |ms| fenced(cluster.clone(), 3).with_silent_host(3, ms);
+    assert_eq!(outcome(&away(COLD_START_AFTER_MS - 1)), (host_id(1), false, None));
+    assert_eq!(outcome(&away(COLD_START_AFTER_MS)), (host_id(1), true, None));
+}
+
+#[test]
+fn a_host_that_may_not_run_the_vm_hands_its_disks_over() {
+    let cluster = fenced(with_replica(ReplicaState::InSync), 1).with_host_mode(3, HostMode::Draining);
+    assert_eq!(outcome(&cluster), (host_id(3), false, Some(host_id(2))));
+    let mut copying = after(&cluster, &plan_of(&cluster));
+    copying = after(&copying, &plan_of(&copying));
+    assert_eq!(outcome(&copying), (host_id(3), false, Some(host_id(2))));
+
+    let boot = copying.view.hosts[&host_id(2)].session.as_ref().unwrap().value.boot_id;
+    let copy = copies(&mut copying).replicas.get_mut(&host_id(2)).unwrap();
+    *copy = Replica::in_sync(copy.id, boot, copy.export);
+    assert_eq!(outcome(&copying), (host_id(2), true, None));
+}
+
+#[test]
+fn a_vm_without_ha_follows_its_data_if_its_host_has_lost_the_pool() {
+    let mut cluster = with_replica(ReplicaState::InSync).change_vm(1, |record| {
+        let spec = record.spec().edit(|fields| fields.ha = HaPolicy::Off);
+        record.with_spec(spec.unwrap()).unwrap()
+    });
+    cluster = cluster.with_vm_state(1, ObservedState::Starting);
+    let status = &mut cluster
+        .view
+        .vms
+        .get_mut(&vm_id(1))
+        .unwrap()
+        .status
+        .as_mut()
+        .unwrap()
+        .value;
+    let mut fields = plasmavmc_types::VmStatusFields::clone(status);
+    fields.generation = u64::MAX;
+    crate::vms::conditions::set(&mut fields.conditions, crate::vms::conditions::NO_DISKS, "no pool");
+    *status = plasmavmc_types::VmStatus::new(fields).unwrap();
+    assert_eq!(outcome(&cluster), (host_id(3), true, None));
+    let draining = cluster.with_host_mode(3, HostMode::Draining);
+    assert_eq!(outcome(&draining), (host_id(3), false, Some(host_id(2))));
+}
+
+#[test]
+fn a_vm_that_fails_on_its_replica_returns_to_its_rebooted_host() {
+    let reason = "cannot open the disk".to_owned();
+    let cluster = with_replica(ReplicaState::InSync).with_vm_state(1, ObservedState::Failed { reason });
+    assert_eq!(outcome(&cluster.with_rebooted_host(3)), (host_id(3), true, None));
 }
 
 #[test]

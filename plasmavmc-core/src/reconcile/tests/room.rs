@@ -186,6 +186,7 @@ fn with_replicas(fixture: ReconcileFixture, in_sync_hosts: &[u32]) -> ReconcileF
         live: true,
         clean: false,
         moving: None,
+        handover: None,
         replicas: in_sync_hosts.iter().map(|host| (host_id(*host), replica)).collect(),
     };
     fixture.cluster(|mut cluster| {

@@ -31,8 +31,6 @@ pub struct PrimaryInput<'a> {
     pub is_commit_resolved: bool,
     /// The epoch at which QEMU ended by [`PrimaryAction::Quit`], leaving all replicas in the set identical.
     pub flushed_at: Option<ReplicaEpoch>,
-    /// How long no in-sync replica has been available.
-    pub unavailable_ms: u64,
     pub now_ms: u64,
     /// The hosts whose resync has just failed. They are retried later.
     pub failed_hosts: &'a BTreeSet<HostId>,

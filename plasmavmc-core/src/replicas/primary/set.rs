@@ -124,9 +124,8 @@ fn start_resync(input: &PrimaryInput<'_>, to: HostId, entry: &Replica) -> Option
 /// The next action to resync the replicas of a VM that is off.
 pub fn next_offline_action(input: &PrimaryInput<'_>, resync: Option<Resync>) -> Option<PrimaryAction> {
     let set = input.set;
-    let local = set
-        .replica(input.host)
-        .filter(|local| local.state == ReplicaState::InSync)?;
+    set.replica(input.host)
+        .filter(|local| local.state == ReplicaState::InSync && local.boot == Some(input.boot))?;
     if !input.has_disks || set.replicas.value.live || !record::is_at_rest(set.view.vms.get(&set.vm)?) {
         return None;
     }
@@ -140,13 +139,5 @@ pub fn next_offline_action(input: &PrimaryInput<'_>, resync: Option<Resync>) -> 
         .resync_candidates()
         .next()
         .filter(|_| !set.view.outlives_quorum(input.host))?;
-    if local.boot == Some(input.boot) {
-        return start_resync(input, host, entry);
-    }
-    // The reboot has lost unflushed writes. Go on without them only if no other host can have them.
-    let mut next = set
-        .next_record()
-        .filter(|_| set.set_members_except(input.host).next().is_none())?;
-    next.replicas.get_mut(&input.host)?.boot = Some(input.boot);
-    input.commit_action(next)
+    start_resync(input, host, entry)
 }

@@ -1,40 +1,32 @@
 //! The primary's steps from launching QEMU until just before the guest runs.
 //!
-//! Must never: start from a replica whose host has rebooted while an in-sync one is available.
+//! Must never: start from a replica whose host has rebooted before the record has accepted that.
 
 use plasmavmc_types::{HostId, ReplicaState};
 
 use super::super::mark_out_of_sync;
 use super::{PrimaryAction, PrimaryInput, PrimaryQemu};
 
-/// Whether the guest may read the local replica. `None`: it may not. `Some(true)`: only as a cold start, because no
-/// better replica is available.
-fn may_read_local_replica(input: &PrimaryInput<'_>) -> Option<bool> {
-    let set = input.set;
-    let local = set
-        .replica(input.host)
-        .filter(|replica| replica.state == ReplicaState::InSync)?;
-    if local.boot == Some(input.boot) {
-        return Some(false);
-    }
-    set.may_cold_start(input.unavailable_ms).then_some(true)
+fn may_read_local_replica(input: &PrimaryInput<'_>) -> bool {
+    let local = input.set.replica(input.host);
+    local.is_some_and(|it| it.state == ReplicaState::InSync && it.boot == Some(input.boot))
+        && input.set.handover().is_none()
 }
 
 pub(super) fn action_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAction> {
     let set = input.set;
     let replicas = &set.replicas.value;
     let was_flushed = input.flushed_at == Some(replicas.epoch);
-    if replicas.live && (was_flushed || !set.is_desired_on()) {
+    if replicas.live && (was_flushed || !set.is_desired_on() || !input.has_disks) {
         let mut next = set.next_record()?;
         (next.live, next.clean, next.moving) = (false, was_flushed, None);
         return input.commit_action(next);
     }
 
     let is_at_rest = !set.is_desired_on() && replicas.clean;
-    if is_at_rest || !input.has_disks {
+    if is_at_rest || !input.has_disks || !may_read_local_replica(input) {
         return None;
     }
-    may_read_local_replica(input)?;
     let mut next = set.next_record()?;
     (next.live, next.moving) = (false, None);
     Some(PrimaryAction::Start(input.record_transaction(next)))
@@ -44,9 +36,9 @@ pub(super) fn action_without_qemu(input: &PrimaryInput<'_>) -> Option<PrimaryAct
 /// records the new in-sync set.
 pub(super) fn next_prelaunch_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu) -> Option<PrimaryAction> {
     let set = input.set;
-    let Some(is_cold) = may_read_local_replica(input) else {
+    if !may_read_local_replica(input) {
         return Some(PrimaryAction::Kill);
-    };
+    }
     let was_clean = set.replicas.value.clean;
     let is_open = |host: &HostId| was_clean && set.has_open_session(*host);
     let mut others = set.set_members_except(input.host).map(|(host, _)| host).filter(is_open);
@@ -62,7 +54,7 @@ pub(super) fn next_prelaunch_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu
     (next.live, next.clean, next.moving) = (true, false, None);
     for (host, replica) in &mut next.replicas {
         if *host == input.host {
-            (replica.boot, replica.export) = (Some(input.boot), next.epoch);
+            replica.export = next.epoch;
         } else if replica.state != ReplicaState::InSync {
             set.restart_resync(replica, next.epoch);
         } else if !qemu
@@ -73,11 +65,5 @@ pub(super) fn next_prelaunch_action(input: &PrimaryInput<'_>, qemu: &PrimaryQemu
             *replica = mark_out_of_sync(replica, input.now_ms);
         }
     }
-    let mut write = input.record_transaction(next);
-    if is_cold {
-        // A host that comes back at this moment may have newer data.
-        let others = set.set_members_except(input.host).map(|(host, _)| host);
-        *write = set.expect_sessions(*write, others);
-    }
-    Some(PrimaryAction::Commit(write))
+    input.commit_action(next)
 }

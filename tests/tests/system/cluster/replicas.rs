@@ -1,5 +1,6 @@
 //! Hosts with plain disks, usually two and a witness. A VM has a copy of its disk on two of them.
 
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -186,8 +187,94 @@ fn copy_all(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
+async fn succeed(cluster: &NamespaceCluster, host: usize, line: &str) -> Result<()> {
+    let (is_done, said) = typed(cluster, host, line).await?;
+    ensure!(is_done, "{line}: {said}");
+    Ok(())
+}
+
+/// Cuts the power of a host, and waits until it is back with a new session.
+async fn reboot(cluster: &NamespaceCluster, client: &Client, host: usize) -> Result<()> {
+    let until_fenced = async |expected: bool| {
+        until("the session of the host to change", PROTECTED_TIMEOUT, async || {
+            let hosts = client.list_hosts().await?;
+            let is_fenced = |it: &Host| it.name == cluster.host_name(host) && it.state() == host::State::Fenced;
+            ensure!(hosts.iter().any(is_fenced) == expected, "{hosts:?}");
+            Ok(())
+        })
+        .await
+    };
+    cluster.lab()[host].power_cut()?;
+    until_fenced(true).await?;
+    cluster.boot_host(host)?;
+    until_fenced(false).await
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_vm_that_may_not_run_on_its_replica_comes_back_after_a_power_cut_and_after_a_lost_disk() {
+        with_a_witness(async |cluster, client| {
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::follow(cluster, &id);
+            let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            let (owner, replica) = primary_and_replica(cluster, &first)?;
+            let other = "vm create other --vcpus 1 --memory 64M --agent none --apart-from db";
+            succeed(cluster, owner, other).await?;
+
+            reboot(cluster, &client, owner).await?;
+            let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(back.host == first.host && back.pid != first.pid, "{back:?}");
+
+            client.stop_vm(&id, true).await?;
+            for host in [replica, owner] {
+                reboot(cluster, &client, host).await?;
+                let are_in_sync = |vm: &Vm| in_sync_hosts(vm).len() == 2;
+                client
+                    .until_vm(&id, "it to be protected", PROTECTED_TIMEOUT, are_in_sync)
+                    .await?;
+            }
+
+            std::fs::remove_file(disk_file(cluster, owner, &back))?;
+            client.start_vm(&id).await?;
+            let copied = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(copied.host == first.host, "{copied:?}");
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn a_replica_that_cannot_be_opened_does_not_trap_the_vm_and_is_rebuilt() {
+        with_a_witness(async |cluster, client| {
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let journal = Journal::follow(cluster, &id);
+            let first = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            let (owner, replica) = primary_and_replica(cluster, &first)?;
+            let layers = files_of(cluster, replica, &first)?;
+            for layer in layers.iter().filter(|name| name.contains(".layer-")) {
+                let file = std::fs::File::options()
+                    .write(true)
+                    .open(cluster.local_pool(replica).join(layer))?;
+                file.write_all_at(&[0; 512], 0)?;
+            }
+            reboot(cluster, &client, owner).await?;
+            let back = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(back.host == first.host, "{back:?}");
+
+            client.stop_vm(&id, true).await?;
+            succeed(
+                cluster,
+                owner,
+                &format!("vm migrate db {} --cold", cluster.host_name(replica)),
+            )
+            .await?;
+            client.start_vm(&id).await?;
+            let moved = nothing_is_lost(cluster, &client, &id, &journal).await?;
+            ensure!(moved.host != first.host, "{moved:?}");
+            Ok(())
+        });
+    }
 
     #[test]
     fn a_vm_gets_a_replica_by_itself_and_leaves_hosts_that_are_drained_or_shut_down() {

@@ -383,7 +383,6 @@ impl KeeperStep<'_> {
             has_disks: qemu.is_some() || self.replica_file_id() == set.replica(self.host).map(|replica| replica.id),
             is_commit_resolved: self.keeper.is_answered || self.world.has_break(Break::NotCountedUp),
             flushed_at: self.keeper.flushed_at,
-            unavailable_ms: set.unavailable_ms(&self.world.heartbeat_ages(self.site)),
             now_ms: self.world.wall_ms(self.site),
             failed_hosts,
             qemu,
