@@ -111,6 +111,8 @@ breaks! {
     InBeforeLayers = "in-before-layers", "an attached replica enters the set before its layers have arrived";
     SnapshotKeepsSet = "snapshot-keeps-set", "a replica that has missed a snapshot stays in sync";
     SnapshotKeepsResync = "snapshot-keeps-resync", "a resync is not restarted by a snapshot";
+    WaitsForBetterCopy = "waits-for-better-copy", "a rebooted replica waits for one in sync that may not run the VM";
+    NoRejoinWhenOff = "no-rejoin-when-off", "a rebooted replica of a VM that was forced off does not rejoin";
 }
 
 impl Break {
@@ -133,6 +135,11 @@ impl Break {
     /// Whether the break is a fault that the design does not tolerate, not a disabled rule.
     pub fn is_untolerated_fault(self) -> bool {
         self == Break::GuardHeldUp
+    }
+
+    /// Whether only worlds with placement rules and stopped VMs show it.
+    pub fn needs_rules(self) -> bool {
+        self >= Break::WaitsForBetterCopy
     }
 
     pub fn affects_replicas(self) -> bool {

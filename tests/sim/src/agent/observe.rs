@@ -97,6 +97,9 @@ impl World {
         if self.has_break(Break::SessionNotMatched) {
             seen.session = rights.session;
         }
+        if self.has_break(Break::ColdStartEarly) {
+            seen.vms.values_mut().for_each(|vm| vm.awaits_leader = false);
+        }
         seen
     }
 

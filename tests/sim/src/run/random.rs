@@ -2,6 +2,7 @@
 
 mod faults;
 mod replicas;
+mod rules;
 
 use plasmavmc_types::{AgentPolicy, HaPolicy, Timings, TimingsFields};
 
@@ -122,6 +123,13 @@ pub fn generate_setup(seed: u64, broken: Option<Break>) -> (SimSetup, Vec<(u64, 
     } else {
         add_faults(&mut faults);
         add_independent_events(&setup, profile, broken, &mut events);
+    }
+    let has_rules = matches!(
+        profile,
+        FaultProfile::Mixed | FaultProfile::Calls | FaultProfile::Net | FaultProfile::Replicas
+    );
+    if has_rules && broken.is_none_or(Break::needs_rules) {
+        rules::add(&mut setup, &mut events);
     }
     events.push((HEAL_AT_MS, ExternalEvent::Heal));
     (setup, events)

@@ -30,6 +30,7 @@ use plasmavmc_types::{
 use crate::world::replicas::WriteLedger;
 
 mod cold_start;
+mod stranded;
 
 use crate::store::{MIGRATION_COMMIT_LABEL, SimTxn, TxnAuthor};
 use crate::world::host::{SimRunState, VmWork};
@@ -397,7 +398,7 @@ impl World {
     pub fn convergence_gaps(&self) -> Vec<String> {
         let view = self.store.latest_view();
         let mut missing = Vec::new();
-        for (vm, known) in view.vms.iter().filter(|(vm, _)| !self.has_lost_disks(**vm)) {
+        for (vm, known) in view.vms.iter().filter(|(vm, _)| !self.is_stranded(**vm)) {
             missing.extend(self.replica_convergence_gap(*vm));
             let Some(record) = &known.record else { continue };
             let name = self.vm_name(*vm);
@@ -466,7 +467,7 @@ impl World {
     }
 
     fn is_operation_doomed(&self, operation: &Operation) -> bool {
-        operation.as_lifecycle().is_some_and(|(vm, _)| self.has_lost_disks(vm))
+        operation.as_lifecycle().is_some_and(|(vm, _)| self.is_stranded(vm))
     }
 
     /// Checks that every VM runs, although the one failure has not been repaired. A resync may pause it briefly.
@@ -485,6 +486,7 @@ impl World {
     /// Checks that acknowledged VMs still exist unless they were deleted, and that operations finished in time.
     pub fn check_final_state(&mut self) {
         let view = self.store.latest_view().clone();
+        self.counts.stranded += view.vms.keys().filter(|vm| self.is_stranded(**vm)).count() as u64;
         // A guest that ignores a stop may use up all the time.
         let too_late = |operation: &Stored<Operation>| match &operation.value.state {
             OperationState::Failed(error) => {

@@ -98,7 +98,8 @@ impl World {
             apply_current_timings(Arc::make_mut(&mut view));
         }
         self.falsify_controller_view(&mut view);
-        let actions = plan(&view, &heartbeat_ages, self.wall_ms(site));
+        let mut actions = plan(&view, &heartbeat_ages, self.wall_ms(site));
+        actions.retain(|action| !self.is_plan_suppressed(&view, action));
         let count = actions.len();
         if let Some(server) = self.sites[site].server_for_run(run) {
             server.pending_replies = count;

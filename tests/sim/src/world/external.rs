@@ -11,6 +11,7 @@ use plasmavmc_core::vms::lifecycle::{admit_delete, admit_operation};
 use plasmavmc_core::vms::visible;
 use plasmavmc_types::{
     Departure, DeparturePolicy, HaPolicy, HostMode, ObservedState, OperationKind, PauseCause, QemuExit, Timings, VmId,
+    VmSpecFields,
 };
 
 use crate::breaks::Break;
@@ -66,6 +67,8 @@ pub enum ExternalEvent {
     Migrate(u64, usize),
     Delete(u64, bool),
     Ha(u64, HaPolicy),
+    /// Allows a VM only on these hosts.
+    Pin(u64, Vec<usize>),
     Mode(usize, HostMode),
     /// Prepares a host for its shutdown.
     Depart(usize, DeparturePolicy),
@@ -94,6 +97,13 @@ pub enum ExternalEvent {
     /// An admin recovers a VM from the older replica on this host.
     Recover(u64, usize),
     Heal,
+}
+
+fn edit_spec(view: &ClusterView, number: u64, edit: impl FnOnce(&mut VmSpecFields)) -> Option<Transaction> {
+    let record = view.vms.get(&ids::vm(number))?.record.as_ref()?;
+    let next = record.value.with_spec(record.value.spec().edit(edit).ok()?).ok()?;
+    let change = Transaction::new().expect(Key::VmRecord(next.id()), record.revision);
+    Some(change.put(Entry::VmRecord(next.id(), next)))
 }
 
 impl World {
@@ -240,12 +250,10 @@ impl World {
                 let setup = self.setup.vms.get(index);
                 setup.and_then(|vm| vm.create_transaction(*number, operation, now_ms))
             }
-            ExternalEvent::Ha(number, policy) => view.vms.get(&ids::vm(*number)).and_then(|vm| {
-                let record = vm.record.as_ref()?;
-                let spec = record.value.spec().edit(|fields| fields.ha = *policy).ok()?;
-                let next = record.value.with_spec(spec).ok()?;
-                let change = Transaction::new().expect(Key::VmRecord(ids::vm(*number)), record.revision);
-                Some(change.put(Entry::VmRecord(next.id(), next)))
+            ExternalEvent::Ha(number, policy) => edit_spec(&view, *number, |fields| fields.ha = *policy),
+            ExternalEvent::Pin(number, sites) => edit_spec(&view, *number, |fields| {
+                let names = sites.iter().filter_map(|site| self.sites[*site].name.parse().ok());
+                fields.affinity.hosts = names.collect();
             }),
             ExternalEvent::Mode(..)
             | ExternalEvent::Depart(..)

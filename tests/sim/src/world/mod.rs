@@ -73,6 +73,9 @@ pub struct SimCounters {
     pub acknowledged: u64,
     pub resyncs: u64,
     pub cold_starts: u64,
+    pub handovers: u64,
+    /// VMs that needed a person in the end.
+    pub stranded: u64,
     pub accepted_losses: u64,
 }
 
@@ -91,6 +94,8 @@ impl std::ops::AddAssign for SimCounters {
         self.acknowledged += other.acknowledged;
         self.resyncs += other.resyncs;
         self.cold_starts += other.cold_starts;
+        self.handovers += other.handovers;
+        self.stranded += other.stranded;
         self.accepted_losses += other.accepted_losses;
     }
 }

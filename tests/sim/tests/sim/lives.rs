@@ -96,3 +96,11 @@ fn disabled_rules_of_replicas_lose_snapshots() {
         assert!(detect_break(1, 400, broken).caught, "{}", broken.word());
     }
 }
+
+#[test]
+fn a_vm_that_could_go_on_and_does_not_is_found() {
+    for broken in [Break::WaitsForBetterCopy, Break::NoRejoinWhenOff] {
+        let rule = detect_break(1, 400, broken).rule;
+        assert_eq!(rule, Some("it comes to rest"), "{}", broken.word());
+    }
+}

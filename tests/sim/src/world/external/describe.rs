@@ -1,6 +1,6 @@
 //! Describes external events in the words of scenarios.
 
-use plasmavmc_types::VmId;
+use plasmavmc_types::{Timings, VmId};
 
 use super::ExternalEvent;
 use crate::ids;
@@ -13,6 +13,7 @@ impl ExternalEvent {
             self,
             ExternalEvent::Create(_)
                 | ExternalEvent::Ha(..)
+                | ExternalEvent::Pin(..)
                 | ExternalEvent::Mode(..)
                 | ExternalEvent::Depart(..)
                 | ExternalEvent::DrainLive(_)
@@ -67,6 +68,13 @@ impl World {
                 format!("delete {}{}", vm(number), if *force { " force" } else { "" })
             }
             ExternalEvent::Ha(number, policy) => format!("ha {} {policy:?}", vm(number)).to_lowercase(),
+            ExternalEvent::Pin(number, sites) => {
+                format!(
+                    "pin {} {}",
+                    vm(number),
+                    Vec::from_iter(sites.iter().map(host)).join(" ")
+                )
+            }
             ExternalEvent::Mode(site, mode) => format!("{mode:?} {}", host(site)).to_lowercase(),
             ExternalEvent::DrainLive(site) => format!("drain {} live", host(site)),
             ExternalEvent::DepartLive(site) => format!("depart {} live", host(site)),
@@ -85,18 +93,19 @@ impl World {
             ExternalEvent::LaunchFails(number, site, true) => format!("broken {} {}", vm(number), host(site)),
             ExternalEvent::LaunchFails(number, site, false) => format!("mended {} {}", vm(number), host(site)),
             ExternalEvent::RemoveDeadHost(site) => format!("take-out {}", host(site)),
-            ExternalEvent::Timings(timings) => {
-                let seconds = |ms: u64| format!("{}.{}s", ms / 1000, ms % 1000 / 100);
-                let (heartbeat, freeze, failover) =
-                    (timings.heartbeat_ms, timings.freeze_after_ms, timings.failover_after_ms);
-                let [heartbeat, freeze, failover] = [heartbeat, freeze, failover].map(seconds);
-                format!("timings heartbeat={heartbeat} freeze={freeze} failover={failover}")
-            }
+            ExternalEvent::Timings(timings) => describe_timings(timings),
             ExternalEvent::Storage(site, fault) => format!("{} {}", fault.name(), host(site)),
             ExternalEvent::Recover(number, site) => format!("recover {} {}", vm(number), host(site)),
             ExternalEvent::Heal => "heal".to_owned(),
         }
     }
+}
+
+fn describe_timings(timings: &Timings) -> String {
+    let seconds = |ms: u64| format!("{}.{}s", ms / 1000, ms % 1000 / 100);
+    let [heartbeat, freeze, failover] =
+        [timings.heartbeat_ms, timings.freeze_after_ms, timings.failover_after_ms].map(seconds);
+    format!("timings heartbeat={heartbeat} freeze={freeze} failover={failover}")
 }
 
 fn vm_id(number: u64) -> VmId {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use plasmavmc_core::plan::ControlAction;
 use plasmavmc_core::replicas::replica::{self, PoolDiskState};
 use plasmavmc_core::replicas::{MIN_REPLICAS, ReplicaSet};
 use plasmavmc_core::stored::{Entry, Key};
@@ -10,6 +11,7 @@ use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{ReplicaRecord, ReplicaState, VmId};
 
+use super::check::accepts_reboot;
 use super::keeper::KeeperStep;
 use crate::breaks::Break;
 use crate::world::World;
@@ -42,6 +44,17 @@ impl World {
         if self.has_break(Break::AnyCopy) {
             replace_state_in_view(view, ReplicaState::OutOfSync, ReplicaState::InSync);
         }
+    }
+
+    /// Whether a disabled rule would not have planned this.
+    pub fn is_plan_suppressed(&self, view: &ClusterView, action: &ControlAction) -> bool {
+        let vm = action.vm.filter(|_| self.has_break(Break::WaitsForBetterCopy));
+        let Some(set) = vm.and_then(|vm| ReplicaSet::for_vm(view, vm)) else {
+            return false;
+        };
+        let mut hosts = set.replicas.value.replicas.keys();
+        hosts.any(|host| set.is_in_sync(*host))
+            && replica_record_mut(&mut action.change.clone()).is_some_and(|next| accepts_reboot(&set, next))
     }
 
     pub(super) fn falsified_keeper_view(&self, site: usize, vm: VmId, view: &ClusterView) -> Option<ClusterView> {
@@ -93,6 +106,13 @@ impl KeeperStep<'_> {
             if own.is_surplus && breaks(Break::DropUnchecked) || is_being_replaced && breaks(Break::DropEarly) {
                 return Some(replica::ReplicaAction::Delete);
             }
+        }
+        let has_rebooted = facts
+            .set
+            .replica(self.host)
+            .is_some_and(|own| own.boot != Some(facts.boot));
+        if breaks(Break::NoRejoinWhenOff) && has_rebooted && !facts.set.replicas.value.clean {
+            return None;
         }
         let ignores_exports = breaks(if is_owner {
             Break::StartOpenExport

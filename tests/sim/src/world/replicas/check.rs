@@ -5,14 +5,14 @@
 //!   every change of the record        every acknowledged write unless its host has rebooted since
 //!   at every start and migration      the guest finds every acknowledged write; after a cold start, every flushed one
 //!   at every deletion                 enough other replicas remain on live hosts
-//!   at the end                        a running VM has exactly its number of replicas, all in sync
+//!   at the end                        a VM has its number of replicas, all in sync and intact, also while it is off
 //! ```
 
 use std::collections::BTreeMap;
 
-use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::replicas::accept::accept_stale_replica;
 use plasmavmc_core::replicas::replica::PoolDiskState;
+use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_types::{HostId, Incarnation, PauseCause, ReplicaRecord, ReplicaState, VmId};
@@ -74,6 +74,13 @@ fn in_sync_hosts(record: &ReplicaRecord) -> Vec<HostId> {
         .iter()
         .filter(|(_, replica)| replica.state == ReplicaState::InSync);
     replicas.map(|(host, _)| *host).collect()
+}
+
+/// Whether a member of the set counts as in sync again, although its host has rebooted.
+pub(super) fn accepts_reboot(set: &ReplicaSet<'_>, next: &ReplicaRecord) -> bool {
+    let (old, new) = (in_sync_hosts(&set.replicas.value), in_sync_hosts(next));
+    let mut members = old.iter().filter(|host| new.contains(host));
+    members.any(|host| set.replicas.value.replicas[host].boot != next.replicas[host].boot)
 }
 
 impl World {
@@ -184,12 +191,18 @@ impl World {
         {
             self.report_disk_violation("I6", site, vm, "a fenced host has changed which replicas are in sync");
         }
-        let boot = |record: &ReplicaRecord| record.replicas.get(&known.primary()).and_then(|replica| replica.boot);
-        let is_cold_start = !next.clean && boot(next).is_some() && boot(next) != boot(&known.replicas.value);
-        if is_cold_start && !old.iter().any(|host| known.is_in_sync(*host)) {
+        // A host may give up the unflushed writes by itself only while no guest is meant to run.
+        let may_lose_cache = matches!(by, TxnAuthor::Controller(_)) || !known.is_desired_on();
+        if accepts_reboot(&known, next) && !next.clean && may_lose_cache {
             self.counts.cold_starts += 1;
             self.write_ledger_mut(vm).acknowledged = [0; BLOCKS_PER_VM];
         }
+        let is_replaced =
+            matches!(by, TxnAuthor::Keeper(site) if self.sites[site].storage.disk_state() == PoolDiskState::Replaced);
+        if new.is_empty() && !old.is_empty() && !known.is_deleted() && !is_replaced {
+            self.report_violation("the last replica stays", format!("{} has none left", self.vm_name(vm)));
+        }
+        self.counts.handovers += u64::from(next.handover.is_some() && known.handover().is_none());
         let now_ms = self.now_ms;
         for (host, _) in next.replicas.iter().filter(|(_, replica)| replica.is_surplus) {
             self.write_ledger_mut(vm)
@@ -325,31 +338,50 @@ impl World {
         }
     }
 
-    /// Whether all up-to-date files of a VM were lost with replaced pools, so that it cannot start.
+    /// Whether all up-to-date files of a VM were damaged, or lost with replaced pools, so that it cannot start.
     pub fn has_lost_disks(&self, vm: VmId) -> bool {
         let Some(known) = ReplicaSet::for_vm(self.store.latest_view(), vm).filter(|known| !known.is_deleted()) else {
             return false;
         };
-        let has_files = |host: &HostId| self.sites[self.site_index(*host)].storage.files.contains_key(&vm);
-        self.sites.iter().any(|site| site.storage.was_replaced)
+        let has_files = |host: &HostId| self.sites[self.site_index(*host)].storage.can_open(vm);
+        self.sites.iter().any(|site| site.storage.has_lost_data)
             && !in_sync_hosts(&known.replicas.value).iter().any(has_files)
     }
 
-    /// How the replicas of a VM differ from their desired state.
+    /// Whether a host has the current data of a VM, if its disks are replicated.
+    pub fn has_current_disks(&self, vm: VmId, site: &SimHost) -> bool {
+        ReplicaSet::for_vm(self.store.latest_view(), vm)
+            .is_none_or(|set| in_sync_hosts(&set.replicas.value).contains(&site.host) && site.storage.can_open(vm))
+    }
+
+    /// How the replicas of a VM that runs, is paused or is off differ from what the cluster can give it.
     pub fn replica_convergence_gap(&self, vm: VmId) -> Option<String> {
-        let known = ReplicaSet::for_vm(self.store.latest_view(), vm)?;
+        let view = self.store.latest_view();
+        let known = ReplicaSet::for_vm(view, vm)?;
         let site = &self.sites[self.site_index(known.primary())];
-        let graph = site.storage.graphs.get(&vm)?;
+        let graph = site.storage.graphs.get(&vm);
         let replicas = &known.replicas.value.replicas;
-        let is_settled = match site.live_qemu(vm)?.run {
+        let spec = known.spec()?;
+        let hosts = self
+            .sites
+            .iter()
+            .filter(|other| other.host == site.host || self.may_hold_replica(vm, other));
+        let possible = hosts
+            .filter(|other| !other.is_clone)
+            .count()
+            .min(spec.replicas as usize);
+        let is_intact =
+            |host: &HostId| known.is_in_sync(*host) && self.sites[self.site_index(*host)].storage.can_open(vm);
+        let is_complete = spec.is_replicated()
+            && (possible..=spec.replicas as usize).contains(&replicas.len())
+            && replicas.keys().all(is_intact)
+            && known.handover().is_none();
+        let is_settled = match site.live_qemu(vm).map(|qemu| qemu.run) {
             // After an error of its only disk, a guest waits for its admin.
-            SimRunState::Paused(PauseCause::IoError) => graph.error != Some(IoError::Replica),
-            _ => {
-                let spec = known.spec()?;
-                let is_complete = spec.is_replicated() && replicas.len() == spec.replicas as usize;
-                is_complete && !graph.is_halted && replicas.keys().all(|host| known.is_in_sync(*host))
-            }
+            Some(SimRunState::Paused(PauseCause::IoError)) => graph?.error != Some(IoError::Replica),
+            Some(_) => is_complete && !graph?.is_halted,
+            None => is_complete || known.is_desired_on() || !record::is_at_rest(&view.vms[&vm]),
         };
-        (!is_settled).then(|| format!("{} has the replicas {replicas:?} and {graph:?}", self.vm_name(vm)))
+        (!is_settled).then(|| format!("{} has {:?} and {graph:?}", self.vm_name(vm), known.replicas.value))
     }
 }

@@ -67,14 +67,14 @@ impl World {
             .is_some_and(|graph| graph.error.is_some())
     }
 
-    /// A new QEMU opens its local disks, if it has any. Returns false if they are missing.
+    /// A new QEMU opens its local disks, if it has any. Returns false if they are missing or damaged.
     pub fn open_disks(&mut self, site: usize, vm: VmId, attempt: AttemptId) -> bool {
         if !self.has_local_disks(vm) {
             return true;
         }
         *self.block_graph_mut(site, vm) = BlockGraph::default();
         self.schedule_in(1, SimEvent::GuestIo { site, vm, attempt });
-        self.sites[site].storage.files.contains_key(&vm)
+        self.sites[site].storage.can_open(vm)
     }
 
     pub fn guest_io_tick(&mut self, site: usize, vm: VmId, attempt: AttemptId) {

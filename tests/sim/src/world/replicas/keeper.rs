@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
 use plasmavmc_core::replicas::{ReplicaSet, primary, record, replica};
+use plasmavmc_core::snapshots::scrub;
 use plasmavmc_core::transaction::Transaction;
 use plasmavmc_core::view::{ClusterView, revision_of};
 use plasmavmc_types::{HostId, ReplicaEpoch, VmId};
 
 use super::layers::PendingSeal;
 use super::primary::{Primary, Resync};
-use super::storage::{NbdExport, ReplicaFile};
+use super::storage::{Damage, NbdExport, ReplicaFile};
 use crate::breaks::Break;
 use crate::store::{ReplyTo, SimTxn, TxnAuthor, TxnOutcome};
 use crate::world::World;
@@ -193,6 +194,9 @@ impl KeeperStep<'_> {
             && self.view.vms.get(&self.vm).is_some_and(record::is_at_rest);
         self.keeper.offline_resync.take_if(|_| !is_at_rest);
         self.maintain_layers(&known);
+        if let Some(report) = self.scrub(&known) {
+            return self.commit(report, PostCommitAction::Nothing);
+        }
         if let Some(action) = self.decide_file_action(&known, qemu.is_some()) {
             return self.apply_file_action(&known, action);
         }
@@ -344,7 +348,8 @@ impl KeeperStep<'_> {
                 self.world.sites[site].storage.files.remove(&vm);
             }
             replica::ReplicaAction::Export(number) => {
-                let Some(request) = request.filter(|request| request.export == number) else {
+                let can_open = |request: &OpenReplicaRequest| request.is_resync || storage.can_open(vm);
+                let Some(request) = request.filter(|request| request.export == number).filter(can_open) else {
                     return self.refuse_vm_start();
                 };
                 if !self.world.raise_stamp(site, self.view) {
@@ -396,6 +401,16 @@ impl KeeperStep<'_> {
     fn run_without_qemu(&mut self, known: &ReplicaSet<'_>, is_starting: bool) -> bool {
         if let Some(change) = record::remove(known) {
             return self.commit(change, PostCommitAction::Start);
+        }
+        let is_missing = self.replica_file_id() != known.replica(self.host).map(|replica| replica.id);
+        let is_broken = self
+            .file(self.site)
+            .is_some_and(|file| file.damage == Some(Damage::Header));
+        if is_starting
+            && (is_missing || is_broken)
+            && let Some(change) = scrub::give_up_own_replica(known, "damaged", self.world.wall_ms(self.site))
+        {
+            return self.commit(change, PostCommitAction::Nothing);
         }
         if let Some(mut resync) = self
             .keeper

@@ -10,7 +10,7 @@ use plasmavmc_core::snapshots::tree::{ACTIVE, LayerTransfer, LayerTree};
 use plasmavmc_core::snapshots::{self, CompactionStep, Layer};
 use plasmavmc_core::stored::Entry;
 use plasmavmc_core::transaction::Transaction;
-use plasmavmc_types::{Consistency, HostId, OperationId, ReplicaState, ShortName, Snapshot};
+use plasmavmc_types::{Consistency, HostId, OperationId, ReplicaState, ScrubReport, ShortName, Snapshot};
 
 use super::BLOCKS_PER_VM;
 use super::io::IoResponse;
@@ -121,6 +121,20 @@ impl KeeperStep<'_> {
             _ if is_primary => self.seal_with_replicas(set),
             _ => self.keeper.seal.take().map(drop),
         }
+    }
+
+    /// Reports damaged files: now and then while there are faults, and at once afterwards.
+    pub fn scrub(&mut self, set: &ReplicaSet<'_>) -> Option<Transaction> {
+        let (id, _) = self.file(self.site).and_then(|file| Some((file.id, file.damage?)))?;
+        set.replica(self.host)
+            .filter(|own| own.id == id && !set.is_damaged(self.host))?;
+        let report = ScrubReport {
+            replica: Some(id),
+            is_unreadable: true,
+            ..ScrubReport::default()
+        };
+        let write = snapshots::edit_restore_points(self.view, self.vm, |it| drop(it.scrubs.insert(self.host, report)));
+        write.filter(|_| self.world.healed || self.world.rng.percent_chance(1))
     }
 
     fn check_snapshots(&mut self) -> Option<()> {
@@ -258,6 +272,7 @@ impl KeeperStep<'_> {
             || !self.can_change_layers()
             || !self.world.sites[to].is_up()
             || self.world.sites[to].storage.is_failing
+            || !self.world.sites[self.site].storage.can_open(self.vm)
         {
             return None;
         }
@@ -333,6 +348,7 @@ impl KeeperStep<'_> {
             file.durable = file.cached;
         }
         file.is_inconsistent = false;
+        file.damage = None;
         file.layers.tree.0.insert(ACTIVE.to_owned(), Some(tag));
         Some(())
     }

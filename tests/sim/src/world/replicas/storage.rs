@@ -24,7 +24,17 @@ pub(super) struct ReplicaFile {
     pub is_inconsistent: bool,
     /// It has writes that an admin gave up by recovering from an older replica.
     pub must_be_kept: bool,
+    pub damage: Option<Damage>,
     pub layers: SealedLayers,
+}
+
+/// Why the files of a replica cannot be opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Damage {
+    /// The keeper finds it before a start.
+    Header,
+    /// Only QEMU and a scrub find it.
+    Tables,
 }
 
 impl ReplicaFile {
@@ -35,6 +45,7 @@ impl ReplicaFile {
             durable: [0; BLOCKS_PER_VM],
             is_inconsistent: false,
             must_be_kept: false,
+            damage: None,
             layers: SealedLayers::default(),
         }
     }
@@ -60,7 +71,8 @@ pub struct Storage {
     pub(super) graphs: BTreeMap<VmId, BlockGraph>,
     /// The disk returns I/O errors.
     pub(super) is_failing: bool,
-    pub(super) was_replaced: bool,
+    /// The pool was replaced, or files in it were damaged.
+    pub(super) has_lost_data: bool,
     /// The pool's stamp on the disk, and in the store.
     stamp: u64,
     stored_stamp: u64,
@@ -70,6 +82,10 @@ pub struct Storage {
 impl Storage {
     pub(super) fn disk_state(&self) -> PoolDiskState {
         PoolDiskState::from_stamps(self.stamp, self.stored_stamp)
+    }
+
+    pub(super) fn can_open(&self, vm: VmId) -> bool {
+        self.files.get(&vm).is_some_and(|file| file.damage.is_none())
     }
 
     fn raise_stamp(&mut self) {
@@ -98,16 +114,21 @@ pub enum StorageFault {
     BackUpPool,
     /// Restores the pool of a host that is off from its backup. Without a backup, the pool is empty.
     ReplacePool,
+    /// Damages the replicas that no QEMU on this host has open.
+    DamageHeaders,
+    DamageTables,
 }
 
 impl StorageFault {
-    const NAMES: [(Self, &str); 6] = [
+    const NAMES: [(Self, &str); 8] = [
         (Self::FailDisk, "fail-disk"),
         (Self::StallExports, "stall-exports"),
         (Self::KillExports, "kill-exports"),
         (Self::Repair, "repair-storage"),
         (Self::BackUpPool, "back-up-pool"),
         (Self::ReplacePool, "replace-pool"),
+        (Self::DamageHeaders, "damage-headers"),
+        (Self::DamageTables, "damage-tables"),
     ];
 
     pub fn from_name(word: &str) -> Option<Self> {
@@ -156,9 +177,25 @@ impl World {
             }
             StorageFault::ReplacePool if !is_on => {
                 (storage.stamp, storage.files) = storage.backup.take().unwrap_or_default();
-                storage.was_replaced = true;
+                storage.has_lost_data = true;
             }
             StorageFault::BackUpPool | StorageFault::ReplacePool => {}
+            StorageFault::DamageHeaders => self.damage_replicas(site, Damage::Header),
+            StorageFault::DamageTables => self.damage_replicas(site, Damage::Tables),
+        }
+    }
+
+    fn damage_replicas(&mut self, site: usize, damage: Damage) {
+        let (view, here) = (self.store.latest_view(), &mut self.sites[site]);
+        for vm in Vec::from_iter(here.storage.files.keys().copied()) {
+            let is_replicated = view.vm_record(vm).is_some_and(|it| it.spec().is_replicated());
+            if is_replicated && here.live_qemu(vm).is_none() {
+                here.storage
+                    .files
+                    .entry(vm)
+                    .and_modify(|file| file.damage = Some(damage));
+                here.storage.has_lost_data = true;
+            }
         }
     }
 
