@@ -52,7 +52,7 @@ pub(super) fn record_stop(placed: &PlacedVm<'_>, exit: Option<QemuExit>) -> Opti
     let next = placed.edit_status(|fields| clear_process_fields(fields, ObservedState::Stopped, exit))?;
     let change = placed.put_status(placed.transaction(), next);
     let change = if placed.should_run() {
-        record_restart_step(placed, change)
+        record_restart_step(placed, change, "QEMU exited; starting the VM again")
     } else {
         finish_stop_operations(placed, change)
     };
@@ -108,6 +108,7 @@ pub(super) fn record_start_blocked(placed: &PlacedVm<'_>, why: &str, text: &str)
     // Only the user can end this wait, so the operation shows it.
     if disk_space::pool_shortage(placed).is_some() {
         change = advance_start_operations(placed, change, OperationState::Pending, text);
+        change = record_restart_step(placed, change, text);
     }
     Some(placed.report_status(change, next))
 }
@@ -147,15 +148,14 @@ fn finish_stop_operations(placed: &PlacedVm<'_>, change: Transaction) -> Transac
     })
 }
 
-/// Updates the step of the restart or reboot that caused this exit.
-fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction) -> Transaction {
+/// Updates the step of the restart or reboot that is in progress.
+fn record_restart_step(placed: &PlacedVm<'_>, change: Transaction, step: &str) -> Transaction {
     let Some(operation) = placed
         .active_restart()
         .filter(|operation| !operation.value.is_finished())
     else {
         return change;
     };
-    let step = "QEMU exited; starting the VM again";
     change.advance_operation(operation, OperationState::Running, step, placed.now_ms())
 }
 

@@ -143,6 +143,21 @@ fn it_is_not_started_without_room() {
 }
 
 #[test]
+fn a_restart_says_that_it_waits_for_room() {
+    let claimed = ReconcileFixture::placed().local(short).written("claim starting");
+    let restarting = claimed.cluster(|cluster| {
+        cluster.with_custom_operation(1, 1, OperationKind::Restart { force: true }, |operation| {
+            operation.state = OperationState::Running;
+            operation.runner = Some((host_id(1), Epoch::FIRST));
+        })
+    });
+    let waits = restarting.written("report starting");
+    let restart = &waits.view().operations[&crate::samples::operation_id(1)].value;
+    assert_eq!(restart.state, OperationState::Running);
+    assert!(restart.step.contains("9 MiB free and needs 20 MiB"), "{restart:?}");
+}
+
+#[test]
 fn it_goes_on_to_power_off_when_its_host_does() {
     let waits = ReconcileFixture::running().local(short).written("report running");
     let waits = waits.seen(ASKED).written("report paused");
