@@ -27,8 +27,9 @@ pub mod watch;
 use std::time::Duration;
 
 use plasmavmc_core::admission::references::has_bridges;
+use plasmavmc_core::failover::ha::default_replica_obstacle;
 use plasmavmc_core::networks::addresses;
-use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_proto::api;
 use plasmavmc_types::{BridgeName, MacAddress, VmId, VmRecord};
 use tokio::time::timeout;
@@ -42,7 +43,16 @@ const BRIDGE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The VM in its current state.
 fn current_vm(backend: &Backend, vm: VmId) -> Option<api::Vm> {
-    backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm(vm))
+    backend.read_with_heartbeats(|view, heard| present_one(backend, view, heard, vm))
+}
+
+/// A VM with what would take too long to find out for each VM of a list.
+fn present_one(backend: &Backend, view: &ClusterView, heard: &HeartbeatAges, vm: VmId) -> Option<api::Vm> {
+    let voters = *backend.voters.borrow();
+    Some(api::Vm {
+        no_replica_reason: default_replica_obstacle(view, view.vm_record(vm)?.spec(), voters),
+        ..VmPresenter::new(view, heard).vm(vm)?
+    })
 }
 
 /// Waits until hosts have reported these bridges: a user may create a bridge and at once a VM on it, but hosts report

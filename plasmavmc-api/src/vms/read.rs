@@ -29,8 +29,7 @@ pub async fn get(backend: &Backend, request: api::GetVmRequest) -> Result<api::V
             Ok(id) => id,
             Err(error) => return find_planned_vm(backend, view, &request.id).ok_or(error),
         };
-        let vm = VmPresenter::new(view, heartbeat_ages).vm(id);
-        vm.ok_or(ApiError::VmNotFound(request.id))
+        super::present_one(backend, view, heartbeat_ages, id).ok_or(ApiError::VmNotFound(request.id))
     })
 }
 

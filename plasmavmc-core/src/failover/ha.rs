@@ -127,21 +127,54 @@ pub fn check_requirements(view: &ClusterView, spec: &VmSpec, voters: usize) -> O
 /// Returns the spec of a new VM with two replicas, if that lets it survive a host failure and two hosts have the space.
 /// `None`: it stays unreplicated.
 pub fn auto_replicated_spec(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
+    replicated_spec(view, spec, voters).filter(|_| space_obstacle(view, spec).is_none())
+}
+
+/// Why a VM gets no replica by default, although one would let it survive a host failure.
+pub fn default_replica_obstacle(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<String> {
+    let mut reports = view.hosts.values().filter_map(last_heartbeat);
+    let is_shared = |facts: &HostInfo, pool| facts.pool_places.get(pool).is_some_and(|it| it.is_declared_shared);
+    let pools = spec.own_pools();
+    if spec.is_replicated() || reports.any(|it| pools.iter().any(|pool| is_shared(&it.facts, pool))) {
+        return None;
+    }
+    replicated_spec(view, spec, voters).and_then(|_| space_obstacle(view, spec))
+}
+
+/// The spec with two replicas, if that lets the VM survive a host failure.
+fn replicated_spec(view: &ClusterView, spec: &VmSpec, voters: usize) -> Option<VmSpec> {
     if spec.ha == HaPolicy::Off {
         return None;
     }
     let replicated = spec.edit(|fields| fields.replicas = MIN_REPLICAS as u32).ok()?;
     let guaranteed = replicated.edit(|fields| fields.ha = HaPolicy::On).ok()?;
-    let has_space = |facts: &HostInfo, pool: &PoolName| {
-        facts
-            .pool_places
-            .get(pool)
-            .is_some_and(|place| !place.is_declared_shared && place.free_mb >= spec.size_mb_in(pool))
-    };
-    let hosts = eligible_hosts(view, spec).filter_map(|(_, host)| host.heartbeat.as_ref());
-    let with_space = hosts.filter(|last| spec.own_pools().iter().all(|pool| has_space(&last.value.facts, pool)));
     let obstacle = record::check_spec(view, &replicated).or_else(|| check_requirements(view, &guaranteed, voters));
-    (replicated.is_replicated() && obstacle.is_none() && with_space.count() >= MIN_REPLICAS).then_some(replicated)
+    (replicated.is_replicated() && obstacle.is_none()).then_some(replicated)
+}
+
+/// Says so if fewer than two hosts have the space for the disks of a VM at their full size.
+fn space_obstacle(view: &ClusterView, spec: &VmSpec) -> Option<String> {
+    let shortage = |host: HostId, facts: &HostInfo, pool: &PoolName| {
+        let (name, needed_mb) = (view.host_name(host), spec.size_mb_in(pool));
+        match facts.pool_places.get(pool).filter(|place| !place.is_declared_shared) {
+            None => Some(format!("{name} has no local pool {pool}")),
+            Some(place) => (place.free_mb < needed_mb).then(|| {
+                let free_mb = place.free_mb;
+                format!("they may grow to {needed_mb} MiB in pool {pool}, and {name} has {free_mb} MiB free")
+            }),
+        }
+    };
+    let hosts = eligible_hosts(view, spec).filter_map(|(id, host)| Some((id, &last_heartbeat(host)?.facts)));
+    let shortages: Vec<Option<String>> = hosts
+        .map(|(id, facts)| spec.own_pools().iter().find_map(|pool| shortage(id, facts, pool)))
+        .collect();
+    (shortages.iter().filter(|it| it.is_none()).count() < MIN_REPLICAS).then(|| {
+        let example = shortages.iter().flatten().next().map(|why| format!(": {why}"));
+        format!(
+            "fewer than two hosts have space for its disks{}",
+            example.unwrap_or_default()
+        )
+    })
 }
 
 fn check_voters(voters: usize) -> Option<String> {
