@@ -12,16 +12,11 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "The cluster has no leader, and so no quorum"}
-      - alert: PlasmaVMCHostOffline
-        expr: max(plasmavmc_hosts{state=~"silent|fenced"}) > 0
+      - alert: PlasmaVMCNeedsAttention
+        expr: max(plasmavmc_problems{kind="needs_person"}) > 0
         for: 1m
         labels: {severity: warning}
-        annotations: {summary: "A host is offline"}
-      - alert: PlasmaVMCVmsNotRunning
-        expr: max by (state) (plasmavmc_vms{state=~"failed|frozen|pending|unknown"}) > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations: {summary: "{{ $value }} VMs are {{ $labels.state }}"}
+        annotations: {summary: "{{ $value }} problems need a person: 'plasmavmc cluster status' lists them"}
       - alert: PlasmaVMCFrequentElections
         expr: max(increase(chainfire_leader_changes_total[1h])) > 5
         for: 0m

@@ -31,7 +31,7 @@ is_mode "$leader" "$host" SHUTTING_DOWN || fail "the host is not shown as shutti
 
 lose_power "$node"
 until_true "the host is fenced" 30 is_host_in_state "$leader" "$host" FENCED
-warnings=$(call "$leader" ClusterService/Status | grep -F "host $host: offline (fenced)" || true)
+warnings=$(call "$leader" ClusterService/Status | grep -F "host $host is offline" || true)
 [[ -z $warnings ]] || fail "it alarms somebody: $warnings"
 
 begun=$(now)

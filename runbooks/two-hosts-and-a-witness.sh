@@ -5,7 +5,7 @@
 . "$(dirname "$0")/shared.sh"
 . "$(dirname "$0")/own-cluster.sh"
 
-warns() { call "$1" ClusterService/Status 2>/dev/null | grep -q 'witness h3 is unreachable'; }
+warns() { call "$1" ClusterService/Status 2>/dev/null | grep -q 'witness h3 is offline'; }
 goes_on() { executes "$qemu" && [[ $(vm_field "$1" "$vm" qemuState) == running ]]; }
 
 found_cluster --witness

@@ -67,7 +67,11 @@ async fn predict_host_loss(
         let fates = simulate_failure(view, heartbeat_ages, lost, (voters.len(), online)).into_iter();
         let predictions = fates
             .filter(|(vm, _)| backend.scope.can_see_vm(view, *vm))
-            .map(|(vm, fate)| fate_to_api(view, lost, vm, fate));
+            .map(|(vm, fate)| fate_to_api(view, lost, vm, fate))
+            .map(|fate| api::VmFate {
+                text: backend.scope.redact_text(view, &fate.text),
+                ..fate
+            });
         let mut vms: Vec<_> = predictions.collect();
         vms.sort_by(|one, other| one.vm.cmp(&other.vm));
         let warning = if has_quorum(voters.len(), online) {
@@ -107,6 +111,10 @@ fn fate_to_api(view: &ClusterView, lost: &[HostId], vm: VmId, fate: FailoverOutc
     let own = view.vms.get(&vm).and_then(|vm| vm.host());
     let (host, text) = match fate {
         FailoverOutcome::StartsOn(host) => (Some(host), "restarts within seconds".to_owned()),
+        FailoverOutcome::StartsAfterNfsLease(host, why) => {
+            let text = "restarts once the NFS server releases the locks of the failed host, after 90 s by default";
+            (Some(host), format!("{text}: they are not revoked, because {why}"))
+        }
         FailoverOutcome::Waits(why) => (None, format!("waits for its host: {why}")),
         FailoverOutcome::NoQuorum => (None, "does not run until quorum is restored".to_owned()),
         FailoverOutcome::LosesReplica => (own, "stays on its host, but loses its replica".to_owned()),

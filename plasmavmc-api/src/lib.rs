@@ -16,6 +16,7 @@
 //!   workflows   operations of several items: clones, several VMs in turn, patches, upgrades
 //!   upgrade     passes a package on to the host that is to install it
 //!   environments    objects that are declared together: the plan, and how it is carried out
+//!   health      the problems of the cluster, with their history
 //!   alerts      where the cluster reports problems
 //!   guests      what happens inside of guests, through their agents
 //!   telemetry   what guests report
@@ -38,6 +39,7 @@ pub mod environments;
 pub mod error;
 mod events;
 pub mod guests;
+pub mod health;
 mod history;
 pub mod hosts;
 pub mod images;
@@ -125,6 +127,7 @@ pub struct MemberInner {
     pub keys: Arc<Keyring>,
     /// For connections from and to other servers.
     pub tls: HostTls,
+    pub health: health::Health,
 }
 
 impl Member {

@@ -7,6 +7,7 @@ use plasmavmc_core::devices;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
 use plasmavmc_core::failover::protection;
 use plasmavmc_core::migration::cpu::common_model;
+use plasmavmc_core::problem::Cause;
 use plasmavmc_core::replicas::{ReplicaSet, describe_replication};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView, Stored, VmView};
 use plasmavmc_core::vms::rules::without_lapsed_rules;
@@ -107,11 +108,13 @@ impl<'a> VmPresenter<'a> {
         };
         let hosts = || replica_set.replicas.value.replicas.keys().copied();
         let name = |host| self.view.host_name(host);
+        let failure = protection::replica_gap(self.view, record.id()).filter(|gap| gap.cause == Cause::ResyncFailed);
+        let failure = failure.map(|gap| format!("; {}", gap.text)).unwrap_or_default();
         Some(api::Replication {
             hosts: hosts().map(name).collect(),
             in_sync: hosts().filter(|host| replica_set.is_in_sync(*host)).map(name).collect(),
             damaged: hosts().any(|host| replica_set.is_damaged(host)),
-            summary: describe_replication(&replica_set, format_time),
+            summary: describe_replication(&replica_set, format_time) + &failure,
         })
     }
 }

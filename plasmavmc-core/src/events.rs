@@ -407,6 +407,11 @@ fn decision_event(view: &ClusterView, decision: &Decision) -> Option<Event> {
             ..Event::new("pool.locks", decision.text.clone())
         });
     }
+    if decision.kind == crate::firmware::DECISION_KIND {
+        let vm = decision.vm?;
+        let text = format!("VM {}: {}", view.vm_name(vm), decision.text);
+        return Some(Event::new("vm.firmware", text).with_vm(vm));
+    }
     if decision.kind != crate::values::WAIT_DECISION_KIND {
         return None;
     }

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{FirmwarePart, HostId, VmId};
+use plasmavmc_types::{Decision, FirmwarePart, HostId, VmId};
 
 use crate::replicas::ReplicaSet;
 use crate::view::ClusterView;
+
+pub(crate) const DECISION_KIND: &str = "firmware";
 
 /// The parts that the VM has had, and is still to have.
 pub fn required_parts(view: &ClusterView, vm: VmId) -> BTreeSet<FirmwarePart> {
@@ -32,6 +34,23 @@ pub fn recovery_sources(view: &ClusterView, vm: VmId) -> Vec<HostId> {
     }
     let hosts = set.replicas.value.replicas.keys().copied();
     hosts.filter(|host| *host != set.primary()).collect()
+}
+
+/// Tells users that lost parts are taken from the replica on `source`.
+pub fn recovery_decision(view: &ClusterView, vm: VmId, source: HostId, lost: &MissingFirmware, at_ms: u64) -> Decision {
+    let is_current = |set: ReplicaSet<'_>| set.set_members_except(set.primary()).any(|(host, _)| host == source);
+    let warning = match ReplicaSet::for_vm(view, vm).is_some_and(is_current) {
+        true => "",
+        false => ". That replica is out of sync, so its state may be old: encrypted disks may need their recovery key",
+    };
+    Decision {
+        at_ms,
+        kind: DECISION_KIND.to_owned(),
+        vm: Some(vm),
+        host: Some(source),
+        text: format!("{lost}, and takes the copy on {}{warning}", view.host_name(source)),
+        evidence: Vec::new(),
+    }
 }
 
 /// Parts that a host does not find.

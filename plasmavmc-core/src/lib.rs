@@ -14,7 +14,7 @@
 //!   vms, failover, replicas, migration, snapshots, backups, images, pools, networks, environments, access,
 //!   certificate, operations, ports
 //!                 the rules of each feature
-//!   events, alerts, explain, audit
+//!   health, events, alerts, explain, audit
 //!                 what users are told
 //! ```
 //!
@@ -40,6 +40,7 @@ pub mod events;
 pub mod explain;
 pub mod failover;
 pub mod firmware;
+pub mod health;
 pub mod images;
 pub mod migration;
 pub mod networks;

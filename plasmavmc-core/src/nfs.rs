@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{DiskLocation, Epoch, HaPolicy, HostId, ObservedState, PoolInfo, PoolName};
+use plasmavmc_types::{DiskLocation, Epoch, HaPolicy, HostId, ObservedState, PoolInfo, PoolName, VmId};
 
 use crate::stored::RemoteStorage;
 use crate::view::{ClusterView, VmView};
@@ -53,6 +53,32 @@ fn may_be_on_nfs(view: &ClusterView, host: HostId, file: &DiskLocation) -> bool 
     }
 }
 
+/// Whether a VM keeps running on a fenced host. The others are frozen, and may be waiting for the VM that starts.
+fn needs_locks(view: &ClusterView, vm: &VmView) -> bool {
+    let may_move = vm.is_leased() && vm.record.as_ref().is_some_and(|it| it.value.spec().ha != HaPolicy::Off);
+    let mut files = vm.record.iter().flat_map(|it| it.value.spec().disk_locations());
+    !may_move && files.any(|file| vm.host().is_some_and(|host| may_be_on_nfs(view, host, file)))
+}
+
+/// Why the locks of a VM's host would not be revoked after the loss of these hosts.
+pub(crate) fn revocation_obstacle(view: &ClusterView, vm: VmId, lost: &[HostId]) -> Option<String> {
+    let vm = view.vms.get(&vm)?;
+    let host = vm.host()?;
+    own_pools(view, vm).iter().find_map(|pool| {
+        let client = client_name(view, host, pool)?;
+        let is_same_client = |other: &HostId| client_name(view, *other, pool) == Some(client);
+        let mut hosts = view.hosts.keys().copied().filter(is_same_client);
+        if let Some(other) = hosts.find(|other| !lost.contains(other) && !is_fenced(view, *other)) {
+            return Some(format!("host {} has the same host name", view.host_name(other)));
+        }
+        let mut staying = view.vms.values().filter(|it| !is_off(it) && needs_locks(view, it));
+        let name = staying
+            .find(|it| it.host().as_ref().is_some_and(is_same_client))?
+            .name()?;
+        Some(format!("VM {name} does not fail over, and may still need them"))
+    })
+}
+
 /// The locks of fenced hosts that may be in the way of VMs that start on this host.
 pub fn revocations(view: &ClusterView, here: HostId) -> BTreeSet<Revocation> {
     let vms_on = |host| {
@@ -70,12 +96,6 @@ pub fn revocations(view: &ClusterView, here: HostId) -> BTreeSet<Revocation> {
     }
     let starting = vms_on(here).filter(is_starting);
     let pools: BTreeSet<PoolName> = starting.flat_map(|vm| own_pools(view, vm)).collect();
-    // The others are frozen. They may be waiting for the very VM that starts here.
-    let needs_locks = |vm: &VmView| {
-        let may_move = vm.is_leased() && vm.record.as_ref().is_some_and(|it| it.value.spec().ha != HaPolicy::Off);
-        let mut files = vm.record.iter().flat_map(|it| it.value.spec().disk_locations());
-        !may_move && files.any(|file| vm.host().is_some_and(|host| may_be_on_nfs(view, host, file)))
-    };
     let revocation = |pool: &PoolName, host: HostId| {
         let client = client_name(view, host, pool)?;
         // Hosts with the same host name are one client to the server. And two pools may be on one server.
@@ -83,7 +103,7 @@ pub fn revocations(view: &ClusterView, here: HostId) -> BTreeSet<Revocation> {
             .hosts
             .keys()
             .filter(|it| client_name(view, **it, pool) == Some(client));
-        let is_vacated = affected.all(|it| is_fenced(view, *it) && !vms_on(*it).any(needs_locks));
+        let is_vacated = affected.all(|it| is_fenced(view, *it) && !vms_on(*it).any(|vm| needs_locks(view, vm)));
         let epoch = view.hosts.get(&host)?.session.as_ref()?.value.epoch;
         is_vacated.then(|| Revocation {
             host,
@@ -133,6 +153,46 @@ mod tests {
     fn revoked(cluster: &Cluster, by: u32) -> Vec<String> {
         let all = revocations(&cluster.view, host_id(by));
         all.into_iter().map(|it| it.client).collect()
+    }
+
+    #[test]
+    fn the_forecast_names_what_makes_a_failover_wait_for_the_lease() {
+        use crate::failover::protection::{FailoverOutcome, simulate_failure};
+        use crate::samples::vm_id;
+
+        let forecast = |clients, has_neighbour: bool| {
+            let mut cluster = failed_over(clients).with_vm_status(1, |status| status.leased = true);
+            for host in cluster.view.hosts.values_mut() {
+                let heartbeat = &mut host.heartbeat.as_mut().unwrap().value;
+                let mut fields = plasmavmc_types::HeartbeatFields::from(heartbeat.clone());
+                fields.facts.pools = vec![PoolName::new("nas").unwrap()];
+                fields.facts.shared_pools = fields.facts.pools.clone();
+                *heartbeat = plasmavmc_types::Heartbeat::new(fields).unwrap();
+            }
+            if has_neighbour {
+                let neighbour = cluster.with_nfs_vm(2).with_placement(2, 2);
+                cluster = neighbour.with_vm_state(2, ObservedState::Running);
+            }
+            simulate_failure(&cluster.view, &cluster.heard, &[host_id(2)], (5, 3)).remove(0)
+        };
+        let waits = |why: &str| {
+            (
+                vm_id(1),
+                FailoverOutcome::StartsAfterNfsLease(host_id(3), why.to_owned()),
+            )
+        };
+        assert_eq!(
+            forecast(["a", "b", "c"], false),
+            (vm_id(1), FailoverOutcome::StartsOn(host_id(3)))
+        );
+        assert_eq!(
+            forecast(["a", "b", "c"], true),
+            waits("VM vm2 does not fail over, and may still need them")
+        );
+        assert_eq!(
+            forecast(["a", "b", "b"], false),
+            waits("host h3 has the same host name")
+        );
     }
 
     #[test]

@@ -499,6 +499,12 @@ impl HeartbeatAges {
             || self.leading_for_ms.is_some_and(|led_ms| ago_ms > led_ms)
     }
 
+    /// Whether users are shown a host as offline. That is some seconds before the cluster fences it.
+    pub fn is_late(&self, host: HostId, timings: &Timings) -> bool {
+        let ago_ms = self.age_ms.get(&host);
+        ago_ms.is_some_and(|ago_ms| *ago_ms > timings.heartbeat_ms * 5 / 2)
+    }
+
     /// For how long a host has been silent at least.
     pub fn silent_ms(&self, host: HostId) -> u64 {
         self.age_ms.get(&host).copied().unwrap_or(self.contact.listening_for_ms)

@@ -3,28 +3,23 @@
 //!
 //! A message is sent before it is stored. So it may arrive twice.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::kv::{Consistency, Kv};
-use futures::future::join_all;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver, send_heartbeat};
-use plasmavmc_api::{LocalHost, Member};
-use plasmavmc_core::alerts::{AlertTracker, current_problems};
+use plasmavmc_api::{LocalHost, Member, health};
+use plasmavmc_core::alerts::due_alerts;
 use plasmavmc_core::view::Stored;
-use plasmavmc_proto::node::ListeningRequest;
-use plasmavmc_store::clock::{millis, wall_ms};
-use plasmavmc_store::peers::NodeRpcClient;
-use plasmavmc_store::{Alerts, Cache, Entry, Key, SingletonId, Transaction, commit, kv_key, peers};
-use plasmavmc_types::{Address, HostId};
-use rustls::ClientConfig;
+use plasmavmc_store::{Alerts, Cache, Entry, Key, SingletonId, Transaction, commit, kv_key};
+use plasmavmc_types::HostId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(60);
+const OBSERVE_INTERVAL: Duration = Duration::from_secs(10);
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// An election takes seconds.
@@ -36,31 +31,24 @@ pub struct Alerter {
     pub cache: Cache,
     pub local: Arc<dyn LocalHost>,
     pub leadership: watch::Receiver<bool>,
-    pub tls: Arc<ClientConfig>,
-}
-
-/// In-memory state kept while this server is the leader.
-#[derive(Default)]
-struct AlertLeaderState {
-    pending: AlertTracker,
-    clock_skews: Option<(Instant, BTreeMap<HostId, u64>)>,
+    pub member: Arc<Member>,
 }
 
 impl Alerter {
-    pub fn new(member: &Member, leadership: watch::Receiver<bool>) -> Self {
+    pub fn new(member: &Arc<Member>, leadership: watch::Receiver<bool>) -> Self {
         Self {
             local: Arc::clone(&member.local),
             host: member.backend.host,
             kv: Arc::clone(&member.backend.kv),
             cache: member.backend.cache.clone(),
             leadership,
-            tls: Arc::clone(&member.tls.client_config),
+            member: Arc::clone(member),
         }
     }
 
     /// Runs until it is dropped.
     pub async fn run(self) {
-        tokio::join!(self.send_alerts(), self.send_heartbeats());
+        tokio::join!(self.send_alerts(), self.send_heartbeats(), self.observe());
     }
 
     /// A new leader, or a new URL, gets one at once.
@@ -95,8 +83,7 @@ impl Alerter {
     }
 
     async fn send_alerts(&self) {
-        let (began, mut leader_state) = (Instant::now(), AlertLeaderState::default());
-        let (mut had_quorum, mut reported_cut_off) = (began, false);
+        let (mut had_quorum, mut reported_cut_off) = (Instant::now(), false);
         loop {
             sleep(CHECK_INTERVAL).await;
             if self.settings().is_none() {
@@ -104,6 +91,7 @@ impl Alerter {
                 continue;
             }
             let has_quorum = self.try_sync_cache().await;
+            self.member.health.record_quorum(has_quorum);
             if has_quorum {
                 had_quorum = Instant::now();
             }
@@ -112,9 +100,26 @@ impl Alerter {
             if is_cut_off != reported_cut_off && self.notify_quorum_change(&settings.value, !is_cut_off).await {
                 reported_cut_off = is_cut_off;
             }
-            match has_quorum && *self.leadership.borrow() {
-                true => self.run_leader_pass(&mut leader_state, &settings, began).await,
-                false => leader_state = AlertLeaderState::default(),
+            if has_quorum && *self.leadership.borrow() {
+                self.run_leader_pass(&settings).await;
+            }
+        }
+    }
+
+    /// Keeps the history of the problems on every server, so that each knows since when they last.
+    async fn observe(&self) {
+        let mut clocks_read_at: Option<Instant> = None;
+        loop {
+            sleep(OBSERVE_INTERVAL).await;
+            let reads_clocks = clocks_read_at.is_none_or(|at| at.elapsed() >= CLOCK_CHECK_INTERVAL);
+            if reads_clocks {
+                clocks_read_at = Some(Instant::now());
+            }
+            health::probe_members(&self.member, reads_clocks).await;
+            let has_quorum = self.try_sync_cache().await;
+            self.member.health.record_quorum(has_quorum);
+            if has_quorum {
+                drop(health::problems(&self.member));
             }
         }
     }
@@ -161,18 +166,9 @@ impl Alerter {
         has_arrived
     }
 
-    async fn run_leader_pass(&self, leader_state: &mut AlertLeaderState, settings: &Stored<Alerts>, began: Instant) {
-        let clocks = match leader_state.clock_skews.take() {
-            Some((at, skews)) if at.elapsed() < CLOCK_CHECK_INTERVAL => (at, skews),
-            _ => (Instant::now(), self.measure_clock_skews().await),
-        };
+    async fn run_leader_pass(&self, settings: &Stored<Alerts>) {
         let open = &settings.value.open;
-        let found = self.cache.read_with_heartbeats(Instant::now(), |view, heartbeat_ages| {
-            current_problems(view, &heartbeat_ages, &clocks.1, open, wall_ms())
-        });
-        leader_state.clock_skews = Some(clocks);
-        let now_ms = millis(began.elapsed());
-        let Some(changes) = leader_state.pending.due_alerts(&found, open, now_ms) else {
+        let Some(changes) = due_alerts(&health::problems(&self.member), open) else {
             return;
         };
         let delivered = self.notify(&settings.value, changes.fired, changes.resolved).await;
@@ -190,23 +186,5 @@ impl Alerter {
         if stored.is_err() || !delivered.any_delivered {
             sleep(RETRY_DELAY).await;
         }
-    }
-
-    /// Returns the clock skew between this host and each reachable host.
-    async fn measure_clock_skews(&self) -> BTreeMap<HostId, u64> {
-        let members: Vec<(HostId, Address)> = self.cache.read(|view| {
-            peers::member_addresses(view)
-                .map(|(id, _, address)| (id, address.clone()))
-                .collect()
-        });
-        let calls = members.iter().map(|(id, address)| async move {
-            let call = |mut server: NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
-            let now_ms = peers::call(&self.tls, address, RESPONSE_TIMEOUT, call)
-                .await
-                .ok()?
-                .now_ms;
-            (now_ms > 0).then(|| (*id, now_ms.abs_diff(wall_ms())))
-        });
-        join_all(calls).await.into_iter().flatten().collect()
     }
 }

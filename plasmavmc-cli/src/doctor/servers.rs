@@ -3,7 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use plasmavmc_proto::api::{ClusterStatusRequest, Host, ListHostsRequest, host};
+use plasmavmc_proto::api::problem::{Goal, Kind};
+use plasmavmc_proto::api::{ClusterStatusRequest, Host, ListHostsRequest, Problem};
 use tokio::net::TcpStream;
 
 use super::Finding;
@@ -37,6 +38,7 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
         );
         findings.push(Finding::note("version", message));
     }
+    findings.extend(status.problems.iter().map(problem_finding));
     for warning in &status.warnings {
         findings.push(Finding::warning("cluster", warning));
     }
@@ -45,6 +47,20 @@ pub async fn findings(context: &Context) -> Vec<Finding> {
     }
     findings.extend(check_hosts(context).await);
     findings
+}
+
+fn problem_finding(problem: &Problem) -> Finding {
+    let check = match (problem.host.as_str(), problem.vm.as_str()) {
+        ("", "") => "cluster".to_owned(),
+        ("", vm) => format!("VM {vm}"),
+        (host, _) => format!("host {host}"),
+    };
+    let finding = match (problem.kind(), problem.goal()) {
+        (Kind::Planned, _) => Finding::note(&check, &problem.text),
+        (Kind::NeedsPerson, Goal::Online | Goal::Power) => Finding::bad(&check, &problem.text),
+        _ => Finding::warning(&check, &problem.text),
+    };
+    finding.with_remedy(&problem.remedy)
 }
 
 fn status_error_finding(failure: &Failure) -> Finding {
@@ -78,10 +94,6 @@ async fn check_hosts(context: &Context) -> Vec<Finding> {
 fn host_findings(host: &Host) -> Vec<Finding> {
     let check = format!("host {}", host.name);
     let mut findings = Vec::new();
-    if !matches!(host.state(), host::State::Alive | host::State::Witness) {
-        let message = "no heartbeats received: the server is down or unreachable from the other hosts";
-        findings.push(Finding::bad(&check, message));
-    }
     if host.accelerator.starts_with("kvm") {
         findings.push(Finding::good(&check, format!("accelerator {}", host.accelerator)));
     } else if !host.accelerator.is_empty() {
@@ -91,12 +103,7 @@ fn host_findings(host: &Host) -> Vec<Finding> {
         );
         findings.push(Finding::warning(&check, message));
     }
-    findings.extend(
-        host.warnings
-            .iter()
-            .chain(&host.limitations)
-            .map(|warning| Finding::warning(&check, warning)),
-    );
+    findings.extend(host.limitations.iter().map(|text| Finding::warning(&check, text)));
     findings
 }
 
@@ -148,15 +155,19 @@ mod tests {
     }
 
     #[test]
-    fn a_host_says_what_is_wrong_with_it() {
-        let host = Host {
-            name: "h1".to_owned(),
-            state: host::State::Silent.into(),
-            accelerator: "tcg: the probe hung".to_owned(),
-            warnings: vec!["an unknown QEMU runs".to_owned()],
-            ..Host::default()
+    fn only_a_host_or_a_vm_that_is_down_and_needs_a_person_fails_the_check() {
+        let verdict = |kind: Kind, goal: Goal| {
+            let problem = Problem {
+                kind: kind.into(),
+                goal: goal.into(),
+                ..Problem::default()
+            };
+            problem_finding(&problem).verdict
         };
-        let verdicts: Vec<CheckStatus> = host_findings(&host).iter().map(|finding| finding.verdict).collect();
-        assert_eq!(verdicts, [CheckStatus::Bad, CheckStatus::Warning, CheckStatus::Warning]);
+        assert_eq!(verdict(Kind::NeedsPerson, Goal::Online), CheckStatus::Bad);
+        assert_eq!(verdict(Kind::NeedsPerson, Goal::Power), CheckStatus::Bad);
+        assert_eq!(verdict(Kind::NeedsPerson, Goal::Protected), CheckStatus::Warning);
+        assert_eq!(verdict(Kind::Healing, Goal::Power), CheckStatus::Warning);
+        assert_eq!(verdict(Kind::Planned, Goal::Online), CheckStatus::Note);
     }
 }

@@ -1,7 +1,8 @@
 //! The cluster and its members.
 
 use plasmavmc_proto::api::failure_tolerance::Verdict;
-use plasmavmc_proto::api::{ClusterMember, ClusterStatus, SetTimingsResponse, VmFate};
+use plasmavmc_proto::api::problem::Kind;
+use plasmavmc_proto::api::{ClusterMember, ClusterStatus, Problem, SetTimingsResponse, VmFate};
 
 use super::age::format_duration_ms;
 use super::detail::DetailView;
@@ -45,13 +46,14 @@ pub fn status_text(status: &ClusterStatus, colours: bool) -> String {
         detail.add_line("commit latency", latency + &of_lease);
     }
     timings_lines(&mut detail, status);
-    protection_lines(&mut detail, status);
+    lease_lines(&mut detail, status);
     if let Some(backups) = status.backups.filter(|backups| backups.vms > 0) {
         detail.add_line("backups", super::backups::coverage_text(backups, super::now_ms()));
     }
     detail
         .add_line("reported by", &status.answered_by)
         .add_line("version", &status.version);
+    problem_lines(&mut detail, &status.problems);
     detail.lines("warnings", status.warnings.iter());
     if status.members.is_empty() {
         return detail.render();
@@ -125,21 +127,36 @@ pub fn timings_table(answer: &SetTimingsResponse, colours: bool) -> String {
         .render(colours)
 }
 
-/// The impact of a host failure. Long lists are truncated; the API returns them in full.
-fn protection_lines(detail: &mut DetailView, status: &ClusterStatus) {
-    const MAX_LINES: usize = 10;
+fn lease_lines(detail: &mut DetailView, status: &ClusterStatus) {
     let leases = status.leases.iter().map(|lease| {
         let (vms, host, left) = (lease.leased_vms, &lease.host, format_duration_ms(lease.left_ms));
         format!("{vms} on {host}, lease expires in {left}")
     });
     detail.lines("HA vms", leases);
-    let more = |all: usize| (all > MAX_LINES).then(|| format!("and {} more", all - MAX_LINES));
-    let unprotected = status.unprotected.iter().take(MAX_LINES);
-    let unprotected = unprotected.map(|entry| format!("{} on {}: {}", entry.vm, entry.host, entry.reason));
-    detail.lines("without HA", unprotected.chain(more(status.unprotected.len())));
-    let losses = status.losses.iter().take(MAX_LINES);
-    let losses = losses.map(|loss| format!("if {} fails: {}", loss.host, loss.unplaceable.join(", ")));
-    detail.lines("no capacity", losses.chain(more(status.losses.len())));
+}
+
+/// Long lists are truncated; the API returns them in full.
+fn problem_lines(detail: &mut DetailView, problems: &[Problem]) {
+    const MAX_LINES: usize = 20;
+    for (label, kind) in [
+        ("problems", Kind::NeedsPerson),
+        ("healing", Kind::Healing),
+        ("planned", Kind::Planned),
+    ] {
+        let listed: Vec<&Problem> = problems.iter().filter(|problem| problem.kind() == kind).collect();
+        let lines = listed.iter().take(MAX_LINES).map(|problem| {
+            let age_s = super::now_ms().saturating_sub(problem.since_ms) / 1000;
+            let since =
+                (problem.since_ms > 0 && age_s > 0).then(|| format!(" (for {})", format_duration_ms(age_s * 1000)));
+            let remedy = (!problem.remedy.is_empty()).then(|| format!(". {}", problem.remedy));
+            [Some(problem.text.clone()), since, remedy]
+                .into_iter()
+                .flatten()
+                .collect::<String>()
+        });
+        let more = (listed.len() > MAX_LINES).then(|| format!("and {} more", listed.len() - MAX_LINES));
+        detail.lines(label, lines.chain(more));
+    }
 }
 
 fn role_text(member: &ClusterMember) -> String {

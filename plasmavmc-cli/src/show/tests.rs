@@ -269,6 +269,12 @@ fn a_cluster_of_two() -> ClusterStatus {
         revision: 77,
         answered_by: "h1".to_owned(),
         warnings: vec!["h2 does not answer".to_owned()],
+        problems: vec![plasmavmc_proto::api::Problem {
+            kind: plasmavmc_proto::api::problem::Kind::NeedsPerson.into(),
+            text: "host h2 is offline".to_owned(),
+            remedy: "Check its power".to_owned(),
+            ..Default::default()
+        }],
         version: "0.1.0".to_owned(),
         commit_latency_ms: 1.25,
         freeze_after_ms: 4000,
@@ -310,10 +316,9 @@ commit latency  1.2 ms (lease duration: 4.0s)
 timings         heartbeat 500ms, freeze after 4.0s, failover after 6.0s
 other timings   h2: freeze after 12s, failover after 15s
 HA vms          2 on h1, lease expires in 3.4s
-without HA      db on h1: no other host can open its disk root
-no capacity     if h1 fails: web, mail
 reported by     h1
 version         0.1.0
+problems        host h2 is offline. Check its power
 warnings        h2 does not answer
 
 MEMBER  NAME  ROLE    REACHABLE  ADDRESS

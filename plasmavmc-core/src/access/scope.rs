@@ -138,6 +138,22 @@ impl Scope {
         Cow::Owned(redacted)
     }
 
+    /// Redacts the names of other VMs in a reason that was found with the full view. Reasons write them as "VM NAME".
+    pub fn redact_text(&self, view: &ClusterView, text: &str) -> String {
+        let is_hidden = |name: &str| {
+            let named = VmName::new(name).ok().and_then(|name| view.names.get(&name));
+            named.is_some_and(|vm| !self.can_see_vm(view, vm.value))
+        };
+        let mut parts = text.split("VM ");
+        let mut redacted = parts.next().unwrap_or_default().to_owned();
+        for part in parts {
+            let end = part.find(|it: char| !it.is_ascii_alphanumeric() && it != '-');
+            let (name, rest) = part.split_at(end.unwrap_or(part.len()));
+            redacted.extend(["VM ", if is_hidden(name) { REDACTED_NAME } else { name }, rest]);
+        }
+        redacted
+    }
+
     /// Checks the user's limits before a VM gets this spec. If its usage grows, the transaction also rewrites the
     /// user's record, so only one of two concurrent changes commits and the other is retried.
     pub fn charge_vm_quota(

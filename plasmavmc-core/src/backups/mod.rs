@@ -299,7 +299,7 @@ pub fn is_target_in_use(view: &ClusterView, name: &ShortName) -> bool {
 pub fn problems(view: &ClusterView, now_ms: u64) -> BySubject<Problem> {
     let mut found = cleanup_problems(view, now_ms);
     let mut add =
-        |subject: String, delay_ms: u64, text: String| drop(found.insert(subject, Problem { text, delay_ms }));
+        |subject: String, delay_ms: u64, text: String| drop(found.insert(subject, Problem::with_delay(delay_ms, text)));
     for (name, target) in &view.backup_targets {
         if !target.value.is_key_confirmed {
             let text = format!(

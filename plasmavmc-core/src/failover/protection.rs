@@ -2,20 +2,27 @@
 //!
 //! Must never: report a VM as protected that would wait for its host.
 
+mod gaps;
+
 use std::collections::BTreeMap;
 
 use plasmavmc_types::{DesiredPower, HaPolicy, HostId, VmId};
 
-use crate::failover::ha::{LeaseDecision, decide_lease};
-use crate::placement::{ClusterLoad, Scheduler};
+use crate::nfs;
+use crate::placement::{ClusterLoad, PlacementQuery, Scheduler};
 use crate::replicas::{ReplicaSet, leader};
 use crate::terms;
 use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::boot;
 use crate::vms::visible::is_confirmed_stopped;
 
-/// How many host losses are simulated, beginning with the hosts with the most leased memory: if their VMs fit
-/// elsewhere, those of the other hosts do too.
+pub(crate) use gaps::{lease_gap, parse_replication_warning, planned_absence, sync_problem};
+pub use gaps::{replica_gap, replication_warning};
+
+/// How many hosts the reason names why a VM would fit nowhere.
+const MAX_LISTED_HOSTS: usize = 4;
+/// How many host losses are simulated, beginning with the hosts with the most leased memory. Each costs a pass
+/// over all hosts for each of its VMs.
 const MAX_SIMULATED_FAILURES: usize = 32;
 
 /// A VM that would wait for its host if that host died.
@@ -31,14 +38,22 @@ pub struct UnprotectedVm {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CapacityShortfall {
     pub host: HostId,
-    pub unplaceable: Vec<VmId>,
+    pub unplaceable: BTreeMap<VmId, NoTarget>,
+}
+
+/// Why a VM would fit on no other host.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct NoTarget {
+    /// The hosts that could have its disks.
+    pub hosts: Vec<HostId>,
+    /// What the scheduler has against them.
+    pub text: String,
 }
 
 /// The VMs that execute, or may execute, and would not be started elsewhere. VMs that are meant to stay (ha = off) are
 /// left out.
 pub fn unprotected_vms(view: &ClusterView, voters: usize) -> Vec<UnprotectedVm> {
-    let candidates = view.vms.iter().filter(|(id, _)| !would_fail_over(view, **id));
-    let unprotected = candidates.filter_map(|(id, vm)| {
+    let unprotected = view.vms.iter().filter_map(|(id, vm)| {
         let record = &vm.record.as_ref()?.value;
         let is_meant = record.spec().ha == HaPolicy::Off || record.power() == DesiredPower::Off;
         let reason = (!is_meant).then(|| unprotected_reason(view, *id, voters))??;
@@ -48,35 +63,15 @@ pub fn unprotected_vms(view: &ClusterView, voters: usize) -> Vec<UnprotectedVm> 
     unprotected.collect()
 }
 
-/// Why a VM that executes, or may execute, is not leased, if it is not. `None` if there is only one host.
+/// Why a VM that executes, or may execute, would not fail over. `None` if there is only one host.
 pub fn unprotected_reason(view: &ClusterView, vm: VmId, voters: usize) -> Option<String> {
-    let known = view.vms.get(&vm)?;
-    let (record, placement) = (known.record.as_ref()?, known.placement.as_ref()?);
-    let hosts = view
-        .hosts
-        .values()
-        .filter(|host| host.record.is_some() && !host.is_witness());
-    if hosts.count() < 2 || known.current_status().is_none() || is_confirmed_stopped(known) || would_fail_over(view, vm)
-    {
-        return None;
-    }
-    Some(match decide_lease(view, placement.value.host, &record.value, voters) {
-        LeaseDecision::Deferred(why) | LeaseDecision::Ineligible(why) => why,
-        LeaseDecision::Leased if lacks_replica(view, vm) => {
-            let hosts = known.replicas.iter().flat_map(|record| record.value.replicas.keys());
-            match hosts
-                .copied()
-                .find(|host| *host != placement.value.host && view.open_session_epoch(*host).is_none())
-            {
-                Some(host) => format!("the replica is on {}, which is offline", view.host_name(host)),
-                None => "the replica is not in sync yet, and catches up by itself".to_owned(),
-            }
-        }
-        LeaseDecision::Leased => "its host is about to activate HA".to_owned(),
-    })
+    gaps::host_with_peers(view, vm)?;
+    let wants_ha = view.vm_record(vm)?.spec().ha != HaPolicy::Off;
+    let replica = wants_ha.then(|| replica_gap(view, vm)).flatten();
+    Some(replica.or_else(|| lease_gap(view, vm, voters))?.text)
 }
 
-fn would_fail_over(view: &ClusterView, vm: VmId) -> bool {
+pub(crate) fn would_fail_over(view: &ClusterView, vm: VmId) -> bool {
     view.vms.get(&vm).is_some_and(|known| known.is_leased()) && !lacks_replica(view, vm)
 }
 
@@ -116,7 +111,7 @@ pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -
     leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
     let simulated = leased.into_iter().take(MAX_SIMULATED_FAILURES).map(|(host, vms)| {
         let moves = failover_targets(view, &scheduler, loads.clone(), &[host], vms).into_iter();
-        let unplaceable = moves.filter(|(_, to)| to.is_none()).map(|(vm, _)| vm).collect();
+        let unplaceable = moves.filter_map(|(vm, to)| Some((vm, to.err()?))).collect();
         CapacityShortfall { host, unplaceable }
     });
     simulated.filter(|loss| !loss.unplaceable.is_empty()).collect()
@@ -137,6 +132,8 @@ pub fn start_obstacle(view: &ClusterView, vm: VmId) -> Option<String> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverOutcome {
     StartsOn(HostId),
+    /// It starts there once the NFS server has released the locks of the lost host, and why these are not revoked.
+    StartsAfterNfsLease(HostId, String),
     /// It waits for its host, and why.
     Waits(String),
     /// It keeps running, without a replica of its disks.
@@ -158,16 +155,14 @@ pub fn simulate_failure(
     let leased = leased.flat_map(|(_, vms)| vms).collect();
     let scheduler = Scheduler::new(view, heartbeat_ages);
     let moves = failover_targets(view, &scheduler, ClusterLoad::new(view), lost, leased).into_iter();
-    let waits = |vm| {
-        let heirs = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set));
-        FailoverOutcome::Waits(
-            match heirs.is_some_and(|heirs| heirs.iter().all(|host| lost.contains(host))) {
-                true => "its replica is in the same zone".to_owned(),
-                false => "no other host has room, its pools, and is allowed by its placement rules".to_owned(),
-            },
-        )
-    };
-    let moved = moves.map(|(vm, to)| (vm, to.map_or_else(|| waits(vm), FailoverOutcome::StartsOn)));
+    let moved = moves.map(|(vm, to)| {
+        let outcome = match (to, nfs::revocation_obstacle(view, vm, lost)) {
+            (Ok(host), None) => FailoverOutcome::StartsOn(host),
+            (Ok(host), Some(why)) => FailoverOutcome::StartsAfterNfsLease(host, why),
+            (Err(why), _) => FailoverOutcome::Waits(why.text),
+        };
+        (vm, outcome)
+    });
     let others = view.vms.iter().filter_map(|(id, vm)| {
         if !lost.contains(&vm.host()?) {
             let set = ReplicaSet::for_vm(view, *id)?;
@@ -202,22 +197,40 @@ fn failover_targets(
     mut loads: ClusterLoad,
     lost: &[HostId],
     mut vms: Vec<VmId>,
-) -> Vec<(VmId, Option<HostId>)> {
+) -> Vec<(VmId, Result<HostId, NoTarget>)> {
     vms.sort_by_key(|vm| view.vm_record(*vm).map(boot::sort_key));
     lost.iter().for_each(|host| loads.mark_host_lost(*host));
     let place = |vm: &VmId| {
-        let query = scheduler.placement_query(&loads, *vm);
-        let found = query.and_then(|query| {
-            query
-                .choose_host_where(|host| !lost.contains(&host))
-                .map(|chosen| chosen.host)
-        });
-        if let (Some(host), Some(record)) = (found, view.vm_record(*vm)) {
-            loads.place_vm(record, host);
+        let query = scheduler.placement_query(&loads, *vm)?;
+        let chosen = query.choose_host_where(|host| !lost.contains(&host));
+        let found = chosen
+            .map(|it| it.host)
+            .ok_or_else(|| no_target(view, *vm, &query, lost));
+        if let Ok(host) = found {
+            loads.place_vm(view.vm_record(*vm)?, host);
         }
-        (*vm, found)
+        Some((*vm, found))
     };
-    vms.iter().map(place).collect()
+    vms.iter().filter_map(place).collect()
+}
+
+fn no_target(view: &ClusterView, vm: VmId, query: &PlacementQuery<'_>, lost: &[HostId]) -> NoTarget {
+    let replicas = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set));
+    let has_disks = |host: &HostId| replicas.as_ref().is_none_or(|hosts| hosts.contains(host));
+    let is_witness = |host: &HostId| view.hosts.get(host).is_some_and(|it| it.is_witness());
+    let others = query.evaluate_hosts();
+    let others: Vec<_> = others
+        .filter(|it| !lost.contains(&it.host) && !is_witness(&it.host) && has_disks(&it.host))
+        .collect();
+    let reasons: Vec<String> = others.iter().take(MAX_LISTED_HOSTS).map(|it| it.describe()).collect();
+    let text = match (replicas.is_some(), reasons.join("; ")) {
+        (true, reasons) if reasons.is_empty() => "its replica is in the same zone".to_owned(),
+        (false, reasons) if reasons.is_empty() => "no other host is left".to_owned(),
+        (true, reasons) => format!("it cannot run where its replica is ({reasons})"),
+        (false, reasons) => format!("no other host can run it ({reasons})"),
+    };
+    let hosts = others.iter().map(|it| it.host).collect();
+    NoTarget { hosts, text }
 }
 
 pub fn has_quorum(voters: usize, online: usize) -> bool {

@@ -48,7 +48,7 @@ use crate::values::WAIT_DECISION_KIND;
 use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 
 pub use cold_migration::{ColdMigration, migrate_cold};
-pub use waiting::MAX_WAIT_DECISIONS;
+pub use waiting::{MAX_WAIT_DECISIONS, StartPlan, start_plans};
 
 /// One thing for the controller to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,10 +108,7 @@ pub fn plan(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms: u64) -> 
     planner.abort_migrations();
     planner.finish_operations();
     planner.finish_orphaned_jobs();
-    planner.fail_over();
-    planner.place_pending_vms();
-    planner.relocate_stopped_vms();
-    planner.plan_replicas();
+    planner.place_vms();
     planner.begin_migration();
     planner.collect_garbage();
     planner.actions
@@ -130,8 +127,8 @@ struct ControlPlanner<'a> {
     scheduler: Scheduler<'a>,
     /// Operations that an action of this plan writes already.
     touched: BTreeSet<OperationId>,
-    /// How many VMs were found to wait for something.
-    waiting: usize,
+    /// The VMs that were found to wait for something, and the first reason of each.
+    waiting: BTreeMap<VmId, String>,
     actions: Vec<ControlAction>,
 }
 
@@ -158,9 +155,16 @@ impl<'a> ControlPlanner<'a> {
             loads: ClusterLoad::new(view),
             scheduler: Scheduler::new(view, heartbeat_ages),
             touched: BTreeSet::new(),
-            waiting: 0,
+            waiting: BTreeMap::new(),
             actions: Vec::new(),
         }
+    }
+
+    fn place_vms(&mut self) {
+        self.fail_over();
+        self.place_pending_vms();
+        self.relocate_stopped_vms();
+        self.plan_replicas();
     }
 
     fn push_action(&mut self, kind: ControlActionKind, vm: Option<VmId>, change: Transaction) {

@@ -2,13 +2,15 @@
 //!
 //! The reasons contain numbers that change with every event on the hosts, so updates are rate-limited.
 
+use std::collections::BTreeMap;
+
 use plasmavmc_types::{Operation, VmId};
 
 use super::{ControlActionKind, ControlPlanner};
-use crate::stored::Key;
+use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::values::WAIT_DECISION_KIND;
-use crate::view::{Stored, VmView};
+use crate::view::{ClusterView, HeartbeatAges, Stored, VmView};
 
 /// How many waiting VMs, in boot order, get a decision that says why they wait. Only a limited number of decisions is
 /// kept: with more, each new one would evict another, which would be rewritten, forever. For the other VMs, the reason
@@ -19,10 +21,33 @@ const STEP_INTERVAL_MS: u64 = 1000;
 /// The minimum time between two decisions with different numbers.
 const DECISION_INTERVAL_MS: u64 = 60_000;
 
+/// What the controller does about a VM that should run and does not.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StartPlan {
+    /// It places the VM now.
+    Moves,
+    /// The reason of the rule that decided to wait.
+    Waits(String),
+}
+
+/// Runs the rules that place VMs, and writes nothing. The recorded reasons would not do: they may be a minute old.
+pub fn start_plans(view: &ClusterView, heartbeat_ages: &HeartbeatAges, now_ms: u64) -> BTreeMap<VmId, StartPlan> {
+    let mut planner = ControlPlanner::new(view, heartbeat_ages, now_ms);
+    planner.place_vms();
+    let written = planner.actions.iter().flat_map(|action| &action.change.puts);
+    let moves = written.filter_map(|entry| match entry {
+        Entry::Placement(vm, _) if view.vms.get(vm)?.is_desired_on() => Some((*vm, StartPlan::Moves)),
+        _ => None,
+    });
+    let waits = planner.waiting.iter();
+    let waits = waits.map(|(vm, why)| (*vm, StartPlan::Waits(why.clone())));
+    waits.chain(moves).collect()
+}
+
 impl ControlPlanner<'_> {
     pub(super) fn record_waiting(&mut self, id: VmId, vm: &VmView, text: String, evidence: Vec<String>) {
-        self.waiting += 1;
-        let is_recorded = self.waiting <= MAX_WAIT_DECISIONS;
+        self.waiting.entry(id).or_insert_with(|| text.clone());
+        let is_recorded = self.waiting.len() <= MAX_WAIT_DECISIONS;
         let newest = self
             .latest_decisions
             .get(&id)

@@ -6,15 +6,15 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use plasmavmc_core::firmware::{MissingFirmware, recovery_sources};
+use plasmavmc_core::firmware::{MissingFirmware, recovery_decision, recovery_sources};
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
 use plasmavmc_proto::node::{ReadFirmwareStateRequest, StoreFirmwareStateRequest};
 use plasmavmc_store::chain::error_chain;
-use plasmavmc_store::clock::boottime_ms;
-use plasmavmc_store::task;
+use plasmavmc_store::clock::{boottime_ms, wall_ms};
+use plasmavmc_store::{Transaction, task};
 use plasmavmc_types::{HostId, OperationId, VmId, VmSpec};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -85,6 +85,13 @@ impl DiskManager {
             missing = &missing - &parts;
             if !parts.is_empty() {
                 tracing::warn!(%vm, host = name, ?parts, "restoring lost firmware state from a replica");
+                // Stored first: once the parts are installed, no later start notices the loss.
+                let lost = MissingFirmware(parts.clone());
+                self.commit_change(|view| {
+                    let decision = recovery_decision(view, vm, host, &lost, wall_ms());
+                    Ok(Some(Transaction::new().with_decision(decision)))
+                })
+                .await?;
                 files.run_io(move |files| files.install_parts(state, &parts)).await?;
             }
             if missing.is_empty() {

@@ -34,6 +34,7 @@ use chainfire::kv::Kv;
 use parking_lot::Mutex;
 use plasmavmc_core::disk_space;
 use plasmavmc_core::disk_space::{PoolSpaceMap, VmSpaceStatus};
+use plasmavmc_core::failover::protection::replication_warning;
 use plasmavmc_core::firmware::MissingFirmware;
 use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::session::HostRights;
@@ -297,10 +298,7 @@ impl Keepers {
     pub fn warnings(&self) -> Vec<String> {
         let problem = |(vm, handle): (&VmId, &KeeperHandle)| Some((*vm, handle.shared.problem.lock().clone()?));
         let problems: Vec<(VmId, String)> = self.handles.lock().iter().filter_map(problem).collect();
-        let describe = |(vm, problem)| {
-            let name = self.deps.cache.read(|view| view.vm_name(vm));
-            format!("VM {name}: {problem}")
-        };
+        let describe = |(vm, error): (VmId, String)| self.deps.cache.read(|view| replication_warning(view, vm, &error));
         problems.into_iter().map(describe).collect()
     }
 

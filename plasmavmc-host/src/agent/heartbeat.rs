@@ -47,6 +47,8 @@ pub struct HeartbeatTask {
     pub capacity: HostCapacity,
     pub payload: watch::Receiver<HeartbeatPayload>,
     pub rights: watch::Sender<HostRights>,
+    /// Why the session cannot be opened, if only a person can change that.
+    pub refusal: watch::Sender<Option<String>>,
     pub guard: watch::Receiver<GuardHealth>,
     pub stop: CancellationToken,
     /// When the missing session was logged last.
@@ -86,7 +88,10 @@ impl HeartbeatTask {
             step = match step {
                 SessionStep::Wait { until_ms, blocker } => {
                     if let Some(blocker) = blocker {
-                        self.warn_no_session(&describe_blocker(blocker));
+                        let needs_person = matches!(blocker, SessionBlocker::Occupied(_));
+                        let text = describe_blocker(blocker);
+                        self.warn_no_session(&text);
+                        self.refusal.send_replace(needs_person.then_some(text));
                     }
                     let left_ms = until_ms.saturating_sub(boottime_ms());
                     tokio::select! {
@@ -135,6 +140,7 @@ impl HeartbeatTask {
             (before, Some(open)) if before != Some(open) => {
                 tracing::info!(epoch = %open.epoch, "host session opened");
                 self.last_warning = None;
+                self.refusal.send_replace(None);
             }
             _ => {}
         }
@@ -201,6 +207,9 @@ impl HeartbeatTask {
             tracing::warn!(error = %error_chain(error), "heartbeat possibly missed");
         } else {
             self.warn_no_session(&error_chain(error));
+            if matches!(error, HeartbeatError::Unreadable(_) | HeartbeatError::Invalid(_)) {
+                self.refusal.send_replace(Some(error_chain(error)));
+            }
         }
     }
 

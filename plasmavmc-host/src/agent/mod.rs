@@ -201,6 +201,7 @@ pub struct HostAgent {
     disks: DiskManager,
     local_shutdown: LocalShutdown,
     rights: watch::Receiver<HostRights>,
+    session_refusal: watch::Receiver<Option<String>>,
     port_warnings: watch::Sender<Vec<String>>,
     stop: CancellationToken,
     tasks: Vec<JoinHandle<()>>,
@@ -231,6 +232,7 @@ impl HostAgent {
             capacity: deps.config.capacity.local_capacity(),
             payload: load_rx,
             rights,
+            refusal: watch::Sender::default(),
             guard: guard_rx,
             stop: stop.clone(),
             last_warning: None,
@@ -257,13 +259,10 @@ impl HostAgent {
             guard,
             stop: stop.clone(),
         };
-        let event_sender = vms.event_sender();
-        let tasks = vec![
-            networking,
-            deps.control.spawn(task::boxed(run_session_tasks(link, heartbeats))),
-            task::spawn(inventory.run(load, stop.clone())),
-            task::spawn(vms.run(events)),
-        ];
+        let (event_sender, session_refusal) = (vms.event_sender(), heartbeats.refusal.subscribe());
+        let session = deps.control.spawn(task::boxed(run_session_tasks(link, heartbeats)));
+        let inventory = task::spawn(inventory.run(load, stop.clone()));
+        let tasks = vec![networking, session, inventory, task::spawn(vms.run(events))];
         unfinished.disarm();
         Ok(Self {
             images: provisioner.images.clone(),
@@ -274,6 +273,7 @@ impl HostAgent {
             disks,
             local_shutdown: LocalShutdown(event_sender),
             rights: rights_rx,
+            session_refusal,
             port_warnings: provisioner.networks.port_warnings(),
             stop,
             tasks,
@@ -322,6 +322,11 @@ impl HostAgent {
     /// The session and the lease of this host.
     pub fn rights(&self) -> watch::Receiver<HostRights> {
         self.rights.clone()
+    }
+
+    /// Why this host cannot open its session.
+    pub fn session_refusal(&self) -> watch::Receiver<Option<String>> {
+        self.session_refusal.clone()
     }
 
     /// Stops all tasks and releases the VMs, which keep running.

@@ -58,6 +58,8 @@ pub struct LocalNodeInner {
     pub keepers: Option<crate::agent::Keepers>,
     /// `None` on a witness.
     pub disks: Option<plasmavmc_disks::layers::DiskManager>,
+    /// `None` on a witness.
+    pub session_refusal: Option<tokio::sync::watch::Receiver<Option<String>>>,
     pub packages: crate::package::PackageInstaller,
     pub recorder: UsageRecorder,
     pub power_command: Option<std::path::PathBuf>,

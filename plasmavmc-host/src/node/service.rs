@@ -325,6 +325,7 @@ impl Node for NodeService {
             cluster_id: member.cluster_id().to_owned(),
             since_revision: self.local.backend.cache.listening_revision(),
             now_ms: plasmavmc_store::clock::wall_ms(),
+            session_refusal: self.local.session_refusal.as_ref().and_then(|why| why.borrow().clone()),
         }))
     }
 }

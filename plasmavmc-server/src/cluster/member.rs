@@ -218,6 +218,7 @@ impl MemberStarter {
             commits: joined.commits,
             keys: endpoint.keys,
             tls: endpoint.tls,
+            health: Default::default(),
         }));
         let key_rotation = task::spawn(rotate::run_rekey_loop(
             Arc::clone(&member),
@@ -313,6 +314,7 @@ impl MemberStarter {
             volumes: agent.map(HostAgent::volumes),
             departure: agent.map(HostAgent::local_shutdown),
             keepers: agent.map(HostAgent::keepers),
+            session_refusal: agent.map(HostAgent::session_refusal),
             consoles: agent.map(HostAgent::consoles).unwrap_or_default(),
             installer: agent.map(HostAgent::installer).unwrap_or_default(),
             disks: agent.map(HostAgent::disks),

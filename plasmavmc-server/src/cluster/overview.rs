@@ -189,6 +189,7 @@ fn recent_operations(backend: &Backend) -> ListOperationsResponse {
 
 async fn publish_status(member: &Member, scope: &Scope, sender: &watch::Sender<OverviewSnapshot>) {
     loop {
+        let began = Instant::now();
         // It fails while the member of the store restarts, and there is no quorum here then.
         let existing = || sender.borrow().status.as_deref().cloned().unwrap_or_default();
         let now = status(member, scope).await.unwrap_or_else(|_| ClusterStatus {
@@ -201,8 +202,10 @@ async fn publish_status(member: &Member, scope: &Scope, sender: &watch::Sender<O
             leases: Vec::new(),
             ..now
         };
+        // Without a quorum the time was spent waiting, and its return should show at once.
+        let factor = if steady.has_quorum { REFRESH_PAUSE_FACTOR } else { 0 };
         sender.send_if_modified(|snapshot| replace_if_changed(&mut snapshot.status, steady));
-        sleep(REFRESH_INTERVAL).await;
+        sleep((began.elapsed() * factor).max(REFRESH_INTERVAL)).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use chainfire::kv::Consistency;
 use chainfire::service::ClusterService as MemberService;
 use chainfire::wire::CallKind;
-use plasmavmc_api::{ApiError, Member};
+use plasmavmc_api::{ApiError, Member, health};
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups;
 use plasmavmc_core::failover::protection;
@@ -14,7 +14,7 @@ use plasmavmc_core::view::{ClusterView, HeartbeatAges, HostView};
 use plasmavmc_core::vms::visible;
 use plasmavmc_core::vms::visible::HostState;
 use plasmavmc_proto::api::failure_tolerance::Verdict;
-use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Unprotected};
+use plasmavmc_proto::api::{ClusterMember, ClusterStatus, FailureTolerance, HostLease, HostLoss, Problem, Unprotected};
 use plasmavmc_store::{Key, kv_key, peers};
 use plasmavmc_types::VmState;
 
@@ -57,11 +57,13 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
             .warnings
             .extend(plasmavmc_core::voters::zone_warning(view, &voters));
         if scope.is_limited() {
-            // The warnings of hosts may name any VM.
             status.warnings.clear();
         }
         status
     });
+    if has_quorum {
+        status.problems = problems(local_member, scope, &status.members);
+    }
     status.cluster_id = store.cluster_id;
     status.term = store.term;
     status.has_quorum = has_quorum;
@@ -85,42 +87,29 @@ pub async fn status(local_member: &Member, scope: &Scope) -> Result<ClusterStatu
     Ok(status)
 }
 
-fn status_from_view(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> ClusterStatus {
-    let mut warnings = Vec::new();
-    let mut hosts_online = 0;
-    for (id, host) in known_hosts(view) {
-        let shown = visible::host(view, heartbeat_ages, *id);
-        let name = view.host_name(*id);
-        match shown.state {
-            HostState::Alive => hosts_online += 1,
-            HostState::Witness => {}
-            HostState::New => warnings.push(format!("host {name} has not come online yet")),
-            HostState::Silent | HostState::Fenced if shown.is_planned_offline() => {}
-            HostState::Silent | HostState::Fenced => warnings.push(format!("host {name}: {}", shown.reason)),
+fn problems(member: &Member, scope: &Scope, members: &[ClusterMember]) -> Vec<Problem> {
+    for witness in members.iter().filter(|member| member.is_witness) {
+        if let Some(host) = member.backend.read_view(|view| view.host_named(&witness.name)) {
+            member.health.set_reachable(host, witness.is_reachable);
         }
-        let facts = host
-            .heartbeat
-            .iter()
-            .flat_map(|heartbeat| &heartbeat.value.facts.warnings);
-        warnings.extend(facts.map(|warning| format!("host {name}: {warning}")));
     }
-    warnings.extend(version_skew_warning(view));
-    let now_ms = plasmavmc_store::clock::wall_ms();
-    let problems = backups::problems(view, now_ms).into_values();
-    let problems = problems.chain(plasmavmc_core::snapshots::problems(view).into_values());
-    let problems = problems.chain(plasmavmc_core::certificate::problems(view, now_ms).into_values());
-    let problems = problems.chain(plasmavmc_core::ports::problems(view, heartbeat_ages).into_values());
-    warnings.extend(problems.map(|problem| problem.text));
+    let found = health::problems(member);
+    member.backend.read_view(|view| health::to_api(view, scope, found))
+}
+
+fn status_from_view(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> ClusterStatus {
+    let online =
+        known_hosts(view).filter(|(id, _)| visible::host(view, heartbeat_ages, **id).state == HostState::Alive);
     let vms: Vec<_> = view.vms.iter().filter(|(_, vm)| vm.record.is_some()).collect();
     let shown = vms.iter().map(|(id, _)| visible::vm(view, heartbeat_ages, **id).state);
     ClusterStatus {
-        hosts_online,
+        hosts_online: saturating_u32(online.count()),
         hosts: saturating_u32(known_hosts(view).filter(|(_, host)| !host.is_witness()).count()),
         witnesses: saturating_u32(known_hosts(view).filter(|(_, host)| host.is_witness()).count()),
         vms: saturating_u32(vms.len()),
         vms_running: saturating_u32(shown.filter(|state| *state == VmState::Running).count()),
         revision: view.revision,
-        warnings,
+        warnings: version_skew_warning(view).into_iter().collect(),
         ..ClusterStatus::default()
     }
 }
@@ -173,13 +162,11 @@ fn add_protection_status(
     unprotected.retain(|entry| scope.can_see_vm(view, entry.vm));
     let mut losses = protection::capacity_shortfalls(view, heartbeat_ages);
     for loss in &mut losses {
-        loss.unplaceable.retain(|vm| scope.can_see_vm(view, *vm));
+        loss.unplaceable.retain(|vm, _| scope.can_see_vm(view, *vm));
     }
-    // The cluster waits some seconds before it fences a host, but the user is shown the outage earlier.
     let is_late = |name: &str| {
         view.host_named(name)
-            .and_then(|host| heartbeat_ages.age_ms.get(&host))
-            .is_some_and(|ago_ms| *ago_ms > view.timings().heartbeat_ms * 5 / 2)
+            .is_some_and(|host| heartbeat_ages.is_late(host, &view.timings()))
     };
     let voting = status.members.iter().filter(|member| member.role != "learner");
     let voting: Vec<Voter> = voting
@@ -200,7 +187,7 @@ fn add_protection_status(
     status.unprotected = unprotected.collect();
     let losses = losses.into_iter().map(|loss| HostLoss {
         host: view.host_name(loss.host),
-        unplaceable: loss.unplaceable.iter().map(|vm| view.vm_name(*vm)).collect(),
+        unplaceable: loss.unplaceable.keys().map(|vm| view.vm_name(*vm)).collect(),
     });
     status.losses = losses.collect();
 }
@@ -211,7 +198,10 @@ fn tolerance_to_api(view: &ClusterView, tolerance: FaultTolerance) -> FailureTol
         FaultTolerance::TooFewVoters => (Verdict::TooFewVoters, Vec::new(), Vec::new()),
         FaultTolerance::VotersOffline(hosts) => (Verdict::VotersOffline, hosts, Vec::new()),
         FaultTolerance::UnprotectedVms(vms) => (Verdict::UnprotectedVms, Vec::new(), vms),
-        FaultTolerance::NoCapacity(loss) => (Verdict::NoCapacity, vec![view.host_name(loss.host)], loss.unplaceable),
+        FaultTolerance::NoCapacity(loss) => {
+            let vms = loss.unplaceable.into_keys().collect();
+            (Verdict::NoCapacity, vec![view.host_name(loss.host)], vms)
+        }
     };
     FailureTolerance {
         verdict: verdict.into(),
@@ -285,8 +275,6 @@ fn store_warnings(status: &ClusterStatus, problem: &str, repaired: &str) -> Vec<
             voters.len() - 1
         ));
     }
-    let silent = voters.iter().filter(|member| member.is_witness && !member.is_reachable);
-    warnings.extend(silent.map(|member| format!("witness {} is unreachable", member.name)));
     let lease_ms = status.freeze_after_ms as f64;
     if status.commit_latency_ms > lease_ms * SLOW_COMMIT_FRACTION {
         warnings.push(format!(

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::problem::{BySubject, Kind, Problem};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_core::vms::visible;
 use plasmavmc_types::{OperationState, VmState};
@@ -32,6 +33,11 @@ struct StateLabels {
     state: &'static str,
 }
 
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct KindLabels {
+    kind: &'static str,
+}
+
 /// All metrics of a server. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ServerMetrics {
@@ -41,6 +47,7 @@ pub struct ServerMetrics {
     vms: Family<StateLabels, Gauge>,
     hosts: Family<StateLabels, Gauge>,
     operations: Family<StateLabels, Gauge>,
+    problems: Family<KindLabels, Gauge>,
     revision: Gauge,
 }
 
@@ -48,7 +55,7 @@ impl Default for ServerMetrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix(METRIC_PREFIX);
         let seconds = Family::new_with_constructor(call_duration as fn() -> Histogram);
-        let (calls, vms, hosts, operations) = Default::default();
+        let (calls, vms, hosts, operations, problems) = Default::default();
         let revision = Gauge::default();
         registry.register("api_calls", "Requests handled, by status", Family::clone(&calls));
         let help = "Time from a request to its response, or to the start of its stream";
@@ -56,6 +63,7 @@ impl Default for ServerMetrics {
         registry.register("vms", "VMs by state", Family::clone(&vms));
         registry.register("hosts", "Hosts by state", Family::clone(&hosts));
         registry.register("operations", "Stored operations by state", Family::clone(&operations));
+        registry.register("problems", "Problems of the cluster by kind", Family::clone(&problems));
         let help = "Store revision that this server's responses reflect";
         registry.register("cache_revision", help, revision.clone());
         Self {
@@ -65,6 +73,7 @@ impl Default for ServerMetrics {
             vms,
             hosts,
             operations,
+            problems,
             revision,
         }
     }
@@ -106,6 +115,14 @@ impl ServerMetrics {
     /// Appends the metrics to another text.
     pub fn append_to(&self, other: &str) -> String {
         append_registry(other, &self.registry)
+    }
+
+    pub fn count_problems(&self, problems: &BySubject<Problem>) {
+        for kind in Kind::ALL {
+            let count = problems.values().filter(|problem| problem.kind == kind).count();
+            let gauge = self.problems.get_or_create(&KindLabels { kind: kind.as_str() });
+            gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
+        }
     }
 
     /// Updates the metrics that come from the view.

@@ -243,6 +243,7 @@ pub async fn metrics(
         member
             .backend
             .read_with_heartbeats(|view, heartbeat_ages| calls.metrics.update_from_view(view, heartbeat_ages));
+        calls.metrics.count_problems(&plasmavmc_api::health::problems(&member));
         text = guest_metrics::append_metrics(&text, member.local.all_telemetry());
     }
     let text = calls.metrics.append_to(&text);

@@ -82,6 +82,17 @@ fn a_limited_user_is_not_told_the_names_of_other_vms() {
     );
 }
 
+#[test]
+fn a_reason_names_only_the_vms_of_the_caller() {
+    let (scope, view) = cluster(QuotaAmounts::default());
+    let text = "VM vm1 cannot start: the VM is pinned to h1; rule with VM vm2, rule with VM vm3";
+    assert_eq!(
+        scope.redact_text(&view, text),
+        "VM vm1 cannot start: the VM is pinned to h1; rule with VM of-another-user, rule with VM of-another-user"
+    );
+    assert_eq!(Scope::All.redact_text(&view, text), text);
+}
+
 fn disk(size_mb: u64) -> Disk {
     let location = DiskLocation::Volume {
         pool: PoolName::new("default").unwrap(),

@@ -64,7 +64,10 @@ fn what_is_meant_to_stay_is_no_news() {
 fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
     let check = |cluster: &Cluster, expected: &[(u32, &[u32])]| {
         let losses = capacity_shortfalls(&cluster.view, &cluster.heard);
-        let found: Vec<(HostId, Vec<VmId>)> = losses.into_iter().map(|loss| (loss.host, loss.unplaceable)).collect();
+        let found: Vec<(HostId, Vec<VmId>)> = losses
+            .into_iter()
+            .map(|loss| (loss.host, loss.unplaceable.into_keys().collect()))
+            .collect();
         let expected: Vec<(HostId, Vec<VmId>)> = expected
             .iter()
             .map(|(host, vms)| (host_id(*host), vms.iter().map(|vm| vm_id(*vm)).collect()))
@@ -116,7 +119,7 @@ fn a_host_may_fail_if_a_majority_remains_and_every_vm_would_start_elsewhere() {
     }];
     let losses = [CapacityShortfall {
         host: host_id(1),
-        unplaceable: vec![vm_id(2)],
+        unplaceable: [(vm_id(2), NoTarget::default())].into(),
     }];
     assert_eq!(
         fault_tolerance(&voters(2, 2), &unprotected, &losses),

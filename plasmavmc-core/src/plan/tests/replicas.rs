@@ -103,7 +103,14 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
         }
         let record = alone().view.vms[&vm_id(1)].record.clone().unwrap().value;
         let spec = record.spec().edit(|fields| fields.replicas = 1).unwrap();
-        crate::failover::ha::auto_replicated_spec(&cluster.view, &spec.edit(change).unwrap(), voters).is_some()
+        let spec = spec.edit(change).unwrap();
+        let told = crate::failover::ha::default_replica_obstacle(&cluster.view, &spec, voters);
+        let shortage = "they may grow to 8 MiB in pool default, and h2 has 7 MiB free";
+        assert_eq!(
+            told.map(|why| why.ends_with(shortage)),
+            (free_mb == [8, 7, 7]).then_some(true)
+        );
+        crate::failover::ha::auto_replicated_spec(&cluster.view, &spec, voters).is_some()
     };
     assert!(gets([8, 8, 0], 3, |_| {}));
     assert!(!gets([8, 7, 7], 3, |_| {}));
@@ -258,9 +265,9 @@ fn a_replica_that_is_not_in_sync_is_a_problem_for_an_alert() {
         (ReplicaState::OutOfSync, true),
     ] {
         let cluster = with_replica(state);
-        let found = crate::alerts::current_problems(&cluster.view, &cluster.heard, &[].into(), &[].into(), 0);
+        let found = crate::health::problems(&cluster.view, &cluster.heard, 3, &Default::default(), 0);
         assert_eq!(
-            found.contains_key(&format!("replica {}", vm_id(1))),
+            found.contains_key(&format!("protection {}", vm_id(1))),
             is_problem,
             "{state:?}"
         );

@@ -198,6 +198,7 @@ fn the_reference_of_metrics_is_current() {
     };
     let own = ServerMetrics::default();
     own.record_call("", "", Duration::ZERO);
+    own.count_problems(&Default::default());
     own.update_from_view(&Default::default(), &Default::default());
     let text = guest_metrics::append_metrics(
         &chainfire::metrics::Metrics::default().render(),

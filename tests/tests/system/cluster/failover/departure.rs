@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::vm::State;
-use plasmavmc_proto::api::{Affinity, HaPolicy, Host, host};
+use plasmavmc_proto::api::{Affinity, HaPolicy, Host, Problem, host, problem};
 use plasmavmc_tests::failover::{create_leased_on, ha_vm_request, leader, process_state, until_failed_over};
 use plasmavmc_tests::lab::cluster::{NamespaceCluster, micro_request, report_elapsed, until};
 
@@ -45,9 +45,10 @@ async fn goes_down(cluster: &NamespaceCluster, leaves: usize, asked: usize) -> R
         }
     })
     .await?;
-    let warnings = cluster.client(asked)?.status().await?.warnings;
+    let problems = cluster.client(asked)?.status().await?.problems;
     let name = cluster.host_name(leaves);
-    ensure!(!warnings.iter().any(|warning| warning.contains(&name)), "{warnings:?}");
+    let is_planned = |it: &Problem| it.host == name && it.kind() == problem::Kind::Planned;
+    ensure!(problems.iter().any(is_planned), "{problems:?}");
     Ok(())
 }
 

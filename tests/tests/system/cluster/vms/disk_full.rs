@@ -147,7 +147,7 @@ fn is_paused(vm: &Vm) -> bool {
 async fn until_warned(client: &Client) -> Result<()> {
     until("a warning", SOON, async || {
         let status = client.status().await.map_err(|status| status.to_string())?;
-        match status.warnings.iter().any(|warning| warning.contains(SHORT)) {
+        match status.problems.iter().any(|problem| problem.text.contains(SHORT)) {
             true => Ok(()),
             false => Err(format!("{status:?}")),
         }

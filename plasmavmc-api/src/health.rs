@@ -1,0 +1,150 @@
+//! The problems of the cluster as this server sees them: the list of [`plasmavmc_core::health`], with its history and
+//! with what calls to the other members have shown.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject};
+use plasmavmc_core::problem::BySubject;
+use plasmavmc_core::view::ClusterView;
+use plasmavmc_core::vms::visible::{self, HostState};
+use plasmavmc_proto::api;
+use plasmavmc_proto::node::ListeningRequest;
+use plasmavmc_store::clock::{millis, wall_ms};
+use plasmavmc_store::peers::{self, NodeRpcClient};
+use plasmavmc_types::{Address, HostId};
+
+use crate::Member;
+
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A slow read or an election must not restart the delays of all alerts.
+const FORGET_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct Health {
+    began: Instant,
+    probes: Mutex<Probes>,
+    history: Mutex<History>,
+    quorum_lost_at: Mutex<Option<Instant>>,
+}
+
+impl Default for Health {
+    fn default() -> Self {
+        Self {
+            began: Instant::now(),
+            probes: Mutex::default(),
+            history: Mutex::default(),
+            quorum_lost_at: Mutex::default(),
+        }
+    }
+}
+
+impl Health {
+    /// Records whether a member has just answered a call.
+    pub fn set_reachable(&self, host: HostId, is_reachable: bool) {
+        let mut probes = self.probes.lock();
+        match is_reachable {
+            true => probes.unreachable.remove(&host),
+            false => probes.unreachable.insert(host),
+        };
+    }
+
+    /// Records whether a read has found a quorum. Without one the view may be outdated, so the history is then dropped.
+    pub fn record_quorum(&self, has_quorum: bool) {
+        let mut lost_at = self.quorum_lost_at.lock();
+        *lost_at = (!has_quorum).then(|| lost_at.unwrap_or_else(Instant::now));
+        if lost_at.is_some_and(|at| at.elapsed() >= FORGET_DELAY) {
+            *self.history.lock() = History::default();
+        }
+    }
+}
+
+/// The current problems. Each call adds to their history.
+pub fn problems(member: &Member) -> BySubject<Problem> {
+    let (health, voters) = (&member.health, *member.backend.voters.borrow());
+    let probes = health.probes.lock().clone();
+    let found = member
+        .backend
+        .read_with_heartbeats(|view, ages| health::problems(view, ages, voters, &probes, wall_ms()));
+    let mut history = health.history.lock();
+    history.observe(found, millis(health.began.elapsed()), wall_ms())
+}
+
+/// Calls the members that send no heartbeats. With `all`, also the others, for their clocks.
+pub async fn probe_members(member: &Member, all: bool) {
+    let members: BTreeMap<HostId, (Address, bool)> = member.backend.read_with_heartbeats(|view, ages| {
+        let is_due = |id| all || visible::host(view, ages, id).state != HostState::Alive;
+        let addresses = peers::member_addresses(view);
+        addresses
+            .map(|(id, _, address)| (id, (address.clone(), is_due(id))))
+            .collect()
+    });
+    let due = members.iter().filter(|(_, (_, is_due))| *is_due);
+    let calls = due.map(|(id, (address, _))| async move {
+        let call = |mut server: NodeRpcClient| async move { server.listening(ListeningRequest {}).await };
+        let answer = peers::call(&member.tls.client_config, address, RESPONSE_TIMEOUT, call).await;
+        (*id, answer.ok(), wall_ms())
+    });
+    let answers = join_all(calls).await;
+    let mut probes = member.health.probes.lock();
+    probes.unreachable.clear();
+    probes.refusals.clear();
+    probes.clock_offsets_ms.retain(|host, _| members.contains_key(host));
+    for (host, answer, at_ms) in answers {
+        let Some(answer) = answer else {
+            probes.unreachable.insert(host);
+            probes.clock_offsets_ms.remove(&host);
+            continue;
+        };
+        let offset_ms = answer.now_ms.wrapping_sub(at_ms).cast_signed();
+        probes.clock_offsets_ms.insert(host, offset_ms);
+        probes.refusals.extend(answer.session_refusal.map(|why| (host, why)));
+    }
+}
+
+/// The problems that a caller may see, the gravest first.
+pub fn to_api(view: &ClusterView, scope: &Scope, problems: BySubject<Problem>) -> Vec<api::Problem> {
+    let is_visible = |problem: &Problem| match problem.subject {
+        Subject::Vm(vm) => scope.can_see_vm(view, vm),
+        // What hosts and features report may name any VM.
+        _ => !scope.is_limited() || problem.goal == Goal::Online && problem.cause != Cause::HostRefused,
+    };
+    let redact = |problem: Problem| Problem {
+        text: scope.redact_text(view, &problem.text),
+        ..problem
+    };
+    let mut visible: Vec<Problem> = problems.into_values().filter(is_visible).map(redact).collect();
+    visible.sort_by(|one, other| (one.kind, one.goal, &one.text).cmp(&(other.kind, other.goal, &other.text)));
+    visible.into_iter().map(|it| problem_to_api(view, it)).collect()
+}
+
+fn problem_to_api(view: &ClusterView, problem: Problem) -> api::Problem {
+    let (host, vm) = match problem.subject {
+        Subject::Cluster => Default::default(),
+        Subject::Host(host) => (view.host_name(host), String::new()),
+        Subject::Vm(vm) => (String::new(), view.vm_name(vm)),
+    };
+    let kind = match problem.kind {
+        Kind::NeedsPerson => api::problem::Kind::NeedsPerson,
+        Kind::Healing => api::problem::Kind::Healing,
+        Kind::Planned => api::problem::Kind::Planned,
+    };
+    let goal = match problem.goal {
+        Goal::Online => api::problem::Goal::Online,
+        Goal::Power => api::problem::Goal::Power,
+        Goal::Protected => api::problem::Goal::Protected,
+        Goal::Other => api::problem::Goal::Other,
+    };
+    api::Problem {
+        host,
+        vm,
+        kind: kind.into(),
+        goal: goal.into(),
+        text: problem.text,
+        remedy: problem.remedy,
+        since_ms: problem.since_ms.unwrap_or_default(),
+    }
+}

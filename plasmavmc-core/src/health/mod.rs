@@ -1,0 +1,123 @@
+//! Compares what was asked for with what is, and lists the differences. The status, `doctor`, alerts, metrics and the
+//! web page all show this list.
+//!
+//! ```text
+//!   planned ---+
+//!              +-- no progress for its delay --> needs a person -- its delay has passed --> alert
+//!   healing ---+
+//! ```
+//! A VM is judged by the result, so a cause that nobody has foreseen is listed, too: as in progress, until that has
+//! lasted too long.
+//!
+//! Must never: leave out a VM that should execute and does not; name a cause that no rule and no host has reported.
+
+mod history;
+mod hosts;
+mod power;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{HaPolicy, HostId, VmId};
+
+use crate::failover::ha::MIN_VOTERS;
+use crate::failover::protection::{self, CapacityShortfall};
+use crate::problem::{BySubject, LONG_DELAY_MS, RETRY_DELAY_MS};
+use crate::view::{ClusterView, HeartbeatAges};
+use crate::vms::visible::is_off;
+
+pub use crate::problem::{Cause, Goal, Kind, Problem, Subject};
+pub use history::History;
+
+/// What the store does not contain, because only a call to a member shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Probes {
+    /// The members whose server did not answer.
+    pub unreachable: BTreeSet<HostId>,
+    /// How far the clock of each member is ahead of the caller's.
+    pub clock_offsets_ms: BTreeMap<HostId, i64>,
+    /// Why a host cannot open its session.
+    pub refusals: BTreeMap<HostId, String>,
+}
+
+/// All current problems. `voters` is the number of voting members of the store, and `now_ms` the wall clock.
+pub fn problems(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    voters: usize,
+    probes: &Probes,
+    now_ms: u64,
+) -> BySubject<Problem> {
+    let mut found = crate::backups::problems(view, now_ms);
+    found.extend(crate::snapshots::problems(view));
+    found.extend(crate::devices::problems(view));
+    found.extend(crate::certificate::problems(view, now_ms));
+    found.extend(crate::ports::problems(view, heartbeat_ages));
+    let mut settings = view.alerts.values();
+    if settings.any(|alerts| !alerts.value.heartbeat_problem.is_empty()) {
+        let text = "the heartbeat does not reach the outside monitor: the alert settings show why".to_owned();
+        found.insert("heartbeat".to_owned(), Problem::with_delay(LONG_DELAY_MS, text));
+    }
+    found.extend(hosts::problems(view, heartbeat_ages, probes, now_ms));
+    let shutdown = hosts::cluster_shutdown(view, heartbeat_ages);
+    let mut add = |key: String, vm: VmId, goal: Goal, problem: Problem| {
+        let text = format!("VM {} {}", view.vm_name(vm), problem.text);
+        let problem = match shutdown {
+            Some(_) if problem.cause != Cause::Failed => Problem::new(Kind::Planned, Cause::Maintenance, text),
+            _ => Problem { text, ..problem },
+        };
+        found.insert(key, problem.about(Subject::Vm(vm), goal));
+    };
+    let down = power::problems(view, heartbeat_ages, now_ms);
+    let shortfalls = protection::capacity_shortfalls(view, heartbeat_ages);
+    for vm in view.vms.keys().copied() {
+        let key = format!("protection {vm}");
+        // A VM that is down has a graver problem. An alert that was sent must not count as resolved for that.
+        if (!down.contains_key(&vm) || is_open(view, &key))
+            && let Some(problem) = protection_problem(view, vm, voters, &shortfalls)
+        {
+            let text = format!("is not protected against a host failure: {}", problem.text);
+            add(key, vm, Goal::Protected, Problem { text, ..problem });
+        }
+    }
+    for (vm, problem) in down {
+        add(format!("power {vm}"), vm, Goal::Power, problem);
+    }
+    found
+}
+
+/// Whether an alert was sent for this key, and not resolved since.
+fn is_open(view: &ClusterView, key: &str) -> bool {
+    view.alerts.values().any(|alerts| alerts.value.open.contains_key(key))
+}
+
+fn protection_problem(
+    view: &ClusterView,
+    vm: VmId,
+    voters: usize,
+    shortfalls: &[CapacityShortfall],
+) -> Option<Problem> {
+    let spec = view.vm_record(vm).filter(|record| !record.is_deleted())?.spec();
+    if let Some(gap) = protection::replica_gap(view, vm) {
+        return Some(gap);
+    }
+    // `auto` asks for HA where the cluster is large enough for it.
+    if spec.ha == HaPolicy::Off || spec.ha == HaPolicy::Auto && voters < MIN_VOTERS || is_off(view.vms.get(&vm)?) {
+        return None;
+    }
+    protection::lease_gap(view, vm, voters).or_else(|| {
+        let why = shortfalls.iter().find_map(|loss| loss.unplaceable.get(&vm))?;
+        let mut others = view.hosts.keys().filter(|host| why.hosts.contains(host));
+        Some(
+            match others.any(|host| protection::planned_absence(view, *host).is_some()) {
+                true => Problem::new(Kind::Planned, Cause::Maintenance, why.text.clone()),
+                false => {
+                    let remedy = "Make one of these hosts fit, or set ha to off for this VM to accept the risk";
+                    Problem::needs_person(Cause::NoFailoverTarget, why.text.clone(), remedy).after(RETRY_DELAY_MS)
+                }
+            },
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests;
