@@ -1,6 +1,5 @@
 // Numbers, times and states, for people.
 import type { ClusterStatus } from './gen/cluster_pb';
-import { HaPolicy } from './gen/spec_pb';
 import { type Host, Host_Mode, Host_State } from './gen/host_pb';
 import { type Vm, Vm_State } from './gen/vm_pb';
 
@@ -122,13 +121,6 @@ export const strandedIn = ({ tolerance, losses }: ClusterStatus) => [
   ...(tolerance?.vms ?? []),
   ...losses.flatMap(({ unplaceable }) => unplaceable),
 ];
-
-/** The VMs that need failover and would not get it now. The status lags behind the VMs, and knows more reasons. */
-export function unprotected(vms: Vm[], status: ClusterStatus): Vm[] {
-  const listed = new Set(strandedIn(status));
-  const isExposed = (vm: Vm) => vm.state === Vm_State.RUNNING && vm.spec?.ha !== HaPolicy.OFF && !isProtected(vm);
-  return vms.filter((vm) => listed.has(vm.name) || isExposed(vm));
-}
 
 const SYSTEMS =
   /debian|ubuntu|alpine|fedora|arch\b|rocky|alma|suse|centos|nixos|freebsd|haos|home-?assistant|openwrt|opnsense|truenas|\bwin(?=dows|\d)/;

@@ -132,7 +132,7 @@ step('in an outage, the headline says what becomes of each VM, and tiles and row
   await write('db', 'old');
   await untilProtected('db');
   await page.opensView('Overview');
-  await page.sees('solo: It has no replica');
+  await page.sees('solo is not protected against a host failure: it has no replica');
   await page.row('db').getByText('protected', { exact: true }).waitFor();
   await page.presses('What if? h3 fails');
   await page.sees('db keeps running, but loses the replica on h3');

@@ -491,7 +491,8 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
   await typist.getByText('Automatic redirect is paused').waitFor();
   assert.equal(await typist.getByLabel('Name', { exact: true }).inputValue(), 'half-done');
   await typist.close();
-  const told = (kind) => hook.posts.filter((post) => post[kind].includes('host h1 is offline')).length;
+  const told = (kind) =>
+    hook.posts.filter((post) => post[kind].some((text) => text.startsWith('host h1 is offline'))).length;
   await until('the alert', () => told('begun'));
   await ask('power-on', 0);
   await until('the end of the alert', () => told('over'));

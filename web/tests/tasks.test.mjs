@@ -555,7 +555,9 @@ step('a host dies and returns', async () => {
     .waitFor();
   await page.row('www').getByText(`failed over from ${host}`).waitFor();
   await audit(page);
-  await until('the alert', () => hook.posts.some(({ begun }) => begun.includes(`host ${host} is offline`)));
+  await until('the alert', () =>
+    hook.posts.some(({ begun }) => begun.some((text) => text.startsWith(`host ${host} is offline`))),
+  );
   await assert.rejects(cli('pool remove nas'), /cannot check that pool nas is empty/);
   await cli('pool remove nas --force');
   await ask('power-on', number);

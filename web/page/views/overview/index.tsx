@@ -2,7 +2,7 @@
 import { computed } from '@preact/signals';
 import { Plus, TriangleAlert } from 'lucide';
 import { useEffect } from 'preact/hooks';
-import { countedVms, hosts, status } from '../../cluster';
+import { countedVms, status } from '../../cluster';
 import { lines } from '../../format';
 import { Icon } from '../../parts/icons';
 import { isOperator, me } from '../../session';
@@ -10,10 +10,10 @@ import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
 import { ClusterMap } from './map';
 import { Tiles } from './tiles';
-import { verdict } from './verdict';
+import { describe, splitProblems, verdict } from './verdict';
 import { VmTable } from './vm-table';
 
-const current = computed(() => status.value && verdict(status.value, hosts.value, countedVms.value));
+const current = computed(() => status.value && verdict(status.value, countedVms.value));
 // Texts, so that nothing is drawn while they stay the same.
 const [text, advice, tone] = (['text', 'advice', 'tone'] as const).map((part) =>
   computed(() => current.value?.[part] ?? ''),
@@ -38,17 +38,22 @@ function Verdict() {
 }
 
 /** The first sentence and the map say this already. */
-const IN_VERDICT = /^(no quorum|\d+ of \d+ voters are reachable|host \S+ (offline|last seen))/;
+const IN_VERDICT = /^(no quorum|\d+ of \d+ voters are reachable)/;
+const MAX_WARNINGS = 20;
 
 function Warnings() {
-  // A user who sees only some VMs cannot act on the state of the cluster.
-  const warnings = me.value?.only ? [] : (status.value?.warnings ?? []).filter((text) => !IN_VERDICT.test(text));
+  if (!status.value) return null;
+  // A user who sees only some VMs cannot act on the state of the store.
+  const ofStore = me.value?.only ? [] : status.value.warnings.filter((text) => !IN_VERDICT.test(text));
+  const warnings = [...splitProblems(status.value).others.map(describe), ...ofStore.map(sentence)];
   if (!warnings.length) return null;
+  const more = warnings.splice(MAX_WARNINGS).length;
+  if (more) warnings.push(`${more} more. The status on the command line lists all of them.`);
   return (
     <ul class="warnings card" aria-label="Warnings">
       {warnings.map((text) => (
         <li key={text}>
-          <Icon of={TriangleAlert} /> <span>{sentence(text)}</span>
+          <Icon of={TriangleAlert} /> <span>{text}</span>
         </li>
       ))}
     </ul>

@@ -1,23 +1,17 @@
-// The state of the cluster in a headline, what happens next, and what to do about it.
+// The state of the cluster in a headline, what happens next, and what to do about it. The server says what is wrong and why.
+import { type Tone, count, isUp, namesAre, some } from '../../format';
 import {
-  type Tone,
-  count,
-  hostState,
-  isProtected,
-  isUp,
-  namesAre,
-  obstacleOf,
-  some,
-  strandedIn,
-  unprotected,
-  vmState,
-} from '../../format';
-import { type ClusterStatus, FailureTolerance_Verdict as Tolerance } from '../../gen/cluster_pb';
-import { type Host, Host_State } from '../../gen/host_pb';
-import { type Vm, Vm_State } from '../../gen/vm_pb';
+  type ClusterStatus,
+  type Problem,
+  Problem_Goal as Goal,
+  Problem_Kind as Kind,
+  FailureTolerance_Verdict as Tolerance,
+} from '../../gen/cluster_pb';
+import type { Vm } from '../../gen/vm_pb';
 import { sentence } from '../../words';
 
-const MAX_EXPLAINED_VMS = 3;
+const MAX_HEADLINE_HOSTS = 2;
+const MAX_EXPLAINED_VMS = 4;
 
 export interface Verdict {
   text: string;
@@ -26,9 +20,16 @@ export interface Verdict {
   tone: Tone;
 }
 
-const toNames = (items: { name: string }[]) => items.map(({ name }) => name);
+export const describe = ({ text, remedy }: Problem) => [text, remedy].filter(Boolean).map(sentence).join(' ');
 
-export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdict {
+/** The problems in the headline and its advice, and the others. Those about the same goal come gravest first. */
+export function splitProblems({ problems }: ClusterStatus) {
+  const hosts = problems.filter(({ goal }) => goal === Goal.ONLINE).slice(0, MAX_HEADLINE_HOSTS);
+  const vms = problems.filter(({ goal }) => goal === Goal.POWER || goal === Goal.PROTECTED).slice(0, MAX_EXPLAINED_VMS);
+  return { hosts, vms, others: problems.filter((problem) => !hosts.includes(problem) && !vms.includes(problem)) };
+}
+
+export function verdict(status: ClusterStatus, all: Vm[]): Verdict {
   if (!status.hasQuorum) {
     return {
       text: 'No quorum: this host cannot reach a majority of the cluster.',
@@ -36,98 +37,59 @@ export function verdict(status: ClusterStatus, hosts: Host[], vms: Vm[]): Verdic
       tone: 'bad',
     };
   }
-  const wanted = vms.filter((vm) => vm.powerOn);
-  const missing = wanted.filter((vm) => !isUp(vm));
-  const offline = hosts.filter((host) => hostState(host)[1] === 'bad');
-  const [obstacle, remedies] = againstFailover(status, wanted);
-  const outlook = describeMissing(missing, offline, strandedIn(status));
-  if (offline.length) {
-    const risk = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE || !obstacle ? remedies : [`${obstacle}.`];
-    return {
-      text: `${offline.length > 1 ? 'Hosts' : 'Host'} ${namesAre(toNames(offline))} offline. ${running(vms, wanted, missing)}`,
-      advice: [...outlook, ...risk].join('\n'),
-      tone: 'bad',
-    };
-  }
-  const away = status.tolerance?.verdict === Tolerance.VOTERS_OFFLINE ? status.tolerance.hosts : [];
-  // A host that returns sends heartbeats before it votes again.
-  if (away.length && away.every((name) => hosts.some((host) => host.name === name && hostState(host)[1] === 'good')))
-    return {
-      text: `${running(vms, wanted, missing)} ${namesAre(away)} reconnecting.`,
-      advice: outlook.join('\n'),
-      tone: 'warn',
-    };
+  const { hosts, vms } = splitProblems(status);
+  const [obstacle, remedy] = againstFailover(status);
+  const isPlanned = hosts.length > 0 && hosts.every(({ kind }) => kind === Kind.PLANNED);
+  const text = hosts.length
+    ? [...hosts.map(({ text }) => sentence(text)), running(all)]
+    : [running(all), `${obstacle || 'The cluster tolerates a host failure'}.`];
+  const advice = [
+    ...hosts.map(({ remedy }) => remedy && sentence(remedy)),
+    ...vms.map(describe),
+    isPlanned ? '' : remedy,
+  ];
+  const isDown = ({ kind, goal }: Problem) =>
+    kind === Kind.NEEDS_PERSON && (goal === Goal.ONLINE || goal === Goal.POWER);
   return {
-    text: `${running(vms, wanted, missing)} ${obstacle || 'The cluster tolerates a host failure'}.`,
-    advice: [...outlook, ...remedies].join('\n'),
-    tone: missing.some((vm) => vmState(vm)[1] === 'bad') ? 'bad' : obstacle || missing.length ? 'warn' : 'good',
+    text: text.join(' '),
+    advice: [...new Set(advice)].filter(Boolean).join('\n'),
+    tone: status.problems.some(isDown) ? 'bad' : obstacle || hosts.length || vms.length ? 'warn' : 'good',
   };
 }
 
-function running(all: Vm[], wanted: Vm[], missing: Vm[]): string {
+function running(all: Vm[]): string {
+  const wanted = all.filter((vm) => vm.powerOn);
+  const up = wanted.filter(isUp).length;
   const off = all.length > wanted.length ? `, ${all.length - wanted.length} stopped` : '';
   if (!all.length) return 'No VMs yet.';
   if (!wanted.length) return 'All VMs are stopped.';
-  if (missing.length) return `${wanted.length - missing.length} of ${count(wanted.length, 'VM')} running.`;
+  if (up < wanted.length) return `${up} of ${count(wanted.length, 'VM')} running.`;
   return wanted.length === 1 ? `1 VM running${off}.` : `${off ? '' : 'All '}${wanted.length} VMs running${off}.`;
 }
 
-/** What becomes of the VMs that should run and do not. */
-function describeMissing(missing: Vm[], offline: Host[], stranded: string[]): string[] {
-  function outlook(vm: Vm): string {
-    const host = offline.find(({ name }) => name === vm.host);
-    if (vm.state === Vm_State.UNKNOWN && !host) return vmState(vm)[0];
-    if (!host || vm.state !== Vm_State.UNKNOWN) {
-      const [state, obstacle] = [vmState(vm)[0], obstacleOf(vm)];
-      return obstacle ? `${vm.state === Vm_State.STARTING ? 'unable to start' : state}: ${obstacle}` : state;
-    }
-    if (!vm.leased) return `not protected, and will stay down until ${host.name} is back`;
-    return host.state !== Host_State.FENCED && isProtected(vm) && !stranded.includes(vm.name)
-      ? 'about to restart on another host, within seconds'
-      : 'waiting to restart on another host. If this lasts, the Placement tab of the VM says why';
-  }
-  const groups = [...Map.groupBy(missing, outlook)].slice(0, MAX_EXPLAINED_VMS);
-  return groups.map(([text, vms]) => `${namesAre(toNames(vms))} ${text}.`);
-}
-
-/** Why the loss of a host would leave VMs off, and the remedies. Empty: it would not. */
-function againstFailover(status: ClusterStatus, wanted: Vm[]): [obstacle: string, remedies: string[]] {
-  const { verdict, hosts = [], vms = [] } = status.tolerance ?? {};
+/** Why the loss of a host would leave VMs off, and what the problems do not say about that. Empty: it would not. */
+function againstFailover({ tolerance, problems }: ClusterStatus): [obstacle: string, remedy: string] {
+  const { verdict, hosts = [], vms = [] } = tolerance ?? {};
   switch (verdict) {
     case Tolerance.TOLERANT:
-    case Tolerance.UNPROTECTED_VMS: {
-      const names = toNames(unprotected(wanted, status));
-      if (!names.length) return ['', []];
-      const noRoom = status.losses.flatMap(({ host, unplaceable }) =>
-        unplaceable.map((vm) => ({ vm, reason: `no other host could run it if ${host} failed` })),
-      );
-      const known = [...status.unprotected, ...noRoom].filter(({ vm }) => names.includes(vm));
-      const byReason = [...Map.groupBy(known, ({ reason }) => reason)].slice(0, MAX_EXPLAINED_VMS);
-      return [
-        `${count(names.length, 'VM')} ${names.length === 1 ? 'is' : 'are'} not protected against a host failure: ${some(names)}`,
-        byReason.map(([reason, entries]) => `${some(entries.map(({ vm }) => vm))}: ${sentence(reason)}`),
-      ];
+    case Tolerance.UNPROTECTED_VMS:
+    case Tolerance.NO_CAPACITY: {
+      const listed = problems.filter(({ goal }) => goal === Goal.PROTECTED).map(({ vm }) => vm);
+      const names = [...new Set([...vms, ...listed])];
+      const are = `${count(names.length, 'VM')} ${names.length === 1 ? 'is' : 'are'}`;
+      return [names.length ? `${are} not protected against a host failure: ${some(names)}` : '', ''];
     }
     case Tolerance.TOO_FEW_VOTERS:
       return [
         'Failover requires 3 hosts',
-        ['Add hosts until there are 3. The third can be a witness, which runs no VMs.'],
+        'Add hosts until there are 3. The third can be a witness, which runs no VMs.',
       ];
-    case Tolerance.VOTERS_OFFLINE: {
-      const frozen = toNames(wanted.filter(({ leased }) => leased));
+    case Tolerance.VOTERS_OFFLINE:
       return [
-        `No failover while ${namesAre(hosts)} away`,
-        [
-          `Bring ${some(hosts)} back online. If another host fails before that, the cluster loses its majority (quorum) and can restart nothing.${frozen.length ? ` As a precaution against running twice, ${some(frozen)} would then be paused until a host is back.` : ''}`,
-        ],
-      ];
-    }
-    case Tolerance.NO_CAPACITY:
-      return [
-        `Not enough capacity to restart ${some(vms)} if ${some(hosts)} fails`,
-        ['Stop or shrink some VMs, or add a host.'],
+        `No failover while ${namesAre(hosts)} out of contact`,
+        `If another host fails before ${namesAre(hosts)} back, the cluster loses its majority (quorum): it can restart nothing, and pauses its protected VMs.`,
       ];
     default:
-      return ['Failover status is unknown', ['Reload the page.']];
+      return ['Failover status is unknown', 'Reload the page.'];
   }
 }
