@@ -11,6 +11,7 @@ mod environments;
 mod failover;
 mod found_again;
 mod guests;
+mod health;
 mod images;
 mod install;
 mod migration;

@@ -1,0 +1,231 @@
+//! However a VM is left down or unprotected, an alert with the cause reaches the receiver. Planned work raises none.
+
+mod slow {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use anyhow::{Result, ensure};
+    use futures::future::try_join_all;
+    use parking_lot::Mutex;
+    use plasmavmc_proto::api::{DiskFormat, problem};
+    use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
+    use plasmavmc_tests::replicas::{journal_guest, primary_and_replica, until_protected};
+    use plasmavmc_tests::snapshots::run_script;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+    use tokio_util::task::AbortOnDropHandle;
+
+    use crate::cluster::snapshots::with;
+
+    /// Shorter than the five minutes after which any problem is an alert.
+    const ALERT_TIMEOUT: Duration = Duration::from_secs(200);
+    /// Twice the delay of the alert about a host that is offline.
+    const ABSENCE_MS: u128 = 20_000;
+
+    /// The VM, how it is created and broken, and what its alert says. Host h3 loses its power afterwards.
+    const CASES: [(&str, &str, &str); 13] = [
+        (
+            "unplaced",
+            "new --host h1 --apart-from anchor --no-wait",
+            "cannot start: no suitable host: h1: anti-affinity rule with VM anchor",
+        ),
+        (
+            "dependent",
+            "plasmavmc vm create base $SMALL --stopped; new --depends-on base --no-wait",
+            "cannot start: waiting for VM base",
+        ),
+        (
+            "crashed",
+            "new --host h1 --ha off --restart never; kill -KILL $(qemu)",
+            "has failed: automatic restart is disabled; QEMU was killed by signal 9",
+        ),
+        (
+            "diskless",
+            "new --host h1 --ha off --disk size=8M; plasmavmc vm stop $vm --force; rm $POOL/$vm-*
+             plasmavmc vm start $vm --no-wait",
+            "is missing",
+        ),
+        (
+            "full",
+            "new --host h1 --ha off --disk pool=tiny,size=8M --no-wait",
+            "waiting for disk space: pool tiny has",
+        ),
+        (
+            "single",
+            "new --prefer-host h1 --disk size=8M --replicas 1",
+            "it has no replica, so it can run only on h1",
+        ),
+        (
+            "lonely",
+            "new --disk pool=solo,size=8M --replicas 2",
+            "no other host holds a replica",
+        ),
+        (
+            "unsynced",
+            "new --prefer-host h1 --disk pool=tight,size=8M --replicas 2",
+            "has insufficient space",
+        ),
+        (
+            "resting",
+            "new --prefer-host h1 --disk pool=tight,size=8M --replicas 2; plasmavmc vm stop $vm --force",
+            "has insufficient space",
+        ),
+        (
+            "cornered",
+            "new --host h1 --host h2 --prefer-host h1 --disk size=8M
+             plasmavmc vm create rival $SMALL --host h2 --ha off --apart-from $vm",
+            "it cannot run where its replica is (h2: anti-affinity rule with VM rival)",
+        ),
+        ("stranded", "new --host h3 --ha off", "will stay down until h3 is back"),
+        (
+            "homeless",
+            "new --host h3 --host h1 --apart-from anchor",
+            "cannot start: its host was fenced; no suitable host: h1: anti-affinity rule with VM anchor",
+        ),
+        (
+            "hung",
+            "new --host h1 --ha off; kill -STOP $(qemu)",
+            "QEMU is not responding",
+        ),
+    ];
+
+    /// A pool of 32 MiB counts as full.
+    const PREPARE: &str = r#"
+    SMALL="--vcpus 1 --memory 16M --agent none --display none"
+    new() { plasmavmc vm create $vm $SMALL "$@"; }
+    qemu() { plasmavmc vm get $vm -o json | grep -oP '"pid": *\K\d+'; }
+    mkdir $POOL/../tiny; mount -t tmpfs -o size=32M tiny $POOL/../tiny
+    plasmavmc pool add tiny --host h1; plasmavmc pool add solo --host h1; plasmavmc pool add tight --host h1 --host h2
+    plasmavmc vm create anchor $SMALL --host h1 --ha off
+    "#;
+
+    /// The webhook of the cluster, beside its first host.
+    struct Receiver {
+        alerts: Arc<Mutex<Vec<String>>>,
+        _task: AbortOnDropHandle<Result<()>>,
+    }
+
+    impl Receiver {
+        async fn start(cluster: &NamespaceCluster) -> Result<Self> {
+            let address = cluster.lab()[0].address();
+            let listener = cluster.lab()[0].run_in_netns(|| std::net::TcpListener::bind((address, 0)))??;
+            listener.set_nonblocking(true)?;
+            let (url, alerts) = (format!("http://{}/", listener.local_addr()?), Arc::default());
+            let task = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&alerts)));
+            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}")).await?;
+            let _task = AbortOnDropHandle::new(task);
+            Ok(Self { alerts, _task })
+        }
+
+        /// Waits for an alert for each of these beginnings, with these words.
+        async fn expect(&self, expected: &[(String, &str)]) -> Result<()> {
+            until("all alerts", ALERT_TIMEOUT, async || {
+                let alerts = self.alerts.lock();
+                let is_missing = |(subject, words): &&(String, &str)| {
+                    !alerts.iter().any(|it| it.starts_with(subject) && it.contains(words))
+                };
+                match expected.iter().filter(is_missing).collect::<Vec<_>>() {
+                    missing if missing.is_empty() => Ok(()),
+                    missing => Err(format!("{missing:#?} are not in {alerts:#?}")),
+                }
+            })
+            .await
+        }
+    }
+
+    async fn receive(listener: TcpListener, alerts: Arc<Mutex<Vec<String>>>) -> Result<()> {
+        loop {
+            let (mut stream, _) = listener.accept().await?;
+            let mut request = Vec::new();
+            while !request.ends_with(b"}") && stream.read_buf(&mut request).await? > 0 {}
+            let request = String::from_utf8(request)?;
+            let body: serde_json::Value = serde_json::from_str(request.rsplit("\r\n").next().unwrap_or_default())?;
+            let begun: Vec<String> = serde_json::from_value(body["begun"].clone())?;
+            alerts.lock().extend(begun);
+            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+            stream.write_all(response).await?;
+        }
+    }
+
+    #[test]
+    fn however_a_vm_is_left_down_or_unprotected_an_alert_says_why() {
+        with(NamespaceCluster::build_rebootable(3), async |cluster| {
+            let receiver = Receiver::start(cluster).await?;
+            run_script(
+                cluster,
+                1,
+                "mkdir $POOL/../tight; mount -t tmpfs -o size=32M tight $POOL/../tight",
+            )
+            .await?;
+            let all = CASES.map(|(vm, breaks, _)| format!("vm={vm}\n{breaks}\n")).concat();
+            run_script(cluster, 0, &format!("{PREPARE}{all}")).await?;
+            cluster.lab()[2].power_cut()?;
+            let mut expected = Vec::from(CASES.map(|(vm, _, words)| (format!("VM {vm} "), words)));
+            expected.push(("host h3 ".to_owned(), "is offline"));
+            receiver.expect(&expected).await?;
+            println!("{:#?}", receiver.alerts.lock());
+
+            // The host returns, and cannot prove that it is the same machine.
+            cluster.reset_instance(2)?;
+            cluster.boot_host(2)?;
+            let script = "soon says 'h3 is running, but cannot manage VMs.*take-over' plasmavmc cluster status
+                refuses 'h3 is running, but cannot manage VMs' plasmavmc doctor";
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
+
+    /// Waits until the status has shown this planned problem for longer than an alert would have taken.
+    async fn until_it_has_lasted(cluster: &NamespaceCluster, text: &str) -> Result<()> {
+        let client = cluster.client(0)?;
+        let mut seen_at = None;
+        until(text, ALERT_TIMEOUT, async || {
+            let problems = client.status().await.map_err(|status| status.to_string())?.problems;
+            let mut planned = problems.iter().filter(|it| it.kind() == problem::Kind::Planned);
+            let is_shown = planned.any(|it| it.text == text);
+            let lasted = is_shown.then(|| seen_at.get_or_insert_with(std::time::Instant::now).elapsed());
+            let has_lasted = lasted.is_some_and(|lasted| lasted.as_millis() > ABSENCE_MS);
+            has_lasted.then_some(()).ok_or_else(|| format!("{problems:#?}"))
+        })
+        .await
+    }
+
+    #[test]
+    fn a_reboot_a_drain_and_a_shutdown_of_the_cluster_raise_no_alert() {
+        let hosts = NamespaceCluster::build_rebootable(3).and_then(NamespaceCluster::with_power_command);
+        with(hosts, async |cluster| {
+            let client = cluster.client(0)?;
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            let (primary, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
+            let receiver = Receiver::start(cluster).await?;
+
+            // The first host stays on, because the scripts run there.
+            let host = primary.max(replica);
+            let name = cluster.host_name(host);
+            run_script(cluster, 0, &format!("plasmavmc host reboot {name} --no-wait")).await?;
+            cluster.obey_power_command(host, "reboot").await?;
+            until_it_has_lasted(cluster, &format!("host {name} is rebooting")).await?;
+            cluster.boot_host(host)?;
+            run_script(cluster, 0, "soon says 'reboot .* done' plasmavmc op list --all").await?;
+
+            let name = until_protected(&client, &id).await?.host;
+            run_script(cluster, 0, &format!("plasmavmc host drain {name}")).await?;
+            until_protected(&client, &id).await?;
+            let script = format!(
+                "soon says 'planned +host {name} is ' plasmavmc cluster status; plasmavmc host activate {name}
+                plasmavmc cluster shutdown --guest-timeout 10s --no-wait"
+            );
+            run_script(cluster, 0, &script).await?;
+            try_join_all((0..3).map(|host| cluster.obey_power_command(host, "poweroff"))).await?;
+            (0..2).try_for_each(|host| cluster.boot_host(host))?;
+            until_it_has_lasted(cluster, "the cluster is starting after a shutdown").await?;
+            cluster.boot_host(2)?;
+            until_protected(&cluster.client(0)?, &id).await?;
+
+            run_script(cluster, 0, "plasmavmc alert test").await?;
+            receiver.expect(&[(String::new(), "test alert")]).await?;
+            let alerts = receiver.alerts.lock();
+            ensure!(alerts.len() == 1, "{alerts:#?}");
+            Ok(())
+        });
+    }
+}
