@@ -2,14 +2,16 @@
 //!
 //! ```text
 //!   seal    create the overlay, add its nodes --> link VOLUME as the layer --> overlay becomes VOLUME --> QEMU switches
-//!   merge   QEMU commits a layer into the one below, and drops it --> the one below gets its name
+//!   merge   QEMU copies a layer down --> flush --> QEMU drops the layer --> the one below gets its name
 //! ```
 //! After every step, the files contain all that the guest has written, so QEMU or the host may die at any time. If only
 //! the server dies, QEMU and the files may differ by one step. [`LayerChain::recover`] detects that, and runs before
 //! everything else. The caller ensures that nobody else changes or opens the files meanwhile.
 //!
-//! Must never: let QEMU write to a file that has a layer with data above it.
+//! Must never: let QEMU write to a file that has a layer with data above it; let it drop a layer before the flush of
+//! the one below has succeeded.
 
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -194,6 +196,9 @@ impl LayerChain {
         self.qmp
             .execute_io("blockdev-reopen", json!({ "options": [options] }))
             .await?;
+        // A descriptor learns of every failed write since it was opened, even if QEMU was told first.
+        let path = lower.path.clone();
+        let target = blocking_io(move || File::open(path)).await?;
         // QEMU commits only below a node that nobody uses, and does not look through the nodes above our layers.
         let id = merge_job_id(&self.disk.name);
         let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node_name(written) });
@@ -205,15 +210,44 @@ impl LayerChain {
             "base-node": self.node_name(lower),
             // The header above keeps its text, because the lower file gets this name.
             "backing-file": upper.path.file_name().map(|name| name.to_string_lossy()),
+            // The job itself flushes only after it has dropped the upper layer, and ignores the result.
+            "auto-finalize": false,
             "auto-dismiss": false,
         });
         let merged = async {
             self.qmp.execute_io("block-commit", commit).await?;
-            await_merge(&self.qmp, &self.disk.name, should_cancel).await
+            if await_merge(&self.qmp, &self.disk.name, should_cancel).await? {
+                self.flush_merge_target(options, target).await?;
+                self.qmp.execute_io("job-finalize", json!({ "id": id })).await?;
+                await_merge(&self.qmp, &self.disk.name, || false).await?;
+            }
+            Ok(())
         };
-        let merged = merged.await;
-        let left = self.recover().await?;
-        merged.map(|()| left.len() < layers.len())
+        let merged: Result<(), LayerError> = merged.await;
+        // This cancels a job that was not finalized. The next one copies everything again.
+        let left = self.recover().await;
+        if merged.is_err() {
+            let path = lower.path.clone();
+            blocking_io(move || files::drop_page_cache(&path)).await?;
+        }
+        merged?;
+        Ok(left?.len() < layers.len())
+    }
+
+    async fn flush_merge_target(&self, mut options: Value, target: File) -> Result<(), LayerError> {
+        let failed = |error: &dyn std::error::Error| LayerError::MergeFailed {
+            disk: self.disk.name.clone(),
+            problem: format!(
+                "the flush failed ({error}). Both layers are kept. Check the drives of the pool, and restart or \
+                 migrate the VM if this repeats"
+            ),
+        };
+        // QEMU has no command for a flush, but a reopen begins with one.
+        options["read-only"] = false.into();
+        let reopened = self.qmp.execute_io("blockdev-reopen", json!({ "options": [options] }));
+        reopened.await.map_err(|error| failed(&error))?;
+        let synced = blocking_io(move || target.sync_data());
+        synced.await.map_err(|error| failed(&error))
     }
 }
 
@@ -229,7 +263,7 @@ pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, t
     let path = volume.to_owned();
     let flush = move || {
         files::remove_unfinished_seal(&path)?;
-        std::fs::File::open(&path)?.sync_all()?;
+        File::open(&path)?.sync_all()?;
         files::read_chain(&path)
     };
     if blocking_io(flush).await?.len() >= MAX_LAYERS {
@@ -288,8 +322,8 @@ pub(crate) async fn query_block_graph(qmp: &Qmp) -> Result<BlockGraph, QmpError>
     Ok(BlockGraph::from_qmp_reply(&answer.await?))
 }
 
-/// Waits for the end of the merge of a disk, if it has one.
-async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bool) -> Result<(), LayerError> {
+/// Waits for the merge of a disk, if it has one. `true`: it has copied everything, and waits to be finalized.
+async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bool) -> Result<bool, LayerError> {
     let (id, mut events) = (merge_job_id(disk), qmp.events());
     let (mut advanced, mut progress, mut is_cancelled) = (Instant::now(), Value::Null, false);
     let failed = |problem: &str| LayerError::MergeFailed {
@@ -299,17 +333,20 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
     loop {
         let jobs = qmp.execute_io("query-jobs", json!({})).await?;
         let Some(job) = jobs.as_array().into_iter().flatten().find(|job| job["id"] == id) else {
-            return Ok(());
+            return Ok(false);
         };
         // QEMU refuses both if the job has moved on, or somebody else has done the same.
         if job["status"] == "concluded" {
             let _ = qmp.execute_io("job-dismiss", json!({ "id": id })).await;
             let error = job["error"].as_str().filter(|_| !is_cancelled && !should_cancel());
-            return error.map_or(Ok(()), |error| Err(failed(error)));
+            return error.map_or(Ok(false), |error| Err(failed(error)));
         }
         if !is_cancelled && should_cancel() {
             let _ = qmp.execute_io("job-cancel", json!({ "id": id })).await;
             is_cancelled = true;
+        }
+        if !is_cancelled && job["status"] == "pending" {
+            return Ok(true);
         }
         if job["current-progress"] != progress {
             (advanced, progress) = (Instant::now(), job["current-progress"].clone());

@@ -154,7 +154,7 @@ impl DiskManager {
                 }
                 let (mut pause, problem) = match &self.maintain(vm, inputs.0, monitors.entry(vm).or_default()).await {
                     Ok(true) => (CHECK_INTERVAL, None),
-                    Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, None),
+                    Ok(false) | Err(DisksError::VmInTransition) => (RETRY_AFTER, self.stored_merge_problem(vm)),
                     Err(error) => (CHECK_INTERVAL, Some(error_chain(error))),
                 };
                 // Also after a failure, which may be caused by damage.
@@ -183,6 +183,11 @@ impl DiskManager {
                 .map(|it| snapshots::tag(it.job)),
         );
         tags
+    }
+
+    /// It stays until a pass has ended without an error.
+    fn stored_merge_problem(&self, vm: VmId) -> Option<String> {
+        self.with_view(|view| snapshots::restore_points(view, vm).merge_problems.remove(&self.host))
     }
 
     /// Stores which snapshots of a VM this host has, and why it cannot merge their layers.

@@ -151,6 +151,13 @@ pub fn sync_parent(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(file))?.sync_all()
 }
 
+/// Makes later reads see what is on the disk. After a failed flush, the kernel keeps the pages that it could not write,
+/// but never tries them again.
+pub fn drop_page_cache(file: &Path) -> io::Result<()> {
+    let file = File::open(file)?;
+    Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
+}
+
 /// Removes a file, unless somebody else has.
 pub fn remove_if_exists(file: &Path) -> io::Result<()> {
     match fs::remove_file(file) {

@@ -1,13 +1,17 @@
 //! What a server that dies in the middle of a seal or a merge leaves, and how the next one goes on.
 
 use std::fs;
-use std::path::Path;
-use std::process::Command;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
-use plasmavmc_kvm::images::{QemuImg, layers};
+use plasmavmc_kvm::images::{QemuImg, VerifiedDisk, layers};
 use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
+use serde_json::json;
 
 fn tag(number: u8) -> String {
     format!("{number:032}")
@@ -24,10 +28,9 @@ fn io(volume: &Path, commands: &[&str]) {
     assert!(done.status.success(), "{done:?}");
 }
 
-#[tokio::test]
-async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
-    let directory = tempfile::tempdir().unwrap();
-    let (volume, qemu_img) = (directory.path().join("disk"), QemuImg::find(None).await.unwrap());
+/// A disk with one sealed layer for each list of writes.
+async fn sealed_disk(directory: &Path, writes: [&[&str]; 2]) -> (Disk, PathBuf, VmResources) {
+    let (volume, qemu_img) = (directory.join("disk"), QemuImg::find(None).await.unwrap());
     let location = DiskLocation::Volume {
         pool: "default".parse().unwrap(),
         volume: "disk".parse().unwrap(),
@@ -37,11 +40,8 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
         ..Disk::new("disk".parse().unwrap(), location.clone(), 64)
     };
     qemu_img.create("disk", &volume, DiskFormat::Qcow2, 64).await.unwrap();
-    for (number, writes) in [
-        (1, ["write -P 1 0 32M", "flush"]),
-        (2, ["discard 1M 63M", "write -P 2 2M 1M"]),
-    ] {
-        io(&volume, &writes);
+    for (number, writes) in (1..).zip(writes) {
+        io(&volume, writes);
         seal_offline(&qemu_img, &disk.name, &volume, &tag(number))
             .await
             .unwrap();
@@ -57,10 +57,63 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
         }],
         ..VmResources::default()
     };
+    (disk, volume, placed)
+}
+
+#[tokio::test]
+async fn a_merge_whose_flush_fails_keeps_both_layers_and_the_next_one_succeeds() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, volume, placed) = sealed_disk(directory.path(), [&["write -P 1 0 8M"], &["write -P 2 16M 8M"]]).await;
+    let mut nodes = VerifiedDisk::verify(&disk, &placed)
+        .await
+        .unwrap()
+        .block_nodes()
+        .unwrap();
+    // The first flush after a write to the lowest file fails.
+    let mut file = nodes[0].take();
+    let name = file.as_object_mut().unwrap().remove("node-name");
+    let fault = json!({ "event": "write_aio", "iotype": "flush", "once": true });
+    nodes[0] = json!({ "driver": "blkdebug", "node-name": name, "image": file, "inject-error": [fault] });
+    let socket = directory.path().join("monitor");
+    let mut daemon = tokio::process::Command::new("qemu-storage-daemon")
+        .args([
+            "--chardev",
+            "socket,id=m,fd=0,server=on,wait=off",
+            "--monitor",
+            "chardev=m",
+        ])
+        .args(nodes.iter().map(|node| format!("--blockdev={node}")))
+        .stdin(Stdio::from(OwnedFd::from(UnixListener::bind(&socket).unwrap())))
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let connected = plasmavmc_kvm::qmp::connect(&socket, Duration::from_secs(20)).await;
+    let qmp = connected.unwrap().qmp;
+    let chain = LayerChain { qmp, disk, volume };
+    let before = chain.recover().await.unwrap();
+
+    let error = chain.merge(&before, 2, || false).await.unwrap_err().to_string();
+    assert!(
+        error.contains("the flush failed") && error.contains("Input/output error"),
+        "{error}"
+    );
+    assert_eq!(chain.recover().await.unwrap(), before);
+
+    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    daemon.kill().await.unwrap();
+    io(&chain.volume, &["read -P 1 0 8M", "read -P 2 16M 8M"]);
+}
+
+#[tokio::test]
+async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
+    let directory = tempfile::tempdir().unwrap();
+    let qemu_img = QemuImg::find(None).await.unwrap();
+    let writes: [&[&str]; 2] = [&["write -P 1 0 32M"], &["discard 1M 63M", "write -P 2 2M 1M"]];
+    let (disk, volume, placed) = sealed_disk(directory.path(), writes).await;
     let served = plasmavmc_storage::replicas::export_locally(&disk, &placed, false)
         .await
         .unwrap();
-    let (qmp, volume) = (served.monitor(&disk).await.unwrap(), volume.clone());
+    let qmp = served.monitor(&disk).await.unwrap();
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();
 
