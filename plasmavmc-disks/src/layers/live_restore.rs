@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pacer::Pacer;
-use super::{DiskManager, DisksError, VmPaths, open_chains};
+use super::{DiskManager, DisksError, VmPaths, discard_part_on_error, open_chains};
 
 /// Less than QEMU needs to start. It would wait a second before it connects again.
 const LISTEN_INTERVAL: Duration = Duration::from_millis(20);
@@ -282,7 +282,7 @@ impl Restorer {
         let mut unreported = 0;
         while let Some((start, data)) = worker.next_block().await? {
             if saved_at.elapsed() > SAVE_INTERVAL && unreported > 0 {
-                writer.flush_below(start).await?;
+                discard_part_on_error(&part(saved), writer.flush_below(start).await).await?;
                 rename(part(saved), part(start)).await?;
                 saved = start;
                 let bytes = std::mem::take(&mut unreported);
@@ -294,11 +294,11 @@ impl Restorer {
                 self.disks.check_space(&pools, 0).await?;
                 saved_at = Instant::now();
             }
-            writer.write(start, &data).await?;
+            discard_part_on_error(&part(saved), writer.write(start, &data).await).await?;
             unreported += data.len() as u64;
             pacer.pace().await;
         }
-        writer.finish().await?;
+        discard_part_on_error(&part(saved), writer.finish().await).await?;
         let _lock = self.disks.context.vm_locks.lock(self.vm).await;
         rename(part(saved), layers::sibling_path(&volume, LAYER_INFIX, &tag)).await
     }

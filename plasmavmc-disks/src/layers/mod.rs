@@ -186,7 +186,8 @@ impl VmPaths {
                 .find_map(offset)
             {
                 None | Some(0) => layers::remove_siblings(volume, &[layers::PART_INFIX]).map(|()| 0),
-                Some(saved) => Ok(saved),
+                // The last writer may have died before it learned of a failed flush.
+                Some(saved) => layers::drop_page_cache(&layers::part_path(volume, &key, saved)).map(|()| saved),
             }
         })
         .await
@@ -198,6 +199,16 @@ impl VmPaths {
         self.run_io(disk, move |volume| drivers::remove_unused_layers(volume, &trusted))
             .await
     }
+}
+
+/// Passes on the result of a write or a flush of an unfinished layer, and removes that layer after a failure. What
+/// can be read from it may not be on the disk, and a second flush would succeed all the same.
+pub(crate) async fn discard_part_on_error<E>(part: &Path, written: Result<(), E>) -> Result<(), E> {
+    if written.is_err() {
+        // If the pool refuses this too, the next attempt at least reads the layer from the disk.
+        let _ = tokio::fs::remove_file(part).await;
+    }
+    written
 }
 
 fn layer_tag(layer: &VolumeLayer) -> &str {

@@ -27,7 +27,7 @@ use super::files::ReplicaFiles;
 use super::{ExportRequest, KeeperError};
 use crate::layers::peer::{invalid_message, parse_id};
 use crate::layers::scrub::SealedLayers;
-use crate::layers::{DiskManager, DisksError, VmPaths, layered_disks, new_seal_id, seal_chain};
+use crate::layers::{DiskManager, DisksError, VmPaths, discard_part_on_error, layered_disks, new_seal_id, seal_chain};
 
 const NO_SPACE_REMEDY: &str = ". Free some space, or discard the old replica: set the VM's replicas to 1, then to 2";
 /// A crash loses what has arrived in this time.
@@ -59,9 +59,13 @@ struct PartialLayer {
 }
 
 impl PartialLayer {
+    fn path(&self) -> PathBuf {
+        layers::part_path(&self.volume, &self.key, self.saved)
+    }
+
     async fn flush_and_rename(&mut self, to: PathBuf) -> std::io::Result<()> {
-        self.writer.flush().await?;
-        let from = layers::part_path(&self.volume, &self.key, self.saved);
+        let from = self.path();
+        discard_part_on_error(&from, self.writer.flush().await).await?;
         blocking_io(move || layers::rename_durably(&from, &to)).await
     }
 }
@@ -240,7 +244,8 @@ impl LayerReceiver {
 
     async fn write(&mut self, extent: &LayerExtent) -> Result<(), KeeperError> {
         let layer = self.layer.as_mut().ok_or_else(invalid_message)?;
-        layer.writer.write(extent.offset, extent.length, &extent.data).await?;
+        let written = layer.writer.write(extent.offset, extent.length, &extent.data).await;
+        discard_part_on_error(&layer.path(), written).await?;
         if layer.saved_at.elapsed() >= SAVE_INTERVAL {
             let end = extent.offset.saturating_add(extent.length.into());
             layer

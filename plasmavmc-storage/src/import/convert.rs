@@ -133,8 +133,10 @@ pub(super) async fn convert(
     let (output, errors) = (child.stdout.take(), child.stderr.take());
     let ((), stderr) = tokio::try_join!(read_progress(output, percent), read_stderr(errors))?;
     let status = child.wait().await?;
+    // It writes the image's tables when it closes the image, and exits with 0 even if that fails.
+    let has_failed = !status.success() || stderr.contains("Failed to flush");
     let stderr = if stderr.is_empty() { status.to_string() } else { stderr };
-    Ok((!status.success()).then_some(stderr))
+    Ok(has_failed.then_some(stderr))
 }
 
 /// Reads the progress: `qemu-img` writes `(12.50/100%)` again and again.
@@ -160,4 +162,23 @@ pub(crate) async fn read_stderr(errors: Option<impl AsyncRead + Unpin>) -> io::R
         errors.take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await?;
     }
     Ok(String::from_utf8_lossy(&bytes).trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_conversion_fails_if_its_tables_cannot_be_flushed() {
+        let pool = tempfile::tempdir().unwrap();
+        let partial = PartialImage::create(pool.path()).unwrap().unwrap();
+        // The real program, with a target whose flushes fail.
+        let script = "qemu-img create -q -f qcow2 image 1M; yes | head -c 1M >../source
+            qemu-img convert -t writeback -n -f raw ../source --target-image-opts driver=qcow2,file.driver=blkdebug,\
+file.image.filename=image,file.inject-error.0.event=write_aio,file.inject-error.0.iotype=flush";
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        let failure = convert(command, "", "qcow2", &partial, &AtomicU64::new(0)).await;
+        assert!(failure.unwrap().unwrap().contains("Failed to flush"));
+    }
 }

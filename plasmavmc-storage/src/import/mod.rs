@@ -296,9 +296,11 @@ fn acquire_import_slot(pool: &Path) -> Result<PartialImage, ImportError> {
 async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> ImportError {
     loop {
         sleep(PROGRESS_INTERVAL).await;
-        let (image, directory) = (partial.image.clone(), pool.directory.to_owned());
+        let (path, directory) = (partial.directory.join(partial::IMAGE_FILE), pool.directory.to_owned());
         let check = move || {
-            let free = image.sync_data().and_then(|()| free_bytes(&image));
+            // Each descriptor reports a failed write once, and this result is lost if the conversion ends meanwhile. So
+            // the final sync needs the image's own descriptor for itself.
+            let free = std::fs::File::open(path).and_then(|image| image.sync_data().and_then(|()| free_bytes(&image)));
             free.map_err(|source| ImportError::io("write to", &directory, source))
         };
         match run_blocking(check).await {
