@@ -23,7 +23,7 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
         QemuPhase::Paused(PauseCause::Suspended) => "system_wakeup",
         _ => "cont",
     };
-    context.run_qmp_command(action, command, json!({})).await?;
+    resume_guest(context, action, command).await?;
     announce_on_network(context, action).await;
     let has_resumed = context
         .wait_until(timeouts::COMMAND, |state| {
@@ -41,6 +41,19 @@ pub async fn cont(context: &MachineContext, action: MachineAction) -> Result<(),
         return Err(MachineError::InvalidState { action, reason });
     }
     Ok(())
+}
+
+/// Sends a command that lets the guest execute, once no disk is being switched to another volume.
+async fn resume_guest(context: &MachineContext, action: MachineAction, command: &str) -> Result<(), MachineError> {
+    let deadline = Instant::now() + timeouts::DISK_COMMAND;
+    while Instant::now() < deadline {
+        if let Ok((false, _pausing)) = timeout_at(deadline, context.channels.is_switching()).await {
+            return context.run_qmp_command(action, command, json!({})).await;
+        }
+        sleep(PAUSE_RETRY_INTERVAL).await;
+    }
+    let reason = PhaseError::WaitingForDisk;
+    Err(MachineError::InvalidState { action, reason })
 }
 
 /// Makes QEMU send frames from the guest's addresses, so that switches and other hosts learn where it runs now. What a
@@ -91,7 +104,7 @@ pub async fn reset(context: &MachineContext) -> Result<(), MachineError> {
     // QEMU keeps a stopped VM stopped through a reset, whatever stopped it.
     let is_held = matches!(was, QemuPhase::Paused(PauseCause::Requested | PauseCause::Debugger));
     if matches!(was, QemuPhase::Paused(_)) && !is_held {
-        context.run_qmp_command(MachineAction::Reset, "cont", json!({})).await?;
+        resume_guest(context, MachineAction::Reset, "cont").await?;
     }
     Ok(())
 }
@@ -111,9 +124,7 @@ pub async fn reboot(context: &MachineContext, timeout: Duration) -> Result<(), M
     context
         .run_qmp_command(MachineAction::Reboot, "system_reset", json!({}))
         .await?;
-    context
-        .run_qmp_command(MachineAction::Reboot, "cont", json!({}))
-        .await?;
+    resume_guest(context, MachineAction::Reboot, "cont").await?;
     let left = deadline
         .saturating_duration_since(Instant::now())
         .max(timeouts::COMMAND);

@@ -2,9 +2,10 @@
 
 use plasmavmc_types::{Disk, QemuRunState};
 use serde_json::json;
+use tokio::sync::MutexGuard;
 
 use super::confine::share_ceph_configs;
-use super::context::query_status;
+use super::context::{GuestChannels, query_status};
 use super::error::MachineError;
 use super::handle::Machine;
 use super::timeouts;
@@ -12,6 +13,18 @@ use crate::argv::{VmResources, image_nodes};
 use crate::file;
 use crate::layers::add_missing_nodes;
 use crate::qmp::{Qmp, QmpError};
+
+impl GuestChannels {
+    /// Whether the guest is paused for a switch, and must stay so. That does not change until the guard is dropped.
+    pub(super) async fn is_switching(&self) -> (bool, Option<MutexGuard<'_, ()>>) {
+        let has_marker = |name| self.directory.join(name).symlink_metadata().is_ok();
+        if !has_marker(file::MIRROR_MARKER) {
+            return (false, None);
+        }
+        let pausing = self.pause_lock.lock().await;
+        (has_marker(file::SWITCH_MARKER), Some(pausing))
+    }
+}
 
 impl Machine {
     /// Opens the volume of a disk, unless QEMU has it open. No device uses it yet.
@@ -43,9 +56,11 @@ impl Machine {
         Ok(done.map_err(|error| QmpError::File(format!("{}: {error}", path.display())))?)
     }
 
-    /// Pauses a guest that executes until [`Self::resume_after_switch`], which a later server may call.
+    /// Pauses a guest that executes until [`Self::resume_after_switch`], which a later server may call. Nobody else
+    /// resumes it meanwhile, even if it was paused before.
     pub async fn pause_for_switch(&self, qmp: &Qmp) -> Result<(), MachineError> {
         let _pausing = self.inhibit_user_pause().await;
+        self.set_marker(file::SWITCH_MARKER, true)?;
         if query_status(qmp, timeouts::COMMAND).await? == QemuRunState::Running {
             self.set_marker(file::HALTED_MARKER, true)?;
             qmp.execute_io("stop", json!({})).await?;
@@ -55,6 +70,7 @@ impl Machine {
 
     pub async fn resume_after_switch(&self, qmp: &Qmp) -> Result<(), MachineError> {
         let _pausing = self.inhibit_user_pause().await;
+        self.set_marker(file::SWITCH_MARKER, false)?;
         if self.has_marker(file::HALTED_MARKER) && query_status(qmp, timeouts::COMMAND).await? == QemuRunState::Paused {
             qmp.execute("cont", json!({})).await?;
         }
