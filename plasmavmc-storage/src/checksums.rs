@@ -341,7 +341,7 @@ impl SealedLayer {
     ) -> Result<RepairPlan, ReplicaError> {
         data.retain(|cluster, data| damaged.get(cluster) == Some(&checksum(data)));
         // Damaged metadata may point to the place of other data.
-        if data.is_empty() || !self.has_consistent_metadata().await? {
+        if data.is_empty() || !has_consistent_metadata(&self.tools, &self.alone).await? {
             return Ok(RepairPlan(Vec::new()));
         }
         let mut writes = Vec::new();
@@ -378,26 +378,42 @@ impl SealedLayer {
         }
         Ok(repaired)
     }
+}
 
-    async fn has_consistent_metadata(&self) -> Result<bool, ReplicaError> {
-        const ONLY_LEAKS: i32 = 3;
-        let verified = VerifiedDisk::verify(&self.alone.0, &self.alone.1).await?;
-        let tool = self.tools.qemu_img.tool().files(verified.files()?, Access::Read);
-        let name = verified.qemu_img_name()?;
-        let status = async {
-            let mut command = tool.command().await?;
-            command
-                .args(["check", "--force-share", &name])
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null());
-            tokio::time::timeout(CHECK_TIMEOUT, command.launch().await?.wait()).await?
-        };
-        Ok(matches!(
-            status.await.map_err(ReplicaError::io("check", &self.path))?.code(),
-            Some(0 | ONLY_LEAKS)
-        ))
+impl DiskTools {
+    /// Whether a sealed layer can be opened, and its qcow2 tables agree with each other.
+    pub async fn check_layer(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        layer: VolumeLayer,
+    ) -> Result<bool, ReplicaError> {
+        has_consistent_metadata(self, &without_backing(disk, placed, &[layer])).await
     }
+}
+
+async fn has_consistent_metadata(
+    tools: &DiskTools,
+    (disk, placed): &(Disk, VmResources),
+) -> Result<bool, ReplicaError> {
+    const ONLY_LEAKS: i32 = 3;
+    let verified = VerifiedDisk::verify(disk, placed).await?;
+    let (path, _) = placed.resolve_image("disk", &disk.location)?;
+    let tool = tools.qemu_img.tool().files(verified.files()?, Access::Read);
+    let name = verified.qemu_img_name()?;
+    let status = async {
+        let mut command = tool.command().await?;
+        command
+            .args(["check", "--force-share", &name])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        let status = tokio::time::timeout(CHECK_TIMEOUT, command.launch().await?.wait()).await??;
+        // A program that was killed has found nothing.
+        status.code().ok_or_else(|| io::Error::other(status.to_string()))
+    };
+    let code = status.await.map_err(ReplicaError::io("check", path))?;
+    Ok(matches!(code, 0 | ONLY_LEAKS))
 }
 
 fn overwrite(path: &Path, writes: &[(u64, Vec<u8>)]) -> io::Result<()> {

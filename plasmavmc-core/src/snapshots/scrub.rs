@@ -2,9 +2,10 @@
 
 use plasmavmc_types::{HostId, OperationId, ScrubReport, VmId};
 
-use super::disk_jobs;
+use super::{disk_jobs, edit_restore_points};
 use crate::problem::{BySubject, Problem};
 use crate::replicas::ReplicaSet;
+use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::Rejection;
 
@@ -40,6 +41,27 @@ pub fn due_scrub(set: &ReplicaSet<'_>, host: HostId, interval_days: u32, now_ms:
         replica: Some(set.replica(host)?.id),
         job,
         ..ScrubReport::default()
+    })
+}
+
+/// Whether a resync must replace all layers of the replica on this host. A damaged primary would only pass on its own
+/// damage, so then the replica keeps what it has, and a scrub repairs each from the other.
+pub fn needs_rebuild(set: &ReplicaSet<'_>, host: HostId) -> bool {
+    set.is_damaged(host) && !set.is_damaged(set.primary())
+}
+
+/// Records that a resync has replaced all layers of a damaged replica with so many bytes.
+pub fn record_rebuild(view: &ClusterView, vm: VmId, host: HostId, bytes: u64) -> Option<Transaction> {
+    edit_restore_points(view, vm, |points| {
+        points.scrubs.entry(host).and_modify(|report| {
+            *report = ScrubReport {
+                repaired_bytes: bytes,
+                damaged_bytes: 0,
+                error: None,
+                is_unreadable: false,
+                ..*report
+            }
+        });
     })
 }
 

@@ -109,11 +109,18 @@ impl LayerTree {
             .collect()
     }
 
-    /// The layers that can be deleted. None can while the active chain is damaged.
+    /// Whether a snapshot has a layer here, but cannot be read. Nobody knows which other layers it needs.
+    fn has_damaged_snapshot(&self, trusted: &TrustedSeals) -> bool {
+        trusted.tags.iter().any(|(tag, seal)| {
+            self.0.contains_key(tag) && trusted.snapshots.contains(seal) && self.find(trusted, *seal).is_none()
+        })
+    }
+
+    /// The layers that can be deleted. None can while the active chain or a snapshot is damaged.
     pub fn unused(&self, trusted: &TrustedSeals) -> Vec<&str> {
         let mut used = self.chain(ACTIVE);
-        if used.is_empty() {
-            return used;
+        if used.is_empty() || self.has_damaged_snapshot(trusted) {
+            return Vec::new();
         }
         for (tag, seal) in &trusted.tags {
             let is_backup_base = trusted.backups.contains(seal) && self.difference(tag, ACTIVE).is_some();
@@ -181,6 +188,16 @@ mod tests {
         assert_eq!(tree.unused(&trusted), ["y"]);
         assert_eq!(tree.branch_points(), ["1".to_owned()].into());
         assert_eq!(tree.difference("4", "3").unwrap(), ["4", "x", "3", "2"]);
+    }
+
+    #[test]
+    fn a_snapshot_without_a_header_keeps_the_layers_below_it_until_it_is_deleted() {
+        let (mut tree, mut trusted) = reverted();
+        (trusted.snapshots, trusted.backups) = (vec![seal(3)], Vec::new());
+        tree.0.insert("3".to_owned(), Some("3".to_owned()));
+        assert!(tree.unused(&trusted).is_empty());
+        trusted.snapshots.clear();
+        assert_eq!(tree.unused(&trusted), ["2", "3", "y"]);
     }
 
     #[test]

@@ -138,11 +138,15 @@ fn clean_pool(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &Cancellat
     // Disks that were kept of deleted VMs count as well. A file that cannot be read may be a clone of anything.
     let mut bases = BTreeSet::new();
     for path in others.iter().filter(|path| path.is_file()) {
-        let base = match backing_name(path) {
+        let base = match layers::parse_tag(path, layers::LAYER_INFIX) {
+            Some(_) => layers::layer_backing(path),
+            None => backing_name(path).map(|name| name.map(PathBuf::from)),
+        };
+        let base = match base {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             base => base?,
         };
-        bases.extend(base.and_then(|base| name_of(Path::new(&base))));
+        bases.extend(base.and_then(|base| name_of(&base)));
     }
     let is_base = |image: &PathBuf| name_of(image).is_some_and(|name| bases.contains(&name));
     for image in dropped.iter().filter(|image| !is_base(image)) {
@@ -189,7 +193,12 @@ mod tests {
             clean_pool(pool.path(), &unused, &cancel).unwrap();
             assert_eq!(["image-a", "image-b", "image-c"].map(is_there), left);
         }
+        let layer = path(&format!("web-root.7f3c.layer-{:032}", 1));
         std::fs::remove_file(path("web-root.7f3c")).unwrap();
+        std::fs::write(&layer, [0; 512]).unwrap();
+        clean_pool(pool.path(), &unused, &CancellationToken::new()).unwrap_err();
+        assert!(is_there("image-a"), "a layer without a header may need it");
+        std::fs::remove_file(layer).unwrap();
         clean_pool(pool.path(), &unused, &CancellationToken::new()).unwrap();
         assert!(!is_there("image-a"));
     }

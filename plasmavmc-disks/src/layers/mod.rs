@@ -80,6 +80,10 @@ pub enum DisksError {
     NoDisk(String),
     #[error("some checksums could not be recorded: the cluster status says why")]
     NoChecksums,
+    #[error("the qcow2 metadata of {} is damaged", .0.display())]
+    DamagedLayer(PathBuf),
+    #[error("a layer of snapshot {snapshot} of disk {disk} is missing, or has no qcow2 header")]
+    LostSnapshot { snapshot: String, disk: String },
     #[error("the disks cannot be moved: {0}")]
     Unmovable(String),
     #[error("{0}")]

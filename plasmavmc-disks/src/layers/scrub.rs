@@ -10,8 +10,10 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
 use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
 use plasmavmc_kvm::refused::PreflightReason;
 use plasmavmc_proto::node::{ReadClustersRequest, ReadClustersResponse};
@@ -24,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::pacer::Pacer;
 use super::peer::{invalid_message, parse_id};
-use super::{DiskManager, DisksError, VmPaths, layered_disks};
+use super::{DiskManager, DisksError, VmPaths, is_in_snapshot, layered_disks};
 
 const TABLE_INFIX: &str = ".checksums-";
 const SLICE: Duration = Duration::from_secs(60);
@@ -57,6 +59,7 @@ pub(super) struct Scrub {
 
 fn is_caused_by_files(error: &DisksError) -> bool {
     match error {
+        DisksError::DamagedLayer(_) | DisksError::LostSnapshot { .. } => true,
         DisksError::Io(error) => matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData),
         DisksError::Content(ReplicaError::Refused(refused)) => {
             !matches!(refused.reason, PreflightReason::StorageHangs { .. })
@@ -111,19 +114,64 @@ impl<'a> SealedLayers<'a> {
         Ok(tags)
     }
 
-    async fn open(&self, tag: &str) -> Result<SealedLayer, DisksError> {
+    async fn chain(&self, tag: &str) -> Result<Vec<VolumeLayer>, DisksError> {
         let path = layers::sibling_path(&self.paths.volume(self.disk)?, LAYER_INFIX, tag);
-        let chain = self
-            .paths
+        self.paths
             .run_io(self.disk, move |volume| layers::read_chain_from(volume, &path))
-            .await?;
+            .await
+    }
+
+    async fn open(&self, tag: &str) -> Result<SealedLayer, DisksError> {
+        let chain = self.chain(tag).await?;
         Ok(SealedLayer::open(self.disks.disk_tools(), self.disk, &self.paths.0, &chain).await?)
+    }
+
+    /// Whether QEMU can open a layer and those below it.
+    pub async fn can_open(&self, tag: &str) -> Result<bool, DisksError> {
+        match self.open(tag).await {
+            Ok(layer) => layer.close().await,
+            Err(DisksError::Content(ReplicaError::NotStarted { .. })) => return Ok(false),
+            Err(error) if is_caused_by_files(&error) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        Ok(true)
+    }
+
+    async fn check_metadata(&self, tag: &str) -> Result<(), DisksError> {
+        let layer = self.chain(tag).await?.swap_remove(0);
+        let (tools, path) = (self.disks.disk_tools(), layer.path.clone());
+        let is_intact = tools.check_layer(self.disk, &self.paths.0, layer).await?;
+        is_intact.then_some(()).ok_or(DisksError::DamagedLayer(path))
+    }
+
+    /// The snapshots that cannot be read here, with the tables that show that this host has had them.
+    async fn lost_snapshots(&self) -> Result<Vec<(String, ChecksumTable)>, DisksError> {
+        let (all, trusted) = self.disks.with_view(|view| {
+            let all = snapshots::restore_points(view, self.vm).snapshots;
+            (all, TrustedSeals::for_vm(view, self.vm))
+        });
+        let tree = self.paths.tree(self.disk).await?;
+        let mut lost = Vec::new();
+        for snapshot in all {
+            if !is_in_snapshot(self.disk, &snapshot) || tree.find(&trusted, snapshot.job).is_some() {
+                continue;
+            }
+            for (tag, _) in Vec::from_iter(trusted.tags.iter().filter(|(_, seal)| **seal == snapshot.job)) {
+                if self.table(tag).run_io(ChecksumTable::is_complete).await? {
+                    lost.push((snapshot.name.to_string(), self.table(tag)));
+                }
+            }
+        }
+        Ok(lost)
     }
 
     /// Records checksums for one slice, and returns whether all layers have them. No seal may be under way.
     pub async fn record_checksums(&self) -> Result<bool, DisksError> {
+        // Above a damaged layer, all tables would seem to be unused.
+        self.paths.layers(self.disk).await?;
         let tags = self.tags().await?;
-        let used: BTreeSet<_> = tags.iter().map(|tag| self.table(tag).0).collect();
+        let mut used: BTreeSet<_> = tags.iter().map(|tag| self.table(tag).0).collect();
+        used.extend(self.lost_snapshots().await?.into_iter().map(|(_, table)| table.0));
         let tables = self.tables.clone();
         // An undo brings layers back.
         let can_undo = self
@@ -188,12 +236,20 @@ impl<'a> SealedLayers<'a> {
                 .table(&tag)
                 .run_io(|table| table.is_complete()?.then(|| Ok(table.0.metadata()?.ino())).transpose())
                 .await?;
+            // Damaged metadata may also be the reason why a layer has no checksums.
+            if inode.is_none_or(|inode| !scrub.positions.contains_key(&inode)) {
+                self.check_metadata(&tag).await?;
+            }
             let inode = inode.ok_or(DisksError::NoChecksums)?;
             if scrub.positions.get(&inode) != Some(&None) {
                 return Ok(Some((tag, inode)));
             }
         }
-        Ok(None)
+        let disk = self.disk.name.to_string();
+        let lost = self.lost_snapshots().await?.pop();
+        lost.map_or(Ok(None), |(snapshot, _)| {
+            Err(DisksError::LostSnapshot { snapshot, disk })
+        })
     }
 
     /// Verifies a layer until `deadline`, and adds what is damaged. The caller may cancel this at any time.
@@ -285,7 +341,10 @@ impl DiskManager {
                 let Some(lock) = self.context.vm_locks.try_lock(vm).filter(|_| Instant::now() < deadline) else {
                     return Ok(false);
                 };
-                let Some((tag, inode)) = sealed.next_layer(scrub).await? else {
+                let Some(next) = unless(|| lock.has_waiters(), sealed.next_layer(scrub)).await else {
+                    return Ok(false);
+                };
+                let Some((tag, inode)) = next? else {
                     break;
                 };
                 let mut damaged = Checksums::new();

@@ -1,14 +1,15 @@
 //! The receiving side of a resync. It builds the new state beside the old one, and then switches all disks at once.
 //!
 //! Must never: change what a guest would read from the old files before that switch; give a layer its name before all of
-//! it is flushed.
+//! it is flushed; build on a layer that is known to be damaged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use plasmavmc_core::snapshots;
+use plasmavmc_core::replicas::ReplicaSet;
+use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, SYNC_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
@@ -44,6 +45,11 @@ pub(super) struct LayerReceiver {
     tag: String,
     is_exported: bool,
     layer: Option<PartialLayer>,
+    /// A scrub has found damage, so no old layer is used.
+    is_rebuild: bool,
+    /// The layers that have arrived.
+    received: BTreeSet<PathBuf>,
+    received_bytes: u64,
 }
 
 /// A layer that is being received. The tag of its file consists of `key` and `saved`, so one rename records progress.
@@ -82,6 +88,9 @@ impl LayerReceiver {
             tag: snapshots::tag(new_seal_id()),
             is_exported: false,
             layer: None,
+            is_rebuild: false,
+            received: BTreeSet::new(),
+            received_bytes: 0,
         }
     }
 
@@ -123,6 +132,7 @@ impl LayerReceiver {
                 let mut layer = self.layer.take().ok_or_else(invalid_message)?;
                 layer.flush_and_rename(layer.destination.clone()).await?;
                 layer.writer.close().await;
+                self.received.insert(layer.destination);
             }
             Step::ExportOverlays(seal) => {
                 self.is_exported = true;
@@ -134,25 +144,55 @@ impl LayerReceiver {
         Ok(Some(response))
     }
 
-    /// Also removes what earlier attempts have left, unless it can be used.
-    async fn list_seals(&self) -> Result<OpenReplicaResponse, KeeperError> {
+    /// The seals that the resync can build on. Also removes what earlier attempts have left, unless it can be used.
+    async fn list_seals(&mut self) -> Result<OpenReplicaResponse, KeeperError> {
         self.manager.sync_cache().await?;
         self.files.remove_overlays().await?;
-        let trusted = self.manager.trusted_seals(self.files.vm);
+        let (vm, host) = (self.files.vm, self.manager.host);
+        let trusted = self.manager.trusted_seals(vm);
+        self.is_rebuild = self
+            .manager
+            .with_view(|view| ReplicaSet::for_vm(view, vm).is_some_and(|set| scrub::needs_rebuild(&set, host)));
         let mut response = OpenReplicaResponse::default();
         for disk in layered_disks(&self.files.spec) {
             self.paths.remove_unused(disk, &trusted).await?;
-            let ids = self
-                .paths
-                .tree(disk)
-                .await?
-                .seals(&trusted)
-                .iter()
-                .map(ToString::to_string)
-                .collect();
+            let tree = self.paths.tree(disk).await?;
+            let sealed = SealedLayers::new(&self.manager, vm, &self.paths, disk).await?;
+            let mut ids = Vec::new();
+            for seal in tree.seals(&trusted) {
+                if let Some(tag) = tree.find(&trusted, seal)
+                    && !self.is_rebuild
+                    && sealed.can_open(tag).await?
+                {
+                    ids.push(seal.to_string());
+                }
+            }
             response.seals.insert(disk.name.to_string(), SealList { ids });
         }
         Ok(response)
+    }
+
+    /// Removes the old layers that the received ones replace. A snapshot that the primary lacks stays.
+    async fn remove_replaced_layers(&self) -> Result<(), DisksError> {
+        self.manager.sync_cache().await?;
+        for disk in layered_disks(&self.files.spec) {
+            let volume = self.paths.volume(disk)?;
+            let is_new = |tag: &str| self.received.contains(&layers::sibling_path(&volume, LAYER_INFIX, tag));
+            let mut trusted = self.manager.trusted_seals(self.files.vm);
+            trusted.tags.retain(|tag, seal| {
+                let is_replaced =
+                    is_new(&snapshots::tag(*seal)) || self.is_rebuild && !trusted.snapshots.contains(seal);
+                is_new(tag) || !is_replaced
+            });
+            self.paths.remove_unused(disk, &trusted).await?;
+        }
+        if self.is_rebuild {
+            let (vm, host) = (self.files.vm, self.manager.host);
+            self.manager
+                .commit_change(|view| Ok(scrub::record_rebuild(view, vm, host, self.received_bytes)))
+                .await?;
+        }
+        Ok(())
     }
 
     fn path(&self, disk: &Disk, kind: &str, tag: &str) -> Result<PathBuf, DisksError> {
@@ -246,6 +286,7 @@ impl LayerReceiver {
         let layer = self.layer.as_mut().ok_or_else(invalid_message)?;
         let written = layer.writer.write(extent.offset, extent.length, &extent.data).await;
         discard_part_on_error(&layer.path(), written).await?;
+        self.received_bytes += extent.data.len() as u64;
         if layer.saved_at.elapsed() >= SAVE_INTERVAL {
             let end = extent.offset.saturating_add(extent.length.into());
             layer
@@ -307,6 +348,6 @@ impl LayerReceiver {
         for chain in &chains {
             seal_chain(chain, &self.manager.context.qemu_img, &self.tag).await?;
         }
-        Ok(())
+        Ok(self.remove_replaced_layers().await?)
     }
 }

@@ -66,6 +66,16 @@ pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
     read_chain_from(volume, volume)
 }
 
+/// The backing file that a qcow2 volume or a layer names. A file without a header is damaged, and ends no chain.
+pub fn layer_backing(layer: &Path) -> io::Result<Option<PathBuf>> {
+    let header = read_header(layer)?.ok_or_else(|| damaged("it has no qcow2 header"))?;
+    Ok(header.backing.map(PathBuf::from))
+}
+
+fn damaged(problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, problem)
+}
+
 /// Any file of a volume, and then its backing layers.
 pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLayer>> {
     let mut layers = Vec::new();
@@ -74,9 +84,9 @@ pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLaye
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         let found = path.symlink_metadata().map_err(named)?;
         if !found.is_file() {
-            return Err(named(io::Error::other("not a regular file")));
+            return Err(named(damaged("not a regular file")));
         }
-        let below = backing_name(&path).map_err(named)?.map(PathBuf::from);
+        let below = layer_backing(&path).map_err(named)?;
         let inode = found.ino();
         layers.push(VolumeLayer { path, inode });
         match below.as_deref().and_then(|below| parse_tag(below, LAYER_INFIX)) {
@@ -84,11 +94,11 @@ pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLaye
             None => return Ok(layers),
         }
     }
-    Err(io::Error::other(format!("the disk has more than {MAX_LAYERS} layers")))
+    Err(damaged(&format!("the disk has more than {MAX_LAYERS} layers")))
 }
 
-/// Maps the tag of every layer to the tag of its backing layer. The volume itself has the empty tag. Leaves out files
-/// without a valid header, and the link of an unfinished seal.
+/// Maps the tag of every layer to the tag of its backing layer. The volume itself has the empty tag. A file without a
+/// valid header is its own backing layer, so no chain through it ends. Leaves out the link of an unfinished seal.
 pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> {
     let active = volume.metadata()?.ino();
     let mut tree = BTreeMap::new();
@@ -100,17 +110,13 @@ pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> 
         if !found.is_file() || path != volume && found.ino() == active {
             continue;
         }
-        let header = match read_header(&path) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
-            header => header?,
+        let tag_of = |path: &Path| parse_tag(path, LAYER_INFIX).map(str::to_owned);
+        let tag = tag_of(&path).unwrap_or_default();
+        let below = match layer_backing(&path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Some(tag.clone()),
+            backing => backing?.and_then(|name| tag_of(&name)),
         };
-        if let Some(header) = header {
-            let tag = |path: &Path| parse_tag(path, LAYER_INFIX).map(str::to_owned);
-            tree.insert(
-                tag(&path).unwrap_or_default(),
-                header.backing.and_then(|name| tag(name.as_ref())),
-            );
-        }
+        tree.insert(tag, below);
     }
     Ok(tree)
 }

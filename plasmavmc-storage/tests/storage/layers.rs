@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -10,6 +11,7 @@ use std::time::Duration;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk, layers};
 use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
+use plasmavmc_storage::content::DiskTools;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
 use serde_json::json;
 
@@ -102,6 +104,24 @@ async fn a_merge_whose_flush_fails_keeps_both_layers_and_the_next_one_succeeds()
     assert!(chain.merge(&before, 2, || false).await.unwrap());
     daemon.kill().await.unwrap();
     io(&chain.volume, &["read -P 1 0 8M", "read -P 2 16M 8M"]);
+}
+
+#[tokio::test]
+async fn a_layer_without_its_reference_counts_or_its_header_is_damaged() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, volume, placed) = sealed_disk(directory.path(), [&["write 0 1M"], &["write 1M 1M"]]).await;
+    let qemu_img = QemuImg::find(None).await.unwrap();
+    let (tools, layer) = (DiskTools { qemu_img }, layers::read_chain(&volume).unwrap().remove(1));
+    let file = fs::File::options().write(true).open(&layer.path).unwrap();
+    assert!(tools.check_layer(&disk, &placed, layer.clone()).await.unwrap());
+    // The reference counts are in the third cluster.
+    file.write_all_at(&[0; 512], 2 << 16).unwrap();
+    assert!(!tools.check_layer(&disk, &placed, layer).await.unwrap());
+    file.write_all_at(&[0; 512], 0).unwrap();
+    assert_eq!(
+        layers::read_chain(&volume).unwrap_err().kind(),
+        std::io::ErrorKind::InvalidData
+    );
 }
 
 #[tokio::test]

@@ -344,6 +344,31 @@ fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
 }
 
 #[test]
+fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
+    use crate::snapshots::scrub::{needs_rebuild, record_rebuild};
+    fn is_needed(cluster: &Cluster) -> bool {
+        let set = crate::replicas::ReplicaSet::for_vm(&cluster.view, vm_id(1)).unwrap();
+        needs_rebuild(&set, host_id(3))
+    }
+    for (damaged, expected) in [(&[][..], false), (&[3], true), (&[1, 3], false)] {
+        let mut cluster = with_replica(ReplicaState::Syncing);
+        let report = plasmavmc_types::ScrubReport {
+            replica: Some(copies(&mut cluster).replicas[&host_id(3)].id),
+            is_unreadable: true,
+            ..Default::default()
+        };
+        let reports = damaged.iter().map(|host| (host_id(*host), report.clone()));
+        crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = reports.collect());
+        assert_eq!(is_needed(&cluster), expected, "{damaged:?}");
+        let (write, revision) = (
+            record_rebuild(&cluster.view, vm_id(1), host_id(3), 1),
+            cluster.view.revision + 1,
+        );
+        assert!(write.unwrap().apply_to(&mut cluster.view, revision) && !is_needed(&cluster));
+    }
+}
+
+#[test]
 fn a_replica_is_in_another_zone_than_its_vm() {
     let hosts = |numbers: &[u32]| numbers.iter().copied().map(host_id).collect::<Vec<_>>();
     assert_eq!(hosts_after_plan(&alone().with_zones("aab")), hosts(&[1, 3]));

@@ -90,6 +90,31 @@ mod slow {
     }
 
     #[test]
+    fn a_scrub_finds_layers_that_cannot_be_read_and_a_resync_replaces_them() {
+        with_a_witness(async |cluster, _| {
+            let steps = r#"
+                overwrite() { dd if=$1 of=$(ls -S $(volumes 2).layer-* | head -1) bs=8 seek=$2 count=$3 conv=notrunc,fsync; }
+                resync() { plasmavmc vm stop db --force; plasmavmc vm start db; protected; soon identical; }
+                is_clean() { says 'no damage.*no damage' scrub; }
+                rebuilt() { soon says aside-$1 ls ${POOLS[2]}; protected; is_clean; }
+
+                # The offset of the L1 table: QEMU cannot open the layer, and no scrub has seen that.
+                overwrite <(printf damaged!) 5 1; resync; is_clean
+                # The L1 table itself: the layer opens, so only the report tells the resync.
+                overwrite /dev/zero 24576 64; refuses 'h2: .* damaged and not repaired' scrub; resync; is_clean
+                # The reference counts, and the header.
+                overwrite /dev/zero 16384 64; refuses 'h2: .*metadata .* is damaged' scrub; rebuilt 1
+                overwrite /dev/zero 0 64; refuses 'h2: .*has no qcow2 header' scrub; rebuilt 2
+
+                # A snapshot on another branch.
+                plasmavmc vm snapshot create db two; tag=$(qemu-img info -U $(volumes 2) | grep -o 'layer-[0-9a-z]*' | tail -1)
+                is_clean; plasmavmc vm snapshot revert db one; protected; is_clean
+                rm $(volumes 2).$tag; refuses 'h2: .*snapshot two .* is missing' scrub; rebuilt 3"#;
+            script(cluster, 0, &format!("{DAMAGE}{steps}")).await
+        });
+    }
+
+    #[test]
     fn a_stalled_live_restore_holds_its_backup_can_be_undone_and_ends_protected() {
         with_a_witness(async |cluster, client| {
             let mut request = CreateVmRequest {
