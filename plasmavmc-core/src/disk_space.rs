@@ -37,6 +37,11 @@ impl FilesystemSpace {
         self.reserve_bytes() + self.reserve_bytes() / 4
     }
 
+    /// How much can be written before the pool is too full for a replica, and nearly too full for a guest.
+    pub fn headroom_bytes(self) -> u64 {
+        self.free_bytes.saturating_sub(self.resume_threshold_bytes())
+    }
+
     /// Whether VMs with growing disks have to wait; `was_low`: they wait already.
     pub fn is_low(self, was_low: bool) -> bool {
         let needed = if was_low {

@@ -172,6 +172,22 @@ impl DiskTools {
         Ok((upper.difference(&lower).count() * QCOW2_CLUSTER_BYTES) as u64)
     }
 
+    /// How much data these adjacent layers, newest first, would have as one.
+    pub async fn merged_bytes(
+        &self,
+        disk: &Disk,
+        placed: &VmResources,
+        layers: &[VolumeLayer],
+    ) -> Result<u64, ReplicaError> {
+        let (disk, placed) = without_backing(disk, placed, layers);
+        let mut bytes = 0;
+        self.map(&disk, &placed, |extent| {
+            bytes += if extent.zero { 0 } else { extent.length }
+        })
+        .await?;
+        Ok(bytes)
+    }
+
     /// Creates the file of a disk, which has only zeros once it is finished, apart from what is written.
     pub async fn create_writer(&self, disk: &Disk, placed: &VmResources) -> Result<DiskWriter, ReplicaError> {
         self.resume_writer(disk, placed, 0).await

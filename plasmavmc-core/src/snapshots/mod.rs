@@ -32,6 +32,7 @@ pub mod disk_move;
 pub mod lineage;
 pub mod scrub;
 pub mod seals;
+pub mod space;
 pub mod tree;
 
 /// Every layer makes some reads slower.
@@ -40,6 +41,10 @@ pub const MAX_SNAPSHOTS: usize = 16;
 const MIN_MERGE_BYTES: u64 = 256 << 20;
 /// ...and this fraction of that layer's size. Until then, some data is stored twice.
 const MERGE_SIZE_DIVISOR: u64 = 8;
+/// A layer up to this size is as good as empty. It stays, because a merge would free nothing...
+const EMPTY_LAYER_BYTES: u64 = 4 << 20;
+/// ...if that would have to copy this much into it.
+const COSTLY_MERGE_BYTES: u64 = 64 << 20;
 
 /// The tag of the layers that a job seals on the VM's host.
 pub fn tag(job: OperationId) -> String {
@@ -97,14 +102,17 @@ pub enum CompactionStep {
 
 /// The next step that shortens a backing chain. `layers` begin with the active layer, which is never merged itself: a
 /// crash between QEMU's pivot to the layer below and the renaming of the files would lose writes.
-pub fn next_compaction(layers: &[Layer], kept: &BTreeSet<String>) -> Option<CompactionStep> {
-    let is_free = |layer: &Layer| !kept.contains(&layer.tag);
-    if let Some(index) = layers.iter().skip(2).position(is_free) {
-        return Some(CompactionStep::Merge(index + 2));
+pub fn next_compaction(layers: &[Layer], kept: &BTreeSet<String>, headroom_bytes: u64) -> Option<CompactionStep> {
+    let should_merge = |upper: &Layer, lower: &Layer| {
+        !kept.contains(&lower.tag) && (lower.used_bytes > EMPTY_LAYER_BYTES || upper.used_bytes < COSTLY_MERGE_BYTES)
+    };
+    if let Some(index) = (2..layers.len()).find(|index| should_merge(&layers[index - 1], &layers[*index])) {
+        return Some(CompactionStep::Merge(index));
     }
     let [written, below, ..] = layers else { return None };
     let is_large = written.used_bytes >= MIN_MERGE_BYTES.max(below.used_bytes / MERGE_SIZE_DIVISOR);
-    (is_free(below) && is_large).then_some(CompactionStep::Seal)
+    let is_urgent = below.used_bytes > EMPTY_LAYER_BYTES && space::is_seal_urgent(written.used_bytes, headroom_bytes);
+    (should_merge(written, below) && (is_large || is_urgent)).then_some(CompactionStep::Seal)
 }
 
 /// The job that makes an image from a disk of this VM now.

@@ -28,6 +28,8 @@ const IDLE_BYTES_PER_S: u64 = 256 << 10;
 /// After a seal, the first write to each cluster copies it. So a busy guest gets few of them.
 const BUSY_CHECKPOINT_BYTES: u64 = 2 << 30;
 const BUSY_CHECKPOINT_INTERVAL_MS: u64 = 600_000;
+/// Every attempt may pause the guest.
+const URGENT_RETRY_MS: u64 = 10_000;
 const CONGESTED_LATENCY_MS: u64 = 250;
 /// Half of the longest possible chain. The rest is left for resyncs, snapshots and backups.
 const LONG_CHAIN_LAYERS: usize = 32;
@@ -75,7 +77,8 @@ impl TrustedSeals {
             .iter()
             .filter(|(target, _)| view.backup_targets.contains_key(*target));
         let mut backups: Vec<_> = backups
-            .filter_map(|(_, state)| Some(state.last.as_ref()?.job))
+            // A backup without volumes has given up its base.
+            .filter_map(|(_, state)| Some(state.last.as_ref().filter(|last| !last.volumes.is_empty())?.job))
             .collect();
         backups.extend(disk_jobs(view, vm).map(|(job, _)| job.id));
         let checkpoints: Vec<_> = points.checkpoints.values().flatten().copied().collect();
@@ -189,6 +192,19 @@ pub fn resync_bases(set: &ReplicaSet<'_>) -> Vec<Option<OperationId>> {
         .collect()
 }
 
+/// Whether to seal all replicas at once, because their fullest pool is about to run out of space. `failed_ago_ms`:
+/// the last attempt has failed.
+pub fn is_checkpoint_urgent(
+    changed_bytes: u64,
+    layers: usize,
+    headroom_bytes: u64,
+    failed_ago_ms: Option<u64>,
+) -> bool {
+    super::space::is_seal_urgent(changed_bytes, headroom_bytes)
+        && layers < LONG_CHAIN_LAYERS
+        && failed_ago_ms.is_none_or(|ago_ms| ago_ms >= URGENT_RETRY_MS)
+}
+
 /// The recent writes of a guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteLoad {
@@ -230,5 +246,12 @@ mod tests {
         assert!(load(1 << 20, 5).is_checkpoint_due(8 << 30, 2, 600_000));
         assert!(!load(1 << 20, 900).is_checkpoint_due(8 << 30, 2, 600_000));
         assert!(load(0, 900).postpones_merges(4) && !load(0, 900).postpones_merges(40));
+    }
+
+    #[test]
+    fn short_space_makes_a_checkpoint_due_at_once_unless_one_has_just_failed() {
+        let is_urgent = |layers, failed_ago_ms| is_checkpoint_urgent(100 << 20, layers, 300 << 20, failed_ago_ms);
+        assert!(is_urgent(2, None) && is_urgent(2, Some(60_000)));
+        assert!(!is_urgent(2, Some(500)) && !is_urgent(40, None));
     }
 }

@@ -51,18 +51,30 @@ pub fn snapshot(number: u32, on_replicas: bool) -> Snapshot {
 
 #[test]
 fn a_layer_that_nobody_keeps_is_merged_but_never_with_the_file_of_the_guest() {
-    let check = |chain: &[(&str, u64)], expected| {
+    let check_with = |headroom_mb: u64, chain: &[(&str, u64)], expected| {
         let layer = |(tag, used_mb): &(&str, u64)| Layer {
             tag: (*tag).to_owned(),
             used_bytes: used_mb << 20,
         };
         let layers: Vec<Layer> = chain.iter().map(layer).collect();
         assert_eq!(
-            next_compaction(&layers, &["kept".to_owned()].into()),
+            next_compaction(&layers, &["kept".to_owned()].into(), headroom_mb << 20),
             expected,
             "{chain:?}"
         );
     };
+    let check = |chain: &[(&str, u64)], expected| check_with(1 << 30, chain, expected);
+    // Short of space.
+    check_with(200, &[("", 60), ("free", 9000)], Some(CompactionStep::Seal));
+    check_with(200, &[("", 60), ("kept", 9000)], None);
+    check_with(200, &[("", 60), ("free", 0)], None);
+    // An empty layer is not filled, and holds up no other merge.
+    check(&[("", 500), ("free", 0)], None);
+    check(&[("", 1), ("kept", 500), ("free", 0)], None);
+    check(
+        &[("", 1), ("kept", 500), ("free", 0), ("free", 500)],
+        Some(CompactionStep::Merge(3)),
+    );
     check(&[("", 9000)], None);
     check(&[("", 9000), ("kept", 1)], None);
     check(&[("", 1), ("free", 1)], None);

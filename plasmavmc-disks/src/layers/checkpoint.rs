@@ -1,10 +1,14 @@
-//! Automatic seals of all replicas, which limit what a resync has to send.
+//! Automatic seals of all replicas, which limit what a resync has to send, and how much is stored twice.
 
+use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::{self, SMALL_CHANGE_BYTES, SealPurpose, WriteLoad};
+use plasmavmc_core::snapshots::space::{self, Pins, PoolSpaces};
+use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::machine::Machine;
 use plasmavmc_types::{OperationId, VmId};
 use tokio::time::Instant;
@@ -21,6 +25,8 @@ pub(super) struct WriteMonitor {
     sample: Option<(Instant, [u64; 3])>,
     load: Option<WriteLoad>,
     checkpoint_at: Option<Instant>,
+    /// Whether the last urgent checkpoint has failed.
+    has_failed: bool,
 }
 
 impl WriteMonitor {
@@ -87,17 +93,112 @@ impl DiskManager {
             return Ok(true);
         };
         let machine = self.steady_machine(vm).ok_or(DisksError::VmInTransition)?;
-        let Some(load) = monitor.measure(&machine).await? else {
-            return Ok(false);
-        };
+        let headroom_bytes = self.headroom_bytes(vm).await;
         let age_ms = monitor
             .checkpoint_at
             .map_or(u64::MAX, |at| at.elapsed().as_millis() as u64);
+        if seals::is_checkpoint_urgent(bytes, layers, headroom_bytes, monitor.has_failed.then_some(age_ms)) {
+            let sealed = self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await;
+            monitor.checkpoint_at = Some(Instant::now());
+            monitor.has_failed = sealed.is_err();
+            return sealed.map(|_| true);
+        }
+        let Some(load) = monitor.measure(&machine).await? else {
+            return Ok(false);
+        };
         if load.is_checkpoint_due(bytes, layers, age_ms) {
             monitor.checkpoint_at = Some(Instant::now());
             self.seal(vm, new_seal_id(), SealPurpose::Checkpoint).await?;
         }
-        Ok(!load.postpones_merges(layers))
+        // A merge frees at most what the layers hold. If that matters, it cannot wait for a quiet guest.
+        let (held_bytes, _) = self.changes_since(vm, |_| false).await?;
+        Ok(!load.postpones_merges(layers) || headroom_bytes < held_bytes)
+    }
+
+    /// A pool that does not respond is left out. The host reports it.
+    pub(super) async fn pool_spaces(&self) -> PoolSpaces {
+        let mut spaces = PoolSpaces::new();
+        for (pool, place) in Vec::from_iter(self.context.pools().locations()) {
+            if !self.context.storage.is_unresponsive(std::slice::from_ref(&place))
+                && let Ok(Some(space)) = self.context.storage.space(&place).await
+            {
+                spaces.insert(pool, space);
+            }
+        }
+        spaces
+    }
+
+    async fn fullest_pool(&self, vm: VmId) -> Option<FilesystemSpace> {
+        let local = self.pool_spaces().await;
+        self.with_view(|view| space::fullest_pool(view, vm, &local))
+    }
+
+    pub(super) async fn headroom_bytes(&self, vm: VmId) -> u64 {
+        let pool = self.fullest_pool(vm).await;
+        pool.map_or(u64::MAX, FilesystemSpace::headroom_bytes)
+    }
+
+    /// Gives up pins if a pool is nearly full although everything else is merged.
+    pub(super) async fn release_pins_if_due(&self, vm: VmId) -> Result<(), DisksError> {
+        let Some(pool) = self.fullest_pool(vm).await else {
+            return Ok(());
+        };
+        for pins in Pins::IN_ORDER {
+            let Some((seals, _)) = self.with_view(|view| pins.release(view, vm)) else {
+                continue;
+            };
+            let Some(held_bytes) = self.held_bytes_if_due(vm, &seals, pool).await? else {
+                continue;
+            };
+            let held_mb = held_bytes >> 20;
+            tracing::warn!(%vm, ?pins, held_mb, "a pool is nearly full: giving up incremental transfers");
+            // A resync or a job that has begun meanwhile needs its seals.
+            let is_same =
+                |now: &BTreeSet<OperationId>| *now == seals && !self.context.vm_locks.are_merges_inhibited(vm);
+            return self
+                .commit_change(|view| {
+                    Ok(pins
+                        .release(view, vm)
+                        .filter(|(now, _)| is_same(now))
+                        .map(|(_, write)| write))
+                })
+                .await;
+        }
+        Ok(())
+    }
+
+    /// How much space merges would free without these seals, if that is a reason to release them.
+    async fn held_bytes_if_due(
+        &self,
+        vm: VmId,
+        seals: &BTreeSet<OperationId>,
+        pool: FilesystemSpace,
+    ) -> Result<Option<u64>, DisksError> {
+        let spec = self.created_spec(vm)?;
+        let paths = self.vm_paths(vm, &spec).await?;
+        let trusted = self.trusted_seals(vm);
+        let (mut runs, mut bytes) = (Vec::new(), 0);
+        for disk in Vec::from_iter(layered_disks(&spec).into_iter().filter(|disk| paths.has_layers(disk))) {
+            let layers = paths.layers(disk).await?;
+            let seal_of = |layer: &VolumeLayer| trusted.tags.get(layer_tag(layer));
+            // Nothing is merged into a snapshot.
+            let between_snapshots =
+                layers.chunk_by(|_, lower| seal_of(lower).is_none_or(|it| !trusted.snapshots.contains(it)));
+            let pinned = between_snapshots.filter(|run| run.iter().filter_map(seal_of).any(|it| seals.contains(it)));
+            runs.extend(pinned.map(|run| (disk, run.to_vec())));
+        }
+        for (_, run) in &runs {
+            for layer in run {
+                bytes += tokio::fs::metadata(&layer.path).await?.blocks() * 512;
+            }
+        }
+        // The tables of the layers are read only while the answer can be yes.
+        for (disk, run) in &runs {
+            if space::is_release_due(bytes, pool) {
+                bytes = bytes.saturating_sub(self.disk_tools().merged_bytes(disk, &paths.0, run).await?);
+            }
+        }
+        Ok(space::is_release_due(bytes, pool).then_some(bytes))
     }
 
     /// Only sealed data has checksums, and can be used for a repair.

@@ -8,9 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::snapshots::CompactionStep;
+use plasmavmc_core::snapshots::space::{self, PoolSpaces};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers;
@@ -43,8 +45,8 @@ enum DiskRole {
     Replica,
 }
 
-/// The inputs of the last check of a VM's layers.
-type CompactionInputs = (DiskRole, BTreeSet<String>, Option<OperationId>);
+/// The inputs of the last check of a VM's layers: role, retained tags, scrub request, and how full its pools are.
+type CompactionInputs = (DiskRole, BTreeSet<String>, Option<OperationId>, Option<u32>);
 
 impl DiskManager {
     /// Runs until it is dropped.
@@ -125,22 +127,14 @@ impl DiskManager {
         let mut checked = BTreeMap::<VmId, (CompactionInputs, Instant)>::new();
         loop {
             ticks.tick().await;
+            let pools = self.pool_spaces().await;
             let vms: BTreeMap<VmId, CompactionInputs> = self.with_view(|view| {
                 let layered = view
                     .vms
                     .iter()
                     .filter(|(_, vm)| vm.restore_points.is_some() || vm.replicas.is_some());
                 layered
-                    .filter_map(|(vm, _)| {
-                        Some((
-                            *vm,
-                            (
-                                self.disk_role(view, *vm)?,
-                                Self::retained_tags(view, *vm),
-                                snapshots::scrub::requested_by(view, *vm),
-                            ),
-                        ))
-                    })
+                    .filter_map(|(vm, _)| Some((*vm, self.compaction_inputs(view, *vm, &pools)?)))
                     .collect()
             });
             monitors.retain(|vm, _| vms.get(vm).is_some_and(|(role, ..)| *role == DiskRole::Running));
@@ -172,6 +166,17 @@ impl DiskManager {
                 checked.insert(vm, (inputs, Instant::now() + pause));
             }
         }
+    }
+
+    fn compaction_inputs(&self, view: &ClusterView, vm: VmId, pools: &PoolSpaces) -> Option<CompactionInputs> {
+        let role = self.disk_role(view, vm)?;
+        let fullest = (role == DiskRole::Running).then(|| space::fullest_pool(view, vm, pools));
+        Some((
+            role,
+            Self::retained_tags(view, vm),
+            snapshots::scrub::requested_by(view, vm),
+            fullest.flatten().map(space::headroom_level),
+        ))
     }
 
     /// The tags of the kept seals, and of the replaced disks.
@@ -243,6 +248,9 @@ impl DiskManager {
         }
         // A merge may free the space that a checkpoint needs.
         let is_done = self.compact(vm, role).await?;
+        if is_done && role == DiskRole::Running {
+            self.release_pins_if_due(vm).await?;
+        }
         may_merge.map(|_| is_done)
     }
 
@@ -405,8 +413,15 @@ impl ChainCompactor<'_> {
                 layers.push(snapshots::Layer { tag, used_bytes });
             }
             let free = all.first().map(|file| rustix::fs::statvfs(&file.path)).transpose()?;
-            let step = snapshots::next_compaction(&layers, &kept);
-            Ok((layers, step, free.map_or(0, |free| free.f_bavail * free.f_frsize)))
+            let (total_bytes, free_bytes) =
+                free.map_or((0, 0), |it| (it.f_blocks * it.f_frsize, it.f_bavail * it.f_frsize));
+            let headroom_bytes = FilesystemSpace {
+                total_bytes,
+                free_bytes,
+            }
+            .headroom_bytes();
+            let step = snapshots::next_compaction(&layers, &kept, headroom_bytes);
+            Ok((layers, step, free_bytes))
         })
         .await?;
         // Replicas are sealed together, by checkpoints.
@@ -439,6 +454,7 @@ impl ChainCompactor<'_> {
         if chain.run_volume_io(list_sealed).await?.is_empty() {
             return Ok(true);
         }
+        let mut has_sealed = false;
         while !self.should_yield() {
             let layers = chain.recover().await?;
             if !self.record_checksums(&chain.disk).await? {
@@ -446,10 +462,19 @@ impl ChainCompactor<'_> {
             }
             match self.next_step(&chain.disk, &layers).await? {
                 Some(CompactionStep::Merge(index)) => self.merge(chain, &layers, index).await?,
+                // A guest that keeps writing must not keep the other VMs waiting.
+                Some(CompactionStep::Seal) if has_sealed => {
+                    // Its merges may never be done, so its pins cannot wait for that.
+                    if self.role == DiskRole::Running {
+                        self.disks.release_pins_if_due(self.vm).await?;
+                    }
+                    break;
+                }
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
                 Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
                     let tag = snapshots::tag(new_seal_id());
                     seal_chain(chain, &self.disks.context.qemu_img, &tag).await?;
+                    has_sealed = true;
                 }
                 Some(CompactionStep::Seal) | None => return Ok(true),
             }

@@ -5,7 +5,7 @@
 //!   stage     prepares files that replace disks, and gives them their names once that is committed
 //!   compact   merges layers that nobody keeps, and finishes what a server has left
 //!   replica_seal  the replicas' part of a seal
-//!   checkpoint    automatic seals, which keep resyncs short
+//!   checkpoint    automatic seals, which keep resyncs short and pools from filling up
 //!   firmware      UEFI variables and TPM state, for replicas and snapshots
 //!   scrub         checksums of sealed layers, and repairs;  pacer: slows reads down for guests
 //!   disk_move     copies disks to another pool;  mirror: the same into or out of Ceph

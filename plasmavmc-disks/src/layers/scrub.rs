@@ -12,7 +12,7 @@ use std::time::Duration;
 use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots::seals::TrustedSeals;
 use plasmavmc_core::snapshots::tree::ACTIVE;
-use plasmavmc_core::snapshots::{self, scrub};
+use plasmavmc_core::snapshots::{self, scrub, space};
 use plasmavmc_kvm::argv::VolumeLayer;
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX};
 use plasmavmc_kvm::refused::PreflightReason;
@@ -190,7 +190,14 @@ impl<'a> SealedLayers<'a> {
             if self.table(&tag).run_io(ChecksumTable::is_complete).await? {
                 continue;
             }
-            self.paths.flush_layers(self.disk, vec![tag.clone()]).await?;
+            let file = self
+                .paths
+                .flush_layers(self.disk, vec![tag.clone()])
+                .await?
+                .swap_remove(0);
+            // The merge waits for these checksums. If space is short, a slow guest is better than a paused one.
+            let bytes = tokio::fs::metadata(file.path).await?.blocks() * 512;
+            let is_urgent = space::is_seal_urgent(bytes, self.disks.headroom_bytes(self.vm).await);
             let mut layer = self.open(&tag).await?;
             let mut recording = layer.begin_recording(self.table(&tag)).await?;
             let began = Instant::now();
@@ -198,7 +205,9 @@ impl<'a> SealedLayers<'a> {
                 if began.elapsed() > SLICE && recording.is_saved() {
                     return Ok(false);
                 }
-                pacer.pace().await;
+                if !is_urgent {
+                    pacer.pace().await;
+                }
             }
             layer.close().await;
         }

@@ -13,7 +13,7 @@ use crate::lab::machine::debian_disk;
 use crate::replicas::until_protected;
 use crate::snapshots::run_script;
 
-const MERGED: &str = "merged() { (( $(find . -name \"*.layer-*\" | wc -l) == 2 )); }; soon merged";
+const MERGED: &str = "merged() { (( $(find . -name \"*.layer-*\" -size +4M | wc -l) == 2 )); }; soon merged";
 const ROUNDS: usize = 3;
 /// A busy guest gets a checkpoint once this much has changed, and at most once in this time.
 const CHECKPOINT_MIB: u64 = 2048;

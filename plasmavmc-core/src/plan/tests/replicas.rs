@@ -369,6 +369,39 @@ fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
 }
 
 #[test]
+fn a_full_pool_costs_only_the_checkpoint_of_a_replica_that_is_out_of_the_set() {
+    use crate::samples::operation_id;
+    use crate::snapshots::seals::TrustedSeals;
+    use crate::snapshots::space::Pins;
+    use crate::snapshots::tests::{change, snapshot};
+    for (state, pins, released) in [
+        (ReplicaState::InSync, Pins::All, None),
+        (ReplicaState::OutOfSync, Pins::BackupBases, None),
+        (ReplicaState::OutOfSync, Pins::All, Some([operation_id(8)].into())),
+    ] {
+        let mut cluster = with_replica(state);
+        change(&mut cluster, 1, |points| {
+            points.snapshots = vec![snapshot(7, true)];
+            points.checkpoints = [1, 3]
+                .map(|host| (host_id(host), vec![operation_id(7), operation_id(8)]))
+                .into();
+        });
+        let release = pins.release(&cluster.view, vm_id(1));
+        assert_eq!(
+            release.as_ref().map(|(seals, _)| seals.clone()),
+            released,
+            "{state:?} {pins:?}"
+        );
+        if let Some((_, write)) = release {
+            let revision = cluster.view.revision + 1;
+            assert!(write.apply_to(&mut cluster.view, revision));
+            let trusted = TrustedSeals::for_vm(&cluster.view, vm_id(1));
+            assert!(trusted.checkpoints.is_empty() && trusted.snapshots == [operation_id(7)]);
+        }
+    }
+}
+
+#[test]
 fn a_replica_is_in_another_zone_than_its_vm() {
     let hosts = |numbers: &[u32]| numbers.iter().copied().map(host_id).collect::<Vec<_>>();
     assert_eq!(hosts_after_plan(&alone().with_zones("aab")), hosts(&[1, 3]));

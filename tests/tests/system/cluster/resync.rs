@@ -312,7 +312,7 @@ mod slow {
             request.replicas = 2;
             let vm = client.create_running(request).await?;
             let steps = "protected; put db one; guest db 'dd if=/dev/zero of=/dev/vda bs=1M count=280 oflag=direct'
-                merged() { (( $(stat -c %s $(volumes $1)) < 1 << 20 && $(ls ${POOLS[$1]} | grep -c layer-) == 1 )); }
+                merged() { (( $(stat -c %s $(volumes $1)) < 1 << 20 && $(find ${POOLS[$1]} -name '*layer-*' -size +4M | wc -l) <= 1 )); }
                 soon merged 1 || soon merged 1; soon merged 2; put db two
                 sent=$(</sys/class/net/eth0/statistics/tx_bytes); plasmavmc vm stop db --force; plasmavmc vm start db; protected
                 (( $(</sys/class/net/eth0/statistics/tx_bytes) - sent < 8 << 20 )); soon identical";

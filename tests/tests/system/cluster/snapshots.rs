@@ -188,6 +188,21 @@ mod slow {
     }
 
     #[test]
+    fn a_nearly_full_pool_costs_the_base_of_the_next_backup_and_not_the_guest() {
+        with(NamespaceCluster::build(1), async |cluster| {
+            let steps = r#"
+            cp -a $POOL pool; mount -t tmpfs -o size=300M pool $POOL; cp -a pool/. $POOL
+            plasmavmc vm create db --vcpus 1 --memory 64M --agent none --replicas 1 --disk pool=default,size=1G,cache=writeback
+            plasmavmc vm stop db --force; plasmavmc backup target add nas $LAB/nas
+            write() { qemu-io -c "write -q -P $1 0 $2" $(ls $POOL/db-* | grep -v layer); }
+            write 1 80M; plasmavmc backup create db; soon write 2 40M; plasmavmc vm start db
+            soon bash -c "(( \$(du -sm $POOL | cut -f1) < 90 ))"
+            says ' 80.0 MiB read' plasmavmc backup create db"#;
+            run_script(cluster, 0, &format!("{PUT}{steps}")).await.map(drop)
+        });
+    }
+
+    #[test]
     fn a_vm_in_a_shared_pool_migrates_with_its_layers() {
         with(
             NamespaceCluster::build_with_pool(3, plasmavmc_tests::lab::hosts::HostDiskKind::Directory),

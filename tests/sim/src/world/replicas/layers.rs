@@ -249,7 +249,7 @@ impl KeeperStep<'_> {
                 used_bytes: 0,
             })
             .collect();
-        let CompactionStep::Merge(index) = snapshots::next_compaction(&chain, &kept)? else {
+        let CompactionStep::Merge(index) = snapshots::next_compaction(&chain, &kept, u64::MAX)? else {
             return None;
         };
         let [upper, lower] = [&chain[index - 1].tag, &chain[index].tag];

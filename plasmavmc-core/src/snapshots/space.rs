@@ -1,0 +1,144 @@
+//! Frees the space that layers hold, before a pool is so full that guests are paused and replicas are dropped.
+//!
+//! What a guest overwrites after a seal is stored twice, until that seal is released and merged.
+//!
+//! ```text
+//!   space gets short --> seal and merge early --> still short --> give up pins: backup bases, then checkpoints
+//! ```
+//! Must never: release a snapshot, the seal of a running job, or the checkpoint of a replica that is in the set.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{HostId, OperationId, PoolName, ReplicaState, RestorePoints, VmId};
+
+use super::seals::TrustedSeals;
+use super::{disk_jobs, edit_restore_points, restorable_snapshots, restore_points};
+use crate::disk_space::FilesystemSpace;
+use crate::replicas::ReplicaSet;
+use crate::stored::Key;
+use crate::transaction::Transaction;
+use crate::view::ClusterView;
+
+/// Less than this is not worth a seal or a pin.
+const MIN_GAIN_BYTES: u64 = 16 << 20;
+/// Changes are sealed when they reach this fraction of the headroom. The rest is for the merge, and for what the guest
+/// writes meanwhile.
+const SEAL_DIVISOR: u64 = 4;
+/// Pins are given up when the headroom is less than this fraction of what they hold, because a long merge must begin
+/// earlier.
+const RELEASE_DIVISOR: u64 = 8;
+
+/// Whether to seal and merge now, whatever the clock says and however busy the guest is.
+pub fn is_seal_urgent(changed_bytes: u64, headroom_bytes: u64) -> bool {
+    changed_bytes >= MIN_GAIN_BYTES.max(headroom_bytes / SEAL_DIVISOR)
+}
+
+/// Changes whenever the headroom shrinks by about a sixth. The layers in that pool are then looked at again.
+pub fn headroom_level(space: FilesystemSpace) -> u32 {
+    ((space.headroom_bytes().max(MIN_GAIN_BYTES) as f64).log2() * 4.0) as u32
+}
+
+/// Whether to give up pins that hold this much space. A full backup or a full resync is better than a paused guest.
+pub fn is_release_due(held_bytes: u64, space: FilesystemSpace) -> bool {
+    held_bytes >= MIN_GAIN_BYTES && space.headroom_bytes() < space.reserve_bytes().max(held_bytes / RELEASE_DIVISOR)
+}
+
+/// The pools of this host that respond.
+pub type PoolSpaces = BTreeMap<PoolName, FilesystemSpace>;
+
+/// The fullest pool of a VM: on this host, or on another one in its set, as far as heartbeats tell.
+pub fn fullest_pool(view: &ClusterView, vm: VmId, local: &PoolSpaces) -> Option<FilesystemSpace> {
+    let set = ReplicaSet::for_vm(view, vm);
+    let mut all = Vec::<FilesystemSpace>::new();
+    for pool in view.vm_record(vm)?.spec().own_pools() {
+        all.extend(local.get(&pool));
+        let others = set.iter().flat_map(|set| set.set_members_except(set.primary()));
+        let heartbeats = others.filter_map(|(host, _)| view.hosts.get(&host)?.heartbeat.as_ref());
+        let places = heartbeats.filter_map(|last| last.value.facts.pool_places.get(&pool));
+        all.extend(places.map(|place| FilesystemSpace {
+            total_bytes: place.size_mb.saturating_mul(1 << 20),
+            free_bytes: place.free_mb.saturating_mul(1 << 20),
+        }));
+    }
+    all.into_iter().min_by_key(|space| space.headroom_bytes())
+}
+
+/// Seals that are kept only to make a later transfer short.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pins {
+    /// Without them, the next backup reads the whole disk.
+    BackupBases,
+    /// Also the checkpoints of replicas that are out of the set. Without them, a resync sends the whole disk.
+    All,
+}
+
+impl Pins {
+    /// What is cheaper to lose comes first.
+    pub const IN_ORDER: [Self; 2] = [Self::BackupBases, Self::All];
+
+    fn remove_from(self, points: &mut RestorePoints, set: Option<ReplicaSet<'_>>) {
+        for last in points.backups.values_mut().filter_map(|state| state.last.as_mut()) {
+            last.volumes.clear();
+        }
+        if let Some(set) = set.filter(|_| self == Self::All) {
+            // The primary's own checkpoint is of use only after a failover.
+            let has_replica = set.set_members_except(set.primary()).next().is_some();
+            let is_member = |host: HostId| set.replica(host).is_some_and(|it| it.state == ReplicaState::InSync);
+            points.checkpoints.retain(|host, _| has_replica && is_member(*host));
+        }
+    }
+
+    /// The seals that nobody would keep without these pins, and the commit that gives them up. `None`: there are none,
+    /// or a job may be reading them.
+    pub fn release(self, view: &ClusterView, vm: VmId) -> Option<(BTreeSet<OperationId>, Transaction)> {
+        let mut points = restore_points(view, vm);
+        self.remove_from(&mut points, ReplicaSet::for_vm(view, vm));
+        let mut kept: BTreeSet<_> = restorable_snapshots(&points).map(|snapshot| snapshot.job).collect();
+        kept.extend(points.checkpoints.values().flatten());
+        let trusted = TrustedSeals::for_vm(view, vm).tags.into_values();
+        let released: BTreeSet<_> = trusted.filter(|seal| !kept.contains(seal)).collect();
+        if released.is_empty() || disk_jobs(view, vm).next().is_some() {
+            return None;
+        }
+        let write = edit_restore_points(view, vm, |stored| *stored = points)?;
+        let replicas = view.vms.get(&vm)?.replicas.as_ref();
+        Some((released, write.expect_unchanged(Key::Replicas(vm), replicas)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// Its reserve is 100 MiB, and its guests resume at 125 MiB.
+    fn pool(free_mb: u64) -> FilesystemSpace {
+        FilesystemSpace {
+            total_bytes: 1000 * MIB,
+            free_bytes: free_mb * MIB,
+        }
+    }
+
+    #[test]
+    fn a_guest_that_overwrites_its_disk_is_sealed_while_half_of_the_headroom_is_left() {
+        for free_mb in [200, 480, 1000] {
+            let after = |written_mb: u64| pool(free_mb - written_mb);
+            let is_checked = |mb: &u64| headroom_level(after(*mb)) != headroom_level(after(mb - 1));
+            let is_due = |mb: &u64| is_seal_urgent(mb * MIB, after(*mb).headroom_bytes());
+            let sealed_at = (1..free_mb).filter(is_checked).find(is_due).unwrap();
+            assert!(
+                after(sealed_at).headroom_bytes() * 2 > pool(free_mb).headroom_bytes(),
+                "{free_mb}"
+            );
+        }
+        assert!(!is_seal_urgent(2000 * MIB, 100_000 * MIB) && !is_seal_urgent(MIB, 0));
+    }
+
+    #[test]
+    fn pins_are_given_up_before_guests_are_paused_and_only_if_that_frees_space() {
+        assert!(is_release_due(300 * MIB, pool(200)) && !pool(200).is_low(true));
+        assert!(!is_release_due(300 * MIB, pool(300)));
+        assert!(!is_release_due(MIB, pool(0)));
+    }
+}
