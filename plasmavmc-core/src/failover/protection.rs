@@ -117,15 +117,16 @@ pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -
     simulated.filter(|loss| !loss.unplaceable.is_empty()).collect()
 }
 
-/// Why a VM whose host has lost its data does not start there. The host itself reports only "starting".
+/// Why a VM whose host has rebooted does not start there yet. The host itself reports only "starting".
 pub fn start_obstacle(view: &ClusterView, vm: VmId) -> Option<String> {
-    let set = ReplicaSet::for_vm(view, vm).filter(leader::has_lost_primary)?;
-    let mut hosts = set.replicas.value.replicas.keys().copied();
-    let other = view.host_name(hosts.find(|host| set.is_in_sync(*host))?);
-    Some(format!(
-        "its host might have lost disk writes, so it has to start on {other}, which has the in-sync replica. If it \
-         does not, make sure that {other} is active, has room, and is allowed for this VM"
-    ))
+    let set = ReplicaSet::for_vm(view, vm).filter(ReplicaSet::awaits_leader)?;
+    let offline = set.set_members_except(set.primary()).map(|(host, _)| host);
+    let offline = offline
+        .filter(|host| !set.has_open_session(*host))
+        .map(|host| view.host_name(host));
+    let offline = crate::replicas::join_with_and(&Vec::from_iter(offline));
+    (!offline.is_empty())
+        .then(|| format!("its host has rebooted: waiting up to 3 minutes for {offline}, which may have newer writes"))
 }
 
 /// What would become of one VM if a host died now.

@@ -20,6 +20,7 @@ use super::place::HostSearchResult;
 use super::{ControlActionKind, ControlPlanner, should_run};
 use crate::placement::REPLACE_REPLICA_AFTER_MS;
 use crate::replicas::{ReplicaSet, damage, join_with_and, leader};
+use crate::snapshots::scrub;
 use crate::stored::Entry;
 use crate::transaction::Transaction;
 use crate::view::{Stored, VmView};
@@ -40,7 +41,10 @@ impl ControlPlanner<'_> {
             let Some(set) = ReplicaSet::for_vm(self.view, id) else {
                 continue;
             };
-            if let Some((host, change)) = damage::give_up_unreadable(&set, self.now_ms) {
+            // An operation that waits for a scrub shows its result first.
+            if let Some((host, change)) = damage::give_up_unreadable(&set, self.now_ms)
+                && scrub::requested_by(self.view, id).is_none()
+            {
                 let name = self.view.host_name(host);
                 let text = format!("its replica on {name} cannot be opened, so it is moved aside and rebuilt");
                 self.change_replicas(id, Some(host), change, text);

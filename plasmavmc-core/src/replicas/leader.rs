@@ -154,7 +154,8 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
     }
     let surplus = replicas.replicas.iter().filter(|(host, replica)| {
         let is_replaced = retained_hosts(input).filter(|other| other != *host).count() >= set.desired_count();
-        let can_go = counts(replica) && **host != set.primary() && is_replaced;
+        let is_retained = retained_hosts(input).any(|other| other == **host);
+        let can_go = counts(replica) && **host != set.primary() && (is_replaced || !is_retained);
         // A new replica has the damage of the primary that sent it.
         let may_be_only_intact = set.is_damaged(set.primary()) && !set.is_damaged(**host);
         can_go

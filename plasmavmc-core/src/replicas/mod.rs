@@ -158,13 +158,19 @@ impl<'a> ReplicaSet<'a> {
         self.replica(host).is_some_and(|it| it.state == ReplicaState::InSync)
     }
 
-    /// Whether the replica on a host is good enough to take over the VM, as far as its data goes. One with damaged data
-    /// is, once the cluster has no intact one.
+    /// Whether the replica on a host is good enough to take over the VM, as far as its data goes. A damaged one is, once
+    /// the cluster has no better one: the damage may be in a snapshot that the guest does not read.
     pub fn can_run_vm(&self, host: HostId) -> bool {
-        let is_intact = |(other, _): (HostId, _)| !self.is_damaged(other) && self.view.host_record(other).is_some();
-        self.is_member(host)
-            && !self.is_unreadable(host)
-            && !(self.is_damaged(host) && self.set_members_except(host).any(is_intact))
+        let damage = |host| (self.is_unreadable(host), self.is_damaged(host));
+        let is_better =
+            |(other, _): (HostId, _)| damage(other) < damage(host) && self.view.host_record(other).is_some();
+        self.is_member(host) && !self.set_members_except(host).any(is_better)
+    }
+
+    /// Whether a replica of the set is left, and is not known to be unreadable.
+    pub(crate) fn has_readable_member(&self) -> bool {
+        let mut hosts = self.replicas.value.replicas.keys();
+        hosts.any(|host| self.is_member(*host) && !self.is_unreadable(*host))
     }
 
     /// The host that gets the disks, and then the VM, because the primary may not run it.
@@ -335,7 +341,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// Nothing is written if one of these hosts has lost its session or opened another one.
-    fn expect_sessions(&self, write: Transaction, hosts: impl IntoIterator<Item = HostId>) -> Transaction {
+    pub(crate) fn expect_sessions(&self, write: Transaction, hosts: impl IntoIterator<Item = HostId>) -> Transaction {
         hosts.into_iter().fold(write, |write, host| {
             let key = Key::Session(host);
             let revision = self.view.revision_of(&key);

@@ -456,7 +456,7 @@ fn with_scrub(mut cluster: Cluster, host: u32, is_unreadable: bool) -> Cluster {
 }
 
 #[test]
-fn a_damaged_copy_takes_over_only_if_it_opens_and_there_is_no_intact_one() {
+fn a_damaged_copy_takes_over_only_if_there_is_no_better_one() {
     let heirs = |cluster: &Cluster| leader::promotion_candidates(&known(cluster));
     assert_eq!(heirs(&cluster(None)), [host_id(2)]);
     let damaged = with_scrub(cluster(None), 2, false);
@@ -484,11 +484,18 @@ fn a_copy_that_cannot_be_opened_leaves_the_set_unless_it_is_the_last_one_or_in_u
     assert_eq!(given_up(&fenced(replica.clone(), 1)), None);
     assert_eq!(given_up(&with_scrub(replica, 1, true)), None);
 
+    let rebuilt = with_copy(with_scrub(cluster(None), 2, true), 2, |copy| copy.id = NUMBER);
+    let listed = [0, 24 * 3_600_000].map(|now_ms| damage::problems(&rebuilt.view, now_ms).len());
+    assert_eq!((given_up(&rebuilt), listed), (None, [1, 0]));
+
     let primary = with_scrub(cluster(None), 1, true);
     assert_eq!(given_up(&primary), None);
     assert_eq!(given_up(&with(primary, |copies| copies.live = false)), Some(host_id(1)));
     let alone = with_copy(cluster(None), 2, |copy| copy.state = ReplicaState::OutOfSync);
-    assert_eq!(damage::give_up_own(&known(&alone), "no header", 17), None);
+    assert_eq!(
+        crate::snapshots::scrub::give_up_own_replica(&known(&alone), "no header", 17),
+        None
+    );
 }
 
 #[test]
@@ -521,6 +528,9 @@ fn a_copy_moves_by_adding_one_and_then_giving_up_another() {
     let (copies, _) = leader_step(&three, &[1, 3]).unwrap();
     let given_up = &copies.replicas[&host_id(2)];
     assert_eq!((given_up.state, given_up.is_surplus), (ReplicaState::OutOfSync, true));
+    // A third copy also goes if the VM's rules allow none of the others.
+    let (pinned, _) = leader_step(&three, &[1]).unwrap();
+    assert_eq!(pinned.replicas.values().filter(|copy| copy.is_surplus).count(), 1);
     // It is needed again.
     let needed = fenced(with(three, |known| *known = copies), 3);
     assert!(!leader_step(&needed, &[1, 3]).unwrap().0.replicas[&host_id(2)].is_surplus);

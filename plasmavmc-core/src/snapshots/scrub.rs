@@ -4,7 +4,7 @@ use plasmavmc_types::{HostId, OperationId, ScrubReport, VmId};
 
 use super::{disk_jobs, edit_restore_points};
 use crate::problem::{BySubject, Problem};
-use crate::replicas::ReplicaSet;
+use crate::replicas::{ReplicaSet, damage};
 use crate::transaction::Transaction;
 use crate::view::ClusterView;
 use crate::vms::lifecycle::Rejection;
@@ -63,6 +63,20 @@ pub fn record_rebuild(view: &ClusterView, vm: VmId, host: HostId, bytes: u64) ->
             }
         });
     })
+}
+
+/// The primary's step if it is to start the VM, has no QEMU, and finds that its files are missing or damaged.
+pub fn give_up_own_replica(set: &ReplicaSet<'_>, why: &str, now_ms: u64) -> Option<Transaction> {
+    let host = set.primary();
+    let report = ScrubReport {
+        replica: Some(set.replica(host)?.id),
+        finished_at_ms: now_ms,
+        error: Some(why.to_owned()),
+        is_unreadable: true,
+        ..ScrubReport::default()
+    };
+    let noted = super::edit_restore_points(set.view, set.vm, |points| drop(points.scrubs.insert(host, report)))?;
+    Some(set.expect_sessions(damage::give_up(set, host, now_ms)?.merge(noted), [host]))
 }
 
 /// `None` until all replicas that are in sync have reported.
@@ -154,7 +168,9 @@ pub(super) fn problems(view: &ClusterView) -> BySubject<Problem> {
             else {
                 continue;
             };
-            let remedy = if report.has_damage() {
+            let remedy = if report.is_unreadable && set.has_readable_member() {
+                "This replica is rebuilt by itself once the VM does not run on it: migrate the VM if it does"
+            } else if report.has_damage() {
                 remedy(&set)
             } else {
                 "Check the drives of that host. The next clean scrub clears this"

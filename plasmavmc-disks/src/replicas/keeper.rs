@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use plasmavmc_core::migration;
 use plasmavmc_core::replicas::replica::{PoolDiskState, is_trusted};
-use plasmavmc_core::replicas::{ReplicaSet, damage, describe_replication, primary, record, replica};
-use plasmavmc_core::snapshots::edit_restore_points;
+use plasmavmc_core::replicas::{ReplicaSet, describe_replication, primary, record, replica};
+use plasmavmc_core::snapshots::{edit_restore_points, scrub};
 use plasmavmc_core::view::{ClusterView, HeartbeatAges};
 use plasmavmc_kvm::images::layers;
 use plasmavmc_kvm::machine::Machine;
@@ -537,7 +537,7 @@ impl Keeper {
         } else {
             Some("the disk files are missing".to_owned())
         };
-        let Some(write) = damage.and_then(|why| damage::give_up_own(set, &why, wall_ms())) else {
+        let Some(write) = damage.and_then(|why| scrub::give_up_own_replica(set, &why, wall_ms())) else {
             return Ok(false);
         };
         self.commit(write).await.map(|_| true)

@@ -137,6 +137,14 @@ fn planned_gap(set: &ReplicaSet<'_>, holders: &[HostId]) -> Option<Problem> {
 
 fn unplanned_gap(set: &ReplicaSet<'_>, holders: &[HostId]) -> Problem {
     let view = set.view;
+    if !set.has_readable_member() {
+        let remedy = "Recover the VM from an older replica, or restore a backup";
+        return Problem::needs_person(
+            Cause::ReplicaDamaged,
+            "its up-to-date replicas are lost or damaged",
+            remedy,
+        );
+    }
     let Some(first) = holders.first() else {
         let remedy = "A replica needs an active, online host that has the VM's pools and networks, and that its \
                       placement rules allow";

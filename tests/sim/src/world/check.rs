@@ -9,7 +9,7 @@
 //!   at every fence     a host whose last heartbeat is older than every live process got the time for a boot
 //!   at every kill      there is proof
 //!   at every thaw      at this moment the VM still belongs to this host in the store
-//!   at the end         every VM that should run does
+//!   at the end         every VM is as it was asked to be, or lacks its data or a host and is listed as needing a person
 //! ```
 //! Must never: use the view of a component if the true state is available.
 
@@ -30,6 +30,7 @@ use plasmavmc_types::{
 use crate::world::replicas::WriteLedger;
 
 mod cold_start;
+mod listed;
 mod stranded;
 
 use crate::store::{MIGRATION_COMMIT_LABEL, SimTxn, TxnAuthor};
@@ -442,6 +443,9 @@ impl World {
             }
         }
         missing.extend(self.unfinished_work());
+        if missing.is_empty() {
+            return self.unlisted_problems();
+        }
         missing
     }
 
