@@ -4,6 +4,7 @@ mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use jiff::tz::TimeZone;
 use plasmavmc_proto::api::vm::State;
@@ -275,16 +276,30 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     for vm in lost {
         context.print_note(&format!("skipping VM {}: no backup found in this target", vm.name));
     }
+    let has_failed = AtomicBool::new(false);
     let restore = async |name: &str, vm: plasmavmc_proto::api::MissingVm| {
+        let (should_run, is_held) = (starts && vm.was_on, has_failed.load(Ordering::Relaxed));
+        if should_run && is_held {
+            context.print_note(&format!(
+                "VM {name} will not be started, because it may depend on a VM whose restore has failed. To start it, \
+                 run: plasmavmc vm start {name}"
+            ));
+        }
         let request = RestoreBackupRequest {
             id: vm.backup,
             target: target.clone(),
-            start: starts && vm.was_on,
+            start: should_run && !is_held,
             request_id: context.vm_request_id(name),
             ..RestoreBackupRequest::default()
         };
-        let operation = context.client.call_slow(&format!("restore vm {name}"), request).await?;
-        progress::wait_or_detach(context, operation, WaitArgs { no_wait: false }, restored_message).await
+        let restored = match context.client.call_slow(&format!("restore vm {name}"), request).await {
+            Ok(operation) => {
+                progress::wait_or_detach(context, operation, WaitArgs { no_wait: false }, restored_message).await
+            }
+            Err(failure) => Err(failure),
+        };
+        has_failed.fetch_or(restored.is_err(), Ordering::Relaxed);
+        restored
     };
     let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
     for_each_vm(context, vms, restore).await?;
