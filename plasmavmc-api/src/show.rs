@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::backups::live_restore;
 use plasmavmc_core::devices;
 use plasmavmc_core::failover::liveness::FENCE_DECISION_KIND;
@@ -25,12 +26,13 @@ use plasmavmc_types::{
 pub struct VmPresenter<'a> {
     view: &'a ClusterView,
     heartbeat_ages: &'a HeartbeatAges,
+    scope: &'a Scope,
     /// The latest operation of each VM: the running one, else the last one.
     operations: BTreeMap<VmId, &'a Operation>,
 }
 
 impl<'a> VmPresenter<'a> {
-    pub fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges) -> Self {
+    pub fn new(view: &'a ClusterView, heartbeat_ages: &'a HeartbeatAges, scope: &'a Scope) -> Self {
         let mut operations: BTreeMap<VmId, &Operation> = BTreeMap::new();
         for operation in view.operations.values().map(|stored| &stored.value) {
             let rank = |operation: &Operation| (!operation.is_finished(), operation.created_at_ms, operation.id);
@@ -45,6 +47,7 @@ impl<'a> VmPresenter<'a> {
         Self {
             view,
             heartbeat_ages,
+            scope,
             operations,
         }
     }
@@ -72,7 +75,7 @@ impl<'a> VmPresenter<'a> {
         let mut presented = api::Vm {
             state: vm_state(shown.state).into(),
             host: shown.host_name,
-            reason: obstacle.unwrap_or(shown.reason),
+            reason: self.scope.redact_text(self.view, &obstacle.unwrap_or(shown.reason)),
             incarnation: placement.map_or(0, |placement| placement.incarnation.get()),
             agent: agent_health_name(shown.agent).to_owned(),
             heartbeat_age_ms: shown.heartbeat_age_ms.unwrap_or(0),

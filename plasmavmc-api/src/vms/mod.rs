@@ -51,7 +51,7 @@ fn present_one(backend: &Backend, view: &ClusterView, heard: &HeartbeatAges, vm:
     let voters = *backend.voters.borrow();
     Some(api::Vm {
         no_replica_reason: default_replica_obstacle(view, view.vm_record(vm)?.spec(), voters),
-        ..VmPresenter::new(view, heard).vm(vm)?
+        ..VmPresenter::new(view, heard, &backend.scope).vm(vm)?
     })
 }
 

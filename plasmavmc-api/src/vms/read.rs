@@ -53,7 +53,7 @@ pub async fn list(backend: &Backend, request: api::ListVmsRequest) -> Result<api
     };
     backend.read_with_heartbeats(|view, heartbeat_ages| {
         let host = find_optional_host(view, &request.host)?;
-        let presenter = VmPresenter::new(view, heartbeat_ages);
+        let presenter = VmPresenter::new(view, heartbeat_ages, &backend.scope);
         let mut answer = api::ListVmsResponse {
             revision: view.revision,
             ..Default::default()
@@ -107,6 +107,9 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
     backend.catch_up().await?;
     let voters = *backend.voters.borrow();
     backend.read_with_heartbeats(|view, heartbeat_ages| {
+        let presenter = VmPresenter::new(view, heartbeat_ages, &backend.scope);
+        // Stored texts were written with the full view.
+        let redact = |text: &str| backend.scope.redact_text(view, text);
         let visible = backend.scope.redacted_view(view);
         let view = &*visible;
         let id = backend.find_vm(view, &request.id)?;
@@ -121,9 +124,17 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
             .collect();
         operations.sort_by_key(|operation| std::cmp::Reverse((operation.created_at_ms, operation.id)));
         Ok(api::ExplainVmResponse {
-            vm: VmPresenter::new(view, heartbeat_ages).vm(id),
-            summary: explain::vm_state_summary(view, heartbeat_ages, id, voters, wall_ms()),
-            decisions: decisions.take(MAX_EXPLAIN_ENTRIES).map(show::decision_to_api).collect(),
+            vm: presenter.vm(id),
+            summary: redact(&explain::vm_state_summary(view, heartbeat_ages, id, voters, wall_ms())),
+            decisions: decisions
+                .take(MAX_EXPLAIN_ENTRIES)
+                .map(show::decision_to_api)
+                .map(|decision| api::Decision {
+                    text: redact(&decision.text),
+                    evidence: decision.evidence.iter().map(|it| redact(it)).collect(),
+                    ..decision
+                })
+                .collect(),
             hosts: verdicts
                 .into_iter()
                 .map(|verdict| api::HostVerdict {

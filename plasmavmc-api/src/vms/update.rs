@@ -90,9 +90,8 @@ pub async fn update(backend: &Backend, request: api::UpdateVmRequest, caller: Ca
     match commit_update(backend, &request, &idempotency_key, caller.role).await? {
         // Return what this call wrote, without later changes by others: a caller that builds on those would undo them
         // unnoticed.
-        UpdateOutcome::Applied(record) => {
-            Ok(backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm_from_record(&record)))
-        }
+        UpdateOutcome::Applied(record) => Ok(backend
+            .read_with_heartbeats(|view, heard| VmPresenter::new(view, heard, &backend.scope).vm_from_record(&record))),
         UpdateOutcome::AlreadyApplied(vm) => current_vm(backend, vm).ok_or(ApiError::VmNotFound(request.id)),
     }
 }
@@ -112,7 +111,11 @@ pub async fn preview(
     let has_changes = *old != spec;
     let record = stored.value.with_spec(spec)?;
     Ok(api::VmUpdatePreview {
-        spec: backend.read_with_heartbeats(|view, heard| VmPresenter::new(view, heard).vm_from_record(&record).spec),
+        spec: backend.read_with_heartbeats(|view, heard| {
+            VmPresenter::new(view, heard, &backend.scope)
+                .vm_from_record(&record)
+                .spec
+        }),
         has_changes,
         at_next_start: later.unwrap_or_default(),
     })

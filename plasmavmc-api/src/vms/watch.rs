@@ -43,7 +43,7 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
     let vm_filter = backend.read_view(|view| backend.find_optional_vm(view, &request.id))?;
     let heartbeat_ages = backend.cache.heartbeat_ages(Instant::now());
     let ((vm_batch, now), changes) = backend.cache.read_and_subscribe(|view| {
-        let presenter = VmPresenter::new(view, &heartbeat_ages);
+        let presenter = VmPresenter::new(view, &heartbeat_ages, &backend.scope);
         let ids = view.vms.keys().filter(|id| backend.scope.can_see_vm(view, **id));
         let rows = ids.map(|id| (*id, presenter.vm(*id)));
         let rows = rows
@@ -172,8 +172,8 @@ impl VmWatcher {
                     rows: Vec::new(),
                 };
             }
-            let presenter = VmPresenter::new(view, &heartbeat_ages);
             let scope = &self.backend.scope;
+            let presenter = VmPresenter::new(view, &heartbeat_ages, scope);
             let row = |id| scope.can_see_vm(view, id).then(|| presenter.vm(id)).flatten();
             let rows = ids.into_iter().map(|id| (id, row(id))).collect();
             VmBatch { revision, rows }

@@ -150,7 +150,7 @@ async fn wait_for_relevant_change(mut changes: ChangeStream) {
 
 fn visible_vms(backend: &Backend, before: &BTreeMap<VmId, Arc<api::Vm>>) -> BTreeMap<VmId, Arc<api::Vm>> {
     backend.read_with_heartbeats(|view, heartbeat_ages| {
-        let presenter = VmPresenter::new(view, heartbeat_ages);
+        let presenter = VmPresenter::new(view, heartbeat_ages, &backend.scope);
         let ids = view.vms.keys().filter(|id| backend.scope.can_see_vm(view, **id));
         let shown = ids.filter_map(|id| {
             let vm = api::Vm {
