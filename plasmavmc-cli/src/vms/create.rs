@@ -175,11 +175,12 @@ async fn create_and_wait(
 
 fn print_replication_hint(context: &Context, vm: &Vm) {
     if let Some(why) = &vm.no_replica_reason {
-        let name = &vm.name;
-        context.print_note(&format!(
-            "the VM gets no replica and does not survive a host failure, because {why}; 'plasmavmc vm update \
-             {name} --replicas 2' adds one anyway"
-        ));
+        let mut note = format!("the VM gets no replica and does not survive a host failure, because {why}");
+        let mut disks = vm.spec.iter().flat_map(|spec| &spec.disks);
+        if !disks.any(|disk| disk.format() == plasmavmc_proto::api::DiskFormat::Raw && !disk.read_only) {
+            note += &format!("; 'plasmavmc vm update {} --replicas 2' adds one anyway", vm.name);
+        }
+        context.print_note(&note);
     }
     if vm.spec.as_ref().is_some_and(|spec| spec.replicas > 1) {
         let name = &vm.name;

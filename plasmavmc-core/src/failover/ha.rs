@@ -6,7 +6,7 @@
 //!
 //! Must never: lease a VM that needs something that no other host can open.
 
-use plasmavmc_types::{HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
+use plasmavmc_types::{DiskFormat, HaPolicy, Heartbeat, HostId, HostInfo, Nic, PoolName, VmRecord, VmSpec};
 
 use crate::devices;
 use crate::replicas::{MIN_REPLICAS, ReplicaSet, record};
@@ -138,7 +138,15 @@ pub fn default_replica_obstacle(view: &ClusterView, spec: &VmSpec, voters: usize
     if spec.is_replicated() || reports.any(|it| pools.iter().any(|pool| is_shared(&it.facts, pool))) {
         return None;
     }
-    replicated_spec(view, spec, voters).and_then(|_| space_obstacle(view, spec))
+    let converted = spec.edit(|fields| fields.disks.iter_mut().for_each(|disk| disk.format = DiskFormat::Qcow2));
+    replicated_spec(view, &converted.ok()?, voters)?;
+    match spec.raw_disks().next() {
+        Some(disk) => Some(format!(
+            "disk {} is raw, and only qcow2 disks are replicated. To convert it, stop and clone the VM",
+            disk.name
+        )),
+        None => space_obstacle(view, spec),
+    }
 }
 
 /// The spec with two replicas, if that lets the VM survive a host failure.

@@ -73,6 +73,9 @@ pub(crate) fn lease_gap(view: &ClusterView, vm: VmId, voters: usize) -> Option<P
         return Some(Problem::new(Kind::Planned, Cause::Maintenance, why));
     }
     let remedy = match default_replica_obstacle(view, record.spec(), voters) {
+        Some(why) if record.spec().raw_disks().next().is_some() => {
+            format!("It needs a replica, but {why}. Or set ha to off to accept the risk")
+        }
         Some(why) => {
             format!("It needs a replica, but {why}. Set replicas to 2 anyway, or set ha to off to accept the risk")
         }

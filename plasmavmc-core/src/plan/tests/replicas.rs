@@ -105,15 +105,21 @@ fn a_new_vm_gets_a_replica_if_that_lets_it_fail_over_and_two_hosts_have_the_room
         let spec = record.spec().edit(|fields| fields.replicas = 1).unwrap();
         let spec = spec.edit(change).unwrap();
         let told = crate::failover::ha::default_replica_obstacle(&cluster.view, &spec, voters);
-        let shortage = "they may grow to 8 MiB in pool default, and h2 has 7 MiB free";
+        let is_raw = spec.raw_disks().next().is_some();
+        let shortage = match is_raw {
+            true => "To convert it, stop and clone the VM",
+            false => "they may grow to 8 MiB in pool default, and h2 has 7 MiB free",
+        };
         assert_eq!(
             told.map(|why| why.ends_with(shortage)),
-            (free_mb == [8, 7, 7]).then_some(true)
+            (is_raw || free_mb == [8, 7, 7]).then_some(true)
         );
         crate::failover::ha::auto_replicated_spec(&cluster.view, &spec, voters).is_some()
     };
     assert!(gets([8, 8, 0], 3, |_| {}));
     assert!(!gets([8, 7, 7], 3, |_| {}));
+    assert!(!gets([8, 8, 8], 3, |fields| fields.disks[0].format =
+        plasmavmc_types::DiskFormat::Raw));
     assert!(!gets([SHARED; 3], 3, |_| {}));
     assert!(!gets([8, 8, 8], 2, |_| {}));
     assert!(!gets([8, 8, 8], 3, |fields| fields.ha = HaPolicy::Off));
