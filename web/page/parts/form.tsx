@@ -130,11 +130,21 @@ export function Form<T extends Values>({ form, action, send, isDangerous, button
     isSending.value = false;
   }
   return (
-    <form ref={element} onSubmit={isDangerous ? (event) => event.preventDefault() : submit} onInput={() => (done.value = '')} noValidate>
+    <form
+      ref={element}
+      onSubmit={isDangerous ? (event) => event.preventDefault() : submit}
+      onInput={() => (done.value = '')}
+      noValidate
+    >
       {children}
       <Failure error={form.failure.value} />
       <div class="buttons">
-        <button type={isDangerous ? 'button' : 'submit'} class={isDangerous ? 'danger' : 'primary'} onClick={isDangerous ? submit : undefined} aria-busy={isSending.value}>
+        <button
+          type={isDangerous ? 'button' : 'submit'}
+          class={isDangerous ? 'danger' : 'primary'}
+          onClick={isDangerous ? submit : undefined}
+          aria-busy={isSending.value}
+        >
           {action}
         </button>
         {buttons}

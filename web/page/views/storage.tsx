@@ -104,7 +104,11 @@ function RemovePool({ name, done }: { name: string; done: () => void }) {
   return (
     <FormDialog title={`Remove pool ${name}?`} form={form} action="Remove" send={send} isDangerous>
       <p>It must contain no volumes. Its directories are kept. Its images are first copied to the pool “default”.</p>
-      <Check label="Remove it even if a host cannot confirm that it is empty" hint="Images that cannot be copied then become unavailable." {...form.field('force')} />
+      <Check
+        label="Remove it even if a host cannot confirm that it is empty"
+        hint="Images that cannot be copied then become unavailable."
+        {...form.field('force')}
+      />
     </FormDialog>
   );
 }

@@ -84,7 +84,11 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
   });
   const kind = form.values.kind as keyof typeof KINDS;
   async function send({ name, url, key, appendOnly, force, ...values }: typeof form.values) {
-    Mistakes.check({ name: wrongName(name), url: !url.trim() && 'Enter where the backups are stored.', key: !!target && !key.trim() && 'Paste the key from where you have saved it.' });
+    Mistakes.check({
+      name: wrongName(name),
+      url: !url.trim() && 'Enter where the backups are stored.',
+      key: !!target && !key.trim() && 'Paste the key from where you have saved it.',
+    });
     const needed =
       { 's3:': ['access_key_id', 'secret_access_key', 'region'], 'sftp:': ['ssh_key', 'known_hosts'] }[
         kind as string
@@ -104,7 +108,12 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
     if (added.key) open(<ConfirmKey name={name} shownKey={added.key} />);
   }
   return (
-    <FormDialog title={target ? `Backup target ${target.name}` : 'Add a backup target'} form={form} action={target ? 'Save' : 'Add'} send={send}>
+    <FormDialog
+      title={target ? `Backup target ${target.name}` : 'Add a backup target'}
+      form={form}
+      action={target ? 'Save' : 'Add'}
+      send={send}
+    >
       <p>
         {target
           ? 'Move the existing backups to the new location first. Enter the credentials and the key again.'
@@ -142,7 +151,11 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
           {...form.field('key')}
         />
         <Check label="Append-only: the cluster never deletes backups there" {...form.field('appendOnly')} />
-        <Check label="Use it even if some hosts cannot open it" hint="Backups of their VMs will fail." {...form.field('force')} />
+        <Check
+          label="Use it even if some hosts cannot open it"
+          hint="Backups of their VMs will fail."
+          {...form.field('force')}
+        />
       </details>
     </FormDialog>
   );
