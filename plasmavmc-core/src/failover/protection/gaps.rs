@@ -97,6 +97,13 @@ pub fn replica_gap(view: &ClusterView, vm: VmId) -> Option<Problem> {
     let primary = set.primary();
     let is_primary_away = is_off(known) && !set.has_open_session(primary);
     let candidates = leader::promotion_candidates(&set);
+    // Such a VM moves at once if it can. Until then, the candidate has its only copy.
+    if let Some(only) = candidates.first().filter(|_| is_off(known) && !set.is_member(primary)) {
+        let (own, other) = (view.host_name(primary), view.host_name(*only));
+        let text = format!("its host {own} has lost its replica, and it has not moved to {other}, which has the data");
+        let remedy = "Make sure that an active, online host is allowed by its placement rules";
+        return Some(Problem::needs_person(Cause::NoReplicaHost, text, remedy).after(RETRY_DELAY_MS));
+    }
     if !is_primary_away && candidates.iter().any(|host| planned_absence(view, *host).is_none()) {
         return None;
     }

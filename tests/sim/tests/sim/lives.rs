@@ -98,6 +98,11 @@ fn disabled_rules_of_replicas_lose_snapshots() {
 }
 
 #[test]
+fn a_stopped_vm_that_cannot_follow_its_only_replica_is_listed() {
+    assert_eq!(simulate_seed(6_703_660, None, None).0.violations, []);
+}
+
+#[test]
 fn a_vm_that_could_go_on_and_does_not_is_found() {
     for broken in [Break::WaitsForBetterCopy, Break::NoRejoinWhenOff] {
         let rule = detect_break(1, 400, broken).rule;
