@@ -17,6 +17,7 @@ const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 const MAX_BACKING_NAME_BYTES: usize = 1023;
 const INCOMPATIBLE_CORRUPT: u64 = 1 << 1;
 const INCOMPATIBLE_EXTERNAL_DATA: u64 = 1 << 2;
+const BACKING_FORMAT_EXTENSION: u32 = 0xe279_2aca;
 
 /// The fields of a qcow2 header that decide whether the image may be opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub struct Qcow2Header {
     pub size_bytes: u64,
     /// The name as it is in the header: untrusted text.
     pub backing: Option<String>,
+    /// QEMU writes the format of a backing file only together with its name, and removes both together.
+    pub has_backing_format: bool,
     /// QEMU has marked the image as damaged.
     pub is_corrupt: bool,
     pub is_encrypted: bool,
@@ -59,9 +62,9 @@ impl Qcow2Header {
         const TRUNCATED_MESSAGE: &str = "its header is truncated";
         let version = u32_at(bytes, 4).ok_or(TRUNCATED_MESSAGE)?;
         // The header of version 2 ends before these fields.
-        let incompatible = match version {
-            2 => 0,
-            3 => u64_at(bytes, 72).ok_or(TRUNCATED_MESSAGE)?,
+        let (incompatible, extensions_start) = match version {
+            2 => (0, Some(72)),
+            3 => (u64_at(bytes, 72).ok_or(TRUNCATED_MESSAGE)?, u32_at(bytes, 100)),
             _ => return Err("its qcow2 version is neither 2 nor 3"),
         };
         let name_start = usize::try_from(u64_at(bytes, 8).ok_or(TRUNCATED_MESSAGE)?).unwrap_or(usize::MAX);
@@ -77,9 +80,12 @@ impl Qcow2Header {
                 Some(String::from_utf8_lossy(name).into_owned())
             }
         };
+        // QEMU writes the format before all other extensions.
+        let first_extension = extensions_start.and_then(|start| u32_at(bytes, start as usize));
         Ok(Self {
             size_bytes: u64_at(bytes, 24).ok_or(TRUNCATED_MESSAGE)?,
             backing,
+            has_backing_format: first_extension == Some(BACKING_FORMAT_EXTENSION),
             is_corrupt: incompatible & INCOMPATIBLE_CORRUPT != 0,
             is_encrypted: u32_at(bytes, 32).ok_or(TRUNCATED_MESSAGE)? != 0,
             has_external_data: incompatible & INCOMPATIBLE_EXTERNAL_DATA != 0,
@@ -148,6 +154,7 @@ mod tests {
         Qcow2Header {
             size_bytes: 0,
             backing: Some(backing.to_owned()),
+            has_backing_format: true,
             is_corrupt: false,
             is_encrypted: false,
             has_external_data: false,

@@ -66,9 +66,17 @@ pub fn read_chain(volume: &Path) -> io::Result<Vec<VolumeLayer>> {
     read_chain_from(volume, volume)
 }
 
-/// The backing file that a qcow2 volume or a layer names. A file without a header is damaged, and ends no chain.
+/// The backing file that a qcow2 volume or a layer names. A file that has lost its header, or this name, is damaged,
+/// and ends no chain.
 pub fn layer_backing(layer: &Path) -> io::Result<Option<PathBuf>> {
     let header = read_header(layer)?.ok_or_else(|| damaged("it has no qcow2 header"))?;
+    let is_erased = header.backing.as_deref().map_or(header.has_backing_format, |name| {
+        let is_garbage = name.is_empty() || name.contains(['\0', char::REPLACEMENT_CHARACTER]);
+        is_garbage && parse_tag(Path::new(name), LAYER_INFIX).is_none()
+    });
+    if is_erased {
+        return Err(damaged("its header has lost the name of its backing file"));
+    }
     Ok(header.backing.map(PathBuf::from))
 }
 

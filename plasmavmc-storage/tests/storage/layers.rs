@@ -125,6 +125,42 @@ async fn a_layer_without_its_reference_counts_or_its_header_is_damaged() {
 }
 
 #[tokio::test]
+async fn a_header_that_has_lost_the_name_of_its_backing_file_does_not_end_the_chain() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disk, volume, placed) = sealed_disk(directory.path(), [&["write 0 1M"], &["write 1M 1M"]]).await;
+    let qemu_img = QemuImg::find(None).await.unwrap();
+    let chain = layers::read_chain(&volume).unwrap();
+    for (layer, own_tag) in chain.iter().zip([String::new(), tag(2)]) {
+        let file = fs::File::options().read(true).write(true).open(&layer.path).unwrap();
+        let mut header = [0; 4096];
+        file.read_exact_at(&mut header, 0).unwrap();
+        let name = u64::from_be_bytes(header[8..16].try_into().unwrap());
+        // The offset of the name, its length, both, the name, and its end.
+        for (offset, length, byte) in [
+            (8, 8, 0),
+            (16, 4, 0),
+            (8, 12, 0),
+            (name, 512, 0),
+            (name, 512, 0xff),
+            (name + 20, 512, 0),
+        ] {
+            file.write_all_at(&vec![byte; length], offset).unwrap();
+            let error = layers::read_chain(&volume).unwrap_err();
+            assert_eq!(error.kind(), std::io::ErrorKind::InvalidData, "{error}");
+            // No layer counts as unused while the chain has a cycle.
+            assert_eq!(layers::read_tree(&volume).unwrap()[&own_tag].as_ref(), Some(&own_tag));
+            let refused = qemu_img.check_disk("disk", &disk, &placed).await.unwrap_err();
+            assert!(refused.to_string().contains("has lost the name"), "{refused}");
+            file.write_all_at(&header, 0).unwrap();
+        }
+        // Only the tag counts.
+        file.write_all_at(&[0; 2], name).unwrap();
+        assert_eq!(layers::read_chain(&volume).unwrap(), chain);
+        file.write_all_at(&header, 0).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
     let directory = tempfile::tempdir().unwrap();
     let qemu_img = QemuImg::find(None).await.unwrap();
