@@ -21,9 +21,6 @@ pub use gaps::{replica_gap, replication_warning};
 
 /// How many hosts the reason names why a VM would fit nowhere.
 const MAX_LISTED_HOSTS: usize = 4;
-/// How many host losses are simulated, beginning with the hosts with the most leased memory. Each costs a pass
-/// over all hosts for each of its VMs.
-const MAX_SIMULATED_FAILURES: usize = 32;
 
 /// A VM that would wait for its host if that host died.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,9 +105,11 @@ pub fn capacity_shortfalls(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -
     let (scheduler, loads) = (Scheduler::new(view, heartbeat_ages), ClusterLoad::new(view));
     let memory = |vm: &VmId| view.vm_record(*vm).map_or(0, |record| record.spec().memory_mb);
     let mut leased: Vec<_> = leased_vms(view).into_iter().collect();
-    leased.sort_by_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
-    let simulated = leased.into_iter().take(MAX_SIMULATED_FAILURES).map(|(host, vms)| {
-        let moves = failover_targets(view, &scheduler, loads.clone(), &[host], vms).into_iter();
+    leased.sort_by_cached_key(|(host, vms)| (std::cmp::Reverse(vms.iter().map(memory).sum::<u64>()), *host));
+    let mut scratch = loads.clone();
+    let simulated = leased.into_iter().map(|(host, vms)| {
+        scratch.reset_placements(&loads);
+        let moves = failover_targets(view, &scheduler, &mut scratch, &[host], vms).into_iter();
         let unplaceable = moves.filter_map(|(vm, to)| Some((vm, to.err()?))).collect();
         CapacityShortfall { host, unplaceable }
     });
@@ -155,7 +154,7 @@ pub fn simulate_failure(
     let leased = leased_vms(view).into_iter().filter(|(host, _)| lost.contains(host));
     let leased = leased.flat_map(|(_, vms)| vms).collect();
     let scheduler = Scheduler::new(view, heartbeat_ages);
-    let moves = failover_targets(view, &scheduler, ClusterLoad::new(view), lost, leased).into_iter();
+    let moves = failover_targets(view, &scheduler, &mut ClusterLoad::new(view), lost, leased).into_iter();
     let moved = moves.map(|(vm, to)| {
         let outcome = match (to, nfs::revocation_obstacle(view, vm, lost)) {
             (Ok(host), None) => FailoverOutcome::StartsOn(host),
@@ -195,14 +194,14 @@ pub fn simulate_failure(
 fn failover_targets(
     view: &ClusterView,
     scheduler: &Scheduler<'_>,
-    mut loads: ClusterLoad,
+    loads: &mut ClusterLoad,
     lost: &[HostId],
     mut vms: Vec<VmId>,
 ) -> Vec<(VmId, Result<HostId, NoTarget>)> {
     vms.sort_by_key(|vm| view.vm_record(*vm).map(boot::sort_key));
     lost.iter().for_each(|host| loads.mark_host_lost(*host));
     let place = |vm: &VmId| {
-        let query = scheduler.placement_query(&loads, *vm)?;
+        let query = scheduler.placement_query(loads, *vm)?;
         let chosen = query.choose_host_where(|host| !lost.contains(&host));
         let found = chosen
             .map(|it| it.host)
@@ -219,18 +218,18 @@ fn no_target(view: &ClusterView, vm: VmId, query: &PlacementQuery<'_>, lost: &[H
     let replicas = ReplicaSet::for_vm(view, vm).map(|set| leader::promotion_candidates(&set));
     let has_disks = |host: &HostId| replicas.as_ref().is_none_or(|hosts| hosts.contains(host));
     let is_witness = |host: &HostId| view.hosts.get(host).is_some_and(|it| it.is_witness());
-    let others = query.evaluate_hosts();
-    let others: Vec<_> = others
-        .filter(|it| !lost.contains(&it.host) && !is_witness(&it.host) && has_disks(&it.host))
-        .collect();
-    let reasons: Vec<String> = others.iter().take(MAX_LISTED_HOSTS).map(|it| it.describe()).collect();
+    let is_other = |host: &HostId| has_disks(host) && !lost.contains(host) && !is_witness(host);
+    let listed = query
+        .evaluate_hosts_where(|host| is_other(&host))
+        .take(MAX_LISTED_HOSTS);
+    let reasons: Vec<String> = listed.map(|it| it.describe()).collect();
     let text = match (replicas.is_some(), reasons.join("; ")) {
         (true, reasons) if reasons.is_empty() => "its replica is in the same zone".to_owned(),
         (false, reasons) if reasons.is_empty() => "no other host is left".to_owned(),
         (true, reasons) => format!("it cannot run where its replica is ({reasons})"),
         (false, reasons) => format!("no other host can run it ({reasons})"),
     };
-    let hosts = others.iter().map(|it| it.host).collect();
+    let hosts = view.hosts.keys().copied().filter(is_other).collect();
     NoTarget { hosts, text }
 }
 

@@ -380,16 +380,19 @@ impl<'a> VmConstraints<'a> {
         }
     }
 
+    /// Whether the VM's disks are replicated, and this host has no copy that it may start from.
+    pub fn lacks_replica_on(&self, host: HostId) -> bool {
+        let data = self.data_locality.as_ref().filter(|data| data.owner != host);
+        data.and_then(|data| data.replica_hosts.as_ref())
+            .is_some_and(|hosts| !hosts.contains(&host))
+    }
+
     /// A VM whose data is on one host must stay there.
     fn check_storage(&self, candidate: &HostCandidate<'_>, report: &mut impl FnMut(UnfitReason<'_>)) {
         let Some(data) = self.data_locality.as_ref().filter(|data| data.owner != candidate.host) else {
             return;
         };
-        if data
-            .replica_hosts
-            .as_ref()
-            .is_some_and(|replica_hosts| !replica_hosts.contains(&candidate.host))
-        {
+        if self.lacks_replica_on(candidate.host) {
             report(UnfitReason::NoReplica);
         }
         if data.is_in_two_pools && data.shared.is_some() {

@@ -170,6 +170,12 @@ impl ClusterLoad {
         lost.for_each(|placement| placement.is_host_alive = false);
     }
 
+    /// Undoes [`Self::mark_host_lost`] and [`Self::place_vm`] in a clone of `original`, at less cost than a new clone.
+    pub fn reset_placements(&mut self, original: &Self) {
+        self.hosts.clone_from(&original.hosts);
+        self.placements.clone_from(&original.placements);
+    }
+
     fn set_allocation(&mut self, vm: VmId, host: HostId, size: Option<VmSize>, is_host_alive: bool) {
         let before = self.placements.insert(
             vm,

@@ -153,13 +153,17 @@ impl<'p> PlacementQuery<'p> {
     }
 
     fn best_host(&self, filter: impl Fn(&HostCandidate<'_>) -> bool) -> Option<ChosenHost<'p>> {
-        let fits = |candidate: &&HostCandidate<'_>| filter(candidate) && self.constraints.fits(candidate);
-        // `max_by_key` returns the last of equal elements. The order of names is reversed, so that the first one wins.
-        let fitting = self.candidates.iter().filter(fits).rev();
-        let best = fitting.max_by_key(|candidate| {
+        let (mut best, mut best_rank) = (None, None);
+        let candidates = self.candidates.iter();
+        for candidate in candidates.filter(|it| !self.constraints.lacks_replica_on(it.host)) {
             let unmet = std::cmp::Reverse(self.constraints.unmet_preferences(candidate));
-            (!candidate.is_suspect, unmet, self.score_host(candidate))
-        })?;
+            let rank = Some((!candidate.is_suspect, unmet, self.score_host(candidate)));
+            // The full check costs most, so only a host that would win gets it. Of equal hosts, the first wins.
+            if rank > best_rank && filter(candidate) && self.constraints.fits(candidate) {
+                (best, best_rank) = (Some(candidate), rank);
+            }
+        }
+        let best = best?;
         Some(ChosenHost {
             host: best.host,
             name: &best.name,
@@ -205,7 +209,13 @@ impl<'p> PlacementQuery<'p> {
 
     /// The result for each host, with the reasons as text, in the order of host names.
     pub fn evaluate_hosts(&self) -> impl Iterator<Item = HostFit> {
-        self.candidates.iter().map(|candidate| {
+        self.evaluate_hosts_where(|_| true)
+    }
+
+    /// As [`Self::evaluate_hosts`], for the hosts that pass.
+    pub fn evaluate_hosts_where(&self, filter: impl Fn(HostId) -> bool) -> impl Iterator<Item = HostFit> {
+        let candidates = self.candidates.iter().filter(move |candidate| filter(candidate.host));
+        candidates.map(|candidate| {
             let mut reasons = Vec::new();
             self.constraints
                 .check_host(candidate, &mut |reason| reasons.push(reason.to_string()));

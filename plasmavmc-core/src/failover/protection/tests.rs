@@ -93,6 +93,24 @@ fn what_would_fit_nowhere_after_a_loss_is_told_for_each_host() {
 }
 
 #[test]
+fn the_loss_of_each_of_a_hundred_hosts_is_simulated_on_its_own() {
+    // The last host has the least memory in VMs. All room that is left is there, and suffices for one other host.
+    let hosts = (1..=100).fold(Cluster::default(), |cluster, host| {
+        cluster.with_host(host, |fields| {
+            fields.capacity.memory_mb = if host == 100 { 15_000 } else { 10_000 }
+        })
+    });
+    let cluster = (1..=1000_u32).fold(hosts, |cluster, vm| {
+        let host = vm.div_ceil(10);
+        let cluster = cluster.with_custom_vm(vm, of_memory(if host == 100 { 500 } else { 1000 }));
+        running(cluster.with_placement(vm, host), vm, true)
+    });
+    let losses = capacity_shortfalls(&cluster.view, &cluster.heard);
+    let found = Vec::from_iter(losses.iter().map(|loss| (loss.host, loss.unplaceable.len())));
+    assert_eq!(found, [(host_id(100), 10)]);
+}
+
+#[test]
 fn of_a_lease_is_left_what_was_not_silent() {
     let left = |cluster: &Cluster| lease_left_ms(&cluster.view, &cluster.heard, host_id(1));
     assert_eq!(left(&Cluster::with_hosts(2).with_silent_host(1, 600)), 3400);
