@@ -5,12 +5,12 @@
 //! ```
 //! The status comes first, so a host that could not start the VM again kills nothing.
 //!
-//! Must never: kill a QEMU that is frozen, that works on a request of ours, or that waits for its storage.
+//! Must never: kill a QEMU that the guard has stopped, that works on a request of ours, or that waits for its storage.
 
 use plasmavmc_types::VmStatus;
 
 use super::context::PlacedVm;
-use super::input::{MachinePhase, MonitorSilence, ObservedMachine};
+use super::input::{LeaseActivity, MachinePhase, MonitorSilence, ObservedMachine};
 use crate::vms::conditions::{MONITOR_UNRESPONSIVE, text_of};
 
 /// Four times the timeout of the slowest command.
@@ -20,9 +20,11 @@ pub(super) const HUNG_MESSAGE: &str = "QEMU did not respond for 2 minutes, so it
 /// Why a silent QEMU is left alone, however long that lasts.
 fn reason_to_wait<'a>(placed: &PlacedVm<'a>, machine: &ObservedMachine) -> Option<&'a str> {
     let (local, stored) = (placed.context.local, &placed.context.vm.stored);
+    // A thaw is tried again for as long as QEMU does not respond.
+    let is_lease_changing = local.lease_activity.is_some_and(|it| it != LeaseActivity::Thawing);
     if let Some(MonitorSilence::Explained(why)) = &local.silence {
         Some(why)
-    } else if local.lease_activity.is_some() || machine.leased && placed.context.snapshot.lease.left_ms == 0 {
+    } else if is_lease_changing || machine.leased && placed.context.snapshot.lease.left_ms == 0 {
         Some("it may be frozen")
     } else if stored.migration.is_some() || stored.is_arriving() {
         Some("it is being migrated")
@@ -35,9 +37,14 @@ fn reason_to_wait<'a>(placed: &PlacedVm<'a>, machine: &ObservedMachine) -> Optio
     }
 }
 
+fn is_silent(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
+    machine.observed == MachinePhase::Unreachable
+        || machine.observed == MachinePhase::Frozen && placed.context.local.silence.is_some()
+}
+
 fn is_hung(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> bool {
     let silence = &placed.context.local.silence;
-    machine.observed == MachinePhase::Unreachable
+    is_silent(placed, machine)
         && matches!(silence, Some(MonitorSilence::Unexplained { for_ms }) if *for_ms >= HUNG_AFTER_MS)
         && reason_to_wait(placed, machine).is_none()
 }
@@ -55,7 +62,7 @@ pub(super) fn silence_message(placed: &PlacedVm<'_>, status: &VmStatus, machine:
     if is_hung(placed, machine) || machine.observed == MachinePhase::Terminating && is_declared_hung(status) {
         return Some(HUNG_MESSAGE.to_owned());
     }
-    (machine.observed == MachinePhase::Unreachable).then(|| match reason_to_wait(placed, machine) {
+    is_silent(placed, machine).then(|| match reason_to_wait(placed, machine) {
         Some(why) => format!("QEMU is not responding, and is not killed while {why}. A forced restart replaces it"),
         None => "QEMU is not responding. If that lasts for 2 minutes, it counts as a crash".to_owned(),
     })

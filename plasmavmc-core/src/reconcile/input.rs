@@ -178,7 +178,8 @@ pub struct LocalVmState {
     pub launch_failure: Option<LaunchFailure>,
     /// Its storage did not respond when the VM was to be launched, and still does not.
     pub is_storage_unresponsive: bool,
-    /// Set while the monitor of its machine does not respond, from the first check on.
+    /// Set while the monitor of its machine does not respond, from the first check on. Of a frozen machine, only
+    /// from when the guard has let its process continue.
     pub silence: Option<MonitorSilence>,
     /// Whether its disks may grow.
     pub disk_space: VmSpaceStatus,

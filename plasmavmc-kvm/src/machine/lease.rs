@@ -62,7 +62,7 @@ impl MachineTask {
         self.state.send_if_modified(|state| {
             let is_new = !state.frozen && !state.phase.is_gone();
             state.frozen |= is_new;
-            is_new
+            std::mem::take(&mut state.thawing) || is_new
         });
         send_reply(Some(reply_to), Ok(ActionOutput::default()));
     }
@@ -77,6 +77,7 @@ impl MachineTask {
             send_reply(Some(reply_to), Ok(ActionOutput::default()));
             return;
         }
+        self.state.send_modify(|state| state.thawing = true);
         // An earlier caller has given up and now tries again.
         self.thaw = Some(PendingThaw { reply_to, future: None });
         self.continue_thaw();
@@ -111,7 +112,8 @@ impl MachineTask {
             tracing::warn!(vm = %self.key.vm, %error, "failed to remove the freeze marker");
         }
         self.set_run_state(state);
-        self.state.send_modify(|state| state.frozen = false);
+        self.state
+            .send_modify(|state| (state.frozen, state.thawing) = (false, false));
         sync_guest_clock(Arc::clone(&self.channels));
         send_reply(Some(thaw.reply_to), Ok(ActionOutput::default()));
     }

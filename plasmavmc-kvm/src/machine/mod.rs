@@ -77,6 +77,8 @@ pub struct MachineState {
     pub leased: bool,
     /// The guest does not execute until it is thawed, whatever its phase: the lease has expired, or was about to.
     pub frozen: bool,
+    /// It is frozen, but the guard has let its process continue, so its monitor should respond.
+    pub thawing: bool,
     /// How often the guest was reset in this process. One reset may count several times: SeaBIOS under TCG resets
     /// itself up to some forty times before it continues.
     pub resets: u64,

@@ -82,6 +82,7 @@ impl MachineTask {
             pid: supervised.pid,
             leased: supervised.lease.is_some(),
             frozen: supervised.lease.is_some_and(|lease| lease.frozen) || directory.is_marked_frozen(),
+            thawing: false,
             resets: 0,
             agent_port_open: false,
             disk_error: None,

@@ -44,7 +44,7 @@ fn a_silent_qemu_that_may_be_healthy_is_not_killed_and_the_status_says_why() {
         |local| local.activity = Some(MachineActivity::ChangeDevice),
         "in progress",
     );
-    check(|local| local.lease_activity = Some(LeaseActivity::Thawing), "frozen");
+    check(|local| local.lease_activity = Some(LeaseActivity::Freezing), "frozen");
     check(|local| local.silence = None, "If that lasts");
 }
 
@@ -53,7 +53,10 @@ fn a_qemu_that_is_frozen_responds_again_or_cannot_be_restarted_is_not_killed() {
     let declared = silent(HUNG_AFTER_MS).written("report running");
     let recovered = declared.clone().seen(MachinePhase::Running).written("report running");
     assert!(!recovered.has_condition(MONITOR_UNRESPONSIVE));
-    let frozen = declared.clone().seen(MachinePhase::Frozen);
+    let frozen = declared
+        .clone()
+        .seen(MachinePhase::Frozen)
+        .local(|local| local.silence = None);
     let without_lease = declared
         .clone()
         .local(|local| local.machine.as_mut().unwrap().leased = true);

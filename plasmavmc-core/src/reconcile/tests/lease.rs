@@ -112,6 +112,25 @@ fn a_frozen_vm_is_thawed_only_where_it_is_still_this_hosts() {
 }
 
 #[test]
+fn a_qemu_that_does_not_respond_to_its_thaw_is_killed_unless_its_storage_hangs_or_the_lease_is_over() {
+    let unexplained = |for_ms| Some(MonitorSilence::Unexplained { for_ms });
+    let thawing = ReconcileFixture::leased(ObservedState::Frozen, MachinePhase::Frozen)
+        .local(|local| (local.lease_activity, local.silence) = (Some(LeaseActivity::Thawing), unexplained(0)))
+        .written("report frozen");
+    assert!(thawing.has_condition(conditions::MONITOR_UNRESPONSIVE));
+    thawing.check("nothing");
+    let declared = thawing
+        .local(|local| local.silence = unexplained(crate::reconcile::hang::HUNG_AFTER_MS))
+        .written("report frozen");
+    declared.check("kill hung");
+    let between_thaws = declared.local(|local| local.lease_activity = None);
+    between_thaws.check("kill hung");
+    between_thaws.clone().lease(0).check("report frozen");
+    let storage_hangs = Some(MonitorSilence::Explained("pool nas hangs".to_owned()));
+    between_thaws.local(|local| local.silence = storage_hangs).check("thaw");
+}
+
+#[test]
 fn an_order_at_a_frozen_vm_waits_and_a_forced_one_does_not() {
     let ordered = |kind| {
         ReconcileFixture::leased(ObservedState::Frozen, MachinePhase::Frozen)

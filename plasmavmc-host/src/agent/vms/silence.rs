@@ -26,7 +26,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn is_silent(state: &MachineState) -> bool {
-    state.phase == QemuPhase::Unreachable && !state.frozen
+    state.phase == QemuPhase::Unreachable && (!state.frozen || state.thawing)
 }
 
 /// Reports each silence of a machine, until the machine or the loop has ended.
