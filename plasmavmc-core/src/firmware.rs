@@ -1,25 +1,34 @@
 //! The UEFI variables and the TPM state that a VM must find when it starts.
 //!
 //! The status names the parts that the VM last ran with. So a user gets a new part by running the VM once without it.
+//! Before its first run, the status names those that came with its disks: from a backup, an import or a deleted VM.
 //!
 //! Must never: create a part again that the status names. The guest may have encrypted its disks with it.
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{Decision, FirmwarePart, HostId, VmId};
+use plasmavmc_types::{Decision, FirmwarePart, HostId, VmId, VmSpec};
 
 use crate::replicas::ReplicaSet;
 use crate::view::ClusterView;
 
 pub(crate) const DECISION_KIND: &str = "firmware";
 
-/// The parts that the VM has had, and is still to have.
+/// The parts that the VM has had, and is still to have. Of a deleted VM, those that were kept with its disks.
 pub fn required_parts(view: &ClusterView, vm: VmId) -> BTreeSet<FirmwarePart> {
     let stored = view.vms.get(&vm);
     let stored = stored.and_then(|vm| vm.record.as_ref().zip(vm.status.as_ref()));
     stored
         .map(|(record, status)| &status.value.firmware & &record.value.spec().firmware_parts())
+        .or_else(|| Some(view.kept_disks.get(&vm)?.value.firmware.as_ref()?.1.clone()))
         .unwrap_or_default()
+}
+
+/// The parts that a VM gets because its first volume was the first one of a deleted VM.
+pub(crate) fn inherited_parts(view: &ClusterView, spec: &VmSpec) -> Option<BTreeSet<FirmwarePart>> {
+    let first = spec.disks.iter().find(|disk| disk.own_volume().is_some())?;
+    let (volume, parts) = view.kept_disks.get(&first.kept_from?)?.value.firmware.as_ref()?;
+    (first.own_volume()? == *volume).then(|| parts & &spec.firmware_parts())
 }
 
 /// The hosts to ask for parts that the VM's host has lost. A replica that is out of sync may have an older state, so it

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    AttemptId, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, Role, ShortName, SshKey,
-    Timings, TokenId, UserName, VmId, VmName, Volume,
+    AttemptId, FirmwarePart, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, Role,
+    ShortName, SshKey, Timings, TokenId, UserName, VmId, VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -423,6 +423,9 @@ pub struct KeptDisks {
     /// See [`plasmavmc_types::VmRecord::raw_volumes`].
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub raw_volumes: BTreeSet<Volume>,
+    /// The VM's first volume, and the firmware state that goes with it. `None`: it had no such state.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub firmware: Option<(Volume, BTreeSet<FirmwarePart>)>,
 }
 
 /// The time of a decision or an audit record, by which they are sorted. The salt distinguishes those of the same

@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, HaPolicy, HostId, LabelKey, LabelValue, LiveRestore,
-    MacAddress, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName, ReadyCondition,
-    RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec, VmSpecFields,
-    VmStatus, VmStatusFields,
+    AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey, LabelValue,
+    LiveRestore, MacAddress, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName,
+    ReadyCondition, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec,
+    VmSpecFields, VmStatus, VmStatusFields,
 };
 
 use crate::backups::{OPENED_BACKUP_LABEL, RESTORE_TEST_LABEL};
@@ -446,13 +446,14 @@ impl ReplacedVm {
     }
 }
 
-/// Creates a VM on the host on which `job` has prepared its disks.
+/// Creates a VM on the host on which `job` has prepared its disks, and these parts of its firmware state.
 pub fn create_restored_vm(
     view: &ClusterView,
     record: VmRecord,
     (host, job): (HostId, OperationId),
     predecessor: Option<&ReplacedVm>,
     live_restore: Option<LiveRestore>,
+    firmware: &BTreeSet<FirmwarePart>,
 ) -> Result<Transaction, ValidationError> {
     let vm = record.id();
     let placement =
@@ -461,6 +462,7 @@ pub fn create_restored_vm(
     let status = VmStatus::new(VmStatusFields {
         state: ObservedState::Stopped,
         volumes: record.spec().own_volumes(),
+        firmware: firmware & &record.spec().firmware_parts(),
         since_ms: record.created_at_ms(),
         ..claim.into()
     })?;

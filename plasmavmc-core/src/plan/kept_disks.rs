@@ -16,7 +16,8 @@ impl ControlPlanner<'_> {
     /// The disks of a deleted VM, if they are kept.
     pub(super) fn kept_disks(&self, id: VmId, vm: &VmView) -> Option<KeptDisks> {
         let record = &vm.record.as_ref()?.value;
-        let volumes = &vm.status.as_ref()?.value.volumes;
+        let status = &vm.status.as_ref()?.value;
+        let volumes = &status.volumes;
         if record.deletes_disks() || volumes.is_empty() {
             return None;
         }
@@ -33,11 +34,16 @@ impl ControlPlanner<'_> {
         let heartbeat = host.and_then(|host| self.view.hosts.get(&host)?.heartbeat.as_ref());
         let is_shared =
             |volume: &Volume| heartbeat.is_some_and(|last| last.value.facts.shared_pools.contains(&volume.pool));
+        let first = disks
+            .iter()
+            .find_map(Disk::own_volume)
+            .filter(|_| !status.firmware.is_empty());
         Some(KeptDisks {
             vm_name: record.spec().name.clone(),
             at_ms: self.now_ms,
             options: flags.join(" "),
             raw_volumes: record.raw_volumes(),
+            firmware: first.map(|volume| (volume, status.firmware.clone())),
             host: host.filter(|_| !volumes.iter().all(is_shared)),
         })
     }

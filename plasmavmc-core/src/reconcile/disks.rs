@@ -22,7 +22,15 @@ pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction>
     if *attempt != status.attempt || *volumes == status.volumes {
         return None;
     }
-    let next = placed.edit_status(|fields| fields.volumes.clone_from(volumes))?;
+    let next = placed.edit_status(|fields| {
+        // Only the first volumes of a VM bring firmware state along.
+        if status.volumes.is_empty() {
+            fields
+                .firmware
+                .extend(placed.context.vm.inherited_firmware.iter().flatten());
+        }
+        fields.volumes.clone_from(volumes);
+    })?;
     let mut write = placed.transaction();
     // The start resyncs, because a replica may still have the file of a deleted volume with the same name.
     if let Some(record) = &placed.context.vm.stored.replicas

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use plasmavmc_types::{
-    AgentHealth, AttemptId, Condition, Epoch, Generation, HostId, HostMode, Operation, OperationError, OperationId,
-    OperationKind, OperationState, PauseCause, QemuExit, QemuProcess, QemuRunState, ReadyCondition, ReportedGuestInfo,
-    VmId, VmSpec, Volume,
+    AgentHealth, AttemptId, Condition, Epoch, FirmwarePart, Generation, HostId, HostMode, Operation, OperationError,
+    OperationId, OperationKind, OperationState, PauseCause, QemuExit, QemuProcess, QemuRunState, ReadyCondition,
+    ReportedGuestInfo, VmId, VmSpec, Volume,
 };
 
 use crate::code::Code;
@@ -256,6 +256,8 @@ pub struct HostVm {
     pub lease_decision: LeaseDecision,
     pub has_nfs_disk: bool,
     pub has_ceph_disk: bool,
+    /// The firmware state that comes with the kept disk of a deleted VM.
+    pub inherited_firmware: Option<BTreeSet<FirmwarePart>>,
     pub local: LocalVmState,
 }
 
@@ -382,6 +384,10 @@ impl HostSnapshot {
             let host_vm = HostVm {
                 has_nfs_disk: !crate::nfs::own_pools(view, &stored).is_empty(),
                 has_ceph_disk: crate::ceph::has_disk(view, &stored),
+                inherited_firmware: stored
+                    .record
+                    .as_ref()
+                    .and_then(|it| crate::firmware::inherited_parts(view, it.value.spec())),
                 lease_decision,
                 stored,
                 operations: Vec::new(),
@@ -394,20 +400,7 @@ impl HostSnapshot {
             (id, host_vm)
         });
         let mut vms: BTreeMap<VmId, HostVm> = vms.collect();
-        for operation in view.operations.values() {
-            let Some(vm) = operation.value.as_lifecycle().and_then(|(vm, _)| vms.get_mut(&vm)) else {
-                continue;
-            };
-            if !operation.value.is_finished() {
-                vm.operations.push(operation.clone());
-            } else if may_have_requested_shutdown(&operation.value) {
-                vm.restart_failed_at_ms = vm.restart_failed_at_ms.max(Some(operation.value.updated_at_ms));
-            }
-        }
-        for vm in vms.values_mut() {
-            vm.operations
-                .sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
-        }
+        attach_operations(view, &mut vms);
         let record = stored.and_then(|host| host.record.as_ref());
         let mode = record.map(|record| record.value.mode());
         let departure = stored.and_then(|host| host.departure()).copied();
@@ -427,6 +420,24 @@ impl HostSnapshot {
             now_ms,
             vms,
         }
+    }
+}
+
+/// Gives each VM its unfinished operations, oldest first, and the time of its last failed restart.
+fn attach_operations(view: &ClusterView, vms: &mut BTreeMap<VmId, HostVm>) {
+    for operation in view.operations.values() {
+        let Some(vm) = operation.value.as_lifecycle().and_then(|(vm, _)| vms.get_mut(&vm)) else {
+            continue;
+        };
+        if !operation.value.is_finished() {
+            vm.operations.push(operation.clone());
+        } else if may_have_requested_shutdown(&operation.value) {
+            vm.restart_failed_at_ms = vm.restart_failed_at_ms.max(Some(operation.value.updated_at_ms));
+        }
+    }
+    for vm in vms.values_mut() {
+        vm.operations
+            .sort_by_key(|operation| (operation.value.created_at_ms, operation.value.id));
     }
 }
 

@@ -206,6 +206,7 @@ mod tests {
         check(&gone, "unknown");
         let kept = KeptDisks {
             raw_volumes: std::collections::BTreeSet::new(),
+            firmware: None,
             vm_name: VmName::new("vm1").unwrap(),
             at_ms: 1,
             options: String::new(),

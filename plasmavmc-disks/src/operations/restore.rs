@@ -3,6 +3,7 @@
 //! Must never: stop a VM or touch its disks before the whole backup has been read and written, unless the user
 //! has asked for a live restore.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use plasmavmc_api::backups::restore::{VmRestore, check_disks_fit, host_status, last_backup};
@@ -20,12 +21,13 @@ use plasmavmc_storage::backups::{BackupWorker, WorkerFrame, WorkerRequest};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::task;
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, LiveRestore, ObservedState,
-    OperationId, OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
+    AgentHealth, AgentPolicy, BackupManifest, BackupState, BootTestedBackup, Disk, FirmwarePart, LiveRestore,
+    ObservedState, OperationId, OperationKind, ReplacedDisks, ShortName, Snapshot, VmId, VmName, VmRecord, VmSpec,
 };
 use tokio::time::timeout;
 
 use super::{DiskJob, repository_error, request_as_admin, request_vm_action, with_notes};
+use crate::firmware::parts_of;
 use crate::layers::{DisksError, StagedDisks};
 
 /// From a forced stop until the replica record shows that the VM is off.
@@ -223,6 +225,7 @@ pub async fn create_vm(
     start: bool,
     predecessor: Option<&ReplacedVm>,
     live: Option<LiveRestore>,
+    firmware: &BTreeSet<FirmwarePart>,
     record: impl Fn(&ClusterView) -> Result<VmRecord, ApiError> + Send + Sync,
 ) -> Result<(), ApiError> {
     let (backend, vm) = (job.backend(), job.with_view(&record)?.id());
@@ -234,6 +237,7 @@ pub async fn create_vm(
             staged_by,
             predecessor,
             live.clone(),
+            firmware,
         )?)
     })
     .await?;
@@ -276,7 +280,7 @@ async fn create_vm_from_backup(
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create_vm(job, start, vm.predecessor, live, record)
+    create_vm(job, start, vm.predecessor, live, &parts_of(&saved.files), record)
         .await
         .map(|()| notes)
 }

@@ -20,7 +20,7 @@ use tonic::{Status, Streaming};
 
 use super::DiskJob;
 use super::restore::create_vm;
-use crate::firmware::UEFI_VARS;
+use crate::firmware::{UEFI_VARS, parts_of};
 use crate::layers::{DiskManager, DisksError};
 
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -105,6 +105,7 @@ async fn receive_disks(
         }
         message = next_message(&mut input).await?;
     }
+    let firmware = parts_of(&files);
     staging.finish(files).await?;
     let start = first.vm.as_ref().is_some_and(|vm| !vm.powered_off);
     let record = |view: &ClusterView| {
@@ -113,7 +114,7 @@ async fn receive_disks(
             .then_some(record)
             .ok_or_else(|| DisksError::VmInTransition.into())
     };
-    create_vm(job, start, None, None, record).await?;
+    create_vm(job, start, None, None, &firmware, record).await?;
     Ok(format!("{} received", format_mib(received_bytes)))
 }
 

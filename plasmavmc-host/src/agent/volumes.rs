@@ -9,7 +9,7 @@ use plasmavmc_kvm::argv::{ImageMedium, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
 use plasmavmc_store::failpoint;
-use plasmavmc_types::{Disk, PoolName, VmId, VmSpec, Volume};
+use plasmavmc_types::{Disk, FirmwarePart, PoolName, VmId, VmSpec, Volume};
 
 use super::prepare::{Provisioner, StartAttempt, StartError};
 
@@ -63,7 +63,14 @@ impl Provisioner {
         }
         // Otherwise the start does this, after it has checked that nothing is lost.
         if self.required_firmware(start.id).is_empty() {
-            self.ensure_uefi_vars(start).await?;
+            let lost = match deleted {
+                Some(deleted) => self.missing_firmware(deleted, spec).await?,
+                None => None,
+            };
+            // New variables would hide the loss from the start. An empty directory for the TPM does not.
+            if lost.is_none_or(|lost| !lost.0.contains(&FirmwarePart::UefiVars)) {
+                self.ensure_uefi_vars(start).await?;
+            }
             self.ensure_tpm_state(start).await?;
         }
         if let Some((kept, own)) = kept.zip(own) {

@@ -162,6 +162,7 @@ pub fn image() -> Image {
 pub fn kept_disks() -> KeptDisks {
     KeptDisks {
         raw_volumes: std::collections::BTreeSet::new(),
+        firmware: None,
         vm_name: VmName::new("old").unwrap(),
         at_ms: 17,
         options: "--disk pool=nfs,volume=root".to_owned(),

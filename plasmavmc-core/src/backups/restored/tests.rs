@@ -82,12 +82,32 @@ fn a_new_vm_is_stopped_on_its_host_and_waits_for_its_disks() {
     let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), spec.clone()).unwrap();
     let record = record.with_desired_power(plasmavmc_types::DesiredPower::Off).unwrap();
     check_no_conflicts(&view, vm_id(9), &spec).unwrap();
-    let write = create_restored_vm(&view, record, (host_id(2), operation_id(1)), None, None).unwrap();
+    let write = create_restored_vm(
+        &view,
+        record,
+        (host_id(2), operation_id(1)),
+        None,
+        None,
+        &BTreeSet::new(),
+    )
+    .unwrap();
     assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900));
     let home = crate::snapshots::VmDisks::for_vm(&view, vm_id(9)).unwrap();
     assert_eq!((home.host, home.disks().len()), (host_id(2), 1));
     assert!(is_off(&view.vms[&vm_id(9)]) && crate::snapshots::start_blocker(&view, vm_id(9)).is_some());
     assert!(check_no_conflicts(&view, vm_id(8), &spec).is_err());
+}
+
+#[test]
+fn a_new_vm_requires_the_firmware_state_of_its_backup_before_it_has_run() {
+    let spec = restored(RestoreMode::Copy).edit(|fields| fields.tpm = true).unwrap();
+    for saved in [BTreeSet::from([FirmwarePart::Tpm]), BTreeSet::new()] {
+        let mut view = Cluster::with_hosts(1).view;
+        let record = VmRecord::create(vm_id(9), choose_vm_number(&view, None).unwrap(), spec.clone()).unwrap();
+        let write = create_restored_vm(&view, record, (host_id(1), operation_id(1)), None, None, &saved).unwrap();
+        assert!(write.apply_to(&mut view, 900));
+        assert_eq!(crate::firmware::required_parts(&view, vm_id(9)), saved);
+    }
 }
 
 #[test]
@@ -98,7 +118,15 @@ fn the_vm_of_a_test_goes_with_its_job_and_an_opened_backup_after_a_day() {
             .unwrap()
             .into_temporary();
         let now_ms = record.created_at_ms() + hours * 3_600_000;
-        let write = create_restored_vm(&view, record, (host_id(1), operation_id(1)), None, None).unwrap();
+        let write = create_restored_vm(
+            &view,
+            record,
+            (host_id(1), operation_id(1)),
+            None,
+            None,
+            &BTreeSet::new(),
+        )
+        .unwrap();
         assert!(write.apply_to(&mut view, 900));
         let is_deleted = crate::backups::expired_temporary_vms(&view, host_id(1), now_ms) == [vm_id(9)];
         let is_reported = !crate::backups::problems(&view, now_ms + crate::problem::LONG_DELAY_MS).is_empty();
@@ -148,6 +176,7 @@ fn what_has_referred_to_a_vm_refers_to_its_successor() {
             (host_id(1), operation_id(new)),
             Some(&old),
             None,
+            &BTreeSet::new(),
         )
         .unwrap();
         assert!(write.unguarded_keys().is_empty() && write.apply_to(&mut view, 900 + u64::from(new)));

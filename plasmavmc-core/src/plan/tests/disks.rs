@@ -47,6 +47,32 @@ fn a_tombstone_waits_until_the_disks_are_removed_and_nobody_waits_for_a_host_tha
 }
 
 #[test]
+fn the_firmware_state_of_a_deleted_vm_goes_with_its_first_disk_only() {
+    use crate::snapshots::tests::disk;
+    let parts = std::collections::BTreeSet::from([plasmavmc_types::FirmwarePart::Tpm]);
+    let deleted = Cluster::with_hosts(1)
+        .with_custom_vm(1, |fields| {
+            (fields.tpm, fields.disks) = (true, vec![disk("root"), disk("data")])
+        })
+        .with_placement(1, 1)
+        .with_vm_status(1, |fields| {
+            (fields.state, fields.firmware) = (ObservedState::Stopped, parts.clone());
+            fields.volumes = ["root", "data"].map(|name| disk(name).own_volume().unwrap()).into();
+        })
+        .with_deleted_vm(1)
+        .change_vm(1, |record| record.clone().with_disks_kept());
+    let purged = after(&deleted, &check(&deleted, &[ControlActionKind::Purge]));
+    let inherited = |name: &str| {
+        let spec = deleted.view.vm_record(vm_id(1)).unwrap().spec().edit(|fields| {
+            fields.disks = vec![disk(name)];
+            fields.disks[0].kept_from = Some(vm_id(1));
+        });
+        crate::firmware::inherited_parts(&purged.view, &spec.unwrap())
+    };
+    assert_eq!((inherited("root"), inherited("data")), (Some(parts), None));
+}
+
+#[test]
 fn a_deletion_says_which_files_stay() {
     let path = DiskLocation::File {
         path: "/srv/web.qcow2".into(),

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::stored::{Entry, KeptDisks};
+use plasmavmc_store::Transaction;
 use plasmavmc_types::{DesiredPower, Disk, Firmware, ObservedState, VmSpec, VmSpecFields};
 
 use super::disks::{disk, stop, until_without_volumes};
@@ -111,6 +113,42 @@ fn lost_firmware_state_is_created_again_only_after_a_start_without_it() {
         start_with(|fields| (fields.tpm, fields.firmware) = (true, Firmware::Uefi { secure_boot: false })).await;
         place.until_running(vm).await;
         assert!(keys.exists() && vars.exists());
+        agent.stop().await;
+    });
+}
+
+#[test]
+fn a_vm_that_takes_over_a_disk_does_not_start_if_its_firmware_state_is_lost() {
+    at_a_place(async |place| {
+        let agent = place.agent().await;
+        let uefi = |fields: &mut VmSpecFields| {
+            (fields.memory_mb, fields.firmware) = (64, Firmware::Uefi { secure_boot: false });
+        };
+        let (old, mut root) = (first_start(Vec::new()).id, disk("root"));
+        root.kept_from = Some(old);
+        let volume = root.own_volume().unwrap();
+        let spec = with_tpm(vec![root]).edit(uefi).unwrap();
+        std::fs::write(place.pool().join(volume.file_name(old)), vec![0_u8; 8 << 20]).unwrap();
+        let kept = KeptDisks {
+            vm_name: spec.name.clone(),
+            at_ms: 1,
+            options: String::new(),
+            host: None,
+            raw_volumes: [volume.clone()].into(),
+            firmware: Some((volume, spec.firmware_parts())),
+        };
+        place
+            .write(Transaction::new().create(Entry::KeptDisks(old, kept)))
+            .await;
+
+        let (vm, _) = place.create(spec).await;
+        let is_refused = |state: &ObservedState| match state {
+            ObservedState::Failed { reason } => reason.contains("has lost its UEFI variables and TPM state"),
+            _ => false,
+        };
+        place.until_state(vm, is_refused, SOON).await;
+        assert!(!place.pool().join(format!("uefi-vars.{vm}")).exists());
+        assert!(!place.pool().join(format!("tpm.{vm}.state/tpm2-00.permall")).exists());
         agent.stop().await;
     });
 }
