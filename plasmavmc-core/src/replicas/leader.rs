@@ -182,7 +182,7 @@ fn drop_surplus(input: &ReplicaLeaderInput<'_>) -> Option<Transaction> {
 }
 
 /// Whether dropping this host's replica would lose a snapshot. The others may have lost its layers.
-pub(super) fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
+pub(crate) fn has_last_snapshot(set: &ReplicaSet<'_>, host: HostId) -> bool {
     let points = set.view.vms.get(&set.vm).and_then(|vm| vm.restore_points.as_ref());
     let mut snapshots = points.iter().flat_map(|points| &points.value.snapshots);
     snapshots.any(|snapshot| {

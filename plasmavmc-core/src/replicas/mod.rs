@@ -299,7 +299,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// The record with the next epoch, to be changed and committed. `None`: the epochs are exhausted.
-    fn next_record(&self) -> Option<ReplicaRecord> {
+    pub(crate) fn next_record(&self) -> Option<ReplicaRecord> {
         Some(ReplicaRecord {
             epoch: self.next_epoch()?,
             ..self.replicas.value.clone()
@@ -307,7 +307,7 @@ impl<'a> ReplicaSet<'a> {
     }
 
     /// Whether the cluster was recovered since the replica's last export. It may then be newer than the record says.
-    fn predates_recovery(&self, replica: &Replica) -> bool {
+    pub(crate) fn predates_recovery(&self, replica: &Replica) -> bool {
         replica.export < ReplicaEpoch::generation_floor(self.recovery_generation())
     }
 
@@ -328,7 +328,7 @@ impl<'a> ReplicaSet<'a> {
         self.write_record_with(Transaction::new(), next)
     }
 
-    fn write_record_with(&self, write: Transaction, next: ReplicaRecord) -> Transaction {
+    pub(crate) fn write_record_with(&self, write: Transaction, next: ReplicaRecord) -> Transaction {
         let key = Key::Replicas(self.vm);
         let write = write
             .expect(key.clone(), self.replicas.revision)

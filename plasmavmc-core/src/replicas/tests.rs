@@ -8,6 +8,7 @@ use super::replica::PoolDiskState;
 use super::*;
 use crate::events;
 use crate::samples::{Cluster, attempt_id, host_id, vm_id};
+use crate::snapshots::discard;
 use crate::stored::Changed;
 
 const NUMBER: ReplicaEpoch = ReplicaEpoch::from_raw(5);
@@ -496,6 +497,66 @@ fn a_copy_that_cannot_be_opened_leaves_the_set_unless_it_is_the_last_one_or_in_u
         crate::snapshots::scrub::give_up_own_replica(&known(&alone), "no header", 17),
         None
     );
+}
+
+fn with_points(mut cluster: Cluster, change: impl FnOnce(&mut plasmavmc_types::RestorePoints)) -> Cluster {
+    let write = crate::snapshots::edit_restore_points(&cluster.view, vm_id(1), change).unwrap();
+    cluster.view.revision += 1;
+    let revision = cluster.view.revision;
+    assert!(write.apply_to(&mut cluster.view, revision));
+    cluster
+}
+
+fn seal_id(number: u32) -> plasmavmc_types::OperationId {
+    plasmavmc_types::OperationId::from_uuid(uuid::Uuid::from_u128(number.into()))
+}
+
+#[test]
+fn a_discarded_replica_is_incomplete_and_loses_its_export_and_its_checkpoint() {
+    let mut stale = with_points(cluster(Some(ReplicaState::Syncing)), |points| {
+        points.checkpoints = [1, 2, 3].map(|host| (host_id(host), vec![seal_id(host)])).into();
+    });
+    let expected = discard::remaining_seals(&known(&stale), host_id(3));
+    assert_eq!(expected.checkpoints, [seal_id(2)]);
+    let write = discard::give_up_data(&known(&stale), host_id(3), NUMBER).unwrap();
+    let replica = committed(&stale, &write).0.replicas[&host_id(3)];
+    assert!(!replica.is_stale() && replica.export > NUMBER);
+    let revision = stale.view.revision + 1;
+    assert!(write.apply_to(&mut stale.view, revision));
+    assert_eq!(
+        crate::snapshots::seals::TrustedSeals::for_vm(&stale.view, vm_id(1)),
+        expected
+    );
+}
+
+#[test]
+fn a_replica_is_discarded_only_out_of_the_set_and_if_the_primary_has_everything() {
+    let may_go = |cluster: Cluster| discard::give_up_data(&known(&cluster), host_id(3), NUMBER).is_some();
+    let stale = || cluster(Some(ReplicaState::Syncing));
+    let with_snapshot_on = |hosts: &[u32]| {
+        let snapshot = plasmavmc_types::Snapshot {
+            name: "one".parse().unwrap(),
+            description: String::new(),
+            job: seal_id(1),
+            created_at_ms: 0,
+            consistency: plasmavmc_types::Consistency::Off,
+            volumes: Vec::new(),
+            on_replicas: true,
+            hosts: hosts.iter().copied().map(host_id).collect(),
+        };
+        with_points(stale(), |points| points.snapshots.push(snapshot))
+    };
+    assert!(may_go(stale()) && may_go(with_snapshot_on(&[1, 3])));
+    assert!(!may_go(with_snapshot_on(&[3])));
+    assert!(!may_go(cluster(Some(ReplicaState::InSync))));
+    assert!(!may_go(cluster(Some(ReplicaState::Diverged))));
+    assert!(!may_go(with_copy(stale(), 3, |copy| copy.export = ReplicaEpoch::FIRST)));
+    assert!(!may_go(fenced(stale(), 1)));
+    assert!(!may_go(stale().with_rebooted_host(1)));
+    assert!(!may_go(with_scrub(stale(), 1, false)));
+    assert!(!may_go(
+        with_points(stale(), |points| points.replacing = Some(seal_id(1)))
+    ));
 }
 
 #[test]

@@ -28,6 +28,7 @@ use crate::view::{ClusterView, Stored, VmView};
 use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, rejection};
 use crate::vms::visible::is_off;
 
+pub mod discard;
 pub mod disk_move;
 pub mod lineage;
 pub mod scrub;

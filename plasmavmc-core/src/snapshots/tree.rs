@@ -69,6 +69,18 @@ impl LayerTree {
         })
     }
 
+    /// The tags of each layer that a replica without any seal would receive. The last has what is not sealed yet.
+    pub fn whole_transfers(&self, trusted: &TrustedSeals) -> Vec<Vec<String>> {
+        let (mut remote, mut all) = (BTreeSet::new(), Vec::new());
+        while let Some(transfer) = self.next_transfer(trusted, &remote) {
+            remote.insert(transfer.seal);
+            all.push(transfer.tags);
+        }
+        let chain = self.chain(ACTIVE).into_iter().map(str::to_owned);
+        all.push(chain.take_while(|tag| !trusted.tags.contains_key(tag)).collect());
+        all
+    }
+
     /// The seals of the active chain that a resync needs: the newest that the replica has, the next, and the newest of all.
     pub fn resync_seals(&self, trusted: &TrustedSeals, remote: &BTreeSet<OperationId>) -> Vec<OperationId> {
         let seals: Vec<_> = self
@@ -180,6 +192,16 @@ mod tests {
             remote.insert(transfer.seal);
         }
         assert_eq!(tree.next_transfer(&trusted, &remote), None);
+    }
+
+    #[test]
+    fn an_empty_replica_gets_the_layers_between_two_seals_as_one() {
+        let (tree, mut trusted) = reverted();
+        trusted.tags.remove("4");
+        assert_eq!(
+            tree.whole_transfers(&trusted),
+            [vec!["1"], vec!["2"], vec![ACTIVE, "4", "x"]]
+        );
     }
 
     #[test]

@@ -116,7 +116,7 @@ impl DiskManager {
     }
 
     /// A pool that does not respond is left out. The host reports it.
-    pub(super) async fn pool_spaces(&self) -> PoolSpaces {
+    pub(crate) async fn pool_spaces(&self) -> PoolSpaces {
         let mut spaces = PoolSpaces::new();
         for (pool, place) in Vec::from_iter(self.context.pools().locations()) {
             if !self.context.storage.is_unresponsive(std::slice::from_ref(&place))

@@ -307,16 +307,21 @@ impl ReplicaFiles {
 
     pub async fn delete(&self) -> Result<(), KeeperError> {
         let _lock = self.deps.context.vm_locks.lock(self.vm).await;
+        self.run_blocking(|files| Ok(files.firmware.remove()?)).await?;
+        self.delete_disks().await?;
+        self.remove_id().await
+    }
+
+    /// Deletes the volumes and their layers. The caller holds the VM's lock.
+    pub async fn delete_disks(&self) -> Result<(), KeeperError> {
         self.run_blocking(|files| {
-            files.firmware.remove()?;
             for path in &files.paths {
                 layers::remove_if_exists(path)?;
             }
             files.paths.iter().try_for_each(|path| layers::remove_all(path))?;
             files.sync_directories()
         })
-        .await?;
-        self.remove_id().await
+        .await
     }
 
     /// Fails if a pool would be nearly full after its disks have grown by so many bytes.

@@ -74,7 +74,7 @@ impl Joins {
         &mut self,
         shared: &Arc<KeeperShared>,
         set: &ReplicaSet<'_>,
-        target: ResyncTarget,
+        mut target: ResyncTarget,
         source: Option<ResyncSource>,
     ) {
         tracing::info!(vm = %set.vm, host = %target.host, "syncing a replica");
@@ -92,6 +92,7 @@ impl Joins {
                 // Otherwise the retries would keep every long merge from finishing.
                 if keeps_failing {
                     target.wait_for_merges().await;
+                    target.allow_discard().await;
                 }
                 target.resync(source).await.map_err(|error| error_chain(&error))
             }),

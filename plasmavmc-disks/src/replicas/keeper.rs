@@ -4,7 +4,8 @@
 //! Some actions run only on request: a start for the VM manager, new files and an export for the primary. So a dead
 //! storage daemon is never replaced without the knowledge of the QEMU that wrote to it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::discard::discard_if_due;
 use super::files::ReplicaFiles;
 use super::join::Joins;
 use super::primary::{PrimaryReplicator, can_pause_guest};
@@ -458,7 +460,16 @@ impl Keeper {
         };
         self.stop_receiver().await;
         self.exports = None;
-        self.stamps.increment_all(&files.spec).await?;
+        let stamped = self.stamps.increment_all(&files.spec).await;
+        // In a pool without a free block, a resync does not even begin.
+        if matches!(&stamped, Err(KeeperError::Io(error)) if error.kind() == ErrorKind::StorageFull)
+            && let Some(open) = &self.pending_open
+        {
+            let _lock = self.deps.context.vm_locks.lock(self.vm).await;
+            files.remove_overlays().await?;
+            discard_if_due(&files, &self.shared, open, &BTreeMap::new()).await?;
+        }
+        stamped?;
         let Some(mut open) = self.pending_open.take() else {
             return Ok(false);
         };
@@ -466,7 +477,8 @@ impl Keeper {
         let response = match (open.resync.take(), is_syncing) {
             (Some(requests), true) => {
                 let cancel = self.deps.stop.child_token();
-                let receive = LayerReceiver::new(files, open, name, set.primary()).run(*requests, cancel.clone());
+                let receiver = LayerReceiver::new(files, open, name, set.primary());
+                let receive = receiver.run(*requests, Arc::clone(&self.shared), cancel.clone());
                 self.receiver = Some((number, cancel, task::spawn(receive)));
                 return Ok(true);
             }

@@ -15,6 +15,7 @@
 //!
 //! Must never: act before the VM manager has reported whether there is a QEMU.
 
+mod discard;
 mod files;
 mod join;
 mod keeper;
@@ -151,6 +152,8 @@ struct ExportRequest {
     primary_addresses: Vec<IpAddr>,
     sizes_mb: BTreeMap<String, u64>,
     detached_volumes: Vec<String>,
+    /// See [`discard::measure_disks`].
+    whole_bytes: BTreeMap<String, u64>,
     /// The further requests of a resync. `None`: the replica is in sync.
     resync: Option<Box<Streaming<SyncReplicaRequest>>>,
     responses: mpsc::Sender<Result<OpenReplicaResponse, Status>>,
@@ -172,6 +175,8 @@ impl ExportRequest {
 struct KeeperShared {
     wake: Notify,
     presence: Mutex<QemuPresence>,
+    /// When this host last discarded the data of its replica for lack of space.
+    discarded_at: Mutex<Option<tokio::time::Instant>>,
     /// Why the keeper is stuck, for users.
     problem: Mutex<Option<String>>,
 }
@@ -393,6 +398,7 @@ impl Keepers {
             primary_addresses: primary_addresses.into_iter().flatten().collect(),
             sizes_mb: request.sizes_mb,
             detached_volumes: request.detached_volumes,
+            whole_bytes: request.whole_bytes,
             resync: resync.map(Box::new),
             responses,
         };

@@ -1,11 +1,12 @@
 //! The receiving side of a resync. It builds the new state beside the old one, and then switches all disks at once.
 //!
-//! Must never: change what a guest would read from the old files before that switch; give a layer its name before all of
-//! it is flushed; build on a layer that is known to be damaged.
+//! Must never: change what a guest would read from the old files before that switch, unless a commit has given them up;
+//! give a layer its name before all of it is flushed; build on a layer that is known to be damaged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_core::replicas::ReplicaSet;
@@ -24,13 +25,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
+use super::discard::discard_if_due;
 use super::files::ReplicaFiles;
-use super::{ExportRequest, KeeperError};
+use super::{ExportRequest, KeeperError, KeeperShared};
 use crate::layers::peer::{invalid_message, parse_id};
 use crate::layers::scrub::SealedLayers;
 use crate::layers::{DiskManager, DisksError, VmPaths, discard_part_on_error, layered_disks, new_seal_id, seal_chain};
 
-const NO_SPACE_REMEDY: &str = ". Free some space, or discard the old replica: set the VM's replicas to 1, then to 2";
+const NO_SPACE_REMEDY: &str =
+    ". Free some space there. The replica's old data is discarded automatically if that is safe and enough";
 /// A crash loses what has arrived in this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -50,6 +53,8 @@ pub(super) struct LayerReceiver {
     /// The layers that have arrived.
     received: BTreeSet<PathBuf>,
     received_bytes: u64,
+    /// The bytes of each disk for which there was no space.
+    missing: BTreeMap<String, u64>,
 }
 
 /// A layer that is being received. The tag of its file consists of `key` and `saved`, so one rename records progress.
@@ -91,11 +96,17 @@ impl LayerReceiver {
             is_rebuild: false,
             received: BTreeSet::new(),
             received_bytes: 0,
+            missing: BTreeMap::new(),
         }
     }
 
     /// Serves the primary until it disconnects. The keeper cancels a resync that the record no longer has.
-    pub async fn run(mut self, mut requests: Streaming<SyncReplicaRequest>, cancel: CancellationToken) {
+    pub async fn run(
+        mut self,
+        mut requests: Streaming<SyncReplicaRequest>,
+        shared: Arc<KeeperShared>,
+        cancel: CancellationToken,
+    ) {
         let _lock = self.manager.context.vm_locks.lock(self.files.vm).await;
         let mut outcome = self.list_seals().await.map(Some);
         while let Ok(response) = outcome {
@@ -108,6 +119,8 @@ impl LayerReceiver {
                 _ => Err(KeeperError::Peer("the resync was interrupted".to_owned())),
             };
         }
+        // A full pool causes errors of many kinds. After an export, the next attempt fails before it gets that far.
+        let may_discard = !self.is_exported && !matches!(outcome, Err(KeeperError::Peer(_)));
         if let Err(error) = outcome {
             let is_full = matches!(error, KeeperError::Disks(DisksError::NoSpace(..)));
             let message = error_chain(&error) + if is_full { NO_SPACE_REMEDY } else { "" };
@@ -116,8 +129,12 @@ impl LayerReceiver {
                 .responses
                 .try_send(Err(Status::failed_precondition(message)));
         }
-        if let Some(layer) = self.layer {
+        if let Some(layer) = self.layer.take() {
             layer.writer.close().await;
+        }
+        if may_discard && let Err(error) = discard_if_due(&self.files, &shared, &self.request, &self.missing).await {
+            // The primary reports the failed resync, and tries again.
+            tracing::warn!(vm = %self.files.vm, error = %error_chain(&error), "failed to make room for a resync");
         }
     }
 
@@ -125,7 +142,11 @@ impl LayerReceiver {
         let mut response = OpenReplicaResponse::default();
         match step {
             Step::Open(_) => return Err(invalid_message().into()),
-            Step::CheckSpace(bytes) => self.files.check_space(&bytes.by_disk).await?,
+            Step::CheckSpace(bytes) => {
+                self.missing = bytes.by_disk;
+                self.files.check_space(&self.missing).await?;
+                self.missing.clear();
+            }
             Step::BeginLayer(header) => response.resume_offset = self.begin_layer(&header).await?,
             Step::Extent(extent) => return self.write(&extent).await.map(|()| None),
             Step::EndLayer(_) => {

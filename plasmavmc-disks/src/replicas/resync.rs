@@ -27,11 +27,12 @@ use plasmavmc_proto::node::{
     DiskBytes, LayerExtent, LayerHeader, OpenReplicaRequest, OpenReplicaResponse, SyncReplicaRequest,
 };
 use plasmavmc_storage::replicas::source_address;
+use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, HostId, OperationId, Replica, ReplicaEpoch, ResyncProgress, VmId, VmSpec};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-use super::{KeeperDeps, KeeperError};
+use super::{KeeperDeps, KeeperError, discard};
 use crate::layers::peer::{PeerStream, next_message};
 use crate::layers::{DisksError, VmPaths, layered_disks, new_seal_id, open_chains};
 use crate::locks::VmDiskLock;
@@ -72,6 +73,8 @@ pub(super) struct ResyncTarget {
     pub export: ReplicaEpoch,
     pub name: ReplicaName,
     key: ReplicaKey,
+    /// Empty unless the replica may discard its old data.
+    whole_bytes: BTreeMap<String, u64>,
 }
 
 /// The QEMU of a running VM.
@@ -117,6 +120,7 @@ impl ResyncTarget {
             export,
             name: ReplicaName::new(replica.id, export.get(), boot),
             key: ReplicaKey::generate(),
+            whole_bytes: BTreeMap::new(),
         })
     }
 
@@ -132,6 +136,7 @@ impl ResyncTarget {
             revision: self.deps.cache.read(|view| view.revision),
             key: self.key.0.to_vec(),
             detached_volumes: Vec::new(),
+            whole_bytes: self.whole_bytes.clone(),
             sizes_mb: disks.map(|disk| (disk.name.to_string(), disk.size_mb)).collect(),
         }
     }
@@ -163,6 +168,15 @@ impl ResyncTarget {
         let mut ticks = tokio::time::interval(BACKLOG_CHECK_INTERVAL);
         while self.deps.context.vm_locks.is_locked(self.vm) {
             ticks.tick().await;
+        }
+    }
+
+    /// Lets the replica discard its old data if it has no room beside it.
+    pub async fn allow_discard(&mut self) {
+        match discard::measure_disks(&self.deps.disks, self.vm, &self.spec, self.host).await {
+            Ok(by_disk) => self.whole_bytes = by_disk,
+            // The resync may succeed all the same. Otherwise it reports why, and the next one measures again.
+            Err(error) => tracing::warn!(vm = %self.vm, error = %error_chain(&error), "failed to measure the disks"),
         }
     }
 

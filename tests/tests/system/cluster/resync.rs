@@ -289,6 +289,26 @@ mod slow {
     }
 
     #[test]
+    fn a_resync_without_room_beside_the_old_data_discards_it_once_the_disks_fit_without_it() {
+        with_a_witness(async |cluster, _| {
+            // The pool keeps 120 MiB free. With 300 MiB it cannot hold the disk, and with 400 MiB it can hold it once.
+            let steps = "cp -a $POOL pool; mount -t tmpfs -o size=400M pool $POOL; cp -a pool/. $POOL; POOLS[2]=$POOL
+                create --disk pool=default,size=1G,cache=writeback
+                io 1 'write -P 9 900M 1M'; plasmavmc vm snapshot create db one; soon io 1 'write -P 1 0 180M'
+                plasmavmc vm update db --replicas 2; protected; plasmavmc vm start db; protected
+                aside=$(volumes 2).aside-1; echo mine >$aside
+
+                plasmavmc vm stop db --force; soon io 1 'write -P 2 0 180M'; mount -o remount,size=300M $POOL
+                plasmavmc vm start db; soon says 'cannot sync: pool default has insufficient space' plasmavmc cluster status
+                soon io 2 'read -P 1 0 180M' -rU
+
+                mount -o remount,size=400M $POOL; protected; soon identical; soon io 2 'read -P 2 0 180M' -rU
+                soon says 'one .* h.,h.' plasmavmc vm snapshot list db; grep mine $aside";
+            script(cluster, 1, steps).await
+        });
+    }
+
+    #[test]
     fn a_raw_disk_migrates_cold_and_gets_a_replica_once_it_is_converted() {
         with_a_witness(async |cluster, _| {
             let steps = "create --disk pool=default,size=8M,format=raw; io 1 'write -P 5 1M 1M' -f raw
