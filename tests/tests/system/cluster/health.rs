@@ -1,21 +1,17 @@
 //! However a VM is left down or unprotected, an alert with the cause reaches the receiver. Planned work raises none.
 
 mod slow {
-    use std::sync::Arc;
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
     use futures::future::try_join_all;
-    use parking_lot::Mutex;
     use plasmavmc_proto::api::{DiskFormat, problem};
     use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
     use plasmavmc_tests::replicas::{journal_guest, primary_and_replica, until_protected};
     use plasmavmc_tests::snapshots::run_script;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
-    use tokio_util::task::AbortOnDropHandle;
 
     use crate::cluster::snapshots::with;
+    use crate::cluster::webhook::Receiver;
 
     /// Shorter than the five minutes after which any problem is an alert.
     const ALERT_TIMEOUT: Duration = Duration::from_secs(200);
@@ -99,54 +95,6 @@ mod slow {
     plasmavmc vm create anchor $SMALL --host h1 --ha off
     "#;
 
-    /// The webhook of the cluster, beside its first host.
-    struct Receiver {
-        alerts: Arc<Mutex<Vec<String>>>,
-        _task: AbortOnDropHandle<Result<()>>,
-    }
-
-    impl Receiver {
-        async fn start(cluster: &NamespaceCluster) -> Result<Self> {
-            let address = cluster.lab()[0].address();
-            let listener = cluster.lab()[0].run_in_netns(|| std::net::TcpListener::bind((address, 0)))??;
-            listener.set_nonblocking(true)?;
-            let (url, alerts) = (format!("http://{}/", listener.local_addr()?), Arc::default());
-            let task = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&alerts)));
-            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}")).await?;
-            let _task = AbortOnDropHandle::new(task);
-            Ok(Self { alerts, _task })
-        }
-
-        /// Waits for an alert for each of these beginnings, with these words.
-        async fn expect(&self, expected: &[(String, &str)]) -> Result<()> {
-            until("all alerts", ALERT_TIMEOUT, async || {
-                let alerts = self.alerts.lock();
-                let is_missing = |(subject, words): &&(String, &str)| {
-                    !alerts.iter().any(|it| it.starts_with(subject) && it.contains(words))
-                };
-                match expected.iter().filter(is_missing).collect::<Vec<_>>() {
-                    missing if missing.is_empty() => Ok(()),
-                    missing => Err(format!("{missing:#?} are not in {alerts:#?}")),
-                }
-            })
-            .await
-        }
-    }
-
-    async fn receive(listener: TcpListener, alerts: Arc<Mutex<Vec<String>>>) -> Result<()> {
-        loop {
-            let (mut stream, _) = listener.accept().await?;
-            let mut request = Vec::new();
-            while !request.ends_with(b"}") && stream.read_buf(&mut request).await? > 0 {}
-            let request = String::from_utf8(request)?;
-            let body: serde_json::Value = serde_json::from_str(request.rsplit("\r\n").next().unwrap_or_default())?;
-            let begun: Vec<String> = serde_json::from_value(body["begun"].clone())?;
-            alerts.lock().extend(begun);
-            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-            stream.write_all(response).await?;
-        }
-    }
-
     #[test]
     fn however_a_vm_is_left_down_or_unprotected_an_alert_says_why() {
         with(NamespaceCluster::build_rebootable(3), async |cluster| {
@@ -162,8 +110,8 @@ mod slow {
             cluster.lab()[2].power_cut()?;
             let mut expected = Vec::from(CASES.map(|(vm, _, words)| (format!("VM {vm} "), words)));
             expected.push(("host h3 ".to_owned(), "is offline"));
-            receiver.expect(&expected).await?;
-            println!("{:#?}", receiver.alerts.lock());
+            receiver.expect(&expected, ALERT_TIMEOUT).await?;
+            println!("{:#?}", receiver.alerts());
 
             // The host returns, and cannot prove that it is the same machine.
             cluster.reset_instance(2)?;
@@ -222,8 +170,8 @@ mod slow {
             until_protected(&cluster.client(0)?, &id).await?;
 
             run_script(cluster, 0, "plasmavmc alert test").await?;
-            receiver.expect(&[(String::new(), "test alert")]).await?;
-            let alerts = receiver.alerts.lock();
+            receiver.expect(&[(String::new(), "test alert")], ALERT_TIMEOUT).await?;
+            let alerts = receiver.alerts();
             ensure!(alerts.len() == 1, "{alerts:#?}");
             Ok(())
         });

@@ -25,6 +25,7 @@ mod resync;
 mod snapshots;
 mod usage;
 pub mod vms;
+mod webhook;
 mod zones;
 
 use std::time::Duration;

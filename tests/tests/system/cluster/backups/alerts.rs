@@ -1,17 +1,14 @@
 //! However a backup plan breaks, an alert reaches the receiver. The cases run side by side, each with a VM, a target and a plan.
 
 mod slow {
-    use std::sync::Arc;
     use std::time::Duration;
 
     use anyhow::{Result, ensure};
-    use parking_lot::Mutex;
-    use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
+    use plasmavmc_tests::lab::cluster::NamespaceCluster;
     use plasmavmc_tests::snapshots::run_script;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpListener;
 
     use crate::cluster::snapshots::with;
+    use crate::cluster::webhook::Receiver;
 
     /// A plan with an interval of a minute is overdue after two.
     const ALERT_TIMEOUT: Duration = Duration::from_secs(240);
@@ -79,19 +76,6 @@ mod slow {
     backs_up_again() { touch $1.now; soon bash -c "find $1/snapshots -type f -newer $1.now | grep -q ."; }
     "#;
 
-    /// Answers every request, and keeps its text.
-    async fn receive(listener: TcpListener, received: Arc<Mutex<String>>) -> Result<()> {
-        loop {
-            let (mut stream, _) = listener.accept().await?;
-            let mut request = Vec::new();
-            while !request.ends_with(b"}") && stream.read_buf(&mut request).await? > 0 {}
-            received.lock().push_str(&String::from_utf8_lossy(&request));
-            stream
-                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
-                .await?;
-        }
-    }
-
     /// The API refuses such a short interval, and with an hour this test would take two.
     async fn run_every_minute(cluster: &NamespaceCluster, plan: &str) -> Result<()> {
         let key = format!("/backup-plans/{plan}");
@@ -109,21 +93,16 @@ mod slow {
     #[test]
     fn however_a_plan_breaks_an_alert_reaches_the_receiver() {
         with(NamespaceCluster::build(3), async |cluster| {
-            let address = cluster.lab()[0].address();
-            let listener = cluster.lab()[0].run_in_netns(|| std::net::TcpListener::bind((address, 0)))??;
-            listener.set_nonblocking(true)?;
-            let (url, received) = (format!("http://{}/", listener.local_addr()?), Arc::default());
-            let receiver = tokio::spawn(receive(TcpListener::from_std(listener)?, Arc::clone(&received)));
+            let receiver = Receiver::start(cluster).await?;
             let host_of = |case: &str| cluster.host_name(if case == "dead" { 2 } else { 0 });
-            run_script(cluster, 0, &format!("plasmavmc alert webhook {url}")).await?;
             for (case, ..) in CASES {
                 run_script(cluster, 0, &format!("{PREPARE}new {case} {}", host_of(case))).await?;
                 run_every_minute(cluster, case).await?;
             }
+            let early = receiver.alerts();
             ensure!(
-                !received.lock().contains("backup"),
-                "a false alert: {}",
-                received.lock()
+                !early.iter().any(|alert| alert.contains("backup")),
+                "a false alert: {early:#?}"
             );
 
             let all = CASES
@@ -136,21 +115,8 @@ mod slow {
                 &format!("{BREAK}{all}for job in ${{jobs[@]}}; do wait $job; done"),
             )
             .await?;
-            until("all alerts", ALERT_TIMEOUT, async || {
-                let received = received.lock();
-                let missing: Vec<_> = CASES
-                    .iter()
-                    .filter(|(.., alert)| !received.contains(alert))
-                    .map(|case| case.0)
-                    .collect();
-                missing
-                    .is_empty()
-                    .then_some(())
-                    .ok_or_else(|| format!("none for {missing:?} in {received}"))
-            })
-            .await?;
-            receiver.abort();
-            Ok(())
+            let expected = CASES.map(|(.., words)| (String::new(), words));
+            receiver.expect(&expected, ALERT_TIMEOUT).await
         });
     }
 }
