@@ -110,39 +110,6 @@ fn a_host_dies_and_its_vm_goes_on_with_every_write_on_the_other_one() {
     });
 }
 
-#[test]
-fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
-    with_a_witness(async |cluster, client| {
-        let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
-        Journal::follow(cluster, &id).until_more_writes().await?;
-        for after_ms in (0..400).step_by(20) {
-            let (_, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
-            replica_daemons(cluster, replica)
-                .into_iter()
-                .try_for_each(|pid| signal(pid, Signal::KILL))?;
-            // Each round meets another moment of the change.
-            tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            let (id, wait, request_id) = (id.clone(), true, String::new());
-            let pause = PauseVmRequest { id, wait, request_id };
-            // It fails if the failed write has just paused the guest.
-            let paused = client.vms().pause_vm(pause.clone()).await;
-            ensure!(
-                !paused
-                    .as_ref()
-                    .is_err_and(|it| it.code() == tonic::Code::DeadlineExceeded),
-                "{paused:?}"
-            );
-            let vm = client.get_vm(&pause.id).await?;
-            if paused.is_ok_and(|it| it.get_ref().step == "done") {
-                ensure!(vm.state() == State::Paused, "after {after_ms} ms: {vm:?}");
-                let PauseVmRequest { id, wait, request_id } = pause;
-                client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
-            }
-        }
-        Ok(())
-    });
-}
-
 /// The names in a host's pool that belong to a VM.
 fn files_of(cluster: &NamespaceCluster, host: usize, vm: &Vm) -> Result<Vec<String>> {
     let entries = std::fs::read_dir(cluster.local_pool(host))?.flatten();
@@ -212,6 +179,39 @@ async fn reboot(cluster: &NamespaceCluster, client: &Client, host: usize) -> Res
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_pause_is_not_undone_by_a_replica_that_leaves_or_joins() {
+        with_a_witness(async |cluster, client| {
+            let id = client.create_running(journal_guest("db", DiskFormat::Qcow2)?).await?.id;
+            Journal::follow(cluster, &id).until_more_writes().await?;
+            for after_ms in (0..400).step_by(20) {
+                let (_, replica) = primary_and_replica(cluster, &until_protected(&client, &id).await?)?;
+                replica_daemons(cluster, replica)
+                    .into_iter()
+                    .try_for_each(|pid| signal(pid, Signal::KILL))?;
+                // Each round meets another moment of the change.
+                tokio::time::sleep(Duration::from_millis(after_ms)).await;
+                let (id, wait, request_id) = (id.clone(), true, String::new());
+                let pause = PauseVmRequest { id, wait, request_id };
+                // It fails if the failed write has just paused the guest.
+                let paused = client.vms().pause_vm(pause.clone()).await;
+                ensure!(
+                    !paused
+                        .as_ref()
+                        .is_err_and(|it| it.code() == tonic::Code::DeadlineExceeded),
+                    "{paused:?}"
+                );
+                let vm = client.get_vm(&pause.id).await?;
+                if paused.is_ok_and(|it| it.get_ref().step == "done") {
+                    ensure!(vm.state() == State::Paused, "after {after_ms} ms: {vm:?}");
+                    let PauseVmRequest { id, wait, request_id } = pause;
+                    client.vms().resume_vm(ResumeVmRequest { id, wait, request_id }).await?;
+                }
+            }
+            Ok(())
+        });
+    }
 
     #[test]
     fn a_vm_that_may_not_run_on_its_replica_comes_back_after_a_power_cut_and_after_a_lost_disk() {
