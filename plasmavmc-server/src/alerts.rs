@@ -6,13 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire::kv::{Consistency, Kv};
+use chainfire::kv::Consistency;
 use plasmavmc_api::alerts::send::{AlertMessage, DeliveryResult, deliver, send_heartbeat};
-use plasmavmc_api::{LocalHost, Member, health};
+use plasmavmc_api::{Member, health};
 use plasmavmc_core::alerts::due_alerts;
 use plasmavmc_core::view::Stored;
-use plasmavmc_store::{Alerts, Cache, Entry, Key, SingletonId, Transaction, commit, kv_key};
-use plasmavmc_types::HostId;
+use plasmavmc_store::{Alerts, Entry, Key, SingletonId, Transaction, commit, kv_key};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,24 +25,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 const QUORUM_LOSS_THRESHOLD: Duration = Duration::from_secs(60);
 
 pub struct Alerter {
-    pub host: HostId,
-    pub kv: Arc<dyn Kv>,
-    pub cache: Cache,
-    pub local: Arc<dyn LocalHost>,
-    pub leadership: watch::Receiver<bool>,
-    pub member: Arc<Member>,
+    member: Arc<Member>,
+    leadership: watch::Receiver<bool>,
 }
 
 impl Alerter {
     pub fn new(member: &Arc<Member>, leadership: watch::Receiver<bool>) -> Self {
-        Self {
-            local: Arc::clone(&member.local),
-            host: member.backend.host,
-            kv: Arc::clone(&member.backend.kv),
-            cache: member.backend.cache.clone(),
-            leadership,
-            member: Arc::clone(member),
-        }
+        let member = Arc::clone(member);
+        Self { member, leadership }
     }
 
     /// Runs until it is dropped.
@@ -56,8 +45,7 @@ impl Alerter {
         let mut last: Option<(String, Instant)> = None;
         loop {
             sleep(CHECK_INTERVAL).await;
-            let stored = || self.cache.read(|view| view.alerts.get(&SingletonId).cloned());
-            let Some(url) = stored().and_then(|settings| settings.value.heartbeat) else {
+            let Some(url) = self.stored_settings().and_then(|settings| settings.value.heartbeat) else {
                 continue;
             };
             let is_due = last
@@ -67,17 +55,21 @@ impl Alerter {
                 continue;
             }
             last = Some((url.clone(), Instant::now()));
-            let problem = send_heartbeat(Arc::clone(&self.local), url.clone())
+            let problem = send_heartbeat(Arc::clone(&self.member.local), url.clone())
                 .await
                 .err()
                 .unwrap_or_default();
             let is_news =
                 |it: &Stored<Alerts>| it.value.heartbeat == Some(url) && it.value.heartbeat_problem != problem;
-            if let Some(mut settings) = stored().filter(is_news) {
+            if let Some(mut settings) = self.stored_settings().filter(is_news) {
                 settings.value.heartbeat_problem = problem;
                 let write = Transaction::new().expect(Key::Alerts(SingletonId), settings.revision);
                 // After a conflict, the next heartbeat stores its own result.
-                let _ = commit(&*self.kv, write.put(Entry::Alerts(SingletonId, settings.value))).await;
+                let _ = commit(
+                    &*self.member.backend.kv,
+                    write.put(Entry::Alerts(SingletonId, settings.value)),
+                )
+                .await;
             }
         }
     }
@@ -124,26 +116,40 @@ impl Alerter {
         }
     }
 
+    fn stored_settings(&self) -> Option<Stored<Alerts>> {
+        self.member
+            .backend
+            .cache
+            .read(|view| view.alerts.get(&SingletonId).cloned())
+    }
+
     /// `None` if no alert destination is configured.
     fn settings(&self) -> Option<Stored<Alerts>> {
-        let settings = self.cache.read(|view| view.alerts.get(&SingletonId).cloned());
-        settings.filter(|settings| settings.value.has_destination())
+        self.stored_settings()
+            .filter(|settings| settings.value.has_destination())
+    }
+
+    fn host_name(&self) -> String {
+        let backend = &self.member.backend;
+        backend.cache.read(|view| view.host_name(backend.host))
     }
 
     async fn try_sync_cache(&self) -> bool {
-        let read = self.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
+        let backend = &self.member.backend;
+        let read = backend.kv.get(kv_key(&Key::CONFIG), Consistency::Linearizable);
         let answer = timeout(RESPONSE_TIMEOUT, read).await;
         let Ok(Ok(answer)) = answer else { return false };
-        self.cache
+        backend
+            .cache
             .wait_for_revision(answer.revision, RESPONSE_TIMEOUT)
             .await
             .is_ok()
     }
 
     async fn notify(&self, settings: &Alerts, firing: Vec<String>, resolved: Vec<String>) -> DeliveryResult {
-        let host = self.cache.read(|view| view.host_name(self.host));
+        let host = self.host_name();
         let message = AlertMessage { host, firing, resolved };
-        let delivered = deliver(Arc::clone(&self.local), settings, message).await;
+        let delivered = deliver(Arc::clone(&self.member.local), settings, message).await;
         if !delivered.problem.is_empty() {
             tracing::warn!(problem = delivered.problem, "failed to deliver an alert");
         }
@@ -152,7 +158,7 @@ impl Alerter {
 
     /// Returns whether the message has arrived.
     async fn notify_quorum_change(&self, settings: &Alerts, is_resolved: bool) -> bool {
-        let name = self.cache.read(|view| view.host_name(self.host));
+        let name = self.host_name();
         let text = vec![format!("host {name} cannot reach a majority of the cluster")];
         let (begun, over) = if is_resolved {
             (Vec::new(), text)
@@ -182,7 +188,7 @@ impl Alerter {
             ..settings.value.clone()
         };
         let write = Transaction::new().expect(Key::Alerts(SingletonId), settings.revision);
-        let stored = commit(&*self.kv, write.put(Entry::Alerts(SingletonId, next))).await;
+        let stored = commit(&*self.member.backend.kv, write.put(Entry::Alerts(SingletonId, next))).await;
         if stored.is_err() || !delivered.any_delivered {
             sleep(RETRY_DELAY).await;
         }
