@@ -84,7 +84,7 @@ pub async fn restore(
             None => answer.notes.push(format!("skipped {key}: this version cannot read it")),
         }
     }
-    sort_for_restore(&mut entries);
+    restored::sort_for_restore(&mut entries);
     let mut skipped_plans = Vec::new();
     for entry in entries {
         match entry {
@@ -112,32 +112,6 @@ pub async fn restore(
         ));
     }
     Ok(answer)
-}
-
-/// VMs come after their networks, and after their dependencies: a VM does not wait for one that does not exist.
-fn sort_for_restore(entries: &mut [Entry]) {
-    let (mut levels, mut dependencies) = (BTreeMap::<VmId, usize>::new(), Vec::new());
-    for entry in entries.iter() {
-        if let Entry::VmRecord(vm, record) = entry {
-            levels.insert(*vm, 0);
-            dependencies.extend(record.spec().depends_on.iter().map(|needed| (*vm, needed.vm)));
-        }
-    }
-    // No chain is longer than this, unless it is a cycle.
-    for _ in 0..levels.len() {
-        let before = levels.clone();
-        for (vm, needed) in &dependencies {
-            let above = levels.get(needed).map_or(0, |level| level + 1);
-            levels.entry(*vm).and_modify(|level| *level = above.max(*level));
-        }
-        if levels == before {
-            break;
-        }
-    }
-    entries.sort_by_key(|entry| match entry {
-        Entry::VmRecord(vm, _) => levels.get(vm).copied(),
-        _ => None,
-    });
 }
 
 /// Restores one entry unless the cluster has it, and returns a note for the user.
@@ -258,30 +232,5 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
             format!("conflicts with network {}", other.name),
         )),
         None => Ok(Some(expect_unchanged(view, &key).put(network.clone()))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use plasmavmc_store::samples::{vm_id, vm_record};
-    use plasmavmc_types::{Dependency, DependencyCondition};
-
-    use super::*;
-
-    #[test]
-    fn a_vm_is_restored_after_those_that_it_depends_on() {
-        let needing = |number, needed| {
-            let (vm, until) = (vm_id(needed), DependencyCondition::Ready);
-            let spec = vm_record(number)
-                .spec()
-                .edit(|fields| fields.depends_on = vec![Dependency { vm, until }]);
-            Entry::from(vm_record(number).with_spec(spec.unwrap()).unwrap())
-        };
-        let mut entries = [needing(1, 3), needing(2, 9), needing(3, 2)];
-        sort_for_restore(&mut entries);
-        assert_eq!(
-            entries.map(|entry| entry.key()),
-            [2, 3, 1].map(|number| Key::VmRecord(vm_id(number)))
-        );
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! Must never: let a copy of a VM use what only the original may have: its addresses, its ports, or files of a host.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey, LabelValue,
@@ -484,6 +484,34 @@ pub fn create_restored_vm(
         .create(Entry::Placement(vm, placement))
         .create(Entry::Status(vm, status));
     Ok(write.create(Entry::Snapshots(vm, points)))
+}
+
+/// Sorts the settings of a cluster into the order in which they are restored.
+///
+/// VMs come after their networks, and after their dependencies: a VM does not wait for one that does not exist.
+pub fn sort_for_restore(entries: &mut [Entry]) {
+    let (mut levels, mut dependencies) = (BTreeMap::<VmId, usize>::new(), Vec::new());
+    for entry in entries.iter() {
+        if let Entry::VmRecord(vm, record) = entry {
+            levels.insert(*vm, 0);
+            dependencies.extend(record.spec().depends_on.iter().map(|needed| (*vm, needed.vm)));
+        }
+    }
+    // No chain is longer than this, unless it is a cycle.
+    for _ in 0..levels.len() {
+        let before = levels.clone();
+        for (vm, needed) in &dependencies {
+            let above = levels.get(needed).map_or(0, |level| level + 1);
+            levels.entry(*vm).and_modify(|level| *level = above.max(*level));
+        }
+        if levels == before {
+            break;
+        }
+    }
+    entries.sort_by_key(|entry| match entry {
+        Entry::VmRecord(vm, _) => levels.get(vm).copied(),
+        _ => None,
+    });
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-use plasmavmc_types::{BackingImage, DiskFormat, HostName, ImageName, Nic};
+use plasmavmc_types::{BackingImage, Dependency, DependencyCondition, DiskFormat, HostName, ImageName, Nic};
 
 use super::*;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
@@ -246,4 +246,20 @@ fn a_restore_leaves_out_a_taken_address_and_a_copy_also_a_network_that_no_host_h
     );
     assert_eq!((copy.spec.nics.len(), copy.spec.nics[0].extra_addresses.len()), (1, 0));
     assert!(copy.notes.iter().any(|note| note.contains("card up is left out")));
+}
+
+#[test]
+fn a_vm_is_restored_after_those_that_it_depends_on() {
+    let needing = |number: u32, needed: u32| {
+        let (vm, until) = (vm_id(needed), DependencyCondition::Ready);
+        let cluster =
+            Cluster::default().with_custom_vm(number, |fields| fields.depends_on = vec![Dependency { vm, until }]);
+        Entry::from(cluster.view.vm_record(vm_id(number)).unwrap().clone())
+    };
+    let mut entries = [needing(1, 3), needing(2, 9), needing(3, 2)];
+    sort_for_restore(&mut entries);
+    assert_eq!(
+        entries.map(|entry| entry.key()),
+        [2, 3, 1].map(|number| Key::VmRecord(vm_id(number)))
+    );
 }
