@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use plasmavmc_core::access::scope::Scope;
-use plasmavmc_core::health::{self, Cause, Goal, History, Kind, Probes, Problem, Subject};
+use plasmavmc_core::health::{self, Goal, History, Kind, Probes, Problem, Subject};
 use plasmavmc_core::problem::BySubject;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::visible::{self, HostState};
@@ -107,11 +107,7 @@ pub async fn probe_members(member: &Member, all: bool) {
 
 /// The problems that a caller may see, the gravest first.
 pub fn to_api(view: &ClusterView, scope: &Scope, problems: BySubject<Problem>) -> Vec<api::Problem> {
-    let is_visible = |problem: &Problem| match problem.subject {
-        Subject::Vm(vm) => scope.can_see_vm(view, vm),
-        // What hosts and features report may name any VM.
-        _ => !scope.is_limited() || problem.goal == Goal::Online && problem.cause != Cause::HostRefused,
-    };
+    let is_visible = |problem: &Problem| scope.can_see_problem(view, problem);
     let redact = |problem: Problem| Problem {
         text: scope.redact_text(view, &problem.text),
         ..problem

@@ -14,6 +14,7 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
+use crate::problem::{Cause, Goal, Problem, Subject};
 use crate::snapshots;
 use crate::stored::{Entry, User, UserScope};
 use crate::transaction::Transaction;
@@ -100,6 +101,15 @@ impl Scope {
         self.can_list_operation(view, operation)
             || operation.task.image().is_some()
             || operation.vm().is_some_and(|vm| self.is_visible_or_removed(view, vm))
+    }
+
+    /// Whether the caller finds a problem in the list. Its text still needs [`Self::redact_text`].
+    pub fn can_see_problem(&self, view: &ClusterView, problem: &Problem) -> bool {
+        match problem.subject {
+            Subject::Vm(vm) => self.can_see_vm(view, vm),
+            // What hosts and features report may name any VM.
+            _ => !self.is_limited() || problem.goal == Goal::Online && problem.cause != Cause::HostRefused,
+        }
     }
 
     /// The view for validating a request and explaining errors. Other VMs still use capacity, addresses and ports, but

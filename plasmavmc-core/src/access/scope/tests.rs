@@ -4,7 +4,7 @@ use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, Role, ShortName
 
 use super::*;
 use crate::networks::exposed;
-use crate::samples::{Cluster, vm_id};
+use crate::samples::{Cluster, host_id, vm_id};
 use crate::snapshots::tests::{replaced_with, snapshot};
 use crate::stored::{QuotaAmounts, UserScope};
 use crate::view::Stored;
@@ -51,6 +51,24 @@ fn a_limited_user_sees_only_vms_with_the_label() {
         assert_eq!(scope.can_see_vm(&view, vm_id(vm)), is_bobs, "{vm}");
         assert_eq!(scope.is_visible_or_removed(&view, vm_id(vm)), is_known, "{vm}");
         assert!(Scope::All.can_see_vm(&view, vm_id(vm)), "{vm}");
+    }
+}
+
+#[test]
+fn a_limited_user_sees_the_problems_of_their_vms_and_which_hosts_are_offline() {
+    let (scope, view) = cluster(QuotaAmounts::default());
+    let host = Subject::Host(host_id(1));
+    for (subject, goal, cause, is_visible) in [
+        (Subject::Vm(vm_id(1)), Goal::Power, Cause::Failed, true),
+        (Subject::Vm(vm_id(2)), Goal::Power, Cause::Failed, false),
+        (host, Goal::Online, Cause::HostOffline, true),
+        (host, Goal::Online, Cause::HostRefused, false),
+        (host, Goal::Other, Cause::Reported, false),
+        (Subject::Cluster, Goal::Other, Cause::Reported, false),
+    ] {
+        let problem = Problem::needs_person(cause, "", "").about(subject, goal);
+        assert_eq!(scope.can_see_problem(&view, &problem), is_visible, "{problem:?}");
+        assert!(Scope::All.can_see_problem(&view, &problem), "{problem:?}");
     }
 }
 
