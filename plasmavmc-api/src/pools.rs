@@ -144,14 +144,8 @@ pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord
 
 /// Lets the hosts copy the images out of a pool, which may have their only files. The error names a host that has not.
 async fn keep_images(member: &Member, name: &PoolName, pool: &PoolRecord) -> Result<(), String> {
-    // Beside a Ceph pool, each host has files of its own.
-    let is_one_directory = pool.is_shared && pool.directory.is_some();
     let hosts: Vec<(String, Address)> = member.backend.read_view(|view| {
-        let hosts = peers::vm_host_addresses(view).filter(|(id, ..)| {
-            pool.is_for_host(view, *id)
-                && view.open_session_epoch(*id).is_some()
-                && (!is_one_directory || pools::is_caretaker(view, name, *id))
-        });
+        let hosts = peers::vm_host_addresses(view).filter(|(id, ..)| pools::copies_images_out(view, name, pool, *id));
         hosts
             .map(|(_, host, address)| (host.to_string(), address.clone()))
             .collect()

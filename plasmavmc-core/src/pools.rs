@@ -280,6 +280,15 @@ pub fn is_caretaker(view: &ClusterView, pool: &PoolName, host: HostId) -> bool {
     view.hosts.keys().find(offers) == Some(&host)
 }
 
+/// Whether this host has to copy the images out of a pool before the pool is removed.
+pub fn copies_images_out(view: &ClusterView, name: &PoolName, pool: &PoolRecord, host: HostId) -> bool {
+    // Beside a Ceph pool, each host has files of its own.
+    let is_one_directory = pool.is_shared && pool.directory.is_some();
+    pool.is_for_host(view, host)
+        && view.open_session_epoch(host).is_some()
+        && (!is_one_directory || is_caretaker(view, name, host))
+}
+
 /// The pools that a host should offer, given those that it has. A pool stays as it is while a VM names it: the VM may
 /// have been created just as the pool was removed.
 pub fn desired_on_host(

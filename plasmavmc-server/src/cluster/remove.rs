@@ -7,6 +7,7 @@
 use chainfire::proto::cluster_server::Cluster as _;
 use chainfire::service::ClusterService as MemberService;
 use plasmavmc_api::{ApiError, ClusterError, Member, find_host};
+use plasmavmc_core::failover::protection::has_quorum;
 use plasmavmc_core::images::unstarted_clone;
 use plasmavmc_core::view::{ClusterView, HeartbeatAges, Stored};
 use plasmavmc_core::vms::visible;
@@ -169,7 +170,7 @@ async fn check_quorum_without(
     let voters = members.iter().filter(|member| member.voter);
     let voters: Vec<String> = voters.map(|member| member.address.clone()).collect();
     let mut responding = reachability::reachable_members(&place.node, &voters).await;
-    if !responding.remove(address) || responding.len() * 2 >= voters.len() {
+    if !responding.remove(address) || has_quorum(voters.len() - 1, responding.len()) {
         return Ok(());
     }
     let reason = format!(
