@@ -31,6 +31,20 @@ pub(crate) fn inherited_parts(view: &ClusterView, spec: &VmSpec) -> Option<BTree
     (first.own_volume()? == *volume).then(|| parts & &spec.firmware_parts())
 }
 
+/// The deleted VM whose firmware state a new VM takes over: the one that its first volume is from, unless that state
+/// belongs to a volume which the new VM does not take.
+pub fn predecessor(view: &ClusterView, spec: &VmSpec) -> Option<VmId> {
+    let deleted = spec.disks.iter().find(|disk| disk.own_volume().is_some())?.kept_from?;
+    let kept = view.kept_disks.get(&deleted);
+    let Some((volume, _)) = kept.and_then(|kept| kept.value.firmware.as_ref()) else {
+        return Some(deleted);
+    };
+    let mut taken = spec.disks.iter().filter(|disk| disk.kept_from == Some(deleted));
+    taken
+        .any(|disk| disk.own_volume().as_ref() == Some(volume))
+        .then_some(deleted)
+}
+
 /// The hosts to ask for parts that the VM's host has lost. A replica that is out of sync may have an older state, so it
 /// is asked only if none is in sync. That is the case after a loss while the VM ran.
 pub fn recovery_sources(view: &ClusterView, vm: VmId) -> Vec<HostId> {

@@ -80,11 +80,13 @@ pub fn kept_volume_host(view: &ClusterView, disk: &Disk) -> Option<HostId> {
     view.hosts.get(&host)?.record.as_ref().map(|_| host)
 }
 
-/// Whether a VM is gone for good: no record of it is left, and no other VM takes over one of its disks.
+/// Whether a VM is gone for good: no record of it is left, and no other VM has yet to take over one of its disks.
 pub fn is_vm_gone(view: &ClusterView, vm: VmId) -> bool {
     !view.vm_records().any(|record| {
+        let status = view.vms.get(&record.id()).and_then(|it| it.status.as_ref());
+        let is_taken = |volume: Volume| status.is_some_and(|status| status.value.volumes.contains(&volume));
         let mut disks = record.spec().disks.iter();
-        record.id() == vm || disks.any(|disk| disk.kept_from == Some(vm))
+        record.id() == vm || disks.any(|disk| disk.kept_from == Some(vm) && !disk.own_volume().is_some_and(is_taken))
     })
 }
 
@@ -223,6 +225,10 @@ mod tests {
         });
         check(&new_owner, "disk0 of vm3");
         assert!(!is_vm_gone(&new_owner.view, vm_id(1)));
+        let taken = new_owner.clone().with_placement(3, 1).with_vm_status(3, |fields| {
+            fields.volumes = root().own_volume().into_iter().collect();
+        });
+        assert!(is_vm_gone(&taken.view, vm_id(1)));
         check(
             &new_owner.change_vm(3, |record| record.delete().unwrap()),
             "kept of vm1",

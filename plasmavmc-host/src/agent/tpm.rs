@@ -11,7 +11,6 @@ use plasmavmc_disks::context::tpm_state_name;
 use plasmavmc_kvm::images::ImageError;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tpm::Tpm;
-use plasmavmc_types::VmId;
 
 use super::prepare::{Provisioner, StartAttempt, StartError};
 
@@ -35,19 +34,17 @@ impl Provisioner {
         if !start.spec.tpm {
             return Ok(None);
         }
-        let own = start.spec.disks.iter().filter_map(|disk| {
-            let pool = self.pools.directory(&disk.own_volume()?.pool)?;
-            Some((pool.to_owned(), disk.kept_from))
-        });
-        let own: Vec<(PathBuf, Option<VmId>)> = own.collect();
+        let disks = start.spec.disks.iter();
+        let own = disks.filter_map(|disk| self.pools.directory(&disk.own_volume()?.pool));
+        let own: Vec<PathBuf> = own.collect();
         let no_volume = || PreflightError::new("tpm", PreflightReason::NoVolume);
-        let (pool, kept_from) = own.first().cloned().ok_or_else(no_volume)?;
+        let pool = own.first().cloned().ok_or_else(no_volume)?;
         // It stays in the pool in which it was created, while the VM has a disk there.
         let name = tpm_state_name(start.id);
-        let candidates: Vec<PathBuf> = own.iter().map(|(pool, _)| pool.join(&name)).collect();
+        let candidates: Vec<PathBuf> = own.iter().map(|pool| pool.join(&name)).collect();
         let earlier = self.pools.volume_locations(&start.created_volumes).into_iter();
         let earlier: Vec<PathBuf> = earlier.map(|pool| pool.directory.join(&name)).collect();
-        let kept = kept_from.filter(|_| start.created_volumes.is_empty());
+        let kept = self.firmware_predecessor(start);
         let kept = kept.map(|deleted| pool.join(tpm_state_name(deleted)));
         let state = pool.join(name);
         let target = state.clone();

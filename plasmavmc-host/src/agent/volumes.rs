@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_core::firmware::predecessor;
 use plasmavmc_kvm::argv::{ImageMedium, VmResources};
 use plasmavmc_kvm::images::{VerifiedDisk, write_protect};
 use plasmavmc_kvm::machine::MachineError;
@@ -51,11 +52,7 @@ impl Provisioner {
         for disk in spec.disks.iter().filter(|disk| is_kept(disk)) {
             self.take_over_volume(disk, start.id).await?;
         }
-        // A VM gets the firmware state of the deleted VM whose first disk it takes over.
-        let first = spec.disks.iter().find(|disk| disk.own_volume().is_some());
-        let deleted = first
-            .and_then(|disk| disk.kept_from)
-            .filter(|_| start.created_volumes.is_empty());
+        let deleted = self.firmware_predecessor(start);
         let kept = deleted.and_then(|deleted| self.ceph_firmware(deleted, spec));
         let own = self.ceph_firmware(start.id, spec);
         for firmware in kept.iter().chain(&own) {
@@ -78,6 +75,12 @@ impl Provisioner {
             kept.remove().await?;
         }
         Ok(())
+    }
+
+    /// The deleted VM whose firmware state this start takes over. Only the first volumes of a VM bring one along.
+    pub(super) fn firmware_predecessor(&self, start: &StartAttempt) -> Option<VmId> {
+        let deleted = self.cache.read(|view| predecessor(view, &start.spec));
+        deleted.filter(|_| start.created_volumes.is_empty())
     }
 
     /// Grows the volumes of a stopped VM to their desired sizes.

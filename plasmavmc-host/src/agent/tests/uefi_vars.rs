@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 
+use plasmavmc_core::stored::{Entry, KeptDisks};
 use plasmavmc_kvm::argv::UefiFirmware;
+use plasmavmc_store::Transaction;
 use plasmavmc_types::{AttemptId, Disk, Firmware, Generation, VmId, VmSpec, Volume};
 use uuid::Uuid;
 
@@ -110,5 +112,39 @@ fn a_vm_boots_with_the_variables_beside_its_disk_and_they_are_deleted_with_it() 
         until_without_volumes(&place, vm).await;
         assert!(!file.exists());
         agent.stop().await;
+    });
+}
+
+#[test]
+fn a_kept_data_disk_leaves_the_firmware_state_to_the_vm_that_takes_the_first_disk() {
+    at_a_place(async |place| {
+        let host = host(&place).await;
+        let old = first_start(vec![disk("root"), disk("data")]);
+        let vars = |vm: VmId| place.pool().join(Volume::uefi_vars_file(vm));
+        let key = |vm: VmId| place.pool().join(format!("tpm.{vm}.state/key"));
+        fs::create_dir_all(key(old.id).parent().unwrap()).unwrap();
+        fs::write(key(old.id), "secret").unwrap();
+        fs::write(vars(old.id), "entry").unwrap();
+        let kept = KeptDisks {
+            vm_name: old.spec.name.clone(),
+            at_ms: 1,
+            options: String::new(),
+            host: None,
+            raw_volumes: BTreeSet::new(),
+            firmware: Some((disk("root").own_volume().unwrap(), old.spec.firmware_parts())),
+        };
+        place
+            .write(Transaction::new().create(Entry::KeptDisks(old.id, kept)))
+            .await;
+
+        for (name, text, has_key) in [("data", "empty", false), ("root", "entry", true)] {
+            let mut taken = disk(name);
+            taken.kept_from = Some(old.id);
+            let mut heir = first_start(vec![taken]);
+            heir.spec = heir.spec.edit(|fields| fields.tpm = true).unwrap();
+            check(&host, &heir, vars(heir.id), text).await;
+            host.ensure_tpm_state(&heir).await.unwrap();
+            assert_eq!(key(heir.id).exists(), has_key, "{name}");
+        }
     });
 }
