@@ -26,7 +26,8 @@ fn reason_to_wait<'a>(placed: &PlacedVm<'a>, machine: &ObservedMachine) -> Optio
         Some(why)
     } else if is_lease_changing || machine.leased && placed.context.snapshot.lease.left_ms == 0 {
         Some("it may be frozen")
-    } else if stored.migration.is_some() || stored.is_arriving() {
+    } else if stored.migration.is_some() {
+        // After the commit there is no record, and the source never resumes the guest.
         Some("it is being migrated")
     } else if stored.live_restore().is_some() {
         Some("it may be waiting for the backup that it runs from")

@@ -90,7 +90,8 @@ fn resume_on_destination(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Mi
     let local = placed.context.local;
     let stays_paused = is_paused_by_user(&placed.context.vm.stored);
     let is_pending = match machine.observed {
-        MachinePhase::Frozen => return Break(None),
+        // One that does not respond to its thaw is reported, so that it can be killed.
+        MachinePhase::Frozen if local.silence.is_none() => return Break(None),
         _ if stays_paused && local.arrived_attempt == Some(machine.attempt) => false,
         MachinePhase::Prepared | MachinePhase::Paused(PauseCause::Requested) => true,
         MachinePhase::Running => stays_paused,

@@ -90,6 +90,8 @@ fn observed_state(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMa
         MachinePhase::Paused(cause) => ObservedState::Paused { cause },
         // After a failed migration, only the status knows that the guest was paused.
         MachinePhase::Frozen if is_paused_by_user(&placed.context.vm.stored) => status.state.clone(),
+        // Only the status knows that the guest still has to be resumed.
+        MachinePhase::Frozen if placed.context.vm.stored.is_arriving() => ObservedState::Migrating,
         MachinePhase::Frozen => ObservedState::Frozen,
         MachinePhase::Stopping | MachinePhase::PoweredOff | MachinePhase::Terminating => ObservedState::Stopping,
         MachinePhase::Unreachable => status.state.clone(),

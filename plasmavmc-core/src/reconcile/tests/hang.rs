@@ -66,3 +66,28 @@ fn a_qemu_that_is_frozen_responds_again_or_cannot_be_restarted_is_not_killed() {
         assert!(!matches!(fixture.step(), Some(HostAction::Kill { .. })), "{fixture:?}");
     }
 }
+
+#[test]
+fn a_qemu_that_hangs_after_the_commit_of_its_migration_is_replaced_once_it_is_gone() {
+    for phase in [MachinePhase::Unreachable, MachinePhase::Frozen] {
+        let arriving = |for_ms| {
+            silent(for_ms)
+                .cluster(|cluster| {
+                    cluster.with_vm_status(1, |fields| {
+                        (fields.state, fields.process) = (ObservedState::Migrating, Some(qemu_process()));
+                    })
+                })
+                .seen(phase)
+                .written("report migrating")
+        };
+        arriving(HUNG_AFTER_MS - 1).check("nothing");
+        let declared = arriving(HUNG_AFTER_MS);
+        declared.check("kill hung");
+        declared.clone().seen(MachinePhase::Prepared).check("arrive");
+        let dying = declared.seen(MachinePhase::Terminating).written("report stopping");
+        dying.check("nothing");
+        let gone = dying.seen(MachinePhase::Exited(QemuExit::Killed));
+        let crashed = gone.written("report starting");
+        assert!(text(&crashed, CRASHED).ends_with(HUNG_MESSAGE), "{crashed:?}");
+    }
+}
