@@ -226,8 +226,10 @@ impl ReplicaFiles {
     pub async fn create(&self, replica_id: ReplicaEpoch, request: &ExportRequest) -> Result<(), KeeperError> {
         self.deps.context.fetch_images(&self.spec).await?;
         if let Err(error) = self.create_files(request).await {
-            // Otherwise the empty files would be put aside at each try.
-            self.delete().await?;
+            // Otherwise the empty files would be put aside at each try. The firmware state may be the last copy.
+            let _lock = self.deps.context.vm_locks.lock(self.vm).await;
+            self.delete_disks().await?;
+            self.remove_id().await?;
             return Err(error);
         }
         self.write_id(replica_id).await
