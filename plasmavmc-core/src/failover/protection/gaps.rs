@@ -147,13 +147,8 @@ fn planned_gap(set: &ReplicaSet<'_>, holders: &[HostId]) -> Option<Problem> {
 
 fn unplanned_gap(set: &ReplicaSet<'_>, holders: &[HostId]) -> Problem {
     let view = set.view;
-    if !set.has_readable_member() {
-        let remedy = "Recover the VM from an older replica, or restore a backup";
-        return Problem::needs_person(
-            Cause::ReplicaDamaged,
-            "its up-to-date replicas are lost or damaged",
-            remedy,
-        );
+    if let Some(problem) = lost_data(set) {
+        return problem;
     }
     let Some(first) = holders.first() else {
         let remedy = "A replica needs an active, online host that has the VM's pools and networks, and that its \
@@ -168,10 +163,19 @@ fn unplanned_gap(set: &ReplicaSet<'_>, holders: &[HostId]) -> Problem {
     sync_problem(set, host)
 }
 
+/// No resync ends without a source that can be read.
+fn lost_data(set: &ReplicaSet<'_>) -> Option<Problem> {
+    let text = "its up-to-date replicas are lost or damaged";
+    let remedy = "Recover the VM from an older replica, or restore a backup";
+    (!set.has_readable_member()).then(|| Problem::needs_person(Cause::ReplicaDamaged, text, remedy))
+}
+
 /// Why the replica on an online host cannot run the VM yet.
 pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
     let name = set.view.host_name(host);
-    let problem = if let Some(error) = last_error(set) {
+    let problem = if let Some(problem) = lost_data(set) {
+        problem
+    } else if let Some(error) = last_error(set) {
         let remedy = "The sync is retried until that is resolved";
         Problem::needs_person(Cause::ResyncFailed, error, remedy).after(RETRY_DELAY_MS)
     } else if set.would_spread_damage(host) {

@@ -103,6 +103,11 @@ fn a_stopped_vm_that_cannot_follow_its_only_replica_is_listed() {
 }
 
 #[test]
+fn a_handover_from_a_damaged_replica_is_listed_as_needing_a_person() {
+    assert_eq!(simulate_seed(6_715_119, None, None).0.violations, []);
+}
+
+#[test]
 fn a_vm_that_could_go_on_and_does_not_is_found() {
     for broken in [Break::WaitsForBetterCopy, Break::NoRejoinWhenOff] {
         let rule = detect_break(1, 400, broken).rule;
