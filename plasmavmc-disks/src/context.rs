@@ -22,7 +22,6 @@ use crate::drivers::{DriverError, Drivers};
 use crate::files::HostFilePolicy;
 use crate::images::{ImageCopyError, ImageManager};
 use crate::locks::VmDiskLocks;
-use crate::pools;
 use crate::pools::Pools;
 use crate::pools::identity::PoolError;
 use crate::pools::storage::{StorageMonitor, StorageUnresponsive, vm_locations};
@@ -127,8 +126,7 @@ impl DiskContext {
         let resolved = tokio::task::spawn_blocking(move || {
             pools.check_mounted(&spec)?;
             let images = pools.resolve_paths(vm, &spec, &made);
-            let mut refusals = files.check_spec(&spec);
-            refusals.extend(pools::check_symlinks(&images));
+            let refusals = files.check_spec(&spec);
             if refusals.is_empty() {
                 let restoring = images.iter().filter(|image| {
                     restored

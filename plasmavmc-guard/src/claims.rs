@@ -14,8 +14,10 @@
 
 use std::fs;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
+use plasmavmc_sandbox::pool_fs;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 /// The command-line argument that makes this program a reader.
@@ -32,6 +34,9 @@ pub fn run_reader(directories: impl Iterator<Item = String>) -> ExitCode {
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let mut all_read = true;
     for directory in directories {
+        if let Some(pool) = Path::new(&directory).parent() {
+            pool_fs::register(pool);
+        }
         match highest_claim(&directory) {
             Ok(None) => {}
             Ok(Some(number)) => all_read &= print_claim_number(number).is_ok(),
@@ -50,7 +55,7 @@ fn print_claim_number(number: u64) -> io::Result<()> {
 
 fn highest_claim(directory: &str) -> io::Result<Option<u64>> {
     let mut highest = None;
-    for (count, entry) in fs::read_dir(directory)?.enumerate() {
+    for (count, entry) in pool_fs::read_dir(Path::new(directory))?.enumerate() {
         if count >= MAX_DIR_ENTRIES {
             return Err(io::Error::other("too many directory entries"));
         }

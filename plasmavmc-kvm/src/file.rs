@@ -1,9 +1,11 @@
 //! The names of the files in a QEMU's runtime directory.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
+
+use crate::pool_fs;
 
 /// QEMU listens; we are its client.
 pub const QMP_SOCKET: &str = "qmp.sock";
@@ -46,8 +48,8 @@ pub(crate) fn usb_socket(port: usize) -> String {
 /// Replaces a file without following a link, which QEMU may have put there.
 pub(crate) fn replace_file(path: &Path) -> io::Result<File> {
     // If something stays, the next call fails.
-    let _ = fs::remove_file(path);
-    File::options().write(true).create_new(true).mode(0o600).open(path)
+    let _ = pool_fs::remove_file(path);
+    pool_fs::create_new(path, 0o600)
 }
 
 /// Writes a file that QEMU can read, and no other user.

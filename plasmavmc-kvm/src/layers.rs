@@ -26,6 +26,7 @@ use crate::argv::{
 };
 use crate::images::layers::{LAYER_INFIX, MAX_LAYERS, OVERLAY_INFIX};
 use crate::images::{ImageError, QemuImg, layers as files};
+use crate::pool_fs;
 use crate::qmp::{Qmp, QmpError};
 use crate::refused::PreflightError;
 use crate::replicas::graph::BlockGraph;
@@ -198,7 +199,7 @@ impl LayerChain {
             .await?;
         // A descriptor learns of every failed write since it was opened, even if QEMU was told first.
         let path = lower.path.clone();
-        let target = blocking_io(move || File::open(path)).await?;
+        let target = blocking_io(move || pool_fs::open(path)).await?;
         // QEMU commits only below a node that nobody uses, and does not look through the nodes above our layers.
         let id = merge_job_id(&self.disk.name);
         let root = json!({ "driver": "blkdebug", "node-name": id, "image": self.node_name(written) });
@@ -263,7 +264,7 @@ pub async fn seal_offline(qemu_img: &QemuImg, disk: &ShortName, volume: &Path, t
     let path = volume.to_owned();
     let flush = move || {
         files::remove_unfinished_seal(&path)?;
-        File::open(&path)?.sync_all()?;
+        pool_fs::open(&path)?.sync_all()?;
         files::read_chain(&path)
     };
     if blocking_io(flush).await?.len() >= MAX_LAYERS {
@@ -289,7 +290,7 @@ async fn install_overlay(volume: &Path, tag: &str) -> io::Result<()> {
     let overlay = files::sibling_path(volume, OVERLAY_INFIX, tag);
     let volume = volume.to_owned();
     blocking_io(move || {
-        std::fs::hard_link(&volume, &sealed)?;
+        pool_fs::hard_link(&volume, &sealed)?;
         files::sync_parent(&sealed)?;
         files::rename_durably(&overlay, &volume)
     })

@@ -23,6 +23,7 @@ pub mod launcher;
 pub mod layers;
 pub mod machine;
 pub mod mirror;
+pub mod pool_fs;
 pub mod preflight;
 mod program;
 pub mod qemu;

@@ -55,6 +55,8 @@ pub enum PreflightReason {
     Reserved { path: PathBuf, directory: PathBuf },
     #[error("is {}, which resolves to {} through a symbolic link", path.display(), real.display())]
     Symlink { path: PathBuf, real: PathBuf },
+    #[error("is refused: {problem}")]
+    ForbiddenInPool { problem: String },
     #[error("is {}, which is write-protected, most likely because other disks are clones of it", path.display())]
     WriteProtected { path: PathBuf },
     #[error("is {}, which cannot be opened: {problem}", path.display())]
@@ -196,6 +198,7 @@ impl PreflightReason {
             Self::NotAllowed { path, allowed } => how_to_allow(path, allowed),
             Self::Reserved { .. } => "Specify a volume by its pool, or copy the file to another directory.".to_owned(),
             Self::Symlink { .. } => "Specify the resolved path.".to_owned(),
+            Self::ForbiddenInPool { .. } => "Put a regular file there, and check who can write to the pool.".to_owned(),
             Self::WriteProtected { path } => format!(
                 "Use a clone of it (from=), or open it read-only. If no disk is a clone of it any more: chmod u+w {}",
                 path.display()

@@ -4,7 +4,7 @@
 //! the group of that VM's tools, and images get a group that all tools have. Owners do not change, and other files do not
 //! change at all. A tool that still could not open its files, as on NFS with root squash, keeps the server's user.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, Policy, Sandbox, User, vm_of_file};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags};
+use rustix::fs::{AtFlags, CWD, OFlags};
 use rustix::process::Resource;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
@@ -132,9 +132,10 @@ impl Tool {
 
 /// Whether tools can run as unprivileged users in a pool. May hang with its storage.
 pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
-    let probe = tempfile::Builder::new().prefix(".probe-").tempfile_in(pool)?;
+    let directory = crate::pool_fs::pin(pool)?;
+    let probe = tempfile::Builder::new().prefix(".probe-").tempfile_in(&directory)?;
     Ok(Tool::job("qemu-img")
-        .own_file(probe.path().to_owned(), Access::Write)
+        .own_file(pool.join(probe.path().file_name().unwrap_or_default()), Access::Write)
         .grant_files()
         .is_some())
 }
@@ -157,11 +158,7 @@ fn is_pool_image(path: &Path) -> bool {
 
 /// Gives a group the permissions of the owner. Follows no link, because swtpm can create files.
 fn share_with_group(path: &Path, gid: u32) -> io::Result<()> {
-    let file = File::from(rustix::fs::open(
-        path,
-        OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?);
+    let file = crate::pool_fs::open_with(path, OFlags::PATH | OFlags::NOFOLLOW, 0)?;
     let found = file.metadata()?;
     let mode = (found.mode() & 0o707) | ((found.mode() & 0o700) >> 3);
     if (found.is_file() || found.is_dir()) && (found.gid(), found.mode() & 0o777) != (gid, mode) {
@@ -201,6 +198,8 @@ pub(crate) fn resolve_program(program: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use super::*;
 
     #[tokio::test]

@@ -5,15 +5,17 @@
 //!
 //! Must never: stay after a start that failed; write its state when it ends, because another host may already have it.
 
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use plasmavmc_sandbox::Access;
 use tokio::process::Child;
 
 use crate::launcher::LaunchCommandExt;
+use crate::pool_fs;
 use crate::program::{ProcessLimits, ProgramError, run};
 use crate::refused::PreflightError;
 use crate::tool::Tool;
@@ -50,11 +52,8 @@ impl Tpm {
         let mut tool = Tool::service(path)
             .limit(rustix::process::Resource::Fsize, MAX_STATE_FILE_BYTES)
             .own_file(state.to_owned(), Access::Write);
-        let mut files = tokio::fs::read_dir(state).await.map_err(failed)?;
-        while let Some(file) = files.next_entry().await.map_err(failed)? {
-            if file.file_type().await.map_err(failed)?.is_file() {
-                tool = tool.own_file(file.path(), Access::Write);
-            }
+        for file in pool_fs::run(state, list_files).await.map_err(failed)? {
+            tool = tool.own_file(file, Access::Write);
         }
         let mut command = tool.command().await.map_err(failed)?;
         // Relative, because a comma in the path would end the option.
@@ -83,6 +82,17 @@ impl Tpm {
     pub fn detach(mut self) {
         self.process = None;
     }
+}
+
+fn list_files(directory: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in pool_fs::read_dir(directory.as_ref())? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            files.push(entry.path());
+        }
+    }
+    Ok(files)
 }
 
 impl AsFd for Tpm {

@@ -6,6 +6,7 @@
 //!
 //! `cargo xtask prove confinement` attacks it from the inside.
 
+pub mod pool_fs;
 mod sys;
 mod syscalls;
 mod users;
@@ -102,6 +103,25 @@ impl Policy {
         self
     }
 
+    /// The same rules, for files that no pool can redirect. A rule for a link would grant what the link leads to.
+    fn with_pinned_paths(&self) -> io::Result<(Self, Vec<pool_fs::PinnedPath>)> {
+        let mut policy = self.clone();
+        policy.paths.clear();
+        let mut files = Vec::new();
+        for (path, access) in &self.paths {
+            match pool_fs::pin(path) {
+                Ok(file) => {
+                    policy.allow(file.as_path(), *access);
+                    files.push(file);
+                }
+                Err(error) if pool_fs::is_refusal(&error) => return Err(error),
+                // The program reports a file that it cannot open.
+                Err(_) => {}
+            }
+        }
+        Ok((policy, files))
+    }
+
     /// `None` if the kernel has no Landlock.
     fn ruleset(&self) -> Result<Option<OwnedFd>, RulesetError> {
         let rules = self
@@ -137,6 +157,8 @@ impl Sandbox {
     /// Without `user`, the process keeps the current one. Of root's capabilities, it then keeps only the one that
     /// overrides file permissions, which does not override Landlock.
     pub fn new(user: Option<&User>, policy: Option<&Policy>) -> io::Result<Self> {
+        let pinned = policy.map(Policy::with_pinned_paths).transpose()?;
+        let policy = pinned.as_ref().map(|(policy, _)| policy);
         Ok(Self {
             user: user.map(User::ids),
             ruleset: policy

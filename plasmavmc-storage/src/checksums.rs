@@ -6,10 +6,10 @@
 //! Must never: replace a checksum by reading its data again; write data that does not match its checksum.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::Disk;
 use rustix::io::Errno;
@@ -62,19 +63,13 @@ impl ChecksumTable {
     }
 
     fn open(&self) -> io::Result<File> {
-        File::options()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .open(&self.0)
+        pool_fs::open_or_create(&self.0, 0o600)
     }
 
     fn recorded_until(&self) -> io::Result<u64> {
         let mut header = [0; 8];
         if self.0.try_exists()? {
-            File::open(&self.0)?.read_at(&mut header, 0)?;
+            pool_fs::open(&self.0)?.read_at(&mut header, 0)?;
         }
         Ok(u64::from_le_bytes(header))
     }
@@ -101,7 +96,7 @@ impl ChecksumTable {
 
     /// The next entries from this cluster on. Empty at the end.
     fn read_from(&self, mut cluster: u64) -> io::Result<Vec<(u64, u64)>> {
-        let file = File::open(&self.0)?;
+        let file = pool_fs::open(&self.0)?;
         loop {
             let position = match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(PAGE_BYTES + cluster * ENTRY_BYTES))
             {
@@ -133,7 +128,7 @@ impl ChecksumTable {
             if lower.read_from(0)?.is_empty() {
                 return Ok(());
             }
-            fs::rename(&lower.0, &merged.0)?;
+            pool_fs::rename(&lower.0, &merged.0)?;
         }
         layers::remove_if_exists(&lower.0)?;
         lower.save_progress(COMPLETE)?;
@@ -417,7 +412,7 @@ async fn has_consistent_metadata(
 }
 
 fn overwrite(path: &Path, writes: &[(u64, Vec<u8>)]) -> io::Result<()> {
-    let file = File::options().write(true).open(path)?;
+    let file = pool_fs::open_with(path, rustix::fs::OFlags::WRONLY, 0)?;
     writes
         .iter()
         .try_for_each(|(offset, data)| file.write_all_at(data, *offset))?;
@@ -426,6 +421,8 @@ fn overwrite(path: &Path, writes: &[(u64, Vec<u8>)]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

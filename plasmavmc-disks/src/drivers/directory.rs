@@ -1,7 +1,7 @@
 //! Volumes as files in a directory, and their seals as qcow2 layers.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Metadata};
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, NEXT_INFIX};
 use plasmavmc_kvm::images::{DiskContent, ImageError, QemuImg, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, PreparedSeal, blocking_io, seal_offline};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_storage::content::{DiskReader, DiskTools, DiskWriter};
 use plasmavmc_types::{Disk, OperationId, PoolName, VmId, Volume};
@@ -127,7 +128,7 @@ impl PoolDriver for DirectoryDriver {
         let to = to.to_owned();
         self.run_io(from, move |from| {
             if to.symlink_metadata().is_err() {
-                layers::rename_volume(from, &to, || fs::rename(from, &to))?;
+                layers::rename_volume(from, &to, || pool_fs::rename(from, &to))?;
             }
             layers::sync_parent(&to)
         })
@@ -264,7 +265,7 @@ impl PoolDriver for DirectoryDriver {
     async fn remove_staged(&self, path: &Path) -> Result<()> {
         let remove = |path: &Path| {
             if path.is_dir() {
-                fs::remove_dir_all(path)
+                pool_fs::remove_dir_all(path)
             } else {
                 layers::remove_if_exists(path)
             }
@@ -277,7 +278,7 @@ impl PoolDriver for DirectoryDriver {
 pub fn flush_layers(volume: &Path, tags: &[String]) -> io::Result<Vec<VolumeLayer>> {
     let flush = |tag: &String| {
         let path = layers::sibling_path(volume, LAYER_INFIX, tag);
-        File::open(&path)?.sync_all()?;
+        pool_fs::open(&path)?.sync_all()?;
         Ok(VolumeLayer {
             inode: path.metadata()?.ino(),
             path,
@@ -309,7 +310,7 @@ fn set_error_field(error: ImageError, disk: &str) -> ImageError {
 
 fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeInfo>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(directory)? {
+    for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         let Some((volume, vm)) = Volume::from_file_name(pool, &entry.file_name().to_string_lossy()) else {
             continue;
@@ -332,7 +333,7 @@ fn scan_volumes(pool: &PoolName, directory: &Path) -> io::Result<Vec<VolumeInfo>
 /// The prepared and the replaced files in a pool, with the tags of their jobs.
 fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(pool)? {
+    for entry in pool_fs::read_dir(pool)? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A prepared file may have layers.

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_types::{Disk, VmId, VmSpec};
 
@@ -105,7 +106,7 @@ impl CephFirmware<'_> {
         let _lock = self.context.vm_locks.lock_firmware(self.files.vm).await;
         let local = self
             .files
-            .run_io(|files| if_exists(std::fs::read_to_string(version_path(files))))
+            .run_io(|files| if_exists(pool_fs::read_to_string(version_path(files))))
             .await?;
         let Some(key) = self
             .live_keys()
@@ -197,7 +198,7 @@ impl CephFirmware<'_> {
     pub async fn remove(&self) -> Result<(), DriverError> {
         self.ceph.remove_object(&self.object).await?;
         self.files
-            .run_io(|files| if_exists(std::fs::remove_file(version_path(files))))
+            .run_io(|files| if_exists(pool_fs::remove_file(version_path(files))))
             .await?;
         Ok(())
     }

@@ -13,21 +13,21 @@ mod ceph;
 mod required;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_proto::node::FirmwareArchive;
 use plasmavmc_types::{FirmwarePart, PoolName, VmId, Volume};
 use prost::Message;
-use rustix::fs::{OFlags, inotify};
+use rustix::fs::inotify;
 use tokio::sync::broadcast;
 use tokio::time::sleep;
 
@@ -109,15 +109,6 @@ pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn open_options() -> OpenOptions {
-    let mut options = File::options();
-    options
-        .read(true)
-        .mode(0o600)
-        .custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed());
-    options
-}
-
 impl FirmwareFiles {
     /// `None`: the VM has no volume on this host.
     pub fn new(pools: &Pools, vm: VmId, names: impl IntoIterator<Item = PoolName>) -> Option<Self> {
@@ -155,7 +146,11 @@ impl FirmwareFiles {
     fn open_live_files(&self) -> io::Result<Vec<(String, File)>> {
         let [vars, tpm] = self.live_paths();
         let mut paths = vec![(UEFI_VARS.to_owned(), vars)];
-        for entry in if_exists(fs::read_dir(tpm))?.into_iter().flatten().take(MAX_TPM_FILES) {
+        for entry in if_exists(pool_fs::read_dir(&tpm))?
+            .into_iter()
+            .flatten()
+            .take(MAX_TPM_FILES)
+        {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Without swtpm's lock, and the file that it is writing.
@@ -163,7 +158,7 @@ impl FirmwareFiles {
                 paths.push((format!("{TPM_PREFIX}{name}"), entry.path()));
             }
         }
-        let open = |(name, path)| if_exists(open_options().open(path).map(|file| (name, file))).transpose();
+        let open = |(name, path)| if_exists(pool_fs::open(path).map(|file| (name, file))).transpose();
         paths.into_iter().filter_map(open).collect()
     }
 
@@ -207,7 +202,7 @@ impl FirmwareFiles {
 
     /// The newest state of a replica, whether it is installed or not.
     pub fn read_newest(&self) -> io::Result<FirmwareState> {
-        match if_exists(fs::read(self.archive_path(None)))? {
+        match if_exists(pool_fs::read(self.archive_path(None)))? {
             Some(archive) => decode_archive(&archive),
             None => self.read(),
         }
@@ -219,7 +214,7 @@ impl FirmwareFiles {
             .iter()
             .try_for_each(|(_, file)| file.sync_all())?;
         let [_, tpm] = self.live_paths();
-        if_exists(File::open(tpm))?.iter().try_for_each(File::sync_all)
+        if_exists(pool_fs::open(tpm))?.iter().try_for_each(File::sync_all)
     }
 
     /// Stores the archive of a snapshot, or else one for [`Self::install_received`].
@@ -229,7 +224,7 @@ impl FirmwareFiles {
 
     /// Only while the VM has no QEMU on this host. It can be repeated after a crash.
     pub fn install_received(&self) -> io::Result<()> {
-        if let Some(archive) = if_exists(fs::read(self.archive_path(None)))? {
+        if let Some(archive) = if_exists(pool_fs::read(self.archive_path(None)))? {
             write_state(self.live_paths(), decode_archive(&archive)?)?;
         }
         self.discard_received()
@@ -237,7 +232,7 @@ impl FirmwareFiles {
 
     pub fn discard_received(&self) -> io::Result<()> {
         let path = self.archive_path(None);
-        if_exists(fs::remove_file(&path))?.map_or(Ok(()), |()| layers::sync_parent(&path))
+        if_exists(pool_fs::remove_file(&path))?.map_or(Ok(()), |()| layers::sync_parent(&path))
     }
 
     /// Prepares the files that the job with this tag puts in place. Ignores other files of a backup.
@@ -251,7 +246,7 @@ impl FirmwareFiles {
 
     /// `None`: the snapshot has no firmware state.
     pub fn read_snapshot(&self, tag: &str) -> io::Result<Option<FirmwareState>> {
-        if_exists(fs::read(self.archive_path(Some(tag))))?
+        if_exists(pool_fs::read(self.archive_path(Some(tag))))?
             .as_deref()
             .map(decode_archive)
             .transpose()
@@ -275,7 +270,7 @@ impl FirmwareFiles {
     pub fn move_aside(&self) -> io::Result<()> {
         for path in self.live_paths() {
             let mut names = (1..=u16::MAX).map(|number| path.with_added_extension(format!("aside-{number}")));
-            if_exists(fs::rename(
+            if_exists(pool_fs::rename(
                 &path,
                 names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?,
             ))?;
@@ -288,12 +283,12 @@ impl FirmwareFiles {
         write_state(other.live_paths(), self.read()?)?;
         self.list_snapshots()?
             .iter()
-            .try_for_each(|(tag, path)| other.store_archive(Some(tag), &fs::read(path)?))
+            .try_for_each(|(tag, path)| other.store_archive(Some(tag), &pool_fs::read(path)?))
     }
 
     pub fn remove(&self) -> io::Result<()> {
         let [vars, tpm] = self.live_paths();
-        if_exists(fs::remove_dir_all(tpm))?;
+        if_exists(pool_fs::remove_dir_all(tpm))?;
         let mut files = self
             .list_snapshots()?
             .into_values()
@@ -309,7 +304,7 @@ impl FirmwareFiles {
             let existing = self.live_paths().into_iter().filter(|path| path.exists());
             Some((
                 existing
-                    .map(|path| inotify::add_watch(fd, path, flags).ok())
+                    .map(|path| inotify::add_watch(fd, pool_fs::pin(&path).ok()?.as_path(), flags).ok())
                     .collect::<Option<_>>()?,
                 events,
             ))
@@ -320,10 +315,10 @@ impl FirmwareFiles {
 /// The variables keep their inode, because the QEMU of an incoming migration may just have opened them.
 fn write_state([vars, tpm]: [PathBuf; 2], state: FirmwareState) -> io::Result<()> {
     if state.keys().any(|name| name.starts_with(TPM_PREFIX)) {
-        DirBuilder::new().recursive(true).mode(0o700).create(&tpm)?;
-        for entry in fs::read_dir(&tpm)? {
+        pool_fs::create_dir_all(&tpm, 0o700)?;
+        for entry in pool_fs::read_dir(&tpm)? {
             let path = entry?.path();
-            fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path))?;
+            pool_fs::remove_file(&path).or_else(|_| pool_fs::remove_dir_all(&path))?;
         }
         layers::sync_parent(&tpm)?;
     }
@@ -338,7 +333,7 @@ fn write_state([vars, tpm]: [PathBuf; 2], state: FirmwareState) -> io::Result<()
 }
 
 fn overwrite(path: &Path, data: &[u8]) -> io::Result<()> {
-    let mut file = open_options().write(true).create(true).truncate(false).open(path)?;
+    let mut file = pool_fs::open_or_create(path, 0o600)?;
     file.write_all(data)?;
     file.set_len(data.len() as u64)?;
     file.sync_all()?;
@@ -386,6 +381,8 @@ impl FirmwareWatch {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]
@@ -412,6 +409,26 @@ mod tests {
         files.store_archive(None, &archive)?;
         assert!(files.install_received().is_err());
         assert_eq!(files.read()?, state);
+        assert_eq!(fs::read_to_string(secret)?, "of the host");
+        Ok(())
+    }
+
+    #[test]
+    fn a_link_in_place_of_the_tpm_neither_reads_nor_empties_another_directory() -> io::Result<()> {
+        let (pool, elsewhere) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        pool_fs::register(pool.path());
+        let files = FirmwareFiles {
+            vm: VmId::from_uuid(uuid::Uuid::new_v4()),
+            pools: vec![pool.path().to_owned()],
+        };
+        let [_, tpm] = files.live_paths();
+        let secret = elsewhere.path().join("tpm2");
+        fs::write(&secret, "of the host")?;
+        std::os::unix::fs::symlink(elsewhere.path(), tpm)?;
+        assert!(pool_fs::is_refusal(&files.read().unwrap_err()));
+        let state = FirmwareState::from([("tpm-tpm2".to_owned(), vec![7; 100])]);
+        files.store_archive(None, &encode_archive(state))?;
+        assert!(pool_fs::is_refusal(&files.install_received().unwrap_err()));
         assert_eq!(fs::read_to_string(secret)?, "of the host");
         Ok(())
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use plasmavmc_core::pools::is_caretaker;
 use plasmavmc_core::vms::volumes::unused_images;
 use plasmavmc_kvm::images::{backing_name, layers};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::import::remove_leftovers;
 use plasmavmc_store::failpoint;
 use plasmavmc_types::{PoolName, ShortName};
@@ -115,7 +116,7 @@ impl ImageManager {
 fn clean_pool(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationToken) -> io::Result<()> {
     remove_leftovers(directory)?;
     let mut files: Vec<PathBuf> = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
+    for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         if !entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX) {
             files.push(entry.path());

@@ -13,12 +13,14 @@ use parking_lot::Mutex;
 use plasmavmc_core::pools::DEFAULT_POOL;
 use plasmavmc_core::vms::volumes::unused_images;
 use plasmavmc_kvm::images::write_protect;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_proto::node::{FetchImageRequest, FetchImageResponse};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::{failpoint, peers, task};
 use plasmavmc_types::{
     Address, DiskFormat, HostId, ImageDigest, ImageName, OperationId, PoolName, Progress, ShortName,
 };
+use rustix::fs::OFlags;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -257,7 +259,10 @@ impl ImageManager {
             let copied = async {
                 let chunks = self.fetch_from_peer(&address, volume).await?;
                 receive_image(chunks, volume, &partial, available_bytes, state).await?;
-                let named = failpoint::COPY.wrap(tokio::fs::rename(&partial, path)).await;
+                let target = path.to_owned();
+                let named = failpoint::COPY
+                    .wrap(pool_fs::run(&partial, move |partial| pool_fs::rename(partial, target)))
+                    .await;
                 named.map_err(|error| write_error(path, error))
             };
             match copied.await {
@@ -265,7 +270,7 @@ impl ImageManager {
                 Err(problem) => problems.push(format!("{host}: {problem}")),
             }
             // If this fails, the cleaner removes it later.
-            let _ = tokio::fs::remove_file(&partial).await;
+            let _ = pool_fs::run(&partial, pool_fs::remove_file).await;
         }
         Err(problems.join("; "))
     }
@@ -327,7 +332,7 @@ impl ImageManager {
             }
             let path = location.directory.join(volume.as_str());
             let opens = spawn_blocking(move || {
-                let file = File::open(path).ok()?;
+                let file = pool_fs::open(path).ok()?;
                 let bytes = file.metadata().ok()?.len();
                 Some((file, bytes))
             });
@@ -348,7 +353,9 @@ async fn receive_image(
     state: &watch::Sender<ImageTransferState>,
 ) -> Result<(), String> {
     let failed = |error| write_error(partial, error);
-    let mut file = tokio::fs::File::create(partial).await.map_err(failed)?;
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+    let created = pool_fs::run(partial, move |partial| pool_fs::open_with(partial, flags, 0o666)).await;
+    let mut file = tokio::fs::File::from_std(created.map_err(failed)?);
     let mut hash = blake3::Hasher::new();
     loop {
         let chunk = timeout(IDLE_TIMEOUT, chunks.message()).await;

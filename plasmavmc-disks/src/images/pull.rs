@@ -12,6 +12,7 @@ use plasmavmc_core::code::Code;
 use plasmavmc_core::images::SourceDisk;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{drop_image, record_pending_image};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::fetch;
 use plasmavmc_storage::fetch::{Checksum, FetchError};
@@ -209,7 +210,7 @@ pub struct UploadedFile(PathBuf);
 impl Drop for UploadedFile {
     fn drop(&mut self) {
         // If this fails, the cleaner removes it later.
-        let _ = std::fs::remove_file(&self.0);
+        let _ = pool_fs::remove_file(&self.0);
     }
 }
 
@@ -286,9 +287,8 @@ impl ImageManager {
             let found = std::io::Error::from(std::io::ErrorKind::StorageFull);
             return Err(file_error(&path, found));
         }
-        let mut options = tokio::fs::OpenOptions::new();
-        let opened = options.write(true).create_new(true).mode(0o600).open(&path).await;
-        let file = opened.map_err(|source| file_error(&path, source))?;
+        let opened = pool_fs::run(&path, |path| pool_fs::create_new(path, 0o600)).await;
+        let file = tokio::fs::File::from_std(opened.map_err(|source| file_error(&path, source))?);
         Ok(ImageUpload {
             images: self.clone(),
             pool: pool.clone(),
@@ -324,7 +324,7 @@ impl ImageManager {
         let advance = |progress| report_progress(&running.reporter, progress);
         let converted = import(&self.deps.qemu_img, &path, pull.format, pool, advance).await?;
         // The source is not needed any more. If this fails, the cleaner removes it later.
-        let _ = tokio::fs::remove_file(&path).await;
+        let _ = pool_fs::run(&path, pool_fs::remove_file).await;
         self.publish(running, pull, converted, published, naming).await
     }
 
@@ -380,7 +380,7 @@ impl ImageManager {
             }
             full = self.wait_until_pool_full(&pull.pool) => {
                 // If this fails, the cleaner removes it later.
-                let _ = tokio::fs::remove_file(&path).await;
+                let _ = pool_fs::run(&path, pool_fs::remove_file).await;
                 Err(full)
             }
         }

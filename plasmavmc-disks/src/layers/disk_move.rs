@@ -11,7 +11,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -21,10 +21,12 @@ use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, MAX_LAYERS, NEXT_INFIX, O
 use plasmavmc_kvm::images::{backing_name, check_unused, size_for_display};
 use plasmavmc_kvm::layers::{LayerChain, LayerError, blocking_io};
 use plasmavmc_kvm::machine::{HotplugCommand, Machine};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::content::{BLOCK_BYTES, is_zero};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskMove, DiskMovePhase, PoolName, VmId, VmSpec};
+use rustix::fs::OFlags;
 
 use super::pacer::Pacer;
 use super::scrub::SealedLayers;
@@ -227,13 +229,10 @@ impl<'a> DiskMover<'a> {
                 .create_overlay(&template, &self.new_file(source, LAYER_INFIX)?, size_bytes)
                 .await?;
             self.copy_file(source, &template, staged.clone()).await?;
-            tokio::fs::remove_file(template).await?;
+            pool_fs::run(template, pool_fs::remove_file).await?;
             if source.cache.is_direct() {
-                let opened = tokio::fs::File::options()
-                    .read(true)
-                    .custom_flags(rustix::fs::OFlags::DIRECT.bits().cast_signed())
-                    .open(staged)
-                    .await;
+                let flags = OFlags::RDONLY | OFlags::DIRECT;
+                let opened = pool_fs::run(staged, move |staged| pool_fs::open_with(staged, flags, 0)).await;
                 opened.map_err(|_| {
                     DisksError::Unmovable(format!(
                         "the pool lacks direct I/O. Set the cache of disk {} to writeback",
@@ -349,7 +348,7 @@ impl<'a> DiskMover<'a> {
             self.disks.driver(source)?.remove(&self.paths.volume(source)?).await?;
             let replica_meta = crate::pools::replica_meta_name(self.vm);
             let remove =
-                |old: &Path| crate::firmware::if_exists(std::fs::remove_dir_all(old.with_file_name(replica_meta)));
+                |old: &Path| crate::firmware::if_exists(pool_fs::remove_dir_all(old.with_file_name(replica_meta)));
             self.paths.run_io(source, remove).await?;
         }
         Ok(())
@@ -386,11 +385,7 @@ impl<'a> DiskMover<'a> {
         {
             return Ok(());
         }
-        let from = tokio::fs::File::options()
-            .read(true)
-            .custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed())
-            .open(from)
-            .await?;
+        let from = tokio::fs::File::from_std(pool_fs::run(from, pool_fs::open).await?);
         let length = from.metadata().await?.len();
         let is_staged = self.record.phase != DiskMovePhase::Committed;
         let volume = if is_staged {
@@ -422,14 +417,10 @@ fn create_part(volume: &Path, taken: &BTreeSet<u64>) -> io::Result<(PathBuf, Fil
     layers::remove_siblings(volume, &[PART_INFIX])?;
     let path = |number| layers::part_path(volume, &"0".repeat(16), number);
     for number in 0..=2 * DISTANCE * taken.len() as u64 {
-        let file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path(number))?;
+        let file = pool_fs::create_new(path(number), 0o600)?;
         let inode = file.metadata()?.ino();
         if taken.iter().all(|other| other.abs_diff(inode) >= DISTANCE) {
-            (0..number).map(path).try_for_each(std::fs::remove_file)?;
+            (0..number).map(path).try_for_each(pool_fs::remove_file)?;
             return Ok((path(number), file));
         }
     }

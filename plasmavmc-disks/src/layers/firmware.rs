@@ -11,6 +11,7 @@ use plasmavmc_core::replicas::ReplicaSet;
 use plasmavmc_core::snapshots;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::images::layers;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_proto::node::{ReadFirmwareStateRequest, StoreFirmwareStateRequest};
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_store::clock::{boottime_ms, wall_ms};
@@ -235,7 +236,7 @@ impl DiskManager {
             .run_io(FirmwareFiles::list_snapshots)
             .await?
         {
-            self.send_archive(vm, to, Some(tag), tokio::fs::read(path).await?)
+            self.send_archive(vm, to, Some(tag), pool_fs::run(path, pool_fs::read).await?)
                 .await?;
         }
         Ok(())

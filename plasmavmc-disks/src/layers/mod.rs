@@ -45,6 +45,7 @@ use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::{ImageError, layers};
 use plasmavmc_kvm::layers::{LayerError, blocking_io};
 use plasmavmc_kvm::machine::MachineError;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp::{ConnectError, QmpError};
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_storage::content::DiskTools;
@@ -171,7 +172,7 @@ impl VmPaths {
         let is_raw = disk.format == DiskFormat::Raw;
         self.run_io(disk, move |volume| {
             if is_raw {
-                std::fs::File::open(volume)?.sync_all()?;
+                pool_fs::open(volume)?.sync_all()?;
             }
             drivers::flush_layers(volume, &tags)
         })
@@ -210,7 +211,7 @@ impl VmPaths {
 pub(crate) async fn discard_part_on_error<E>(part: &Path, written: Result<(), E>) -> Result<(), E> {
     if written.is_err() {
         // If the pool refuses this too, the next attempt at least reads the layer from the disk.
-        let _ = tokio::fs::remove_file(part).await;
+        let _ = pool_fs::run(part, pool_fs::remove_file).await;
     }
     written
 }

@@ -11,12 +11,10 @@
 //! Everything here accesses the pool and may hang with its storage. Must never: create an id in a directory where
 //! another id is expected.
 
-use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::{PoolId, PoolName};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -81,7 +79,7 @@ impl ExpectedPoolIds {
 
     /// `None` if there is no file, or it holds no valid id.
     fn get(&self, pool: &PoolName) -> Option<PoolId> {
-        fs::read_to_string(self.path(pool)).ok()?.trim().parse().ok()
+        pool_fs::read_to_string(self.path(pool)).ok()?.trim().parse().ok()
     }
 
     /// Stores the id of a pool, and replaces any earlier one.
@@ -89,13 +87,13 @@ impl ExpectedPoolIds {
         if self.get(pool) == Some(id) {
             return Ok(());
         }
-        fs::create_dir_all(&self.directory)?;
+        pool_fs::create_dir_all(&self.directory, 0o777)?;
         replace_synced(&self.path(pool), id.to_string().as_bytes())
     }
 
     /// Forgets a pool that was removed, so that its name can be used for another directory.
     pub fn forget(&self, pool: &PoolName) -> io::Result<()> {
-        match fs::remove_file(self.path(pool)) {
+        match pool_fs::remove_file(self.path(pool)) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
@@ -140,7 +138,7 @@ impl ExpectedPoolIds {
 /// at boot, and must not write into its empty mount point.
 pub fn check_mounted(directory: &Path) -> io::Result<()> {
     let mount_points = |table: &str| -> Vec<PathBuf> {
-        let text = fs::read_to_string(table).unwrap_or_default();
+        let text = pool_fs::read_to_string(table).unwrap_or_default();
         let entries = text
             .lines()
             .filter(|line| !line.trim_start().starts_with('#') && !line.contains("noauto"));
@@ -165,18 +163,18 @@ pub fn check_mounted(directory: &Path) -> io::Result<()> {
 /// Replaces a file durably, or not at all. Only the server can read it.
 pub fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished = path.with_file_name(format!(".{}", Uuid::new_v4()));
-    let written = write_synced(&unfinished, 0o600, bytes).and_then(|()| fs::rename(&unfinished, path));
+    let written = write_synced(&unfinished, 0o600, bytes).and_then(|()| pool_fs::rename(&unfinished, path));
     if written.is_err() {
         // A leftover temporary file does no harm.
-        let _ = fs::remove_file(&unfinished);
+        let _ = pool_fs::remove_file(&unfinished);
     }
     written?;
     path.parent()
-        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        .map_or(Ok(()), |directory| pool_fs::open(directory)?.sync_all())
 }
 
 fn read_pool_id(directory: &Path) -> io::Result<Option<PoolId>> {
-    let file = match File::open(directory.join(METADATA_DIR).join(POOL_ID_FILE)) {
+    let file = match pool_fs::open(directory.join(METADATA_DIR).join(POOL_ID_FILE)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         opened => opened?,
     };
@@ -189,27 +187,27 @@ fn read_pool_id(directory: &Path) -> io::Result<Option<PoolId>> {
 /// Creates an id in the directory. Hosts that do this at the same time get the same id.
 fn create_id(directory: &Path) -> io::Result<PoolId> {
     let marks = directory.join(METADATA_DIR);
-    fs::create_dir_all(&marks)?;
+    pool_fs::create_dir_all(&marks, 0o777)?;
     let id = PoolId::from_uuid(Uuid::new_v4());
     let (path, unfinished) = (marks.join(POOL_ID_FILE), marks.join(format!(".{id}")));
     write_synced(&unfinished, 0o666, &serde_json::to_vec(&PoolIdFile { id })?)?;
-    let linked = match fs::hard_link(&unfinished, &path) {
+    let linked = match pool_fs::hard_link(&unfinished, &path) {
         // Not every file system has hard links; only pools that hosts share need them.
         Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::Unsupported) => {
-            fs::rename(&unfinished, &path)
+            pool_fs::rename(&unfinished, &path)
         }
         linked => linked,
     };
-    let _ = fs::remove_file(&unfinished);
+    let _ = pool_fs::remove_file(&unfinished);
     match linked {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => File::open(&marks)?.sync_all()?,
+        _ => pool_fs::open(&marks)?.sync_all()?,
     }
     read_pool_id(directory)?.ok_or_else(|| ErrorKind::NotFound.into())
 }
 
 fn write_synced(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    let mut file = pool_fs::create_new(path, mode)?;
     file.write_all(bytes)?;
     file.sync_all()
 }
@@ -221,6 +219,8 @@ fn io_error(pool: &PoolName, path: &Path) -> impl FnOnce(io::Error) -> PoolError
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

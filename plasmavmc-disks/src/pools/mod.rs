@@ -5,20 +5,19 @@
 //!   <pool>/web-disk0.<vm id>   a volume that was created for one VM, and that no other VM can name
 //! ```
 //! Must never: let a volume's name lead out of its pool (a [`plasmavmc_types::ShortName`] has no slash and no dot, and
-//! symbolic links are refused); use a pool whose file system is not mounted.
+//! [`pool_fs`] refuses links); use a pool whose file system is not mounted.
 
 pub mod identity;
 pub mod remote;
 pub mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage};
-use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::ceph::Ceph;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{Disk, DiskLocation, PoolId, PoolInfo, PoolName, VmId, VmSpec, Volume};
@@ -73,6 +72,7 @@ impl AvailablePools {
 
 impl Pools {
     pub fn new(pools: PoolMap, state: &Path) -> Self {
+        register(&pools);
         Self {
             pools: watch::Sender::new(Arc::new(pools)),
             expected_ids: ExpectedPoolIds::new(state),
@@ -84,6 +84,7 @@ impl Pools {
     }
 
     pub fn replace(&self, pools: PoolMap) {
+        register(&pools);
         self.pools.send_replace(Arc::new(pools));
     }
 
@@ -266,6 +267,12 @@ impl Pools {
     }
 }
 
+fn register(pools: &PoolMap) {
+    for pool in pools.values() {
+        pool_fs::register(&pool.directory);
+    }
+}
+
 fn previous_volume_owner(spec: &VmSpec, volume: &Volume) -> Option<VmId> {
     let has_volume = |disk: &&Disk| disk.own_volume().as_ref() == Some(volume);
     spec.disks.iter().find(has_volume)?.kept_from
@@ -289,29 +296,18 @@ fn pool_report(pool: &LocalPool) -> Option<PoolInfo> {
     })
 }
 
-/// Refuses volumes that are symbolic links. May hang with their storage.
-pub fn check_symlinks(images: &[ResolvedImage]) -> Vec<PreflightError> {
-    let check = |image: &ResolvedImage| {
-        let real = fs::read_link(&image.path).ok()?;
-        let path = image.path.clone();
-        let reason = PreflightReason::Symlink { path, real };
-        Some(PreflightError::new(image.location.to_string(), reason))
-    };
-    images.iter().filter_map(check).collect()
-}
-
 /// Removes every file with the id of a VM in its name, including partial ones, and the state of its TPM.
 pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
     let mark = format!(".{vm}");
     let mut is_changed = false;
-    for entry in fs::read_dir(directory)? {
+    for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         if !entry.file_name().to_string_lossy().contains(&mark) {
             continue;
         }
         let removed = match entry.file_type()?.is_dir() {
-            true => fs::remove_dir_all(entry.path()),
-            false => fs::remove_file(entry.path()),
+            true => pool_fs::remove_dir_all(entry.path()),
+            false => pool_fs::remove_file(entry.path()),
         };
         match removed {
             // Another host has already removed it.
@@ -321,7 +317,7 @@ pub fn remove_vm_files_in(directory: &Path, vm: VmId) -> io::Result<()> {
         is_changed = true;
     }
     match is_changed {
-        true => File::open(directory)?.sync_all(),
+        true => pool_fs::open(directory)?.sync_all(),
         false => Ok(()),
     }
 }
@@ -346,6 +342,8 @@ pub fn replica_meta_dir(pools: &Pools, vm: VmId, spec: &VmSpec) -> Option<PathBu
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use plasmavmc_types::{BackingImage, Cdrom, Disk, ShortName, VmName, VmSpecFields};
     use uuid::Uuid;
 

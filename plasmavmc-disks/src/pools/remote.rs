@@ -4,15 +4,15 @@
 //!
 //! Must never: offer storage that belongs to another owner, or a Ceph pool in which this host cannot fence.
 
-use std::os::unix::fs::DirBuilderExt;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
 use plasmavmc_core::disk_space::FilesystemSpace;
 use plasmavmc_core::stored::{CephSource, RemoteStorage};
 use plasmavmc_kvm::argv::CephAccess;
 use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::ceph::{Ceph, CephError, config_text};
 use plasmavmc_storage::nfs;
 use plasmavmc_store::chain::error_chain;
@@ -64,6 +64,8 @@ pub fn ceph_client(source: &CephSource, directory: &Path) -> Ceph {
 
 impl RemoteConnection {
     pub fn open(pool: RemotePool, monitor: &StorageMonitor) -> Self {
+        // The checks begin before the pool is accepted.
+        pool_fs::register(&pool.directory);
         pool.report(monitor, RemoteStatus::Connecting);
         let checks = task::spawn(pool.clone().run_checks(monitor.clone()));
         Self {
@@ -149,17 +151,17 @@ impl RemotePool {
             nfs::ensure_mounted(&export, pool.directory.parent().unwrap_or(&pool.directory))?;
             let file = pool.owner_file();
             let claim = || {
-                fs::DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o711)
-                    .create(file.with_file_name(""))?;
+                pool_fs::create_dir_all(&file.with_file_name(""), 0o711)?;
                 replace_synced(&file, pool.owner().as_bytes())
             };
-            let found = match fs::read(&file) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => claim().and_then(|()| fs::read(&file)),
+            let found = match pool_fs::read(&file) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => claim().and_then(|()| pool_fs::read(&file)),
                 found => found,
             };
             let found = found.map_err(|error| {
+                if pool_fs::is_refusal(&error) {
+                    return error;
+                }
                 io::Error::other(format!(
                     "cannot write to {export} ({error}): export it with rw and no_root_squash"
                 ))
@@ -178,9 +180,9 @@ impl RemotePool {
         match &self.storage {
             RemoteStorage::Nfs(_) => {
                 blocking_io(move || {
-                    let is_ours = fs::read(pool.owner_file()).is_ok_and(|found| found == owner);
+                    let is_ours = pool_fs::read(pool.owner_file()).is_ok_and(|found| found == owner);
                     let released = if is_ours {
-                        fs::remove_file(pool.owner_file())
+                        pool_fs::remove_file(pool.owner_file())
                     } else {
                         Ok(())
                     };
@@ -197,7 +199,7 @@ impl RemotePool {
                     Ok::<_, CephError>(())
                 };
                 let released = timeout(RETRY_INTERVAL / 2, released).await;
-                fs::remove_file(&ceph.0.config)?;
+                pool_fs::remove_file(&ceph.0.config)?;
                 released?.map_err(io::Error::other)
             }
         }
@@ -216,11 +218,8 @@ impl CephChecks {
         let ceph = ceph_client(source, &pool.directory);
         let (config, text) = (ceph.0.config.clone(), config_text(&source.monitors, &source.key));
         blocking_io(move || {
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o711)
-                .create(config.with_file_name(""))?;
-            match fs::read(&config) {
+            pool_fs::create_dir_all(&config.with_file_name(""), 0o711)?;
+            match pool_fs::read(&config) {
                 Ok(found) if found == text.as_bytes() => Ok(()),
                 _ => replace_synced(&config, text.as_bytes()),
             }

@@ -9,16 +9,17 @@
 //! Must never: touch files that another host uses under the same path.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use plasmavmc_core::replicas::{ReplicaSet, record};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::layers;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::OpenReplicaResponse;
 use plasmavmc_storage::replicas;
@@ -127,7 +128,7 @@ impl ReplicaFiles {
     }
 
     fn read_id_file(&self) -> Result<Option<ReplicaIdFile>, KeeperError> {
-        match fs::read(self.meta_dir.join(ID_FILE)) {
+        match pool_fs::read(self.meta_dir.join(ID_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => Ok(serde_json::from_slice(&read?).ok()),
         }
@@ -191,7 +192,7 @@ impl ReplicaFiles {
     /// Records that the present files belong to this replica.
     pub async fn write_id(&self, replica_id: ReplicaEpoch) -> Result<(), KeeperError> {
         self.run_blocking(move |files| {
-            fs::create_dir_all(&files.meta_dir)?;
+            pool_fs::create_dir_all(&files.meta_dir, 0o777)?;
             let host = files.deps.host;
             let identity = serde_json::to_vec(&ReplicaIdFile {
                 host,
@@ -207,14 +208,14 @@ impl ReplicaFiles {
 
     fn sync_directories(&self) -> Result<(), KeeperError> {
         for pool in self.spec.own_pools() {
-            fs::File::open(self.deps.context.pools().mounted_dir(&pool)?)?.sync_all()?;
+            pool_fs::open(self.deps.context.pools().mounted_dir(&pool)?)?.sync_all()?;
         }
         Ok(())
     }
 
     /// From now on, the files are not a replica.
     pub async fn remove_id(&self) -> Result<(), KeeperError> {
-        self.run_blocking(|files| match fs::remove_dir_all(&files.meta_dir) {
+        self.run_blocking(|files| match pool_fs::remove_dir_all(&files.meta_dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => Ok(removed?),
         })
@@ -261,12 +262,12 @@ impl ReplicaFiles {
 
     fn finish_switch(&self) -> Result<(), KeeperError> {
         let marker = self.meta_dir.join(SWITCH_FILE);
-        let tag = match fs::read_to_string(&marker) {
+        let tag = match pool_fs::read_to_string(&marker) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             read => read?,
         };
         for volume in self.paths.iter().filter(|_| layers::is_tag(&tag)) {
-            match fs::rename(layers::sibling_path(volume, layers::SYNC_INFIX, &tag), volume) {
+            match pool_fs::rename(layers::sibling_path(volume, layers::SYNC_INFIX, &tag), volume) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed?,
             }

@@ -14,6 +14,7 @@ use plasmavmc_core::snapshots::{self, scrub};
 use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_kvm::images::layers::{self, LAYER_INFIX, SYNC_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::replicas::ReplicaName;
 use plasmavmc_proto::node::sync_replica_request::Step;
 use plasmavmc_proto::node::{LayerExtent, LayerHeader, OpenReplicaResponse, SealList, SyncReplicaRequest};
@@ -276,7 +277,7 @@ impl LayerReceiver {
         let writer = opened.await;
         if writer.is_err() {
             // A damaged file must not block every later attempt.
-            tokio::fs::remove_file(part).await?;
+            pool_fs::run(part, pool_fs::remove_file).await?;
         }
         self.layer = Some(PartialLayer {
             writer: writer?,
@@ -361,7 +362,7 @@ impl LayerReceiver {
                 replicas::attach_backing_layers(&chain.qmp, disk, &placed).await?;
                 chains.push(chain);
             }
-            tokio::fs::File::open(path).await?.sync_all().await?;
+            pool_fs::run(path, |path| pool_fs::open(path)?.sync_all()).await?;
         }
         self.files.switch_to(&self.tag).await?;
         self.files.remove_detached(&self.request.detached_volumes).await?;

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use plasmavmc_sandbox::{Policy, User};
+use plasmavmc_sandbox::{Policy, User, pool_fs};
 use plasmavmc_types::Incarnation;
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, OFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
 use super::{ChildKey, MAX_DESCRIPTORS};
@@ -121,6 +121,8 @@ pub enum OpenMode {
     Disk {
         write: bool,
         direct: bool,
+        /// See [`pool_fs::depth`]. The guard learns from it where the pool is.
+        pool_depth: Option<usize>,
     },
     /// For reading through /proc/self/fd, where the kernel checks permissions again. A private file is copied.
     Reopen,
@@ -134,15 +136,24 @@ impl InheritedFile {
     pub fn open(&self) -> io::Result<OwnedFd> {
         let Self(path, mode) = self;
         let open = || -> io::Result<OwnedFd> {
-            if let OpenMode::Disk { write, direct } = *mode {
-                let flags = if direct { libc::O_DIRECT } else { 0 };
-                let file = File::options().read(true).write(write).custom_flags(flags).open(path)?;
+            if let OpenMode::Disk {
+                write,
+                direct,
+                pool_depth,
+            } = *mode
+            {
+                if let Some(pool) = pool_depth.and_then(|depth| path.ancestors().nth(depth)) {
+                    pool_fs::register(pool);
+                }
+                let mut flags = if write { OFlags::RDWR } else { OFlags::RDONLY };
+                flags.set(OFlags::DIRECT, direct);
+                let file = pool_fs::open_with(path, flags, 0)?;
                 if write {
                     give_to_qemu_on_nfs(&file, path);
                 }
                 return Ok(file.into());
             }
-            let mut file = File::open(path)?;
+            let mut file = pool_fs::open(path)?;
             if file.metadata()?.mode() & libc::S_IROTH != 0 {
                 return Ok(file.into());
             }

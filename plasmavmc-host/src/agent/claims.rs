@@ -14,12 +14,11 @@
 //! partial claim).
 
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions};
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use plasmavmc_guard::claims::parse_claim_number;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::{BootId, HostId, Incarnation, InstanceNonce, VmId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -89,7 +88,7 @@ pub fn directories(pools: &[PathBuf], vm: VmId) -> Result<Vec<String>, ClaimErro
     // Two pools may be the same directory.
     let mut directories = BTreeSet::new();
     for pool in pools {
-        let pool = fs::canonicalize(pool).map_err(io_error("find", pool))?;
+        let pool = pool_fs::canonicalize_pool(pool).map_err(io_error("find", pool))?;
         directories.insert(claims_dir(&pool, vm));
     }
     let text = |directory: PathBuf| {
@@ -111,7 +110,7 @@ impl Claimant {
     }
 
     fn claim_in_directory(&self, directory: &Path, own: Incarnation) -> Result<(), ClaimError> {
-        match fs::create_dir(directory) {
+        match pool_fs::create_dir(directory, 0o777) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(io_error("create", directory)(error));
             }
@@ -140,13 +139,13 @@ impl Claimant {
         };
         let unfinished = directory.join(format!("{own}.{}.{TEMP_SUFFIX}", Uuid::new_v4()));
         let write = || -> io::Result<()> {
-            let mut file = OpenOptions::new().write(true).create_new(true).open(&unfinished)?;
+            let mut file = pool_fs::create_new(&unfinished, 0o666)?;
             file.write_all(&serde_json::to_vec(&claim)?)?;
             file.sync_all()
         };
         let linked = match write() {
             Err(source) => Err(io_error("write", &unfinished)(source)),
-            Ok(()) => match fs::hard_link(&unfinished, path) {
+            Ok(()) => match pool_fs::hard_link(&unfinished, path) {
                 Ok(()) => Ok(true),
                 // The claim exists, or a storage server answered a repeated request. The caller checks its content
                 // either way.
@@ -155,14 +154,14 @@ impl Claimant {
             },
         };
         // If this fails, `tidy` removes the file later.
-        let _ = fs::remove_file(&unfinished);
+        let _ = pool_fs::remove_file(&unfinished);
         linked
     }
 
     /// Checks that an existing claim is ours: from this instance, or from an earlier boot of this machine.
     fn check_ownership(&self, path: &Path) -> Result<(), ClaimError> {
         let mut bytes = Vec::new();
-        let file = File::open(path).map_err(io_error("open", path))?;
+        let file = pool_fs::open(path).map_err(io_error("open", path))?;
         file.take(MAX_CLAIM_BYTES)
             .read_to_end(&mut bytes)
             .map_err(io_error("read", path))?;
@@ -184,7 +183,7 @@ impl Claimant {
 
 /// Removes the claims of a deleted VM. May hang with the pool's storage.
 pub fn remove_all(pool: &Path, vm: VmId) -> io::Result<()> {
-    match fs::remove_dir_all(claims_dir(pool, vm)) {
+    match pool_fs::remove_dir_all(claims_dir(pool, vm)) {
         // Every host of the cluster does this, so the directory may be gone already.
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
@@ -213,7 +212,7 @@ fn check_not_superseded(directory: &Path, own: Incarnation) -> Result<(), ClaimE
 /// The numbers of all claims, parsed in the same way as by the guard.
 fn claimed_incarnations(directory: &Path) -> io::Result<BTreeSet<u64>> {
     let mut numbers = BTreeSet::new();
-    for entry in fs::read_dir(directory)? {
+    for entry in pool_fs::read_dir(directory)? {
         let entry = entry?;
         if let Some(number) = entry.file_name().to_str().and_then(parse_claim_number)
             && entry.file_type()?.is_file()
@@ -236,14 +235,14 @@ fn prune(directory: &Path, own: Incarnation) {
         .iter()
         .take(surplus)
         .map(|number| directory.join(number.to_string()));
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let entries = pool_fs::read_dir(directory).into_iter().flatten().flatten();
     let unfinished = entries.filter(|entry| {
         let name = entry.file_name();
         let number = name.to_str().and_then(temp_file_incarnation);
         number.is_some_and(|number| number <= own.get())
     });
     for path in old.chain(unfinished.map(|entry| entry.path())) {
-        if let Err(error) = fs::remove_file(&path) {
+        if let Err(error) = pool_fs::remove_file(&path) {
             tracing::debug!(file = %path.display(), %error, "failed to remove an old claim");
         }
     }
@@ -255,7 +254,7 @@ fn temp_file_incarnation(name: &str) -> Option<u64> {
 }
 
 fn sync_directory(directory: &Path) -> Result<(), ClaimError> {
-    let synced = File::open(directory).and_then(|open| open.sync_all());
+    let synced = pool_fs::open(directory).and_then(|open| open.sync_all());
     synced.map_err(io_error("sync", directory))
 }
 

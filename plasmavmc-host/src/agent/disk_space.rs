@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use plasmavmc_core::disk_space::{PoolSpaceMap, PoolSpaceStatus};
 use plasmavmc_disks::pools::storage::{PROBE_TIMEOUT, StorageLocation};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::PoolName;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -88,7 +89,7 @@ async fn measure_pool(
 
 /// The space that each file in a directory takes. Files that cannot be read are left out.
 fn file_usage(directory: &Path) -> BTreeMap<String, u64> {
-    let files = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let files = pool_fs::read_dir(directory).into_iter().flatten().flatten();
     let taken = files.filter_map(|file| {
         let blocks = file.metadata().ok()?.blocks();
         Some((file.file_name().into_string().ok()?, blocks * BLOCK_BYTES))

@@ -2,13 +2,12 @@
 //!
 //! Must never: replace a state that exists. The guest may have encrypted its disks with it.
 
-use std::fs::{DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use plasmavmc_disks::context::tpm_state_name;
 use plasmavmc_kvm::images::ImageError;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_kvm::tpm::Tpm;
 
@@ -23,7 +22,7 @@ impl Provisioner {
         if is_incoming {
             // In a shared pool, the source's swtpm holds this lock, and version 0.7 cannot hand it over. The new one writes
             // only once the guest is paused. If the file stays, the migration fails.
-            let _ = tokio::fs::remove_file(state.join(".lock")).await;
+            let _ = pool_fs::run(state.join(".lock"), pool_fs::remove_file).await;
         }
         Ok(Some(Tpm::start(&state).await?))
     }
@@ -76,10 +75,10 @@ fn find_or_create_state(
         return Ok(target);
     }
     match kept.filter(|kept| kept.is_dir()) {
-        Some(kept) => fs::rename(kept, &target)?,
-        None => DirBuilder::new().mode(0o700).create(&target)?,
+        Some(kept) => pool_fs::rename(kept, &target)?,
+        None => pool_fs::create_dir(&target, 0o700)?,
     }
-    File::open(pool)?.sync_all()?;
+    pool_fs::open(pool)?.sync_all()?;
     Ok(target)
 }
 
@@ -87,25 +86,27 @@ fn find_or_create_state(
 fn move_state(from: &Path, to: &Path, pool: &Path) -> io::Result<()> {
     let partial = to.with_extension("partial");
     // A crash may have left one.
-    let _ = fs::remove_dir_all(&partial);
-    DirBuilder::new().mode(0o700).create(&partial)?;
-    for entry in fs::read_dir(from)? {
+    let _ = pool_fs::remove_dir_all(&partial);
+    pool_fs::create_dir(&partial, 0o700)?;
+    for entry in pool_fs::read_dir(from)? {
         let entry = entry?;
-        let copy = partial.join(entry.file_name());
         // Without the mode, which swtpm has chosen.
-        fs::write(&copy, fs::read(entry.path())?)?;
-        File::open(&copy)?.sync_all()?;
+        let mut copy = pool_fs::create_new(partial.join(entry.file_name()), 0o666)?;
+        copy.write_all(&pool_fs::read(entry.path())?)?;
+        copy.sync_all()?;
     }
-    File::open(&partial)?.sync_all()?;
-    fs::rename(&partial, to)?;
-    File::open(pool)?.sync_all()?;
+    pool_fs::open(&partial)?.sync_all()?;
+    pool_fs::rename(&partial, to)?;
+    pool_fs::open(pool)?.sync_all()?;
     // If this fails, it stays until the VM is deleted.
-    let _ = fs::remove_dir_all(from);
+    let _ = pool_fs::remove_dir_all(from);
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use plasmavmc_kvm::images::{ImageError, UefiVarsOutcome, ensure_uefi_vars};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{Firmware, VmId, Volume};
 
@@ -71,7 +72,7 @@ impl Provisioner {
 
 fn create_parent_dir(file: &Path) -> Result<(), StartError> {
     let directory = file.parent().unwrap_or(Path::new("/"));
-    std::fs::create_dir_all(directory).map_err(|source| {
+    pool_fs::create_dir_all(directory, 0o777).map_err(|source| {
         StartError::Image(ImageError::Io {
             action: "create",
             path: directory.to_owned(),

@@ -15,6 +15,8 @@ use rustix::fs::{Mode, OFlags};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use tokio::net::{UnixListener, UnixStream};
 
+use crate::pool_fs;
+
 /// The length of a path in `sockaddr_un`, without the final zero.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// Connections that may wait to be accepted. QEMU opens one; the others are for a QEMU that replaces it.
@@ -100,8 +102,7 @@ fn new_socket(path: &Path, action: &'static str) -> Result<OwnedFd, SocketError>
 /// Follows no link, which a QEMU could point at the socket of another VM.
 pub fn connect(path: &Path) -> Result<UnixStream, SocketError> {
     const ERROR_VERB: &str = "connect to";
-    let file = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())
-        .map_err(socket_error(path, ERROR_VERB))?;
+    let file = pool_fs::open_with(path, OFlags::PATH | OFlags::NOFOLLOW, 0).map_err(socket_error(path, ERROR_VERB))?;
     let reachable = short_address(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref(), ERROR_VERB)?;
     let socket = new_socket(path, ERROR_VERB)?;
     rustix::net::connect(&socket, &reachable.address).map_err(socket_error(path, ERROR_VERB))?;

@@ -1,6 +1,5 @@
 //! The host's UEFI firmware, and each VM's own copy of its variables.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +7,7 @@ use super::ImageError;
 use super::make::PartialImage;
 use super::probe::{ImageUsage, ProbedImage, probe_image, with_io_timeout};
 use crate::argv::{ImageMedium, UefiFirmware, UefiFirmwares};
+use crate::pool_fs;
 use crate::refused::{PreflightError, PreflightReason};
 
 /// The directories that distributions install it in: Debian and its derivatives, then Fedora and its derivatives.
@@ -116,7 +116,7 @@ async fn copy_or_move(from: &Path, to: &Path, is_move: bool) -> Result<(), Image
         let wanted_bytes = source.metadata().map_or(0, |file| file.len());
         let mut partial =
             PartialImage::create(&target, wanted_bytes).map_err(|reason| PreflightError::new("firmware", reason))?;
-        let copied = File::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
+        let copied = pool_fs::open(&source).and_then(|mut from| io::copy(&mut from, &mut partial.file));
         let finished = copied.and_then(|_| partial.commit());
         finished.map_err(|source| ImageError::Io {
             action: "create",
@@ -125,7 +125,7 @@ async fn copy_or_move(from: &Path, to: &Path, is_move: bool) -> Result<(), Image
         })?;
         if is_move {
             // If this fails, the file stays until its VM is deleted.
-            let _ = std::fs::remove_file(&source);
+            let _ = pool_fs::remove_file(&source);
         }
         Ok(())
     });

@@ -14,7 +14,6 @@
 //! All functions here access a pool, so they may hang with its storage.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +21,7 @@ use std::time::Duration;
 
 use super::{backing_name, make, read_header};
 use crate::argv::VolumeLayer;
+use crate::pool_fs;
 
 pub const LAYER_INFIX: &str = ".layer-";
 pub const OVERLAY_INFIX: &str = ".overlay-";
@@ -132,7 +132,7 @@ pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> 
 /// The files of one kind that a volume has, whether its chain uses them or not.
 pub fn list_sibling_files(volume: &Path, kind: &str) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(volume.parent().unwrap_or(volume))? {
+    for entry in pool_fs::read_dir(volume.parent().unwrap_or(volume))? {
         let path = entry?.path();
         if parse_tag(&path, kind).is_some_and(|tag| sibling_path(volume, kind, tag) == path) {
             found.push(path);
@@ -157,24 +157,24 @@ pub fn sibling_bytes(volume: &Path) -> u64 {
 
 /// Renames a file, durably.
 pub fn rename_durably(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
+    pool_fs::rename(from, to)?;
     sync_parent(to)
 }
 
 pub fn sync_parent(file: &Path) -> io::Result<()> {
-    File::open(file.parent().unwrap_or(file))?.sync_all()
+    pool_fs::open(file.parent().unwrap_or(file))?.sync_all()
 }
 
 /// Makes later reads see what is on the disk. After a failed flush, the kernel keeps the pages that it could not write,
 /// but never tries them again.
 pub fn drop_page_cache(file: &Path) -> io::Result<()> {
-    let file = File::open(file)?;
+    let file = pool_fs::open(file)?;
     Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
 }
 
 /// Removes a file, unless somebody else has.
 pub fn remove_if_exists(file: &Path) -> io::Result<()> {
-    match fs::remove_file(file) {
+    match pool_fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -213,7 +213,7 @@ pub fn remove_unfinished_seal(volume: &Path) -> io::Result<()> {
 
 /// Creates a hard link, unless `to` exists.
 pub fn hard_link_if_absent(from: &Path, to: &Path) -> io::Result<()> {
-    match fs::hard_link(from, to) {
+    match pool_fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         linked => linked,
     }
@@ -242,6 +242,8 @@ pub fn rename_volume(from: &Path, to: &Path, rename: impl FnOnce() -> io::Result
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

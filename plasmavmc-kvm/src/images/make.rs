@@ -10,20 +10,19 @@
 //! conflict with QEMU's own locks, and no rename without replacement, because NFS does not support it.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{DirEntry, File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::DiskFormat;
-use rustix::fs::{CWD, RenameFlags};
 
 use super::header::Qcow2Header;
 use super::probe::{ImageUsage, probe_image, with_io_timeout};
 use super::{ImageInfo, QemuImg, node_without_backing};
 use crate::argv::ImageMedium;
+use crate::pool_fs::{self, DirEntry};
 use crate::program::{ProcessLimits, ProgramError, run};
 use crate::refused::{FormatName, PreflightError, PreflightReason};
 
@@ -208,13 +207,13 @@ impl QemuImg {
 /// Removes all write permissions of an image. Root could still write it, so this crate refuses it as a writable disk:
 /// see [`PreflightReason::WriteProtected`].
 pub async fn write_protect(image: &Path) -> io::Result<()> {
-    let metadata = tokio::fs::metadata(image).await?;
+    let metadata = pool_fs::run(image, pool_fs::metadata).await?;
     let mut permissions = metadata.permissions();
     if !metadata.is_file() || permissions.readonly() {
         return Ok(());
     }
     permissions.set_readonly(true);
-    match tokio::fs::set_permissions(image, permissions).await {
+    match pool_fs::run(image, move |image| pool_fs::set_permissions(image, permissions)).await {
         Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => Ok(()),
         set => set,
     }
@@ -301,8 +300,6 @@ impl PartialImage {
         prefix.push(name);
         prefix.push(".partial.");
         remove_stale_partials(directory, &prefix, PARTIAL_IMAGE_MAX_AGE);
-        let mut options = OpenOptions::new();
-        options.write(true).create_new(true).mode(0o600);
         let read_only = |error: io::Error| {
             let (path, problem) = (directory.to_owned(), error.to_string());
             PreflightReason::ReadOnly { path, problem }
@@ -311,7 +308,7 @@ impl PartialImage {
             let mut name = prefix.clone();
             name.push(number.to_string());
             let path = directory.join(name);
-            match options.open(&path) {
+            match pool_fs::create_new(&path, 0o600) {
                 Ok(file) => {
                     let target = target.to_owned();
                     return Ok(Self { path, target, file });
@@ -328,7 +325,7 @@ impl PartialImage {
     /// Links the image to its final name, once all its data is on the disk. Fails if the name has been taken meanwhile.
     pub fn commit(self) -> io::Result<()> {
         self.file.sync_all()?;
-        match std::fs::hard_link(&self.path, &self.target) {
+        match pool_fs::hard_link(&self.path, &self.target) {
             // Not every file system supports hard links.
             Err(error)
                 if matches!(
@@ -336,19 +333,19 @@ impl PartialImage {
                     io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
                 ) =>
             {
-                rustix::fs::renameat_with(CWD, &self.path, CWD, &self.target, RenameFlags::NOREPLACE)?;
+                pool_fs::rename_no_replace(&self.path, &self.target)?;
             }
             linked => linked?,
         }
         let directory = self.target.parent().unwrap_or(Path::new("/"));
-        File::open(directory)?.sync_all()
+        pool_fs::open(directory)?.sync_all()
     }
 }
 
 impl Drop for PartialImage {
     fn drop(&mut self) {
         // If this fails, a later attempt removes the file.
-        let _ = std::fs::remove_file(&self.path);
+        let _ = pool_fs::remove_file(&self.path);
     }
 }
 
@@ -362,11 +359,11 @@ pub(super) fn remove_stale_partials(directory: &Path, prefix: &OsStr, max_age: D
         let age = || entry.metadata().ok()?.modified().ok()?.elapsed().ok();
         is_ours && age().is_some_and(|age| age > max_age)
     };
-    let Ok(entries) = std::fs::read_dir(directory) else {
+    let Ok(entries) = pool_fs::read_dir(directory) else {
         return;
     };
     for entry in entries.flatten().filter(is_stale) {
-        let _ = std::fs::remove_file(entry.path());
+        let _ = pool_fs::remove_file(entry.path());
     }
 }
 

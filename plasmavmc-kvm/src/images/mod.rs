@@ -15,6 +15,7 @@ mod make;
 mod probe;
 mod verified;
 
+use crate::pool_fs;
 use crate::tool::Tool;
 use plasmavmc_sandbox::Access;
 use std::path::{Path, PathBuf};
@@ -129,7 +130,7 @@ fn read_header(image: &Path) -> std::io::Result<Option<header::Qcow2Header>> {
 fn read_header_bytes(image: &Path) -> std::io::Result<Vec<u8>> {
     use std::io::Read;
     let mut head = Vec::new();
-    let file = std::fs::File::open(image)?;
+    let file = pool_fs::open(image)?;
     file.take(header::HEADER_BYTES as u64).read_to_end(&mut head)?;
     Ok(head)
 }

@@ -1,8 +1,8 @@
 //! Examines an image file without changing or locking it: its type, its size, and whether it is in use.
 
-use std::fs::{File, Metadata, OpenOptions};
+use std::fs::{File, Metadata};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use rustix::fs::OFlags;
 
 use super::header::HEADER_BYTES;
 use crate::argv::ImageMedium;
+use crate::pool_fs;
 use crate::refused::PreflightReason;
 
 /// A file system may hang. The caller then gets an error instead of hanging, too.
@@ -80,7 +81,7 @@ pub(super) async fn with_io_timeout<T: Send + 'static>(
 }
 
 fn probe_blocking(path: &Path, usage: ImageUsage) -> Result<ProbedImage, PreflightReason> {
-    let metadata = path.metadata().map_err(|error| classify_read_error(path, &error))?;
+    let metadata = pool_fs::metadata(path).map_err(|error| classify_read_error(path, &error))?;
     let medium = detect_medium(path, &metadata)?;
     if usage.writes && medium == ImageMedium::File && metadata.permissions().readonly() {
         return Err(PreflightReason::WriteProtected { path: path.to_owned() });
@@ -115,26 +116,24 @@ fn detect_medium(path: &Path, metadata: &Metadata) -> Result<ImageMedium, Prefli
 
 fn open_image(path: &Path, usage: ImageUsage) -> Result<File, PreflightReason> {
     // The path may have become a pipe since we checked it.
-    let flags = OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let mut options = OpenOptions::new();
-    options.read(true).custom_flags(flags.bits().cast_signed());
-    let readable = options.open(path).map_err(|error| classify_read_error(path, &error))?;
+    let open = |access: OFlags| pool_fs::open_with(path, access | OFlags::NONBLOCK, 0);
+    let readable = open(OFlags::RDONLY).map_err(|error| classify_read_error(path, &error))?;
     if !usage.writes {
         return Ok(readable);
     }
-    options
-        .write(true)
-        .open(path)
-        .map_err(|error| PreflightReason::ReadOnly {
-            path: path.to_owned(),
-            problem: error.to_string(),
-        })
+    open(OFlags::RDWR).map_err(|error| PreflightReason::ReadOnly {
+        path: path.to_owned(),
+        problem: error.to_string(),
+    })
 }
 
 pub(super) fn classify_read_error(path: &Path, error: &io::Error) -> PreflightReason {
     let path: PathBuf = path.to_owned();
     match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => PreflightReason::Missing { path },
+        _ if pool_fs::is_refusal(error) => PreflightReason::ForbiddenInPool {
+            problem: error.to_string(),
+        },
         _ => PreflightReason::NotReadable {
             path,
             problem: error.to_string(),
@@ -143,12 +142,7 @@ pub(super) fn classify_read_error(path: &Path, error: &io::Error) -> PreflightRe
 }
 
 fn check_direct_io(path: &Path) -> Result<(), PreflightReason> {
-    let flags = OFlags::DIRECT | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    let opened = OpenOptions::new()
-        .read(true)
-        .custom_flags(flags.bits().cast_signed())
-        .open(path);
-    match opened {
+    match pool_fs::open_with(path, OFlags::RDONLY | OFlags::DIRECT | OFlags::NONBLOCK, 0) {
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             Err(PreflightReason::NoDirectIo { path: path.to_owned() })
         }

@@ -13,6 +13,7 @@ fn device() -> InheritedFile {
         OpenMode::Disk {
             write: true,
             direct: false,
+            pool_depth: None,
         },
     )
 }

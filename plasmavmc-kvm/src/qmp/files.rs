@@ -1,19 +1,23 @@
 //! Passes the files of block nodes to QEMU as descriptors, because it may not open them itself.
 
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 
 use plasmavmc_guard::wire::{InheritedFile, OpenMode};
 use serde_json::{Value, json};
 
 use super::{DISK_COMMAND_TIMEOUT, Qmp, QmpError};
+use crate::pool_fs;
 
 /// The file that a block node names, opened as QEMU would open it.
 pub(crate) fn node_file(node: &Value) -> Option<InheritedFile> {
+    let path = PathBuf::from(node["filename"].as_str()?);
     let mode = OpenMode::Disk {
         write: node["read-only"] != true,
         direct: node["cache"]["direct"] == true,
+        pool_depth: pool_fs::depth(&path),
     };
-    Some(InheritedFile(node["filename"].as_str()?.into(), mode))
+    Some(InheritedFile(path, mode))
 }
 
 impl Qmp {

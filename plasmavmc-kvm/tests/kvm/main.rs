@@ -5,6 +5,7 @@ mod argv;
 mod channel;
 mod guard_client;
 mod image;
+mod pool_fs;
 mod qemu;
 mod qga;
 mod qmp;

@@ -1,10 +1,10 @@
 //! Checksums, as publishers write them.
 
 use std::fmt;
-use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use plasmavmc_kvm::pool_fs;
 use serde::Deserialize;
 use sha2::digest::DynDigest;
 use sha2::{Sha256, Sha512};
@@ -37,7 +37,7 @@ impl Checksum {
             64 => Box::new(Sha256::default()),
             _ => Box::new(Sha512::default()),
         };
-        let mut file = File::open(path)?;
+        let mut file = pool_fs::open(path)?;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             match file.read(&mut buffer) {

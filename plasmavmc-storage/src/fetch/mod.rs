@@ -11,15 +11,15 @@
 mod checksum;
 mod error;
 
-use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::ops::ControlFlow;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::Progress;
+use rustix::fs::OFlags;
 use rustls::crypto::ring;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -67,7 +67,7 @@ pub fn fetch(
     if found == *expected {
         return Ok(());
     }
-    fs::remove_file(into).map_err(|source| FetchError::file_io(into, source))?;
+    pool_fs::remove_file(into).map_err(|source| FetchError::file_io(into, source))?;
     if had_bytes > 0 {
         // The part was of another file. It is gone, so this happens once.
         return fetch(request, into, progress);
@@ -80,9 +80,9 @@ pub fn fetch(
 }
 
 fn remove_file_if_empty(file: &Path) {
-    if fs::metadata(file).is_ok_and(|file| file.len() == 0) {
+    if pool_fs::metadata(file).is_ok_and(|file| file.len() == 0) {
         // If this fails, the cause of the failed download says more.
-        let _ = fs::remove_file(file);
+        let _ = pool_fs::remove_file(file);
     }
 }
 
@@ -164,7 +164,7 @@ fn download(
 ) -> Result<u64, FetchError> {
     let FetchRequest { url, max_bytes, .. } = request;
     let on_disk = |source| FetchError::file_io(into, source);
-    let opened = File::options().append(true).create(true).mode(0o600).open(into);
+    let opened = pool_fs::open_with(into, OFlags::WRONLY | OFlags::APPEND | OFlags::CREATE, 0o600);
     let mut file = opened.map_err(on_disk)?;
     let mut had_bytes = file.metadata().map_err(on_disk)?.len();
     if request.checksum.is_none() {

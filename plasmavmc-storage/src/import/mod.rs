@@ -24,6 +24,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::{ImageDigest, Progress};
 use serde::Deserialize;
 use tokio::sync::oneshot;
@@ -300,7 +301,7 @@ async fn watch_free_space(partial: &PartialImage, pool: TargetPool<'_>) -> Impor
         let check = move || {
             // Each descriptor reports a failed write once, and this result is lost if the conversion ends meanwhile. So
             // the final sync needs the image's own descriptor for itself.
-            let free = std::fs::File::open(path).and_then(|image| image.sync_data().and_then(|()| free_bytes(&image)));
+            let free = pool_fs::open(path).and_then(|image| image.sync_data().and_then(|()| free_bytes(&image)));
             free.map_err(|source| ImportError::io("write to", &directory, source))
         };
         match run_blocking(check).await {

@@ -3,12 +3,13 @@
 //! It is in a directory of its own, `POOL/.import-N`, because the program that writes it may enter no other. A lock
 //! beside it tells an import that runs from one that a crash ended, on all hosts that share the pool.
 
-use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::fs::{File, Permissions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use plasmavmc_kvm::pool_fs;
 use rustix::process::{getegid, geteuid};
 
 pub(super) const IMAGE_FILE: &str = "image";
@@ -52,18 +53,11 @@ impl PartialImage {
     /// `None` if another import has the directory.
     fn try_acquire(directory: PathBuf) -> io::Result<Option<Self>> {
         // Others may enter it, but open only what belongs to them.
-        match DirBuilder::new().mode(0o711).create(&directory) {
+        match pool_fs::create_dir(&directory, 0o711) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let path = directory.join(LOCK_FILE);
-        let opened = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .mode(0o600)
-            .open(path);
-        let lock = match opened {
+        let lock = match pool_fs::open_or_create(directory.join(LOCK_FILE), 0o600) {
             // The import that was here has just removed the directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened?,
@@ -77,7 +71,7 @@ impl PartialImage {
         if lock.metadata()?.nlink() == 0 {
             return Ok(None);
         }
-        let _ = fs::remove_file(directory.join(UNPACKED_FILE));
+        let _ = pool_fs::remove_file(directory.join(UNPACKED_FILE));
         let image = create_private(&directory.join(IMAGE_FILE))?;
         Ok(Some(Self {
             directory,
@@ -115,21 +109,16 @@ impl PartialImage {
         self.image.set_permissions(Permissions::from_mode(0o400))?;
         self.image.sync_all()?;
         if !target.try_exists()? {
-            fs::rename(self.directory.join(IMAGE_FILE), target)?;
+            pool_fs::rename(self.directory.join(IMAGE_FILE), target)?;
         }
         let pool = target.parent().unwrap_or(Path::new("/"));
-        File::open(pool)?.sync_all()
+        pool_fs::open(pool)?.sync_all()
     }
 }
 
 fn create_private(path: &Path) -> io::Result<File> {
-    let _ = fs::remove_file(path);
-    File::options()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
+    let _ = pool_fs::remove_file(path);
+    pool_fs::create_new(path, 0o600)
 }
 
 /// The free space of the file system that a file is on.
@@ -142,14 +131,16 @@ impl Drop for PartialImage {
     fn drop(&mut self) {
         // What stays is removed by the next import.
         for name in [UNPACKED_FILE, IMAGE_FILE, LOCK_FILE] {
-            let _ = fs::remove_file(self.directory.join(name));
+            let _ = pool_fs::remove_file(self.directory.join(name));
         }
-        let _ = fs::remove_dir(&self.directory);
+        let _ = pool_fs::remove_dir(&self.directory);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

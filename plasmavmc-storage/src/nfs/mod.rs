@@ -104,7 +104,7 @@ pub fn ensure_mounted(export: &str, point: &Path) -> io::Result<()> {
     let address = connected
         .unwrap_or(Err(io::ErrorKind::NotFound.into()))
         .map_err(unreachable)?;
-    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC | MountFlags::NOSYMFOLLOW;
     for version in VERSIONS {
         let options = CString::new(format!("vers={version},addr={},{OPTIONS}", address.ip()))?;
         match rustix::mount::mount(export, point, "nfs4", flags, options.as_c_str()) {

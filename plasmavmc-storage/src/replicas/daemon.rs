@@ -15,6 +15,7 @@ use plasmavmc_kvm::guard_client::ProcessHandle;
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_kvm::layers::blocking_io;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::qmp;
 use plasmavmc_kvm::qmp::{ConnectError, Qmp};
 use plasmavmc_kvm::replicas::{ReplicaKey, ReplicaName, failing_node};
@@ -297,7 +298,7 @@ fn daemon_tool(volume: &Path, nodes: &[Value], keys: Option<&Path>) -> Tool {
 
 /// Listens at a socket in a directory, however long the path of that is.
 fn listen_unix(directory: &Path, name: &str) -> io::Result<OwnedFd> {
-    let opened = std::fs::File::open(directory)?;
+    let opened = pool_fs::open(directory)?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/{name}", opened.as_raw_fd()));
     layers::remove_if_exists(&path)?;
     Ok(std::os::unix::net::UnixListener::bind(path)?.into())
@@ -385,12 +386,12 @@ pub fn list_exports() -> io::Result<Vec<ReplicaExport>> {
 }
 
 pub(super) fn find_daemons() -> io::Result<Vec<(ReplicaExport, ProcessHandle)>> {
-    let entries = std::fs::read_dir("/proc")?.flatten();
+    let entries = pool_fs::read_dir(Path::new("/proc"))?.flatten();
     let pids = entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?));
     let mut found = Vec::new();
     for pid in pids {
         let is_ours = |pid: Pid| {
-            let line = std::fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).ok()?;
+            let line = pool_fs::read(format!("/proc/{}/cmdline", pid.as_raw_pid())).ok()?;
             parse_cmdline(&line)
         };
         if is_ours(pid).is_none() {

@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use plasmavmc_kvm::argv::VmResources;
 use plasmavmc_kvm::images::{ImageError, QemuImg, layers};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::Disk;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use tokio::task::spawn_blocking;
 
 pub use daemon::{
@@ -110,7 +110,7 @@ fn rename_aside(path: &Path) -> io::Result<PathBuf> {
         name.push(format!(".aside-{number}"));
         let aside = PathBuf::from(name);
         if !aside.try_exists()? {
-            let rename = || Ok(renameat_with(CWD, path, CWD, &aside, RenameFlags::NOREPLACE)?);
+            let rename = || pool_fs::rename_no_replace(path, &aside);
             return layers::rename_volume(path, &aside, rename).map(|()| aside);
         }
     }

@@ -1,3 +1,4 @@
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
@@ -177,4 +178,13 @@ fn two_names_of_one_directory_are_one_claim_and_a_pool_that_is_gone_is_an_error(
     assert_eq!(one().claim(&pools, pool.vm, Incarnation::FIRST).unwrap().len(), 1);
     let gone = one().claim(&[pool.directory.path().join("gone")], pool.vm, Incarnation::FIRST);
     assert!(matches!(gone, Err(ClaimError::Io { .. })), "{gone:?}");
+}
+
+#[test]
+fn no_claim_is_written_through_a_link() {
+    let (pool, elsewhere) = (Pool::new(), tempfile::tempdir().unwrap());
+    std::os::unix::fs::symlink(elsewhere.path(), pool.claims()).unwrap();
+    let refused = pool.claim(&one(), 1);
+    assert!(matches!(refused, Err(ClaimError::Io { .. })), "{refused:?}");
+    assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
 }

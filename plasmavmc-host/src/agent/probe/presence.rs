@@ -7,15 +7,15 @@
 //! that finds the lock free and the file still changing concludes that locks do not work).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
-use std::io::Read;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::fs::File;
+use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_types::{HostId, InstanceNonce};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -135,26 +135,24 @@ impl ProbeFile {
 
 /// Whether the open file is still the one at this path: a file system may have been mounted or unmounted there since.
 fn is_same_file(file: &File, path: &Path) -> bool {
-    let (Ok(open), Ok(named)) = (file.metadata(), fs::metadata(path)) else {
+    let (Ok(open), Ok(named)) = (file.metadata(), pool_fs::metadata(path)) else {
         return false;
     };
     (open.dev(), open.ino()) == (named.dev(), named.ino())
 }
 
 fn open_probe_file(directory: &Path, own: &Path) -> io::Result<File> {
-    match fs::create_dir(directory) {
+    match pool_fs::create_dir(directory, 0o777) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false).mode(0o644);
-    options.open(own)
+    pool_fs::open_or_create(own, 0o644)
 }
 
 fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BTreeMap<HostId, PeerFile>> {
     let mut seen = BTreeMap::new();
     for host in others {
-        match File::open(directory.join(host.to_string())) {
+        match pool_fs::open(directory.join(host.to_string())) {
             // The content has to be read before the lock is tested: see the rule in `verdict` about files that do not
             // change.
             Ok(file) => {
@@ -179,8 +177,8 @@ fn read_peer_files(directory: &Path, others: &BTreeSet<HostId>) -> io::Result<BT
 /// Changes the directory, so that an NFS client reads it again: it caches for up to a minute which files do not exist.
 fn invalidate_nfs_cache(directory: &Path, writer: Uuid) -> io::Result<()> {
     let path = directory.join(format!(".{writer}"));
-    File::create(&path)?;
-    fs::remove_file(&path)
+    pool_fs::open_or_create(&path, 0o666)?;
+    pool_fs::remove_file(&path)
 }
 
 /// `None` if the file is only partly written, or has other content.

@@ -2,16 +2,17 @@
 //!
 //! Must never: count time in which nothing was checked; have two checks wait for the same disk.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fs, io};
 
 use plasmavmc_core::reconcile::MonitorSilence;
 use plasmavmc_disks::pools::storage::{RemoteStatus, vm_locations};
 use plasmavmc_kvm::file::QMP_SOCKET;
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::machine::{Machine, MachineState, QemuPhase};
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_store::chain::error_chain;
 use plasmavmc_types::{VmId, VmSpec};
 use tokio::sync::mpsc;
@@ -107,7 +108,7 @@ async fn check_storage(provisioner: &Provisioner, vm: VmId, spec: &VmSpec) -> Re
         let resolved = resources.resolve_image("disk", &disk.location);
         let path = resolved.map_err(|error| error_chain(&error))?.0.to_owned();
         // Unlike the check of a pool, which the kernel may answer from memory, a flush has to reach the drive.
-        let flushed = blocking_io(move || fs::File::open(path)?.sync_data()).await;
+        let flushed = blocking_io(move || pool_fs::open(path)?.sync_data()).await;
         flushed.map_err(|error| format!("disk {} cannot be flushed: {error}", disk.name))?;
     }
     Ok(())
@@ -115,9 +116,9 @@ async fn check_storage(provisioner: &Provisioner, vm: VmId, spec: &VmSpec) -> Re
 
 /// Whether a thread in this directory of /proc is in uninterruptible sleep.
 fn has_blocked_thread(tasks: &Path) -> io::Result<bool> {
-    for task in fs::read_dir(tasks)? {
+    for task in pool_fs::read_dir(tasks)? {
         // The thread may just have ended. Its name is in parentheses, and may contain anything.
-        let stat = fs::read(task?.path().join("stat")).unwrap_or_default();
+        let stat = pool_fs::read(task?.path().join("stat")).unwrap_or_default();
         let after_name = stat.rsplit(|byte| *byte == b')').next();
         if after_name.is_some_and(|fields| fields.starts_with(b" D")) {
             return Ok(true);
@@ -128,6 +129,8 @@ fn has_blocked_thread(tasks: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -9,10 +9,11 @@ mod vhdx;
 mod vmdk;
 
 use std::fs::File;
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use plasmavmc_kvm::pool_fs;
 use rustix::fs::OFlags;
 
 use super::{ImportError, SourceFormat};
@@ -79,8 +80,7 @@ fn external_file_error(problem: &str) -> ImportError {
 impl UntrustedFile {
     pub fn open(path: &Path) -> Result<Self, ImportError> {
         // A pipe would block.
-        let flags = OFlags::NONBLOCK.bits().cast_signed();
-        let opened = File::options().read(true).custom_flags(flags).open(path);
+        let opened = pool_fs::open_with(path, OFlags::RDONLY | OFlags::NONBLOCK, 0);
         let file = opened.map_err(|source| ImportError::io("open", path, source))?;
         Self::new(Arc::new(file), path)
     }

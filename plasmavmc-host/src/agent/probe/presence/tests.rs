@@ -1,3 +1,5 @@
+use std::fs;
+
 use super::*;
 
 fn host(number: u128) -> HostId {
@@ -89,4 +91,21 @@ fn a_file_that_is_cut_or_foreign_says_nothing() {
         let sight = look(&mut one, &[2]).1[&host(2)];
         assert_eq!((sight.stamp, sight.is_locked), (None, false));
     }
+}
+
+#[test]
+fn a_link_in_place_of_the_file_is_reported_and_not_written_through() {
+    let (pool, secret) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    pool_fs::register(pool.path());
+    let nobody = BTreeSet::new();
+    let own = pool.path().join(PROBE_DIRECTORY).join(host(1).to_string());
+    let instance = InstanceNonce::from_uuid(Uuid::from_u128(1));
+    // The thread has a table of descriptors of its own.
+    let thread = crate::agent::probe::sys::ProbeThread::spawn(host(1), instance, pool.path().to_owned());
+    thread.probe((nobody.clone(), nobody.clone(), false)).unwrap();
+    fs::remove_file(&own).unwrap();
+    std::os::unix::fs::symlink(secret.path(), &own).unwrap();
+    let refused = thread.probe((nobody.clone(), nobody, false)).unwrap_err().to_string();
+    assert!(refused.contains(own.to_str().unwrap()), "{refused}");
+    assert!(fs::read(secret.path()).unwrap().is_empty());
 }

@@ -1,0 +1,15 @@
+//! The gate to the files of pools, [`plasmavmc_sandbox::pool_fs`], for this crate and those above it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+pub use plasmavmc_sandbox::pool_fs::*;
+
+/// Works on a path on a thread that may hang with the storage.
+pub async fn run<T: Send + 'static>(
+    path: impl AsRef<Path>,
+    work: impl FnOnce(PathBuf) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let path = path.as_ref().to_owned();
+    tokio::task::spawn_blocking(move || work(path)).await?
+}

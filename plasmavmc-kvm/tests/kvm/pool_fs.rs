@@ -1,0 +1,184 @@
+//! The gate to the files of pools, against a pool that plants links, devices and pipes.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use plasmavmc_guard::wire::{InheritedFile, OpenMode};
+use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::tool::Tool;
+use plasmavmc_sandbox::Access;
+use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
+
+const SECRET: &str = "of the host";
+
+/// A pool with the file `own`, the link `link` to a file of the host, and the link `directory` to its directory.
+struct Host(tempfile::TempDir);
+
+impl Host {
+    /// This process does not know yet that it is a pool.
+    fn unregistered() -> Self {
+        let host = Self(tempfile::tempdir().unwrap());
+        for directory in ["pool", "etc"] {
+            fs::create_dir(host.path(directory)).unwrap();
+        }
+        fs::write(host.path("etc/secret"), SECRET).unwrap();
+        fs::set_permissions(host.path("etc/secret"), Permissions::from_mode(0o600)).unwrap();
+        fs::write(host.path("pool/own"), "own").unwrap();
+        symlink(host.path("etc/secret"), host.path("pool/link")).unwrap();
+        symlink("../etc", host.path("pool/directory")).unwrap();
+        host
+    }
+
+    fn new() -> Self {
+        let host = Self::unregistered();
+        pool_fs::register(&host.path("pool"));
+        host
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    #[track_caller]
+    fn check_refused<T>(&self, outcome: io::Result<T>, name: &str) {
+        let Err(error) = outcome else {
+            panic!("{name} was accepted");
+        };
+        let names_it = error.to_string().contains(self.path(name).to_str().unwrap());
+        assert!(pool_fs::is_refusal(&error) && names_it, "{name}: {error}");
+        let secret = self.path("etc/secret");
+        assert_eq!(fs::read_dir(self.path("etc")).unwrap().count(), 1);
+        assert_eq!(secret.metadata().unwrap().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_to_string(secret).unwrap(), SECRET);
+    }
+}
+
+fn truncate(path: &Path) -> io::Result<fs::File> {
+    pool_fs::open_with(path, OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC, 0o600)
+}
+
+#[test]
+fn no_link_is_followed_and_no_pipe_is_opened() {
+    let host = Host::new();
+    symlink(host.path("etc/new"), host.path("pool/dangling")).unwrap();
+    rustix::fs::mknodat(CWD, host.path("pool/pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+    for (name, culprit) in [
+        ("pool/link", "pool/link"),
+        ("pool/dangling", "pool/dangling"),
+        ("pool/pipe", "pool/pipe"),
+        ("pool/directory", "pool/directory"),
+        ("pool/directory/secret", "pool/directory"),
+        ("pool/../etc/secret", "pool/.."),
+    ] {
+        let path = host.path(name);
+        host.check_refused(pool_fs::read(&path), culprit);
+        host.check_refused(truncate(&path), culprit);
+        host.check_refused(pool_fs::metadata(&path), culprit);
+        host.check_refused(pool_fs::set_permissions(&path, Permissions::from_mode(0o777)), culprit);
+        host.check_refused(pool_fs::create_dir_all(&path, 0o700), culprit);
+        host.check_refused(pool_fs::read_dir(&path), culprit);
+    }
+}
+
+#[test]
+fn nothing_is_created_renamed_or_removed_below_a_link() {
+    let host = Host::new();
+    let [own, secret, new] = ["pool/own", "pool/directory/secret", "pool/directory/new"].map(|name| host.path(name));
+    for outcome in [
+        pool_fs::create_new(&new, 0o600).map(drop),
+        pool_fs::create_dir(&new, 0o700),
+        pool_fs::remove_file(&secret),
+        pool_fs::remove_dir(&secret),
+        pool_fs::remove_dir_all(&secret),
+        pool_fs::rename(&own, &secret),
+        pool_fs::rename(&secret, &own),
+        pool_fs::rename_no_replace(&own, &new),
+        pool_fs::hard_link(&own, &new),
+        pool_fs::hard_link(&secret, host.path("pool/new")),
+    ] {
+        host.check_refused(outcome, "pool/directory");
+    }
+    // The links themselves can be removed.
+    pool_fs::remove_dir_all(host.path("pool/directory")).unwrap();
+    pool_fs::remove_file(host.path("pool/link")).unwrap();
+    assert_eq!(fs::read_dir(host.path("pool")).unwrap().count(), 1);
+    assert_eq!(fs::read_to_string(host.path("etc/secret")).unwrap(), SECRET);
+}
+
+#[test]
+fn a_link_that_is_swapped_in_at_any_moment_is_never_followed() {
+    let host = Host::new();
+    let (own, link) = (host.path("pool/own"), host.path("pool/link"));
+    let is_done = AtomicBool::new(false);
+    let (mut opened, mut refused, mut leaked) = (0, 0, 0);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(Ordering::Relaxed) {
+                rustix::fs::renameat_with(CWD, &own, CWD, &link, RenameFlags::EXCHANGE).unwrap();
+            }
+        });
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        while (opened < 2000 || refused < 2000) && leaked == 0 && std::time::Instant::now() < deadline {
+            match pool_fs::read_to_string(&own) {
+                Ok(text) if text == SECRET => leaked += 1,
+                Ok(_) => opened += 1,
+                Err(_) => refused += 1,
+            }
+        }
+        is_done.store(true, Ordering::Relaxed);
+    });
+    assert!(leaked == 0 && opened > 0 && refused > 0, "{leaked} {opened} {refused}");
+}
+
+#[test]
+fn a_pool_may_be_configured_through_links() {
+    let host = Host::unregistered();
+    symlink("pool", host.path("relative")).unwrap();
+    symlink(host.path("relative"), host.path("configured")).unwrap();
+    pool_fs::register(&host.path("configured"));
+    let directory = host.path("configured/a/b");
+    pool_fs::create_dir_all(&directory, 0o700).unwrap();
+    truncate(&directory.join("new")).unwrap();
+    let listed = pool_fs::read_dir(&directory).unwrap();
+    let listed: Vec<PathBuf> = listed.map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(listed, [directory.join("new")]);
+    assert!(host.path("pool/a/b/new").is_file());
+    host.check_refused(pool_fs::open(host.path("configured/link")), "configured/link");
+    // Outside of pools, links are followed.
+    assert_eq!(pool_fs::read_to_string(host.path("relative/link")).unwrap(), SECRET);
+}
+
+#[test]
+fn a_huge_file_is_not_read_into_memory() {
+    let host = Host::new();
+    truncate(&host.path("pool/own")).unwrap().set_len(1 << 30).unwrap();
+    host.check_refused(pool_fs::read(host.path("pool/own")), "pool/own");
+}
+
+#[test]
+fn the_guard_gives_qemu_no_file_through_a_link() {
+    let host = Host::unregistered();
+    let mode = OpenMode::Disk {
+        write: true,
+        direct: false,
+        pool_depth: Some(1),
+    };
+    let refused = InheritedFile(host.path("pool/link"), mode).open();
+    host.check_refused(refused, "pool/link");
+    let mut own = fs::File::from(InheritedFile(host.path("pool/own"), mode).open().unwrap());
+    let mut text = String::new();
+    own.read_to_string(&mut text).unwrap();
+    assert_eq!(text, "own");
+}
+
+#[tokio::test]
+async fn a_tool_gets_no_rule_and_no_group_for_what_a_link_leads_to() {
+    let host = Host::new();
+    for (name, culprit) in [("pool/link", "pool/link"), ("pool/directory/secret", "pool/directory")] {
+        let tool = Tool::job("cat").own_file(host.path(name), Access::Write);
+        host.check_refused(tool.command().await, culprit);
+    }
+}
