@@ -7,6 +7,7 @@ mod circles;
 mod commands;
 mod layers;
 mod leftovers;
+mod pools;
 mod purity;
 mod sizes;
 mod source;
@@ -70,6 +71,7 @@ fn find_violations(checkout: &Checkout) -> Result<Vec<Violation>> {
     for source in &sources {
         breaches.extend(leftovers::check(source));
         breaches.extend(commands::check(source));
+        breaches.extend(pools::check(source));
         breaches.extend(sizes::check(source)?);
         if purity::applies_to(&source.path) {
             breaches.extend(purity::check(source)?);
