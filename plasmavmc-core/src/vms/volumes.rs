@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    Disk, DiskLocation, HostId, Image, ImageDigest, OperationId, ShortName, VmId, VmName, VmSpec, Volume,
+    Disk, DiskLocation, HostId, Image, ImageDigest, OperationId, PoolName, ShortName, VmId, VmName, VmSpec, Volume,
 };
 
 use crate::stored::{DroppedImage, Entry, KeptDisks, Key};
@@ -117,6 +117,19 @@ pub fn unused_images(view: &ClusterView) -> BTreeSet<ShortName> {
     dropped.filter(|volume| !used.contains(volume)).collect()
 }
 
+/// The names of the raw volumes' files in a pool. Their guests decide what these begin with, so they have no header.
+pub fn raw_volume_files(view: &ClusterView, pool: &PoolName) -> BTreeSet<String> {
+    let of_vms = view.vm_records().map(|record| (record.id(), record.raw_volumes()));
+    let kept = view.kept_disks.iter();
+    let kept = kept.map(|(vm, kept)| (*vm, kept.value.raw_volumes.clone()));
+    let mut files = BTreeSet::new();
+    for (vm, volumes) in of_vms.chain(kept) {
+        let in_pool = volumes.iter().filter(|volume| volume.pool == *pool);
+        files.extend(in_pool.map(|volume| volume.file_name(vm)));
+    }
+    files
+}
+
 /// The disk or CD-ROM drive of a VM for which QEMU opens this image.
 fn device_using_image<'a>(spec: &'a VmSpec, image: &DiskLocation) -> Option<&'a ShortName> {
     let disk = spec
@@ -159,7 +172,7 @@ pub fn record_pending_image(view: &ClusterView, digest: ImageDigest, by: Operati
 
 #[cfg(test)]
 mod tests {
-    use plasmavmc_types::{BackingImage, Cdrom, Disk, DiskFormat, ImageDigest, PoolName, VmSpecFields};
+    use plasmavmc_types::{BackingImage, Cdrom, Disk, DiskFormat, ImageDigest, VmSpecFields};
 
     use super::*;
     use crate::samples::{Cluster, image, vm_id};
@@ -268,5 +281,19 @@ mod tests {
         assert_eq!(unused_images(&cluster.view), BTreeSet::from([digest(3).volume_name()]));
         cluster.view.vms.clear();
         assert_eq!(unused_images(&cluster.view).len(), 3);
+    }
+
+    #[test]
+    fn only_raw_volumes_of_this_pool_count_as_files_without_a_header() {
+        let files = |format, pool: &str| {
+            let cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| {
+                fields.disks = vec![Disk { format, ..root() }];
+            });
+            raw_volume_files(&cluster.view, &PoolName::new(pool).unwrap())
+        };
+        let file = root().own_volume().unwrap().file_name(vm_id(1));
+        assert_eq!(files(DiskFormat::Raw, "default"), BTreeSet::from([file]));
+        assert!(files(DiskFormat::Raw, "other").is_empty());
+        assert!(files(DiskFormat::Qcow2, "default").is_empty());
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use plasmavmc_core::pools::is_caretaker;
-use plasmavmc_core::vms::volumes::unused_images;
+use plasmavmc_core::vms::volumes::{raw_volume_files, unused_images};
 use plasmavmc_kvm::images::{backing_name, layers};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_storage::import::remove_leftovers;
@@ -104,7 +104,8 @@ impl ImageManager {
         let cancel = CancellationToken::new();
         let _ends = cancel.clone().drop_guard();
         let directory = location.directory.clone();
-        let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &cancel));
+        let raw = self.deps.cache.read(|view| raw_volume_files(view, pool));
+        let cleans = tokio::task::spawn_blocking(move || clean_pool(&directory, &unused, &raw, &cancel));
         tokio::select! {
             _ = self.deps.storage.wait_unresponsive(std::slice::from_ref(location)) => Ok(()),
             cleaned = cleans => cleaned?,
@@ -112,8 +113,13 @@ impl ImageManager {
     }
 }
 
-/// Accesses a pool, so it may hang with its storage.
-fn clean_pool(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &CancellationToken) -> io::Result<()> {
+/// `raw` are the names of files that have no header. Accesses a pool, so it may hang with its storage.
+fn clean_pool(
+    directory: &Path,
+    unused: &BTreeSet<ShortName>,
+    raw: &BTreeSet<String>,
+    cancel: &CancellationToken,
+) -> io::Result<()> {
     remove_leftovers(directory)?;
     let mut files: Vec<PathBuf> = Vec::new();
     for entry in pool_fs::read_dir(directory)? {
@@ -138,13 +144,18 @@ fn clean_pool(directory: &Path, unused: &BTreeSet<ShortName>, cancel: &Cancellat
     }
     // Disks that were kept of deleted VMs count as well. A file that cannot be read may be a clone of anything.
     let mut bases = BTreeSet::new();
-    for path in others.iter().filter(|path| path.is_file()) {
+    let is_raw = |path: &Path| name_of(path).is_some_and(|name| raw.contains(&name));
+    for path in others.iter().filter(|path| !is_raw(path) && path.is_file()) {
         let base = match layers::parse_tag(path, layers::LAYER_INFIX) {
             Some(_) => layers::layer_backing(path),
-            None => backing_name(path).map(|name| name.map(PathBuf::from)),
+            None => match backing_name(path) {
+                // It only begins like a qcow2 file. A guest can write that into a raw disk that no record knows.
+                Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
+                name => name.map(|name| name.map(PathBuf::from)),
+            },
         };
         let base = match base {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) if error.kind() == io::ErrorKind::NotFound || pool_fs::is_refusal(&error) => None,
             base => base?,
         };
         bases.extend(base.and_then(|base| name_of(&base)));
@@ -191,16 +202,31 @@ mod tests {
         late.cancel();
         let is_there = |name: &str| path(name).exists();
         for (cancel, left) in [(late, [true; 3]), (CancellationToken::new(), [true, false, true])] {
-            clean_pool(pool.path(), &unused, &cancel).unwrap();
+            clean_pool(pool.path(), &unused, &BTreeSet::new(), &cancel).unwrap();
             assert_eq!(["image-a", "image-b", "image-c"].map(is_there), left);
         }
         let layer = path(&format!("web-root.7f3c.layer-{:032}", 1));
         std::fs::remove_file(path("web-root.7f3c")).unwrap();
         std::fs::write(&layer, [0; 512]).unwrap();
-        clean_pool(pool.path(), &unused, &CancellationToken::new()).unwrap_err();
+        clean_pool(pool.path(), &unused, &BTreeSet::new(), &CancellationToken::new()).unwrap_err();
         assert!(is_there("image-a"), "a layer without a header may need it");
         std::fs::remove_file(layer).unwrap();
-        clean_pool(pool.path(), &unused, &CancellationToken::new()).unwrap();
+        clean_pool(pool.path(), &unused, &BTreeSet::new(), &CancellationToken::new()).unwrap();
         assert!(!is_there("image-a"));
+    }
+
+    #[test]
+    fn nothing_that_a_guest_writes_into_a_raw_disk_keeps_an_image() {
+        let pool = tempfile::tempdir().unwrap();
+        let path = |name: &str| pool.path().join(name);
+        std::fs::write(path("image-a"), "").unwrap();
+        std::fs::write(path("unknown.7f3c"), b"QFI\xfb\0\0\0\x09").unwrap();
+        let mut forge = Command::new("qemu-img");
+        forge.args(["create", "-q", "-f", "qcow2", "-u", "-F", "raw", "-b", "image-a"]);
+        assert!(forge.arg(path("data.7f3c")).arg("1M").status().unwrap().success());
+        let unused = BTreeSet::from([ShortName::new("image-a").unwrap()]);
+        let raw = BTreeSet::from(["data.7f3c".to_owned()]);
+        clean_pool(pool.path(), &unused, &raw, &CancellationToken::new()).unwrap();
+        assert!(!path("image-a").exists());
     }
 }
