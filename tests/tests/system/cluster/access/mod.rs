@@ -2,6 +2,7 @@
 
 pub mod floods;
 pub mod hostile_disks;
+pub mod hostile_pools;
 pub mod identity;
 pub mod rotate;
 
