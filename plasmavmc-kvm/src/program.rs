@@ -60,6 +60,10 @@ impl ProgramError {
         let problem = self.to_string();
         match self {
             Self::Missing { .. } => PreflightReason::ProgramMissing { program }.for_field(field),
+            Self::Start { source, .. } if crate::pool_fs::is_refusal(source) => {
+                let problem = source.to_string();
+                PreflightReason::ForbiddenInPool { problem }.for_field(field)
+            }
             _ => PreflightReason::ProgramFailed { program, problem }.for_field(field),
         }
     }

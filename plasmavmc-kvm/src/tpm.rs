@@ -90,6 +90,9 @@ fn list_files(directory: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
         let entry = entry?;
         if entry.file_type()?.is_file() {
             files.push(entry.path());
+        } else {
+            // swtpm may open everything in its directory, so a link or a device in there has to be refused.
+            pool_fs::metadata(entry.path())?;
         }
     }
     Ok(files)

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use plasmavmc_guard::wire::{InheritedFile, OpenMode};
 use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::tool::Tool;
+use plasmavmc_kvm::tpm::Tpm;
 use plasmavmc_sandbox::Access;
 use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
 
@@ -172,6 +173,16 @@ fn the_guard_gives_qemu_no_file_through_a_link() {
     let mut text = String::new();
     own.read_to_string(&mut text).unwrap();
     assert_eq!(text, "own");
+}
+
+#[tokio::test]
+async fn no_tpm_starts_in_a_directory_with_a_pipe() {
+    let host = Host::new();
+    fs::create_dir(host.path("pool/tpm")).unwrap();
+    let pipe = host.path("pool/tpm/tpm2-00.permall");
+    rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let refused = Tpm::start(&host.path("pool/tpm")).await.unwrap_err().to_string();
+    assert!(refused.contains(pipe.to_str().unwrap()), "{refused}");
 }
 
 #[tokio::test]
