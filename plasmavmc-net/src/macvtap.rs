@@ -26,8 +26,8 @@ use tokio::runtime;
 use tokio::time::{Instant, sleep};
 
 use crate::NetError;
+use crate::frames::{Direction, card_rules};
 use crate::limits::limit_rule;
-use crate::ports;
 use crate::program::{IP, NFT};
 
 const THREAD_NETNS_PATH: &str = "/proc/thread-self/ns/net";
@@ -114,8 +114,8 @@ impl Macvtap {
             .bandwidth_mb
             .map(|bandwidth_mb| format!("        {}\n", limit_rule(bandwidth_mb)));
         let limit = limit.unwrap_or_default();
-        let ports = ports::incoming_rules("", self.ports.as_ref());
-        let outgoing = ports::outgoing_rules("", self.outgoing.as_ref());
+        let ports = card_rules(Direction::ToGuest, self.ports.as_ref(), false);
+        let outgoing = card_rules(Direction::FromGuest, self.outgoing.as_ref(), false);
         format!(
             "table netdev plasmavmc {{
     chain from_guest {{

@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
+use crate::frames::bridge_chains;
 use crate::limits::limit_chains;
 use crate::links::{gateway_mac, trunk_link_name, tunnel_name};
-use crate::ports::port_filter_chains;
 use crate::routing::Routing;
 use crate::{DesiredNetworks, GuestNic, PrivateNet, transparent, wireguard};
 
@@ -239,13 +239,10 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
         let all = guest.address.iter().map(|(_, own)| own).chain(&guest.extra_addresses);
         all.map(|address| format!("\"{}\" . {address}", guest.tap))
     });
+    let limits = limit_chains(&all);
+    let frames = bridge_chains(&all);
     // Each host has the gateway of a network, with the same addresses, and answers the DHCP requests of its own guests.
     // So nothing from a gateway and no request may get to other hosts.
-    let (limits, ports, trunks) = (
-        limit_chains(&all),
-        port_filter_chains(&all),
-        trunk_chains(&desired.guests),
-    );
     let mut to_hosts = String::new();
     for PrivateNet { network, .. } in &desired.private_networks {
         let (tunnel, mac) = (tunnel_name(network), gateway_mac(network));
@@ -263,7 +260,7 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     set addresses {{
         type ifname . ipv4_addr
 {}    }}
-{ANTI_SPOOFING}{limits}{ports}{trunks}    chain to_hosts {{
+{ANTI_SPOOFING}{limits}{frames}    chain to_hosts {{
         type filter hook postrouting priority filter; policy accept;
 {to_hosts}    }}
 }}
@@ -280,23 +277,6 @@ fn with_trunk_links(guest: &GuestNic) -> impl Iterator<Item = GuestNic> {
     std::iter::once(guest.tap.clone())
         .chain(links)
         .map(|tap| GuestNic { tap, ..guest.clone() })
-}
-
-/// The VLANs of a trunk have links of their own, so a tagged frame at its tap belongs to another VLAN.
-fn trunk_chains(guests: &[GuestNic]) -> String {
-    let trunks = guests.iter().filter(|guest| !guest.vlans.is_empty());
-    let taps = comma_separated(trunks.map(|guest| format!("\"{}\"", guest.tap)));
-    let chain = |(hook, side)| {
-        format!(
-            "    chain trunks_{hook} {{
-        type filter hook {hook} priority filter; policy accept;
-        {side} {{ {taps} }} ether type {{ 0x8100, 0x88a8 }} counter drop
-    }}
-"
-        )
-    };
-    let hooks = [("prerouting", "iifname"), ("postrouting", "oifname")];
-    hooks.into_iter().filter(|_| !taps.is_empty()).map(chain).collect()
 }
 
 /// The elements of a set. nft refuses an empty list.
@@ -379,7 +359,8 @@ mod tests {
 
     #[test]
     fn the_rules_of_a_host_are_these() {
-        let expected = [DELETE_TABLES, ROUTED, GUESTS, ANTI_SPOOFING, TO_HOSTS].concat();
+        let frames = bridge_chains(&sample().guests);
+        let expected = [DELETE_TABLES, ROUTED, GUESTS, ANTI_SPOOFING, &frames, TO_HOSTS].concat();
         let routing = Routing {
             links: ["eth0", "eth1"].map(str::to_owned).into(),
             nfs_servers: [[10, 77, 0, 9].into()].into(),

@@ -67,8 +67,8 @@ pub fn through_card(
     let mut queues = host.within(|| runtime().block_on(direct.open())).unwrap();
     let mut queue = File::from(queues.remove(0));
 
-    // A tap has a header of 10 bytes before each frame.
-    let frame = [&[0; 10][..], &[0xff; 6], &mac, &[0x88, 0xb5], &[7; PACKET_BYTES]].concat();
+    // A tap has a header of 10 bytes before each frame. The type is that of PPPoE.
+    let frame = [&[0; 10][..], &[0xff; 6], &mac, &[0x88, 0x64], &[7; PACKET_BYTES]].concat();
     let before = lab.switch.received("port1");
     for _ in 0..PACKETS {
         queue.write_all(&frame).unwrap();

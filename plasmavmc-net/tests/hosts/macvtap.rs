@@ -14,12 +14,12 @@ use crate::lab::{NetworkLab, runtime};
 const OWN: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0x10];
 const FALSE: [u8; 6] = [0x52, 0x54, 0, 0, 0, 0x11];
 
-/// Sends an empty frame to everybody. A tap expects a header of 10 bytes before each frame.
+/// Sends an empty PPPoE frame to everybody. A tap expects a header of 10 bytes before each frame.
 fn send(queue: &OwnedFd, sender: [u8; 6]) {
     let mut frame = vec![0; 10];
     frame.extend([0xff; 6]);
     frame.extend(sender);
-    frame.extend([0x88, 0xb5]);
+    frame.extend([0x88, 0x64]);
     frame.resize(70, 0);
     let mut queue = File::from(queue.try_clone().unwrap());
     queue.write_all(&frame).unwrap();

@@ -2,6 +2,7 @@
 //!
 //! These tests need root, for network namespaces, and dnsmasq.
 
+mod frames;
 mod lab;
 mod limits;
 mod macvtap;
