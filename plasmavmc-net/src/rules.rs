@@ -76,6 +76,9 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
     if !leftovers.is_empty() {
         rules += &leftover_bridge_rules(leftovers);
     }
+    if !desired.guests.is_empty() {
+        rules += &tap_input_rules(&desired.guests);
+    }
     if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
         rules += &bridge_table(desired);
     }
@@ -206,6 +209,15 @@ fn vlan_isolation_rules(desired: &DesiredNetworks) -> String {
         forward += &format!("        iifname \"{bridge}\" oifname != \"{bridge}\" counter drop\n");
     }
     filter_chains("vlans", &input, &forward)
+}
+
+/// A bridge gives frames for the addresses of switch protocols, 01:80:c2:00:00:0X, straight to its host. They pass no rule
+/// of the bridge, and may hold any packet. All other packets of guests come from their bridge, not from their tap.
+fn tap_input_rules(guests: &[GuestNic]) -> String {
+    let links = guests.iter().flat_map(with_trunk_links);
+    let links = comma_separated(links.map(|link| format!("\"{}\"", link.tap)));
+    let rule = format!("        iifname {{ {links} }} counter drop\n");
+    filter_chains("taps", &rule, &rule)
 }
 
 /// Rules for packets to this host, and for those that it would forward.
@@ -360,7 +372,8 @@ mod tests {
     #[test]
     fn the_rules_of_a_host_are_these() {
         let frames = bridge_chains(&sample().guests);
-        let expected = [DELETE_TABLES, ROUTED, GUESTS, ANTI_SPOOFING, &frames, TO_HOSTS].concat();
+        let taps = tap_input_rules(&sample().guests);
+        let expected = [DELETE_TABLES, ROUTED, &taps, GUESTS, ANTI_SPOOFING, &frames, TO_HOSTS].concat();
         let routing = Routing {
             links: ["eth0", "eth1"].map(str::to_owned).into(),
             nfs_servers: [[10, 77, 0, 9].into()].into(),

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
@@ -11,7 +12,7 @@ use plasmavmc_net::Macvtap;
 use plasmavmc_types::{AllowedPorts, InterfaceName, MacAddress};
 
 use crate::SOON;
-use crate::lab::{NamespaceVm, NetNamespace, NetworkLab, runtime};
+use crate::lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, runtime};
 
 const GUEST: [u8; 6] = [0x52, 0x54, 0, 0, 0, 12];
 const PEER: [u8; 6] = [0x52, 0x54, 0, 0, 0, 13];
@@ -20,6 +21,7 @@ const PROBE: &[u8] = b"the end of a frame under test...";
 /// The end of the frame that follows it, and always passes.
 const MARKER: &[u8] = b"the end of the frame behind that";
 const TCP: u8 = 6;
+const UDP: u8 = 17;
 const SCTP: u8 = 132;
 
 /// The kinds of cards, from the strictest to the most open.
@@ -181,4 +183,32 @@ fn a_card_without_a_bridge_passes_the_same_frames() {
         };
         check(card, &guest, &peer);
     }
+}
+
+#[test]
+fn a_guest_does_not_reach_its_host_at_the_address_of_a_switch_protocol() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 12);
+    lab.start(&[&web]);
+    web.space.check(&lab.stranger, STRANGER, true);
+    let host = &lab.servers[0].space;
+    host.ip("address add 10.1.0.1/24 dev eth0\n");
+    host.within(|| {
+        for links in ["all", "pv12"] {
+            std::fs::write(format!("/proc/sys/net/ipv4/conf/{links}/rp_filter"), "0").unwrap();
+        }
+    });
+    let service = host.socket(Ipv4Addr::UNSPECIFIED, 123);
+    let guest = End::of_card(&web.space, GUEST);
+    let arrives = || {
+        guest.send(
+            [1, 0x80, 0xc2, 0, 0, 0x0e],
+            &ipv4(UDP, 0, &[0, 123, 0, 123, 0, 40, 0, 0]),
+        );
+        service.recv_from(&mut [0; 64]).is_ok()
+    };
+    assert!(!arrives());
+    // Only the rules keep it out.
+    host.run("nft", &["flush", "ruleset"]);
+    assert!((0..20).any(|_| arrives()));
 }
