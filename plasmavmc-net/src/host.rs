@@ -108,13 +108,13 @@ impl HostNetwork {
         routing
             .disable_stale_forwarding(&self.state_dir)
             .map_err(NetError::file_io("write", &self.state_dir))?;
-        let rules = nft_ruleset(&desired, &leftovers, &routing);
+        let mtu = observed.guest_mtu(&desired);
+        let rules = nft_ruleset(&desired, &leftovers, &routing, mtu);
         warnings.extend(route_udp_answers(&desired, &file, &rules).await);
         let written = fs::write(&file, rules).await;
         written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         dnsmasq::stop_unused(&self.state_dir, &desired).await?;
-        let mtu = observed.guest_mtu(&desired);
         IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
         refused.extend(connect_vlans(&observed, &desired).await?);
         if !is_needed && leftovers.is_empty() {

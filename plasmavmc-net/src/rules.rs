@@ -29,6 +29,8 @@ delete table bridge plasmavmc
 /// Private and link-local addresses, and those that carriers and VPNs use.
 const LAN_RANGES: &str = "10.0.0.0/8, 100.64.0.0/10, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16";
 
+const TCP_AND_IP_HEADER_BYTES: u32 = 40;
+
 /// What a guest may send. The sets and the map that these chains use depend on the guests.
 const ANTI_SPOOFING: &str = "    chain from_guest {
         type filter hook prerouting priority dstnat; policy accept;
@@ -60,8 +62,8 @@ const ANTI_SPOOFING: &str = "    chain from_guest {
 ";
 
 /// The file for `nft -f`. If the desired state is empty, it removes our tables. `leftovers` are our bridges that are no
-/// longer desired but still have a VM.
-pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing) -> String {
+/// longer desired but still have a VM. `mtu` is that of guests in private networks without encryption.
+pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, routing: &Routing, mtu: u32) -> String {
     let mut rules = DELETE_TABLES.to_owned();
     // Without a private network there is nothing to route, and the kernel need not track connections.
     if !desired.private_networks.is_empty() {
@@ -82,7 +84,7 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
     if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
         rules += &bridge_table(desired);
     }
-    rules
+    rules + &segment_size_rules(desired, mtu)
 }
 
 fn inet_table(desired: &DesiredNetworks, routing: &Routing) -> String {
@@ -283,6 +285,38 @@ fn bridge_table(desired: &DesiredNetworks) -> String {
     )
 }
 
+/// A bridge drops packets that are too large without an error. So TCP must agree on segments that fit, also with a guest
+/// that ignores the MTU of its network. The rules are at the cards, because a guest may leave the host of its peer later.
+fn segment_size_rules(desired: &DesiredNetworks, mtu: u32) -> String {
+    let (mut from, mut to) = (String::new(), String::new());
+    for PrivateNet { network, .. } in &desired.private_networks {
+        let is_member = |guest: &&GuestNic| guest.address.is_some_and(|(number, _)| number == network.number);
+        let members = desired.guests.iter().filter(is_member);
+        let taps = comma_separated(members.map(|guest| format!("\"{}\"", guest.tap)));
+        if taps.is_empty() {
+            continue;
+        }
+        let size = network.guest_mtu(mtu).saturating_sub(TCP_AND_IP_HEADER_BYTES);
+        let clamp = format!("{{ {taps} }} tcp option maxseg size > {size} tcp option maxseg size set {size}");
+        from += &format!("        tcp flags & syn == syn iifname {clamp}\n");
+        to += &format!("        tcp flags & syn == syn oifname {clamp}\n");
+    }
+    if from.is_empty() {
+        return from;
+    }
+    format!(
+        "table bridge plasmavmc {{
+    chain segments_from_guests {{
+        type filter hook prerouting priority filter; policy accept;
+{from}    }}
+    chain segments_to_guests {{
+        type filter hook postrouting priority filter; policy accept;
+{to}    }}
+}}
+"
+    )
+}
+
 /// A card, and its link into each VLAN of its trunk. They have the same rules.
 fn with_trunk_links(guest: &GuestNic) -> impl Iterator<Item = GuestNic> {
     let links = guest.vlans.iter().map(|vlan| trunk_link_name(&guest.tap, *vlan));
@@ -372,13 +406,24 @@ mod tests {
     #[test]
     fn the_rules_of_a_host_are_these() {
         let frames = bridge_chains(&sample().guests);
+        let segments = segment_size_rules(&sample(), 1450);
         let taps = tap_input_rules(&sample().guests);
-        let expected = [DELETE_TABLES, ROUTED, &taps, GUESTS, ANTI_SPOOFING, &frames, TO_HOSTS].concat();
+        let expected = [
+            DELETE_TABLES,
+            ROUTED,
+            &taps,
+            GUESTS,
+            ANTI_SPOOFING,
+            &frames,
+            TO_HOSTS,
+            &segments,
+        ]
+        .concat();
         let routing = Routing {
             links: ["eth0", "eth1"].map(str::to_owned).into(),
             nfs_servers: [[10, 77, 0, 9].into()].into(),
         };
-        assert_eq!(nft_ruleset(&sample(), &BTreeSet::new(), &routing), expected);
+        assert_eq!(nft_ruleset(&sample(), &BTreeSet::new(), &routing, 1450), expected);
     }
 
     #[test]
@@ -387,7 +432,7 @@ mod tests {
             storage_addresses: [[10, 1, 0, 2].into()].into(),
             ..sample()
         };
-        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default());
+        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default(), 1450);
         let expected = "iifname \"pn7\" ct state new ip daddr { 10.1.0.2, 10.77.0.2, 10.77.0.3 } counter drop";
         assert!(rules.contains(expected), "{rules}");
     }
@@ -410,7 +455,7 @@ mod tests {
     }
 }
 "#;
-        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default());
+        let rules = nft_ruleset(&desired, &BTreeSet::new(), &Routing::default(), 1450);
         assert!(rules.contains(expected), "{rules}");
     }
 
@@ -420,6 +465,7 @@ mod tests {
             &DesiredNetworks::default(),
             &["pn7".to_owned()].into(),
             &Routing::default(),
+            1450,
         );
         for expected in [
             "iifname \"pn7\" ct state new tcp dport != 53 counter drop",
@@ -431,7 +477,7 @@ mod tests {
 
     #[test]
     fn a_host_loads_only_the_tables_that_it_needs() {
-        let rules = |desired: &DesiredNetworks| nft_ruleset(desired, &BTreeSet::new(), &Routing::default());
+        let rules = |desired: &DesiredNetworks| nft_ruleset(desired, &BTreeSet::new(), &Routing::default(), 1450);
         assert_eq!(rules(&DesiredNetworks::default()), DELETE_TABLES);
         let on_lans = DesiredNetworks {
             private_networks: Vec::new(),

@@ -9,12 +9,12 @@ mod macvtap;
 mod ports;
 
 use std::ffi::OsString;
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, VAULT, subnet};
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::BindToDevice;
+use nix::sys::socket::sockopt::{BindToDevice, TcpMaxSeg};
+use nix::sys::socket::{getsockopt, setsockopt};
 use plasmavmc_net::{DesiredNetworks, VlanNet};
 use plasmavmc_types::{BridgeName, ShortName, VlanId};
 
@@ -103,6 +103,27 @@ fn a_guest_speaks_only_with_its_own_addresses() {
     let false_address = Ipv4Addr::new(10, 90, 7, 66);
     web.space.ip(&format!("address add {false_address}/24 dev eth0\n"));
     web.space.check_from(false_address, &db.space, db.address(), false);
+}
+
+#[test]
+fn guests_that_ignore_the_mtu_of_an_encrypted_network_agree_on_segments_that_fit() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let db = NamespaceVm::new("db", 0, Some(7), 11);
+    // Only one of them has rules here, as if the other were on another host.
+    let mut wanted = lab.wanted(0, &[&web]);
+    wanted.private_networks[0].network.encrypted = true;
+    lab.servers[0].apply(&wanted);
+    web.plug(&lab.servers);
+    db.plug(&lab.servers);
+    let listener = db.space.within(|| TcpListener::bind((db.address(), 0)).unwrap());
+    let address = listener.local_addr().unwrap();
+    let client = web.space.within(|| TcpStream::connect_timeout(&address, SOON).unwrap());
+    for stream in [client, listener.accept().unwrap().0] {
+        // Headers take 40 of the 1370 bytes, and timestamps 12.
+        let size = getsockopt(&stream, TcpMaxSeg).unwrap();
+        assert!((1318..=1330).contains(&size), "{size}");
+    }
 }
 
 #[test]
