@@ -213,7 +213,13 @@ pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) 
     if !editor.record.spec.nics.iter().any(|nic| nic.name == *name) {
         return Err(no_such_device("network card", name));
     }
-    unplug(qmp, &nic_device_id(name)).await?;
+    // The guest can refuse to release the card, but it cannot bring this link up again.
+    let link = json!({ "name": netdev_id(name), "up": false });
+    qmp.execute("set_link", link).await?;
+    unplug(qmp, &nic_device_id(name)).await.map_err(|error| match error {
+        MachineError::NotReleased { .. } => MachineError::CardNotReleased { name: name.to_string() },
+        other => other,
+    })?;
     qmp.execute("netdev_del", json!({ "id": netdev_id(name) })).await?;
     editor.record.slots.release(HotplugKind::Nic, name);
     editor.update_spec(|fields| {

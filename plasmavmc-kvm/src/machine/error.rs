@@ -52,6 +52,8 @@ pub enum MachineError {
     DidNotPowerOff { timeout: Duration },
     #[error("the guest did not release {device} within {} s; the device remains attached", timeout.as_secs_f32())]
     NotReleased { device: String, timeout: Duration },
+    #[error("the guest did not release network card {name}; the card is disconnected, but remains attached")]
+    CardNotReleased { name: String },
     #[error("{0}")]
     Migration(String),
     #[error("{kind} {name:?} not found in this VM")]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::Result;
 use plasmavmc_kvm::images::QemuImg;
 use plasmavmc_kvm::machine::{HotplugCommand, Machine, MachineError};
+use plasmavmc_kvm::qga::ExecExit;
 use plasmavmc_tests::lab::machine::{TestHost, disk, micro_spec, wait_for_boot};
 use plasmavmc_types::{DiskFormat, MacAddress, Nic, NicNetwork, ShortName};
 
@@ -104,4 +105,38 @@ async fn network_cards_come_and_go(machine: &Machine) -> Result<()> {
         .await?;
     assert!(!has_card().await);
     Ok(())
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_removed_card_is_disconnected_although_its_guest_keeps_it() {
+        at_a_place(async |place| {
+            let name = ShortName::new("net0")?;
+            let card = Nic::new(
+                name.clone(),
+                MacAddress::new([0x52, 0x54, 0, 1, 2, 3])?,
+                NicNetwork::User,
+            );
+            // Without its two drivers for hotplug, the guest releases nothing.
+            let options = "micro.ip=10.0.2.15/24 acpiphp.disable=1 pcie_ports=compat";
+            let spec = micro_spec("keeps", options, |fields| fields.nics.push(card))?;
+            let machine = place.launch(spec).await?;
+            machine.cont().await?;
+            wait_for_boot(&machine).await?;
+            let script = "ip link set eth0 down; ip link set eth0 up; ping -c 1 -W 3 10.0.2.2";
+            let ping = exec("/bin/sh", &["-c", script]);
+            let before = machine.agent().exec(&ping, SOON).await?;
+            assert!(before.end == ExecExit::Exited(0), "{before:?}");
+
+            let removed = machine.change_devices(HotplugCommand::RemoveNic { name }).await;
+            let refused = removed.unwrap_err();
+            assert!(matches!(refused, MachineError::CardNotReleased { .. }), "{refused}");
+            let after = machine.agent().exec(&ping, SOON).await?;
+            assert!(after.end == ExecExit::Exited(1), "{after:?}");
+            machine.kill().await?;
+            Ok(())
+        });
+    }
 }
