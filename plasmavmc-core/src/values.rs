@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use plasmavmc_types::{
-    AttemptId, FirmwarePart, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, Role,
-    ShortName, SshKey, Timings, TokenId, UserName, VmId, VmName, Volume,
+    AttemptId, FirmwarePart, HostId, HostName, Incarnation, LabelKey, LabelValue, OperationId, PoolName, PortRanges,
+    Role, ShortName, SshKey, Timings, TokenId, UserName, VmId, VmName, Volume,
 };
 use serde::{Deserialize, Serialize};
 
@@ -352,6 +352,9 @@ pub struct UserScope {
     /// The networks that the user may connect VMs to. Empty: [`UserScope::DEFAULT_NETWORK`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<ShortName>,
+    /// The ports of the hosts that the user may expose.
+    #[serde(default, skip_serializing_if = "PortRanges::is_empty")]
+    pub ports: PortRanges,
 }
 
 impl UserScope {

@@ -516,11 +516,13 @@ step('a user with TOTP', async () => {
   await page.picks('Actions for tess', 'Role and limits…');
   await page.field('Only their own VMs, with quotas').check();
   await page.fills({ 'Label of their VMs': 'team=blue', 'Maximum VMs': '2' });
+  await page.fills({ 'Host ports that they may forward': '8000-8100, 80' });
   await audit(page);
   await page.confirms('Save');
   await tess.sees('You have been logged out');
   assert.equal(await tess.getByText('is not responding').count(), 0);
   assert.equal(Number((await json('user list'))[0].only.max_vms), 2);
+  assert.equal((await json('user list'))[0].only.ports, '80,8000-8100');
   await page.picks('Actions for tess', 'Turn off two-factor…');
   await page.confirms('Turn off');
   await tess.logsIn(origins[0], 'tess', 'correct horse');

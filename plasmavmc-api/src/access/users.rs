@@ -15,7 +15,7 @@ use plasmavmc_proto::api::{
 use plasmavmc_proto::convert::role::role_from_api;
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction, User};
-use plasmavmc_types::{LabelKey, LabelValue, Role, ShortName, UserName};
+use plasmavmc_types::{LabelKey, LabelValue, PortRanges, Role, ShortName, UserName};
 use tonic::{Request, Response};
 
 use crate::access::{authority, logins, oidc, tokens};
@@ -40,6 +40,7 @@ fn limits_to_api(limits: &UserScope) -> api::Limits {
     api::Limits {
         key: limits.key.to_string(),
         value: limits.value.to_string(),
+        ports: limits.ports.to_string(),
         max_vms: limits.quota.vms,
         max_memory_mb: limits.quota.memory_mb,
         max_disk_mb: limits.quota.disk_mb,
@@ -57,6 +58,7 @@ fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError
     Ok(UserScope {
         key: LabelKey::new(only.key.as_str())?,
         value: LabelValue::new(only.value.as_str())?,
+        ports: PortRanges::new(&only.ports)?,
         networks: only
             .networks
             .iter()

@@ -19,6 +19,7 @@ use crate::{Backend, events, images, operations};
 pub async fn bob(cluster: &SimulatedCluster, quota: QuotaAmounts) -> Backend {
     let name = UserName::new("bob").unwrap();
     let limits = UserScope {
+        ports: Default::default(),
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),

@@ -154,6 +154,7 @@ fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits 
     Limits {
         key,
         value,
+        ports: quota.ports.unwrap_or_default(),
         max_vms: quota.max_vms.unwrap_or(0),
         max_memory_mb: quota.max_memory.unwrap_or(0),
         max_disk_mb: quota.max_disk.unwrap_or(0),

@@ -128,6 +128,9 @@ pub struct QuotaArgs {
     /// Network that the user can connect VMs to (repeatable) [default: private]
     #[arg(long, value_name = "NAME", requires = "only")]
     pub network: Vec<String>,
+    /// Ports of the hosts that the user can expose, such as 80,8000-8100 [default: none]
+    #[arg(long, value_name = "PORTS", requires = "only")]
+    pub ports: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

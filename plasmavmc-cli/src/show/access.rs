@@ -35,6 +35,9 @@ pub fn limits_text(limits: Option<&Limits>) -> String {
     if !limits.networks.is_empty() {
         text.push_str(&format!(", in {}", limits.networks.join(" or ")));
     }
+    if !limits.ports.is_empty() {
+        text.push_str(&format!(", ports {}", limits.ports));
+    }
     text
 }
 
@@ -81,6 +84,7 @@ mod tests {
             only: None,
         };
         let limits = |max_vms, max_memory_mb, max_disk_mb| Limits {
+            ports: String::new(),
             networks: Vec::new(),
             key: "owner".to_owned(),
             value: "bob".to_owned(),

@@ -226,6 +226,7 @@ impl Scope {
             return Err(rejection(Code::Aborted, "USER_CHANGED", message));
         };
         check_privileges(user, limits, requested, vm_spec(view, vm))?;
+        check_granted_ports(user, limits, requested, vm_spec(view, vm))?;
         check_foreign_labels(view, user, requested, vm_spec(view, vm))?;
         let has_run = view.vms.get(&vm).is_some_and(|vm| vm.status.is_some());
         if has_run && vm_spec(view, vm).is_some_and(|before| !before.own_volumes().is_subset(&requested.own_volumes()))
@@ -313,6 +314,32 @@ fn check_privileges(
         }
         None => return Ok(()),
     };
+    Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
+}
+
+/// Rejects ports that no admin has granted to the user, unless the VM already has them. Clients take what answers at a
+/// port of a host for a service of that host.
+fn check_granted_ports(
+    user: &UserName,
+    limits: &UserScope,
+    requested: &VmSpec,
+    before: Option<&VmSpec>,
+) -> Result<(), Rejection> {
+    let had = before.map_or(&[][..], |before| before.exposed_ports.as_slice());
+    let refused = requested.exposed_ports.iter().find(|exposed| {
+        let is_kept = had
+            .iter()
+            .any(|had| had.port == exposed.port && (had.udp || !exposed.udp));
+        !is_kept && !limits.ports.contains(exposed.port.get())
+    });
+    let Some(exposed) = refused else { return Ok(()) };
+    let granted = if limits.ports.is_empty() {
+        String::new()
+    } else {
+        format!(", only {}", limits.ports)
+    };
+    let port = exposed.port;
+    let message = format!("user {user} is not allowed to expose port {port}{granted}: ask an admin to grant it");
     Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message))
 }
 

@@ -20,7 +20,8 @@ const ALL: (u16, u16) = (1, u16::MAX);
 pub struct AllowedPorts(BTreeMap<Option<IpNet>, PortRanges>);
 
 /// In order and without overlaps, as nft requires.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct PortRanges(Vec<(u16, u16)>);
 
 impl AllowedPorts {
@@ -84,6 +85,22 @@ impl AllowedPorts {
 }
 
 impl PortRanges {
+    /// Reads a list such as `80,8000-8100`. An empty text is an empty list.
+    pub fn new(text: &str) -> Result<Self, ValidationError> {
+        if text.trim().is_empty() {
+            return Ok(Self::default());
+        }
+        if text.contains('@') {
+            let problem = "cannot have addresses here; example: 80,8000-8100";
+            return Err(ValidationError::new("list of ports", problem));
+        }
+        Ok(AllowedPorts::new(text)?.open().cloned().unwrap_or_default())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub fn is_all(&self) -> bool {
         self.0 == [ALL]
     }
@@ -96,7 +113,7 @@ impl PortRanges {
             .map(|(port, _)| *port)
     }
 
-    fn contains(&self, port: u16) -> bool {
+    pub fn contains(&self, port: u16) -> bool {
         self.0.iter().any(|(first, last)| (*first..=*last).contains(&port))
     }
 
@@ -187,9 +204,36 @@ impl From<AllowedPorts> for String {
     }
 }
 
+impl TryFrom<String> for PortRanges {
+    type Error = ValidationError;
+
+    fn try_from(text: String) -> Result<Self, ValidationError> {
+        Self::new(&text)
+    }
+}
+
+impl From<PortRanges> for String {
+    fn from(ports: PortRanges) -> Self {
+        ports.to_string()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_plain_list_of_ports_may_be_empty_and_has_no_addresses() {
+        for (text, expected) in [
+            ("", Some("")),
+            ("8000-8100, 80", Some("80,8000-8100")),
+            ("80@10.0.0.1", None),
+            ("0", None),
+        ] {
+            let read = PortRanges::new(text).ok().map(String::from);
+            assert_eq!(read.as_deref(), expected, "{text}");
+        }
+    }
 
     #[test]
     fn ports_are_numbers_and_ranges_in_order_and_apart() {

@@ -41,13 +41,14 @@ const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
   memory: only?.maxMemoryMb ? typedSize(only.maxMemoryMb) : '',
   disk: only?.maxDiskMb ? typedSize(only.maxDiskMb) : '',
   networks: only?.networks.join() ?? '',
+  ports: only?.ports ?? '',
 });
 
 type Access = ReturnType<typeof accessValues>;
 
 const ownLabel = (name: string) => `owner=${name || 'NAME'}`;
 
-function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, networks }: Access) {
+function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, networks, ports }: Access) {
   if (Number(role) === Role.ADMIN || !isLimited) return { role: Number(role) };
   const [, key, value] = (only.trim() || ownLabel(name)).match(/^([^=]+)=(.+)$/) ?? [];
   Mistakes.check({
@@ -57,7 +58,7 @@ function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, ne
     disk: disk && wrongSize(disk),
   });
   const quota = { maxVms: BigInt(vms), maxMemoryMb: parseSize(memory), maxDiskMb: parseSize(disk) };
-  return { role: Number(role), only: { key, value, networks: words(networks), ...quota } };
+  return { role: Number(role), only: { key, value, networks: words(networks), ports, ...quota } };
 }
 
 function AccessFields({ name, form }: { name: string; form: Pick<FormState<Access>, 'field' | 'values'> }) {
@@ -84,6 +85,11 @@ function AccessFields({ name, form }: { name: string; form: Pick<FormState<Acces
             names={networks ?? []}
             hint="If none is selected, only “private” is allowed."
             {...form.field('networks')}
+          />
+          <Field
+            label="Host ports that they may forward"
+            hint="Such as 80, 8000-8100. Empty: none."
+            {...form.field('ports')}
           />
         </>
       )}

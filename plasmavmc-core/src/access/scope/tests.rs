@@ -1,6 +1,6 @@
 use std::num::NonZeroU16;
 
-use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, Role, ShortName, VmSpecFields};
+use plasmavmc_types::{Disk, DiskLocation, ExposedPort, PoolName, PortRanges, Role, ShortName, VmSpecFields};
 
 use super::*;
 use crate::networks::exposed;
@@ -15,6 +15,7 @@ fn bob() -> UserName {
 
 fn user(quota: QuotaAmounts) -> User {
     let limits = UserScope {
+        ports: Default::default(),
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
@@ -212,6 +213,40 @@ fn a_limited_user_gets_no_other_network_and_no_higher_priority() {
     }
     assert!(is_allowed(&|fields| fields.priority = 1));
     assert!(!is_allowed(&|fields| fields.priority = 255));
+}
+
+#[test]
+fn a_limited_user_exposes_only_granted_ports_and_keeps_those_of_a_vm() {
+    let exposing = |port: u16, udp: bool| {
+        move |fields: &mut VmSpecFields| {
+            owned("bob")(fields);
+            fields.exposed_ports = vec![ExposedPort {
+                port: NonZeroU16::new(port).unwrap(),
+                guest_port: NonZeroU16::MIN,
+                udp,
+            }];
+        }
+    };
+    let mut view = Cluster::with_hosts(1).with_custom_vm(1, exposing(3000, false)).view;
+    for (granted, port, udp, refusal) in [
+        ("", 80, false, Some("expose port 80: ask an admin")),
+        ("", 3000, false, None),
+        ("", 3000, true, Some("expose port 3000")),
+        ("80,8000-8100", 8100, true, None),
+        ("80,8000-8100", 8101, false, Some("port 8101, only 80,8000-8100")),
+    ] {
+        let mut limited = user(QuotaAmounts::default());
+        limited.only.as_mut().unwrap().ports = PortRanges::new(granted).unwrap();
+        let scope = Scope::for_user(&bob(), &limited);
+        view.users.insert(bob(), Stored::new(limited, 7));
+        let wanted = spec(&view, 1).edit(exposing(port, udp)).unwrap();
+        let charged = scope.charge_vm_quota(&view, vm_id(1), &wanted, Transaction::new());
+        match (charged, refusal) {
+            (Ok(_), None) => {}
+            (Err(refused), Some(words)) => assert!(refused.message.contains(words), "{}", refused.message),
+            (found, _) => panic!("port {port}: {found:?}"),
+        }
+    }
 }
 
 #[test]

@@ -178,6 +178,7 @@ async fn a_limited_user_gets_the_same_answer_for_vms_of_others_as_for_none() {
     let add = async |write: Transaction| backend.change(|_| Ok(Some(write.clone()))).await.unwrap();
     let secret = Secret::generate();
     let limits = UserScope {
+        ports: Default::default(),
         networks: Vec::new(),
         key: LabelKey::new("owner").unwrap(),
         value: LabelValue::new("bob").unwrap(),
