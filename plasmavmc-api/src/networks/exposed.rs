@@ -3,21 +3,28 @@
 //! One task opens and closes the ports as the records say. A port that cannot be opened becomes a warning of this host,
 //! and is tried again. When a port closes, its connections end.
 //!
-//! Must never: listen at another address than the one where the operator lets clients connect.
+//! A port that another program has held belongs to the host, also while that program restarts and after a reboot. A file
+//! with the number of the port records this, until root removes it.
+//!
+//! Must never: listen at another address than the one where the operator lets clients connect; give a guest the clients of
+//! a service of the host.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{io, mem};
 
 use chainfire::transport;
-use chainfire::transport::Address as Listen;
+use chainfire::transport::{Address as Listen, BindError};
 use futures::{Stream, StreamExt, future};
-use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client, forward_targets};
+use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client, forward_targets, serves_address};
 use plasmavmc_proto::api::connect_request::Target;
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
+use tokio::fs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, watch};
@@ -32,8 +39,10 @@ use crate::{Member, connect};
 
 /// The most connections to one port. One client gets at most half of them.
 const MAX_CONNECTIONS: usize = 1000;
-/// The retry interval for a port that is already in use on this host.
+/// The retry interval for a port that cannot be opened on this host.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// A socket that this server has closed lives on for a moment, in tasks that end and in programs that start.
+const CLOSE_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait if the process has no file descriptor for a new connection.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -42,6 +51,8 @@ struct PortForwarder {
     member: Arc<Member>,
     /// Where clients connect to this server.
     listen: Listen,
+    /// Has a file for each port that belongs to another program.
+    held_dir: PathBuf,
     open: BTreeMap<NonZeroU16, PortListener>,
     /// What this host reports about ports that cannot be opened.
     warnings: watch::Sender<Vec<String>>,
@@ -53,12 +64,48 @@ struct PortListener {
     task: JoinSet<()>,
 }
 
-/// Starts the task that keeps the ports open until this server stops.
-pub fn spawn_forwarder(member: Arc<Member>, listen: Listen, warnings: watch::Sender<Vec<String>>) -> JoinHandle<()> {
+struct Sockets {
+    address: SocketAddr,
+    tcp: TcpListener,
+    udp: Option<UdpSocket>,
+}
+
+/// Why a port stays closed on this host.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error("it belongs to another program. If that is gone for good, remove {}", file.display())]
+    Held { file: PathBuf },
+    #[error("cannot access {}: {error}", file.display())]
+    File { file: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Tcp(#[from] BindError),
+    #[error("{0}")]
+    Socket(#[from] io::Error),
+}
+
+impl OpenError {
+    fn is_in_use(&self) -> bool {
+        match self {
+            Self::Tcp(BindError::Bind { source, .. }) | Self::Socket(source) => {
+                source.kind() == io::ErrorKind::AddrInUse
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Starts the task that keeps the ports open until this server stops. `state_dir` is that of the server.
+pub fn spawn_forwarder(
+    member: Arc<Member>,
+    listen: Listen,
+    state_dir: &Path,
+    warnings: watch::Sender<Vec<String>>,
+) -> JoinHandle<()> {
     let stop = member.backend.stop.clone();
     let ports = PortForwarder {
         member,
         listen,
+        held_dir: state_dir.join("held-ports"),
         open: BTreeMap::new(),
         warnings,
     };
@@ -107,17 +154,19 @@ impl PortForwarder {
             if self.open.contains_key(number) {
                 continue;
             }
-            match self.bind(*number, target.udp).await {
-                Ok((listener, udp)) => {
+            match open_port(&self.listen.with_port(number.get()), &self.held_dir, target.udp).await {
+                Ok(Sockets { address, tcp, udp }) => {
                     let mut task = JoinSet::new();
                     if let Some(socket) = udp {
-                        task.spawn(task::boxed(super::udp::forward(
-                            Arc::clone(&self.member),
-                            socket,
-                            *target,
-                        )));
+                        let member = Arc::clone(&self.member);
+                        task.spawn(task::boxed(super::udp::forward(member, socket, address.ip(), *target)));
                     }
-                    task.spawn(task::boxed(accept_clients(Arc::clone(&self.member), listener, *target)));
+                    task.spawn(task::boxed(accept_clients(
+                        Arc::clone(&self.member),
+                        tcp,
+                        address.ip(),
+                        *target,
+                    )));
                     self.open.insert(*number, PortListener { target: *target, task });
                 }
                 Err(error) => {
@@ -127,16 +176,6 @@ impl PortForwarder {
             }
         }
         warnings
-    }
-
-    async fn bind(&self, port: NonZeroU16, with_udp: bool) -> Result<(TcpListener, Option<UdpSocket>), String> {
-        let address = self.listen.with_port(port.get()).to_string();
-        let listener = transport::bind(&address).await.map_err(|error| error.to_string())?;
-        if !with_udp {
-            return Ok((listener, None));
-        }
-        let udp = async { UdpSocket::bind(listener.local_addr()?).await }.await;
-        Ok((listener, Some(udp.map_err(|error| format!("UDP: {error}"))?)))
     }
 
     fn set_warnings(&self, warnings: Vec<String>) {
@@ -150,8 +189,69 @@ impl PortForwarder {
     }
 }
 
-/// Accepts the clients of one port.
-async fn accept_clients(member: Arc<Member>, listener: TcpListener, target: ForwardTarget) {
+/// Opens a port, unless another program holds it or has held it.
+async fn open_port(address: &Listen, held_dir: &Path, with_udp: bool) -> Result<Sockets, OpenError> {
+    let file = held_dir.join(address.port().to_string());
+    match fs::try_exists(&file).await {
+        Ok(false) => {}
+        Ok(true) => return Err(OpenError::Held { file }),
+        Err(error) => return Err(OpenError::File { file, error }),
+    }
+    let mut bound = bind(address, with_udp).await;
+    if bound.as_ref().is_err_and(OpenError::is_in_use) {
+        sleep(CLOSE_DELAY).await;
+        bound = bind(address, with_udp).await;
+    }
+    if !bound.as_ref().is_err_and(OpenError::is_in_use) || !has_service(address.port()).await? {
+        return bound;
+    }
+    let recorded = async {
+        fs::create_dir_all(held_dir).await?;
+        fs::write(&file, "").await
+    }
+    .await;
+    Err(match recorded {
+        Ok(()) => OpenError::Held { file },
+        Err(error) => OpenError::File { file, error },
+    })
+}
+
+/// Whether a program waits for clients at this port. An outgoing connection has its port by chance, and leaves no claim.
+async fn has_service(port: u16) -> Result<bool, OpenError> {
+    let own = format!(":{port:04X}");
+    for table in ["tcp", "tcp6", "udp", "udp6"] {
+        let file = Path::new("/proc/self/net").join(table);
+        let sockets = match fs::read_to_string(&file).await {
+            Ok(sockets) => sockets,
+            // The host has no IPv6.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(OpenError::File { file, error }),
+        };
+        let is_waiting = |line: &str| {
+            let mut ends = line.split_whitespace().skip(1);
+            ends.next().is_some_and(|local| local.ends_with(&own))
+                && ends.next().is_some_and(|peer| peer.ends_with(":0000"))
+        };
+        if sockets.lines().any(is_waiting) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn bind(address: &Listen, with_udp: bool) -> Result<Sockets, OpenError> {
+    let tcp = transport::bind(&address.to_string()).await?;
+    let address = tcp.local_addr()?;
+    let udp = if with_udp {
+        Some(UdpSocket::bind(address).await?)
+    } else {
+        None
+    };
+    Ok(Sockets { address, tcp, udp })
+}
+
+/// Accepts the clients of one port. `listen` is the address of the listener.
+async fn accept_clients(member: Arc<Member>, listener: TcpListener, listen: IpAddr, target: ForwardTarget) {
     let permits = PermitPool::new(MAX_CONNECTIONS);
     let mut connections = JoinSet::new();
     loop {
@@ -160,6 +260,7 @@ async fn accept_clients(member: Arc<Member>, listener: TcpListener, target: Forw
             Some(_) = connections.join_next() => continue,
         };
         match accepted {
+            Ok((client, _)) if !client.local_addr().is_ok_and(|own| serves_address(listen, own.ip())) => {}
             Ok((_, address))
                 if !member
                     .backend
@@ -245,6 +346,34 @@ mod tests {
 
     fn said(data: &[u8]) -> Result<ConnectResponse, Status> {
         Ok(ConnectResponse { data: data.to_vec() })
+    }
+
+    #[tokio::test]
+    async fn a_port_that_another_program_has_held_stays_closed_until_its_file_is_removed() {
+        let state = tempfile::tempdir().unwrap();
+        let held_dir = state.path().join("held-ports");
+        // No other test uses this address, so the port is free when the service has ended.
+        let service = TcpListener::bind("127.0.0.93:0").await.unwrap();
+        let address: Listen = service.local_addr().unwrap().to_string().parse().unwrap();
+        let opened = open_port(&address, &held_dir, false).await;
+        assert!(matches!(opened, Err(OpenError::Held { .. })));
+        drop(service);
+        let Err(OpenError::Held { file }) = open_port(&address, &held_dir, false).await else {
+            panic!("the port of a service that restarts was taken");
+        };
+        fs::remove_file(file).await.unwrap();
+        assert!(open_port(&address, &held_dir, false).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn an_outgoing_connection_keeps_a_port_closed_only_while_it_has_it() {
+        let state = tempfile::tempdir().unwrap();
+        let far = TcpListener::bind("127.0.0.94:0").await.unwrap();
+        let outgoing = TcpStream::connect(far.local_addr().unwrap()).await.unwrap();
+        let address: Listen = outgoing.local_addr().unwrap().to_string().parse().unwrap();
+        let opened = open_port(&address, state.path(), false).await;
+        assert!(opened.is_err_and(|error| error.is_in_use()));
+        assert_eq!(std::fs::read_dir(state.path()).unwrap().count(), 0);
     }
 
     async fn check_half_close(client_closes_first: bool) {

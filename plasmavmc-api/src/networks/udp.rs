@@ -1,12 +1,12 @@
 //! Forwards the datagrams of an exposed port. Each address and port of a client gets a session with the guest.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client};
+use plasmavmc_core::networks::exposed::{ForwardTarget, admits_client, serves_address};
 use plasmavmc_proto::api::ConnectRequest;
 use plasmavmc_proto::api::connect_request::Target;
 use plasmavmc_store::task;
@@ -35,8 +35,8 @@ struct Session {
     task: AbortOnDropHandle<()>,
 }
 
-/// Runs until it is dropped.
-pub(super) async fn forward(member: Arc<Member>, socket: UdpSocket, target: ForwardTarget) {
+/// Runs until it is dropped. `listen` is the address of the socket.
+pub(super) async fn forward(member: Arc<Member>, socket: UdpSocket, listen: IpAddr, target: ForwardTarget) {
     let (socket, mut sessions) = (Arc::new(socket), HashMap::<SocketAddr, Session>::new());
     let (mut buffer, mut expiry) = (vec![0; CHUNK_BYTES], interval(IDLE_TIMEOUT / 4));
     loop {
@@ -47,9 +47,10 @@ pub(super) async fn forward(member: Arc<Member>, socket: UdpSocket, target: Forw
                 continue;
             }
         };
-        if !member
-            .backend
-            .read_view(|view| admits_client(view, target, client.ip()))
+        if !serves_address(listen, client.ip())
+            || !member
+                .backend
+                .read_view(|view| admits_client(view, target, client.ip()))
         {
             continue;
         }

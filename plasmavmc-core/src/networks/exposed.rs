@@ -43,6 +43,12 @@ pub fn admits_client(view: &ClusterView, target: ForwardTarget, client: IpAddr) 
     rules.is_none_or(|rules| !rules.limits(target.port.get()) || rules.allows(target.port.get(), client))
 }
 
+/// Whether a port that listens at `listen` serves a connection or datagram with `address` at one end. Programs trust what
+/// answers at a loopback address, so no guest does, unless the server of its host listens nowhere else.
+pub fn serves_address(listen: IpAddr, address: IpAddr) -> bool {
+    listen.to_canonical().is_loopback() || !address.to_canonical().is_loopback()
+}
+
 /// The address of a UDP client, if the guest may see it, and would answer to it through its gateway. Anybody can forge an
 /// address, and must not pose as another guest.
 pub fn visible_source(view: &ClusterView, vm: VmId, client: Ipv4Addr) -> Option<Ipv4Addr> {
@@ -233,6 +239,21 @@ mod tests {
         }
         let own = spec(&view, 1);
         assert!(check_ports(&view, &own, Some(&own)).is_empty());
+    }
+
+    #[test]
+    fn a_port_serves_loopback_only_if_it_listens_nowhere_else() {
+        for (listen, address, expected) in [
+            ("0.0.0.0", "192.168.1.5", true),
+            ("0.0.0.0", "127.0.0.1", false),
+            ("0.0.0.0", "127.0.1.1", false),
+            ("::", "::1", false),
+            ("::", "::ffff:127.0.0.1", false),
+            ("127.0.0.1", "127.0.0.1", true),
+        ] {
+            let serves = serves_address(listen.parse().unwrap(), address.parse().unwrap());
+            assert_eq!(serves, expected, "{address} at {listen}");
+        }
     }
 
     #[test]

@@ -230,7 +230,8 @@ impl MemberStarter {
         let port_forwarding = agent.as_ref().map(|agent| {
             let listen = self.config.server.listen.clone();
             run_operations(&member, agent.disks());
-            exposed::spawn_forwarder(Arc::clone(&member), listen, agent.port_warnings())
+            let state_dir = &self.config.directories.state;
+            exposed::spawn_forwarder(Arc::clone(&member), listen, state_dir, agent.port_warnings())
         });
         let (routes, accepts) = (cluster_router(&member, service), AcceptMode::Tls(accepted));
         let serving = serve_connections(

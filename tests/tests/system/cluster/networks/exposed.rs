@@ -48,7 +48,7 @@ async fn page(address: SocketAddr) -> Result<()> {
 }
 
 #[test]
-fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
+fn a_port_that_something_else_on_the_host_has_is_a_warning_until_root_releases_it() {
     with_cluster(1, |cluster| async move {
         let client = cluster.client(0)?;
         let node = cluster.nodes().first().context("a node")?;
@@ -67,20 +67,22 @@ fn a_port_that_something_else_on_the_host_has_is_a_warning_until_it_is_free() {
             ..bare_vm_request("web")
         };
         client.create_vm(request).await?;
-        let warns = async || {
+        let warning = async || {
             let hosts = client.list_hosts().await?;
             let mut warnings = hosts.iter().flat_map(|host| &host.warnings);
-            anyhow::Ok(warnings.any(|warning| warning.starts_with("cannot forward port 8080 to VM web")))
+            let found = warnings.find(|warning| warning.starts_with("cannot forward port 8080 to VM web"));
+            anyhow::Ok(found.cloned())
         };
-        until("the host to warn", SOON, async || {
-            ensure!(warns().await?, "no warning");
-            anyhow::Ok(())
+        let text = until("the host to warn", SOON, async || {
+            warning().await?.context("no warning")
         })
         .await?;
         drop(other);
+        let (_, file) = text.rsplit_once("remove ").context("the warning names no file")?;
+        std::fs::remove_file(file)?;
         until("the port to open", SOON, async || TcpStream::connect(&address).await).await?;
         until("the warning to end", SOON, async || {
-            ensure!(!warns().await?, "it still warns");
+            ensure!(warning().await?.is_none(), "it still warns");
             anyhow::Ok(())
         })
         .await
