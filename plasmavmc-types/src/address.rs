@@ -73,6 +73,11 @@ pub fn local_socket_name(listen: core::net::SocketAddr) -> String {
     }
 }
 
+/// The socket for the members of the group `plasmavmc`, in the runtime directory of a server.
+pub const GROUP_SOCKET_NAME: &str = "api.sock";
+/// The runtime directory of a server that is installed on its host.
+pub const SYSTEM_RUN_DIR: &str = "/run/plasmavmc";
+
 #[cfg(test)]
 mod tests {
     use super::*;

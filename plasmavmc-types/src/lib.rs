@@ -38,7 +38,7 @@ mod vlan;
 mod vms;
 
 pub use access::Role;
-pub use address::{Address, local_socket_name};
+pub use address::{Address, GROUP_SOCKET_NAME, SYSTEM_RUN_DIR, local_socket_name};
 pub use backups::{Backup, BackupManifest, BackupPlan, BackupTarget, Repository, Retention};
 pub use cpu_features::CpuFeatureSet;
 pub use devices::{

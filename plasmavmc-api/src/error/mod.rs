@@ -125,8 +125,8 @@ pub enum ApiError {
     #[error("remote connections require TLS: connect with TLS and log in")]
     NotEncrypted,
     #[error(
-        "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc'). \
-         Elsewhere, in a container, or with plain HTTP, log in as a user of the cluster"
+        "you are not logged in. On a host, use sudo, or join the group plasmavmc ('sudo adduser NAME plasmavmc') \
+         and start a new session. Elsewhere, in a container, or with plain HTTP, log in as a user of the cluster"
     )]
     NotLoggedIn,
     #[error("this login is invalid or has been revoked: ask an admin for a new one")]

@@ -10,13 +10,13 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::TryFutureExt;
 use hyper_util::rt::TokioIo;
 use plasmavmc_identity::{Authority, IdentityError, Invitation, pinned_client_config};
-use plasmavmc_types::{HostId, local_socket_name};
+use plasmavmc_types::{GROUP_SOCKET_NAME, HostId, SYSTEM_RUN_DIR, local_socket_name};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio_rustls::TlsConnector;
@@ -47,6 +47,8 @@ enum Transport {
     /// The server has to run as root, as the caller, or as this user, who owns the state of this host.
     Local {
         owner: Option<u32>,
+        /// The runtime directory of a server that keeps everything in one directory.
+        run_dir: PathBuf,
     },
 }
 
@@ -60,7 +62,10 @@ impl Transport {
         Ok(match self {
             Self::Plain => Box::new(TcpStream::connect(address).await?),
             Self::Tls(tls) => Box::new(connect_tls(&address, tls).await?),
-            Self::Local { owner } => Box::new(connect_locally(&address, owner).await?),
+            Self::Local { owner, run_dir } => {
+                let stream = connect_locally(&address, owner).await?;
+                Box::new(prefer_group_socket(stream, &run_dir).await?)
+            }
         })
     }
 }
@@ -88,6 +93,24 @@ async fn connect_locally(address: &str, owner: Option<u32>) -> io::Result<UnixSt
     Err(failure)
 }
 
+/// A server believes a member of its group only on a socket in the file system. Several servers may share that file
+/// system, so the socket must belong to the process that has answered at the address.
+async fn prefer_group_socket(stream: UnixStream, run_dir: &Path) -> io::Result<UnixStream> {
+    let (server, user) = (stream.peer_cred()?, rustix::process::geteuid().as_raw());
+    if user == 0 || user == server.uid() {
+        return Ok(stream);
+    }
+    for directory in [Path::new(SYSTEM_RUN_DIR), run_dir] {
+        // If it is missing or closed to this user, the server says how to get access.
+        if let Ok(as_member) = UnixStream::connect(directory.join(GROUP_SOCKET_NAME)).await
+            && as_member.peer_cred()? == server
+        {
+            return Ok(as_member);
+        }
+    }
+    Ok(stream)
+}
+
 /// Adds the secret of a user to each call.
 #[derive(Debug, Clone, Default)]
 pub struct BearerInterceptor(Option<AsciiMetadataValue>);
@@ -113,8 +136,9 @@ pub fn choose_server_access(
     }
     if address.rsplit_once(':').is_some_and(|(host, _)| is_this_machine(host)) {
         let owner = authority.metadata().ok().map(|keys| keys.uid());
+        let run_dir = authority.with_file_name("run");
         return Ok(Some(ServerAccess {
-            transport: Transport::Local { owner },
+            transport: Transport::Local { owner, run_dir },
             bearer: BearerInterceptor::default(),
         }));
     }

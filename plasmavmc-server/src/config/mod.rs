@@ -32,7 +32,6 @@ use sources::RawSettings;
 
 const SYSTEM_CONFIG_FILE: &str = "/etc/plasmavmc/server.toml";
 const SYSTEM_STATE_DIR: &str = "/var/lib/plasmavmc";
-const SYSTEM_RUN_DIR: &str = "/run/plasmavmc";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
@@ -92,7 +91,7 @@ impl Directories {
         let default_run = if is_self_contained {
             state.join("run")
         } else {
-            SYSTEM_RUN_DIR.into()
+            plasmavmc_types::SYSTEM_RUN_DIR.into()
         };
         let run = settings.vms.run_dir.clone().unwrap_or(default_run);
         Self {

@@ -45,6 +45,7 @@ use plasmavmc_kvm::machine::Hypervisor;
 use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::local_socket_name;
+use tokio::net::unix::UCred;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
@@ -111,6 +112,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
     let listener = transport::bind(&config.server.listen.to_string()).await?;
     let address = listener.local_addr().map_err(ServeError::Threads)?;
     let proxmox_listener = bind_proxmox_port(&config).await?;
+    let group = access::socket::listen_for_group(&config.directories.run);
     let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let raft = dedicated_runtime("raft", (processors / 2).clamp(1, 2)).map_err(ServeError::Threads)?;
     // Two, so that a long step of the controller delays no heartbeat.
@@ -141,13 +143,8 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), ServeErr
         store_metrics,
         stop: streams.clone(),
     };
-    let clients = serve_clients(
-        listener,
-        proxmox_listener,
-        enrolment.client_accept_mode(),
-        port.router()?,
-        streams.clone(),
-    );
+    let (accepts, router) = (enrolment.client_accept_mode(), port.router()?);
+    let clients = serve_clients(listener, proxmox_listener, group, accepts, router, streams.clone());
     let clients = task::spawn(clients.map_err(ServeError::LocalSocket)?);
     let outcome = tokio::select! {
         () = stop.cancelled() => Ok(()),
@@ -174,16 +171,21 @@ async fn bind_proxmox_port(config: &Config) -> Result<Option<TcpListener>, Serve
     }
 }
 
-/// Serves the client port, and its Unix socket for the programs of this machine.
+/// Serves the client port, and its Unix sockets for the programs of this machine.
 fn serve_clients(
     listener: TcpListener,
     second_listener: Option<TcpListener>,
+    group_socket: Option<UnixListener>,
     accepts: AcceptMode,
     router: axum::Router,
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
     let local = UnixListener::bind(local_socket_name(listener.local_addr()?))?;
-    let is_trusted = access::socket::is_trusted_peer;
+    let serve_local = |socket: UnixListener, is_trusted: fn(UCred) -> bool| {
+        serve_local_connections(socket, is_trusted, router.clone(), MAX_CLIENT_CONNECTIONS, stop.clone())
+    };
+    let mut sockets = vec![serve_local(local, access::socket::is_trusted_peer)];
+    sockets.extend(group_socket.map(|socket| serve_local(socket, access::socket::is_trusted_peer_or_member)));
     let serve = |listener| {
         serve_connections(
             listener,
@@ -195,10 +197,7 @@ fn serve_clients(
     };
     let ports = join_all([listener].into_iter().chain(second_listener).map(serve));
     Ok(async move {
-        tokio::join!(
-            serve_local_connections(local, is_trusted, router, MAX_CLIENT_CONNECTIONS, stop),
-            ports,
-        );
+        tokio::join!(join_all(sockets), ports);
     })
 }
 

@@ -63,7 +63,7 @@ impl ClientPortFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
-        tokio::spawn(serve_clients(listener, None, accepts, router, stop.clone()).unwrap());
+        tokio::spawn(serve_clients(listener, None, None, accepts, router, stop.clone()).unwrap());
         Self {
             address,
             enrolment,

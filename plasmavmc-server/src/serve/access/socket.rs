@@ -1,7 +1,10 @@
 //! Identifies the local process at the other end of a connection.
 //!
-//! These need no login: the members of a group, the user that this server runs as, and root with at least the server's
-//! capabilities. So root in a container that shares the host's network does need one.
+//! These need no login: the user that this server runs as, and root with at least the server's capabilities. So root in
+//! a container that shares the host's network does need one.
+//!
+//! Nor do the members of a group, but only on a socket in the file system that is closed to others. Such a container
+//! reaches the port and the abstract socket, and its processes can have any user id and any groups.
 //!
 //! The kernel reports the peer of a Unix socket. A TCP peer has to be found in /proc, and may be only a relay: a QEMU
 //! with `user` networking, its equivalent for containers, or a port forwarder.
@@ -11,16 +14,19 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use chainfire::transport::PeerInfo;
+use plasmavmc_types::GROUP_SOCKET_NAME;
 use tokio::net::unix::UCred;
+use tokio::net::{UnixListener, UnixSocket};
 
 /// Its members control the cluster from this machine without a login.
 const ADMIN_GROUP: &str = "plasmavmc";
+const GROUP_SOCKET_BACKLOG: u32 = 1024;
 /// Words in the names of programs that connect for guests and containers.
 const GUEST_PROXY_PROGRAMS: [&str; 4] = ["qemu", "passt", "pasta", "slirp"];
 
@@ -48,14 +54,58 @@ pub async fn trusted_user(remote: &PeerInfo) -> Option<String> {
     admin_group_member(uid)
 }
 
-/// For the Unix socket. A process in a pid namespace above the server's has no number here.
+/// For the abstract socket. A process in a pid namespace above the server's has no number here.
 pub fn is_trusted_peer(peer: UCred) -> bool {
     let process = PathBuf::from(format!("/proc/{}", peer.pid().unwrap_or(0)));
-    is_trusted_user(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
+    has_server_rights(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
+}
+
+/// For the socket of the group. A process keeps its groups after its user was removed from them.
+pub fn is_trusted_peer_or_member(peer: UCred) -> bool {
+    is_trusted_peer(peer) || (!has_server_rights(peer.uid()) && admin_group_member(peer.uid()).is_some())
+}
+
+/// The socket of the group, if there is such a group and this server runs as root. VMs do not depend on it, so a server
+/// starts without it, and tells the members to use sudo.
+pub fn listen_for_group(run_dir: &Path) -> Option<UnixListener> {
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let path = run_dir.join(GROUP_SOCKET_NAME);
+    let listen = || -> io::Result<Option<UnixListener>> {
+        let Some(group) = admin_group_id(&fs::read_to_string("/etc/group")?) else {
+            return Ok(None);
+        };
+        fs::create_dir_all(run_dir)?;
+        if fs::exists(&path)? {
+            fs::remove_file(&path)?;
+        }
+        let socket = UnixSocket::new_stream()?;
+        socket.bind(&path)?;
+        // Nobody can connect before it listens.
+        chown(&path, None, Some(group))?;
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o660))?;
+        socket.listen(GROUP_SOCKET_BACKLOG).map(Some)
+    };
+    listen().unwrap_or_else(|error| {
+        let path = path.display();
+        tracing::warn!(%error, %path, "cannot listen for the group {ADMIN_GROUP}: its members need sudo");
+        None
+    })
+}
+
+fn admin_group_id(groups: &str) -> Option<u32> {
+    groups.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split(':').collect();
+        let [ADMIN_GROUP, _, id, _] = fields[..] else {
+            return None;
+        };
+        id.parse().ok()
+    })
 }
 
 fn trusted_tcp_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
-    let socket = find_client_socket(client, server).filter(|socket| is_trusted_user(socket.uid))?;
+    let socket = find_client_socket(client, server).filter(|socket| has_server_rights(socket.uid))?;
     let processes = fs::read_dir("/proc").ok()?;
     let is_process = |entry: &fs::DirEntry| entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
     let processes = processes.flatten().filter(is_process).map(|process| process.path());
@@ -73,10 +123,6 @@ fn trusted_tcp_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
         // Otherwise a QEMU could have closed it before its descriptors were read.
         && find_client_socket(client, server) == Some(socket);
     is_trusted.then_some(socket.uid)
-}
-
-fn is_trusted_user(user: u32) -> bool {
-    has_server_rights(user) || admin_group_member(user).is_some()
 }
 
 fn has_server_rights(user: u32) -> bool {
@@ -203,7 +249,7 @@ fn is_guest_proxy(process: &Path) -> bool {
         .any(|word| name.contains(word) || program.contains(word))
 }
 
-fn socket_inodes(process: &Path) -> std::io::Result<BTreeSet<u64>> {
+fn socket_inodes(process: &Path) -> io::Result<BTreeSet<u64>> {
     let inode = |file: fs::DirEntry| {
         let target = fs::read_link(file.path()).ok()?;
         target
@@ -286,5 +332,7 @@ mod tests {
             assert_eq!(name_in_admin_group(user, users, groups).is_some(), expected, "{user}");
         }
         assert_eq!(name_in_admin_group(1000, users, "root:x:0:ann\n"), None);
+        assert_eq!(admin_group_id(groups), Some(990));
+        assert_eq!(admin_group_id("root:x:0:plasmavmc\n"), None);
     }
 }

@@ -38,3 +38,31 @@ fn vms_run_without_root_or_in_a_private_pool_and_the_host_says_what_is_missing()
         run_script(cluster, 0, script).await.map(drop)
     });
 }
+
+#[test]
+fn a_member_of_the_group_is_admin_and_a_container_with_the_same_ids_is_not() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let script = r#"cd $(dirname $SERVER); mount -t tmpfs work /srv; mkdir /srv/bin; mount -c --bind . /srv/bin; cd /srv
+            unset ${!PLASMAVMC_*} TMPDIR; PATH=/srv/bin:$PATH; umask 022
+            echo anna:x:1000:1000::/:/bin/sh >passwd; echo plasmavmc:x:990:anna >group
+            unshare --mount sh -ec 'mount --bind passwd /etc/passwd; mount --bind group /etc/group
+                exec plasmavmc-server --dir /srv/own --name own --init --accel tcg --listen 127.0.0.1:20031 --cluster-listen 127.0.0.1:20032' &
+            export HOME=/srv/none PLASMAVMC_SERVER=127.0.0.1:20031 PLASMAVMC_AUTHORITY=/srv/own/tls
+            soon says 'root on own' plasmavmc whoami
+            anna='setpriv --reuid 1000 --regid 1000'
+            says 'anna on own' $anna --groups 990 plasmavmc whoami
+            refuses 'not logged in' $anna --clear-groups plasmavmc whoami
+            refuses 'not logged in' setpriv --reuid 1001 --regid 1001 --groups 990 plasmavmc whoami
+            refuses 'not logged in' unshare --mount sh -ec "mount -t tmpfs none /srv/own; exec $anna --groups 990 plasmavmc whoami"
+
+            head -c 5 /dev/zero >request
+            over_tcp() {
+                "$@" curl -qsi --noproxy '*' --http2-prior-knowledge -H 'content-type: application/grpc' -H 'te: trailers' \
+                    --data-binary @request http://127.0.0.1:20031/plasmavmc.UserService/WhoAmI | tr -d '\0' || true
+            }
+            says 'root on own' over_tcp env
+            says 'grpc-status: 16' over_tcp $anna --groups 990
+            kill $!"#;
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
