@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ImageName, ShortName, VmId, VmName};
+use crate::{ImageName, LabelKey, LabelValue, ShortName, VmId, VmName};
 
 /// What an environment has created, and which of its scripts have succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Environment {
     pub name: ShortName,
+    /// The label of the limited users to whom it belongs. `None`: it belongs to the users who see all VMs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<(LabelKey, LabelValue)>,
     #[serde(default)]
     pub objects: BTreeSet<EnvironmentObject>,
     #[serde(default)]

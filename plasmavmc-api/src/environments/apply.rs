@@ -15,7 +15,7 @@ use std::sync::Arc;
 use futures::future::join_all;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt, stream};
-use plasmavmc_core::access::scope::Scope;
+use plasmavmc_core::environments::check_owner;
 use plasmavmc_core::operations;
 use plasmavmc_core::operations::environments::without_missing_objects;
 use plasmavmc_core::view::ClusterView;
@@ -23,7 +23,7 @@ use plasmavmc_proto::api::apply_environment_response::State;
 use plasmavmc_proto::api::{ApplyEnvironmentRequest, ApplyEnvironmentResponse};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{Key, RunningOperation};
-use plasmavmc_types::{Environment, EnvironmentObject, Role, ShortName, Task};
+use plasmavmc_types::{Environment, Role, ShortName, Task};
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -121,9 +121,8 @@ async fn begin_operation(backend: &Backend, plan: &RenderedPlan, who: &str) -> R
             };
             return Err(error.into());
         }
-        if existing.is_some_and(|existing| belongs_to_others(view, &backend.scope, &existing.value)) {
-            return Err(EnvironmentError::OwnedByOther(plan.name.to_string()).into());
-        }
+        // Somebody else may have taken the name since the plan was made.
+        check_owner(view, &backend.scope, &plan.name)?;
         let task = Task::ApplyEnvironment {
             environment: plan.name.clone(),
         };
@@ -132,12 +131,14 @@ async fn begin_operation(backend: &Backend, plan: &RenderedPlan, who: &str) -> R
             Some(existing) => without_missing_objects(view, &existing.value),
             None => Environment {
                 name: plan.name.clone(),
+                owner: None,
                 objects: BTreeSet::new(),
                 scripts: BTreeSet::new(),
                 applied_at_ms: 0,
                 applied_by: String::new(),
             },
         };
+        next.owner = backend.scope.label();
         next.objects.extend(plan.creates.iter().cloned());
         (next.applied_at_ms, next.applied_by) = (wall_ms(), who.to_owned());
         Ok(write
@@ -161,16 +162,6 @@ fn check_apply_limits(backend: &Backend, view: &ClusterView) -> Result<(), ApiEr
         return Err(EnvironmentError::TooManyApplies(MAX_APPLIES_PER_USER).into());
     }
     Ok(())
-}
-
-/// Whether an environment has VMs, and the caller sees none of them. Applying it would keep its owners waiting.
-fn belongs_to_others(view: &ClusterView, scope: &Scope, existing: &Environment) -> bool {
-    let objects = without_missing_objects(view, existing).objects;
-    let mut vms = objects.iter().filter_map(|object| match object {
-        EnvironmentObject::Vm { id, .. } => Some(*id),
-        _ => None,
-    });
-    vms.clone().next().is_some() && !vms.any(|vm| scope.can_see_vm(view, vm))
 }
 
 /// The work on one environment.

@@ -53,7 +53,7 @@ fn is_visible(scope: &Scope, view: &ClusterView, object: &EnvironmentObject) -> 
     }
 }
 
-/// The environment with the objects that the caller sees. Limited users see only those with VMs of their own.
+/// The environment with the objects that the caller sees. Limited users see only those that belong to them.
 fn environment_to_api(scope: &Scope, view: &ClusterView, stored: &Environment) -> Option<api::Environment> {
     let is_gone =
         |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { id, .. } if !view.vms.contains_key(id));
@@ -74,8 +74,7 @@ fn environment_to_api(scope: &Scope, view: &ClusterView, stored: &Environment) -
         api::EnvironmentObject { kind, name }
     });
     let objects: Vec<api::EnvironmentObject> = objects.collect();
-    let has_vm = objects.iter().any(|object| object.kind == "vm");
-    (has_vm || !scope.is_limited()).then(|| api::Environment {
+    (!scope.is_limited() || stored.owner == scope.label()).then(|| api::Environment {
         name: stored.name.to_string(),
         objects,
         applied_at_ms: stored.applied_at_ms,
@@ -86,7 +85,7 @@ fn environment_to_api(scope: &Scope, view: &ClusterView, stored: &Environment) -
     })
 }
 
-/// Forgets what the caller sees of an environment.
+/// Forgets an environment that the caller sees.
 pub(super) async fn forget(backend: &Backend, name: &str) -> Result<(), ApiError> {
     let unknown = || EnvironmentError::NotFound(name.to_owned());
     let environment = ShortName::new(name).map_err(|_| unknown())?;
@@ -95,15 +94,7 @@ pub(super) async fn forget(backend: &Backend, name: &str) -> Result<(), ApiError
         environment_to_api(&backend.scope, view, &stored.value).ok_or_else(unknown)?;
         let key = Key::Environment(environment.clone());
         let write = Transaction::new().expect(key.clone(), stored.revision);
-        if !backend.scope.is_limited() {
-            return Ok(Some(write.delete(key)));
-        }
-        let mut next = stored.value.clone();
-        let is_vm = |object: &EnvironmentObject| matches!(object, EnvironmentObject::Vm { .. });
-        next.objects
-            .retain(|object| !(is_vm(object) && is_visible(&backend.scope, view, object)));
-        next.scripts.retain(|done| !backend.scope.can_see_vm(view, done.vm));
-        Ok(Some(write.put(next)))
+        Ok(Some(write.delete(key)))
     });
     forgets.await
 }

@@ -15,8 +15,6 @@ pub enum EnvironmentError {
     /// Omits the operation, which would reveal VMs that the caller may not see.
     #[error("another user is applying an environment named {0}: wait, or choose another name")]
     InProgressByOther(String),
-    #[error("environment {0} belongs to another user: choose another name")]
-    OwnedByOther(String),
     #[error("you are already applying {0} environments on this server: wait for one to finish")]
     TooManyApplies(usize),
     #[error("the cluster has changed since this plan was created: review and apply the new plan")]
@@ -40,7 +38,6 @@ impl EnvironmentError {
         match self {
             Self::NotFound(_) => (Code::NotFound, "ENVIRONMENT_NOT_FOUND"),
             Self::InProgress { .. } | Self::InProgressByOther(_) => (Code::Aborted, "IN_PROGRESS"),
-            Self::OwnedByOther(_) => (Code::AlreadyExists, "NAME_TAKEN"),
             Self::TooManyApplies(_) => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
             Self::PlanChanged => (Code::Aborted, "PLAN_CHANGED"),
             Self::OptionRequired { .. } => (Code::FailedPrecondition, "CHANGE_NEEDS_FLAG"),

@@ -96,6 +96,13 @@ fn shop(vms: impl IntoIterator<Item = api::CreateVmRequest>) -> PlanEnvironmentR
     }
 }
 
+/// An environment with another name.
+fn lab(vms: impl IntoIterator<Item = api::CreateVmRequest>) -> PlanEnvironmentRequest {
+    let mut request = shop(vms);
+    request.environment.as_mut().unwrap().name = "lab".to_owned();
+    request
+}
+
 fn script(name: &str, run: &str, check: &str) -> api::GuestScript {
     api::GuestScript {
         name: name.to_owned(),
@@ -613,7 +620,7 @@ async fn one_environment_is_applied_once_at_a_time_and_can_be_cancelled() {
     check(second, Code::Aborted, "IN_PROGRESS", &remedy);
     let bob = bob(&cluster, QuotaAmounts::default()).await;
     let third = begun(&bob, &Arc::default(), &shop([off("his")])).await.map(drop);
-    check(third, Code::Aborted, "IN_PROGRESS", "another user is applying");
+    check(third, Code::AlreadyExists, "NAME_TAKEN", "belongs to another user");
     let cancelled = operations::cancel(backend, &operation).await.unwrap();
     assert_eq!(cancelled.state(), api::operation::State::Cancelled);
     let last = answers.collect::<Vec<_>>().await.pop().unwrap();
@@ -628,7 +635,7 @@ async fn a_limited_user_applies_to_own_vms_only() {
     let mut hers = shop([off("hers")]);
     hers.environment.as_mut().unwrap().networks = vec![private("green", "")];
     done(backend, &hers).await;
-    let taken = plan(&bob, &shop([off("hers")])).await;
+    let taken = plan(&bob, &lab([off("hers")])).await;
     check(taken, Code::AlreadyExists, "NAME_TAKEN", "choose another one");
     assert!(list(&bob).await.unwrap().environments.is_empty());
 
@@ -638,19 +645,25 @@ async fn a_limited_user_applies_to_own_vms_only() {
     let mut his = off("his");
     his.labels.insert("owner".to_owned(), "bob".to_owned());
     assert_eq!(done(backend, &shop([his])).await, ["create vm his"]);
-    assert_eq!(done(&bob, &shop([off("his")])).await.len(), 0);
-    // Everybody may hear of networks.
-    let seen = list(&bob).await.unwrap().environments.remove(0).objects;
-    assert_eq!(
-        seen.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(),
-        ["his", "green"]
+    // His VM in it does not make the environment his.
+    let adding = begun(&bob, &Arc::default(), &shop([off("more")])).await.map(drop);
+    check(adding, Code::AlreadyExists, "NAME_TAKEN", "belongs to another user");
+    check(
+        forget(&bob, "shop").await,
+        Code::NotFound,
+        "ENVIRONMENT_NOT_FOUND",
+        "shop",
     );
-    let mut nothing = shop([]);
-    nothing.prune = true;
-    assert_eq!(done(&bob, &nothing).await, ["delete vm his"]);
-    assert_eq!(list(backend).await.unwrap().environments[0].objects[0].name, "hers");
+    assert!(list(&bob).await.unwrap().environments.is_empty());
 
-    let mut network = shop([]);
+    assert_eq!(done(&bob, &lab([off("more")])).await, ["create vm more"]);
+    let seen = list(&bob).await.unwrap().environments;
+    assert_eq!((seen.len(), seen[0].objects[0].name.as_str()), (1, "more"));
+    let mut nothing = lab([]);
+    nothing.prune = true;
+    assert_eq!(done(&bob, &nothing).await, ["delete vm more"]);
+
+    let mut network = lab([]);
     network.environment.as_mut().unwrap().networks = vec![private("blue", "")];
     let refused = preview_plan(&bob, Role::Operator, &FakeGuests::default(), &network).await;
     check(refused, Code::PermissionDenied, "NEEDS_ADMIN", "create network blue");
@@ -684,6 +697,31 @@ async fn a_limited_user_takes_few_turns_and_passes_no_vm_off_as_that_of_an_admin
         "INVALID_ARGUMENT",
         "belongs to user bob",
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_admin_adopts_no_vm_of_a_limited_user_through_an_environment_of_the_same_name() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let backend = &cluster.backend;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
+    done(&bob, &shop([off("db")])).await;
+    let same_name = plan(backend, &shop([off("db")])).await;
+    check(same_name, Code::AlreadyExists, "NAME_TAKEN", "limited to owner=bob");
+    forget(backend, "shop").await.unwrap();
+    let adopted = plan(backend, &shop([off("db")])).await;
+    check(
+        adopted,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "belongs to user bob",
+    );
+
+    // Nor one that the admin's own environment has created for him.
+    let mut lent = off("lent");
+    lent.labels.insert("owner".to_owned(), "bob".to_owned());
+    done(backend, &shop([lent])).await;
+    let back = plan(backend, &shop([off("lent")])).await;
+    check(back, Code::InvalidArgument, "INVALID_ARGUMENT", "belongs to user bob");
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,6 +55,14 @@ impl Scope {
         *self != Self::All
     }
 
+    /// The label that the caller is limited to. Users with the same one share their VMs and environments.
+    pub fn label(&self) -> Option<(LabelKey, LabelValue)> {
+        match self {
+            Self::All => None,
+            Self::Limited { key, value, .. } => Some((key.clone(), value.clone())),
+        }
+    }
+
     /// The defaults for a new VM of the caller, who may not be allowed to use the default network.
     pub fn vm_defaults(&self, view: &ClusterView, mut defaults: VmDefaults) -> VmDefaults {
         if let Self::Limited { user, .. } = self

@@ -10,7 +10,31 @@ use plasmavmc_types::{
     OperationState, ShortName, VmId,
 };
 
+use crate::access::scope::Scope;
+use crate::code::Code;
+use crate::operations::environments::without_missing_objects;
 use crate::view::ClusterView;
+use crate::vms::lifecycle::{Rejection, rejection};
+
+/// Refuses the name of an environment that belongs to another scope, also to an admin: the files would adopt its VMs,
+/// trust its scripts to have run, and prune the rest. An environment of which nothing is left is free for anybody.
+pub fn check_owner(view: &ClusterView, scope: &Scope, name: &ShortName) -> Result<(), Rejection> {
+    let Some(existing) = view.environments.get(name) else {
+        return Ok(());
+    };
+    let left = without_missing_objects(view, &existing.value);
+    if left.owner == scope.label() || (left.objects.is_empty() && left.scripts.is_empty()) {
+        return Ok(());
+    }
+    let message = match left.owner {
+        Some((key, value)) if !scope.is_limited() => format!(
+            "environment {name} belongs to the users who are limited to {key}={value}: choose another name, or \
+             forget that environment first"
+        ),
+        _ => format!("environment {name} belongs to another user: choose another name"),
+    };
+    Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message))
+}
 
 /// Sorts VMs so that each comes after its dependencies, whose indexes are in `needs`. The error is a dependency cycle,
 /// which begins and ends with the same VM.
@@ -108,7 +132,6 @@ mod tests {
     use plasmavmc_types::{OperationKind, VmName};
 
     use super::*;
-    use crate::code::Code;
     use crate::samples::{Cluster, NOW_MS, vm_id};
 
     fn name(text: &str) -> ShortName {
@@ -130,6 +153,7 @@ mod tests {
         };
         Environment {
             name: name("shop"),
+            owner: None,
             objects: [EnvironmentObject::Network(name("backend")), vm(1), vm(2)].into(),
             scripts: [done].into(),
             applied_at_ms: 1,

@@ -447,6 +447,7 @@ pub fn full_vm_record() -> VmRecord {
 pub fn environment() -> Environment {
     Environment {
         name: short_name("shop"),
+        owner: None,
         objects: [
             EnvironmentObject::Vm {
                 id: vm_id(1),

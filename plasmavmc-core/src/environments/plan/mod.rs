@@ -23,7 +23,7 @@ use plasmavmc_types::{
     VmId, VmRecord, VmSpec,
 };
 
-use super::{ScriptRunReason, script_run_reason};
+use super::{ScriptRunReason, check_owner, script_run_reason};
 use crate::admission::subnets::{check_conflicts, check_hosts_exist};
 use crate::admission::{AdmissionControl, AdmissionError, devices};
 use crate::pools;
@@ -152,6 +152,7 @@ pub fn plan(
     requests: &dyn RequestConverter,
     checks: Validator,
 ) -> Result<ApplyPlan, AdmissionError> {
+    check_owner(view, admission.scope, &declared.name)?;
     let mut draft = admission.scope.redacted_view(view).into_owned();
     draft.users.clone_from(&view.users);
     let mut planner = EnvironmentPlanner {

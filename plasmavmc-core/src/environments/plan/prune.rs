@@ -37,7 +37,7 @@ impl<'a> EnvironmentPlanner<'a> {
         for object in undeclared {
             match object {
                 EnvironmentObject::Vm { id, .. } => self.plan_vm_deletion(*id)?,
-                // Somebody else may have created them, in an environment of the same name.
+                // All users share them, and only an admin deletes them.
                 _ if self.admission.scope.is_limited() => {}
                 EnvironmentObject::Network(name) => self.plan_network_deletion(name)?,
                 EnvironmentObject::Image(name) if self.draft.images.contains_key(name) => {

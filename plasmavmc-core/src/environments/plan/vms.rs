@@ -431,8 +431,8 @@ impl EnvironmentPlanner<'_> {
             return Ok(());
         }
         self.reserve_ports(vm.id, &update.spec, old)?;
+        self.check_user_vm_takeover(old, &update.spec)?;
         if is_changed && !self.environment_owns_vm(vm.id) {
-            self.check_user_vm_takeover(old, &update.spec)?;
             self.notes.push(format!(
                 "VM {0} was not created by this environment. Settings that the files omit will be \
                  lost: export the VM to see its full configuration",
@@ -466,7 +466,8 @@ impl EnvironmentPlanner<'_> {
         Ok(())
     }
 
-    /// A limited user may have created a VM of a declared name. With its disks, it would get the secrets of the files.
+    /// A limited user may have created a VM of a declared name, or was given one of this environment. With the system
+    /// that the user has put on its disks, it would get the secrets of the files.
     fn check_user_vm_takeover(&self, old: &VmSpec, new: &VmSpec) -> Result<(), AdmissionError> {
         for (name, existing) in &self.view.users {
             let scope = Scope::for_user(name, &existing.value);
