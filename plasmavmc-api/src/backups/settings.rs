@@ -85,33 +85,59 @@ pub async fn restore(
         }
     }
     restored::sort_for_restore(&mut entries);
-    let mut skipped_plans = Vec::new();
+    let (mut settings, mut skipped_plans) = (Vec::new(), Vec::new());
     for entry in entries {
+        if let Entry::VmRecord(vm, record) = &entry
+            && has_own_disks(&entry)
+            && backend.read_view(|view| !view.vms.contains_key(vm))
+        {
+            let newest = all.iter().rfind(|backup| backup.vm == *vm);
+            answer.vms.push(MissingVm {
+                name: record.spec().name.to_string(),
+                backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
+                was_on: record.power() == DesiredPower::On,
+            });
+        }
         match entry {
-            Entry::VmRecord(vm, record) if !record.spec().own_volumes().is_empty() => {
-                let newest = all.iter().rfind(|backup| backup.vm == vm);
-                if backend.read_view(|view| !view.vms.contains_key(&vm)) {
-                    answer.vms.push(MissingVm {
-                        name: record.spec().name.to_string(),
-                        backup: newest.map(|backup| backup.id.clone()).unwrap_or_default(),
-                        was_on: record.power() == DesiredPower::On,
-                    });
-                }
-            }
-            Entry::BackupPlan(name, plan) if plan.target != target => skipped_plans.push((name, plan)),
-            entry => match backend.change_returning(|view| restore_entry(view, &entry)).await {
-                Ok(note) => answer.notes.extend(note),
-                Err(error) => answer.notes.push(format!("skipped {}: {error}", entry.key())),
-            },
+            Entry::BackupPlan(name, plan) if plan.target != target => skipped_plans.push(format!(
+                "skipped backup plan {name}: it uses backup target {}",
+                plan.target
+            )),
+            entry => settings.push(entry),
         }
     }
-    for (name, plan) in skipped_plans {
-        answer.notes.push(format!(
-            "skipped backup plan {name}: it uses backup target {}",
-            plan.target
-        ));
-    }
+    answer.notes.extend(restore_entries(backend, &settings).await?);
+    answer.notes.extend(skipped_plans);
     Ok(answer)
+}
+
+/// Such a VM is restored from a backup of its own.
+fn has_own_disks(entry: &Entry) -> bool {
+    matches!(entry, Entry::VmRecord(_, record) if !record.spec().own_volumes().is_empty())
+}
+
+/// Restores what the cluster lacks, and returns notes for the user. The networks come first, and decide whether the rest
+/// may follow.
+pub(crate) async fn restore_entries(backend: &Backend, entries: &[Entry]) -> Result<Vec<String>, ApiError> {
+    let mut notes = Vec::new();
+    for entry in entries {
+        if matches!(entry, Entry::Network(..)) {
+            notes.extend(restore_or_skip(backend, entry).await);
+        }
+    }
+    backend.catch_up().await?;
+    backend.read_view(|view| restored::check_stays_encrypted(view, entries))?;
+    for entry in entries {
+        if !matches!(entry, Entry::Network(..)) && !has_own_disks(entry) {
+            notes.extend(restore_or_skip(backend, entry).await);
+        }
+    }
+    Ok(notes)
+}
+
+async fn restore_or_skip(backend: &Backend, entry: &Entry) -> Option<String> {
+    let restored = backend.change_returning(|view| restore_entry(view, entry)).await;
+    restored.unwrap_or_else(|error| Some(format!("skipped {}: {error}", entry.key())))
 }
 
 /// Restores one entry unless the cluster has it, and returns a note for the user.
@@ -205,13 +231,7 @@ fn restore_network(view: &ClusterView, network: &Network) -> Result<Option<Trans
     // Bridged networks are kept: their bridges depend on the new hosts.
     let stays =
         |existing: &Network| existing == network || network.as_private().is_none() || view.vm_records().any(uses);
-    let is_encrypted = |network: &Network| network.as_private().is_some_and(|private| private.encrypted);
     let existing = view.networks.get(name).map(|existing| &existing.value);
-    if existing.is_some_and(|existing| stays(existing) && is_encrypted(network) && !is_encrypted(existing)) {
-        let message =
-            "it was encrypted, but VMs here use a network of this name that is not, and the restored VMs get that one";
-        return Err(failed_precondition("NETWORK_CONFLICT", message.to_owned()));
-    }
     if existing.is_some_and(stays) {
         return Ok(None);
     }

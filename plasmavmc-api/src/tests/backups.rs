@@ -4,8 +4,10 @@ use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
 use plasmavmc_types::{BackupTarget, Repository};
 
+use super::networks::{plugged, private};
 use super::*;
 use crate::backups::{settings, targets};
+use crate::networks::create as create_network;
 
 fn with_target() -> ClusterView {
     let target = BackupTarget {
@@ -56,4 +58,38 @@ fn a_restored_plan_is_disabled_until_somebody_enables_it() {
     assert!(is_disabled_after(&mut new, edit, 3));
     let write = targets::enable_plan(&new, "often").unwrap();
     assert!(!is_disabled_after(&mut new, write, 4));
+}
+
+/// A cluster with the network `inner`, and maybe a VM in it.
+async fn with_network(encrypted: bool, vm: Option<&str>) -> SimulatedCluster {
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    let network = api::Network {
+        encrypted,
+        ..private("inner", "10.9.0.0/24")
+    };
+    create_network(&cluster.backend, network).await.unwrap();
+    if let Some(vm) = vm {
+        let request = plugged(vm, "inner", "");
+        create::create(&cluster.backend, request, patient()).await.unwrap();
+    }
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_vms_of_an_encrypted_network_are_not_restored_into_a_plain_one() {
+    let old = with_network(true, Some("db")).await;
+    let saved: Vec<Entry> = old.cache.read(|view| {
+        let networks = view.networks.values().map(|network| Entry::from(network.value.clone()));
+        networks.chain(view.vm_records().cloned().map(Entry::from)).collect()
+    });
+
+    let in_use = with_network(false, Some("web")).await;
+    let refused = settings::restore_entries(&in_use.backend, &saved).await;
+    check(refused, Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", "VM db");
+    assert_eq!(in_use.cache.read(|view| view.vms.len()), 1);
+
+    let unused = with_network(false, None).await;
+    let notes = settings::restore_entries(&unused.backend, &saved).await.unwrap();
+    assert_eq!(notes[0], "restored: network inner");
+    assert!(notes[1].starts_with("restored: VM db"), "{notes:?}");
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::{
     AgentPolicy, AttemptId, DeviceBus, Disk, DiskLocation, FirmwarePart, HaPolicy, HostId, LabelKey, LabelValue,
-    LiveRestore, MacAddress, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName,
+    LiveRestore, MacAddress, Network, NetworkAddress, NicNetwork, ObservedState, OperationId, Placement, PoolName,
     ReadyCondition, RestartPolicy, RestorePoints, ShortName, ValidationError, VmId, VmName, VmNumber, VmRecord, VmSpec,
     VmSpecFields, VmStatus, VmStatusFields,
 };
@@ -484,6 +484,36 @@ pub fn create_restored_vm(
         .create(Entry::Placement(vm, placement))
         .create(Entry::Status(vm, status));
     Ok(write.create(Entry::Snapshots(vm, points)))
+}
+
+/// Refuses the settings of a cluster if a VM that is missing here had an encrypted network, and would get a plain one
+/// of the same name.
+pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<(), Rejection> {
+    let is_encrypted = |network: &Network| network.as_private().is_some_and(|private| private.encrypted);
+    for entry in entries {
+        let Entry::Network(name, saved) = entry else {
+            continue;
+        };
+        if !is_encrypted(saved) || view.networks.get(name).is_none_or(|here| is_encrypted(&here.value)) {
+            continue;
+        }
+        let uses = |record: &VmRecord| {
+            let mut nics = record.spec().nics.iter();
+            nics.any(|nic| matches!(&nic.network, NicNetwork::Named(named) if named == name))
+        };
+        let exposed = entries.iter().find_map(|entry| match entry {
+            Entry::VmRecord(vm, record) if !view.vms.contains_key(vm) && uses(record) => Some(&record.spec().name),
+            _ => None,
+        });
+        if let Some(vm) = exposed {
+            let message = format!(
+                "network {name} is encrypted in the backup, but not in this cluster, so VM {vm} would send in plain \
+                 text. Connect the VMs of this cluster to another network, delete network {name}, and restore again"
+            );
+            return Err(rejection(Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", message));
+        }
+    }
+    Ok(())
 }
 
 /// Sorts the settings of a cluster into the order in which they are restored.

@@ -88,6 +88,7 @@ const WORDS: Record<string, string> = {
   NEEDS_FULL_VIEW: 'Only users with access to all VMs can do this.',
   NETWORK_CONFLICT: 'The subnet overlaps with another network. Delete that network first.',
   NETWORK_IN_USE: 'A VM still uses this network. Remove its network card, or connect it to another network.',
+  NETWORK_NOT_ENCRYPTED: 'No VM was restored. %',
   NETWORK_NOT_FOUND: 'This network does not exist. Create it under Networks.',
   NOT_ALLOWED: 'Your limits do not allow this. %',
   NOT_BOOTED: 'The restore test failed: the guest did not boot from the backup. %',
