@@ -287,6 +287,6 @@ impl BackupService for Api {
 
     async fn restore_settings(&self, request: Request<RestoreSettingsRequest>) -> RpcResult<RestoreSettingsResponse> {
         let backend = self.backend(&request)?;
-        to_rpc_result(settings::restore(&*self.member()?.local, &backend, &request.get_ref().name).await)
+        to_rpc_result(settings::restore(&*self.member()?.local, &backend, request.get_ref()).await)
     }
 }

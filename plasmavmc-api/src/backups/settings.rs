@@ -1,6 +1,6 @@
 //! The cluster settings included in every backup: user configuration, and nothing host-specific.
 //!
-//! Must never: replace something that this cluster has.
+//! Must never: replace something that this cluster has, or let somebody in again whom it has removed.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use plasmavmc_core::backups::restored;
 use plasmavmc_core::backups::restored::RestoreMode;
 use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_proto::api::{MissingVm, RestoreSettingsResponse};
+use plasmavmc_proto::api::{MissingVm, RestoreSettingsRequest, RestoreSettingsResponse};
 use plasmavmc_store::{Entry, Key, SingletonId, Transaction};
 use plasmavmc_types::{BackupManifest, BackupPlan, DesiredPower, Network, ShortName, VmId, VmRecord, VmSpec};
 use serde_json::Value;
@@ -66,9 +66,9 @@ pub fn backed_up_vm_record(saved: &BackupManifest) -> Result<VmRecord, ApiError>
 pub async fn restore(
     host: &dyn LocalHost,
     backend: &Backend,
-    target: &str,
+    request: &RestoreSettingsRequest,
 ) -> Result<RestoreSettingsResponse, ApiError> {
-    let (target, all) = list(host, backend, target).await?;
+    let (target, all) = list(host, backend, &request.name).await?;
     let none = || {
         rejection_error(
             Code::NotFound,
@@ -106,7 +106,8 @@ pub async fn restore(
             entry => settings.push(entry),
         }
     }
-    answer.notes.extend(restore_entries(backend, &settings).await?);
+    let notes = restore_entries(backend, &settings, request.with_users).await?;
+    answer.notes.extend(notes);
     answer.notes.extend(skipped_plans);
     Ok(answer)
 }
@@ -118,7 +119,11 @@ fn has_own_disks(entry: &Entry) -> bool {
 
 /// Restores what the cluster lacks, and returns notes for the user. The networks come first, and decide whether the rest
 /// may follow.
-pub(crate) async fn restore_entries(backend: &Backend, entries: &[Entry]) -> Result<Vec<String>, ApiError> {
+pub(crate) async fn restore_entries(
+    backend: &Backend,
+    entries: &[Entry],
+    with_users: bool,
+) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
     for entry in entries {
         if matches!(entry, Entry::Network(..)) {
@@ -127,9 +132,16 @@ pub(crate) async fn restore_entries(backend: &Backend, entries: &[Entry]) -> Res
     }
     backend.catch_up().await?;
     backend.read_view(|view| restored::check_stays_encrypted(view, entries))?;
+    let restores_access = with_users || backend.read_view(restored::is_unused_cluster);
     for entry in entries {
-        if !matches!(entry, Entry::Network(..)) && !has_own_disks(entry) {
-            notes.extend(restore_or_skip(backend, entry).await);
+        if matches!(entry, Entry::Network(..)) || has_own_disks(entry) {
+            continue;
+        }
+        match backend.read_view(|view| restored::missing_access(view, entry)) {
+            Some(what) if !restores_access => notes.push(format!(
+                "skipped {what}, which may have been removed on purpose: only a restore with users brings that back"
+            )),
+            _ => notes.extend(restore_or_skip(backend, entry).await),
         }
     }
     Ok(notes)

@@ -2,7 +2,7 @@
 
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
-use plasmavmc_types::{BackupTarget, Repository};
+use plasmavmc_types::{BackupTarget, Repository, UserName};
 
 use super::networks::{plugged, private};
 use super::*;
@@ -84,12 +84,38 @@ async fn the_vms_of_an_encrypted_network_are_not_restored_into_a_plain_one() {
     });
 
     let in_use = with_network(false, Some("web")).await;
-    let refused = settings::restore_entries(&in_use.backend, &saved).await;
+    let refused = settings::restore_entries(&in_use.backend, &saved, false).await;
     check(refused, Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", "VM db");
     assert_eq!(in_use.cache.read(|view| view.vms.len()), 1);
 
     let unused = with_network(false, None).await;
-    let notes = settings::restore_entries(&unused.backend, &saved).await.unwrap();
+    let notes = settings::restore_entries(&unused.backend, &saved, false).await.unwrap();
     assert_eq!(notes[0], "restored: network inner");
     assert!(notes[1].starts_with("restored: VM db"), "{notes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_are_restored_only_on_request_or_into_an_unused_cluster() {
+    let user = |name: &str| Entry::User(UserName::new(name).unwrap(), samples::user());
+    let saved = [user("mallory")];
+    for (has_user, has_vm, with_users, is_restored) in [
+        (false, false, false, true),
+        (true, false, false, false),
+        (false, true, false, false),
+        (true, true, true, true),
+    ] {
+        let cluster = SimulatedCluster::with_hosts(1).await;
+        if has_user {
+            cluster.commit_txn(Transaction::new().create(user("ann"))).await;
+        }
+        if has_vm {
+            made(&cluster, "web").await;
+        }
+        let notes = settings::restore_entries(&cluster.backend, &saved, with_users).await;
+        let notes = notes.unwrap();
+        cluster.backend.catch_up().await.unwrap();
+        let exists = cluster.cache.read(|view| view.get(&saved[0].key()).is_some());
+        assert_eq!(exists, is_restored, "{notes:?}");
+        assert_eq!(notes[0].starts_with("skipped user mallory"), !is_restored, "{notes:?}");
+    }
 }

@@ -181,6 +181,10 @@ pub enum BackupCommand {
         /// Do not start VMs that have disks
         #[arg(long)]
         no_start: bool,
+        /// Restore missing users with their old secrets, single sign-on and the SSH keys for new
+        /// VMs, even if this cluster already has users or VMs
+        #[arg(long)]
+        with_users: bool,
     },
     /// Delete a backup. The space is freed within two days
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc backup delete 1a2b3c4d")]

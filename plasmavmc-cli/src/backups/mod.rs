@@ -69,6 +69,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             target,
             access,
             no_start,
+            with_users,
         } => {
             let name = target
                 .or(from.as_ref().map(|_| DEFAULT_TARGET.to_owned()))
@@ -76,7 +77,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), Failur
             if let Some(url) = from {
                 add_target(context, name.clone(), url, access).await?;
             }
-            restore_cluster(context, name, !no_start).await
+            restore_cluster(context, name, !no_start, with_users).await
         }
         BackupCommand::Delete { backup, target, yes } => {
             if !yes {
@@ -268,8 +269,11 @@ fn restored_message(ended: &Operation) -> String {
     format!("restored {}: {}", ended.vm_name, ended.step)
 }
 
-async fn restore_cluster(context: &Context, target: String, starts: bool) -> Result<(), Failure> {
-    let request = RestoreSettingsRequest { name: target.clone() };
+async fn restore_cluster(context: &Context, target: String, starts: bool, with_users: bool) -> Result<(), Failure> {
+    let request = RestoreSettingsRequest {
+        name: target.clone(),
+        with_users,
+    };
     let answer = context.client.call_slow("restore the settings", request).await?;
     answer.notes.iter().for_each(|note| context.print_note(note));
     let (vms, lost): (Vec<_>, Vec<_>) = answer.vms.into_iter().partition(|vm| !vm.backup.is_empty());
@@ -303,7 +307,7 @@ async fn restore_cluster(context: &Context, target: String, starts: bool) -> Res
     };
     let vms = vms.into_iter().map(|vm| (vm.name.clone(), vm)).collect();
     for_each_vm(context, vms, restore).await?;
-    context.print_note("restore complete: the cluster has all objects in the backups");
+    context.print_note("restore complete: the cluster has all objects in the backups that were not skipped");
     let settings = context.call("list backup plans", GetBackupSettingsRequest {}).await?;
     for BackupPlan { name, .. } in settings.plans.iter().filter(|plan| plan.is_disabled) {
         context.print_note(&format!(

@@ -516,6 +516,25 @@ pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<()
     Ok(())
 }
 
+/// Whether nobody uses this cluster yet, so that nobody was locked out of it. A lack of users alone does not show that:
+/// the only one may have been removed.
+pub fn is_unused_cluster(view: &ClusterView) -> bool {
+    view.users.is_empty() && view.vms.is_empty()
+}
+
+/// Names a saved setting if this cluster lacks it, and it would let somebody into the cluster or its new VMs.
+pub fn missing_access(view: &ClusterView, entry: &Entry) -> Option<String> {
+    let is_missing = view.get(&entry.key()).is_none();
+    match entry {
+        Entry::User(name, _) if is_missing => Some(format!("user {name}")),
+        Entry::Oidc(..) if is_missing => Some("the settings for single sign-on".to_owned()),
+        Entry::Config(_, saved) if !saved.ssh_keys.is_empty() && view.settings().ssh_keys.is_empty() => {
+            Some("the SSH keys for new VMs".to_owned())
+        }
+        _ => None,
+    }
+}
+
 /// Sorts the settings of a cluster into the order in which they are restored.
 ///
 /// VMs come after their networks, and after their dependencies: a VM does not wait for one that does not exist.

@@ -343,7 +343,7 @@ function SettingsRestored({ target, restored: { notes, vms } }: { target: string
 export const restoreSettings = (name: string) =>
   confirm(
     `Restore the cluster’s settings from ${name}?`,
-    'Users, networks, pools, plans and alert settings that are missing here are created from the newest backup. Nothing is replaced. The plans stay disabled until you enable them.',
+    'Networks, pools, plans and alert settings that are missing here are created from the newest backup, and users too if this cluster has no users and no VMs yet. Nothing is replaced. The plans stay disabled until you enable them.',
     'Restore',
     async () => open(<SettingsRestored target={name} restored={await api.backups.restoreSettings({ name })} />),
     { isDangerous: false },
