@@ -29,6 +29,21 @@ const FIRST_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a new key of the cluster means for people.
 const KEY_ROTATION_NOTICE: &str = "Remote users will need a new invitation.";
+const THEFT_NOTICE: &str = "All invitations, API tokens, passwords and TOTP secrets of users will end.";
+const AFTER_THEFT: &str = "
+All invitations, API tokens, passwords and TOTP secrets of users have ended.
+Check what the thief may have added or changed:
+  - users: plasmavmc user list
+  - single sign-on: plasmavmc oidc show
+  - the SSH keys for new VMs: plasmavmc cluster ssh-keys
+Every host also stores these secrets. Replace those that you use:
+  - the keys and credentials of backup targets
+  - the keys of Ceph pools
+  - the client secret for single sign-on
+  - the key of the web page's certificate, and the ACME account
+  - the URLs and the mail password for alerts
+  - passwords and keys in the cloud-init data of VMs, and on the disks that the host had
+The manual has the steps, under 'A host was stolen or taken over'.";
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
     match command {
@@ -42,11 +57,12 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         ClusterCommand::Reboot { force, options } => power::reboot_cluster(context, force, options).await,
         ClusterCommand::Shutdown(options) => power::shut_down_cluster(context, options).await,
         ClusterCommand::Remove(args) => remove_host(context, args).await,
-        ClusterCommand::RotateCa { yes } => {
+        ClusterCommand::RotateCa { stolen, yes } => {
             if !yes {
-                confirm(&format!("Replace the cluster key? {KEY_ROTATION_NOTICE}"))?;
+                let notice = if stolen { THEFT_NOTICE } else { KEY_ROTATION_NOTICE };
+                confirm(&format!("Replace the cluster key? {notice}"))?;
             }
-            rotate_cluster_key(context).await
+            rotate_cluster_key(context, stolen).await
         }
         ClusterCommand::SetTimings(args) => set_timings(context, args).await,
         ClusterCommand::SshKeys(args) => run_ssh_keys_command(context, args).await,
@@ -189,7 +205,7 @@ async fn remove_host(context: &Context, args: RemoveHostArgs) -> Result<(), Fail
             ""
         };
         let key = match args.stolen {
-            true => format!(" This also replaces the cluster key. {KEY_ROTATION_NOTICE}"),
+            true => format!(" This also replaces the cluster key. {THEFT_NOTICE}"),
             false => String::new(),
         };
         confirm(&format!("Remove host {}{dead} from the cluster?{key}", args.host))?;
@@ -201,20 +217,23 @@ async fn remove_host(context: &Context, args: RemoveHostArgs) -> Result<(), Fail
     let status = context.call(&format!("remove host {}", args.host), request).await?;
     print_status(context, &status)?;
     match args.stolen {
-        true => rotate_cluster_key(context).await,
+        true => rotate_cluster_key(context, true).await,
         false => Ok(()),
     }
 }
 
-async fn rotate_cluster_key(context: &Context) -> Result<(), Failure> {
+async fn rotate_cluster_key(context: &Context, stolen: bool) -> Result<(), Failure> {
     let doing = "replace the cluster key";
-    context.call(doing, RotateAuthorityRequest {}).await?;
+    context.call(doing, RotateAuthorityRequest { stolen }).await?;
     context.print_note(
         "\n\
          The cluster has a new key, and the old key is no longer valid. Create a new invitation \
          for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
          ROLE",
     );
+    if stolen {
+        context.print_note(AFTER_THEFT);
+    }
     Ok(())
 }
 

@@ -343,8 +343,12 @@ pub enum ClusterCommand {
     ///
     /// Removed hosts can no longer use the old key. All hosts must be online. Remote users need a
     /// new invitation afterwards. If the command is interrupted, run it again.
-    #[command(after_help = "Example:\n  plasmavmc cluster rotate-ca")]
+    #[command(after_help = "Examples:\n  plasmavmc cluster rotate-ca\n  plasmavmc cluster rotate-ca --stolen")]
     RotateCa {
+        /// Somebody else may have the old key: also end the invitations, API tokens, passwords and
+        /// TOTP secrets of all users. Run this as root on a host
+        #[arg(long)]
+        stolen: bool,
         /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
@@ -471,8 +475,8 @@ pub struct RemoveHostArgs {
     /// Remove an unreachable host, confirming that it is permanently powered off
     #[arg(long)]
     pub dead: bool,
-    /// Like --dead, for a host whose disk could be compromised: also rotate the cluster's CA key,
-    /// as rotate-ca does
+    /// Like --dead, for a host whose disk could be compromised: also rotate the cluster's CA key
+    /// and end all secrets of users, as rotate-ca --stolen does. Run this as root on a host
     #[arg(long)]
     pub stolen: bool,
     /// Do not ask for confirmation

@@ -96,6 +96,7 @@ fn access_templates(reason: &str) -> &'static [&'static str] {
         "KEY_NOT_TAKEN" | "OLD_KEY_IN_USE" => &[
             "remove a permanently lost host: plasmavmc cluster remove {host} --dead",
             "then: plasmavmc cluster rotate-ca",
+            "or, after a theft: plasmavmc cluster rotate-ca --stolen",
         ],
         "KEY_ROTATION_IN_PROGRESS" => &["finish it: plasmavmc cluster rotate-ca"],
         _ => &[],

@@ -7,7 +7,17 @@
 //! ```
 //! Must never: drop the old authority while a host may still need it, since that host would be locked out.
 
-use crate::values::{KeyRotation, KeyRotationStep};
+use std::collections::BTreeMap;
+
+use crate::stored::{Entry, Key};
+use crate::transaction::Transaction;
+use crate::values::{KeyRotation, KeyRotationStep, User};
+use crate::view::ClusterView;
+
+/// No secret has this hash.
+const NO_SECRET: [u8; 32] = [0; 32];
+/// The store limits the size of a transaction, and a user with many tokens takes some kilobytes.
+const MAX_REVOKED_PER_TXN: usize = 16;
 
 /// What a host does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +55,28 @@ pub fn next_action(change: Option<&KeyRotation>, authorities: &HostAuthorities) 
 pub fn lagging_hosts<'a>(authority: &str, hosts: &'a [(String, Option<String>)]) -> Vec<&'a str> {
     let behind = hosts.iter().filter(|(_, active)| active.as_deref() != Some(authority));
     behind.map(|(host, _)| host.as_str()).collect()
+}
+
+/// The next part of the secrets that end after a theft: all that users and joining hosts can log in with. The thief has
+/// read some, and may have set any. `None`: none is left.
+pub fn revoke_secrets(view: &ClusterView) -> Option<Transaction> {
+    let users = view.users.iter().filter_map(|(name, stored)| {
+        let user = User {
+            secret_sha256: NO_SECRET,
+            password_hash: None,
+            totp: None,
+            tokens: BTreeMap::new(),
+            ..stored.value.clone()
+        };
+        let has_secrets = user != stored.value;
+        has_secrets.then(|| Transaction::new().put_if_revision(stored.revision, Entry::User(name.clone(), user)))
+    });
+    let logins = view.logins.iter();
+    let logins = logins.map(|(id, login)| Transaction::new().delete_if_unchanged(Key::Login(id.clone()), Some(login)));
+    let joins = view.tokens.iter();
+    let joins = joins.map(|(id, token)| Transaction::new().delete_if_unchanged(Key::Token(id.clone()), Some(token)));
+    let all = users.chain(logins).chain(joins);
+    all.take(MAX_REVOKED_PER_TXN).reduce(Transaction::merge)
 }
 
 #[cfg(test)]

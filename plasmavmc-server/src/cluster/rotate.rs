@@ -33,6 +33,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long it may take to end the secrets of all users.
+const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// For new connections to a port. Those that are open end when it is replaced.
 pub type PortTls = watch::Sender<Option<Arc<ServerConfig>>>;
@@ -47,6 +49,36 @@ pub async fn rotate_cluster_key(member: &Member) -> Result<String, ApiError> {
     complete_rotation(member, &authority).await?;
     tracing::info!(%authority, "rotated the cluster key");
     Ok(authority)
+}
+
+/// Replaces the key, and ends all secrets of users. Returns the fingerprint of the new authority.
+pub async fn rotate_after_theft(member: &Member) -> Result<String, ApiError> {
+    // First, because the rotation fails while a host is away.
+    revoke_secrets(member).await?;
+    let authority = rotate_cluster_key(member).await?;
+    // Until now, the old key could set new ones.
+    revoke_secrets(member).await?;
+    tracing::info!("ended the secrets of all users");
+    Ok(authority)
+}
+
+async fn revoke_secrets(member: &Member) -> Result<(), ApiError> {
+    let begun = Instant::now();
+    while begun.elapsed() < REVOCATION_TIMEOUT {
+        member.backend.catch_up().await?;
+        let revoked = member.backend.change_returning(|view| {
+            let write = rekey::revoke_secrets(view);
+            let is_done = write.is_none();
+            Ok((write, is_done))
+        });
+        if revoked.await? {
+            return Ok(());
+        }
+    }
+    Err(ApiError::Internal(format!(
+        "some users still have secrets after {} s: disconnect whoever creates them, and try again",
+        REVOCATION_TIMEOUT.as_secs()
+    )))
 }
 
 /// Lets hosts drop the old CA once all of them present this one.

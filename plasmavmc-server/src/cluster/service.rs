@@ -106,10 +106,17 @@ impl Calls for ClusterService {
         to_rpc_result(status::status(&member, &Scope::All).await)
     }
 
-    async fn rotate_authority(&self, _: Request<RotateAuthorityRequest>) -> RpcResult<RotateAuthorityResponse> {
+    async fn rotate_authority(&self, request: Request<RotateAuthorityRequest>) -> RpcResult<RotateAuthorityResponse> {
+        let RotateAuthorityRequest { stolen } = request.into_inner();
         let member = self.member()?;
         // A task of its own, so that it continues if the caller disconnects.
-        let rotating = task::spawn(async move { rotate::rotate_cluster_key(&member).await });
+        let rotating = task::spawn(async move {
+            if stolen {
+                rotate::rotate_after_theft(&member).await
+            } else {
+                rotate::rotate_cluster_key(&member).await
+            }
+        });
         let authority = rotating
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))??;

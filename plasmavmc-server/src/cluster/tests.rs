@@ -9,11 +9,12 @@ use chainfire::proto::raft_client::RaftClient;
 use chainfire::proto::{BackupRequest, MemberAddRequest, ProposeRequest, StatusRequest};
 use chainfire::service::serve_connections;
 use chainfire::transport::{ConnectOptions, connect};
+use plasmavmc_core::stored::ApiToken;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_identity::{Authority, Invitation, Secret};
 use plasmavmc_proto::api::add_cluster_service;
-use plasmavmc_store::{Entry, Transaction, User};
-use plasmavmc_types::{HostId, HostMode, HostRecord, Role, UserName};
+use plasmavmc_store::{Entry, Totp, Transaction, User};
+use plasmavmc_types::{HostId, HostMode, HostRecord, Role, ShortName, UserName};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -244,6 +245,41 @@ async fn the_key_of_an_interrupted_replacement_is_not_kept() {
     let key = rotate::rotate_cluster_key(&place).await.unwrap();
     assert_ne!(key, begun);
     assert_eq!(place.keys.active_ca().fingerprint().to_string(), key);
+    server.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_theft_all_users_keep_their_role_and_lose_their_secrets() {
+    let server = TestServer::start("h1").await;
+    let member = server.enrolment.bootstrap().await.unwrap();
+    let token = ApiToken {
+        role: Role::Admin,
+        secret_sha256: [2; 32],
+        created_at_ms: 1,
+        expires_at_ms: 0,
+    };
+    let user = User {
+        password_hash: Some("hash".to_owned()),
+        totp: Some(Totp {
+            secret: "AAAA".to_owned(),
+            last_step: 0,
+        }),
+        tokens: [(ShortName::new("keep").unwrap(), token)].into(),
+        ..User::new(Role::Admin, [1; 32], 1)
+    };
+    // More than one transaction ends.
+    let names = (0..20).map(|number| UserName::new(format!("user{number}")).unwrap());
+    let write = names.fold(Transaction::new(), |write, name| {
+        write.create(Entry::User(name, user.clone()))
+    });
+    member.backend.change(|_| Ok(Some(write.clone()))).await.unwrap();
+    let users = |view: &ClusterView| -> Vec<User> { view.users.values().map(|user| user.value.clone()).collect() };
+
+    let first = rotate::rotate_cluster_key(&member).await.unwrap();
+    assert_eq!(member.backend.cache.read(users), vec![user; 20]);
+    assert_ne!(rotate::rotate_after_theft(&member).await.unwrap(), first);
+    let without_secrets = User::new(Role::Admin, [0; 32], 1);
+    assert_eq!(member.backend.cache.read(users), vec![without_secrets; 20]);
     server.ends().await;
 }
 

@@ -45,7 +45,11 @@ pub async fn run_rotations(world: &TlsTorture<'_>) -> Result<()> {
 async fn rotate_key(world: &TlsTorture<'_>, asked: usize) -> Result<Option<String>> {
     let before = world.authorities();
     let client = world.cluster.client_with_timeout(asked, ROTATION_TIMEOUT)?;
-    match client.cluster().rotate_authority(RotateAuthorityRequest {}).await {
+    match client
+        .cluster()
+        .rotate_authority(RotateAuthorityRequest { stolen: false })
+        .await
+    {
         Ok(answer) => {
             let new = answer.into_inner().authority;
             eprintln!("{} replaced the key", world.cluster.host_name(asked));

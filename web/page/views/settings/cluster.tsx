@@ -115,7 +115,7 @@ function Recovery() {
   const rotate = () =>
     confirm(
       'Replace the cluster key?',
-      'Do this after a host was stolen or given away. All hosts must be online. Every browser is logged out, and users of the command line need new invitations.',
+      'Do this after a host was given away. Passwords and API tokens stay valid, so after a theft, follow the manual instead. All hosts must be online. Every browser is logged out, and users of the command line need new invitations.',
       'Replace',
       () => api.cluster.rotateAuthority({}).then(() => announce('The cluster has a new key.')),
     );

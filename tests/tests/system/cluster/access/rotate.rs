@@ -50,7 +50,7 @@ async fn served(authority: &Authority, node: &Node) -> Result<[bool; 2]> {
 async fn replace(client: &Client) -> Result<(), Status> {
     client
         .cluster()
-        .rotate_authority(RotateAuthorityRequest {})
+        .rotate_authority(RotateAuthorityRequest { stolen: false })
         .await
         .map(drop)
 }
