@@ -21,14 +21,21 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// The address without a password in it.
+    /// The address without a password or a token in it.
     pub fn redacted_url(&self) -> String {
-        let split = self.url.split_once("://");
-        let hidden = split.and_then(|(scheme, rest)| {
+        let url = self.url.as_str();
+        let start = url.find("://").map(|at| at + 3).or_else(|| Some(url.find(':')? + 1));
+        let hidden = start.filter(|_| !url.starts_with('/')).and_then(|start| {
+            let (scheme, rest) = url.split_at(start);
             let (login, host) = rest.rsplit_once('@')?;
-            Some(format!("{scheme}://{}:***@{host}", login.split_once(':')?.0))
+            match login.split_once(':') {
+                Some((user, password)) if !password.is_empty() => Some(format!("{scheme}{user}:***@{host}")),
+                // Only for SSH is a single word the name of a user.
+                None if scheme.starts_with("sftp:") => None,
+                _ => Some(format!("{scheme}***@{host}")),
+            }
         });
-        hidden.unwrap_or_else(|| self.url.clone())
+        hidden.unwrap_or_else(|| url.to_owned())
     }
 }
 
@@ -149,7 +156,12 @@ mod tests {
         for (url, shown) in [
             ("rest:https://vms:p@ss@nas:8000/a", "rest:https://vms:***@nas:8000/a"),
             ("sftp://vms@nas:22/a", "sftp://vms@nas:22/a"),
+            ("sftp:vms@nas:/a", "sftp:vms@nas:/a"),
+            ("rest:https://token@nas:8000/a", "rest:https://***@nas:8000/a"),
+            ("rest:https://token:@nas/a", "rest:https://***@nas/a"),
+            ("s3:id:secret@nas/bucket", "s3:id:***@nas/bucket"),
             ("/mnt/nas", "/mnt/nas"),
+            ("/mnt/a:b@c", "/mnt/a:b@c"),
         ] {
             let repository = Repository {
                 url: url.to_owned(),

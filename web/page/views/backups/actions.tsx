@@ -71,8 +71,8 @@ export function NewTarget({ target }: { target?: BackupTarget }) {
   const form = useForm({
     name: target?.name ?? '',
     kind: Object.keys(KINDS).find((prefix) => prefix && target?.url.startsWith(prefix)) ?? '',
-    // The server hides a password.
-    url: target?.url.includes(':***@') ? '' : (target?.url ?? ''),
+    // The server hides a password or a token.
+    url: target?.url.includes('***@') ? '' : (target?.url ?? ''),
     key: '',
     access_key_id: '',
     secret_access_key: '',
