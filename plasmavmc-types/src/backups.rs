@@ -72,6 +72,9 @@ pub struct BackupPlan {
     /// The VMs that had these names when the plan was set. They stay in it if they are renamed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub vm_ids: BTreeMap<VmName, VmId>,
+    /// Other VMs that had one of these names later, and were renamed too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub renamed_ids: Vec<VmId>,
     pub labels: BTreeMap<LabelKey, LabelValue>,
     pub every_s: NonZeroU64,
     /// One of the backups is due this long after midnight.
@@ -99,8 +102,12 @@ impl BackupPlan {
             .labels
             .iter()
             .all(|(key, value)| spec.labels.get(key) == Some(value));
-        let is_named = self.vms.contains(&spec.name) || self.vm_ids.values().any(|id| *id == vm);
-        has_labels && (self.vms.is_empty() || is_named)
+        has_labels && (self.vms.is_empty() || self.vms.contains(&spec.name) || self.has_vm_id(vm))
+    }
+
+    /// Whether a VM is in the plan whatever its name is.
+    pub fn has_vm_id(&self, vm: VmId) -> bool {
+        self.vm_ids.values().chain(&self.renamed_ids).any(|id| *id == vm)
     }
 }
 

@@ -292,6 +292,7 @@ pub fn set_plan(view: &ClusterView, requested: &api::BackupPlan) -> Result<Trans
         target: target.clone(),
         vms: vm_ids.keys().cloned().collect(),
         vm_ids,
+        renamed_ids: Vec::new(),
         time_zone,
         created_at_ms: view
             .backup_plans

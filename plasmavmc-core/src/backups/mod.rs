@@ -107,10 +107,14 @@ pub fn plan_vm_names(view: &ClusterView, plan: &BackupPlan) -> Vec<VmName> {
         let own = (renamed.is_none() || view.names.contains_key(name)).then(|| name.clone());
         own.into_iter().chain(renamed)
     };
-    plan.vms.iter().flat_map(current).collect()
+    let renamed = plan.renamed_ids.iter().filter_map(|id| view.vm_record(*id));
+    let renamed = renamed.filter(|record| !record.is_deleted() && !plan.vms.contains(&record.spec().name));
+    let renamed = renamed.map(|record| record.spec().name.clone());
+    plan.vms.iter().flat_map(current).chain(renamed).collect()
 }
 
-/// Keeps a renamed VM in the plans that refer to it only by its current name.
+/// Keeps a renamed VM in the plans that refer to it only by its current name. A plan gets no new names, and forgets
+/// deleted VMs, so it never has more ids than its names and the existing VMs together.
 pub fn rename_vm_in_plans(
     view: &ClusterView,
     record: &VmRecord,
@@ -118,24 +122,19 @@ pub fn rename_vm_in_plans(
     mut write: Transaction,
 ) -> Transaction {
     let (vm, name) = (record.id(), &record.spec().name);
+    let exists = |id: &VmId| view.vm_record(*id).is_some_and(|record| !record.is_deleted());
     for (plan_name, stored) in view.backup_plans.iter().filter(|_| name != new_name) {
         let mut plan = stored.value.clone();
-        if !plan.vms.contains(name) || plan.vm_ids.values().any(|id| *id == vm) {
+        if !plan.vms.contains(name) || plan.has_vm_id(vm) {
             continue;
         }
-        let earlier = plan.vm_ids.get(name).and_then(|id| view.vms.get(id)?.record.as_ref());
+        plan.renamed_ids.retain(exists);
         // The name may still stand for the VM that had it first.
-        let key = if earlier.is_some_and(|earlier| !earlier.value.is_deleted()) {
-            new_name
+        if plan.vm_ids.get(name).is_some_and(exists) {
+            plan.renamed_ids.push(vm);
         } else {
-            name
-        };
-        if !plan.vms.contains(key) {
-            plan.vms.push(key.clone());
-        } else if key == new_name {
-            continue;
+            plan.vm_ids.insert(name.clone(), vm);
         }
-        plan.vm_ids.insert(key.clone(), vm);
         write = write.put_if_revision(stored.revision, Entry::BackupPlan(plan_name.clone(), plan));
     }
     write

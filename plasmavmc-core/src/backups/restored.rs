@@ -431,7 +431,7 @@ impl ReplacedVm {
         }
         for (name, stored) in &view.backup_plans {
             let mut plan = stored.value.clone();
-            plan.vm_ids.values_mut().for_each(renew);
+            plan.vm_ids.values_mut().chain(&mut plan.renamed_ids).for_each(renew);
             if plan != stored.value {
                 write = write.put_if_revision(stored.revision, Entry::BackupPlan(name.clone(), plan));
             }

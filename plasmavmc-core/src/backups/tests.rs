@@ -21,6 +21,7 @@ pub fn plan() -> BackupPlan {
         every_s: NonZeroU64::new(DAY_MS / 1000).unwrap(),
         at_s: 7200,
         vm_ids: BTreeMap::new(),
+        renamed_ids: Vec::new(),
         time_zone: None,
         created_at_ms: None,
         keep: Retention::default(),
@@ -287,6 +288,32 @@ fn a_vm_that_has_taken_over_the_name_in_a_plan_stays_in_it_when_it_is_renamed() 
         assert!(rename_vm_in_plans(&view, &record, &next, write).apply_to(&mut view, 900));
         let covered = view.vm_records().map(|record| !plans_for_vm(&view, record).is_empty());
         assert_eq!(covered.collect::<Vec<_>>(), [true, is_vm2_covered]);
+    }
+}
+
+#[test]
+fn a_plan_does_not_grow_with_vms_that_take_its_name_and_are_renamed_and_deleted() {
+    let mut cluster = planned();
+    let web: VmName = "web".parse().unwrap();
+    let named = BackupPlan {
+        vms: vec![web.clone()],
+        vm_ids: [(web.clone(), vm_id(1))].into(),
+        ..plan()
+    };
+    cluster.view.put(Entry::BackupPlan(name("nightly"), named), 2);
+    for number in 10..20 {
+        cluster = cluster.with_custom_vm(number, |fields| fields.name = web.clone());
+        let record = cluster.view.vm_record(vm_id(number)).unwrap().clone();
+        let next: VmName = format!("next{number}").parse().unwrap();
+        let write = rename_vm_in_plans(&cluster.view, &record, &next, Transaction::new());
+        assert!(write.apply_to(&mut cluster.view, 900 + u64::from(number)));
+        let stored = &cluster.view.backup_plans[&name("nightly")].value;
+        assert!(stored.has_vm_id(vm_id(1)) && stored.has_vm_id(vm_id(number)));
+        assert_eq!(
+            (stored.vms.len(), stored.vm_ids.len(), stored.renamed_ids.len()),
+            (1, 1, 1)
+        );
+        cluster.view.vms.remove(&vm_id(number));
     }
 }
 

@@ -90,6 +90,7 @@ pub fn backup_plan() -> BackupPlan {
         every_s: 60.try_into().unwrap(),
         at_s: 2,
         vm_ids: [].into(),
+        renamed_ids: Vec::new(),
         time_zone: None,
         created_at_ms: None,
         keep: Retention {
