@@ -1,6 +1,9 @@
 //! The audit log: how mutating and denied calls are stored and displayed.
+//!
+//! Must never: let the calls of one caller keep those of another out of the log, or push them out of it.
 
 use core::net::IpAddr;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use serde::{Deserialize, Serialize};
@@ -15,7 +18,7 @@ pub struct AuditRecord {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub token: String,
     pub from: IpAddr,
-    /// The method, such as `StopVm`.
+    /// The method, such as `StopVm`. Empty: the record only counts calls beyond the caller's share.
     pub call: String,
     /// The target: a VM by its name, anything else as the caller named it. Empty: the whole cluster, or the request was
     /// denied before it was parsed.
@@ -77,6 +80,17 @@ impl AuditRecord {
             && (self.who.is_empty() || (&self.call, &self.target) == (&other.call, &other.target))
     }
 
+    /// Whether both are the same call with the same kind of outcome, wherever they came from.
+    fn is_same_call(&self, other: &Self) -> bool {
+        (&self.call, &self.target) == (&other.call, &other.target)
+            && mem::discriminant(&self.outcome) == mem::discriminant(&other.outcome)
+    }
+
+    fn count_repeat(&mut self, at_ms: u64) {
+        self.repeats = self.repeats.saturating_add(1);
+        self.at_ms = at_ms;
+    }
+
     /// A human-readable line.
     pub fn text(&self) -> String {
         // Nobody has a login yet when these calls arrive.
@@ -86,6 +100,10 @@ impl AuditRecord {
             ("", _) => "unauthenticated client",
             (who, _) => who,
         };
+        if self.call.is_empty() {
+            let count = self.repeats;
+            return format!("{who} made too many calls to list them all: {count} more are only in the journal");
+        }
         let mut text = match (self.call.as_str(), &self.outcome) {
             ("LogIn", CallOutcome::Done) => format!("{who} ({}) logged in", self.from),
             (call, _) if !self.token.is_empty() => format!("{who} ({}, token {}) called {call}", self.from, self.token),
@@ -110,40 +128,115 @@ impl AuditRecord {
     }
 }
 
-/// The maximum number of distinct repeated calls tracked at a time.
-pub const MAX_TRACKED_CALLS: usize = 100;
+/// How many different calls of one caller are listed between two flushes, not counting changes and guest access.
+const MAX_TRACKED_CALLS: usize = 100;
+/// How many records of one caller may wait for the store, not counting guest access.
+const MAX_WAITING_CALLS: usize = 1000;
+/// Both limits for guest access. Beyond the first hundred, only a call of another kind or to another VM takes a place.
+const MAX_GUEST_CALLS: usize = 10_000;
 
+/// The records that are not stored yet. Each caller has a share, and all without a login have one together.
+///
 /// Aggregates calls that can be repeated without limit: denials, errors, logins and guest access. The first of each
-/// kind is stored immediately, the rest as a count. Changes are always stored.
+/// kind is stored immediately, the rest as a count. Each change has a record of its own.
 #[derive(Debug, Default)]
-pub struct AuditDeduplicator {
-    tracked: Vec<AuditRecord>,
+pub struct AuditBacklog {
+    callers: BTreeMap<String, CallerShare>,
 }
 
-impl AuditDeduplicator {
-    /// The record, if it is to be stored now.
-    pub fn deduplicate(&mut self, record: AuditRecord) -> Option<AuditRecord> {
-        if record.is_mutating_call() {
-            return Some(record);
+#[derive(Debug, Default)]
+struct CallerShare {
+    /// The calls since the last flush whose repeats are counted.
+    tracked: Vec<AuditRecord>,
+    /// The same for access to guests that exist.
+    tracked_guests: Vec<AuditRecord>,
+    waiting: VecDeque<AuditRecord>,
+    /// Counts what has found no place.
+    unlisted: Option<AuditRecord>,
+}
+
+impl CallerShare {
+    fn add(&mut self, record: AuditRecord, is_guest_access: bool) {
+        let (tracked, max_tracked, max_waiting) = if is_guest_access {
+            (
+                &mut self.tracked_guests,
+                MAX_GUEST_CALLS,
+                MAX_WAITING_CALLS + MAX_GUEST_CALLS,
+            )
+        } else {
+            (&mut self.tracked, MAX_TRACKED_CALLS, MAX_WAITING_CALLS)
+        };
+        // A caller can vary tokens and addresses freely, and must not hide access to another guest in that way.
+        let ignores_origin = is_guest_access && tracked.len() >= MAX_TRACKED_CALLS;
+        let is_same = |earlier: &AuditRecord| {
+            earlier.is_duplicate_of(&record) || (ignores_origin && earlier.is_same_call(&record))
+        };
+        let is_repeatable = !record.is_mutating_call();
+        if is_repeatable && let Some(index) = tracked.iter().position(is_same) {
+            tracked[index].count_repeat(record.at_ms);
+        } else if self.waiting.len() >= max_waiting || (is_repeatable && tracked.len() >= max_tracked) {
+            let at_ms = record.at_ms;
+            let first = AuditRecord {
+                call: String::new(),
+                target: String::new(),
+                ..record
+            };
+            self.unlisted.get_or_insert(first).count_repeat(at_ms);
+        } else {
+            if is_repeatable {
+                tracked.push(record.clone());
+            }
+            self.waiting.push_back(record);
         }
-        if let Some(tracked) = self.tracked.iter_mut().find(|tracked| tracked.is_duplicate_of(&record)) {
-            tracked.repeats = tracked.repeats.saturating_add(1);
-            tracked.at_ms = record.at_ms;
-            return None;
-        }
-        if self.tracked.len() == MAX_TRACKED_CALLS {
-            return None;
-        }
-        self.tracked.push(record.clone());
-        Some(record)
+    }
+}
+
+impl AuditBacklog {
+    /// `vm_exists`: the target is the name of a VM, and not just any text.
+    pub fn add(&mut self, record: AuditRecord, vm_exists: bool) {
+        let is_guest_access = vm_exists && record.accesses_guest() && !record.is_refused();
+        let share = self.callers.entry(record.who.clone()).or_default();
+        share.add(record, is_guest_access);
     }
 
-    /// Returns the calls repeated since the last flush, and resets the counts.
-    pub fn flush(&mut self) -> Vec<AuditRecord> {
-        let mut repeated = mem::take(&mut self.tracked);
-        repeated.retain(|record| record.repeats > 0);
-        repeated
+    /// Turns the counts since the last flush into records, and resets them.
+    pub fn flush(&mut self) {
+        self.callers.retain(|_, share| {
+            let tracked = share.tracked.drain(..).chain(share.tracked_guests.drain(..));
+            let counts = tracked.chain(share.unlisted.take());
+            share.waiting.extend(counts.filter(|record| record.repeats > 0));
+            !share.waiting.is_empty()
+        });
     }
+
+    pub fn has_waiting(&self) -> bool {
+        self.callers.values().any(|share| !share.waiting.is_empty())
+    }
+
+    /// Removes up to `count` records to store, from each caller in turn.
+    pub fn next_batch(&mut self, count: usize) -> Vec<AuditRecord> {
+        let mut batch = Vec::new();
+        while batch.len() < count && self.has_waiting() {
+            let room = count - batch.len();
+            let turn = self.callers.values_mut().filter_map(|share| share.waiting.pop_front());
+            batch.extend(turn.take(room));
+        }
+        batch.sort_by_key(|record| record.at_ms);
+        batch
+    }
+}
+
+/// The keys of stored records in the order in which they are deleted: always the oldest of the caller who has the most.
+/// A caller's guest access counts separately. `records` begins with the oldest.
+pub fn deletion_order<'a, K>(records: impl Iterator<Item = (K, &'a AuditRecord)>) -> impl Iterator<Item = K> {
+    let mut shares: BTreeMap<(&str, bool), VecDeque<K>> = BTreeMap::new();
+    for (key, record) in records {
+        let is_guest_access = record.accesses_guest() && record.outcome == CallOutcome::Done;
+        let share = shares.entry((record.who.as_str(), is_guest_access)).or_default();
+        share.push_back(key);
+    }
+    let mut shares: Vec<VecDeque<K>> = shares.into_values().collect();
+    std::iter::from_fn(move || shares.iter_mut().max_by_key(|share| share.len())?.pop_front())
 }
 
 #[cfg(test)]
@@ -193,9 +286,10 @@ mod tests {
 
     #[test]
     fn every_change_is_stored_and_what_is_repeated_is_counted() {
-        let mut repeated = AuditDeduplicator::default();
+        let mut backlog = AuditBacklog::default();
         let mut check = |record: AuditRecord, is_stored: bool| {
-            assert_eq!(repeated.deduplicate(record.clone()).is_some(), is_stored, "{record:?}");
+            backlog.add(record.clone(), true);
+            assert_eq!(backlog.next_batch(10).len(), usize::from(is_stored), "{record:?}");
         };
         for _ in 0..3 {
             check(record("alice", "StopVm", CallOutcome::Done), true);
@@ -211,14 +305,13 @@ mod tests {
         check(record("alice", "CreateUser", refused()), true);
         check(record("", "ListVms", refused()), true);
         check(record("", "GetVm", refused()), false);
-        let counts: Vec<(String, u32)> = repeated
-            .flush()
-            .into_iter()
-            .map(|record| (record.call, record.repeats))
-            .collect();
-        let expected = [("Connect", 1), ("ExecInGuest", 1), ("DeleteUser", 2), ("ListVms", 1)];
+        backlog.flush();
+        let counts = backlog.next_batch(10).into_iter();
+        let counts: Vec<(String, u32)> = counts.map(|record| (record.call, record.repeats)).collect();
+        let expected = [("ListVms", 1), ("DeleteUser", 2), ("Connect", 1), ("ExecInGuest", 1)];
         assert_eq!(counts, expected.map(|(call, again)| (call.to_owned(), again)));
-        assert!(repeated.flush().is_empty());
+        backlog.flush();
+        assert!(!backlog.has_waiting());
     }
 
     #[test]
@@ -235,16 +328,57 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_refusals_is_bounded() {
-        let mut repeated = AuditDeduplicator::default();
-        let flood = (0..10_000u32).filter_map(|number| {
-            let from = IpAddr::from(number.to_be_bytes());
-            repeated.deduplicate(AuditRecord {
-                from,
+    fn a_flood_of_refusals_is_bounded_and_counted() {
+        let mut backlog = AuditBacklog::default();
+        for number in 0..10_000u32 {
+            let stranger = AuditRecord {
+                from: IpAddr::from(number.to_be_bytes()),
                 ..record("", "ListVms", refused())
-            })
-        });
-        assert_eq!(flood.count(), MAX_TRACKED_CALLS);
-        assert!(repeated.flush().is_empty());
+            };
+            backlog.add(stranger, false);
+        }
+        assert_eq!(backlog.next_batch(10_000).len(), MAX_TRACKED_CALLS);
+        backlog.flush();
+        let texts: Vec<String> = backlog.next_batch(10).iter().map(AuditRecord::text).collect();
+        let expected = "unauthenticated client made too many calls to list them all: 9900 more are only in the journal";
+        assert_eq!(texts, [expected]);
+    }
+
+    #[test]
+    fn a_flood_hides_neither_the_calls_of_others_nor_access_to_a_guest() {
+        let mut backlog = AuditBacklog::default();
+        for number in 0..20_000u32 {
+            let missing = AuditRecord {
+                target: format!("no-{number}"),
+                ..record("eve", "Console", CallOutcome::Error("not found".to_owned()))
+            };
+            let from_elsewhere = AuditRecord {
+                from: IpAddr::from(number.to_be_bytes()),
+                ..record("eve", "Console", CallOutcome::Done)
+            };
+            backlog.add(missing, false);
+            backlog.add(from_elsewhere, true);
+            backlog.add(record("eve", "StopVm", CallOutcome::Done), true);
+        }
+        let console = AuditRecord {
+            target: "db".to_owned(),
+            ..record("eve", "Console", CallOutcome::Done)
+        };
+        let other = record("zoe", "DeleteUser", refused());
+        backlog.add(console.clone(), true);
+        backlog.add(other.clone(), false);
+        assert!(backlog.next_batch(2).contains(&other));
+        let rest = backlog.next_batch(100_000);
+        assert!(rest.contains(&console));
+        assert_eq!(rest.len(), MAX_WAITING_CALLS);
+    }
+
+    #[test]
+    fn the_caller_with_the_most_records_loses_the_oldest() {
+        let done = |who, call| record(who, call, CallOutcome::Done);
+        let mut records = vec![done("alice", "StopVm"), done("eve", "Console")];
+        records.extend(vec![done("eve", "StopVm"); 4]);
+        let deleted: Vec<usize> = deletion_order(records.iter().enumerate()).take(3).collect();
+        assert_eq!(deleted, [2, 3, 4]);
     }
 }

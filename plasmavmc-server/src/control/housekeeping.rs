@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use chainfire::kv::Kv;
+use plasmavmc_core::audit::deletion_order;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Cache, Key, Transaction, commit};
 use tokio::time::Instant;
@@ -86,21 +87,14 @@ fn old_tokens(view: &ClusterView, now_ms: u64) -> ExpiredKeys {
 }
 
 fn old_audit_records(view: &ClusterView) -> ExpiredKeys {
-    let refused = view.audit.values().filter(|record| record.value.is_refused()).count();
-    let mut refusals_left = refused.saturating_sub(MAX_AUDITED_REFUSALS);
-    let mut calls_left = (view.audit.len() - refused).saturating_sub(MAX_AUDITED_CALLS);
-    let old = view.audit.iter().filter(|(_, record)| {
-        let left = match record.value.is_refused() {
-            true => &mut refusals_left,
-            false => &mut calls_left,
-        };
-        let is_old = *left > 0;
-        *left = left.saturating_sub(1);
-        is_old
-    });
-    old.take(BATCH_SIZE)
-        .map(|(id, record)| (Key::Audit(*id), record.revision))
-        .collect()
+    let mut old = ExpiredKeys::new();
+    for (is_refused, kept) in [(false, MAX_AUDITED_CALLS), (true, MAX_AUDITED_REFUSALS)] {
+        let records = view.audit.iter().filter(|(_, it)| it.value.is_refused() == is_refused);
+        let surplus = records.clone().count().saturating_sub(kept).min(BATCH_SIZE - old.len());
+        let records = records.map(|(id, record)| ((Key::Audit(*id), record.revision), &record.value));
+        old.extend(deletion_order(records).take(surplus));
+    }
+    old
 }
 
 async fn delete_expired_keys(kv: &dyn Kv, old: ExpiredKeys) {

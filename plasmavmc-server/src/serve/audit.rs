@@ -8,13 +8,13 @@
 
 mod target;
 
-use std::mem;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use axum::response::Response;
 use http::StatusCode;
-use plasmavmc_core::audit::AuditDeduplicator;
+use plasmavmc_core::audit::AuditBacklog;
 use plasmavmc_core::view::{ClusterView, VmView};
 use plasmavmc_types::{Role, ShortName, VmRef};
 use tokio::sync::mpsc;
@@ -29,12 +29,10 @@ use plasmavmc_api::{MembershipWatch, current_member};
 use plasmavmc_store::clock::wall_ms;
 use plasmavmc_store::{AuditRecord, CallOutcome, DecisionId, Entry, Transaction, commit, task};
 
-/// Records that may wait for the store. Further ones are only in the journal.
+/// Records that may wait for the task, which also takes them while it waits for the store.
 const QUEUE_CAPACITY: usize = 1000;
 /// Records per transaction, because its size is limited.
 const BATCH_SIZE: usize = 100;
-// At the end, the counts of repeated calls are added to them.
-const _: () = assert!(plasmavmc_core::audit::MAX_TRACKED_CALLS + BATCH_SIZE <= 200);
 /// The time between transactions. A client that makes thousands of changes per second must neither fill the store with
 /// records of them, nor keep it busy.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
@@ -117,7 +115,7 @@ impl Drop for AuditedCall {
         if record.outcome == CallOutcome::Abandoned {
             tracing::info!("{}", record.text());
         }
-        // An error means that the queue is full: a flood, or a store without a quorum.
+        // An error means that the queue is full, because the task gets no processor time.
         let _ = self.audit.records.try_send(record);
     }
 }
@@ -151,47 +149,51 @@ pub fn status_outcome(status: &Status) -> CallOutcome {
 }
 
 async fn run_writer(membership: MembershipWatch, mut queue: mpsc::Receiver<AuditRecord>) {
-    let mut repeated = AuditDeduplicator::default();
+    let mut backlog = AuditBacklog::default();
     let mut counted_until = Instant::now() + DEDUP_WINDOW;
-    let mut waiting = Vec::new();
     let mut writes_at = Instant::now();
-    let mut is_open = true;
-    while is_open {
-        let mut records = Vec::new();
+    loop {
         tokio::select! {
-            count = queue.recv_many(&mut records, BATCH_SIZE) => is_open = count > 0,
+            record = queue.recv() => match record {
+                Some(record) => add_to_backlog(&membership, &mut backlog, record),
+                None => break,
+            },
             () = sleep_until(counted_until) => {}
-            () = sleep_until(writes_at), if !waiting.is_empty() => {}
+            () = sleep_until(writes_at), if backlog.has_waiting() => {}
         }
-        let named = records.into_iter().map(|record| resolve_vm_name(&membership, record));
-        waiting.extend(named.filter_map(|record| repeated.deduplicate(record)));
         if Instant::now() >= counted_until {
-            waiting.extend(repeated.flush());
+            backlog.flush();
             counted_until = Instant::now() + DEDUP_WINDOW;
         }
-        waiting.truncate(QUEUE_CAPACITY);
-        if Instant::now() >= writes_at && !waiting.is_empty() {
-            let later = waiting.split_off(waiting.len().min(BATCH_SIZE));
-            store_records(&membership, mem::replace(&mut waiting, later)).await;
+        if Instant::now() >= writes_at && backlog.has_waiting() {
+            let batch = backlog.next_batch(BATCH_SIZE);
+            let mut stores = pin!(store_records(&membership, batch));
+            // The queue has no shares, so a flood must not fill it meanwhile.
+            loop {
+                tokio::select! {
+                    () = &mut stores => break,
+                    Some(record) = queue.recv() => add_to_backlog(&membership, &mut backlog, record),
+                }
+            }
             writes_at = Instant::now() + WRITE_INTERVAL;
         }
     }
-    waiting.truncate(BATCH_SIZE);
-    waiting.extend(repeated.flush());
-    if !waiting.is_empty() {
-        store_records(&membership, waiting).await;
+    backlog.flush();
+    if backlog.has_waiting() {
+        store_records(&membership, backlog.next_batch(2 * BATCH_SIZE)).await;
     }
 }
 
 /// Gives a VM its name, also if the caller has named it by its id or number.
-fn resolve_vm_name(membership: &MembershipWatch, record: AuditRecord) -> AuditRecord {
+fn add_to_backlog(membership: &MembershipWatch, backlog: &mut AuditBacklog, record: AuditRecord) {
     let vm = record.is_about_vm().then(|| record.target.parse::<VmRef>());
-    let (Some(Ok(vm)), Ok(member)) = (vm, current_member(membership)) else {
-        return record;
+    let name = match (vm, current_member(membership)) {
+        (Some(Ok(vm)), Ok(member)) => member.backend.cache.read(|view| vm_name(view, &vm)),
+        _ => None,
     };
-    match member.backend.cache.read(|view| vm_name(view, &vm)) {
-        Some(target) => AuditRecord { target, ..record },
-        None => record,
+    match name {
+        Some(target) => backlog.add(AuditRecord { target, ..record }, true),
+        None => backlog.add(record, false),
     }
 }
 
