@@ -152,6 +152,11 @@ pub fn check_may_replace(view: &ClusterView, role: Role, name: &str, replace: bo
     }
 }
 
+/// Images belong to no user and only admins delete them, so a quota cannot count them. Those of the catalogue are few.
+fn check_may_add(backend: &Backend) -> Result<(), ApiError> {
+    Ok(backend.read_view(|view| backend.scope.require_no_disk_quota(view, "upload or create images"))?)
+}
+
 pub(super) fn check_may_delete(role: Role, name: &str) -> Result<(), ApiError> {
     if role < Role::Admin {
         return Err(Rejection::needs_admin(format!("delete image {name}")).into());
@@ -254,10 +259,12 @@ impl ImageService for Api {
 
     async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> RpcResult<api::Operation> {
         let role = Caller::from_request(&request).role;
+        let backend = self.backend(&request)?;
+        check_may_add(&backend)?;
         to_rpc_result(
             self.member()?
                 .local
-                .import_image(&self.backend(&request)?, role, request.into_inner())
+                .import_image(&backend, role, request.into_inner())
                 .await,
         )
     }
@@ -267,6 +274,7 @@ impl ImageService for Api {
         let backend = self.backend(&request)?;
         let mut request = request.into_inner();
         member.backend.catch_up().await?;
+        check_may_add(&backend)?;
         let may_replace = |view: &ClusterView| check_may_replace(view, role, &request.name, request.replace);
         member.backend.read_view(may_replace)?;
         // The server that has the disk does not know who asks, so it gets the id of a VM that the caller sees.

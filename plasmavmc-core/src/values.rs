@@ -375,6 +375,12 @@ pub struct QuotaAmounts {
     pub memory_mb: u64,
     /// The sum of the requested disk sizes.
     pub disk_mb: u64,
+    #[serde(default, skip_serializing_if = "is_unlimited")]
+    pub vcpus: u64,
+}
+
+fn is_unlimited(quota: &u64) -> bool {
+    *quota == 0
 }
 
 impl User {

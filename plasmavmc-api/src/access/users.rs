@@ -42,6 +42,7 @@ fn limits_to_api(limits: &UserScope) -> api::Limits {
         value: limits.value.to_string(),
         ports: limits.ports.to_string(),
         max_vms: limits.quota.vms,
+        max_vcpus: limits.quota.vcpus,
         max_memory_mb: limits.quota.memory_mb,
         max_disk_mb: limits.quota.disk_mb,
         networks: limits.networks.iter().map(ToString::to_string).collect(),
@@ -66,6 +67,7 @@ fn limits_from_api(role: Role, only: &api::Limits) -> Result<UserScope, ApiError
             .collect::<Result<_, _>>()?,
         quota: QuotaAmounts {
             vms: only.max_vms,
+            vcpus: only.max_vcpus,
             memory_mb: only.max_memory_mb,
             disk_mb: only.max_disk_mb,
         },

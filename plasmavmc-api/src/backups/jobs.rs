@@ -21,17 +21,20 @@ pub async fn submit(
         }
         let (task, host) = choose(view)?;
         let vm = task.vm().map(|(vm, _)| vm);
-        let is_snapshot = matches!(
-            &task,
+        let write = backend.admit_operation(view, id, task.clone(), host)?;
+        let write = match &task {
             Task::Disks {
+                vm,
                 work: DiskTask::Snapshot { .. },
                 ..
-            }
-        );
-        let mut write = backend.admit_operation(view, id, task, host)?;
-        if let Some(vm) = vm.filter(|_| is_snapshot) {
-            write = backend.scope.charge_snapshot_quota(view, vm, write)?;
-        }
+            } => backend.scope.charge_snapshot_quota(view, *vm, write)?,
+            Task::Disks {
+                vm,
+                work: DiskTask::Move { disks, pool },
+                ..
+            } => backend.scope.charge_move_quota(view, *vm, disks, pool, write)?,
+            _ => write,
+        };
         let write = vm.into_iter().fold(write, |write, vm| key.record(write, vm, Some(id)));
         Ok((Some(write), id))
     });

@@ -237,7 +237,7 @@ async fn calls_at_the_same_time_do_not_exceed_a_quota_together() {
     let most = QuotaAmounts {
         vms: 3,
         memory_mb: 256,
-        disk_mb: 0,
+        ..QuotaAmounts::default()
     };
     let bob = bob(&cluster, most).await;
     let names = ["a", "b", "c", "d", "e", "f", "g"];

@@ -156,6 +156,7 @@ fn limits_from_args((key, value): (String, String), quota: QuotaArgs) -> Limits 
         value,
         ports: quota.ports.unwrap_or_default(),
         max_vms: quota.max_vms.unwrap_or(0),
+        max_vcpus: quota.max_vcpus.unwrap_or(0),
         max_memory_mb: quota.max_memory.unwrap_or(0),
         max_disk_mb: quota.max_disk.unwrap_or(0),
         networks: quota.network,

@@ -119,6 +119,9 @@ pub struct QuotaArgs {
     /// Quota: maximum number of VMs with the --only label
     #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
     pub max_vms: Option<u64>,
+    /// Quota: total number of vCPUs of these VMs
+    #[arg(long, value_name = "COUNT", requires = "only", value_parser = clap::value_parser!(u64).range(1..))]
+    pub max_vcpus: Option<u64>,
     /// Quota: total memory of these VMs
     #[arg(long, value_name = "SIZE", requires = "only", value_parser = parse_quota_mb)]
     pub max_memory: Option<u64>,

@@ -22,9 +22,10 @@ pub fn limits_text(limits: Option<&Limits>) -> String {
     };
     let mut text = format!("{}={}", limits.key, limits.value);
     let size = |mb: u64| (mb > 0).then(|| format_size_mb(mb));
-    let count = (limits.max_vms > 0).then(|| limits.max_vms.to_string());
+    let count = |max: u64| (max > 0).then(|| max.to_string());
     for (max, what) in [
-        (count, "VMs"),
+        (count(limits.max_vms), "VMs"),
+        (count(limits.max_vcpus), "vCPUs"),
         (size(limits.max_memory_mb), "memory"),
         (size(limits.max_disk_mb), "disks"),
     ] {
@@ -89,6 +90,7 @@ mod tests {
             key: "owner".to_owned(),
             value: "bob".to_owned(),
             max_vms,
+            max_vcpus: 0,
             max_memory_mb,
             max_disk_mb,
         };

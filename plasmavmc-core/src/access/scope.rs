@@ -9,16 +9,17 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use plasmavmc_types::{
-    DiskTask, LabelKey, LabelValue, NicNetwork, Operation, UserName, ValidationError, VmDefaults, VmId, VmName,
-    VmRecord, VmRecordFields, VmRef, VmSpec, VmSpecFields,
+    Disk, DiskTask, LabelKey, LabelValue, NicNetwork, Operation, PoolName, ShortName, UserName, ValidationError,
+    VmDefaults, VmId, VmName, VmRecord, VmRecordFields, VmRef, VmSpec, VmSpecFields,
 };
 
 use crate::code::Code;
 use crate::problem::{Cause, Goal, Problem, Subject};
 use crate::snapshots;
+use crate::snapshots::disk_move::moved_disk;
 use crate::stored::{Entry, User, UserScope};
 use crate::transaction::Transaction;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
 use crate::vms::lifecycle::{Rejection, rejection};
 use crate::vms::rules;
 use crate::vms::visible::running_memory_mb;
@@ -197,6 +198,27 @@ impl Scope {
         }
     }
 
+    /// The same before disks move to `pool`, and so exist twice for a while. Without names, all disks move.
+    pub fn charge_move_quota(
+        &self,
+        view: &ClusterView,
+        vm: VmId,
+        names: &[ShortName],
+        pool: &PoolName,
+        write: Transaction,
+    ) -> Result<Transaction, Rejection> {
+        let Some(spec) = vm_spec(view, vm) else {
+            return Ok(write);
+        };
+        let moves = |disk: &&Disk| {
+            (names.is_empty() || names.contains(&disk.name)) && disk.location != moved_disk(disk, pool).location
+        };
+        let moved_mb: u64 = spec.disks.iter().filter(moves).map(|disk| disk.size_mb).sum();
+        let [vms, memory_mb, disk_mb, vcpus] = quota_usage(view, vm, spec, 0);
+        let disk_mb = disk_mb + moved_mb * (1 + snapshot_count(view, vm));
+        self.charge_quota(view, vm, spec, [vms, memory_mb, disk_mb, vcpus], write)
+    }
+
     /// Checks that the quota allows `count` new VMs like this one. `vm` is an unused id.
     pub fn check_clone_quota(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
         let needs = quota_usage(view, vm, spec, 0).map(|amount| amount * count);
@@ -221,7 +243,7 @@ impl Scope {
         view: &ClusterView,
         vm: VmId,
         requested: &VmSpec,
-        needs: [u64; 3],
+        needs: [u64; 4],
         write: Transaction,
     ) -> Result<Transaction, Rejection> {
         let Self::Limited { user, .. } = self else {
@@ -241,11 +263,12 @@ impl Scope {
         {
             self.require_no_disk_quota(view, "remove a disk from a VM, because the volume stays in its pool")?;
         }
-        let (mut used, mut had) = ([0_u64; 3], [0_u64; 3]);
+        check_running_vcpus(view, user, limits, vm, requested)?;
+        let (mut used, mut had) = ([0_u64; 4], [0_u64; 4]);
         let is_counted = |record: &&VmRecord| !record.is_deleted() && self.contains(record.spec());
         for record in view.vm_records().filter(is_counted) {
             let takes = quota_usage(view, record.id(), record.spec(), 0);
-            used = [0, 1, 2].map(|kind| used[kind] + takes[kind]);
+            used = [0, 1, 2, 3].map(|kind| used[kind] + takes[kind]);
             if record.id() == vm {
                 had = takes;
             }
@@ -256,6 +279,7 @@ impl Scope {
             ("VM", "", quota.vms),
             ("memory", " MiB", quota.memory_mb),
             ("disk", " MiB", quota.disk_mb),
+            ("vCPU", "", quota.vcpus),
         ]
         .into_iter()
         .enumerate()
@@ -377,18 +401,45 @@ fn check_foreign_labels(
     }
 }
 
-/// The quota usage of a VM with this spec: VM count, MiB of memory, MiB of disk. A running VM keeps its memory until its
-/// next start, and a snapshot can grow as large as the disks.
-fn quota_usage(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 3] {
+/// A running VM keeps its vCPUs until its next start, and only its host knows how many it has.
+fn check_running_vcpus(
+    view: &ClusterView,
+    user: &UserName,
+    limits: &UserScope,
+    vm: VmId,
+    requested: &VmSpec,
+) -> Result<(), Rejection> {
+    let is_running = view.vms.get(&vm).map_or(0, running_memory_mb) > 0;
+    let has_fewer = vm_spec(view, vm).is_some_and(|before| requested.vcpus < before.vcpus);
+    if limits.quota.vcpus > 0 && is_running && has_fewer {
+        let message = format!("user {user} has a vCPU quota and cannot remove vCPUs from a running VM: stop it first");
+        return Err(rejection(Code::PermissionDenied, "NOT_ALLOWED", message));
+    }
+    Ok(())
+}
+
+/// The quota usage of a VM with this spec: VM count, MiB of memory, MiB of disk, vCPUs. A running VM keeps its
+/// memory until its next start, a snapshot can grow as large as the disks, and a disk that moves exists twice.
+fn quota_usage(view: &ClusterView, vm: VmId, spec: &VmSpec, new_snapshots: u64) -> [u64; 4] {
     let running_mb = view.vms.get(&vm).map_or(0, running_memory_mb);
+    let moving = view.vms.get(&vm).and_then(VmView::disk_move);
+    let disks = spec
+        .disks
+        .iter()
+        .chain(moving.into_iter().flat_map(|moving| &moving.sources));
+    let disks_mb: u64 = disks.map(|disk| disk.size_mb).sum();
+    let disks_mb = disks_mb * (1 + snapshot_count(view, vm) + new_snapshots);
+    [1, spec.memory_mb.max(running_mb), disks_mb, u64::from(spec.vcpus)]
+}
+
+/// The snapshots of a VM, with those that are being taken, and an `undo`.
+fn snapshot_count(view: &ClusterView, vm: VmId) -> u64 {
     let being_taken = snapshots::disk_jobs(view, vm).filter(|(_, work)| matches!(work, DiskTask::Snapshot { .. }));
     let stored = snapshots::restore_points(view, vm);
     let sealed: BTreeSet<_> = snapshots::restorable_snapshots(&stored)
         .map(|snapshot| snapshot.job)
         .collect();
-    let snapshots = (sealed.len() + stored.replaced.iter().count() + being_taken.count()) as u64 + new_snapshots;
-    let disks_mb: u64 = spec.disks.iter().map(|disk| disk.size_mb).sum();
-    [1, spec.memory_mb.max(running_mb), disks_mb * (1 + snapshots)]
+    (sealed.len() + stored.replaced.iter().count() + being_taken.count()) as u64
 }
 
 fn redact_name(record: VmRecord) -> Result<VmRecord, ValidationError> {

@@ -24,9 +24,10 @@ const tooShort = (password: string) => password.length < 8 && 'Enter at least 8 
 
 export function describeLimits(only?: Limits): string {
   if (!only) return 'all';
-  const { key, value, maxVms, maxMemoryMb, maxDiskMb } = only;
+  const { key, value, maxVms, maxVcpus, maxMemoryMb, maxDiskMb } = only;
   const quotas = [
     maxVms && count(Number(maxVms), 'VM'),
+    maxVcpus && count(Number(maxVcpus), 'vCPU'),
     maxMemoryMb && `${mebibytes(maxMemoryMb)} memory`,
     maxDiskMb && `${mebibytes(maxDiskMb)} disks`,
   ].filter(Boolean);
@@ -38,6 +39,7 @@ const accessValues = ({ role = Role.OPERATOR, only }: Partial<User>) => ({
   isLimited: only ? 'yes' : '',
   only: only ? `${only.key}=${only.value}` : '',
   vms: `${only?.maxVms || ''}`,
+  vcpus: `${only?.maxVcpus || ''}`,
   memory: only?.maxMemoryMb ? typedSize(only.maxMemoryMb) : '',
   disk: only?.maxDiskMb ? typedSize(only.maxDiskMb) : '',
   networks: only?.networks.join() ?? '',
@@ -48,16 +50,22 @@ type Access = ReturnType<typeof accessValues>;
 
 const ownLabel = (name: string) => `owner=${name || 'NAME'}`;
 
-function accessFrom(name: string, { role, isLimited, only, vms, memory, disk, networks, ports }: Access) {
+function accessFrom(name: string, { role, isLimited, only, vms, vcpus, memory, disk, networks, ports }: Access) {
   if (Number(role) === Role.ADMIN || !isLimited) return { role: Number(role) };
   const [, key, value] = (only.trim() || ownLabel(name)).match(/^([^=]+)=(.+)$/) ?? [];
   Mistakes.check({
     only: !key && 'Enter a label, such as owner=bob.',
     vms: vms && wrongNumber(vms, 100_000, 1),
+    vcpus: vcpus && wrongNumber(vcpus, 100_000, 1),
     memory: memory && wrongSize(memory),
     disk: disk && wrongSize(disk),
   });
-  const quota = { maxVms: BigInt(vms), maxMemoryMb: parseSize(memory), maxDiskMb: parseSize(disk) };
+  const quota = {
+    maxVms: BigInt(vms),
+    maxVcpus: BigInt(vcpus),
+    maxMemoryMb: parseSize(memory),
+    maxDiskMb: parseSize(disk),
+  };
   return { role: Number(role), only: { key, value, networks: words(networks), ports, ...quota } };
 }
 
@@ -77,6 +85,9 @@ function AccessFields({ name, form }: { name: string; form: Pick<FormState<Acces
           />
           <div class="row">
             <Field label="Maximum VMs" hint="Empty: no limit." {...form.field('vms')} />
+            <Field label="Total vCPUs" {...form.field('vcpus')} />
+          </div>
+          <div class="row">
             <Field label="Total memory" hint="Such as 8G." {...form.field('memory')} />
             <Field label="Total disk size" hint="Such as 200G." {...form.field('disk')} />
           </div>

@@ -128,6 +128,7 @@ fn check(most: [u64; 3], vm: u32, memory_mb: u64, disk_mb: u64, expected: Option
         vms,
         memory_mb: memory,
         disk_mb: disks,
+        ..QuotaAmounts::default()
     };
     let (scope, view) = cluster(most);
     let wanted = spec(&view, 1).edit(|fields| {
@@ -186,6 +187,7 @@ fn the_limits_of_a_user_are_stored_as_ever() {
         vms: 5,
         memory_mb: 8192,
         disk_mb: 200,
+        ..QuotaAmounts::default()
     })
     .only;
     let stored = r#"{"key":"owner","value":"bob","most":{"vms":5,"memory_mb":8192,"disk_mb":200}}"#;
@@ -255,6 +257,7 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
         vms: 0,
         memory_mb: 3000,
         disk_mb: 1500,
+        ..QuotaAmounts::default()
     };
     let (scope, _) = cluster(most);
     let with_disk = |fields: &mut VmSpecFields| {
@@ -280,6 +283,70 @@ fn a_quota_counts_the_memory_that_a_vm_runs_with_and_its_snapshots() {
                 .charge_snapshot_quota(&view, vm_id(1), Transaction::new())
                 .is_err()
         );
+    }
+}
+
+#[test]
+fn a_quota_counts_vcpus_and_a_running_vm_cannot_hide_its_own() {
+    let most = QuotaAmounts {
+        vcpus: 5,
+        ..QuotaAmounts::default()
+    };
+    let (scope, _) = cluster(most);
+    let mut cluster = Cluster::with_hosts(1).with_custom_vm(1, |fields| {
+        owned("bob")(fields);
+        fields.vcpus = 4;
+    });
+    cluster.view.users.insert(bob(), Stored::new(user(most), 7));
+    let refusal = |view: &ClusterView, vm: u32, vcpus: u32| {
+        let wanted = spec(view, 1).edit(|fields| fields.vcpus = vcpus).unwrap();
+        let charged = scope.charge_vm_quota(view, vm_id(vm), &wanted, Transaction::new());
+        charged.err().map(|refused| refused.reason)
+    };
+    assert_eq!(refusal(&cluster.view, 4, 1), None);
+    assert_eq!(refusal(&cluster.view, 4, 2), Some("QUOTA_EXCEEDED"));
+    assert_eq!(refusal(&cluster.view, 1, 1), None);
+    let running = cluster
+        .with_placement(1, 1)
+        .with_vm_status(1, |status| status.memory_mb = Some(1024));
+    assert_eq!(refusal(&running.view, 1, 1), Some("NOT_ALLOWED"));
+}
+
+#[test]
+fn a_disk_counts_twice_while_it_moves() {
+    let fast = PoolName::new("fast").unwrap();
+    // The disk has 8 MiB.
+    for (disk_mb, may_move) in [(16, true), (15, false)] {
+        let mut cluster = crate::snapshots::tests::with_disk(Cluster::with_hosts(1), 1, 1).change_vm(1, |record| {
+            record.with_spec(record.spec().edit(owned("bob")).unwrap()).unwrap()
+        });
+        let limited = user(QuotaAmounts {
+            disk_mb,
+            ..QuotaAmounts::default()
+        });
+        let scope = Scope::for_user(&bob(), &limited);
+        cluster.view.users.insert(bob(), Stored::new(limited, 7));
+        let charged = scope.charge_move_quota(&cluster.view, vm_id(1), &[], &fast, Transaction::new());
+        assert_eq!(charged.is_ok(), may_move);
+
+        let own = spec(&cluster.view, 1);
+        let second = own.edit(|fields| fields.disks = vec![disk(1)]).unwrap();
+        let fits = |view: &ClusterView| {
+            scope
+                .charge_vm_quota(view, vm_id(4), &second, Transaction::new())
+                .is_ok()
+        };
+        assert!(fits(&cluster.view));
+        crate::snapshots::tests::change(&mut cluster, 1, |points| {
+            points.disk_move = Some(plasmavmc_types::DiskMove {
+                job: crate::samples::operation_id(1),
+                sources: own.disks.clone(),
+                pool: fast.clone(),
+                phase: plasmavmc_types::DiskMovePhase::Copying,
+                problem: None,
+            });
+        });
+        assert!(!fits(&cluster.view));
     }
 }
 

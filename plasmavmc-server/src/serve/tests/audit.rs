@@ -112,7 +112,7 @@ async fn admins_see_who_changed_what_and_who_was_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_with_a_disk_quota_exports_no_disks() {
+async fn a_user_with_a_disk_quota_exports_no_disks_and_adds_no_images() {
     let port = ClientPortFixture::of_a_new_cluster().await;
     let endpoint = Endpoint::from_shared(format!("http://{}", port.address)).unwrap();
     let channel = endpoint.connect().await.unwrap();
@@ -136,6 +136,18 @@ async fn a_user_with_a_disk_quota_exports_no_disks() {
         .unwrap()
         .into_inner()
         .id;
+    let mut images = api::image_service_client::ImageServiceClient::new(channel.clone());
+    let request = api::CreateImageRequest {
+        name: "copy".to_owned(),
+        vm: id.clone(),
+        ..Default::default()
+    };
+    let created = images.create_image(asked_by(&bob, request)).await;
+    let upload = futures::stream::iter([api::ImportImageRequest::default()]);
+    let uploaded = images.import_image(asked_by(&bob, upload)).await;
+    for refused in [created.unwrap_err(), uploaded.unwrap_err()] {
+        assert!(refused.message().contains("has a disk quota"), "{refused}");
+    }
     let mut transfers = api::transfer_service_client::TransferServiceClient::new(channel);
     let refused = transfers
         .export_vm(asked_by(&bob, api::ExportVmRequest { id }))
