@@ -194,7 +194,7 @@ impl EventStreamer {
             vm_id: event.vm.map(|vm| vm.to_string()).unwrap_or_default(),
             vm_name: vm_name(view, change, event.vm),
             host: event.host.map(|host| view.host_name(host)).unwrap_or_default(),
-            text: event.text,
+            text: self.backend.scope.redact_text(view, &event.text),
             operation: event.operation.map(|id| id.to_string()).unwrap_or_default(),
             by: event.caller.unwrap_or_default(),
         })

@@ -89,7 +89,7 @@ pub fn list_cached(backend: &Backend, request: &ListOperationsRequest) -> Result
         operations.truncate(size);
         let operations = operations
             .into_iter()
-            .map(|operation| operation_for_caller(backend, view, operation));
+            .map(|operation| operation_for_caller(backend, view, operation, Vec::new()));
         Ok(ListOperationsResponse {
             operations: operations.collect(),
             next_page_token,
@@ -103,13 +103,20 @@ fn sort_key(operation: &Operation) -> (u64, OperationId) {
 }
 
 /// As in the audit log, only admins learn what others have asked for.
-fn operation_for_caller(backend: &Backend, view: &ClusterView, operation: &Operation) -> api::Operation {
+fn operation_for_caller(
+    backend: &Backend,
+    view: &ClusterView,
+    operation: &Operation,
+    items: Vec<api::OperationItem>,
+) -> api::Operation {
     let requesters = operation.requester.as_ref().zip(backend.requester.as_ref());
     let requesters = requesters.filter(|(by, caller)| caller.role == Role::Admin || by == caller);
-    api::Operation {
+    let shown = api::Operation {
         requested_by: requesters.map(|(by, _)| by.name.clone()).unwrap_or_default(),
+        items,
         ..show::operation(view, operation)
-    }
+    };
+    show::redact_operation(shown, |text| backend.scope.redact_text(view, text))
 }
 
 /// Returns an operation from this server's cache.
@@ -199,10 +206,8 @@ fn get_if_changed(
         None => Some(None),
         Some(stored) => (stored.revision > after).then(|| {
             let items = stored.value.workflow().into_iter().flat_map(|workflow| &workflow.items);
-            let operation = api::Operation {
-                items: items.map(show::work_item_to_api).collect(),
-                ..operation_for_caller(backend, view, &stored.value)
-            };
+            let items = items.map(show::work_item_to_api).collect();
+            let operation = operation_for_caller(backend, view, &stored.value, items);
             Some((stored.revision, operation))
         }),
     }
@@ -284,14 +289,21 @@ pub(super) async fn wait_for_end(backend: &Backend, id: OperationId, caller: Cal
         Some(stored) if stored.value.is_finished() => Some(Ok(stored.value.clone())),
         Some(_) => None,
     });
+    let redact = |text: &str| backend.read_view(|view| backend.scope.redact_text(view, text));
     match timeout_at(caller.deadline, ended).await {
-        Ok(ended) => ended?,
+        Ok(ended) => {
+            let mut operation = ended??;
+            if let OperationState::Failed(error) = &mut operation.state {
+                error.message = redact(&error.message);
+            }
+            Ok(operation)
+        }
         Err(_) => {
             let step = backend.read_view(|view| view.operations.get(&id).map(|stored| stored.value.step.clone()));
             let step = step.filter(|step| !step.is_empty());
             Err(ApiError::StillInProgress {
                 operation: id,
-                step: step.unwrap_or_else(|| "queued".to_owned()),
+                step: redact(step.as_deref().unwrap_or("queued")),
             })
         }
     }

@@ -255,6 +255,21 @@ pub fn operation(view: &ClusterView, operation: &Operation) -> api::Operation {
     }
 }
 
+/// Passes the texts of an operation through `redact`. They were written with the full view.
+pub fn redact_operation(mut operation: api::Operation, redact: impl Fn(&str) -> String) -> api::Operation {
+    let mut texts = vec![&mut operation.step];
+    texts.extend(operation.steps.iter_mut().map(|step| &mut step.text));
+    texts.extend(operation.error.as_mut().map(|error| &mut error.message));
+    for item in &mut operation.items {
+        texts.push(&mut item.result);
+        texts.extend(item.error.as_mut().map(|error| &mut error.message));
+    }
+    for text in texts {
+        *text = redact(text.as_str());
+    }
+    operation
+}
+
 pub fn work_item_to_api(item: &WorkItem) -> api::OperationItem {
     let (state, error) = operation_state(&item.state);
     let patch = match &item.action {

@@ -104,6 +104,47 @@ async fn vms_of_others_do_not_exist_for_a_limited_user() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn steps_and_events_do_not_name_the_vms_of_others() {
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    let bob = bob(&cluster, QuotaAmounts::default()).await;
+    made(&cluster, "alices").await;
+    let his = made_by(&bob, "his").await.unwrap();
+    let (why, shown) = ("rule with VM alices", "rule with VM of-another-user");
+    let id: plasmavmc_types::OperationId = his.operation.parse().unwrap();
+    bob.catch_up().await.unwrap();
+    let (from_revision, stored) = bob.read_view(|view| (view.revision, view.operations[&id].clone()));
+    let mut operation = stored.value;
+    operation.step = why.to_owned();
+    let mut decision = samples::decision(1);
+    decision.kind = "wait".to_owned();
+    decision.vm = Some(his.id.parse().unwrap());
+    decision.text = why.to_owned();
+    let decided = plasmavmc_store::DecisionId { at_ms: 1, salt: 0 };
+    let write = Transaction::new().expect(plasmavmc_store::Key::Operation(id), stored.revision);
+    let write = write.put(operation).create(Entry::Decision(decided, decision));
+    cluster.commit_txn(write).await;
+
+    assert_eq!(operations::get(&bob, &his.operation).await.unwrap().step, shown);
+    assert_eq!(
+        operations::get(&cluster.backend, &his.operation).await.unwrap().step,
+        why
+    );
+    let request = api::WatchEventsRequest {
+        from_revision,
+        ..Default::default()
+    };
+    let mut stream = events::watch(bob, request, Role::Operator).await.unwrap();
+    loop {
+        let event = tokio::time::timeout(PATIENCE, stream.recv()).await.unwrap();
+        let event = event.unwrap().unwrap();
+        if event.kind == "vm.waits" {
+            assert_eq!(event.text, format!("VM his cannot start yet: {shown}"));
+            break;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_limited_user_keeps_the_label_and_does_not_hear_who_has_a_name() {
     let cluster = SimulatedCluster::with_hosts(1).await;
     let bob = bob(&cluster, QuotaAmounts::default()).await;

@@ -147,7 +147,7 @@ pub async fn explain(backend: &Backend, request: api::ExplainVmRequest) -> Resul
             operations: operations
                 .into_iter()
                 .take(MAX_EXPLAIN_ENTRIES)
-                .map(|operation| show::operation(view, operation))
+                .map(|operation| show::redact_operation(show::operation(view, operation), redact))
                 .collect(),
         })
     })

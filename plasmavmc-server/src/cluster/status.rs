@@ -182,7 +182,7 @@ fn add_protection_status(
     let unprotected = unprotected.into_iter().map(|entry| Unprotected {
         vm: view.vm_name(entry.vm),
         host: view.host_name(entry.host),
-        reason: entry.reason,
+        reason: scope.redact_text(view, &entry.reason),
     });
     status.unprotected = unprotected.collect();
     let losses = losses.into_iter().map(|loss| HostLoss {

@@ -291,6 +291,10 @@ impl ApplyRun {
                     {
                         error.message = format!("{}: {why}", error.message);
                     }
+                    if let OperationState::Failed(error) = &mut ended.state {
+                        let scope = &self.backend.scope;
+                        error.message = self.backend.read_view(|view| scope.redact_text(view, &error.message));
+                    }
                     return Err(ApiError::OperationEnded(Box::new(ended)).into());
                 }
                 _ if stored.value.step.is_empty() => self.report_wait_reason(index, id),
