@@ -12,7 +12,7 @@ use plasmavmc_proto::api::pool_service_server::PoolService;
 use plasmavmc_proto::api::volume_service_server::VolumeService;
 use plasmavmc_proto::api::{
     CephPool, CreatePoolRequest, DeletePoolRequest, DeletePoolResponse, ListPoolsRequest, ListPoolsResponse,
-    ListVolumesRequest, PoolDefinition,
+    ListVolumesRequest, PoolDefinition, UpdatePoolRequest,
 };
 use plasmavmc_proto::node::KeepImagesRequest;
 use plasmavmc_store::{PoolRecord, peers};
@@ -76,6 +76,15 @@ fn is_reported(view: &ClusterView, name: &PoolName, pool: &PoolRecord, expected:
         .all(|(_, facts)| (facts.pools.contains(name) || facts.absent_pools.contains(name)) == expected)
 }
 
+fn parse_ceph(ceph: CephPool) -> CephSource {
+    CephSource {
+        user: ceph.user.strip_prefix("client.").unwrap_or(&ceph.user).to_owned(),
+        pool: ceph.pool,
+        monitors: ceph.monitors,
+        key: ceph.key.trim().to_owned(),
+    }
+}
+
 /// `None`: `checks` has the mistakes, in fields whose names begin with `prefix`.
 pub(crate) fn parse(
     requested: &PoolDefinition,
@@ -84,12 +93,7 @@ pub(crate) fn parse(
 ) -> Option<(PoolName, PoolRecord)> {
     let name = checks.ok_or_record(&format!("{prefix}name"), PoolName::new(requested.name.as_str()));
     let hosts = requested.hosts.iter().map(|host| HostName::new(host.as_str()));
-    let ceph = requested.ceph.clone().map(|ceph| CephSource {
-        user: ceph.user.strip_prefix("client.").unwrap_or(&ceph.user).to_owned(),
-        pool: ceph.pool,
-        monitors: ceph.monitors,
-        key: ceph.key.trim().to_owned(),
-    });
+    let ceph = requested.ceph.clone().map(parse_ceph);
     let nfs = Some(requested.nfs.clone()).filter(|export| !export.is_empty());
     let directory = (!requested.directory.is_empty()).then(|| requested.directory.as_str().into());
     let sources = [ceph.is_some(), nfs.is_some(), directory.is_some()];
@@ -142,6 +146,12 @@ pub(crate) async fn create(backend: &Backend, name: &PoolName, pool: &PoolRecord
     Err(rejection(Code::FailedPrecondition, "POOL_UNUSABLE", message).into())
 }
 
+/// Changes how the hosts reach a Ceph pool.
+pub(crate) async fn update(backend: &Backend, name: &PoolName, changes: &CephSource) -> Result<(), ApiError> {
+    backend.catch_up().await?;
+    backend.change(|view| Ok(pools::update(view, name, changes)?)).await
+}
+
 /// Lets the hosts copy the images out of a pool, which may have their only files. The error names a host that has not.
 async fn keep_images(member: &Member, name: &PoolName, pool: &PoolRecord) -> Result<(), String> {
     let hosts: Vec<(String, Address)> = member.backend.read_view(|view| {
@@ -189,6 +199,15 @@ impl PoolService for Api {
         let parsed = checks.into_result(parsed).map_err(ApiError::from)?;
         let (name, pool) = parsed.ok_or_else(|| ApiError::invalid_field("pool", "is required"))?;
         Ok(Response::new(create(&backend, &name, &pool).await?))
+    }
+
+    async fn update_pool(&self, request: Request<UpdatePoolRequest>) -> RpcResult<PoolDefinition> {
+        let backend = self.backend(&request)?;
+        let UpdatePoolRequest { name, ceph } = request.into_inner();
+        let name = PoolName::new(name).map_err(ApiError::from)?;
+        update(&backend, &name, &parse_ceph(ceph.unwrap_or_default())).await?;
+        let shown = backend.read_view(|view| Some(pool_to_api(view, &name, &view.pools.get(&name)?.value)));
+        Ok(Response::new(shown.ok_or(ApiError::PoolNotFound(name))?))
     }
 
     async fn delete_pool(&self, request: Request<DeletePoolRequest>) -> RpcResult<DeletePoolResponse> {

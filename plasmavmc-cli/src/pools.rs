@@ -1,7 +1,10 @@
 //! `plasmavmc pool`: where hosts keep disks and images.
 
+use std::path::Path;
+
 use plasmavmc_proto::api::{
     CephPool, CreatePoolRequest, DeletePoolRequest, ListHostsRequest, ListPoolsRequest, Pool, PoolDefinition,
+    UpdatePoolRequest,
 };
 
 use crate::args::{AddPool, PoolCommand};
@@ -13,6 +16,11 @@ pub async fn run(context: &Context, command: PoolCommand) -> Result<(), Failure>
     match command {
         PoolCommand::List { stale } => list(context, stale).await,
         PoolCommand::Add(pool) => add(context, pool).await,
+        PoolCommand::Update {
+            name,
+            monitors,
+            keyring,
+        } => update(context, name, monitors, keyring.as_deref()).await,
         PoolCommand::Remove { name, force } => {
             let request = DeletePoolRequest {
                 name: name.clone(),
@@ -32,10 +40,7 @@ async fn add(context: &Context, args: AddPool) -> Result<(), Failure> {
     let doing = format!("add pool {}", args.name);
     let mut ceph = None;
     if let Some((pool, file)) = args.ceph.zip(args.keyring) {
-        let text = std::fs::read_to_string(&file).map_err(|error| error.to_string());
-        let (user, key) = text
-            .and_then(|text| parse_keyring(&text))
-            .map_err(|why| Failure::action_failed(format!("read the keyring {}", file.display()), why))?;
+        let (user, key) = read_keyring(&file)?;
         ceph = Some(CephPool {
             pool,
             monitors: args.monitors,
@@ -65,6 +70,28 @@ async fn add(context: &Context, args: AddPool) -> Result<(), Failure> {
     })?;
     print_problems(context, &pool);
     Ok(())
+}
+
+async fn update(context: &Context, name: String, monitors: Vec<String>, keyring: Option<&Path>) -> Result<(), Failure> {
+    let doing = format!("update pool {name}");
+    let (user, key) = keyring.map(read_keyring).transpose()?.unwrap_or_default();
+    let ceph = Some(CephPool {
+        pool: String::new(),
+        monitors,
+        user,
+        key,
+    });
+    let pool = context.call(&doing, UpdatePoolRequest { name, ceph }).await?;
+    context.print(&pool, || format!("updated pool {}", pool.name))?;
+    context.print_note("running VMs keep the old settings until they are restarted or migrated");
+    context.print_note("in half a minute, check that the hosts can use the new ones: plasmavmc pool list");
+    Ok(())
+}
+
+fn read_keyring(file: &Path) -> Result<(String, String), Failure> {
+    let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
+    text.and_then(|text| parse_keyring(&text))
+        .map_err(|why| Failure::action_failed(format!("read the keyring {}", file.display()), why))
 }
 
 /// The user and the key.

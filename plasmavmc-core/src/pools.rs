@@ -69,6 +69,29 @@ impl PoolRecord {
         }
         requested == *existing
     }
+
+    /// Whether both are one pool, perhaps before and after an [`update`].
+    pub fn is_same_pool(&self, other: &Self) -> bool {
+        let is_same_storage = match (&self.remote, &other.remote) {
+            (Some(RemoteStorage::Ceph(one)), Some(RemoteStorage::Ceph(another))) => one.pool == another.pool,
+            (one, another) => one == another,
+        };
+        is_same_storage
+            && (&self.directory, self.is_shared, &self.hosts, &self.claim)
+                == (&other.directory, other.is_shared, &other.hosts, &other.claim)
+    }
+
+    /// The monitors, user and key of this request, if nothing else distinguishes it from a Ceph pool that exists.
+    pub fn ceph_update(&self, existing: &Self) -> Option<&CephSource> {
+        let requested = Self {
+            claim: existing.claim.clone(),
+            ..self.clone()
+        };
+        match &self.remote {
+            Some(RemoteStorage::Ceph(source)) if requested.is_same_pool(existing) => Some(source),
+            _ => None,
+        }
+    }
 }
 
 /// The directory of a pool on NFS. Its parent is the mount point.
@@ -130,13 +153,13 @@ impl CephSource {
     }
 }
 
-/// Refuses invalid settings, and storage that is a pool already.
-fn check_remote(view: &ClusterView, remote: &RemoteStorage) -> Result<(), AdmissionError> {
+/// Refuses invalid settings, and storage that is another pool already.
+fn check_remote(view: &ClusterView, name: &PoolName, remote: &RemoteStorage) -> Result<(), AdmissionError> {
     if let Some((field, problem)) = remote.problem() {
         return Err(AdmissionError::field(field, problem));
     }
     let is_same = |other: &&PoolName| view.remote_storage(other).is_some_and(|it| it.is_same_storage(remote));
-    match view.pools.keys().find(is_same) {
+    match view.pools.keys().filter(|other| *other != name).find(is_same) {
         Some(other) => {
             let message = format!("{remote} is already pool {other}");
             Err(rejection(Code::AlreadyExists, "NAME_TAKEN", message).into())
@@ -151,7 +174,8 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
     match view.pools.get(name) {
         Some(existing) if pool.describes(&existing.value) => return Ok(None),
         Some(existing) if existing.value.remote.is_some() && pool.remote.is_some() => {
-            let remedy = "the server, monitors, key and hosts of a pool cannot be changed";
+            let remedy =
+                "its storage and hosts cannot be changed. For the monitors or the key of Ceph, update the pool";
             return taken(format!("pool {name} already exists with other settings: {remedy}"));
         }
         Some(_) => return taken(format!("pool {name} already exists: choose another name")),
@@ -161,7 +185,9 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
         let message = format!("a cluster can have at most {MAX_POOLS} pools: remove one first");
         return Err(rejection(Code::ResourceExhausted, "TOO_MANY_POOLS", message).into());
     }
-    pool.remote.iter().try_for_each(|remote| check_remote(view, remote))?;
+    pool.remote
+        .iter()
+        .try_for_each(|remote| check_remote(view, name, remote))?;
     if let Some(problem) = directory_problem(pool) {
         return Err(AdmissionError::field("directory", problem));
     }
@@ -203,6 +229,52 @@ pub fn create(view: &ClusterView, name: &PoolName, pool: &PoolRecord) -> Result<
     let write = Transaction::new().expect_absent(Key::Pool(name.clone()));
     Ok(Some(
         write.expect_absent(Key::RemotePool(name.clone())).put(pool.entry(name)),
+    ))
+}
+
+/// Changes the monitors, the user or the key of a Ceph pool. Empty fields of `changes` keep their value.
+/// `None`: nothing changes.
+pub fn update(
+    view: &ClusterView,
+    name: &PoolName,
+    changes: &CephSource,
+) -> Result<Option<Transaction>, AdmissionError> {
+    if !view.has_pool(name) {
+        return Err(rejection(Code::NotFound, "POOL_NOT_FOUND", format!("pool {name} not found")).into());
+    }
+    let (Some(existing), Some(RemoteStorage::Ceph(known))) = (view.pools.get(name), view.remote_storage(name)) else {
+        let problem = format!("cannot be set, because {name} is not a Ceph pool");
+        return Err(AdmissionError::field("ceph", problem));
+    };
+    if !changes.pool.is_empty() && changes.pool != known.pool {
+        return Err(AdmissionError::field(
+            "ceph.pool",
+            "cannot be changed: add another pool, and move the disks",
+        ));
+    }
+    let mut source = known.clone();
+    if !changes.monitors.is_empty() {
+        source.monitors.clone_from(&changes.monitors);
+    }
+    if !changes.user.is_empty() {
+        source.user.clone_from(&changes.user);
+    }
+    if !changes.key.is_empty() {
+        source.key.clone_from(&changes.key);
+    } else if source.user != known.user {
+        return Err(AdmissionError::field("ceph.key", "is required for another user"));
+    }
+    if source == *known {
+        return Ok(None);
+    }
+    let remote = RemoteStorage::Ceph(source);
+    check_remote(view, name, &remote)?;
+    let updated = PoolRecord {
+        remote: Some(remote),
+        ..existing.value.clone()
+    };
+    Ok(Some(
+        Transaction::new().put_if_revision(existing.revision, updated.entry(name)),
     ))
 }
 
@@ -290,7 +362,7 @@ pub fn copies_images_out(view: &ClusterView, name: &PoolName, pool: &PoolRecord,
 }
 
 /// The pools that a host should offer, given those that it has. A pool stays as it is while a VM names it: the VM may
-/// have been created just as the pool was removed.
+/// have been created just as the pool was removed. An update applies in any case.
 pub fn desired_on_host(
     view: &ClusterView,
     host: HostId,
@@ -300,7 +372,11 @@ pub fn desired_on_host(
     let mut desired: BTreeMap<_, _> = stored.map(|(name, pool)| (name.clone(), pool.value.clone())).collect();
     if desired != *current {
         let used: BTreeSet<&PoolName> = view.vm_records().flat_map(|vm| used_pools(view, vm)).collect();
-        desired.extend(current.clone().into_iter().filter(|(name, _)| used.contains(name)));
+        for (name, pool) in current.iter().filter(|(name, _)| used.contains(name)) {
+            if !desired.get(name).is_some_and(|stored| stored.is_same_pool(pool)) {
+                desired.insert(name.clone(), pool.clone());
+            }
+        }
     }
     desired
 }
@@ -403,6 +479,55 @@ mod tests {
         assert_eq!(delete(&cluster.view, &fast()).unwrap_err().reason, "POOL_IN_USE");
         assert!(removal.apply_to(&mut cluster.view, 2000));
         assert_eq!(desired_on_host(&cluster.view, host_id(1), &current), current);
+    }
+
+    #[test]
+    fn a_new_key_and_new_monitors_reach_a_host_whose_vms_use_the_pool() {
+        let source = |pool: &str, monitor: &str, user: &str, key: &str| CephSource {
+            pool: pool.to_owned(),
+            monitors: monitor.split_whitespace().map(str::to_owned).collect(),
+            user: user.to_owned(),
+            key: key.repeat(40),
+        };
+        let on_ceph = |source: CephSource| PoolRecord {
+            is_shared: true,
+            remote: Some(RemoteStorage::Ceph(source)),
+            claim: "ours".to_owned(),
+            ..PoolRecord::default()
+        };
+        let mut cluster = Cluster::with_hosts(1).with_custom_vm(1, |spec| {
+            let volume = ShortName::new("root").unwrap();
+            let location = DiskLocation::Volume { pool: fast(), volume };
+            spec.disks = vec![Disk::new(ShortName::new("root").unwrap(), location, 16)];
+        });
+        let twin = PoolName::new("twin").unwrap();
+        cluster
+            .view
+            .put(on_ceph(source("vms", "10.0.0.1", "old", "A")).entry(&fast()), 1);
+        cluster
+            .view
+            .put(on_ceph(source("vms", "10.0.0.9", "old", "A")).entry(&twin), 1);
+        let current = desired_on_host(&cluster.view, host_id(1), &BTreeMap::new());
+        for (changes, expected) in [
+            (source("other", "", "", ""), "cannot be changed"),
+            (source("", "", "new", ""), "is required for another user"),
+            (source("", "nas", "", ""), "IP addresses"),
+            (source("", "10.0.0.9", "", ""), "already pool twin"),
+        ] {
+            let error = update(&cluster.view, &fast(), &changes).unwrap_err().to_string();
+            assert!(error.contains(expected), "{changes:?}: {error}");
+        }
+        let changes = [source("", "10.0.0.1 10.0.0.2", "", ""), source("", "", "new", "B")];
+        for (changes, revision) in changes.iter().zip(900..) {
+            let write = update(&cluster.view, &fast(), changes).unwrap().unwrap();
+            assert!(write.apply_to(&mut cluster.view, revision));
+            assert_eq!(update(&cluster.view, &fast(), changes), Ok(None));
+        }
+        let desired = desired_on_host(&cluster.view, host_id(1), &current);
+        assert_eq!(
+            desired[&fast()],
+            on_ceph(source("vms", "10.0.0.1 10.0.0.2", "new", "B"))
+        );
     }
 
     #[test]

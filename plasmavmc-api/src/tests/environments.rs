@@ -198,6 +198,33 @@ fn written(view: &ClusterView) -> ClusterView {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_declared_ceph_pool_gets_its_new_key_and_monitors() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let backend = &cluster.backend;
+    let declare = |monitor: &str, key: &str| {
+        let mut request = shop([]);
+        request.environment.as_mut().unwrap().pools = vec![api::PoolDefinition {
+            name: "fast".to_owned(),
+            ceph: Some(api::CephPool {
+                pool: "vms".to_owned(),
+                monitors: vec![monitor.to_owned()],
+                user: "plasmavmc".to_owned(),
+                key: key.repeat(40),
+            }),
+            ..Default::default()
+        }];
+        request
+    };
+    assert_eq!(done(backend, &declare("10.0.0.1", "A")).await, ["create pool fast"]);
+    for request in [declare("10.0.0.1", "B"), declare("10.0.0.2", "")] {
+        let as_operator = preview_plan(backend, Role::Operator, &FakeGuests::default(), &request).await;
+        assert!(as_operator.unwrap_err().to_string().contains("update pool fast"));
+        assert_eq!(done(backend, &request).await, ["update pool fast"]);
+    }
+    assert_eq!(plan(backend, &declare("10.0.0.2", "B")).await.unwrap().unchanged, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_declared_pool_is_added_before_its_vms_and_never_pruned() {
     let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
     let backend = &cluster.backend;

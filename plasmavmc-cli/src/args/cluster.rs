@@ -139,6 +139,28 @@ pub enum PoolCommand {
         after_help = "Examples:\n  plasmavmc pool add ssd --path /mnt/ssd/vms\n  plasmavmc pool add bulk --path /mnt/hdd/vms --host h1 --host h2\n  plasmavmc pool add nas --nfs 192.168.1.9:/volume1/vms\n  plasmavmc pool add fast --ceph vms --monitors 10.0.0.1,10.0.0.2,10.0.0.3 --keyring plasmavmc.keyring"
     )]
     Add(AddPool),
+    /// Change the monitors, the user or the key of a Ceph pool
+    ///
+    /// The hosts use the new settings within seconds. A running VM keeps the old ones until it is
+    /// restarted or migrated, so revoke the old key in Ceph only after that.
+    #[command(
+        after_help = "Examples:\n  plasmavmc pool update fast --keyring new.keyring\n  plasmavmc pool update fast --monitors 10.0.0.2,10.0.0.3,10.0.0.4"
+    )]
+    Update {
+        /// Pool name
+        name: String,
+        /// IP addresses of all of Ceph's monitors, separated by commas
+        #[arg(
+            long,
+            value_name = "ADDRESS",
+            value_delimiter = ',',
+            required_unless_present = "keyring"
+        )]
+        monitors: Vec<String>,
+        /// Keyring with one Ceph user that has `profile rbd`, as `ceph auth get` prints it
+        #[arg(long, value_name = "FILE")]
+        keyring: Option<std::path::PathBuf>,
+    },
     /// Remove a pool that holds no volumes; its storage is not erased
     #[command(visible_aliases = ["rm", "delete"], after_help = "Example:\n  plasmavmc pool remove fast")]
     Remove {

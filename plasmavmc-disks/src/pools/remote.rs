@@ -75,6 +75,12 @@ impl RemoteConnection {
         }
     }
 
+    /// Continues with other monitors or credentials. The pool keeps its mark, and its state until the next check.
+    pub fn update(&mut self, pool: RemotePool) {
+        self.checks = AbortOnDropHandle::new(task::spawn(pool.clone().run_checks(self.monitor.clone())));
+        self.pool = pool;
+    }
+
     /// Releases the storage of a pool that was removed, as far as it answers. If the mark stays, the next owner is told.
     pub async fn close(self) {
         self.checks.abort();

@@ -76,6 +76,11 @@ impl ClusterPools {
         pool.directory.clone().unwrap_or_else(default)
     }
 
+    /// An updated pool stays accepted, also if its new settings do not work: VMs may be running in it.
+    fn is_accepted(&self, name: &PoolName, pool: &PoolRecord) -> bool {
+        self.accepted.get(name).is_some_and(|known| known.is_same_pool(pool))
+    }
+
     /// Connects to the storage servers of the accepted pools, before the store can be read.
     pub async fn connect_accepted(&mut self, storage: &StorageMonitor) {
         self.follow_connections(&self.accepted.clone(), storage).await;
@@ -91,6 +96,15 @@ impl ClusterPools {
             })
         };
         let desired: Vec<RemotePool> = desired.iter().filter_map(remote).collect();
+        for pool in &desired {
+            // The claim is new whenever a pool is added, so this is an update. Closing would give the storage up.
+            if let Some(connection) = self.connections.get_mut(&pool.name)
+                && connection.pool.claim == pool.claim
+                && connection.pool != *pool
+            {
+                connection.update(pool.clone());
+            }
+        }
         let removed: Vec<_> = self
             .connections
             .extract_if(.., |_, it| !desired.contains(&it.pool))
@@ -119,15 +133,12 @@ impl ClusterPools {
         // A host reports a pool only when it knows whether it can use it.
         desired.retain(|name, pool| {
             let status = provisioner.storage.remote_status(&self.directory(name, pool));
-            self.accepted.get(name) == Some(pool) || status != Some(RemoteStatus::Connecting)
+            self.is_accepted(name, pool) || status != Some(RemoteStatus::Connecting)
         });
         let mut problems = BTreeMap::new();
         let pools = self.local_pools().into_iter();
         let mut taken: Directories = pools.map(|(name, pool)| (name, pool.directory)).collect();
-        for (name, pool) in desired
-            .iter()
-            .filter(|(name, pool)| self.accepted.get(name) != Some(pool))
-        {
+        for (name, pool) in desired.iter().filter(|(name, pool)| !self.is_accepted(name, pool)) {
             taken.remove(name);
             match self.prepare(name, pool, taken.clone(), provisioner).await {
                 Ok(()) => taken.extend([(name.clone(), self.directory(name, pool))]),
@@ -191,7 +202,7 @@ impl ClusterPools {
         let removed = self
             .accepted
             .iter()
-            .filter(|(name, pool)| pools.get(name) != Some(pool));
+            .filter(|(name, pool)| !pools.get(name).is_some_and(|next| next.is_same_pool(pool)));
         let removed = removed.filter(|(name, _)| !self.configured.contains_key(name));
         let removed: Vec<PoolName> = removed.map(|(name, _)| name.clone()).collect();
         let (state_dir, bytes) = (self.state_dir.clone(), serde_json::to_vec(pools)?);

@@ -100,7 +100,7 @@ pub fn required_access(service: &str, method: &str) -> Option<RequiredAccess> {
         ("plasmavmc.TransferService", "ExportVm") => OPERATOR,
         ("plasmavmc.TransferService", "ImportVm") => ADMIN,
         ("plasmavmc.PoolService", "ListPools") => VIEWER,
-        ("plasmavmc.PoolService", "CreatePool" | "DeletePool") => ADMIN,
+        ("plasmavmc.PoolService", "CreatePool" | "UpdatePool" | "DeletePool") => ADMIN,
         ("plasmavmc.DeviceService", "ListDevices") => VIEWER,
         ("plasmavmc.DeviceService", "CreateDevice" | "DeleteDevice") => ADMIN,
         ("plasmavmc.VolumeService", "ListVolumes") => VIEWER,

@@ -1,11 +1,11 @@
 // Pools, and the volumes in them.
 import { useSignal } from '@preact/signals';
-import { Database, Plus, Trash2 } from 'lucide';
+import { Database, Pencil, Plus, Trash2 } from 'lucide';
 import { api } from '../api';
 import { hosts, rows } from '../cluster';
 import { bytes, count, mebibytes, time, words } from '../format';
 import { Host_State } from '../gen/host_pb';
-import type { PoolDefinition } from '../gen/pool_pb';
+import type { CephPool, PoolDefinition } from '../gen/pool_pb';
 import type { PoolVolume } from '../gen/volume_pb';
 import { FormDialog, confirm, open } from '../parts/dialog';
 import { Check, Field, Mistakes, Subset, useForm, wrongSubset } from '../parts/form';
@@ -98,6 +98,24 @@ function NewPool({ done }: { done: () => void }) {
   );
 }
 
+function EditCeph({ name, ceph, done }: { name: string; ceph: CephPool; done: () => void }) {
+  const form = useForm({ monitors: ceph.monitors.join(', '), user: ceph.user, key: '' });
+  async function send({ monitors, user, key }: typeof form.values) {
+    await api.pools.updatePool({ name, ceph: { monitors: words(monitors), user: user.trim(), key: key.trim() } });
+    done();
+  }
+  return (
+    <FormDialog title={`Monitors and key of pool ${name}`} form={form} action="Save" send={send}>
+      <p>Running VMs keep the old settings until they are restarted or migrated. Revoke the old key only after that.</p>
+      <Field label="Monitors" hint="Their IP addresses, separated by commas." {...form.field('monitors')} />
+      <div class="row">
+        <Field label="Ceph user" {...form.field('user')} />
+        <Field label="Key" hint="Leave empty to keep it." secret="new-password" {...form.field('key')} />
+      </div>
+    </FormDialog>
+  );
+}
+
 function RemovePool({ name, done }: { name: string; done: () => void }) {
   const form = useForm({ force: '' });
   const send = ({ force }: typeof form.values) => api.pools.deletePool({ name, force: !!force }).then(done);
@@ -116,7 +134,12 @@ function RemovePool({ name, done }: { name: string; done: () => void }) {
 function PoolCard({ name, definition, done }: { name: string; definition?: PoolDefinition; done: () => void }) {
   const places = hosts.value.flatMap(({ poolPlaces }) => poolPlaces.filter((place) => place.name === name));
   const remove = () => open(<RemovePool name={name} done={done} />);
-  const actions = [isAdmin.value && !!definition && { label: 'Remove…', icon: Trash2, run: remove, isDangerous: true }];
+  const ceph = definition?.ceph;
+  const edit = () => ceph && open(<EditCeph name={name} ceph={ceph} done={done} />);
+  const actions = [
+    isAdmin.value && !!ceph && { label: 'Monitors and key…', icon: Pencil, run: edit },
+    isAdmin.value && !!definition && { label: 'Remove…', icon: Trash2, run: remove, isDangerous: true },
+  ];
   const isRemote = !!(definition?.ceph || definition?.nfs);
   const kind = places.some(({ shared }) => shared)
     ? 'shared'

@@ -74,6 +74,7 @@ impl ApplyRun {
                     .collect();
                 return Ok(problems.join("; "));
             }
+            ApiAction::UpdatePool(name, changes) => self.with_retry(|| pools::update(backend, name, changes)).await?,
             ApiAction::CreateDevice(name, device) => self.with_retry(|| devices::create(backend, name, device)).await?,
             ApiAction::PullImage(request) => {
                 let pull = self.effects.pull_image(request.clone()).await?;

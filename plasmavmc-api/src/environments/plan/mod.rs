@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 use plasmavmc_core::admission::AdmissionControl;
 use plasmavmc_core::environments::plan::{self, PlannedScript, PowerChange, Prerequisite, VmDeletion};
+use plasmavmc_core::stored::CephSource;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{
@@ -50,6 +51,7 @@ pub struct RenderedChange {
 /// What is to be done.
 pub enum ApiAction {
     CreatePool(PoolName, PoolRecord),
+    UpdatePool(PoolName, CephSource),
     CreateDevice(ShortName, Device),
     PullImage(PullImageRequest),
     CreateNetwork(api::Network),

@@ -3,12 +3,13 @@
 use plasmavmc_core::access::scope::Scope;
 use plasmavmc_core::environments::plan;
 use plasmavmc_core::environments::plan::{ApplyAction, PlannedUpdate, PowerChange, VmDeletion};
+use plasmavmc_core::stored::CephSource;
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::volumes::{VolumeOwner, owner_of};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::planned_change::Action;
 use plasmavmc_proto::api::{CreateVmRequest, PlannedChange};
-use plasmavmc_types::{Disk, ShortName, VmId, VmRecord, VmSpec};
+use plasmavmc_types::{Disk, PoolName, ShortName, VmId, VmRecord, VmSpec};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -89,6 +90,7 @@ impl PlanRenderer<'_> {
                 let change = planned_change("pool", &name, Action::Create);
                 (change, ApiAction::CreatePool(name, pool))
             }
+            ApplyAction::UpdatePool(name, changes) => self.render_update_pool(name, changes),
             ApplyAction::CreateDevice(name, device) => {
                 self.hash.update(format!("{device:?}"));
                 let change = planned_change("device", &name, Action::Create);
@@ -148,6 +150,12 @@ impl PlanRenderer<'_> {
                 ApiAction::DeleteImage(name),
             ),
         })
+    }
+
+    fn render_update_pool(&mut self, name: PoolName, changes: CephSource) -> (PlannedChange, ApiAction) {
+        self.hash.update(format!("{changes:?}"));
+        let change = planned_change("pool", &name, Action::Update);
+        (change, ApiAction::UpdatePool(name, changes))
     }
 
     fn vm_change(&mut self, index: usize, action: Action, old: Option<&PlannedUpdate>, spec: &VmSpec) -> PlannedChange {

@@ -27,7 +27,7 @@ use super::{ScriptRunReason, check_owner, script_run_reason};
 use crate::admission::subnets::{check_conflicts, check_hosts_exist};
 use crate::admission::{AdmissionControl, AdmissionError, devices};
 use crate::pools;
-use crate::stored::{Entry, PoolRecord};
+use crate::stored::{CephSource, Entry, PoolRecord};
 use crate::view::{ClusterView, Stored};
 use crate::vms::lifecycle::Rejection;
 
@@ -63,6 +63,7 @@ impl From<ApplyAction> for ApplyChange {
 /// `index` is the position of the object in the request.
 pub enum ApplyAction {
     CreatePool(PoolName, PoolRecord),
+    UpdatePool(PoolName, CephSource),
     CreateDevice(ShortName, Device),
     PullImage {
         index: usize,
@@ -271,6 +272,24 @@ impl EnvironmentPlanner<'_> {
             .is_some_and(|known| pool.describes(&known.value))
         {
             self.unchanged += 1;
+            return Ok(());
+        }
+        if let Some(changes) = self
+            .view
+            .pools
+            .get(name)
+            .and_then(|known| pool.ceph_update(&known.value))
+        {
+            self.require_admin(format!("update pool {name}"))?;
+            if pools::update(self.view, name, changes)?.is_none() {
+                self.unchanged += 1;
+                return Ok(());
+            }
+            let change = ApplyChange {
+                reason: "new monitors, user or key; running VMs keep the old ones".to_owned(),
+                ..ApplyAction::UpdatePool(name.clone(), changes.clone()).into()
+            };
+            self.add_change("pool", name, change);
             return Ok(());
         }
         self.require_admin(format!("create pool {name}"))?;

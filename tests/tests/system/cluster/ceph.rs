@@ -58,6 +58,11 @@ mod slow {
     }
 
     #[test]
+    fn a_pool_gets_a_new_key_while_its_vm_runs() {
+        run_case(1, "new_key");
+    }
+
+    #[test]
     fn a_vm_recovers_from_the_blocklist_and_from_a_full_pool() {
         run_case(1, "lost_access");
     }

@@ -50,6 +50,24 @@ bad_input() {
     plasmavmc apply -f pool.yaml --yes; says '^twin ' plasmavmc pool list
 }
 
+new_key() {
+    add_ceph_pool fast; create db --disk pool=fast,size=16M; put before
+    local qemu=$(pidof qemu-system-x86_64)
+    printf '[client.vms]\nkey = %s\n' $(ceph-authtool --gen-print-key) >wrong.keyring
+    plasmavmc pool update fast --keyring wrong.keyring
+    soon says 'Ceph refuses user client.vms' sh -c 'plasmavmc pool list 2>&1'
+    put during
+
+    ceph auth get-or-create client.next mon 'profile rbd' osd 'profile rbd pool=vms' >next.keyring
+    plasmavmc pool update fast --keyring next.keyring
+    soon refuses '' sh -c 'plasmavmc pool list 2>&1 | grep unavailable'
+    has during; [[ $(pidof qemu-system-x86_64) == "$qemu" ]]
+    says 'pool fast' rados -p vms getomapval plasmavmc owner /dev/stdout
+
+    plasmavmc vm stop db --force; ceph auth del client.vms; plasmavmc vm start db
+    has during
+}
+
 images_and_space() {
     add_ceph_pool fast; import_image
     truncate -s 1M disc.iso; printf '\1CD001\1' | dd of=disc.iso bs=2048 seek=16 conv=notrunc
