@@ -23,12 +23,12 @@ pub enum ImageCommand {
     /// If the image already exists, it is replaced by the latest version. Existing disks keep their
     /// base image.
     #[command(
-        after_help = "Examples:\n  plasmavmc image pull debian-12\n  plasmavmc image pull mine --url https://nas/mine.qcow2 --user me"
+        after_help = "Examples:\n  plasmavmc image pull debian-12\n  plasmavmc image pull mine --url https://nas/mine.qcow2 --allow-unverified --user me"
     )]
     Pull(PullArgs),
     /// Import an image from a local file or a URL
     #[command(
-        after_help = "Examples:\n  plasmavmc image import ./router.qcow2\n  plasmavmc image import old-server.img --format raw --name old-server\n  plasmavmc image import ./openwrt.img.gz\n  plasmavmc image import https://nas/mine.vmdk\n  plasmavmc image import ./debian-12-netinst.iso"
+        after_help = "Examples:\n  plasmavmc image import ./router.qcow2\n  plasmavmc image import old-server.img --format raw --name old-server\n  plasmavmc image import ./openwrt.img.gz\n  plasmavmc image import https://nas/mine.vmdk --allow-unverified\n  plasmavmc image import ./debian-12-netinst.iso"
     )]
     Import(ImportArgs),
     /// Create an image from a disk of a stopped VM, or of a snapshot
@@ -91,6 +91,9 @@ pub struct ImageArgs {
     /// Expected SHA-256 checksum of the file
     #[arg(long, value_name = "HEX")]
     pub sha256: Option<String>,
+    /// Download the file even if no checksum is known for it
+    #[arg(long)]
+    pub allow_unverified: bool,
     /// Default login user for VMs created from this image
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,

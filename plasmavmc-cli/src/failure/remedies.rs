@@ -25,6 +25,10 @@ fn templates(reason: &str) -> &'static [&'static str] {
             "from a file: plasmavmc image import FILE --name {image}",
         ],
         "URL_NOT_FOUND" => &["from another URL: plasmavmc image pull {image} --url URL"],
+        "NO_CHECKSUM" => &[
+            "for an image of the catalogue: plasmavmc image pull {image} --allow-unverified",
+            "for a URL, add --sha256 HEX or --allow-unverified",
+        ],
         "IMAGE_NAME_TAKEN" => &["to replace it, add --replace"],
         "POOL_ELSEWHERE" => &["add --server with the address of {host}"],
         "POOL_HAS_IMAGES" => &["to remove it and lose those images, add --force"],

@@ -92,6 +92,7 @@ async fn pull(
         user: args.user.unwrap_or_default(),
         pool: args.pool.unwrap_or_default(),
         replace: args.replace,
+        allow_unverified: args.allow_unverified,
     };
     let operation = context.call(&action, request).await?;
     wait_and_report(context, operation, format, args.wait).await

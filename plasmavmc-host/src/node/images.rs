@@ -9,8 +9,9 @@ use plasmavmc_api::images::{
     DEFAULT_POOL, ExpectedImage, check_file_name, check_may_replace, has_other_source, host_with_pool, parse_new_name,
 };
 use plasmavmc_api::operations;
+use plasmavmc_core::code::Code;
 use plasmavmc_core::view::ClusterView;
-use plasmavmc_core::vms::lifecycle::Rejection;
+use plasmavmc_core::vms::lifecycle::{Rejection, rejection};
 use plasmavmc_disks::images::{Download, ImageManager, ImagePull, PullError, PullSource};
 use plasmavmc_proto::api;
 use plasmavmc_proto::api::{CreateImageRequest, ImageFormat, ImportImageRequest, ImportedFile, PullImageRequest};
@@ -128,7 +129,7 @@ fn build_pull(
     request: &PullImageRequest,
 ) -> Result<ImagePull, ApiError> {
     let given = params.sha256.take();
-    Ok(match request.url.as_str() {
+    let pull = match request.url.as_str() {
         "" => {
             let catalogue = images.catalogue();
             let offer = catalogue.find(&params.image).ok_or_else(|| {
@@ -159,7 +160,21 @@ fn build_pull(
             });
             params.into_pull(source, parse_format(request.format)?, request.replace)
         }
-    })
+    };
+    if let PullSource::Url(download) = &pull.source
+        && download.checksum.is_none()
+        && download.checksums.is_none()
+        && !request.allow_unverified
+    {
+        let message = format!(
+            "no checksum is known for image {}, so its download cannot be verified: pull it with its SHA-256 checksum, \
+             or with allow_unverified",
+            pull.image
+        );
+        let refusal = rejection(Code::FailedPrecondition, "NO_CHECKSUM", message);
+        return Err(refusal.with_detail("image", &pull.image).into());
+    }
+    Ok(pull)
 }
 
 /// Rejects a name that belongs to a different image, existing or in the catalogue.

@@ -129,6 +129,7 @@ impl LocalHost for LocalNode {
                 url: offer.url.clone(),
                 user: offer.user.to_string(),
                 iso: offer.format == SourceFormat::Iso,
+                unverified: offer.checksums.is_none() && offer.sha256.is_none(),
             })
             .collect())
     }

@@ -154,7 +154,7 @@ mod tests {
             assert_eq!(offers.len(), count, "{arch}");
             assert!(offers[&ImageName::new("debian-13").unwrap()].url.ends_with(debian));
             for offer in offers.values() {
-                let has_none = ["haos", "talos", "truenas", "virtio-win"].contains(&offer.name.as_str());
+                let has_none = ["haos", "talos", "virtio-win"].contains(&offer.name.as_str());
                 assert_eq!(offer.checksums.is_none(), has_none, "{}", offer.name);
                 let other = ImageName::new(offer.vm.image_with_drivers.as_str());
                 assert!(other.ok().is_none_or(|other| offers.contains_key(&other)));

@@ -9,7 +9,7 @@ use crate::schema::{Attribute, Mode, of_message, outputs};
 use crate::value::without_nulls;
 
 /// What only the download needs. The cluster does not keep it, so an imported image has none.
-const DOWNLOAD_SETTINGS: [&str; 4] = ["url", "sha256", "format", "pool"];
+const DOWNLOAD_SETTINGS: [&str; 5] = ["url", "sha256", "allow_unverified", "format", "pool"];
 
 pub struct Image;
 

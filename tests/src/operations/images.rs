@@ -33,6 +33,7 @@ pub async fn run_lifecycle(cluster: &LoopbackCluster, client: &RetryingClient<'_
     let request = PullImageRequest {
         name: IMAGE.to_owned(),
         url: publisher.url(&format!("{IMAGE}.qcow2")),
+        allow_unverified: true,
         ..PullImageRequest::default()
     };
     life.run_action("pull", async |client, _, _| {

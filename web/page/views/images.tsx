@@ -8,7 +8,7 @@ import { mebibytes, osIn, some, time } from '../format';
 import { type Image, ImageFormat, ImageService, type Offer } from '../gen/image_pb';
 import { announce, attempt, notify } from '../notices';
 import { FormDialog, confirm, open } from '../parts/dialog';
-import { Field, FileField, Mistakes, type Option, useForm } from '../parts/form';
+import { Check, Field, FileField, Mistakes, type Option, useForm } from '../parts/form';
 import { OsLogo } from '../parts/icons';
 import { Waiting, useLoaded } from '../parts/load';
 import { Menu } from '../parts/menu';
@@ -112,13 +112,16 @@ export function UploadImage({ done }: { done?: (image: string) => void }) {
 
 function FromAddress() {
   const draft = useSignal<{ url?: string }>({});
-  const form = useForm({ url: '', sha256: '', ...suggestionsFor(draft.value.url ?? '') }, undefined, draft);
-  function send({ name, url, format, sha256 }: typeof form.values) {
+  const initial = { url: '', sha256: '', unverified: '', ...suggestionsFor(draft.value.url ?? '') };
+  const form = useForm(initial, undefined, draft);
+  function send({ name, url, format, sha256, unverified }: typeof form.values) {
     Mistakes.check({
       name: wrongName(name),
       url: !/^https?:\/\/./.test(url.trim()) && 'Enter a URL that starts with https://.',
+      sha256: !sha256.trim() && !unverified && 'Enter the checksum, or allow a download without one.',
     });
-    return api.images.pullImage({ name, url: url.trim(), format: Number(format), sha256: sha256.trim() });
+    const checks = { sha256: sha256.trim(), allowUnverified: !!unverified };
+    return api.images.pullImage({ name, url: url.trim(), format: Number(format), ...checks });
   }
   return (
     <FormDialog title="Download an image" form={form} action="Download" send={send}>
@@ -130,6 +133,7 @@ function FromAddress() {
         hint="The checksum from the publisher. The download is rejected if it does not match."
         {...form.field('sha256')}
       />
+      <Check label="Allow a download without a checksum" {...form.field('unverified')} />
     </FormDialog>
   );
 }
@@ -148,14 +152,14 @@ export function Images() {
         {text}
       </Button>
     );
-  const pull = ({ name }: Offer) => {
+  const pull = ({ name, unverified }: Offer) => {
     const verb = loaded.data?.images.some((image) => image.name === name) ? 'Update' : 'Download';
+    const send = () => api.images.pullImage({ name, allowUnverified: unverified });
+    const ask = () =>
+      confirm(`${verb} ${name}?`, 'No checksum is known for this image, so the file cannot be verified.', verb, send);
+    const begin = () => (unverified ? ask() : attempt(`download ${name}`, send));
     return (
-      <Button
-        icon={Download}
-        label={`${verb} ${name}`}
-        onClick={() => attempt(`download ${name}`, () => api.images.pullImage({ name }))}
-      >
+      <Button icon={Download} label={`${verb} ${name}`} onClick={begin}>
         {verb}
       </Button>
     );

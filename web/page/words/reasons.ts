@@ -106,6 +106,7 @@ const WORDS: Record<string, string> = {
   NOT_REPLICATED: 'The VM has no replica. Turn on replication under Options.',
   'NOT_RESTARTED NOT_STARTED': 'The VM has not come up in time. Check its console and its Placement tab.',
   NO_ACME: 'Only a certificate from ACME can be renewed here. Upload a new one instead.',
+  NO_CHECKSUM: 'An image has no known checksum. Download it under Images first, where you can allow that. %',
   'NO_CONNECTION NO_CONSOLE': 'The console is not available now. It connects when the VM runs.',
   'NO_DISKS NO_SUCH_DISK': 'The VM has no such disk in a pool. Add one under Hardware.',
   'NO_HOST NO_HOST_FITS': '%',

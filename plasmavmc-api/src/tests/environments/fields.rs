@@ -279,7 +279,7 @@ async fn an_image_is_pulled_again_if_a_field_says_that_it_is_another_one() {
         let (mut changed, mut left_out) = (declared.clone(), declared.clone());
         let (changed_text, left_out_text, expected) = match field.as_str() {
             // They say which image is meant, and how it is pulled.
-            "name" | "format" | "pool" | "replace" => continue,
+            "name" | "format" | "pool" | "replace" | "allow_unverified" => continue,
             "url" => (&mut changed.url, &mut left_out.url, "URL has changed"),
             "sha256" => (&mut changed.sha256, &mut left_out.sha256, "checksum has changed"),
             "user" => (&mut changed.user, &mut left_out.user, "user has changed"),

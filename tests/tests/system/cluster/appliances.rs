@@ -20,6 +20,9 @@ plasmavmc apply -f lab.yaml --yes; plasmavmc diff -f lab.yaml
 has same 'firmware: uefi' 'memory_mb: .?384' 'size_mb: .?96' 'agent: optional'
 has own 'memory_mb: .?64'; says '^firmware +bios' plasmavmc vm get own
 
+refuses 'image pull bare --allow-unverified' plasmavmc vm create early --image bare --stopped
+plasmavmc image pull bare --allow-unverified
+
 plasmavmc image import published/virtio-win.iso --name win11
 plasmavmc vm create win --iso win11 --os windows --memory 256M --size 16M
 has win 'firmware: uefi_secure_boot' 'tpm: true' 'agent: optional' 'os: windows' 'iso: virtio-win' 'state: running'
@@ -30,7 +33,10 @@ says 'vmgenid.*usb-tablet' eval "tr '\0' ' ' </proc/$(pgrep -f '^[^ ]*qemu-syste
 fn appliances_and_windows_get_their_settings_in_one_command() {
     let drivers = format!(
         "[[image]]\nname = 'virtio-win'\ntitle = 'Drivers'\nuser = 'me'\nformat = 'iso'\n\
-         url = 'http://{PUBLISHER_ADDRESS}/virtio-win.iso'\n"
+         url = 'http://{PUBLISHER_ADDRESS}/virtio-win.iso'\n\
+         sha256 = '407f7bc9ab39c7bdc8e40ad29ead817fcee7540ab10c3f627ca29d992b663fc7'\n\
+         [[image]]\nname = 'bare'\ntitle = 'No checksum'\nuser = 'me'\nformat = 'qcow2'\n\
+         url = 'http://{PUBLISHER_ADDRESS}/appliance.qcow2'\n"
     );
     let settings = "vm = { uefi = true, memory_mb = 384, disk_mb = 96, agent = 'optional', cloud_init = false, \
                     next_step = 'open its page' }\n";

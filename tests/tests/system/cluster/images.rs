@@ -58,11 +58,13 @@ for kind in gz xz zst bz2 zip; do
     case $kind in
         gz) gzip <disk ;; xz) xz <disk ;; zst) zstd <disk ;; bz2) bzip2 <disk ;; zip) zip -q - disk | cat ;;
     esac >$LAB/publisher/from-$kind.img.$kind
-    plasmavmc image import http://$PUBLISHER/from-$kind.img.$kind
+    plasmavmc image import http://$PUBLISHER/from-$kind.img.$kind --allow-unverified
     plasmavmc vm create $kind --image from-$kind --vcpus 1 --memory 64M --size 8M --agent none
     soon says booted-$kind console $kind
     plasmavmc vm delete $kind --force --yes
 done
+refuses 'no checksum is known' plasmavmc image import http://$PUBLISHER/plain.qcow2
+plasmavmc image import http://$PUBLISHER/plain.qcow2 --sha256 $(sha256sum <$LAB/publisher/plain.qcow2 | cut -c1-64)
 head -c 100 $LAB/publisher/from-xz.img.xz >cut.img.xz
 refuses 'incomplete or damaged' plasmavmc image import cut.img.xz
 ";

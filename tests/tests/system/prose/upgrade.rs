@@ -37,7 +37,7 @@ const COUNTS: &str = "(while :; do echo $((n += 1)) >/next; mv /next /count; usl
 /// Begins a pull from a server that never answers.
 const OPEN_A_PULL: &str = r#"
 perl -MIO::Socket -e '$socket = IO::Socket::INET->new(Listen => 9, LocalPort => 8099); fork or sleep 600' >/dev/null 2>&1
-plasmavmc image pull stuck-$host --url http://127.0.0.1:8099/stuck.qcow2 --no-wait
+plasmavmc image pull stuck-$host --url http://127.0.0.1:8099/stuck.qcow2 --allow-unverified --no-wait
 plasmavmc op list | grep "stuck-$host""#;
 
 /// Installs a server with failpoints. Each start reads the failpoint from `/failpoint` and removes that file.
