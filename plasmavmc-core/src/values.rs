@@ -274,6 +274,11 @@ pub struct Totp {
     pub secret: String,
     /// The time step of the last code that was used. Each code works once.
     pub last_step: u64,
+    /// The wrong codes that came with the right password since the last login: see [`crate::access::totp`].
+    #[serde(default)]
+    pub wrong_codes: u32,
+    #[serde(default)]
+    pub locked_until_ms: u64,
 }
 
 /// The login of a browser, or a link that leads to one: see [`crate::logins`].

@@ -14,6 +14,7 @@ use argon2::{Argon2, PasswordHasher, PasswordVerifier};
 use chainfire::transport::{PeerInfo, client_network};
 use parking_lot::Mutex;
 use plasmavmc_core::access::logins::{BROWSER_TTL_MS, LINK_TTL_MS};
+use plasmavmc_core::access::totp::count_wrong_code;
 use plasmavmc_core::access::{logins, tokens};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_core::vms::lifecycle::Rejection;
@@ -256,7 +257,11 @@ pub async fn set_password(
         "" => None,
         password => Some(passwords.hash(password).await?),
     };
-    change_credentials(member, request, user, |user| user.password_hash.clone_from(&hash)).await
+    change_credentials(member, request, user, |user| {
+        user.password_hash.clone_from(&hash);
+        user.totp.iter_mut().for_each(Totp::unlock);
+    })
+    .await
 }
 
 pub async fn set_totp(
@@ -282,10 +287,10 @@ pub async fn set_totp(
     };
     let next = match secret.as_str() {
         "" => None,
-        secret => Some(Totp {
-            secret: secret.to_owned(),
-            last_step: totp::matching_step(secret, totp_code, wall_ms()).ok_or_else(wrong)?,
-        }),
+        secret => {
+            let step = totp::matching_step(secret, totp_code, wall_ms()).ok_or_else(wrong)?;
+            Some(Totp::new(secret.to_owned(), step))
+        }
     };
     change_credentials(member, request, user, |user| user.totp.clone_from(&next)).await
 }
@@ -295,12 +300,16 @@ fn use_totp_code(user: Option<&User>, code: &str, now_ms: u64) -> Result<Option<
     let Some(known) = user.and_then(|user| user.totp.clone()) else {
         return Ok(None);
     };
+    if now_ms < known.locked_until_ms {
+        let minutes = (known.locked_until_ms - now_ms).div_ceil(60_000);
+        return Err(BrowserLoginError::TooManyCodes { minutes });
+    }
     if code.is_empty() {
         return Err(BrowserLoginError::TotpRequired);
     }
     let step = totp::matching_step(&known.secret, code, now_ms).filter(|step| *step > known.last_step);
     let last_step = step.ok_or(BrowserLoginError::WrongTotpCode)?;
-    Ok(Some(Totp { last_step, ..known }))
+    Ok(Some(Totp::new(known.secret, last_step)))
 }
 
 pub async fn create_link<T>(member: &Member, request: &Request<T>) -> Result<LoginLink, ApiError> {
@@ -378,7 +387,15 @@ pub async fn log_in(
         let found = found.filter(|(_, user)| !user.is_expired(wall_ms()));
         let user = found.as_ref().map(|(_, user)| user);
         let second_factor = || use_totp_code(user, totp_code, wall_ms());
-        let totp = passwords.verify(request, name, user, password, second_factor).await?;
+        let verified = passwords.verify(request, name, user, password, second_factor).await;
+        if let (Err(ApiError::Browser(BrowserLoginError::WrongTotpCode)), Some((name, _))) = (&verified, &found) {
+            // The answer waits for this, so that no guess goes uncounted.
+            let counted = member
+                .backend
+                .change(|view| Ok(count_wrong_code(view, name, wall_ms())));
+            counted.await?;
+        }
+        let totp = verified?;
         let (name, user) = found.ok_or(BrowserLoginError::WrongPassword)?;
         let login = Login {
             owner: login_owner(name.clone(), &user),

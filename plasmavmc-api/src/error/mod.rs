@@ -538,6 +538,8 @@ pub enum BrowserLoginError {
     TotpRequired,
     #[error("the code is incorrect or was already used: wait for the next one")]
     WrongTotpCode,
+    #[error("too many incorrect codes for this user: try again in {minutes} min, or ask an admin for a new password")]
+    TooManyCodes { minutes: u64 },
     #[error("too many failed login attempts from your address or for this user: try again in a minute")]
     TooManyAttempts,
 }
@@ -550,6 +552,7 @@ impl BrowserLoginError {
             Self::WrongPassword => (Code::Unauthenticated, "WRONG_PASSWORD"),
             Self::TotpRequired => (Code::Unauthenticated, "TOTP_REQUIRED"),
             Self::WrongTotpCode => (Code::Unauthenticated, "WRONG_TOTP_CODE"),
+            Self::TooManyCodes { .. } => (Code::PermissionDenied, "TOO_MANY_CODES"),
             Self::TooManyAttempts => (Code::PermissionDenied, "TOO_MANY_PASSWORDS"),
         }
     }

@@ -5,3 +5,4 @@ pub mod oidc;
 pub mod rekey;
 pub mod scope;
 pub mod tokens;
+pub mod totp;

@@ -52,6 +52,7 @@ pub fn problems(
     found.extend(crate::replicas::damage::problems(view, now_ms));
     found.extend(crate::devices::problems(view));
     found.extend(crate::certificate::problems(view, now_ms));
+    found.extend(crate::access::totp::problems(view));
     found.extend(crate::ports::problems(view, heartbeat_ages));
     let mut settings = view.alerts.values();
     if settings.any(|alerts| !alerts.value.heartbeat_problem.is_empty()) {

@@ -260,10 +260,7 @@ async fn after_a_theft_all_users_keep_their_role_and_lose_their_secrets() {
     };
     let user = User {
         password_hash: Some("hash".to_owned()),
-        totp: Some(Totp {
-            secret: "AAAA".to_owned(),
-            last_step: 0,
-        }),
+        totp: Some(Totp::new("AAAA".to_owned(), 0)),
         tokens: [(ShortName::new("keep").unwrap(), token)].into(),
         ..User::new(Role::Admin, [1; 32], 1)
     };

@@ -154,6 +154,7 @@ const WORDS: Record<string, string> = {
   TOO_LARGE: 'This is too large to store. Shorten the longest text.',
   'TOO_MANY_CONNECTIONS TOO_MANY_CONSOLES TOO_MANY_WATCHES': 'Too many pages or consoles are open. Close some tabs.',
   TOO_MANY_OPERATIONS: 'Too many tasks are in progress. Wait for some, or cancel them under Tasks.',
+  TOO_MANY_CODES: '%',
   TOO_MANY_PASSWORDS: 'Too many failed logins. Try again in a minute.',
   TOO_MANY_POOLS: 'The cluster has the maximum number of pools. Remove one first.',
   TOO_MANY_SNAPSHOTS: 'The VM has the maximum number of snapshots. Delete one first.',

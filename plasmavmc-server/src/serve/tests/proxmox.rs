@@ -38,3 +38,41 @@ async fn proxmox_clients_have_the_rights_of_their_user_and_create_nothing() {
     }
     port.ends().await;
 }
+
+/// Asks for a ticket, and returns the whole answer.
+async fn log_in(port: &ClientPortFixture, password: &str, otp: &str) -> String {
+    let body = json!({"username": "eve@pve", "password": password, "otp": otp}).to_string();
+    let rest = format!("host: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    port.ask("POST /api2/json/access/ticket", &rest).await
+}
+
+async fn set_password(port: &ClientPortFixture, password: &str) {
+    let body = json!({"password": password}).to_string();
+    assert_eq!(port.rest("", "PUT /users/eve/password", &body).await.0, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_codes_lock_a_password_until_it_is_replaced() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    port.add_user(json!({"name": "eve", "role": "viewer"})).await;
+    set_password(&port, "open-sesame").await;
+    let member = plasmavmc_api::current_member(&port.enrolment.membership()).unwrap();
+    let enabled = member.backend.change(|view| {
+        let (name, stored) = view.users.first_key_value().unwrap();
+        let mut user = stored.value.clone();
+        user.totp = Some(plasmavmc_store::Totp::new("no code matches".to_owned(), 0));
+        let write = plasmavmc_store::Transaction::new();
+        let write = write.expect(plasmavmc_store::Key::User(name.clone()), stored.revision);
+        Ok(Some(write.put(plasmavmc_store::Entry::User(name.clone(), user))))
+    });
+    enabled.await.unwrap();
+    drop(member);
+    for expected in ["401"; 5].into_iter().chain(["403 too many incorrect codes"]) {
+        let answer = log_in(&port, "open-sesame", "123456").await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {expected}")), "{answer}");
+    }
+    set_password(&port, "another-one").await;
+    let answer = log_in(&port, "another-one", "123456").await;
+    assert!(answer.starts_with("HTTP/1.1 401 the code is incorrect"), "{answer}");
+    port.ends().await;
+}
