@@ -38,6 +38,10 @@ impl BrowserLogin {
     }
 }
 
+/// An extension of the calls that the Proxmox API makes for its clients. No client can set it.
+#[derive(Debug, Clone, Copy)]
+pub struct ProxmoxCall;
+
 /// A response extension: a call that may mutate has only read this time.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOnlyMarker;

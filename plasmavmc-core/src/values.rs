@@ -312,6 +312,8 @@ pub enum LoginKind {
     Link,
     /// The same, for a browser whose server is lost. The new login ends when the old one would.
     Spare,
+    /// Authenticates calls of the Proxmox API only. It can be exchanged for the next one until this time.
+    Ticket { renewable_until_ms: u64 },
 }
 
 /// Where the cluster reports problems, and which it has reported: see [`crate::alerts`].

@@ -30,7 +30,7 @@ use tonic::{Request, Response};
 use uuid::Uuid;
 
 use crate::Member;
-use crate::caller::{BrowserLogin, Identity};
+use crate::caller::{BrowserLogin, Identity, ProxmoxCall};
 use crate::error::{ApiError, BrowserLoginError};
 
 const PASSWORD_LENGTH: std::ops::RangeInclusive<usize> = 8..=256;
@@ -397,11 +397,13 @@ pub async fn log_in(
         }
         let totp = verified?;
         let (name, user) = found.ok_or(BrowserLoginError::WrongPassword)?;
+        let is_ticket = request.extensions().get::<ProxmoxCall>().is_some();
+        let (kind, expires_at_ms) = logins::kind_and_expiry(is_ticket, wall_ms());
         let login = Login {
             owner: login_owner(name.clone(), &user),
-            kind: LoginKind::Browser,
+            kind,
             secret_sha256,
-            expires_at_ms: wall_ms() + BROWSER_TTL_MS,
+            expires_at_ms,
             browser: id.clone(),
             authority: member.ca_fingerprint(),
         };

@@ -3,8 +3,9 @@
 //! ```text
 //!   password ----------+
 //!   link, 15 minutes --+--> login, 30 days --> spare link --> login on another server, until the same time
+//!   password, at the Proxmox API --> ticket, 2 hours --> the next ticket, for 30 days in all
 //! ```
-//! Must never: let a login outlive its user or the key of the cluster, or prolong itself.
+//! Must never: let a login outlive its user or the key of the cluster, or prolong itself beyond its 30 days.
 
 use plasmavmc_types::TokenId;
 
@@ -14,6 +15,8 @@ use crate::view::ClusterView;
 
 pub const LINK_TTL_MS: u64 = 15 * 60 * 1000;
 pub const BROWSER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
+/// As in Proxmox, whose clients renew their tickets in time.
+const TICKET_TTL_MS: u64 = 2 * 3600 * 1000;
 /// The maximum number of logins and links per owner.
 const MAX_LOGINS: usize = 64;
 
@@ -36,6 +39,16 @@ pub fn principal<'a>(view: &'a ClusterView, login: &Login, authority: &str, now_
     (user.created_at_ms == *created_at_ms && !user.is_expired(now_ms)).then_some(LoginPrincipal::User(user))
 }
 
+/// The kind and the end of the login that a password gives.
+pub fn kind_and_expiry(is_ticket: bool, now_ms: u64) -> (LoginKind, u64) {
+    let renewable_until_ms = now_ms + BROWSER_TTL_MS;
+    if is_ticket {
+        (LoginKind::Ticket { renewable_until_ms }, now_ms + TICKET_TTL_MS)
+    } else {
+        (LoginKind::Browser, now_ms + BROWSER_TTL_MS)
+    }
+}
+
 /// Stores a login. If its owner has too many, evicts the one that expires first, but never that of the same browser.
 pub fn add_login(view: &ClusterView, id: &TokenId, login: &Login, write: Transaction) -> Transaction {
     let owned = || {
@@ -52,7 +65,7 @@ pub fn add_login(view: &ClusterView, id: &TokenId, login: &Login, write: Transac
     revoke(view, |existing| Some(existing) == surplus, write).create(Entry::Login(id.clone(), login.clone()))
 }
 
-/// Exchanges a link for the login of a browser, which has this id and secret.
+/// Exchanges a link for the login of a browser, or a ticket for the next one, which has this id and secret.
 pub fn redeem_link(
     view: &ClusterView,
     link: &Login,
@@ -60,13 +73,14 @@ pub fn redeem_link(
     secret_sha256: [u8; 32],
     now_ms: u64,
 ) -> Option<Transaction> {
-    let expires_at_ms = match link.kind {
+    let (kind, expires_at_ms) = match link.kind {
         LoginKind::Browser => return None,
-        LoginKind::Link => now_ms + BROWSER_TTL_MS,
-        LoginKind::Spare => link.expires_at_ms,
+        LoginKind::Link => (LoginKind::Browser, now_ms + BROWSER_TTL_MS),
+        LoginKind::Spare => (LoginKind::Browser, link.expires_at_ms),
+        LoginKind::Ticket { renewable_until_ms } => (link.kind, renewable_until_ms.min(now_ms + TICKET_TTL_MS)),
     };
     let login = Login {
-        kind: LoginKind::Browser,
+        kind,
         secret_sha256,
         expires_at_ms,
         ..link.clone()
@@ -120,5 +134,27 @@ mod tests {
         assert!(!is_valid(Some((5, 50)), "key", 99), "the user has expired");
         assert!(!is_valid(Some((6, 0)), "key", 99), "another user has the name now");
         assert!(!is_valid(None, "key", 99));
+    }
+
+    #[test]
+    fn a_ticket_lasts_two_hours_and_is_renewed_for_thirty_days() {
+        let (kind, expires_at_ms) = kind_and_expiry(true, 0);
+        assert_eq!(expires_at_ms, 7_200_000);
+        let id = TokenId::new("b").unwrap();
+        let ticket = Login {
+            owner: LoginOwner::Root("root on h1".to_owned()),
+            kind,
+            secret_sha256: [1; 32],
+            expires_at_ms,
+            browser: id.clone(),
+            authority: "key".to_owned(),
+        };
+        for (now_ms, expected_ms) in [(1000, 7_201_000), (BROWSER_TTL_MS - 1, BROWSER_TTL_MS)] {
+            let mut view = ClusterView::default();
+            let write = redeem_link(&view, &ticket, &id, [2; 32], now_ms).unwrap();
+            assert!(write.apply_to(&mut view, 1));
+            let next = &view.logins[&id].value;
+            assert_eq!((next.kind, next.expires_at_ms), (kind, expected_ms));
+        }
     }
 }

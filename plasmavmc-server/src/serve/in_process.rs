@@ -12,6 +12,7 @@ use bytes::Bytes;
 use chainfire::transport::PeerInfo;
 use http::header::{AUTHORIZATION, COOKIE, VIA};
 use http::{HeaderMap, HeaderValue, Request};
+use plasmavmc_api::caller::ProxmoxCall;
 use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 
@@ -25,6 +26,7 @@ pub struct InProcessChannel {
     headers: HeaderMap,
     peer: Option<PeerInfo>,
     connection: Option<TcpConnectInfo>,
+    is_proxmox: bool,
 }
 
 impl InProcessChannel {
@@ -44,7 +46,14 @@ impl InProcessChannel {
             headers,
             peer,
             connection: request.extensions().get().cloned(),
+            is_proxmox: false,
         }
+    }
+
+    /// The same client, whose login may be a ticket.
+    pub fn for_proxmox(mut self) -> Self {
+        self.is_proxmox = true;
+        self
     }
 
     /// The same client, known by this value of `authorization` and nothing else.
@@ -75,6 +84,9 @@ where
         }
         if let Some(connection) = self.connection.clone() {
             request.extensions_mut().insert(connection);
+        }
+        if self.is_proxmox {
+            request.extensions_mut().insert(ProxmoxCall);
         }
         self.services.call(request)
     }

@@ -70,6 +70,7 @@ impl MiddlewareState {
             let (_, browser) = key
                 .find_login(&*current_member(&self.membership)?)
                 .ok_or(BrowserLoginError::Ended)?;
+            browser::check_ticket(&browser, request.extensions())?;
             request.extensions_mut().insert(browser);
         }
         Ok(login)

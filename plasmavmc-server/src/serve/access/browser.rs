@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::header::{AUTHORIZATION, COOKIE};
-use http::{HeaderMap, HeaderValue};
-use plasmavmc_api::caller::{BrowserLogin, Identity};
+use http::{Extensions, HeaderMap, HeaderValue};
+use plasmavmc_api::caller::{BrowserLogin, Identity, ProxmoxCall};
 use plasmavmc_api::{ApiError, BrowserLoginError, Member};
 use plasmavmc_core::access::logins::{LoginPrincipal, principal};
 use plasmavmc_core::access::scope::Scope;
@@ -33,6 +33,14 @@ pub fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
         HeaderValue::from_bytes(&[given.as_bytes(), half.as_bytes()].concat()).ok()
     });
     Some(completed.unwrap_or_else(|| given.clone()))
+}
+
+/// Refuses a ticket of the Proxmox API in any call that this API has not made.
+pub fn check_ticket(caller: &BrowserLogin, request: &Extensions) -> Result<(), BrowserLoginError> {
+    if matches!(caller.login.kind, LoginKind::Ticket { .. }) && request.get::<ProxmoxCall>().is_none() {
+        return Err(BrowserLoginError::Ended);
+    }
+    Ok(())
 }
 
 /// `Browser ID.SECRET`.
@@ -65,7 +73,7 @@ impl BrowserCredential {
 
     fn find_login_in_view(&self, view: &ClusterView, authority: &str) -> Option<(Identity, BrowserLogin)> {
         let login = &view.logins.get(&self.id)?.value;
-        if login.kind != LoginKind::Browser || !self.secret.matches_hash(&login.secret_sha256) {
+        if matches!(login.kind, LoginKind::Link | LoginKind::Spare) || !self.secret.matches_hash(&login.secret_sha256) {
             return None;
         }
         let (who, role, scope) = match (&login.owner, principal(view, login, authority, wall_ms())?) {

@@ -1,8 +1,8 @@
-//! The two ways in which clients of Proxmox log in. Both carry one of our credentials, so nothing more is stored.
+//! The two ways in which clients of Proxmox log in. Both carry one of our credentials.
 //!
 //! ```text
 //!   authorization: PVEAPIToken=USER@REALM!NAME=SECRET     an API token
-//!   cookie: PVEAuthCookie=TICKET                          an API token, or the login that a password has given
+//!   cookie: PVEAuthCookie=TICKET                          an API token, or a login for this API alone
 //! ```
 
 use axum::extract::Request;
@@ -78,22 +78,33 @@ pub async fn create_ticket(channel: InProcessChannel, request: Request) -> Resul
     let token = password
         .starts_with(&format!("{name}."))
         .then(|| format!("Bearer {password}").parse().ok());
-    let credential = match open_ticket(password).or(token.flatten()) {
-        Some(credential) if is_valid(&credential).await => credential.as_bytes().to_vec(),
-        _ => log_in(channel.clone(), name, password, code).await?.into_bytes(),
+    let given = open_ticket(password).or(token.flatten());
+    let old_ticket = given
+        .as_ref()
+        .and_then(|it| it.to_str().ok()?.strip_prefix(AUTH_SCHEME));
+    let login = match old_ticket {
+        Some(old_ticket) => LogInRequest {
+            code: old_ticket.to_owned(),
+            ..Default::default()
+        },
+        None => LogInRequest {
+            name: name.to_owned(),
+            password: password.to_owned(),
+            totp_code: code.to_owned(),
+            ..Default::default()
+        },
+    };
+    let is_renewal = old_ticket.is_some();
+    let credential = match given {
+        Some(token) if !is_renewal && is_valid(&token).await => token.as_bytes().to_vec(),
+        _ => log_in(channel.clone(), login).await?.into_bytes(),
     };
     let ticket = format!("{TICKET_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(credential));
     Ok(json!({"username": user, "CSRFPreventionToken": csrf_token(&ticket), "ticket": ticket, "cap": {}}))
 }
 
 /// Logs in as a browser does, and joins the two halves of its secret.
-async fn log_in(channel: InProcessChannel, name: &str, password: &str, totp_code: &str) -> Result<String, Status> {
-    let request = LogInRequest {
-        name: name.to_owned(),
-        password: password.to_owned(),
-        totp_code: totp_code.to_owned(),
-        ..Default::default()
-    };
+async fn log_in(channel: InProcessChannel, request: LogInRequest) -> Result<String, Status> {
     let login = UserServiceClient::new(channel).log_in(request).await?;
     let cookie = login
         .metadata()

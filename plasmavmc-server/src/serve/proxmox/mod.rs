@@ -76,7 +76,7 @@ fn unsupported() -> Status {
 }
 
 async fn answer(services: axum::Router, request: Request) -> Result<Value, Status> {
-    let channel = InProcessChannel::new(services, &request);
+    let channel = InProcessChannel::new(services, &request).for_proxmox();
     let (uri, is_read) = (request.uri().clone(), request.method() == Method::GET);
     let path = percent_decode_str(uri.path().trim_start_matches(PATH_PREFIX)).decode_utf8_lossy();
     let path: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();

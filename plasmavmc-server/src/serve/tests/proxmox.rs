@@ -76,3 +76,32 @@ async fn wrong_codes_lock_a_password_until_it_is_replaced() {
     assert!(answer.starts_with("HTTP/1.1 401 the code is incorrect"), "{answer}");
     port.ends().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ticket_opens_only_the_proxmox_api_and_is_replaced_by_the_next() {
+    use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    port.add_user(json!({"name": "eve", "role": "viewer"})).await;
+    set_password(&port, "open-sesame").await;
+    let ticket_for = async |password: &str| {
+        let answer = log_in(&port, password, "").await;
+        let ticket = answer.split('"').find(|word| word.starts_with("PVE:"));
+        ticket.unwrap_or_else(|| panic!("{answer}")).to_owned()
+    };
+    let is_answered = async |path: &str, header: String| {
+        let headers = format!("host: localhost\r\n{header}\r\n");
+        port.ask(&format!("GET {path}"), &headers)
+            .await
+            .starts_with("HTTP/1.1 200")
+    };
+    let first = ticket_for("open-sesame").await;
+    let next = ticket_for(&first).await;
+    for (ticket, is_valid) in [(&first, false), (&next, true)] {
+        let cookie = format!("cookie: PVEAuthCookie={ticket}");
+        assert_eq!(is_answered("/api2/json/version", cookie).await, is_valid);
+    }
+    let login = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&next[4..]).unwrap()).unwrap();
+    assert!(!is_answered("/api/v1/vms", format!("authorization: {login}")).await);
+    port.ends().await;
+}
