@@ -7,6 +7,7 @@ mod console;
 mod guests;
 mod history;
 mod images;
+mod listings;
 mod power;
 mod service;
 mod telemetry;
@@ -35,6 +36,7 @@ use plasmavmc_api::{ApiError, Backend, LocalHost};
 use plasmavmc_disks::images::ImageManager;
 
 pub use history::UsageRecorder;
+pub use listings::BackupListings;
 pub use service::NodeService;
 
 /// The parts are behind a trait object, which halves the time to compile the calls: see [`plasmavmc_api::Member`].
@@ -46,6 +48,7 @@ pub struct LocalNodeInner {
     pub node: chainfire::node::Node,
     pub keys: Arc<Keyring>,
     pub consoles: ConsoleHub,
+    pub backup_listings: BackupListings,
     pub installer: GuestAgentInstaller,
     pub devices: crate::devices::HostDevices,
     /// `None` on a witness.
@@ -165,8 +168,12 @@ impl LocalHost for LocalNode {
     }
 
     async fn list_backups(&self, repository: &Repository) -> Result<Vec<Backup>, ApiError> {
-        let mut worker = start_backup_worker(repository, WorkerRequest::List).await?;
-        worker.read_backup_list().await.map_err(repository_error)
+        let owned = repository.clone();
+        let list = async move {
+            let mut worker = start_backup_worker(&owned, WorkerRequest::List).await?;
+            worker.read_backup_list().await.map_err(repository_error)
+        };
+        self.backup_listings.share(repository, list).await
     }
 
     async fn describe_backup(&self, repository: &Repository, id: String) -> Result<BackupManifest, ApiError> {

@@ -306,6 +306,7 @@ impl MemberStarter {
         let devices = HostDevices::new(backend.clone(), tls, agent.map(HostAgent::disks));
         backend.engine.spawn(devices.clone().run());
         let local = Arc::new(node::LocalNode::from(LocalNodeInner {
+            backup_listings: node::BackupListings::default(),
             recorder: node::UsageRecorder::new(&self.config.directories.state),
             backend: backend.clone(),
             node: node.clone(),
