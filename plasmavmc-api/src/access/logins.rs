@@ -40,8 +40,9 @@ const MAX_ATTEMPTS_PER_ADDRESS: u32 = 10;
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(60);
 /// The limit for one user from all addresses together. It is higher, so that one address cannot lock a user out.
 const MAX_ATTEMPTS_PER_USER: u32 = 3 * MAX_ATTEMPTS_PER_ADDRESS;
-/// The maximum number of tracked addresses and users. Others are rejected until some entries expire.
-const MAX_RATE_LIMIT_KEYS: usize = 2000;
+/// The maximum number of tracked addresses and users. A new one replaces the one with the fewest attempts, so a flood
+/// locks nobody out, and has to fill the whole table with as many attempts before a counter is forgotten.
+const MAX_RATE_LIMIT_KEYS: usize = 20_000;
 
 /// What login attempts are counted by.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -120,14 +121,18 @@ impl PasswordChecker {
             RateLimitKey::User(_) => MAX_ATTEMPTS_PER_USER,
         };
         let mut tries = self.attempts.lock();
-        tries.retain(|_, (since, _)| since.elapsed() < ATTEMPT_WINDOW);
-        if tries
-            .get(limit_key)
-            .map_or(tries.len() >= MAX_RATE_LIMIT_KEYS, |(_, count)| *count >= max)
-        {
+        let now = Instant::now();
+        tries.retain(|_, (since, _)| now.duration_since(*since) < ATTEMPT_WINDOW);
+        if tries.get(limit_key).is_some_and(|(_, count)| *count >= max) {
             return Err(BrowserLoginError::TooManyAttempts.into());
         }
-        tries.entry(limit_key.clone()).or_insert((Instant::now(), 0)).1 += 1;
+        if tries.len() >= MAX_RATE_LIMIT_KEYS && !tries.contains_key(limit_key) {
+            let fewest = tries.iter().min_by_key(|(_, (since, count))| (*count, *since));
+            if let Some(evicted) = fewest.map(|(key, _)| key.clone()) {
+                tries.remove(&evicted);
+            }
+        }
+        tries.entry(limit_key.clone()).or_insert((now, 0)).1 += 1;
         Ok(())
     }
 
@@ -487,6 +492,22 @@ mod tests {
         assert!(passwords.count_attempt(one).is_err() && passwords.count_attempt(other).is_ok());
         tokio::time::advance(ATTEMPT_WINDOW).await;
         assert!(passwords.count_attempt(one).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_table_locks_nobody_out_and_forgets_no_guessing() {
+        let passwords = PasswordChecker::default();
+        let alice = RateLimitKey::User(UserName::new("alice").ok());
+        assert!((0..MAX_ATTEMPTS_PER_USER).all(|_| passwords.count_attempt(&alice).is_ok()));
+        let address = |number: u32| RateLimitKey::Address(Ipv4Addr::from(number).into());
+        let flood = (1..).take(MAX_RATE_LIMIT_KEYS - 1);
+        let flood = flood.map(|number| (address(number), (Instant::now(), MAX_ATTEMPTS_PER_ADDRESS)));
+        passwords.attempts.lock().extend(flood);
+        for newcomer in [address(0), RateLimitKey::User(UserName::new("bob").ok())] {
+            assert_eq!(passwords.count_attempt(&newcomer), Ok(()));
+        }
+        assert!(passwords.count_attempt(&alice).is_err());
+        assert_eq!(passwords.attempts.lock().len(), MAX_RATE_LIMIT_KEYS);
     }
 
     #[tokio::test]
