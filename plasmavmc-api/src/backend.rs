@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataValue;
 use uuid::Uuid;
 
+use crate::accounts::Account;
 use crate::error::ApiError;
 use crate::permits::{ClientPermit, PermitPool};
 use crate::vmids::VmidAllocator;
@@ -32,16 +33,12 @@ use crate::vmids::VmidAllocator;
 /// How long to wait for a host that was admitted by another server a moment ago.
 const HOST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The most open watches of VMs, events and operations on one server.
-const MAX_WATCHES: usize = 1000;
-/// The maximum number of queued environment plans, each of which holds its request.
-const MAX_QUEUED_PLANS: usize = 32;
 /// How many watches read the history of the store at the same time.
 const MAX_CONCURRENT_REPLAYS: usize = 4;
-/// The most open consoles. Operators need them when something is wrong, so watches do not count against this limit.
-const MAX_CONSOLES: usize = 1000;
+/// The most programs in the guests of this host whose output is not read yet.
+const MAX_EXEC_OUTPUTS: usize = 1000;
 /// The most connections to the guests of this host. Exposed ports may have many, so these do not
-/// count as consoles.
+/// count as programs.
 const MAX_GUEST_CONNECTIONS: usize = 4000;
 
 const REQUESTER_HEADER: &str = "plasmavmc-requester-bin";
@@ -62,11 +59,11 @@ pub struct Backend {
     pub plan_lock: Arc<tokio::sync::Mutex<()>>,
     /// Held while the history of the store is read, which takes megabytes.
     pub replay_permits: Arc<Semaphore>,
-    plans: PermitPool,
-    watches: PermitPool,
-    consoles: PermitPool,
     connections: PermitPool,
     outputs: PermitPool,
+    /// The account of the caller. The client port charges requests and responses to it. A call charges only what it
+    /// keeps besides.
+    pub account: Account,
     /// The client that calls.
     pub client: Option<SocketAddr>,
     /// The VMs that the caller sees: all, unless [`Self::with_scope`] says otherwise.
@@ -112,11 +109,9 @@ impl Backend {
             plan_lock: Arc::default(),
             replay_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REPLAYS)),
             stop,
-            plans: PermitPool::new(MAX_QUEUED_PLANS),
-            watches: PermitPool::new(MAX_WATCHES),
-            consoles: PermitPool::new(MAX_CONSOLES),
             connections: PermitPool::new(MAX_GUEST_CONNECTIONS),
-            outputs: PermitPool::new(MAX_CONSOLES),
+            outputs: PermitPool::new(MAX_EXEC_OUTPUTS),
+            account: Account::of_the_cluster(),
             client: None,
             scope: Scope::All,
         }
@@ -269,21 +264,6 @@ impl Backend {
     fn acquire_permit(&self, pool: &PermitPool, refusal: fn(usize) -> ApiError) -> Result<ClientPermit, ApiError> {
         pool.try_acquire(self.client)
             .ok_or_else(|| refusal(pool.max_per_client()))
-    }
-
-    /// A permit for one plan of an environment, valid until it is dropped.
-    pub fn plan_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.plans.try_acquire(self.client).ok_or(ApiError::TooManyRequests)
-    }
-
-    /// A permit for one watch, valid until it is dropped.
-    pub fn watch_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.acquire_permit(&self.watches, |limit| ApiError::TooManyWatches { limit })
-    }
-
-    /// A permit for one console, valid until it is dropped.
-    pub fn console_permit(&self) -> Result<ClientPermit, ApiError> {
-        self.acquire_permit(&self.consoles, |limit| ApiError::TooManyConsoles { limit })
     }
 
     /// A permit for one program in a guest of this host. It grows with the output that the client has not read.

@@ -45,14 +45,13 @@ pub async fn open(
     backend: &Backend,
     mut input: Streaming<ConnectRequest>,
 ) -> Result<ConnectOutputStream, ApiError> {
-    let permit = backend.console_permit()?;
     let (first, _) = read_connect_target(&mut input).await?;
     let location = locate_vm(&member, backend, &first.id, no_connection_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
     let input = forward_input(ConnectRequest { id, source: 0, ..first }, input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
-    let output = open_stream(&member, Some(permit), location, no_connection_error, call).await?;
+    let output = open_stream(&member, location, no_connection_error, call).await?;
     Ok(backend.stream_while_visible(vm, output))
 }
 
@@ -81,7 +80,7 @@ pub async fn open_exposed_port(
     };
     let input = stream::iter([first]).chain(input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
-    open_stream(member, None, location, no_connection_error, call).await
+    open_stream(member, location, no_connection_error, call).await
 }
 
 /// The first message, and the target that it names.

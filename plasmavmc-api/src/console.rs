@@ -20,7 +20,6 @@ use tonic::{Response, Status, Streaming};
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
-use crate::permits::ClientPermit;
 
 /// How long a client may take to name its VM.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,14 +41,13 @@ pub async fn open(
     backend: &Backend,
     mut input: Streaming<ConsoleInput>,
 ) -> Result<ConsoleOutputStream, ApiError> {
-    let permit = backend.console_permit()?;
     let first = read_first_message(&mut input, |first| &first.id).await?;
     let location = locate_vm(&member, backend, &first.id, no_console_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
     let input = forward_input(ConsoleInput { id, ..first }, input);
     let call = |mut server: NodeRpcClient| async move { server.console(input).await };
-    let output = open_stream(&member, Some(permit), location, no_console_error, call).await?;
+    let output = open_stream(&member, location, no_console_error, call).await?;
     Ok(backend.stream_while_visible(vm, output))
 }
 
@@ -133,6 +131,7 @@ pub async fn read_first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str)
     let missing = || ApiError::invalid_field("id", "is required: the first message must specify the VM");
     match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, input.message()).await {
         Ok(Ok(Some(first))) if !id(&first).is_empty() => Ok(first),
+        Ok(Err(status)) if status.code() == tonic::Code::ResourceExhausted => Err(status.into()),
         _ => Err(missing()),
     }
 }
@@ -140,7 +139,6 @@ pub async fn read_first_message<T>(input: &mut Streaming<T>, id: fn(&T) -> &str)
 /// Calls the server of the VM's host. The output ends when this server stops.
 pub async fn open_stream<T, F>(
     member: &Member,
-    permit: Option<ClientPermit>,
     location: VmLocation,
     make_error: ErrorConstructor,
     call: impl FnOnce(NodeRpcClient) -> F,
@@ -162,22 +160,21 @@ where
         Err(status) if !status.details().is_empty() => return Err(status.into()),
         Err(status) => return Err(location.unreachable_error(&status)),
     };
-    Ok(forward_output(member, permit, output))
+    Ok(forward_output(member, output))
 }
 
 /// Forwards the host's responses until this server stops.
 pub fn forward_output<T: Send + 'static>(
     member: &Member,
-    permit: Option<ClientPermit>,
     output: Streaming<T>,
 ) -> BoxStream<'static, Result<T, Status>> {
-    let state = (output, permit, member.backend.stop.clone());
-    let output = stream::unfold(state, |(mut output, permit, stop)| async move {
+    let state = (output, member.backend.stop.clone());
+    let output = stream::unfold(state, |(mut output, stop)| async move {
         let message = tokio::select! {
             () = stop.cancelled() => Some(Err(Status::from(ApiError::Stopping))),
             message = output.message() => message.transpose(),
         };
-        message.map(|message| (message, (output, permit, stop)))
+        message.map(|message| (message, (output, stop)))
     });
     output.boxed()
 }

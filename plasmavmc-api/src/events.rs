@@ -18,10 +18,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+use crate::accounts::Charge;
 use crate::backend::Backend;
 use crate::caller::Caller;
 use crate::error::{ApiError, RpcResult};
-use crate::permits::ClientPermit;
 use crate::subscriber::{ClientGone, Subscriber};
 use crate::visibility::VisibleVms;
 use crate::{Api, find_optional_host, history};
@@ -41,7 +41,6 @@ pub(super) async fn watch(
     if !request.by.is_empty() && role < Role::Admin {
         return Err(Rejection::needs_admin("view the audit log".to_owned()).into());
     }
-    let permit = backend.watch_permit()?;
     backend.catch_up().await?;
     let (initial, changes) = backend.cache.read_and_subscribe(|view| {
         let vm = backend.find_optional_vm(view, &request.vm)?;
@@ -61,24 +60,21 @@ pub(super) async fn watch(
     };
     let mut visible_vms = visible_vms.before_changes(&past);
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
-    let mut streamer = EventStreamer {
+    let streamer = EventStreamer {
         backend,
         vm,
         host,
         caller_filter: request.by,
         sees_callers: role >= Role::Admin,
         client: Subscriber(sender),
-        permit,
     };
     // Changes contain whole specifications, so only their events are queued for the client.
     let heartbeat_ms = streamer.backend.read_view(|view| view.timings().heartbeat_ms);
     let times = historical_timestamps(&past, heartbeat_ms, wall_ms());
     let past = streamer.changes_to_events(&past, &times, &mut visible_vms);
-    let bytes = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
-    if !streamer.permit.try_grow_for_response(bytes) {
-        return Err(ApiError::TooManyRequests);
-    }
-    task::spawn(streamer.run(past, changes, visible_vms));
+    let bytes: usize = past.iter().map(|event| size_of_val(event) + event.encoded_len()).sum();
+    let charge = streamer.backend.account.charge(bytes)?;
+    task::spawn(streamer.run(past, charge, changes, visible_vms));
     Ok(receiver)
 }
 
@@ -105,11 +101,10 @@ struct EventStreamer {
     caller_filter: String,
     sees_callers: bool,
     client: Subscriber<api::Event>,
-    permit: ClientPermit,
 }
 
 impl EventStreamer {
-    async fn run(self, past: Vec<api::Event>, changes: ChangeStream, visible_vms: VisibleVms) {
+    async fn run(self, past: Vec<api::Event>, _charge: Charge, changes: ChangeStream, visible_vms: VisibleVms) {
         let stream = self.stream(past, changes, visible_vms);
         self.client.serve_stream(&self.backend.stop, stream).await;
     }
@@ -261,7 +256,7 @@ impl EventService for Api {
 
     async fn watch_events(&self, request: Request<WatchEventsRequest>) -> RpcResult<Self::WatchEventsStream> {
         let role = Caller::from_request(&request).role;
-        let backend = self.client_backend(&request)?;
+        let backend = self.backend(&request)?;
         let events = watch(backend, request.into_inner(), role).await?;
         Ok(Response::new(ReceiverStream::new(events).boxed()))
     }

@@ -74,14 +74,12 @@ macro_rules! on_its_host {
 macro_rules! streamed_from_its_host {
     ($self:ident, $request:ident, $call:ident) => {{
         let (member, backend) = ($self.member()?, $self.client_backend(&$request)?);
-        let permit = backend.console_permit()?;
         let mut request = $request.into_inner();
         let location = locate_vm(&member, &backend, &request.id, no_connection_error).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
         let output = forward_output(
             &member,
-            Some(permit),
             forward_to_vm_host(&member, &location, PEER_TIMEOUT, call).await?,
         );
         Ok(Response::new(backend.stream_while_visible(location.vm, output)))
@@ -146,7 +144,6 @@ impl GuestService for Api {
         request: Request<Streaming<WriteGuestFileRequest>>,
     ) -> RpcResult<WriteGuestFileResponse> {
         let (member, backend) = (self.member()?, self.client_backend(&request)?);
-        let _permit = backend.console_permit()?;
         let mut input = request.into_inner();
         let mut first = read_first_message(&mut input, |first| &first.id).await?;
         let location = locate_vm(&member, &backend, &first.id, no_connection_error).await?;

@@ -32,6 +32,7 @@ pub async fn changes_between(backend: &Backend, from: u64, upto: u64) -> Result<
 }
 
 async fn replay(backend: &Backend, from: u64, upto: u64) -> Result<Vec<CacheChange>, ApiError> {
+    let _worker = backend.account.worker().await;
     let _permit = backend.replay_permits.acquire().await;
     let gone = |error: KvError| match error {
         KvError::Compacted { .. } | KvError::SlowWatcher { .. } => ApiError::RevisionCompacted { requested: from },

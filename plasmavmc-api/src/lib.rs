@@ -4,6 +4,7 @@
 //! ```text
 //!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
 //!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
+//!   accounts    what each caller may cost this server;  permits: limits by address, on the host of a guest
 //!   visibility  which VMs a caller saw when, for streams
 //!   subscriber  the client of a stream of changes
 //!   requests    a repeated request gets the same answer as the first
@@ -27,6 +28,7 @@
 #![forbid(unsafe_code)]
 
 pub mod access;
+pub mod accounts;
 pub mod alerts;
 pub mod backend;
 pub mod backups;
@@ -243,7 +245,10 @@ impl Api {
 
     /// The backend for this request, scoped to the VMs that the caller sees.
     fn backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
-        let backend = self.member()?.backend.clone();
+        let mut backend = self.member()?.backend.clone();
+        if let Some(account) = request.extensions().get::<accounts::Account>() {
+            backend.account = account.clone();
+        }
         let identity = request.extensions().get::<caller::Identity>();
         let requester = identity.map(|identity| Requester {
             name: identity.name.clone(),
@@ -252,7 +257,7 @@ impl Api {
         Ok(backend.with_scope(caller::scope_of(request)).with_requester(requester))
     }
 
-    /// The same for a call that counts against the limits of its client.
+    /// The same for a call that reaches a guest, whose host limits each client.
     fn client_backend<T>(&self, request: &Request<T>) -> Result<Backend, ApiError> {
         Ok(self.backend(request)?.with_client(request.remote_addr()))
     }

@@ -170,12 +170,10 @@ type OperationUpdate = Result<api::Operation, Status>;
 
 pub(super) async fn watch(backend: Backend, id: &str) -> Result<mpsc::Receiver<OperationUpdate>, ApiError> {
     let id = parse_id(id)?;
-    let permit = backend.watch_permit()?;
     backend.catch_up().await?;
     let first = find(&backend, id)?;
     let (sender, receiver) = mpsc::channel(QUEUE_DEPTH);
     task::spawn(async move {
-        let _permit = permit;
         tokio::select! {
             () = sender.closed() => {}
             () = stream_updates(&backend, id, first, &sender) => {}
@@ -249,9 +247,7 @@ impl OperationService for Api {
     }
 
     async fn wait_operation(&self, request: Request<api::WaitOperationRequest>) -> RpcResult<api::Operation> {
-        let (backend, api::WaitOperationRequest { id, timeout_s }) =
-            (self.client_backend(&request)?, request.get_ref());
-        let _permit = backend.watch_permit()?;
+        let (backend, api::WaitOperationRequest { id, timeout_s }) = (self.backend(&request)?, request.get_ref());
         // Only callers who may see it wait for it.
         get(&backend, id).await?;
         let limit = match *timeout_s {
@@ -276,7 +272,7 @@ impl OperationService for Api {
     type WatchOperationStream = BoxStream<'static, OperationUpdate>;
 
     async fn watch_operation(&self, request: Request<GetOperationRequest>) -> RpcResult<Self::WatchOperationStream> {
-        let backend = self.client_backend(&request)?;
+        let backend = self.backend(&request)?;
         let changes = watch(backend, &request.get_ref().id).await?;
         Ok(Response::new(ReceiverStream::new(changes).boxed()))
     }

@@ -1,5 +1,5 @@
-//! Limits per client on resources that all clients share: watches, consoles, memory for requests. One client gets at
-//! most half, so that something is left for the others.
+//! Limits per client on what is not a call of the API: connections to exposed ports, and what the host of a guest holds
+//! for other servers. One client gets at most half, so that something is left for the others.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

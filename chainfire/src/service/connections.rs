@@ -12,9 +12,10 @@
 //!
 //! What must never happen: an authenticated connection is closed because its active calls are quiet.
 
+use std::any::Any;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -150,6 +151,21 @@ impl Connection {
             }
             tokio::time::sleep_until(until).await;
         }
+    }
+}
+
+/// Keeps one value of the program until a connection and its calls have ended. Each request has it as an extension.
+#[derive(Debug, Clone, Default)]
+pub struct ConnectionSlot(Arc<OnceLock<Box<dyn Any + Send + Sync>>>);
+
+impl ConnectionSlot {
+    pub fn is_empty(&self) -> bool {
+        self.0.get().is_none()
+    }
+
+    /// Drops the value if the slot has one already.
+    pub fn keep(&self, value: impl Any + Send + Sync) {
+        self.0.get_or_init(|| Box::new(value));
     }
 }
 

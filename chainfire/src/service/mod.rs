@@ -8,6 +8,7 @@ mod server;
 mod unauthenticated;
 
 pub use cluster::ClusterService;
+pub use connections::ConnectionSlot;
 pub use kv::KvService;
 pub use raft::RaftService;
 pub use server::{Server, ServerError, member_routes, require_http2, serve_connections, serve_local_connections};

@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 
-use super::connections::{Connection, Connections, IDLE_TIMEOUTS, IdleTimeouts};
+use super::connections::{Connection, ConnectionSlot, Connections, IDLE_TIMEOUTS, IdleTimeouts};
 use super::raft::RaftService;
 use super::unauthenticated::{AuthQueue, BudgetedStream, QueueTicket};
 use super::{ClusterService, KvService};
@@ -362,10 +362,12 @@ async fn serve_stream(
         local_addr: remote.local,
         remote_addr: Some(remote.address),
     };
+    let slot = ConnectionSlot::default();
     let service = service_fn(|mut request: http::Request<Incoming>| {
         let call = connection.begin_call();
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(remote.clone());
+        request.extensions_mut().insert(slot.clone());
         let answer = app.clone().oneshot(request);
         async move { Ok::<_, Infallible>(answer.await?.map(|body| call.track_body(body))) }
     });

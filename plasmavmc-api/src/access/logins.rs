@@ -30,6 +30,7 @@ use tonic::{Request, Response};
 use uuid::Uuid;
 
 use crate::Member;
+use crate::accounts::Account;
 use crate::caller::{BrowserLogin, Identity, ProxmoxCall};
 use crate::error::{ApiError, BrowserLoginError};
 
@@ -94,6 +95,10 @@ impl PasswordChecker {
         limit_key
             .iter()
             .try_for_each(|limit_key| self.count_attempt(limit_key))?;
+        let _worker = match request.extensions().get::<Account>() {
+            Some(account) => Some(account.worker().await),
+            None => None,
+        };
         let Some(hash) = user.and_then(|user| user.password_hash.clone()) else {
             // Hash anyway, so that the response takes equally long.
             return self

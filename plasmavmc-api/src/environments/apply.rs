@@ -70,7 +70,6 @@ pub async fn apply(
     if plan.changes.is_empty() {
         return Ok(stream::iter([Ok(first)]).boxed());
     }
-    let permit = backend.watch_permit()?;
     let running = begin_operation(&backend, &plan, &caller.name).await?;
     let id = running.id;
     let run = ApplyRun {
@@ -89,7 +88,7 @@ pub async fn apply(
         operation: id.to_string(),
         ..first
     };
-    let output = run.progress.subscribe(first, permit);
+    let output = run.progress.subscribe(first);
     run.backend.engine.clone().spawn(run.execute());
     Ok(output)
 }

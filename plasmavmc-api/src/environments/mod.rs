@@ -125,7 +125,7 @@ impl Api {
 #[tonic::async_trait]
 impl EnvironmentService for Api {
     async fn plan_environment(&self, request: Request<PlanEnvironmentRequest>) -> RpcResult<EnvironmentPlan> {
-        let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
+        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
         to_rpc_result(preview_plan(&backend, effects.identity.role, &effects, request.get_ref()).await)
     }
 
@@ -135,7 +135,7 @@ impl EnvironmentService for Api {
         &self,
         request: Request<ApplyEnvironmentRequest>,
     ) -> RpcResult<Self::ApplyEnvironmentStream> {
-        let (backend, effects) = (self.client_backend(&request)?, self.effects_for(&request)?);
+        let (backend, effects) = (self.backend(&request)?, self.effects_for(&request)?);
         let caller = effects.identity.clone();
         to_rpc_result(apply::apply(backend, &caller, Arc::new(effects), request.into_inner()).await)
     }

@@ -15,7 +15,6 @@ use tonic::Status;
 use tonic_types::StatusExt;
 
 use crate::error::ApiError;
-use crate::permits::ClientPermit;
 
 /// The state of all changes.
 #[derive(Debug)]
@@ -148,14 +147,12 @@ impl ApplyTracker {
     pub fn subscribe(
         &self,
         first: ApplyEnvironmentResponse,
-        permit: ClientPermit,
     ) -> BoxStream<'static, Result<ApplyEnvironmentResponse, Status>> {
         let subscriber = ProgressSubscriber {
             latest: self.0.subscribe(),
             seen: 0,
             queue: [Ok(first)].into(),
             is_finished: false,
-            _permit: permit,
         };
         let next = |mut subscriber: ProgressSubscriber| async move { Some((subscriber.next().await?, subscriber)) };
         stream::unfold(subscriber, next).boxed()
@@ -168,7 +165,6 @@ struct ProgressSubscriber {
     seen: u64,
     queue: VecDeque<Result<ApplyEnvironmentResponse, Status>>,
     is_finished: bool,
-    _permit: ClientPermit,
 }
 
 impl ProgressSubscriber {
@@ -215,13 +211,11 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::permits::PermitPool;
 
     #[tokio::test]
     async fn a_slow_client_gets_the_last_state_of_each_change_and_the_end() {
         let progress = ApplyTracker::new(2);
-        let permit = PermitPool::new(2).try_acquire(None).unwrap();
-        let mut client = progress.subscribe(ApplyEnvironmentResponse::default(), permit);
+        let mut client = progress.subscribe(ApplyEnvironmentResponse::default());
         assert!(client.next().await.unwrap().is_ok());
         assert!(client.next().now_or_never().is_none());
         for step in 0..1000 {

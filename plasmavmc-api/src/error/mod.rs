@@ -82,13 +82,17 @@ pub enum ApiError {
     #[error("this server did not catch up with the cluster within {} ms: try again, use another \
          server, or read with `stale`", .0.as_millis())]
     CacheBehind(Duration),
-    #[error("too many watches on this server (limit per client: {limit}): close some, or use another server")]
-    TooManyWatches { limit: usize },
+    #[error(
+        "your calls, streams and unread responses need more than the {} MiB that this server has for you: \
+         close some, send less at once, or use another server",
+        .limit.div_ceil(1 << 20)
+    )]
+    AccountFull { limit: usize },
     #[error("too many consoles on this server (limit per client: {limit}): close some, or use another server")]
     TooManyConsoles { limit: usize },
     #[error("too many connections to guests (limit per server: {limit}): close some")]
     TooManyConnections { limit: usize },
-    #[error("too many incomplete requests on this server: try again in a moment, or use another server")]
+    #[error("too many requests on this server: try again in a moment, or use another server")]
     TooManyRequests,
     #[error("timed out after {} s waiting for the complete request", .0.as_secs())]
     RequestTimeout(Duration),
@@ -423,10 +427,9 @@ impl ApiError {
             ApiError::Contended { .. } => (Code::Aborted, "CONTENDED"),
             ApiError::Kv(error) => kv_code_and_reason(error),
             ApiError::CacheBehind(_) => (Code::Unavailable, "BEHIND"),
-            ApiError::TooManyWatches { .. } => (Code::ResourceExhausted, "TOO_MANY_WATCHES"),
             ApiError::TooManyConsoles { .. } => (Code::ResourceExhausted, "TOO_MANY_CONSOLES"),
             ApiError::TooManyConnections { .. } => (Code::ResourceExhausted, "TOO_MANY_CONNECTIONS"),
-            ApiError::TooManyRequests => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
+            ApiError::TooManyRequests | ApiError::AccountFull { .. } => (Code::ResourceExhausted, "TOO_MANY_REQUESTS"),
             ApiError::RequestTimeout(_) => (Code::DeadlineExceeded, "REQUEST_LATE"),
             ApiError::RevisionCompacted { .. } => (Code::OutOfRange, "REVISION_COMPACTED"),
             ApiError::RevisionAhead { .. } => (Code::OutOfRange, "REVISION_AHEAD"),

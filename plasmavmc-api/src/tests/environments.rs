@@ -752,18 +752,16 @@ async fn an_admin_adopts_no_vm_of_a_limited_user_through_an_environment_of_the_s
 }
 
 #[tokio::test(start_paused = true)]
-async fn few_plans_wait_for_their_turn() {
+async fn the_many_plans_of_one_caller_do_not_queue_in_front_of_another() {
     let cluster = SimulatedCluster::with_hosts(1).await;
     let (backend, request) = (&cluster.backend, shop([off("web")]));
-    let turn = backend.plan_lock.lock().await;
+    let mut other = backend.clone();
+    other.account = crate::accounts::Account::of_the_cluster();
+    // As if an earlier plan of this caller were still waiting or running.
+    let earlier = backend.account.worker().await;
     let mut waiting = Box::pin(futures::future::join_all((0..16).map(|_| plan(backend, &request))));
-    assert!(futures::poll!(&mut waiting).is_pending());
-    check(
-        plan(backend, &request).await,
-        Code::ResourceExhausted,
-        "TOO_MANY_REQUESTS",
-        "try again",
-    );
-    drop(turn);
+    assert!(tokio::time::timeout(PATIENCE, &mut waiting).await.is_err());
+    plan(&other, &request).await.unwrap();
+    drop(earlier);
     assert!(waiting.await.iter().all(Result::is_ok));
 }

@@ -72,22 +72,23 @@ async fn streams_begin_where_there_is_something() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streams_have_a_bound() {
+async fn the_vms_that_a_watch_keeps_are_charged_until_it_ends() {
     let cluster = SimulatedCluster::with_hosts(1).await;
+    made(&cluster, "web").await;
+    let account = &cluster.backend.account;
     let attach = || watch::watch(cluster.backend.clone(), api::WatchVmsRequest::default());
-    let mut open = Vec::new();
-    while let Ok(stream) = attach().await {
-        open.push(stream);
-        assert!(open.len() <= 1000, "watches have a bound");
-    }
+    let all = account.charge(account.limit()).unwrap();
     check(
         attach().await,
         Code::ResourceExhausted,
-        "TOO_MANY_WATCHES",
+        "TOO_MANY_REQUESTS",
         "close some",
     );
-    open.clear();
-    while attach().await.is_err() {
+    drop(all);
+    let open = attach().await.unwrap();
+    assert!(account.charge(account.limit()).is_err());
+    drop(open);
+    while account.charge(account.limit()).is_err() {
         tokio::task::yield_now().await;
     }
 }

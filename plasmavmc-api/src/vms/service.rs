@@ -186,7 +186,7 @@ impl VmService for Api {
     type WatchVmsStream = BoxStream<'static, Result<WatchVmsResponse, Status>>;
 
     async fn watch_vms(&self, request: Request<WatchVmsRequest>) -> RpcResult<Self::WatchVmsStream> {
-        let backend = self.client_backend(&request)?;
+        let backend = self.backend(&request)?;
         let role = Caller::from_request(&request).role;
         let messages = watch::watch(backend, request.into_inner()).await?;
         let redact = move |mut message: WatchVmsResponse| {

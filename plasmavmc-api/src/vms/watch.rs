@@ -18,10 +18,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Status;
 
+use crate::accounts::Charge;
 use crate::backend::Backend;
 use crate::error::ApiError;
 use crate::history;
-use crate::permits::ClientPermit;
 use crate::show::VmPresenter;
 use crate::subscriber::{ClientGone, Subscriber};
 use crate::visibility::VisibleVms;
@@ -38,7 +38,6 @@ type WatchResult = Result<api::WatchVmsResponse, Status>;
 
 /// Starts a watch; the receiver gets the stream.
 pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mpsc::Receiver<WatchResult>, ApiError> {
-    let permit = backend.watch_permit()?;
     backend.catch_up().await?;
     let vm_filter = backend.read_view(|view| backend.find_optional_vm(view, &request.id))?;
     let heartbeat_ages = backend.cache.heartbeat_ages(Instant::now());
@@ -55,6 +54,10 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
         };
         (vm_batch, VisibleVms::from_view(&backend.scope, view))
     });
+    let vms = vm_batch.rows.iter().filter_map(|(_, vm)| vm.as_ref());
+    let bytes: usize = vms.map(|vm| size_of_val(vm) + vm.encoded_len()).sum();
+    // The watcher keeps each VM, and queues a copy for the client.
+    let charge = backend.account.charge(2 * bytes)?;
     let past = match request.from_revision {
         0 => None,
         from => {
@@ -73,7 +76,7 @@ pub async fn watch(backend: Backend, request: api::WatchVmsRequest) -> Result<mp
         sent: BTreeMap::new(),
         resume_revision: past.as_ref().map_or(0, |(from, _)| *from),
         client: Subscriber(sender),
-        _permit: permit,
+        _charge: charge,
     };
     let past = past.map(|(_, touched)| touched);
     task::spawn(watcher.run(vm_batch, past, changes));
@@ -94,7 +97,8 @@ struct VmWatcher {
     /// Everything up to this revision has been sent.
     resume_revision: u64,
     client: Subscriber<api::WatchVmsResponse>,
-    _permit: ClientPermit,
+    /// For `sent`, as large as it is at first.
+    _charge: Charge,
 }
 
 impl VmWatcher {

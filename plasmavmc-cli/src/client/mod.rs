@@ -225,17 +225,11 @@ fn classify_status(status: Status, limit: Duration) -> AttemptError {
     })
 }
 
-/// Whether this server has too many clients, watches or requests, as opposed to a full cluster. A server that refuses a
+/// Whether this server has too many clients or requests, as opposed to a full cluster. A server that refuses a
 /// whole connection does not send one of the cluster's reasons.
 fn is_overloaded(status: &Status) -> bool {
     let reason = ErrorResponse::from_status(status).reason;
-    let of_server = [
-        "",
-        "TOO_MANY",
-        "TOO_MANY_WATCHES",
-        "TOO_MANY_CONSOLES",
-        "TOO_MANY_REQUESTS",
-    ];
+    let of_server = ["", "TOO_MANY", "TOO_MANY_CONSOLES", "TOO_MANY_REQUESTS"];
     of_server.contains(&reason.as_str())
 }
 

@@ -58,21 +58,20 @@ impl OverviewPublishers {
         member: Arc<Member>,
         backend: Backend,
         role: Role,
-    ) -> Result<BoxStream<'static, Result<Overview, Status>>, ApiError> {
-        let permit = backend.watch_permit()?;
+    ) -> BoxStream<'static, Result<Overview, Status>> {
         let stop = backend.stop.clone();
         let client = OverviewSubscriber {
             snapshots: self.subscribe(member, backend),
             sent: OverviewSnapshot::default(),
             role,
         };
-        let messages = stream::unfold((client, permit), |(mut client, permit)| async move {
+        let messages = stream::unfold(client, |mut client| async move {
             let messages = client.next_messages().await?;
-            Some((stream::iter(messages), (client, permit)))
+            Some((stream::iter(messages), client))
         });
         let ended = stream::once(async { Err(ApiError::Stopping.into()) });
         let messages = messages.flatten().take_until(stop.cancelled_owned());
-        Ok(messages.map(Ok).chain(ended).boxed())
+        messages.map(Ok).chain(ended).boxed()
     }
 
     fn subscribe(&self, member: Arc<Member>, backend: Backend) -> watch::Receiver<OverviewSnapshot> {

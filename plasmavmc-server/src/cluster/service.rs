@@ -61,10 +61,7 @@ impl Calls for ClusterService {
     async fn watch_overview(&self, request: Request<WatchOverviewRequest>) -> RpcResult<Self::WatchOverviewStream> {
         let (member, role) = (self.member()?, Caller::from_request(&request).role);
         let backend = member.backend.clone().with_scope(scope_of(&request));
-        let messages = self
-            .overviews
-            .watch(member, backend.with_client(request.remote_addr()), role)?;
-        Ok(Response::new(messages))
+        Ok(Response::new(self.overviews.watch(member, backend, role)))
     }
 
     async fn init(&self, _: Request<InitRequest>) -> RpcResult<ClusterStatus> {

@@ -36,6 +36,8 @@ use plasmavmc_types::{Role, TokenId, UserName};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use super::gate::Bill;
+
 /// How long to wait for a user who was created on another server a moment ago.
 const USER_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -146,6 +148,7 @@ pub async fn authorize(
     access: RequiredAccess,
     remote: Option<PeerInfo>,
     headers: &HeaderMap,
+    bill: &Bill,
 ) -> Result<Option<Identity>, ApiError> {
     let remote = remote.ok_or_else(|| ApiError::Internal("the request has no connection information".to_owned()))?;
     if !remote.is_encrypted && !is_local_peer(&remote) {
@@ -156,6 +159,8 @@ pub async fn authorize(
         return Ok(None);
     };
     let identity = authenticate(membership, &remote, headers).await?;
+    // A connection that its caller cannot pay for keeps the limits of a stranger.
+    bill.assign_to(&identity)?;
     remote.authenticated.set();
     check_role(&identity, needed)?;
     Ok(Some(identity))

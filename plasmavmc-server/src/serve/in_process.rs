@@ -17,6 +17,7 @@ use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 
 use super::access::PROXY_HEADERS;
+use super::gate::Bill;
 use super::middleware::REQUEST_ID_HEADER;
 
 /// A channel for gRPC clients, whose calls are those of one HTTP client.
@@ -27,6 +28,7 @@ pub struct InProcessChannel {
     peer: Option<PeerInfo>,
     connection: Option<TcpConnectInfo>,
     is_proxmox: bool,
+    bill: Option<Bill>,
 }
 
 impl InProcessChannel {
@@ -47,6 +49,7 @@ impl InProcessChannel {
             peer,
             connection: request.extensions().get().cloned(),
             is_proxmox: false,
+            bill: request.extensions().get().cloned(),
         }
     }
 
@@ -87,6 +90,9 @@ where
         }
         if self.is_proxmox {
             request.extensions_mut().insert(ProxmoxCall);
+        }
+        if let Some(bill) = self.bill.clone() {
+            request.extensions_mut().insert(bill);
         }
         self.services.call(request)
     }

@@ -12,6 +12,7 @@ use tonic_reflection::server::{Builder, Error};
 
 use super::access::{RequiredAccess, required_access};
 use super::audit::{TargetField, target_fields};
+use super::gate::shapes::{ShapeId, Shapes};
 
 const STORE_SERVICE: &str = "chainfire.Kv";
 /// The methods of the store's service that only read.
@@ -23,6 +24,7 @@ pub struct MethodTable {
     descriptors: FileDescriptorSet,
     services: Vec<String>,
     by_path: HashMap<String, MethodInfo>,
+    shapes: Shapes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub struct MethodInfo {
     pub access: RequiredAccess,
     /// The request field that names the audit target.
     pub target_field: TargetField,
+    /// The type of its requests.
+    pub input: ShapeId,
 }
 
 impl MethodTable {
@@ -52,6 +56,7 @@ impl MethodTable {
             descriptors.file.extend(FileDescriptorSet::decode(encoded)?.file);
         }
         let objects = target_fields(&descriptors);
+        let shapes = Shapes::new(&descriptors);
         let mut by_path = HashMap::new();
         for file in &mut descriptors.file {
             let package = file.package().to_owned();
@@ -65,26 +70,33 @@ impl MethodTable {
                 service
                     .method
                     .retain(|method| name != STORE_SERVICE || STORE_READ_METHODS.contains(&method.name()));
-                by_path.extend(service.method.iter().map(|method| {
+                for method in &service.method {
+                    let unknown = || Error::InvalidFileDescriptorSet(format!("{} is missing", method.input_type()));
                     let info = MethodInfo {
                         client_streaming: method.client_streaming(),
                         server_streaming: method.server_streaming(),
                         access: required_access(&name, method.name()).unwrap_or(RequiredAccess::Role(Role::Admin)),
                         target_field: objects.get(method.input_type()).copied().unwrap_or(TargetField::Absent),
+                        input: shapes.find(method.input_type()).ok_or_else(unknown)?,
                     };
-                    (format!("/{name}/{}", method.name()), info)
-                }));
+                    by_path.insert(format!("/{name}/{}", method.name()), info);
+                }
             }
         }
         Ok(Self {
             descriptors,
             services: services.iter().map(|name| (*name).to_owned()).collect(),
             by_path,
+            shapes,
         })
     }
 
     pub fn find(&self, path: &str) -> Option<MethodInfo> {
         self.by_path.get(path).copied()
+    }
+
+    pub fn shapes(&self) -> &Shapes {
+        &self.shapes
     }
 
     #[cfg(test)]

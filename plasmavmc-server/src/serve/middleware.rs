@@ -13,22 +13,22 @@ use chainfire::transport::PeerInfo;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use plasmavmc_api::caller::{Identity, ReadOnlyMarker};
-use plasmavmc_api::permits::PermitPool;
 use plasmavmc_api::{ApiError, BrowserLoginError, MembershipWatch, current_member};
 use plasmavmc_core::vms::lifecycle::Rejection;
 use plasmavmc_proto::convert::code::code_name;
 use plasmavmc_types::Role;
 use tokio::time::Instant;
-use tonic::transport::server::TcpConnectInfo;
 use tonic::{Code, Status};
 use tracing::Instrument;
 use uuid::Uuid;
 
 use super::access::{BodySide, RequiredAccess, browser};
 use super::audit::{AuditLog, TargetField};
+use super::gate::Bill;
+use super::gate::requests::AdmittedCall;
 use super::methods::{MethodInfo, MethodTable};
 use super::metrics::{ServerMetrics, to_prometheus_text};
-use super::{access, audit, body_limits, guest_metrics};
+use super::{access, audit, guest_metrics};
 
 /// Callers may send an id of their own, which then appears in the log.
 pub const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-request-id");
@@ -41,22 +41,11 @@ const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(500);
 pub struct MiddlewareState {
     pub metrics: ServerMetrics,
     pub methods: Arc<MethodTable>,
-    /// Memory for incomplete requests.
-    pub request_memory: PermitPool,
     pub audit: AuditLog,
     pub membership: MembershipWatch,
 }
 
 impl MiddlewareState {
-    /// Why a call is refused, if it is.
-    fn rejection_reason(&self, method: Option<MethodInfo>, path: &str) -> Option<ApiError> {
-        match method {
-            None => Some(ApiError::UnknownMethod(path.to_owned())),
-            Some(_) if path.starts_with("/chainfire.") => current_member(&self.membership).err(),
-            Some(_) => None,
-        }
-    }
-
     /// Attaches the caller's identity to the request. Returns the login, if the call depends on it.
     fn attach_identity(
         &self,
@@ -76,24 +65,35 @@ impl MiddlewareState {
         Ok(login)
     }
 
-    /// Gives the request a deadline for its arrival, unless it is a stream.
-    fn limit_call(&self, method: Option<MethodInfo>, request: Request) -> Request {
-        if method.is_some_and(|method| method.client_streaming) {
-            return request;
+    /// Charges a call to its caller, unless it is refused. Its messages are charged as they arrive.
+    fn admit_call(
+        &self,
+        method: Option<MethodInfo>,
+        path: &str,
+        bill: &Bill,
+        request: &mut Request,
+    ) -> Result<(), ApiError> {
+        let method = method.ok_or_else(|| ApiError::UnknownMethod(path.to_owned()))?;
+        if path.starts_with("/chainfire.") {
+            current_member(&self.membership)?;
         }
-        self.limit_body(request)
-    }
-
-    pub fn limit_body(&self, request: Request) -> Request {
-        let peer = request.extensions().get::<TcpConnectInfo>();
-        let share = self
-            .request_memory
-            .empty_permit(peer.and_then(TcpConnectInfo::remote_addr));
-        request.map(|body| body_limits::limit_body(body, share))
+        bill.add_call(method)?;
+        request.extensions_mut().insert(bill.account());
+        request.extensions_mut().insert(AdmittedCall {
+            bill: bill.clone(),
+            method,
+            methods: Arc::clone(&self.methods),
+        });
+        Ok(())
     }
 }
 
-pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Request, next: Next) -> Response {
+pub async fn handle_call(
+    State(calls): State<MiddlewareState>,
+    Extension(bill): Extension<Bill>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let path = request.uri().path().to_owned();
     let id = request_id(request.headers());
     let method = calls.methods.find(&path);
@@ -110,7 +110,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
     // A caller with a client certificate is a host, and needs no login.
     let is_host = remote.as_ref().is_some_and(|remote| remote.certificate.is_some());
     let login = browser::authorization(request.headers()).filter(|_| !is_host);
-    let admitted = access::authorize(&calls.membership, needs, remote, request.headers()).await;
+    let admitted = access::authorize(&calls.membership, needs, remote, request.headers(), &bill).await;
     let who = caller_name(&admitted).to_owned();
     let span = tracing::info_span!("call", id = %id, method = %name, %who, %from, object = tracing::field::Empty);
     let object = method.map_or(TargetField::Absent, |method| method.target_field);
@@ -121,7 +121,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
         call.set_token(token);
     }
     request.extensions_mut().insert(call.target.clone());
-    let admitted = admitted.and_then(|caller| calls.rejection_reason(method, &path).map_or(Ok(caller), Err));
+    let admitted = admitted.and_then(|caller| calls.admit_call(method, &path, &bill, &mut request).map(|()| caller));
     let mut response = match admitted.and_then(|caller| calls.attach_identity(caller, login, &mut request)) {
         Err(error @ ApiError::UnknownMethod(_)) => {
             error_response(request.headers(), StatusCode::NOT_FOUND, error.into())
@@ -133,10 +133,7 @@ pub async fn handle_call(State(calls): State<MiddlewareState>, mut request: Requ
                 access::end_on_revocation(&calls.membership, login, body, side)
             };
             let request = request.map(|body| while_valid(|method| method.client_streaming, BodySide::Request, body));
-            let response = next
-                .run(calls.limit_call(method, request))
-                .instrument(span.clone())
-                .await;
+            let response = next.run(request).instrument(span.clone()).await;
             response.map(|body| while_valid(|method| method.server_streaming, BodySide::Response, body))
         }
     };
@@ -185,6 +182,9 @@ pub fn error_response(headers: &HeaderMap, code: StatusCode, status: Status) -> 
             response.headers_mut().insert(CONTENT_TYPE, kind.clone());
             response
         }
+        None if status.code() == Code::ResourceExhausted => {
+            (StatusCode::TOO_MANY_REQUESTS, format!("{}\n", status.message())).into_response()
+        }
         None => (code, format!("{}\n", status.message())).into_response(),
     }
 }
@@ -217,12 +217,13 @@ fn log_call(status: Option<&Status>, took: Duration, is_change: bool) {
 pub async fn metrics(
     State((calls, store)): State<(MiddlewareState, Arc<chainfire::metrics::Metrics>)>,
     remote: Option<Extension<PeerInfo>>,
+    Extension(bill): Extension<Bill>,
     headers: HeaderMap,
 ) -> Response {
     let remote = remote.map(|Extension(remote)| remote);
     let ip = remote_ip(remote.as_ref());
     let viewer = RequiredAccess::Role(Role::Viewer);
-    let admitted = access::authorize(&calls.membership, viewer, remote, &headers).await;
+    let admitted = access::authorize(&calls.membership, viewer, remote, &headers, &bill).await;
     let who = caller_name(&admitted).to_owned();
     let refused = match admitted {
         // The metrics contain VM names.

@@ -5,7 +5,7 @@
 //!   ports      the client port                              middleware     what happens around every call
 //!   methods    what the client port serves                  allowed_hosts  under which names it is called
 //!   access     who calls, and what each method needs
-//!   body_limits  requests that are not complete yet         metrics        what is measured; guest_metrics: in VMs
+//!   gate       what a request costs, and who pays           metrics        what is measured; guest_metrics: in VMs
 //!   audit      who did what                                 page           the web page; websocket: its consoles
 //!   rest       the REST API                                 in_process     how these call the gRPC services
 //!   proxmox    a part of Proxmox's API                      manual         /docs
@@ -16,8 +16,8 @@
 mod access;
 mod allowed_hosts;
 mod audit;
-mod body_limits;
 mod data_dir;
+mod gate;
 mod guest_metrics;
 mod in_process;
 mod manual;

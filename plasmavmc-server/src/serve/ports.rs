@@ -7,7 +7,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{any, get};
 use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Txn, TxnResult, WatchStream};
 use chainfire::service::KvService;
-use plasmavmc_api::permits::PermitPool;
+use plasmavmc_api::accounts::Accounts;
 use plasmavmc_api::{Api, MembershipWatch, current_member};
 use plasmavmc_proto::api;
 use plasmavmc_store::task;
@@ -23,7 +23,7 @@ use super::audit::AuditLog;
 use super::methods::MethodTable;
 use super::metrics::ServerMetrics;
 use super::middleware::MiddlewareState;
-use super::{allowed_hosts, audit, body_limits, manual, middleware, page, proxmox, rest, websocket};
+use super::{allowed_hosts, audit, gate, manual, middleware, page, proxmox, rest, websocket};
 use crate::cluster::ClusterService;
 
 /// The largest request about one object.
@@ -82,7 +82,6 @@ impl ClientPort {
         let calls = MiddlewareState {
             metrics: ServerMetrics::default(),
             methods: Arc::clone(&methods),
-            request_memory: PermitPool::new(body_limits::MAX_BUFFERED_BYTES),
             audit: AuditLog::start(self.membership.clone()),
             membership: self.membership,
         };
@@ -105,7 +104,7 @@ impl ClientPort {
         let grpc = tower::ServiceBuilder::new()
             .map_response(|response: http::Response<_>| response.map(axum::body::Body::new))
             .layer(GrpcWebLayer::new())
-            .service(routes.map_request(audit::capture_target));
+            .service(routes.map_request(inspect_messages));
         let grpc = axum::Router::new()
             .fallback_service(grpc)
             .layer(from_fn_with_state(calls.clone(), middleware::handle_call));
@@ -124,15 +123,21 @@ impl ClientPort {
                 any(websocket::handle_upgrade).with_state(grpc.clone()),
             )
             .route(rest::OPENAPI_PATH, get(rest::openapi_document))
-            .route(rest::ROUTE, any(rest::handle).with_state((grpc.clone(), calls.clone())))
+            .route(rest::ROUTE, any(rest::handle).with_state(grpc.clone()))
             .route(
                 "/metrics",
                 get(middleware::metrics).with_state((calls, self.store_metrics)),
             )
             .fallback_service(grpc)
+            // Below all routes, so that it is around them. The files of the page are shared, and cost no memory.
+            .layer(from_fn_with_state(Accounts::default(), gate::charge))
             .layer(page)
             .layer(from_fn_with_state(names, allowed_hosts::check_host_header)))
     }
+}
+
+fn inspect_messages(request: http::Request<tonic::body::Body>) -> http::Request<tonic::body::Body> {
+    audit::capture_target(gate::requests::limit_messages(request))
 }
 
 fn service_routes(service: Arc<Api>) -> Routes {

@@ -7,6 +7,7 @@
 
 use std::sync::LazyLock;
 
+use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
@@ -30,12 +31,13 @@ use tonic_types::StatusExt;
 use tower::ServiceExt;
 
 use super::access::{RequiredAccess, required_access};
+use super::gate::Bill;
+use super::gate::requests::receive_json;
 use super::in_process::InProcessChannel;
-use super::middleware::{MiddlewareState, REQUEST_ID_HEADER};
+use super::middleware::REQUEST_ID_HEADER;
 
 pub const ROUTE: &str = "/api/{*path}";
 pub const OPENAPI_PATH: &str = "/api/v1/openapi.json";
-const MAX_JSON_BYTES: usize = 4 << 20;
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
 
 type Frames = BoxStream<'static, Result<Bytes, Status>>;
@@ -54,7 +56,11 @@ pub async fn openapi_document() -> Response {
     ([(CONTENT_TYPE, JSON)], DOCUMENT.as_str()).into_response()
 }
 
-pub async fn handle(State((services, calls)): State<(axum::Router, MiddlewareState)>, request: Request) -> Response {
+pub async fn handle(
+    State(services): State<axum::Router>,
+    Extension(bill): Extension<Bill>,
+    request: Request,
+) -> Response {
     let routes: Vec<&Route> = routes_at(request.uri().path()).collect();
     let Some(route) = routes.iter().find(|route| request.method() == route.rule.verb) else {
         return no_route(&request, &routes);
@@ -63,7 +69,7 @@ pub async fn handle(State((services, calls)): State<(axum::Router, MiddlewareSta
     let call = Request::post(route.grpc_path())
         .version(http::Version::HTTP_2)
         .header(CONTENT_TYPE, "application/grpc")
-        .body(Body::from_stream(request_frames(route, &calls, request)));
+        .body(Body::from_stream(request_frames(route, bill, request)));
     let Ok(call) = call else {
         return error_response(&ApiError::Internal("a route is malformed".to_owned()).into(), None);
     };
@@ -89,7 +95,7 @@ fn no_route(request: &Request, same_path: &[&Route]) -> Response {
 }
 
 /// The body of the gRPC call.
-fn request_frames(route: &'static Route, calls: &MiddlewareState, request: Request) -> Frames {
+fn request_frames(route: &'static Route, bill: Bill, request: Request) -> Frames {
     let uri = request.uri().clone();
     let length = request.headers().get(CONTENT_LENGTH);
     let content_length = length.and_then(|length| length.to_str().ok()?.parse().ok());
@@ -106,17 +112,10 @@ fn request_frames(route: &'static Route, calls: &MiddlewareState, request: Reque
         let first = stream::once(async move { first_frame(&[]) });
         return first.chain(upload_frames(field, request.into_body())).boxed();
     }
-    let mut parts = calls.limit_body(request).into_body().into_data_stream();
+    let body = request.into_body();
     let whole = async move {
-        // It comes in one part. While `parts` exists, no other large request is decoded.
-        let json = parts
-            .try_next()
-            .await
-            .map_err(|error| Status::from_error(error.into()))?;
-        match json.unwrap_or_default() {
-            json if json.len() > MAX_JSON_BYTES => Err(ApiError::invalid_field("body", "is larger than 4 MiB").into()),
-            json => first_frame(&json),
-        }
+        let (json, _charge) = receive_json(body, &bill).await?;
+        first_frame(&json)
     };
     stream::once(whole).boxed()
 }
@@ -242,7 +241,7 @@ pub const fn http_status(code: Code) -> StatusCode {
     }
 }
 
-fn error_response(status: &Status, route: Option<&Route>) -> Response {
+pub fn error_response(status: &Status, route: Option<&Route>) -> Response {
     let challenge = (status.code() == Code::Unauthenticated).then_some([(WWW_AUTHENTICATE, "Bearer")]);
     let body = json_line(&error_json(status, route));
     (http_status(status.code()), challenge, [(CONTENT_TYPE, JSON)], body).into_response()

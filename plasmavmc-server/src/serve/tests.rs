@@ -13,6 +13,7 @@ use super::*;
 
 mod access;
 mod audit;
+mod callers;
 mod proxmox;
 mod reference;
 mod rest;

@@ -152,7 +152,7 @@ const WORDS: Record<string, string> = {
   TARGET_UNREACHABLE: 'Every host backs up its own VMs, and needs access to the target. %',
   'TOKEN_EXPIRED TOKEN_UNKNOWN TOKEN_USED_UP': 'The join command is no longer valid. Create a new one with Add a host.',
   TOO_LARGE: 'This is too large to store. Shorten the longest text.',
-  'TOO_MANY_CONNECTIONS TOO_MANY_CONSOLES TOO_MANY_WATCHES': 'Too many pages or consoles are open. Close some tabs.',
+  'TOO_MANY_CONNECTIONS TOO_MANY_CONSOLES': 'Too many pages or consoles are open. Close some tabs.',
   TOO_MANY_OPERATIONS: 'Too many tasks are in progress. Wait for some, or cancel them under Tasks.',
   TOO_MANY_CODES: '%',
   TOO_MANY_PASSWORDS: 'Too many failed logins. Try again in a minute.',

@@ -135,7 +135,6 @@ pub async fn plan(
         .environment
         .as_ref()
         .ok_or_else(|| missing_field_error("environment"))?;
-    let _permit = backend.plan_permit()?;
     check_size_limits(declared)?;
     let name = parse_name(declared)?;
     backend.catch_up().await?;
@@ -149,12 +148,13 @@ pub async fn plan(
         .collect();
     let voters = *backend.voters.borrow();
     // A large plan takes seconds, and while the cache is locked, this host sees no change. So it is made from a copy.
+    let worker = backend.account.worker().await;
     let guard = std::sync::Arc::clone(&backend.plan_lock).lock_owned().await;
     let view = backend.read_view(ClusterView::clone);
     let scope = backend.scope.clone();
     let request = request.clone();
     let planned = tokio::task::spawn_blocking(move || {
-        let _guard = guard;
+        let _guards = (guard, worker);
         let admitter = AdmissionControl {
             scope: &scope,
             role,

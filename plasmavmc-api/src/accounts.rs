@@ -1,0 +1,225 @@
+//! One account for each caller of this server. Whatever the server holds for a caller is charged to it in bytes of
+//! memory: connections, calls, streams, requests and responses that are not read yet. And a caller occupies one worker
+//! at a time.
+//!
+//! Must never: refuse an admin, or a caller who uses little, because of what others use.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Weak};
+
+use chainfire::transport::client_network;
+use parking_lot::Mutex;
+use plasmavmc_types::Role;
+use tokio::sync::OwnedMutexGuard;
+
+use crate::caller::Identity;
+use crate::error::ApiError;
+
+/// Limits in bytes, for one kind of caller.
+#[derive(Debug, Clone, Copy)]
+struct Limits {
+    /// For one caller.
+    own: usize,
+    /// For all callers of the kind together.
+    shared: usize,
+    /// What a caller gets even if the others have taken all that is shared.
+    assured: usize,
+}
+
+const STRANGER_LIMITS: Limits = Limits {
+    own: 8 << 20,
+    shared: 16 << 20,
+    assured: 1 << 20,
+};
+const USER_LIMITS: Limits = Limits {
+    own: 32 << 20,
+    shared: 128 << 20,
+    assured: 4 << 20,
+};
+/// Admins are trusted. This only stops a program that has run wild.
+const ADMIN_LIMITS: Limits = Limits {
+    own: 512 << 20,
+    shared: 512 << 20,
+    assured: 512 << 20,
+};
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+enum Holder {
+    Stranger(IpAddr),
+    /// A viewer or an operator. So a weaker token of an admin cannot use up the admin's account.
+    User(String),
+    /// Also root and the hosts.
+    Admin(String),
+}
+
+/// The accounts of a server. Clones share them.
+#[derive(Debug, Clone, Default)]
+pub struct Accounts {
+    open: Arc<Mutex<HashMap<Holder, Weak<AccountState>>>>,
+    used_by_strangers: Arc<Mutex<usize>>,
+    used_by_users: Arc<Mutex<usize>>,
+}
+
+/// The account of one caller. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Account(Arc<AccountState>);
+
+#[derive(Debug)]
+struct AccountState {
+    limits: Limits,
+    used: Mutex<usize>,
+    /// Locked after `used`.
+    used_by_all: Arc<Mutex<usize>>,
+    worker: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Bytes of an account, released on drop.
+#[derive(Debug)]
+pub struct Charge {
+    account: Account,
+    bytes: usize,
+}
+
+impl Accounts {
+    /// The account of everybody who calls from this address without a login.
+    pub fn of_stranger(&self, address: IpAddr) -> Account {
+        self.find_or_open(Holder::Stranger(client_network(address)))
+    }
+
+    pub fn of_caller(&self, caller: &Identity) -> Account {
+        let name = caller.name.clone();
+        self.find_or_open(if caller.role >= Role::Admin {
+            Holder::Admin(name)
+        } else {
+            Holder::User(name)
+        })
+    }
+
+    fn find_or_open(&self, holder: Holder) -> Account {
+        let mut open = self.open.lock();
+        if let Some(state) = open.get(&holder).and_then(Weak::upgrade) {
+            return Account(state);
+        }
+        open.retain(|_, state| state.strong_count() > 0);
+        let account = match holder {
+            Holder::Stranger(_) => Account::new(STRANGER_LIMITS, Arc::clone(&self.used_by_strangers)),
+            Holder::User(_) => Account::new(USER_LIMITS, Arc::clone(&self.used_by_users)),
+            Holder::Admin(_) => Account::new(ADMIN_LIMITS, Arc::default()),
+        };
+        open.insert(holder, Arc::downgrade(&account.0));
+        account
+    }
+}
+
+impl Account {
+    fn new(limits: Limits, used_by_all: Arc<Mutex<usize>>) -> Self {
+        Self(Arc::new(AccountState {
+            limits,
+            used: Mutex::new(0),
+            used_by_all,
+            worker: Arc::default(),
+        }))
+    }
+
+    /// An account for what the cluster does by itself.
+    pub fn of_the_cluster() -> Self {
+        Self::new(ADMIN_LIMITS, Arc::default())
+    }
+
+    /// The most bytes that can ever be charged.
+    pub fn limit(&self) -> usize {
+        self.0.limits.own
+    }
+
+    /// Charges these bytes until the result is dropped.
+    pub fn charge(&self, bytes: usize) -> Result<Charge, ApiError> {
+        let mut charge = Charge {
+            account: self.clone(),
+            bytes: 0,
+        };
+        charge.raise_to(bytes)?;
+        Ok(charge)
+    }
+
+    /// Waits until the caller's earlier work is done. Take this before joining a queue that all callers share: then
+    /// nobody waits there for more than one piece of work of each other caller.
+    pub async fn worker(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.0.worker).lock_owned().await
+    }
+}
+
+impl Charge {
+    /// Makes this charge at least so large. A refusal changes nothing.
+    pub fn raise_to(&mut self, bytes: usize) -> Result<(), ApiError> {
+        let more = bytes.saturating_sub(self.bytes);
+        if more == 0 {
+            return Ok(());
+        }
+        let state = &self.account.0;
+        let mut used = state.used.lock();
+        let mut used_by_all = state.used_by_all.lock();
+        let limits = state.limits;
+        let is_crowded = used_by_all.saturating_add(more) > limits.shared;
+        let needed = used.saturating_add(more);
+        if needed > limits.own {
+            return Err(ApiError::AccountFull { limit: limits.own });
+        }
+        if is_crowded && needed > limits.assured {
+            return Err(ApiError::AccountFull { limit: limits.assured });
+        }
+        *used = needed;
+        *used_by_all += more;
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        *self.account.0.used.lock() -= self.bytes;
+        *self.account.0.used_by_all.lock() -= self.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_core::access::scope::Scope;
+
+    use super::*;
+
+    fn account_of(accounts: &Accounts, name: &str, role: Role) -> Account {
+        accounts.of_caller(&Identity {
+            name: name.to_owned(),
+            role,
+            scope: Scope::All,
+            token: None,
+        })
+    }
+
+    #[test]
+    fn a_full_account_refuses_only_its_holder() {
+        let accounts = Accounts::default();
+        let limit = USER_LIMITS.own;
+        let all = account_of(&accounts, "anna", Role::Viewer).charge(limit).unwrap();
+        let refused = account_of(&accounts, "anna", Role::Operator).charge(1).unwrap_err();
+        assert_eq!(refused, ApiError::AccountFull { limit });
+        assert!(refused.to_string().contains("32 MiB"), "{refused}");
+        account_of(&accounts, "anna", Role::Admin).charge(limit).unwrap();
+        account_of(&accounts, "bob", Role::Viewer).charge(limit).unwrap();
+        drop(all);
+        account_of(&accounts, "anna", Role::Viewer).charge(limit).unwrap();
+        assert_eq!(accounts.open.lock().len(), 1);
+    }
+
+    #[test]
+    fn many_addresses_share_a_limit_and_leave_a_little_for_each_other_one() {
+        let accounts = Accounts::default();
+        let charge = |last: u8, bytes: usize| accounts.of_stranger(IpAddr::from([10, 0, 0, last])).charge(bytes);
+        let flood: Vec<Charge> = (0..200).filter_map(|last| charge(last, 2 << 20).ok()).collect();
+        assert_eq!(flood.len() << 21, STRANGER_LIMITS.shared);
+        charge(201, STRANGER_LIMITS.assured).unwrap();
+        let user = account_of(&accounts, "anna", Role::Viewer);
+        user.charge(USER_LIMITS.own).unwrap();
+    }
+}

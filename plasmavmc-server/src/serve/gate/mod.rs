@@ -1,0 +1,282 @@
+//! Charges what a request costs to the account of its caller. This layer is around all routes, so a new route or
+//! method needs no code for it.
+//!
+//! ```text
+//!   a connection    from its first login until it closes
+//!   a call          until the last byte of its response has left
+//!   its request     as it arrives, and what it would decode to before it is decoded: see `requests`
+//!   its response    each part, until it has left
+//! ```
+//! A request is charged to its address until its caller is authenticated.
+//!
+//! Must never: charge a caller with a login to its address, where a stranger could lock it out; replace the short
+//! response of a call that has been carried out with a refusal.
+
+pub mod requests;
+pub mod shapes;
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use bytes::BufMut;
+use chainfire::service::ConnectionSlot;
+use futures::{TryStreamExt, stream};
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, StatusCode};
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
+use plasmavmc_api::ApiError;
+use plasmavmc_api::accounts::{Account, Accounts, Charge};
+use plasmavmc_api::caller::Identity;
+use tonic::Status;
+use tonic::transport::server::TcpConnectInfo;
+
+use super::methods::MethodInfo;
+use super::rest;
+
+/// The buffers of TLS and HTTP.
+const CONNECTION_BYTES: usize = 128 << 10;
+/// The task and the buffers of a call, and a response of up to this size.
+const CALL_BYTES: usize = 32 << 10;
+/// The same for a call with a stream of responses, which has a queue.
+const RESPONSE_STREAM_BYTES: usize = 64 << 10;
+/// The same for a call with a stream of requests, which is passed on to a host or a disk.
+const REQUEST_STREAM_BYTES: usize = 128 << 10;
+/// Marks the trailers in the body of a gRPC-web response.
+const WEB_TRAILERS_FLAG: u8 = 0x80;
+
+/// What one HTTP request costs, and who pays for it. It is an extension of the request, and of the calls that the server
+/// makes for it. The charges are released when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct Bill(Arc<BillState>);
+
+#[derive(Debug)]
+struct BillState {
+    accounts: Accounts,
+    address: IpAddr,
+    connection: Option<ConnectionSlot>,
+    caller: OnceLock<Account>,
+    charges: Mutex<Vec<Charge>>,
+}
+
+impl Bill {
+    fn new(accounts: Accounts, request: &Request) -> Self {
+        let peer = request.extensions().get::<TcpConnectInfo>();
+        let peer = peer.and_then(TcpConnectInfo::remote_addr);
+        Self(Arc::new(BillState {
+            accounts,
+            address: peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.ip()),
+            connection: request.extensions().get::<ConnectionSlot>().cloned(),
+            caller: OnceLock::new(),
+            charges: Mutex::default(),
+        }))
+    }
+
+    pub fn account(&self) -> Account {
+        let caller = self.0.caller.get().cloned();
+        caller.unwrap_or_else(|| self.0.accounts.of_stranger(self.0.address))
+    }
+
+    /// From now on, this caller pays. It also pays for the connection, if it is the first to log in there.
+    pub fn assign_to(&self, caller: &Identity) -> Result<(), ApiError> {
+        let account = self.0.caller.get_or_init(|| self.0.accounts.of_caller(caller));
+        if let Some(connection) = self.0.connection.as_ref().filter(|slot| slot.is_empty()) {
+            connection.keep(account.charge(CONNECTION_BYTES)?);
+        }
+        Ok(())
+    }
+
+    pub fn add_call(&self, method: MethodInfo) -> Result<(), ApiError> {
+        self.add(match (method.client_streaming, method.server_streaming) {
+            (true, _) => REQUEST_STREAM_BYTES,
+            (false, true) => RESPONSE_STREAM_BYTES,
+            (false, false) => CALL_BYTES,
+        })
+    }
+
+    fn add(&self, bytes: usize) -> Result<(), ApiError> {
+        self.keep(self.account().charge(bytes)?);
+        Ok(())
+    }
+
+    fn keep(&self, charge: Charge) {
+        self.0.charges.lock().push(charge);
+    }
+
+    /// Charges a request that waits for its client, unless it is charged as a call already.
+    fn add_waiting(&self) -> Result<(), ApiError> {
+        if self.0.charges.lock().is_empty() {
+            return self.add(RESPONSE_STREAM_BYTES);
+        }
+        Ok(())
+    }
+}
+
+pub async fn charge(State(accounts): State<Accounts>, mut request: Request, next: Next) -> Response {
+    let bill = Bill::new(accounts, &request);
+    let is_rest = request.uri().path().starts_with(plasmavmc_json::rest::PATH_PREFIX);
+    request.extensions_mut().insert(bill.clone());
+    let request = request.map(|body| charge_when_read(body, bill.clone()));
+    let response = next.run(request).await;
+    if response.body().is_end_stream() {
+        return response;
+    }
+    let length = response.body().size_hint().exact();
+    let length = length.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
+    let charged = match length {
+        Some(length) if length <= CALL_BYTES => Ok(()),
+        Some(length) => bill.add(length),
+        None => bill.add_waiting(),
+    };
+    match charged {
+        Ok(()) => {
+            let protocol = Protocol::of_response(response.headers());
+            response.map(|body| {
+                Body::new(ChargedBody {
+                    body: Some(body),
+                    bill,
+                    prepaid_bytes: length.unwrap_or(CALL_BYTES),
+                    protocol,
+                })
+            })
+        }
+        Err(error) if is_rest => rest::error_response(&error.into(), None),
+        Err(error) => (StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")).into_response(),
+    }
+}
+
+/// A route that reads a body waits for its client, who may never send it.
+fn charge_when_read(body: Body, bill: Bill) -> Body {
+    if body.is_end_stream() {
+        return body;
+    }
+    let parts = async move {
+        let charged = bill
+            .add_waiting()
+            .map_err(|error| axum::Error::new(Status::from(error)));
+        charged.map(|()| body.into_data_stream())
+    };
+    Body::from_stream(stream::once(parts).try_flatten())
+}
+
+/// How a response that has begun can say why it ends.
+#[derive(Debug, Clone, Copy)]
+enum Protocol {
+    Grpc,
+    GrpcWeb,
+    Other,
+}
+
+impl Protocol {
+    fn of_response(headers: &HeaderMap) -> Self {
+        match headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()) {
+            Some("application/grpc") => Self::Grpc,
+            Some("application/grpc-web+proto") => Self::GrpcWeb,
+            _ => Self::Other,
+        }
+    }
+
+    fn last_frame(self, status: Status) -> Result<Frame<Bytes>, axum::Error> {
+        let mut trailers = HeaderMap::new();
+        status.add_header(&mut trailers).map_err(axum::Error::new)?;
+        match self {
+            Self::Grpc => Ok(Frame::trailers(trailers)),
+            Self::GrpcWeb => {
+                let mut lines = Vec::new();
+                for (name, value) in &trailers {
+                    lines.extend_from_slice(name.as_str().as_bytes());
+                    lines.push(b':');
+                    lines.extend_from_slice(value.as_bytes());
+                    lines.extend_from_slice(b"\r\n");
+                }
+                let mut frame = vec![WEB_TRAILERS_FLAG];
+                frame.put_u32(u32::try_from(lines.len()).unwrap_or(u32::MAX));
+                frame.extend(lines);
+                Ok(Frame::data(Bytes::from(frame)))
+            }
+            Self::Other => Err(axum::Error::new(status)),
+        }
+    }
+}
+
+/// A response that ends when its next part does not fit into the account.
+struct ChargedBody {
+    /// `None`: it was ended.
+    body: Option<Body>,
+    bill: Bill,
+    /// So many more bytes are covered by the bill.
+    prepaid_bytes: usize,
+    protocol: Protocol,
+}
+
+/// A part of a response. The connection drops it when it has been sent, which may be long after the body has ended.
+struct ChargedPart {
+    data: Bytes,
+    _bill: Bill,
+    _charge: Option<Charge>,
+}
+
+impl AsRef<[u8]> for ChargedPart {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+impl ChargedBody {
+    fn charge_part(&mut self, data: Bytes) -> Result<Bytes, ApiError> {
+        let charge = match self.prepaid_bytes.checked_sub(data.len()) {
+            Some(left) => {
+                self.prepaid_bytes = left;
+                None
+            }
+            None => Some(self.bill.account().charge(data.len() + size_of::<ChargedPart>())?),
+        };
+        Ok(Bytes::from_owner(ChargedPart {
+            data,
+            _bill: self.bill.clone(),
+            _charge: charge,
+        }))
+    }
+}
+
+impl HttpBody for ChargedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let Some(body) = &mut self.body else {
+            return Poll::Ready(None);
+        };
+        let data = match ready!(Pin::new(body).poll_frame(cx)) {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            },
+            end => return Poll::Ready(end),
+        };
+        Poll::Ready(Some(match self.charge_part(data) {
+            Ok(data) => Ok(Frame::data(data)),
+            Err(error) => {
+                self.body = None;
+                self.protocol.last_frame(error.into())
+            }
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(HttpBody::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.as_ref().map(HttpBody::size_hint).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,84 @@
+//! The gate around small routers. The tests of the client port show it with real calls.
+
+use axum::Router;
+use axum::middleware::from_fn_with_state;
+use axum::routing::get;
+use futures::StreamExt;
+use tower::ServiceExt;
+
+use super::*;
+use crate::serve::manual;
+
+const STRANGER_BYTES: usize = 8 << 20;
+
+fn gated(router: Router) -> Router {
+    router.layer(from_fn_with_state(Accounts::default(), charge))
+}
+
+async fn ask(router: &Router, path: &str, address: [u8; 4]) -> Response {
+    let mut request = http::Request::get(path).body(Body::empty()).unwrap();
+    request.extensions_mut().insert(TcpConnectInfo {
+        local_addr: None,
+        remote_addr: Some(std::net::SocketAddr::from((address, 1))),
+    });
+    router.clone().oneshot(request).await.unwrap()
+}
+
+#[tokio::test]
+async fn what_a_stranger_has_not_read_of_the_manual_is_limited_and_costs_no_other_address() {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("inline-scripts"), "").unwrap();
+    std::fs::write(directory.path().join("large.gif"), vec![0; 300_000]).unwrap();
+    let serve = get(manual::serve).with_state(directory.path().to_path_buf());
+    let router = gated(Router::new().route("/docs/{*file}", serve));
+    // A connection keeps the parts like this until its peer reads them.
+    let mut unsent: Vec<Bytes> = Vec::new();
+    let mut refused = 0;
+    for _ in 0..60 {
+        let response = ask(&router, "/docs/large.gif", [10, 0, 0, 1]).await;
+        if response.status() == StatusCode::TOO_MANY_REQUESTS {
+            refused += 1;
+            continue;
+        }
+        let mut parts = response.into_body().into_data_stream();
+        while let Some(Ok(part)) = parts.next().await {
+            unsent.push(part);
+        }
+    }
+    assert!(refused > 0 && unsent.iter().map(Bytes::len).sum::<usize>() <= STRANGER_BYTES);
+    let other = ask(&router, "/docs/large.gif", [10, 0, 0, 2]).await;
+    let whole = axum::body::to_bytes(other.into_body(), usize::MAX).await.unwrap();
+    assert_eq!(whole.len(), 300_000);
+    drop(unsent);
+    let again = ask(&router, "/docs/large.gif", [10, 0, 0, 1]).await;
+    assert_eq!(again.status(), StatusCode::OK);
+}
+
+#[tokio::test]
+async fn a_response_that_does_not_fit_says_so_in_its_protocol() {
+    let streamed = |kind: &'static str| {
+        get(move || async move {
+            let part = Ok::<_, Status>(vec![0_u8; STRANGER_BYTES]);
+            ([(CONTENT_TYPE, kind)], Body::from_stream(stream::iter([part])))
+        })
+    };
+    let router = gated(
+        Router::new()
+            .route("/grpc", streamed("application/grpc"))
+            .route("/web", streamed("application/grpc-web+proto"))
+            .route("/api/v1/large", get(|| async { vec![0_u8; STRANGER_BYTES + 1] })),
+    );
+    let first_frame = async |path: &str| {
+        let mut body = ask(&router, path, [10, 0, 0, 1]).await.into_body();
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
+        frame.unwrap().unwrap()
+    };
+    let trailers = first_frame("/grpc").await.into_trailers().unwrap();
+    let status = Status::from_header_map(&trailers).unwrap();
+    assert_eq!(status.code(), tonic::Code::ResourceExhausted);
+    let web = first_frame("/web").await.into_data().unwrap();
+    assert!(web[0] == WEB_TRAILERS_FLAG && String::from_utf8_lossy(&web).contains("grpc-status:8\r\n"));
+    let json = first_frame("/api/v1/large").await.into_data().unwrap();
+    let json = String::from_utf8_lossy(&json);
+    assert!(json.contains("RESOURCE_EXHAUSTED") && json.contains("8 MiB"), "{json}");
+}

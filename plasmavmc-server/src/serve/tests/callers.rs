@@ -1,0 +1,144 @@
+//! What one caller may cost, through a real port.
+
+use futures::{StreamExt, stream};
+use plasmavmc_proto::api::ImportImageRequest;
+use prost::Message as _;
+use serde_json::json;
+use tonic::transport::Channel;
+use tower::ServiceExt as _;
+
+use super::rest::refusal;
+use super::*;
+
+const NATIVE: &str = "application/grpc";
+
+impl ClientPortFixture {
+    async fn channel(&self) -> Channel {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address)).unwrap();
+        endpoint.connect().await.unwrap()
+    }
+}
+
+/// Returns when the response begins.
+async fn call(
+    channel: Channel,
+    token: &str,
+    (path, kind): (&str, &str),
+    body: axum::body::Body,
+) -> http::Response<tonic::body::Body> {
+    let request = http::Request::post(path)
+        .header("content-type", kind)
+        .header("authorization", format!("Bearer {token}"));
+    let request = request.body(tonic::body::Body::new(body)).unwrap();
+    channel.oneshot(request).await.unwrap()
+}
+
+fn framed(message: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+    [&[0_u8][..], &length[..], message].concat()
+}
+
+fn assert_account_is_full(response: &http::Response<tonic::body::Body>) {
+    let status = Status::from_header_map(response.headers()).unwrap();
+    assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
+    assert!(status.message().contains("32 MiB"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_request_that_would_decode_to_much_is_refused_in_every_protocol() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "board", "role": "viewer"})).await;
+    // An environment of 100,000 empty VMs.
+    let mut plan = vec![0x0a_u8];
+    prost::encoding::encode_varint(200_000, &mut plan);
+    plan.extend([0x22_u8, 0].repeat(100_000));
+    let path = "/plasmavmc.EnvironmentService/PlanEnvironment";
+    for kind in [NATIVE, "application/grpc-web+proto"] {
+        let response = call(port.channel().await, &token, (path, kind), framed(&plan).into()).await;
+        assert_account_is_full(&response);
+    }
+    let mut routes = plasmavmc_json::rest::ROUTES.iter();
+    let rule = routes.find(|route| route.grpc_path() == path).unwrap().rule;
+    let line = format!("{} {}", rule.verb, rule.path.trim_start_matches("/api/v1"));
+    let body = format!(r#"{{"environment": {{"vms": [{}{{}}]}}}}"#, "{},".repeat(50_000));
+    let answer = port.rest(&token, &line, &body).await;
+    assert_eq!(refusal(&answer), (429, "TOO_MANY_REQUESTS", ""));
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_to_a_guest_says_that_its_first_message_does_not_fit() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "mallory", "role": "operator"})).await;
+    let many_fields = framed(&[15_u8 << 3, 0].repeat(1_000_000));
+    let method = ("/plasmavmc.GuestService/WriteGuestFile", NATIVE);
+    let response = call(port.channel().await, &token, method, many_fields.into()).await;
+    assert_account_is_full(&response);
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_uploads_are_refused_at_the_limit_of_their_caller() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "mallory", "role": "operator"})).await;
+    let upload = ImportImageRequest {
+        data: vec![0; 1_000_000],
+        ..Default::default()
+    };
+    let whole = bytes::Bytes::from(framed(&upload.encode_to_vec()));
+    let channel = port.channel().await;
+    let method = ("/plasmavmc.ImageService/ImportImage", NATIVE);
+    let uploads = (0..20).map(|_| {
+        let unfinished = stream::iter([Ok::<_, Status>(whole.slice(..whole.len() - 1))]).chain(stream::pending());
+        Box::pin(call(
+            channel.clone(),
+            &token,
+            method,
+            axum::body::Body::from_stream(unfinished),
+        ))
+    });
+    let (first_answer, ..) = futures::future::select_all(uploads).await;
+    assert_account_is_full(&first_answer);
+    port.list_vms_as("localhost").await.unwrap();
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_of_any_service_count_and_cost_no_other_caller() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let greedy = port.add_user(json!({"name": "greedy", "role": "viewer"})).await;
+    let other = port.add_user(json!({"name": "other", "role": "viewer"})).await;
+    let channel = port.channel().await;
+    let method = ("/grpc.health.v1.Health/Watch", NATIVE);
+    let mut open = Vec::new();
+    let refused = loop {
+        let response = call(channel.clone(), &greedy, method, framed(&[]).into()).await;
+        if response.headers().contains_key("grpc-status") {
+            break response;
+        }
+        open.push(response);
+        assert!(open.len() <= 512, "streams have a bound");
+    };
+    assert_account_is_full(&refused);
+    assert!(open.len() >= 500);
+    // Its next connection does not fit either.
+    assert_eq!(port.rest(&greedy, "GET /vms", "").await.0, 429);
+    for token in [other.as_str(), ""] {
+        assert_eq!(port.rest(token, "GET /vms", "").await.0, 200);
+    }
+    drop(open);
+    let released = async { while port.rest(&greedy, "GET /vms", "").await.0 != 200 {} };
+    tokio::time::timeout(Duration::from_secs(30), released).await.unwrap();
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_ends_within_a_message_is_not_passed_on() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "anna", "role": "viewer"})).await;
+    let method = ("/plasmavmc.VmService/ListVms", NATIVE);
+    let response = call(port.channel().await, &token, method, vec![0_u8, 0, 0, 0, 9, 1].into()).await;
+    let status = Status::from_header_map(response.headers()).unwrap();
+    assert_eq!(status.code(), Code::InvalidArgument, "{status}");
+    port.ends().await;
+}
