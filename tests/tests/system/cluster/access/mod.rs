@@ -1,5 +1,6 @@
 //! Authentication and authorization.
 
+pub mod callers;
 pub mod floods;
 pub mod hostile_disks;
 pub mod hostile_pools;

@@ -1,0 +1,256 @@
+//! Whatever a caller sends to any method or route, it costs a server little memory, and nobody else anything.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use axum::http::{Method, Request};
+use bytes::Bytes;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use plasmavmc_identity::Invitation;
+use plasmavmc_proto::api::vm::State;
+use plasmavmc_proto::api::{Limits, Role};
+use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::lab::cluster::access::{RemoteUser, invite_user};
+use plasmavmc_tests::snapshots::run_script;
+use prost::Message as _;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{FileDescriptorSet, MethodDescriptorProto};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tower::ServiceExt as _;
+
+use crate::cluster::failover::on_hosts;
+
+const MAX_GROWTH_KB: u64 = 100_000;
+/// Every method admits a message of this size.
+const MESSAGE_BYTES: usize = 1_000_000;
+const PART_BYTES: usize = 64 << 10;
+/// How many calls of a round never finish their request, send the densest one, and never read their response.
+const CALLS: [usize; 3] = [120, 4, 100];
+/// How long a caller waits for the answers of a round. Unfinished requests that are admitted get none.
+const ROUND: Duration = Duration::from_millis(1000);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// What is served besides the methods and routes of the descriptors.
+const OTHER_METHODS: [&str; 6] = [
+    "/grpc.health.v1.Health/Check",
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+    "/chainfire.Kv/Range",
+    "/chainfire.Kv/Watch",
+];
+const OTHER_ROUTES: [(&str, &str); 7] = [
+    ("GET", "/"),
+    ("GET", "/docs/"),
+    ("GET", "/metrics"),
+    ("GET", "/api/v1/openapi.json"),
+    ("GET", "/consoles/serial/bystander"),
+    ("GET", "/api2/json/cluster/resources"),
+    ("POST", "/api2/json/access/ticket"),
+];
+
+struct Target {
+    verb: Method,
+    path: String,
+    content_type: &'static str,
+    /// The request that decodes to the most.
+    densest: Bytes,
+    empty: Bytes,
+}
+
+fn framed(message: &[u8]) -> Bytes {
+    [&[0_u8][..], &(message.len() as u32).to_be_bytes()[..], message]
+        .concat()
+        .into()
+}
+
+/// The numbers of the fields that lead to the list with the largest entries, and how many fields an entry has.
+fn largest_list(descriptors: &FileDescriptorSet, type_name: &str, depth: usize) -> Option<(usize, Vec<u32>)> {
+    let find = |name: &str| {
+        descriptors.file.iter().find_map(|file| {
+            let mut messages = file.message_type.iter();
+            messages.find(|message| format!(".{}.{}", file.package(), message.name()) == name)
+        })
+    };
+    let mut lists = Vec::new();
+    for field in &find(type_name)?.field {
+        let number = field.number() as u32;
+        if field.label() == Label::Repeated && [Type::Message, Type::String].contains(&field.r#type()) {
+            let fields = find(field.type_name()).map_or(1, |entry| entry.field.len());
+            lists.push((fields, vec![number]));
+        } else if depth > 0
+            && let Some((fields, path)) = largest_list(descriptors, field.type_name(), depth - 1)
+        {
+            lists.push((fields, [vec![number], path].concat()));
+        }
+    }
+    lists.into_iter().max()
+}
+
+fn length_delimited(number: u32, content: &[u8]) -> Vec<u8> {
+    let mut field = Vec::new();
+    encode_key(number, WireType::LengthDelimited, &mut field);
+    encode_varint(content.len() as u64, &mut field);
+    field.extend_from_slice(content);
+    field
+}
+
+fn densest_message(descriptors: &FileDescriptorSet, method: Option<&MethodDescriptorProto>) -> Bytes {
+    let list = method.and_then(|method| largest_list(descriptors, method.input_type(), 3));
+    let mut path = list.map_or_else(|| vec![1], |(_, path)| path);
+    let entry = length_delimited(path.pop().unwrap_or(1), &[]);
+    let mut message = entry.repeat(MESSAGE_BYTES / entry.len());
+    while let Some(number) = path.pop() {
+        message = length_delimited(number, &message);
+    }
+    framed(&message)
+}
+
+fn targets() -> Result<Vec<Target>> {
+    let descriptors = FileDescriptorSet::decode(plasmavmc_proto::DESCRIPTORS)?;
+    let mut methods: Vec<(String, Option<&MethodDescriptorProto>)> = Vec::new();
+    for file in descriptors.file.iter().filter(|file| file.package() == "plasmavmc") {
+        for service in &file.service {
+            for method in &service.method {
+                methods.push((format!("/plasmavmc.{}/{}", service.name(), method.name()), Some(method)));
+            }
+        }
+    }
+    methods.extend(OTHER_METHODS.map(|path| (path.to_owned(), None)));
+    let mut targets = Vec::new();
+    for (number, (path, method)) in methods.into_iter().enumerate() {
+        targets.push(Target {
+            verb: Method::POST,
+            path,
+            content_type: ["application/grpc", "application/grpc-web+proto"][number % 2],
+            densest: densest_message(&descriptors, method),
+            empty: framed(&[]),
+        });
+    }
+    let json = Bytes::from(format!(r#"{{"a":[{}0]}}"#, "[0],".repeat(MESSAGE_BYTES)));
+    let routes = plasmavmc_proto::HTTP_RULES.iter().map(|rule| (rule.verb, rule.path));
+    for (verb, path) in routes.chain(OTHER_ROUTES) {
+        targets.push(Target {
+            verb: verb.parse()?,
+            path: path.replace(['{', '}'], ""),
+            content_type: "application/json",
+            densest: json.clone(),
+            empty: Bytes::new(),
+        });
+    }
+    Ok(targets)
+}
+
+/// Sends the worst to one target on a connection of its own, and keeps all responses unread.
+async fn attack(user: &RemoteUser, target: &Target) -> Result<()> {
+    let round_over = CancellationToken::new();
+    let mut calls = Vec::new();
+    let unfinished = target.densest.slice(..target.densest.len().min(MESSAGE_BYTES) - 9);
+    let bodies = [(&unfinished, false), (&target.densest, true), (&target.empty, true)];
+    for ((body, is_finished), count) in bodies.into_iter().zip(CALLS) {
+        for _ in 0..count {
+            let parts: Vec<Bytes> = body.chunks(PART_BYTES).map(|part| body.slice_ref(part)).collect();
+            let silence = stream::pending::<Bytes>().take(usize::from(!is_finished));
+            let parts = stream::iter(parts).chain(silence).map(Ok::<Bytes, Infallible>);
+            let parts = parts.take_until(round_over.clone().cancelled_owned());
+            let mut request = Request::builder()
+                .method(target.verb.clone())
+                .uri(target.path.as_str())
+                .header("content-type", target.content_type);
+            if let Some(bearer) = &user.bearer {
+                request = request.header("authorization", bearer.to_str()?);
+            }
+            let request = request.body(tonic::body::Body::new(axum::body::Body::from_stream(parts)))?;
+            calls.push(user.channel.clone().oneshot(request));
+        }
+    }
+    // Refusals are what it expects, and so is a call without an answer.
+    let _ = timeout(ROUND, join_all(calls)).await;
+    round_over.cancel();
+    Ok(())
+}
+
+/// A call with a login lifts the limits of a new connection. It fails while the last round still fills the account.
+async fn connect_with_login(address: &str, invitation: &Invitation) -> Result<RemoteUser> {
+    loop {
+        // A new one each time: the server stops reading a connection whose logins are all refused.
+        let user = RemoteUser::with_server(address, invitation)?;
+        if user.who_am_i().await.is_ok() {
+            return Ok(user);
+        }
+    }
+}
+
+async fn attack_all(address: &str, invitation: &Invitation, has_login: bool, targets: &[Target]) -> Result<()> {
+    for target in targets {
+        let user = if has_login {
+            let connected = timeout(RELEASE_TIMEOUT, connect_with_login(address, invitation)).await;
+            connected.with_context(|| format!("the account is still full before {}", target.path))??
+        } else {
+            let channel = RemoteUser::with_server(address, invitation)?.channel;
+            RemoteUser { channel, bearer: None }
+        };
+        attack(&user, target).await?;
+    }
+    Ok(())
+}
+
+/// Runs until it fails.
+async fn ask_as_root(cluster: &NamespaceCluster) -> Result<()> {
+    loop {
+        run_script(cluster, 0, "plasmavmc vm list").await?;
+    }
+}
+
+/// Runs until it fails.
+async fn watch_memory(cluster: &NamespaceCluster, before_kb: u64) -> Result<()> {
+    let mut every = tokio::time::interval(Duration::from_millis(100));
+    loop {
+        every.tick().await;
+        let grown_kb = cluster.server_memory_kb(0)?.saturating_sub(before_kb);
+        ensure!(grown_kb <= MAX_GROWTH_KB, "the server grew by {grown_kb} KiB");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_worst_calls_to_every_method_and_route_cost_only_their_caller() {
+        on_hosts(3, |cluster, _| async move {
+            let client = cluster.client(0)?;
+            let leased = create_leased_on(&cluster, 0, ha_vm_request("bystander")).await?;
+            let only = Limits {
+                key: "owner".to_owned(),
+                value: "mallory".to_owned(),
+                max_vms: 1,
+                max_memory_mb: 64,
+                ..Default::default()
+            };
+            let viewer = invite_user(&client, "eve", Role::Viewer, None).await?;
+            let operator = invite_user(&client, "mallory", Role::Operator, Some(only)).await?;
+            let (address, targets) = (cluster.api_address(0), targets()?);
+            ensure!(targets.len() > 200, "only {} targets were found", targets.len());
+            let before_kb = cluster.server_memory_kb(0)?;
+            let attacks = futures::future::try_join3(
+                attack_all(&address, &viewer, false, &targets),
+                attack_all(&address, &viewer, true, &targets),
+                attack_all(&address, &operator, true, &targets),
+            );
+            tokio::select! {
+                attacked = attacks => attacked.map(drop)?,
+                failed = ask_as_root(&cluster) => failed?,
+                failed = watch_memory(&cluster, before_kb) => failed?,
+            }
+            let after = client.get_vm(&leased.id).await?;
+            ensure!(after.state() == State::Running && after.pid == leased.pid, "{after:?}");
+            let events = run_script(&cluster, 0, "plasmavmc events --vm bystander").await?;
+            ensure!(!events.contains("frozen"), "{events}");
+            Ok(())
+        });
+    }
+}
