@@ -12,6 +12,7 @@
 
 pub mod accel;
 pub mod adopt;
+pub mod answer;
 pub mod argv;
 pub mod cgroups;
 pub mod channel;

@@ -10,14 +10,15 @@ use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use rustix::process::Resource;
-use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::Child;
 
+use crate::answer::{self, AnswerLimit};
 use crate::launcher::LaunchCommandExt;
 use crate::refused::{PreflightError, PreflightReason};
 use crate::tool::Tool;
 
-const MAX_OUTPUT_BYTES: u64 = 4 << 20;
+const OUTPUT_LIMIT: AnswerLimit = AnswerLimit::new(1 << 20, 16_384);
 /// Enough of an error message to understand it.
 const MAX_STDERR_BYTES: u64 = 16 << 10;
 
@@ -46,8 +47,8 @@ pub(crate) enum ProgramError {
     Start { program: PathBuf, source: io::Error },
     #[error("{} timed out after {} ms", program.display(), timeout.as_millis())]
     TimedOut { program: PathBuf, timeout: Duration },
-    #[error("{} printed more than {MAX_OUTPUT_BYTES} bytes", program.display())]
-    OutputTooLong { program: PathBuf },
+    #[error("{} printed too much: {source}", program.display())]
+    OutputTooLong { program: PathBuf, source: io::Error },
     /// The program exited with an error.
     #[error("{message}")]
     Failed { message: String },
@@ -108,10 +109,11 @@ pub(crate) async fn run(
             program: program.to_owned(),
             timeout: limits.timeout,
         }),
-        Ok(Err(source)) => Err(start_error(source)),
-        Ok(Ok(output)) if exceeds_limit(&output.stdout, MAX_OUTPUT_BYTES) => Err(ProgramError::OutputTooLong {
+        Ok(Err(source)) if source.kind() == io::ErrorKind::FileTooLarge => Err(ProgramError::OutputTooLong {
             program: program.to_owned(),
+            source,
         }),
+        Ok(Err(source)) => Err(start_error(source)),
         Ok(Ok(output)) if output.status.success() => Ok(output.stdout),
         Ok(Ok(output)) => Err(ProgramError::Failed {
             message: String::from_utf8_lossy(&output.stderr).trim().to_owned(),
@@ -120,28 +122,21 @@ pub(crate) async fn run(
 }
 
 async fn collect_output(child: &mut Child) -> io::Result<Output> {
+    let pipes = child.stdout.take().zip(child.stderr.take());
+    let (stdout, stderr) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     let (stdout, stderr) = tokio::try_join!(
-        read_at_most(child.stdout.take(), MAX_OUTPUT_BYTES),
-        read_at_most(child.stderr.take(), MAX_STDERR_BYTES)
+        answer::read_to_end(BufReader::new(stdout), OUTPUT_LIMIT),
+        read_error_message(stderr)
     )?;
-    if exceeds_limit(&stdout, MAX_OUTPUT_BYTES) {
-        child.start_kill()?;
-    }
     let status = child.wait().await?;
     Ok(Output { status, stdout, stderr })
 }
 
-/// Reads one byte more than the limit, to show that there was more. The pipe is closed then, which ends the writer.
-async fn read_at_most(stream: Option<impl AsyncRead + Unpin>, limit_bytes: u64) -> io::Result<Vec<u8>> {
+/// Reads only its beginning. The pipe is closed then, which ends the writer.
+async fn read_error_message(stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if let Some(stream) = stream {
-        stream.take(limit_bytes + 1).read_to_end(&mut bytes).await?;
-    }
+    stream.take(MAX_STDERR_BYTES).read_to_end(&mut bytes).await?;
     Ok(bytes)
-}
-
-fn exceeds_limit(bytes: &[u8], limit_bytes: u64) -> bool {
-    bytes.len() as u64 > limit_bytes
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ impl DiskTools {
         let verified = VerifiedDisk::verify(disk, placed).await?;
         let (path, _) = placed.resolve_image("disk", &disk.location)?;
         let qemu_img = self.qemu_img.tool().files(verified.files()?, Access::Read);
-        map::extents(qemu_img, &verified.qemu_img_name()?, visit)
+        map::extents(qemu_img, &verified.qemu_img_name()?, disk.size_mb, visit)
             .await
             .map_err(ReplicaError::io("read", path))
     }

@@ -25,7 +25,6 @@
 
 mod console;
 mod inbox;
-mod lines;
 mod outbox;
 mod port;
 pub(crate) mod socket;
@@ -33,8 +32,6 @@ mod task;
 
 pub use console::{Console, ConsoleChunk, ConsoleWatcher, HistoryLoader};
 pub use inbox::ChannelEvent;
-pub(crate) use lines::LineBuffer;
-pub use lines::LineTooLong;
 pub use port::{Channel, ChannelOptions, ChannelSender, ChannelState, SendError};
 pub use socket::{Listener, SocketError, connect};
 pub(crate) use task::wait_for_deadline;

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 
 use super::error::QgaError;
 use super::parser::ResponseParser;
-use super::response::ResponseLimit;
+use super::response::{SMALL_LIMIT, command_limit};
 use super::task::{AgentActivity, ExpectedReply, QgaRequest, QgaTask};
 use crate::channel::{Channel, ChannelState};
 use crate::qmp::whole_milliseconds;
@@ -106,7 +106,7 @@ impl QgaClient {
 
     /// Executes any command. `arguments` is an object, or null for none.
     pub async fn execute_raw(&self, command: &str, arguments: Value, timeout: Duration) -> Result<Value, QgaError> {
-        let expect = ExpectedReply::Response(ResponseLimit::for_command(command));
+        let expect = ExpectedReply::Response(command_limit(command));
         self.request(command, arguments, expect, timeout).await
     }
 
@@ -157,7 +157,7 @@ impl QgaClient {
         let request = QgaRequest {
             name: command.to_owned(),
             arguments,
-            expect: ExpectedReply::Response(ResponseLimit::SMALL),
+            expect: ExpectedReply::Response(SMALL_LIMIT),
             timeout,
             deadline: Instant::now() + timeout,
             reply_to: None,

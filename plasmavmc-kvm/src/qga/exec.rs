@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::agent::QgaClient;
 use super::error::QgaError;
-use super::response::ResponseLimit;
+use super::response::exec_output_limit;
 use super::task::ExpectedReply;
 
 /// A program to run.
@@ -154,7 +154,7 @@ impl QgaClient {
         timeout: Duration,
     ) -> Result<Option<ExecOutcome>, QgaError> {
         const COMMAND: &str = "guest-exec-status";
-        let expect = ExpectedReply::Response(ResponseLimit::for_exec_output(output_limit_bytes));
+        let expect = ExpectedReply::Response(exec_output_limit(output_limit_bytes));
         let status = self.request(COMMAND, json!({ "pid": pid }), expect, timeout).await?;
         let status = self.map_parse_error(COMMAND, ExecStatusReply::deserialize(status))?;
         if !status.exited {

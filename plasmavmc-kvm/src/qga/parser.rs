@@ -5,7 +5,8 @@
 
 use serde_json::Value;
 
-use super::response::{ResponseLimit, ResponseLine};
+use super::response::SMALL_LIMIT;
+use crate::answer::{Answer, AnswerLimit};
 use crate::qmp::ErrorReply;
 
 /// A byte that no JSON text contains: it ends any incomplete line.
@@ -38,36 +39,36 @@ pub(super) enum AgentReply {
 
 pub(super) struct ResponseParser {
     phase: ParserState,
-    line: ResponseLine,
+    line: Answer,
     /// The line began with the delimiter.
     is_delimited: bool,
     /// The line cannot be parsed: it is too long, or its beginning is missing.
     is_corrupt: bool,
-    limit: ResponseLimit,
+    limit: AnswerLimit,
 }
 
 impl ResponseParser {
     pub fn new() -> Self {
         Self {
             phase: ParserState::Idle,
-            line: ResponseLine::default(),
+            line: Answer::default(),
             is_delimited: false,
             is_corrupt: false,
-            limit: ResponseLimit::SMALL,
+            limit: SMALL_LIMIT,
         }
     }
 
     /// Returns the sync to send. Everything before its echo belongs to earlier commands.
     pub fn start_sync(&mut self, id: u64) -> Vec<u8> {
         self.phase = ParserState::Syncing { id };
-        self.limit = ResponseLimit::SMALL;
+        self.limit = SMALL_LIMIT;
         let mut frame = vec![DELIMITER];
         frame.extend(encode_command("guest-sync-delimited", &serde_json::json!({ "id": id })));
         frame
     }
 
     /// A command was sent, and its response is the next line.
-    pub fn expect_response(&mut self, limit: ResponseLimit) {
+    pub fn expect_response(&mut self, limit: AnswerLimit) {
         self.limit = limit;
         self.phase = ParserState::AwaitingResponse;
     }
@@ -92,7 +93,7 @@ impl ResponseParser {
     /// Some bytes were lost here.
     pub fn discard_line(&mut self) {
         self.is_corrupt = true;
-        self.line = ResponseLine::default();
+        self.line = Answer::default();
     }
 
     pub fn parse_bytes(&mut self, mut bytes: &[u8]) -> Vec<AgentReply> {
@@ -119,7 +120,7 @@ impl ResponseParser {
             self.is_corrupt |= !bytes.is_empty();
             return None;
         }
-        if !self.line.append(bytes, self.limit) {
+        if self.line.append(bytes, self.limit).is_err() {
             self.discard_line();
             let waited_for = self.phase == ParserState::AwaitingResponse;
             return waited_for.then(|| {
@@ -131,7 +132,7 @@ impl ResponseParser {
     }
 
     fn end_line(&mut self) {
-        self.line = ResponseLine::default();
+        self.line = Answer::default();
         self.is_delimited = false;
         self.is_corrupt = false;
     }
@@ -140,7 +141,7 @@ impl ResponseParser {
         if self.is_corrupt {
             return None;
         }
-        let Ok(Value::Object(mut answer)) = serde_json::from_slice(&self.line.text) else {
+        let Ok(Value::Object(mut answer)) = serde_json::from_slice(self.line.text()) else {
             return None;
         };
         let echoes = |id: u64, answer: &serde_json::Map<String, Value>| answer.get("return") == Some(&id.into());

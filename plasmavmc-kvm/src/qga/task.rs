@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::error::QgaError;
 use super::parser::{AgentReply, ResponseParser, encode_command};
-use super::response::ResponseLimit;
+use crate::answer::AnswerLimit;
 use crate::channel::{Channel, ChannelEvent, ChannelSender, SendError};
 use crate::qmp::whole_milliseconds;
 
@@ -22,7 +22,7 @@ const MAX_PENDING_COMMANDS: usize = 64;
 /// The response that a command has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ExpectedReply {
-    Response(ResponseLimit),
+    Response(AnswerLimit),
     /// The command has a response only if it is refused.
     NothingUnlessRefused,
 }

@@ -17,17 +17,18 @@ use tokio::sync::{broadcast, mpsc, watch};
 use super::error::QmpError;
 use super::event::QmpEvents;
 use super::handle::Qmp;
+use super::limits::EVENT_LIMIT;
 use super::message::QmpMessage;
 use super::refusal::line_excerpt;
 use super::task::QmpTask;
-use crate::channel::{LineBuffer, SocketError, socket};
+use crate::answer::Answer;
+use crate::channel::{SocketError, socket};
 
 /// Commands that may wait for the task.
 const QUEUE_CAPACITY: usize = 32;
 /// How many events a subscriber may be behind before it loses some, which it is informed of. The space is allocated
 /// from the start, and a host has hundreds of connections.
 const EVENT_CAPACITY: usize = 128;
-const MAX_GREETING_BYTES: usize = 64 * 1024;
 
 /// Why connecting failed.
 #[derive(Debug, thiserror::Error)]
@@ -102,6 +103,7 @@ async fn connect_and_negotiate(
         requests: receiver,
         events,
         closed,
+        logged_strays: 0,
     };
     tokio::spawn(task.run());
     let left = deadline.saturating_duration_since(Instant::now());
@@ -120,23 +122,23 @@ async fn connect_and_negotiate(
 /// Reads the first line. QEMU sends nothing after it until we have sent a command.
 async fn read_greeting(path: &Path, stream: &UnixStream) -> Result<(), ConnectError> {
     let path = || path.to_owned();
-    let mut lines = LineBuffer::new(MAX_GREETING_BYTES);
+    let mut greeting = Answer::default();
     let mut buffer = [0; 4096];
     loop {
-        match stream.readable().await.and_then(|()| stream.try_read(&mut buffer)) {
+        let ended = match stream.readable().await.and_then(|()| stream.try_read(&mut buffer)) {
             Ok(0) => return Err(ConnectError::Eof { path: path() }),
-            Ok(count) => lines.push(&buffer[..count]),
+            Ok(count) => greeting.append_line(&buffer[..count], EVENT_LIMIT),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => {
                 return Err(ConnectError::Eof { path: path() });
             }
             Err(source) => return Err(ConnectError::Io { path: path(), source }),
-        }
-        let line = match lines.next_line() {
+        };
+        let line = match ended {
             Ok(None) => continue,
-            Ok(Some(line)) if QmpMessage::from_line(line) == QmpMessage::Greeting => return Ok(()),
-            Ok(Some(line)) => line_excerpt(line),
-            Err(too_long) => too_long.to_string(),
+            Ok(Some(_)) if QmpMessage::from_line(greeting.text()) == QmpMessage::Greeting => return Ok(()),
+            Ok(Some(_)) => line_excerpt(greeting.text().trim_ascii_end()),
+            Err(too_large) => too_large.to_string(),
         };
         return Err(ConnectError::NotQmp { path: path(), line });
     }

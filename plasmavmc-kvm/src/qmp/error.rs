@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::refusal::ErrorReply;
-use crate::channel::LineTooLong;
+use crate::answer::AnswerTooLarge;
 
 /// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
@@ -16,7 +16,7 @@ pub enum CloseReason {
     #[error("the monitor connection was lost")]
     Io(#[source] io::Error),
     #[error("QEMU sent invalid QMP: {0}")]
-    NotQmp(LineTooLong),
+    NotQmp(AnswerTooLarge),
     /// The last handle was dropped, or one of them closed the connection.
     #[error("the connection was closed by the server")]
     Released,

@@ -32,6 +32,7 @@ mod error;
 mod event;
 pub(crate) mod files;
 mod handle;
+mod limits;
 mod message;
 mod refusal;
 mod session;
@@ -46,7 +47,7 @@ pub use handle::Qmp;
 pub(crate) use handle::whole_milliseconds;
 pub use refusal::ErrorReply;
 
-/// Many times the size of `query-qmp-schema` and the biggest queries; a longer line is not QMP.
+/// No reply is longer. Most have a much lower limit, by their command.
 pub const MAX_LINE_BYTES: usize = 32 * 1024 * 1024;
 /// The maximum size of a command.
 pub const MAX_COMMAND_BYTES: usize = 16 * 1024 * 1024;

@@ -14,11 +14,11 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use super::MAX_LINE_BYTES;
 use super::event::QmpEvent;
+use super::limits::{EVENT_LIMIT, REPLY_LIMIT, reply_limit};
 use super::message::QmpMessage;
 use super::refusal::ErrorReply;
-use crate::channel::{LineBuffer, LineTooLong};
+use crate::answer::{Answer, AnswerLimit, AnswerTooLarge};
 
 /// Enough that QEMU never waits for the next command.
 const MAX_IN_FLIGHT: usize = 7;
@@ -63,6 +63,7 @@ pub(super) enum SessionOutput<T> {
 
 struct QueuedCommand<T> {
     id: u64,
+    limit: AnswerLimit,
     frame: Vec<u8>,
     fd: Option<OwnedFd>,
     is_oob: bool,
@@ -71,6 +72,7 @@ struct QueuedCommand<T> {
 }
 
 struct InFlightCommand<T> {
+    limit: AnswerLimit,
     carries_fd: bool,
     /// `None` once the deadline has passed.
     caller: Option<(Instant, T)>,
@@ -85,7 +87,7 @@ struct OutgoingFrame {
 }
 
 pub(super) struct QmpSession<T> {
-    lines: LineBuffer,
+    line: Answer,
     next_id: u64,
     waiting: VecDeque<QueuedCommand<T>>,
     outgoing: Option<OutgoingFrame>,
@@ -95,7 +97,7 @@ pub(super) struct QmpSession<T> {
 impl<T> QmpSession<T> {
     pub fn new() -> Self {
         Self {
-            lines: LineBuffer::new(MAX_LINE_BYTES),
+            line: Answer::default(),
             next_id: 1,
             waiting: VecDeque::new(),
             outgoing: None,
@@ -113,6 +115,7 @@ impl<T> QmpSession<T> {
         self.next_id += 1;
         let waiting = QueuedCommand {
             id,
+            limit: reply_limit(&request.name),
             frame: frame(&request.name, request.arguments, id, request.is_oob),
             fd: request.fd,
             is_oob: request.is_oob,
@@ -137,6 +140,7 @@ impl<T> QmpSession<T> {
             self.in_flight.insert(
                 next.id,
                 InFlightCommand {
+                    limit: next.limit,
                     carries_fd: next.fd.is_some(),
                     caller: Some((next.deadline, next.token)),
                 },
@@ -177,20 +181,34 @@ impl<T> QmpSession<T> {
     }
 
     /// Parses received bytes. After an error the connection cannot be used any more.
-    pub fn receive_bytes(&mut self, bytes: &[u8], outputs: &mut Vec<SessionOutput<T>>) -> Result<(), LineTooLong> {
-        self.lines.push(bytes);
+    pub fn receive_bytes(
+        &mut self,
+        mut bytes: &[u8],
+        outputs: &mut Vec<SessionOutput<T>>,
+    ) -> Result<(), AnswerTooLarge> {
         loop {
-            let message = match self.lines.next_line()? {
-                None => return Ok(()),
-                Some([]) => continue,
-                Some(line) => QmpMessage::from_line(line),
+            // The id comes last in a reply, so the line may answer any of the commands.
+            let limits = self.in_flight.values().map(|command| command.limit);
+            let limit = limits.max_by_key(|limit| limit.bytes).unwrap_or(REPLY_LIMIT);
+            let Some(rest) = self.line.append_line(bytes, limit)? else {
+                return Ok(());
             };
-            match message {
-                QmpMessage::Event(event) => outputs.push(SessionOutput::Event(event)),
-                QmpMessage::Stray(text) => outputs.push(SessionOutput::Stray(text)),
-                QmpMessage::Greeting => outputs.push(SessionOutput::Stray("a second greeting".to_owned())),
-                QmpMessage::Reply { id, result } => outputs.push(self.handle_reply(id, result)),
+            bytes = rest;
+            let line = std::mem::take(&mut self.line);
+            let text = line.text().trim_ascii_end();
+            if text.is_empty() {
+                continue;
             }
+            let output = match QmpMessage::from_line(text) {
+                QmpMessage::Event(event) => SessionOutput::Event(event),
+                QmpMessage::Stray(text) => SessionOutput::Stray(text),
+                QmpMessage::Greeting => SessionOutput::Stray("a second greeting".to_owned()),
+                QmpMessage::Reply { id, result } => self.handle_reply(id, result),
+            };
+            if matches!(output, SessionOutput::Event(_) | SessionOutput::Stray(_)) {
+                line.check(EVENT_LIMIT)?;
+            }
+            outputs.push(output);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The task that owns a monitor's socket.
 //!
-//! Must never: wait for anything except the socket, the queue of commands, and the next deadline. So neither a slow
-//! caller nor a slow subscriber delays it.
+//! Must never: wait for anything except the socket, the queue of commands, the next deadline, and the pause in a
+//! flood. So neither a slow caller nor a slow subscriber delays it.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -17,12 +17,14 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::error::{CloseReason, QmpError};
 use super::event::QmpEvent;
+use super::limits::ReadPace;
 use super::session::{QmpOutcome, QmpSession, SessionOutput, SessionRequest};
 use crate::channel::wait_for_deadline;
 
-const READ_BUFFER_BYTES: usize = 64 * 1024;
-/// The maximum number of consecutive reads before the task checks deadlines and new commands again.
-const MAX_CONSECUTIVE_READS: usize = 16;
+/// After each read, the task checks deadlines and new commands, and lets other tasks run.
+const READ_BUFFER_BYTES: usize = 16 * 1024;
+/// Further unexpected messages of a connection are not logged.
+const MAX_LOGGED_STRAYS: usize = 16;
 
 /// Requests from the handles to the task.
 pub(super) enum QmpRequest {
@@ -57,6 +59,7 @@ pub(super) struct QmpTask {
     pub events: broadcast::Sender<QmpEvent>,
     /// Publishes why the connection has ended.
     pub closed: watch::Sender<Option<Arc<CloseReason>>>,
+    pub logged_strays: usize,
 }
 
 impl QmpTask {
@@ -87,7 +90,9 @@ impl QmpTask {
 
     async fn serve_connection(&mut self, session: &mut QmpSession<QmpCaller>) -> CloseReason {
         let mut outputs = Vec::new();
+        let mut pace = ReadPace::new(Instant::now());
         loop {
+            let mut read_bytes = 0;
             session.drop_abandoned_commands(|caller| caller.reply_to.is_closed());
             let interest = match session.bytes_to_send() {
                 Some(_) => Interest::READABLE | Interest::WRITABLE,
@@ -107,7 +112,7 @@ impl QmpTask {
                             self.write_socket(session)?;
                         }
                         if ready.is_readable() {
-                            self.read_socket(session, &mut outputs)?;
+                            read_bytes = self.read_socket(session, &mut outputs)?;
                         }
                         Ok(())
                     }) {
@@ -117,8 +122,15 @@ impl QmpTask {
                 },
                 () = wait_for_deadline(deadline) => {}
             }
+            let pause = pace.record(Instant::now(), read_bytes, outputs.len());
             session.expire_commands(Instant::now(), &mut outputs);
             self.dispatch_outputs(&mut outputs);
+            if !pause.is_zero() {
+                tokio::time::sleep(pause).await;
+            } else if read_bytes > 0 {
+                // Waiting for a socket that is always ready never yields.
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -126,22 +138,20 @@ impl QmpTask {
         &self,
         session: &mut QmpSession<QmpCaller>,
         outputs: &mut Vec<SessionOutput<QmpCaller>>,
-    ) -> Result<(), CloseReason> {
+    ) -> Result<usize, CloseReason> {
         // Allocated for each call, because hundreds of idle connections would otherwise keep one buffer each.
         let mut buffer = vec![0; READ_BUFFER_BYTES];
-        for _ in 0..MAX_CONSECUTIVE_READS {
-            match self.stream.try_read(&mut buffer) {
-                Ok(0) => return Err(CloseReason::Eof),
-                Ok(count) => session
-                    .receive_bytes(&buffer[..count], outputs)
-                    .map_err(CloseReason::NotQmp)?,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // If QEMU is killed before it has read all commands, the kernel resets the connection.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Err(CloseReason::Eof),
-                Err(error) => return Err(CloseReason::Io(error)),
+        match self.stream.try_read(&mut buffer) {
+            Ok(0) => Err(CloseReason::Eof),
+            Ok(count) => {
+                let received = session.receive_bytes(&buffer[..count], outputs);
+                received.map(|()| count).map_err(CloseReason::NotQmp)
             }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            // If QEMU is killed before it has read all commands, the kernel resets the connection.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionReset => Err(CloseReason::Eof),
+            Err(error) => Err(CloseReason::Io(error)),
         }
-        Ok(())
     }
 
     fn write_socket(&self, session: &mut QmpSession<QmpCaller>) -> Result<(), CloseReason> {
@@ -161,7 +171,7 @@ impl QmpTask {
         Ok(())
     }
 
-    fn dispatch_outputs(&self, outputs: &mut Vec<SessionOutput<QmpCaller>>) {
+    fn dispatch_outputs(&mut self, outputs: &mut Vec<SessionOutput<QmpCaller>>) {
         for output in outputs.drain(..) {
             match output {
                 SessionOutput::Done { token, outcome } => token.reply(outcome),
@@ -170,7 +180,11 @@ impl QmpTask {
                     let _ = self.events.send(event);
                 }
                 SessionOutput::Late { id } => tracing::debug!(id, "QEMU responded after the timeout"),
-                SessionOutput::Stray(text) => tracing::warn!(text, "unexpected message from QEMU"),
+                SessionOutput::Stray(text) if self.logged_strays < MAX_LOGGED_STRAYS => {
+                    self.logged_strays += 1;
+                    tracing::warn!(text, "unexpected message from QEMU");
+                }
+                SessionOutput::Stray(_) => {}
             }
         }
     }

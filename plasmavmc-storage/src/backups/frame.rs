@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::BackupError;
 
 /// No file or block is larger.
-const MAX_PAYLOAD_BYTES: usize = 256 << 20;
+pub(super) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 /// What a repository stores and reads at once.
 pub const CHUNK_BYTES: u64 = 256 << 10;
 
@@ -126,11 +126,11 @@ impl WorkerFrame {
     }
 
     /// Parses a header line, and allocates the buffer for its payload.
-    pub(super) fn parse_header(line: &str) -> io::Result<(Self, Vec<u8>)> {
+    pub(super) fn parse_header(line: &[u8]) -> io::Result<(Self, Vec<u8>)> {
         if line.is_empty() {
             return Err(io::Error::other("the process exited"));
         }
-        let (frame, length): (Self, usize) = serde_json::from_str(line)?;
+        let (frame, length): (Self, usize) = serde_json::from_slice(line)?;
         match length <= MAX_PAYLOAD_BYTES {
             true => Ok((frame, vec![0; length])),
             false => Err(io::Error::other("a frame is too large")),
@@ -140,7 +140,7 @@ impl WorkerFrame {
     pub fn read(input: &mut dyn BufRead) -> io::Result<(Self, Vec<u8>)> {
         let mut line = String::new();
         input.read_line(&mut line)?;
-        let (frame, mut data) = Self::parse_header(&line)?;
+        let (frame, mut data) = Self::parse_header(line.as_bytes())?;
         input.read_exact(&mut data)?;
         Ok((frame, data))
     }
@@ -154,6 +154,7 @@ impl WorkerFrame {
     }
 
     pub fn unexpected_error(&self) -> BackupError {
-        BackupError::Worker(format!("unexpected message {self:?}"))
+        let message = format!("{self:?}");
+        BackupError::Worker(format!("unexpected message {message:.200}"))
     }
 }

@@ -5,19 +5,29 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
 use plasmavmc_sandbox::ChildSetup;
 use plasmavmc_types::Repository;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
+use super::frame::MAX_PAYLOAD_BYTES;
 use super::{Backup, BackupError, BackupManifest, WorkerFrame, WorkerRequest};
 
 const WORKER_PROGRAM: &str = "plasmavmc-backup";
 /// A worker sends a keepalive every few seconds, but has a lower CPU priority than the guests.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Enough for a list of 80,000 backups. Strings are cut, because error messages end up in the store.
+const HEADER_LIMIT: AnswerLimit = AnswerLimit {
+    string_bytes: 8 << 10,
+    ..AnswerLimit::new(24 << 20, 750_000)
+};
+/// For all files of a backup together.
+const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
+const MAX_MANIFEST_FILES: usize = 1024;
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
 #[derive(Debug)]
@@ -125,13 +135,24 @@ impl BackupWorker {
         let backup = self.read_backup_list().await?.pop();
         let backup = backup.ok_or_else(|| WorkerFrame::Done.unexpected_error())?;
         let (sizes, mut files) = (self.read_sizes().await?, BTreeMap::new());
-        loop {
+        let mut total_bytes = 0;
+        for _ in 0..=MAX_MANIFEST_FILES {
             match self.receive_frame().await? {
-                (WorkerFrame::File(name), data) => drop(files.insert(name, data)),
+                (WorkerFrame::File(name), data) => {
+                    total_bytes += name.len() + data.len();
+                    files.insert(name, data);
+                }
                 (WorkerFrame::Done, _) => return Ok(BackupManifest { backup, sizes, files }),
                 (other, _) => return Err(other.unexpected_error()),
             }
+            if total_bytes > MAX_MANIFEST_BYTES {
+                break;
+            }
         }
+        Err(BackupError::Damaged(format!(
+            "beside its disks, the backup has more than {MAX_MANIFEST_FILES} files or {} MiB",
+            MAX_MANIFEST_BYTES >> 20
+        )))
     }
 
     /// The next block and its offset, after [`WorkerRequest::ReadDisk`].
@@ -182,10 +203,9 @@ async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFra
     }
 }
 
-async fn read_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
+async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     let read = async {
-        let mut line = String::new();
-        output.read_line(&mut line).await?;
+        let line = answer::read_line(&mut *output, HEADER_LIMIT).await?.unwrap_or_default();
         let (frame, mut data) = WorkerFrame::parse_header(&line)?;
         output.read_exact(&mut data).await?;
         io::Result::Ok((frame, data))
@@ -193,5 +213,17 @@ async fn read_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFrame,
     match timeout(IDLE_TIMEOUT, read).await.map_err(|_| timeout_error())?? {
         (WorkerFrame::Failed(error), _) => Err(error),
         other => Ok(other),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_header_without_an_end_is_refused() {
+        let mut endless = BufReader::new(tokio::io::repeat(b'['));
+        let error = read_frame(&mut endless).await.unwrap_err();
+        assert!(error.to_string().contains("the answer has more than"), "{error}");
     }
 }

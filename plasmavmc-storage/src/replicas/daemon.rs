@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::argv::{VmResources, disk_node};
 use plasmavmc_kvm::guard_client::ProcessHandle;
 use plasmavmc_kvm::images::{VerifiedDisk, layers};
@@ -51,6 +52,9 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// One for QEMU, and one for each liveness probe. Unauthenticated connections count too, so only the primary can
 /// connect: see [`ReplicaListener`].
 const MAX_CONNECTIONS: u32 = 256;
+/// A process can show any command line.
+const ARGUMENT_LIMIT: AnswerLimit = AnswerLimit::new(16 << 10, 64);
+const MAX_ARGUMENTS: usize = 4 * layers::MAX_LAYERS;
 
 /// What to open, and for whom.
 #[derive(Debug, Clone, Copy)]
@@ -418,7 +422,8 @@ fn parse_cmdline(line: &[u8]) -> Option<(PathBuf, String)> {
     arguments.iter().find(|argument| argument.ends_with(DAEMON_PROGRAM))?;
     let values = |option: &str| -> Vec<Value> {
         let pairs = arguments.windows(2).filter(|pair| pair[0] == option);
-        pairs.filter_map(|pair| serde_json::from_str(pair[1]).ok()).collect()
+        let parsed = pairs.filter_map(|pair| answer::parse(pair[1].as_bytes(), ARGUMENT_LIMIT).ok());
+        parsed.take(MAX_ARGUMENTS).collect()
     };
     let export = values("--export")
         .into_iter()

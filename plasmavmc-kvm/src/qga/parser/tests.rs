@@ -26,7 +26,7 @@ fn answers_of_the_past_are_not_heard_after_a_sync() {
     assert_eq!(hear(&mut conversation, &echo(6), 2), [], "an earlier sync");
     assert_eq!(hear(&mut conversation, b"{\"return\": 7}\n", 5), [], "without its mark");
     assert_eq!(hear(&mut conversation, &echo(7), 1), [AgentReply::Synced]);
-    conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
+    conversation.expect_response(AnswerLimit::new(LIMIT, LIMIT));
     assert_eq!(hear(&mut conversation, &echo(7), 4), [], "the echo, doubled");
     let answer = hear(&mut conversation, b"{\"return\": {\"x\": 1}}\n{\"return\": 2}\n", 4);
     assert_eq!(
@@ -67,7 +67,7 @@ fn silence_with_an_echo_is_success_and_a_refusal_is_heard() {
 #[test]
 fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
     let mut conversation = ResponseParser::new();
-    conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
+    conversation.expect_response(AnswerLimit::new(LIMIT, LIMIT));
     let endless = vec![b'['; 5 * LIMIT];
     assert_eq!(hear(&mut conversation, &endless, 100), [AgentReply::TooLong]);
     conversation.start_sync(1);
@@ -78,7 +78,7 @@ fn an_endless_answer_ends_at_the_limit_and_the_next_sync_works() {
 #[test]
 fn an_answer_with_a_hole_is_not_heard() {
     let mut conversation = ResponseParser::new();
-    conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
+    conversation.expect_response(AnswerLimit::new(LIMIT, LIMIT));
     assert_eq!(conversation.parse_bytes(b"{\"return\":"), []);
     conversation.discard_line();
     assert_eq!(conversation.parse_bytes(b" 1}\n"), []);
@@ -98,7 +98,7 @@ proptest! {
         prop_assert_eq!(hear(&mut conversation, &noise, piece), []);
         prop_assert_eq!(hear(&mut conversation, &past, piece), []);
         prop_assert_eq!(hear(&mut conversation, &echo(99), piece), [AgentReply::Synced]);
-        conversation.expect_response(ResponseLimit::new(LIMIT, LIMIT));
+        conversation.expect_response(AnswerLimit::new(LIMIT, LIMIT));
         prop_assert_eq!(hear(&mut conversation, b"{\"return\": \"mine\"}\n", piece), [AgentReply::Response(Ok(json!("mine")))]);
     }
 }

@@ -11,17 +11,54 @@ use super::faithful::{FakeMonitor, GREETING, SOON};
 
 const SHORT: Duration = Duration::from_millis(100);
 
+/// A node of `query-named-block-nodes` with this file name.
+fn block_node(name: &str, file: &str) -> String {
+    let counters: String = (0..22).map(|number| format!(r#""counter{number}": 0, "#)).collect();
+    let specific = r#""format-specific": {"type": "qcow2", "data": {"compat": "1.1", "corrupt": false}}"#;
+    let image = format!(r#""image": {{"virtual-size": 1, "filename": "{file}", "format": "qcow2", {specific}}}"#);
+    let cache = r#""cache": {"no-flush": false, "direct": true, "writeback": true}"#;
+    format!(r#"{{{counters}{image}, {cache}, "node-name": "{name}", "backing_file": "{file}", "file": "{file}"}}"#)
+}
+
 #[tokio::test]
-async fn a_reply_of_16_mb_arrives_whole() {
+async fn the_nodes_of_eight_disks_with_64_layers_all_arrive() {
     let monitor = FakeMonitor::new();
     let (connection, mut peer) = monitor.connected().await;
-    let text = "x".repeat(16 * 1024 * 1024);
+    let chain = r#"json:{\"backing\": "#.repeat(240);
+    let layer = format!(
+        "{}, {}",
+        block_node("layer", &chain),
+        block_node("file", "/dev/fdset/9")
+    );
+    let nodes = vec![layer; 8 * 64].join(", ");
     let reply = async {
-        let command = peer.read().await;
-        peer.answer(&command, json!(text)).await;
+        let id = peer.read().await["id"].clone();
+        let line = format!("{{\"return\": [{nodes}], \"id\": {id}}}\r\n");
+        peer.send(line.as_bytes()).await;
     };
-    let (answer, ()) = tokio::join!(connection.qmp.execute_raw("big", Value::Null, SOON), reply);
-    assert_eq!(answer.unwrap(), json!(text));
+    let query = connection.qmp.execute_raw("query-named-block-nodes", Value::Null, SOON);
+    let (answer, ()) = tokio::join!(query, reply);
+    assert_eq!(answer.unwrap()[2 * 8 * 64 - 1]["file"], "/dev/fdset/9");
+}
+
+#[tokio::test]
+async fn a_short_line_of_many_values_ends_the_connection() {
+    for (command, members, repeats) in [
+        ("query-status", r#""id": 2, "return""#, 1000),
+        ("query-named-block-nodes", r#""id": 2, "return""#, 10_000),
+        ("query-named-block-nodes", r#""event": "BIG", "data""#, 100),
+    ] {
+        let monitor = FakeMonitor::new();
+        let (connection, mut peer) = monitor.connected().await;
+        let line = format!("{{{members}: [{}0]}}\n", r#"{"":{"":{"":0}}},"#.repeat(repeats));
+        let reply = async {
+            peer.read().await;
+            peer.send(line.as_bytes()).await;
+        };
+        let (answer, ()) = tokio::join!(connection.qmp.execute_raw(command, Value::Null, SOON), reply);
+        let error = answer.unwrap_err().to_string();
+        assert!(error.contains("the answer has more than"), "{error}");
+    }
 }
 
 #[tokio::test]
@@ -29,6 +66,7 @@ async fn a_line_without_end_ends_the_connection_and_not_the_memory() {
     let monitor = FakeMonitor::new();
     let (connection, mut peer) = monitor.connected().await;
     let flood = async {
+        peer.read().await;
         let piece = vec![b'x'; 1024 * 1024];
         for _ in 0..=MAX_LINE_BYTES / piece.len() {
             peer.send(&piece).await;

@@ -155,3 +155,11 @@ async fn nothing_greets_where_nothing_listens() {
     let error = connect(&directory.path().join("qmp.sock"), SOON).await.unwrap_err();
     assert!(error.to_string().contains("not found; its process"), "{error}");
 }
+
+#[tokio::test]
+async fn the_schema_of_a_real_qemu_is_within_the_limits() {
+    let qemu = paused();
+    let qmp = qemu.connect().await.qmp;
+    let schema = qmp.execute_raw("query-qmp-schema", json!({}), SOON).await.unwrap();
+    assert!(schema.as_array().unwrap().len() > 500);
+}
