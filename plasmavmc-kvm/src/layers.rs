@@ -95,9 +95,8 @@ impl LayerChain {
     pub async fn recover(&self) -> Result<Vec<VolumeLayer>, LayerError> {
         cancel_merge(&self.qmp, &self.disk.name).await?;
         let (graph, prefix) = (query_block_graph(&self.qmp).await?, layer_prefix(&self.disk.name));
-        let newest = graph.child(&disk_node(&self.disk.name), "file");
-        let open = std::iter::successors(newest, |node| graph.child(node, "backing"));
-        let open: Vec<&str> = open.take_while(|node| node.starts_with(&prefix)).collect();
+        let open = graph.backing_chain(&disk_node(&self.disk.name));
+        let open: Vec<&str> = open.into_iter().take_while(|node| node.starts_with(&prefix)).collect();
         let mut layers = self.run_volume_io(files::read_chain).await?;
         let is_open = |layer: &VolumeLayer| open.contains(&self.node_name(layer).as_str());
         // The overlay of a seal that QEMU has not switched to, or a layer that it has merged into the next one.
@@ -349,7 +348,8 @@ async fn await_merge(qmp: &Qmp, disk: &ShortName, should_cancel: impl Fn() -> bo
         if !is_cancelled && job["status"] == "pending" {
             return Ok(true);
         }
-        if job["current-progress"] != progress {
+        // A job that was cancelled has to end, whatever progress QEMU claims.
+        if !is_cancelled && job["current-progress"] != progress {
             (advanced, progress) = (Instant::now(), job["current-progress"].clone());
         } else if advanced.elapsed() > STALL_TIMEOUT {
             return Err(failed("the storage is not responding"));

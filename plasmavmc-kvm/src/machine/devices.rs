@@ -154,11 +154,12 @@ async fn close_block_nodes(qmp: &Qmp, disk: &Disk) -> Result<(), MachineError> {
 async fn list_open_nodes(qmp: &Qmp, disk: &Disk) -> Result<Vec<String>, MachineError> {
     let answer = qmp.execute("query-named-block-nodes", json!({ "flat": true })).await?;
     let present = answer.as_array().map(Vec::as_slice).unwrap_or_default();
-    let is_present = |name: &String| present.iter().any(|node| node["node-name"] == *name);
+    let names = || present.iter().filter_map(|node| node["node-name"].as_str());
     let mut nodes = disk_node_names(disk);
-    let names = present.iter().filter_map(|node| node["node-name"].as_str());
-    nodes.splice(1..1, crate::replicas::replication_nodes(disk, names));
-    Ok(nodes.into_iter().filter(is_present).collect())
+    nodes.splice(1..1, crate::replicas::replication_nodes(disk, names()));
+    let names: BTreeSet<&str> = names().collect();
+    nodes.retain(|node| names.contains(node.as_str()));
+    Ok(nodes)
 }
 
 pub async fn add_nic(qmp: &Qmp, editor: &mut RecordEditor, nic: Nic, taps: Vec<OwnedFd>) -> Result<(), MachineError> {

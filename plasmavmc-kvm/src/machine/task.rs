@@ -24,6 +24,8 @@ use crate::runtime::{RuntimeDirectory, StartRecord, file};
 
 /// Requests that may be queued while the task handles another.
 const QUEUE_CAPACITY: usize = 16;
+/// Another process may hold the monitor of a QEMU that has exited, and go on sending.
+const MAX_LAST_EVENTS: usize = 256;
 
 /// The connection to QEMU's monitor.
 pub(super) enum MonitorState {
@@ -363,7 +365,9 @@ impl MachineTask {
         if let MonitorState::Connected(connection) = &mut self.monitor {
             let rest = tokio::time::timeout(timeouts::COMMAND, async {
                 let mut events = Vec::new();
-                while let Ok(event) = connection.events.next().await {
+                while events.len() < MAX_LAST_EVENTS
+                    && let Ok(event) = connection.events.next().await
+                {
                     events.push(event);
                 }
                 events

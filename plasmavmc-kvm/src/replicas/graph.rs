@@ -1,12 +1,16 @@
 //! How QEMU's block nodes are connected, read from `x-debug-query-block-graph`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use plasmavmc_types::Disk;
 use serde_json::Value;
 
 use super::replica::{ReplicaName, quorum_node};
 use crate::argv::{disk_node, top_node};
+use crate::images::layers::MAX_LAYERS;
+
+/// No real name is as long. Each edge has a copy of one.
+const MAX_NAME_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(crate) struct BlockGraph {
@@ -19,6 +23,7 @@ impl BlockGraph {
         let list = |key: &str| answer.get(key).and_then(Value::as_array).into_iter().flatten();
         let names: BTreeMap<u64, &str> = list("nodes")
             .filter_map(|node| Some((node.get("id")?.as_u64()?, node.get("name")?.as_str()?)))
+            .filter(|(_, name)| name.len() <= MAX_NAME_BYTES)
             .collect();
         let mut nodes: BTreeMap<String, Vec<(String, String)>> =
             names.values().map(|name| ((*name).to_owned(), Vec::new())).collect();
@@ -44,10 +49,17 @@ impl BlockGraph {
         found.map(|(_, child)| child.as_str())
     }
 
+    /// The node that another one uses as its file, and then the backing nodes. It ends also if QEMU reports a cycle,
+    /// after more layers than a disk can have.
+    pub fn backing_chain(&self, node: &str) -> Vec<&str> {
+        let chain = std::iter::successors(self.child(node, "file"), |node| self.child(node, "backing"));
+        chain.take(2 * MAX_LAYERS).collect()
+    }
+
     /// The nodes that nobody uses.
     pub fn roots(&self) -> impl Iterator<Item = &String> {
-        let is_used = |node: &String| self.nodes.values().flatten().any(|(_, child)| child == node);
-        self.nodes.keys().filter(move |node| !is_used(node))
+        let used: BTreeSet<&String> = self.nodes.values().flatten().map(|(_, child)| child).collect();
+        self.nodes.keys().filter(move |node| !used.contains(node))
     }
 
     /// The children of a disk's quorum node, with their roles; empty if it has no quorum node.
@@ -80,5 +92,31 @@ impl BlockGraph {
         members.sort();
         expected.sort();
         members == expected
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_cycle_ends_and_a_huge_name_is_not_copied() {
+        let graph = BlockGraph::from_qmp_reply(&json!({
+            "nodes": [
+                { "id": 1, "name": "disk" },
+                { "id": 2, "name": "layer" },
+                { "id": 3, "name": "x".repeat(1000) },
+            ],
+            "edges": [
+                { "parent": 1, "child": 2, "name": "file" },
+                { "parent": 2, "child": 2, "name": "backing" },
+                { "parent": 2, "child": 3, "name": "file" },
+            ],
+        }));
+        assert_eq!(graph.backing_chain("disk"), ["layer"; 2 * MAX_LAYERS]);
+        assert_eq!(graph.child("layer", "file"), None);
+        assert_eq!(graph.roots().collect::<Vec<_>>(), ["disk"]);
     }
 }

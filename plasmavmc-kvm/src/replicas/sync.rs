@@ -47,9 +47,12 @@ impl Replication {
         let answer = self
             .qmp
             .execute_raw("query-named-block-nodes", json!({ "flat": true }), COMMAND_TIMEOUT);
-        let answer = answer.await?;
-        let nodes = answer.as_array().into_iter().flatten();
-        let named = nodes.filter_map(|node| Some((node.get("node-name")?.as_str()?.to_owned(), node.clone())));
+        let mut answer = answer.await?;
+        let nodes = answer.as_array_mut().into_iter().flatten().map(Value::take);
+        let named = nodes.filter_map(|node| {
+            let name = node.get("node-name")?.as_str()?.to_owned();
+            Some((name, node))
+        });
         Ok(BlockNodes(named.collect()))
     }
 
