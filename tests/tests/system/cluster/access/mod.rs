@@ -4,6 +4,7 @@ pub mod callers;
 pub mod floods;
 pub mod hostile_disks;
 pub mod hostile_pools;
+pub mod hostile_qemu;
 pub mod identity;
 pub mod rotate;
 
