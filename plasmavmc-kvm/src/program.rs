@@ -43,7 +43,7 @@ impl ProcessLimits {
 pub(crate) enum ProgramError {
     #[error("{} was not found", program.display())]
     Missing { program: PathBuf },
-    #[error("cannot run {}", program.display())]
+    #[error("cannot run {}: {source}", program.display())]
     Start { program: PathBuf, source: io::Error },
     #[error("{} timed out after {} ms", program.display(), timeout.as_millis())]
     TimedOut { program: PathBuf, timeout: Duration },

@@ -3,6 +3,8 @@
 //! Unlike QEMU, they cannot take their files as descriptors. So the files of a VM, which have its id in their names, get
 //! the group of that VM's tools, and images get a group that all tools have. Owners do not change, and other files do not
 //! change at all. A tool that still could not open its files, as on NFS with root squash, keeps the server's user.
+//!
+//! Must never: keep the server's user because of a file that a confined program can have made or changed.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -100,7 +102,7 @@ impl Tool {
     }
 
     fn prepare(mut self) -> io::Result<Command> {
-        let user = self.grant_files();
+        let user = self.grant_files()?;
         self.policy.paths.extend(self.files);
         self.policy.allow(installation(&self.program), Access::Read);
         self.setup.sandbox = Some(Sandbox::new(user.as_ref(), Some(&self.policy))?);
@@ -112,10 +114,12 @@ impl Tool {
         Ok(command)
     }
 
-    /// Returns the tool's user, if it can open all files.
-    fn grant_files(&self) -> Option<User> {
+    /// Returns the tool's user. `None`: the host or the pool does not let it open its files.
+    fn grant_files(&self) -> io::Result<Option<User>> {
         let vm = self.files.iter().find_map(|(path, _)| vm_of_file(path));
-        let user = self.uid.map_or_else(|| User::for_tools(vm), User::with_id)?;
+        let Some(user) = self.uid.map_or_else(|| User::for_tools(vm), User::with_id) else {
+            return Ok(None);
+        };
         for (path, _) in &self.files {
             // The trial below shows whether it has worked.
             if self.own_files.contains(path) || vm.is_some() && vm_of_file(path) == vm {
@@ -124,10 +128,40 @@ impl Tool {
                 let _ = share_with_group(path, IMAGES_GID);
             }
         }
-        let can_open_all =
-            || can_open(&self.program, Access::Read) && self.files.iter().all(|(path, access)| can_open(path, *access));
-        user.passes(can_open_all).then_some(user)
+        let qemu = vm.and_then(User::for_qemu).map(|qemu| qemu.uid);
+        let is_confined = |uid: u32| uid == user.uid || Some(uid) == qemu;
+        // swtpm makes the files in its directory, and on NFS a QEMU owns its disks.
+        let is_controlled = |path: &Path| {
+            self.own_files.iter().any(|own| path.parent() == Some(own.as_path()))
+                || path.symlink_metadata().is_ok_and(|found| is_confined(found.uid()))
+        };
+        let (controlled, others): (Vec<&(PathBuf, Access)>, Vec<_>) =
+            self.files.iter().partition(|(path, _)| is_controlled(path));
+        let pool_admits = || {
+            can_open(&self.program, Access::Read)
+                && others.iter().all(|(path, access)| can_open(path, *access))
+                && controlled.iter().all(|(path, _)| can_reach(path))
+        };
+        if !user.passes(pool_admits) {
+            return Ok(None);
+        }
+        for (path, access) in controlled {
+            if !user.passes(|| can_open(path, *access)) {
+                let problem = format!(
+                    "its user may not open {}, and it does not run as root instead: a program that was taken over may \
+                     have changed that file. Check it, and then remove it or make it writable (chmod 660)",
+                    path.display()
+                );
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
+            }
+        }
+        Ok(Some(user))
     }
+}
+
+/// Whether the directories above a file can be entered, whatever its own permissions are.
+fn can_reach(path: &Path) -> bool {
+    rustix::fs::lstat(path).err() != Some(rustix::io::Errno::ACCESS)
 }
 
 /// Whether tools can run as unprivileged users in a pool. May hang with its storage.
@@ -136,7 +170,7 @@ pub fn supports_unprivileged_tools(pool: &Path) -> io::Result<bool> {
     let probe = tempfile::Builder::new().prefix(".probe-").tempfile_in(&directory)?;
     Ok(Tool::job("qemu-img")
         .own_file(pool.join(probe.path().file_name().unwrap_or_default()), Access::Write)
-        .grant_files()
+        .grant_files()?
         .is_some())
 }
 
@@ -223,5 +257,21 @@ mod tests {
             );
             assert_eq!(own.metadata().unwrap().mode() & 0o4002, 0);
         }
+    }
+
+    #[tokio::test]
+    async fn a_file_that_a_tool_has_locked_does_not_make_the_next_one_root() {
+        let pool = tempfile::tempdir().unwrap();
+        fs::set_permissions(&pool, Permissions::from_mode(0o711)).unwrap();
+        let state = pool.path().join(format!("tpm.{}.state", uuid::Uuid::from_u128(1)));
+        fs::create_dir(&state).unwrap();
+        let tool = || Tool::job("perl").own_file(state.clone(), Access::Write);
+        let locked = state.join("locked");
+        let mut perl = tool().command().await.unwrap();
+        perl.args(["-e", "umask 0777; open my $file, '>', $ARGV[0] or die $!"]);
+        assert!(perl.arg(&locked).status().await.unwrap().success());
+        let next = tool().own_file(locked, Access::Write).command().await;
+        let is_refused = next.is_err_and(|error| error.to_string().contains("state/locked"));
+        assert_eq!(is_refused, plasmavmc_sandbox::can_switch_users());
     }
 }
