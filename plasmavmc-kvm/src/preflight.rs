@@ -57,12 +57,17 @@ pub async fn check_can_start(
     if refusals.is_empty() { Ok(images) } else { Err(refusals) }
 }
 
-/// If the host's memory size cannot be read, no VM is refused because of it.
-fn check_memory(spec: &VmSpec, meminfo: &Path) -> Option<PreflightError> {
+/// The size of this host's memory, from the file `/proc/meminfo`.
+pub fn host_memory_mb(meminfo: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(meminfo).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let host_kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    let (requested_mb, host_mb) = (spec.memory_mb, host_kib / KIB_PER_MIB);
+    Some(host_kib / KIB_PER_MIB)
+}
+
+/// If the host's memory size cannot be read, no VM is refused because of it.
+fn check_memory(spec: &VmSpec, meminfo: &Path) -> Option<PreflightError> {
+    let (requested_mb, host_mb) = (spec.memory_mb, host_memory_mb(meminfo)?);
     let reason = PreflightReason::MemoryExceedsHost { requested_mb, host_mb };
     (requested_mb > host_mb).then(|| PreflightError::new("memory_mb", reason))
 }

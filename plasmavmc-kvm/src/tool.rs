@@ -13,7 +13,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, Policy, Sandbox, User, vm_of_file};
+use plasmavmc_sandbox::{Access, ChildSetup, IMAGES_GID, MAX_TASKS, Policy, Sandbox, User, vm_of_file};
 use rustix::fs::{AtFlags, CWD, OFlags};
 use rustix::process::Resource;
 use serde::{Deserialize, Serialize};
@@ -103,6 +103,9 @@ impl Tool {
 
     fn prepare(mut self) -> io::Result<Command> {
         let user = self.grant_files()?;
+        if user.is_some() {
+            self.setup.limits.push((Resource::Nproc, MAX_TASKS));
+        }
         self.policy.paths.extend(self.files);
         self.policy.allow(installation(&self.program), Access::Read);
         self.setup.sandbox = Some(Sandbox::new(user.as_ref(), Some(&self.policy))?);

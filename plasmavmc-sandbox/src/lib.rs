@@ -25,6 +25,10 @@ use serde::{Deserialize, Serialize};
 pub use sys::ChildSetup;
 pub use users::{IMAGES_GID, User, can_switch_users, vm_of_file};
 
+/// How many threads and processes a user of ours may have. QEMU has one for each vCPU, and up to 64 for each pool of
+/// I/O threads.
+pub const MAX_TASKS: u64 = 4096;
+
 /// Older kernels enforce as much of it as they can.
 const LANDLOCK_ABI: ABI = ABI::V9;
 /// Programs, libraries and their configuration, which every sandbox may read.

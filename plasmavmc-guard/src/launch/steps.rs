@@ -6,8 +6,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
+use plasmavmc_sandbox::MAX_TASKS;
 use rustix::fs::OFlags;
-use rustix::process::{Resource, Rlimit, Signal, setrlimit};
+use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 
 use super::OriginalLimits;
 use crate::cgroup;
@@ -43,6 +44,16 @@ pub fn set_limits(order: &SpawnRequest, original: OriginalLimits) -> io::Result<
         open_files.maximum = open_files.maximum.map(|maximum| maximum.max(requested));
     }
     setrlimit(Resource::Nofile, open_files)?;
+    // The kernel counts by user, and each VM has its own. Unlike a cgroup, this works on every host.
+    if order.owner.is_some() {
+        let inherited = getrlimit(Resource::Nproc).maximum;
+        let tasks = Some(inherited.map_or(MAX_TASKS, |inherited| inherited.min(MAX_TASKS)));
+        let limit = Rlimit {
+            current: tasks,
+            maximum: tasks,
+        };
+        setrlimit(Resource::Nproc, limit)?;
+    }
     Ok(())
 }
 

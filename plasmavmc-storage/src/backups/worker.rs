@@ -8,8 +8,10 @@ use std::time::Duration;
 use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::cgroups;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::preflight::host_memory_mb;
 use plasmavmc_sandbox::ChildSetup;
 use plasmavmc_types::Repository;
+use rustix::process::Resource;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
@@ -28,6 +30,8 @@ const HEADER_LIMIT: AnswerLimit = AnswerLimit {
 /// For all files of a backup together.
 const MAX_MANIFEST_BYTES: usize = 2 * MAX_PAYLOAD_BYTES;
 const MAX_MANIFEST_FILES: usize = 1024;
+/// The lowest memory limit of a worker. The index of a repository takes some hundred MB for each TB.
+const MIN_MEMORY_MB: u64 = 2048;
 
 /// One request to a repository. Dropping it kills the process, which does the repository no harm.
 #[derive(Debug)]
@@ -46,12 +50,7 @@ impl BackupWorker {
         }
         let mut command = Command::new("nice");
         // It enters its sandbox itself, because that needs access to a target that may hang.
-        let setup = ChildSetup {
-            cgroup: cgroups::membership_file(true)?,
-            is_job: true,
-            ..ChildSetup::default()
-        };
-        setup.apply_to(command.as_std_mut());
+        worker_setup()?.apply_to(command.as_std_mut());
         let mut child = command
             .args(["-n", "10"])
             .arg(program)
@@ -190,6 +189,20 @@ impl BackupWorker {
     }
 }
 
+/// A repository chooses how much memory its key and its index take, so a worker gets only a part of the host's.
+fn memory_limit_mb() -> u64 {
+    (host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0) / 4).max(MIN_MEMORY_MB)
+}
+
+fn worker_setup() -> io::Result<ChildSetup> {
+    Ok(ChildSetup {
+        cgroup: cgroups::membership_file(true)?,
+        limits: vec![(Resource::Data, memory_limit_mb() << 20)],
+        is_job: true,
+        ..ChildSetup::default()
+    })
+}
+
 fn timeout_error() -> BackupError {
     BackupError::Worker(format!("no response for {} s", IDLE_TIMEOUT.as_secs()))
 }
@@ -205,7 +218,12 @@ async fn receive_frame(output: &mut BufReader<ChildStdout>) -> Result<(WorkerFra
 
 async fn read_frame(output: &mut (impl AsyncBufRead + Unpin)) -> Result<(WorkerFrame, Vec<u8>), BackupError> {
     let read = async {
-        let line = answer::read_line(&mut *output, HEADER_LIMIT).await?.unwrap_or_default();
+        let line = answer::read_line(&mut *output, HEADER_LIMIT).await?.ok_or_else(|| {
+            let limit_mb = memory_limit_mb();
+            io::Error::other(format!(
+                "the process exited. It was killed, has crashed, or needs more than its {limit_mb} MiB of memory"
+            ))
+        })?;
         let (frame, mut data) = WorkerFrame::parse_header(&line)?;
         output.read_exact(&mut data).await?;
         io::Result::Ok((frame, data))
@@ -225,5 +243,14 @@ mod tests {
         let mut endless = BufReader::new(tokio::io::repeat(b'['));
         let error = read_frame(&mut endless).await.unwrap_err();
         assert!(error.to_string().contains("the answer has more than"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_worker_has_a_limit_of_memory() {
+        let mut command = Command::new("sh");
+        worker_setup().unwrap().apply_to(command.as_std_mut());
+        let output = command.args(["-c", "ulimit -H -d"]).output().await.unwrap();
+        let limit_kb: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
+        assert_eq!(limit_kb, memory_limit_mb() << 10);
     }
 }

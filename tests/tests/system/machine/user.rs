@@ -59,6 +59,10 @@ fn a_qemu_of_another_user_works_is_adopted_and_stops() {
             assert_eq!(ids(&machine, "Groups:")?, Vec::<u32>::new());
             assert_eq!(ids(&machine, "NoNewPrivs:")?, [1]);
             assert_eq!(ids(&machine, "CapEff:")?, [0]);
+            let limits = std::fs::read_to_string(format!("/proc/{}/limits", machine.state().borrow().pid))?;
+            let tasks = limits.lines().find_map(|line| line.strip_prefix("Max processes"));
+            let hard_limit = tasks.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
+            assert!(hard_limit.is_some_and(|limit| limit <= 4096), "{limits}");
             let directory = place.hypervisor().vms.join(machine.key().vm.to_string());
             assert_eq!(directory.metadata()?.gid(), user);
             assert_eq!(
