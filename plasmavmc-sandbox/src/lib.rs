@@ -2,7 +2,7 @@
 //!
 //! There are three independent layers: an unprivileged user without capabilities, Landlock rules that list every file
 //! that the process may open, and a seccomp filter for what these two do not cover. A kernel without Landlock gets the
-//! other two; [`has_landlock`] and [`can_switch_users`] tell the operator.
+//! other two; [`landlock_abi`] and [`can_switch_users`] tell the operator.
 //!
 //! `cargo xtask prove confinement` attacks it from the inside.
 
@@ -22,7 +22,7 @@ use landlock::{
 use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
-pub use sys::ChildSetup;
+pub use sys::{ChildSetup, landlock_abi};
 pub use users::{IMAGES_GID, User, can_switch_users, vm_of_file};
 
 /// How many threads and processes a user of ours may have. QEMU has one for each vCPU, and up to 64 for each pool of

@@ -66,3 +66,12 @@ pub fn enforce_ruleset(ruleset: &OwnedFd) -> io::Result<()> {
         _ => Err(io::Error::last_os_error()),
     }
 }
+
+/// The version of this kernel's Landlock; 0 if it has none.
+pub fn landlock_abi() -> u32 {
+    const QUERY_VERSION: libc::c_ulong = 1;
+    let no_rules = std::ptr::null::<u8>();
+    // SAFETY: with this flag and a size of 0, the kernel reads no memory, and opens nothing.
+    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, no_rules, 0_usize, QUERY_VERSION) };
+    u32::try_from(version).unwrap_or(0)
+}

@@ -6,9 +6,21 @@ use std::path::Path;
 use plasmavmc_disks::pools::storage::PROBE_TIMEOUT;
 use plasmavmc_kvm::machine::{check_vhost_net, qemu_user};
 use plasmavmc_kvm::{cgroups, tool};
-use plasmavmc_sandbox::{can_switch_users, has_landlock};
+use plasmavmc_sandbox::{can_switch_users, landlock_abi};
 use plasmavmc_storage::replicas::can_filter_connections;
 use plasmavmc_types::{HostInfo, PoolName, VmId};
+
+/// The versions of Landlock that restrict more, with their first Linux, and what stays possible without each.
+const LANDLOCK_VERSIONS: [(u32, &str, &str); 4] = [
+    (3, "6.2", "truncate files that its user may write"),
+    (5, "6.10", "control devices that it may read"),
+    (
+        6,
+        "6.12",
+        "signal processes of its user and reach abstract Unix sockets",
+    ),
+    (9, "7.1", "reach Unix sockets that are open to its user"),
+];
 
 #[derive(Debug, Default)]
 pub struct Limitations {
@@ -24,9 +36,7 @@ impl Limitations {
                 "VMs run as the server's user, not as users of their own: {why}"
             ));
         }
-        if !has_landlock() {
-            found.push("the kernel has no Landlock, so VMs can open the files that their user may: add landlock to the boot parameter lsm".to_owned());
-        }
+        found.extend(landlock_limitation(landlock_abi()));
         if let Err(why) = can_filter_connections() {
             found.push(format!(
                 "other machines can use up the connections of replicas on this host, because the server cannot filter them without root: {why}"
@@ -57,5 +67,34 @@ impl Limitations {
             }
         }
         found
+    }
+}
+
+fn landlock_limitation(abi: u32) -> Option<String> {
+    if abi == 0 {
+        return Some("the kernel has no Landlock, so VMs can open the files that their user may: add landlock to the boot parameter lsm".to_owned());
+    }
+    let gaps: Vec<String> = LANDLOCK_VERSIONS
+        .iter()
+        .filter(|(since, ..)| abi < *since)
+        .map(|(_, linux, gap)| format!("{gap} (before Linux {linux})"))
+        .collect();
+    (!gaps.is_empty()).then(|| {
+        let gaps = gaps.join("; ");
+        format!("the kernel's Landlock has the old version {abi}, so a confined program can still {gaps}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_landlock_is_reported_with_what_it_lacks() {
+        let says = |abi: u32, text: &str| landlock_limitation(abi).is_some_and(|found| found.contains(text));
+        assert!(says(0, "no Landlock"));
+        assert!(says(2, "truncate") && says(2, "signal"));
+        assert!(says(6, "Unix sockets") && !says(6, "signal"));
+        assert_eq!(landlock_limitation(9), None);
     }
 }
