@@ -23,6 +23,7 @@ const BRIDGE_NETFILTER_SYSCTL: &str = "/proc/sys/net/bridge/bridge-nf-call-iptab
 pub struct HostNetwork {
     state_dir: PathBuf,
     is_first_apply: bool,
+    has_loaded_rules: bool,
 }
 
 impl HostNetwork {
@@ -32,6 +33,7 @@ impl HostNetwork {
         Self {
             state_dir,
             is_first_apply: true,
+            has_loaded_rules: false,
         }
     }
 
@@ -44,9 +46,15 @@ impl HostNetwork {
     pub async fn apply(&mut self, desired: &DesiredNetworks) -> Result<NetworkReport, NetError> {
         // After an error nobody knows what was done, so the next call counts as the first one again.
         let is_first = std::mem::replace(&mut self.is_first_apply, true);
+        self.has_loaded_rules = false;
         let applied = self.apply_changes(desired, is_first).await?;
         self.is_first_apply = false;
         Ok(applied)
+    }
+
+    /// Whether the last call of [`Self::apply`] has loaded the rules, even if a later step has failed.
+    pub fn has_loaded_rules(&self) -> bool {
+        self.has_loaded_rules
     }
 
     /// The public key of this host for encrypted networks, once it has had one.
@@ -86,7 +94,7 @@ impl HostNetwork {
         connected.map_err(|error| format!("cannot set up WireGuard: {}", error.message_with_causes()))
     }
 
-    async fn apply_changes(&self, desired: &DesiredNetworks, is_first: bool) -> Result<NetworkReport, NetError> {
+    async fn apply_changes(&mut self, desired: &DesiredNetworks, is_first: bool) -> Result<NetworkReport, NetError> {
         // This file exists as long as something of ours may be on the host. Without it, a host whose VMs need nothing
         // needs no rights and no programs.
         let file = self.state_dir.join("rules.nft");
@@ -114,6 +122,7 @@ impl HostNetwork {
         let written = fs::write(&file, rules).await;
         written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
+        self.has_loaded_rules = true;
         dnsmasq::stop_unused(&self.state_dir, &desired).await?;
         IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
         refused.extend(connect_vlans(&observed, &desired).await?);

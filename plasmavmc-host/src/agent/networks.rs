@@ -3,8 +3,8 @@
 //! ```text
 //!   records of networks, hosts and VMs --> Wanted --> links and rules of this host --> a VM may start
 //! ```
-//! Must never happen: a guest in a private network executes before the rules for it are loaded; a VM without a private
-//! network waits because links or rules cannot be made.
+//! Must never happen: a guest on a bridge executes before the rules for it are loaded; a VM waits for links or rules that
+//! none of its cards needs.
 
 mod taps;
 
@@ -47,6 +47,8 @@ pub enum NetworkError {
     NoUplink(ShortName),
     #[error("card {0} is a trunk or has any_mac, which needs a bridge on this host")]
     NoBridge(ShortName),
+    #[error("cannot load the firewall rules of card {card} on this host: {why}")]
+    NoRules { card: ShortName, why: String },
     #[error("cannot set up the networks of this host: {0}")]
     Failed(String),
     #[error("network setup on this host timed out after {} s", READY_TIMEOUT.as_secs())]
@@ -61,6 +63,8 @@ pub type RunningSpecs = BTreeMap<VmId, Arc<VmSpec>>;
 struct NetworkApplyState {
     desired_state: DesiredNetworks,
     outcome: Result<NetworkReport, String>,
+    /// The outcome may be an error of a later step.
+    has_loaded_rules: bool,
     public_key: Option<String>,
 }
 
@@ -90,6 +94,7 @@ impl HostNetworks {
         let nothing = NetworkApplyState {
             desired_state: DesiredNetworks::default(),
             outcome: Ok(NetworkReport::default()),
+            has_loaded_rules: false,
             public_key: None,
         };
         let (sender, state) = watch::channel(nothing);
@@ -165,6 +170,32 @@ impl HostNetworks {
                     network,
                 }),
             },
+        }
+    }
+
+    /// Waits until the rules for a card on a bridge are loaded. They follow the records, from which the specification of
+    /// a VM that migrates may differ.
+    async fn wait_for_rules(&self, vm: VmId, card: &ShortName) -> Result<(), NetworkError> {
+        let tap = tap_name(vm, card);
+        let rules_in = |networks: &DesiredNetworks| networks.guests.iter().find(|guest| guest.tap == tap).cloned();
+        let is_current = |state: &NetworkApplyState| {
+            let running = self.running.borrow().clone();
+            let desired = self
+                .cache
+                .read(|view| desired_state(view, self.host, &running, &BTreeMap::new()));
+            rules_in(&state.desired_state) == rules_in(&desired)
+        };
+        let mut state = self.state.clone();
+        let reached = timeout(READY_TIMEOUT, state.wait_for(is_current)).await;
+        let state = reached
+            .map_err(|_| NetworkError::TimedOut)?
+            .map_err(|_| NetworkError::TimedOut)?;
+        match &state.outcome {
+            Err(why) if !state.has_loaded_rules => Err(NetworkError::NoRules {
+                card: card.clone(),
+                why: why.clone(),
+            }),
+            _ => Ok(()),
         }
     }
 
@@ -311,6 +342,7 @@ impl NetworkReconciler {
                 self.state.send_replace(NetworkApplyState {
                     desired_state: desired,
                     outcome,
+                    has_loaded_rules: self.net.has_loaded_rules(),
                     public_key: self.net.public_key().await,
                 });
             }

@@ -27,9 +27,16 @@ impl HostNetworks {
 
     /// Opens the taps of one card, one per queue; none if the card needs none.
     pub async fn open_nic(&self, vm: VmId, spec: &VmSpec, nic: &Nic) -> Result<Vec<OwnedFd>, StartError> {
+        if nic.network == NicNetwork::User {
+            return Ok(Vec::new());
+        }
         let Some(card) = self.direct_uplink(nic) else {
+            // Before the tap exists, because it keeps the frames that arrive.
+            let rules = self.wait_for_rules(vm, &nic.name).await;
             let bridges = self.cache.read(|view| view.bridges_on(self.host));
             let queues = tap::open_nic(nic, vm, &bridges)?;
+            // The error of the tap says more, for example to a server that is not root.
+            rules?;
             if !nic.vlans.is_empty() {
                 let connected = connect_trunk(&tap::tap_name(vm, &nic.name), &nic.vlans).await;
                 connected.map_err(|error| NetworkError::Failed(error_chain(&error)))?;

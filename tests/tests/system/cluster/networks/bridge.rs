@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use plasmavmc_proto::api::nic::Network;
+use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Affinity, Nic};
 use plasmavmc_tests::failover::{create_leased, ha_vm_request, until_failed_over};
-use plasmavmc_tests::lab::cluster::{NamespaceCluster, until};
+use plasmavmc_tests::lab::cluster::{NamespaceCluster, bare_vm_request, until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 
@@ -56,6 +57,38 @@ pub async fn reads(cluster: &NamespaceCluster, host: usize) -> Result<String> {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn a_vm_on_a_bridge_waits_until_its_host_can_load_its_rules_and_says_so() {
+        on_hosts(1, |cluster, _| async move {
+            ip(&cluster, 0, "link add br0 up type bridge")?;
+            // The server cannot write its rules.
+            let obstacle = cluster.server_dir(0).join("networks/rules.nft");
+            std::fs::create_dir_all(&obstacle)?;
+            let client = cluster.client(0)?;
+            let mut request = bare_vm_request("wired");
+            request.nics = vec![Nic {
+                name: "net0".to_owned(),
+                network: Some(Network::Bridge("br0".to_owned())),
+                ..Nic::default()
+            }];
+            let id = client.create_vm(request).await?.id;
+            until("the VM to say why it waits", SOON, async || {
+                let vm = client.get_vm(&id).await?;
+                let shown = format!("{vm:?}");
+                ensure!(vm.pid == 0 && shown.contains("firewall rules of card net0"), "{shown}");
+                anyhow::Ok(())
+            })
+            .await?;
+            std::fs::remove_dir(&obstacle)?;
+            until("the VM to run", SOON, async || {
+                let vm = client.get_vm(&id).await?;
+                ensure!(vm.state() == State::Running, "{vm:?}");
+                anyhow::Ok(())
+            })
+            .await
+        });
+    }
 
     #[test]
     fn a_vm_on_a_bridge_keeps_its_taps_and_starts_elsewhere_only_where_the_bridge_is() {
