@@ -3,18 +3,24 @@
 //! dnsmasq daemonizes and keeps running while the server is down, as VMs do. A restarted server finds it by its pid
 //! file and keeps it, unless its configuration has changed.
 //!
-//! Must never happen: a process that is not ours gets a signal.
+//! Guests talk to it, so it starts in a sandbox, as a user of its network. It can write only its pid file.
+//!
+//! Must never happen: a process that is not ours gets a signal; dnsmasq starts without a sandbox, and nobody is told.
 
+use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use plasmavmc_sandbox::{Access, ChildSetup, Policy, Sandbox, User};
 use plasmavmc_types::PrivateNetwork;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, retry_on_intr};
-use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use rustix::process::{Pid, PidfdFlags, Resource, Signal, pidfd_open, pidfd_send_signal};
+use rustix::thread::CapabilitySet;
 use tokio::fs;
 
+use crate::links::ObservedLinks;
 use crate::program::DNSMASQ;
 use crate::{DesiredNetworks, NetError, PrivateNet};
 
@@ -22,6 +28,18 @@ use crate::{DesiredNetworks, NetError, PrivateNet};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of a network is `NETWORK.internal`.
 const DOMAIN: &str = "internal";
+/// The only directory in which dnsmasq can write.
+const RUN_DIRECTORY: &str = "run";
+const RESOLVER_CONFIG: &str = "/etc/resolv.conf";
+const LIMITS: [(Resource, u64); 4] = [
+    (Resource::Data, 256 << 20),
+    // Enough for the pid file, which the server reads.
+    (Resource::Fsize, 64),
+    // It closes each possible descriptor when it starts.
+    (Resource::Nofile, 4096),
+    // One for each TCP connection.
+    (Resource::Nproc, 256),
+];
 
 /// Each network has a directory with the name of its bridge.
 fn network_directory(state: &Path, network: &PrivateNetwork) -> PathBuf {
@@ -55,8 +73,9 @@ dhcp-option=option:router{router}
 dhcp-option=option:dns-server,{gateway}
 dhcp-option=option:mtu,{mtu}
 dhcp-authoritative
+no-ping
 leasefile-ro
-pid-file={directory}/pid
+pid-file={directory}/{RUN_DIRECTORY}/pid
 "
     )
 }
@@ -91,7 +110,7 @@ pub async fn serve_network(
     is_first: bool,
 ) -> Result<(), NetError> {
     let directory = network_directory(state, &network.network);
-    fs::create_dir_all(&directory)
+    fs::create_dir_all(directory.join(RUN_DIRECTORY))
         .await
         .map_err(NetError::file_io("create", &directory))?;
     let mut process = find_process(&directory).await;
@@ -118,24 +137,80 @@ pub async fn serve_network(
             needs_reload = true;
         }
     }
+    let user = User::for_network(network.network.number);
+    let is_readable = || std::fs::File::open(&path).is_ok();
+    let is_locked_out = user.as_ref().is_some_and(|user| !user.passes(is_readable));
     match process {
-        None => DNSMASQ.run(&[&conf_argument(&directory)], "").await.map(drop),
+        // If it starts as root, it can read its configuration, and at least forwards queries.
+        None => start(&directory, user.filter(|_| !is_locked_out)).await?,
         Some(process) if needs_reload => {
             let sent = pidfd_send_signal(&process, Signal::HUP);
-            sent.map_err(|errno| NetError::file_io("signal dnsmasq to reload", &directory)(errno.into()))
+            sent.map_err(|errno| NetError::file_io("signal dnsmasq to reload", &directory)(errno.into()))?;
         }
-        Some(_) => Ok(()),
+        Some(_) => {}
     }
+    if is_locked_out {
+        return Err(NetError::Failed {
+            program: DNSMASQ.name,
+            message: format!(
+                "other users cannot read {}, so it has no sandbox and only forwards queries. Let them enter all \
+                 directories above that file (chmod o+x)",
+                path.display()
+            ),
+        });
+    }
+    Ok(())
+}
+
+async fn start(directory: &Path, user: Option<User>) -> Result<(), NetError> {
+    let argument = conf_argument(directory);
+    // `doctor` reports a host without users of ours. There, dnsmasq gives up the server's rights by itself.
+    let Some(user) = user else {
+        return DNSMASQ.run(&[&argument], "").await.map(drop);
+    };
+    let setup = confine(directory, &user).map_err(NetError::file_io("confine dnsmasq in", directory))?;
+    DNSMASQ.run_confined(setup, &[&argument]).await.map(drop)
+}
+
+fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
+    let writable = directory.join(RUN_DIRECTORY);
+    // What an earlier dnsmasq has left there could keep this one from writing its pid file.
+    std::fs::remove_dir_all(&writable)?;
+    std::fs::create_dir(&writable)?;
+    std::os::unix::fs::chown(&writable, Some(user.uid), Some(user.gid))?;
+    let mut policy = Policy {
+        has_network: true,
+        ..Policy::default()
+    };
+    policy
+        .allow(directory, Access::Read)
+        .allow(writable, Access::Write)
+        .allow("/etc", Access::Read)
+        .allow("/dev/log", Access::Sockets);
+    // The file is replaced when the host's name servers change.
+    if let Ok(config) = std::fs::canonicalize(RESOLVER_CONFIG) {
+        policy.allow(config.with_file_name(""), Access::Read);
+    }
+    // It refuses to serve DHCP without the first one, with which it adds guests to the ARP table.
+    let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_BIND_SERVICE;
+    Ok(ChildSetup {
+        limits: LIMITS.to_vec(),
+        sandbox: Some(Sandbox::new(Some(user), Some(&policy))?.with_capabilities(capabilities)),
+        ..ChildSetup::default()
+    })
 }
 
 /// Ends dnsmasq for all networks that this host does not need any more, and removes their files.
-pub async fn stop_unused(state: &Path, desired: &DesiredNetworks) -> Result<(), NetError> {
+///
+/// It also ends one whose bridge is gone: without `CAP_NET_RAW`, it cannot move its DHCP socket to the new bridge.
+pub async fn stop_unused(state: &Path, desired: &DesiredNetworks, links: &ObservedLinks) -> Result<(), NetError> {
     let mut entries = fs::read_dir(state).await.map_err(NetError::file_io("read", state))?;
     while let Some(entry) = entries.next_entry().await.map_err(NetError::file_io("read", state))? {
         let directory = entry.path();
         let is_desired = desired
             .private_networks
             .iter()
+            .filter(|other| links.has_link(other.network.bridge().as_str()))
             .any(|other| network_directory(state, &other.network) == directory);
         if is_desired || !entry.file_name().to_string_lossy().starts_with("pn") {
             continue;
@@ -161,7 +236,7 @@ fn conf_argument(directory: &Path) -> String {
 
 /// The dnsmasq of a network, if it runs.
 async fn find_process(directory: &Path) -> Option<OwnedFd> {
-    let pid: u32 = fs::read_to_string(directory.join("pid"))
+    let pid: u32 = fs::read_to_string(directory.join(RUN_DIRECTORY).join("pid"))
         .await
         .ok()?
         .trim()
@@ -185,7 +260,7 @@ async fn terminate(process: OwnedFd) -> Result<(), NetError> {
         };
         retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], Some(&deadline)))
     });
-    let source: std::io::Error = match ending.await {
+    let source: io::Error = match ending.await {
         Ok(Ok(1..) | Err(Errno::SRCH)) => return Ok(()),
         Ok(Ok(0)) => {
             return Err(NetError::TimedOut {
@@ -222,8 +297,9 @@ dhcp-option=option:router,10.90.7.1
 dhcp-option=option:dns-server,10.90.7.1
 dhcp-option=option:mtu,1450
 dhcp-authoritative
+no-ping
 leasefile-ro
-pid-file=/state/pn7/pid
+pid-file=/state/pn7/run/pid
 ";
 
     #[test]
@@ -252,9 +328,11 @@ pid-file=/state/pn7/pid
     #[tokio::test]
     async fn a_process_that_only_has_the_id_is_not_taken_for_dnsmasq() {
         let directory = tempfile::tempdir().unwrap();
+        let run = directory.path().join(RUN_DIRECTORY);
+        std::fs::create_dir(&run).unwrap();
         let own = std::process::id().to_string();
         for pid in [own.as_str(), "0", "-1", "x"] {
-            std::fs::write(directory.path().join("pid"), pid).unwrap();
+            std::fs::write(run.join("pid"), pid).unwrap();
             assert!(find_process(directory.path()).await.is_none(), "{pid}");
         }
     }

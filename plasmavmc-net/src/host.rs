@@ -123,7 +123,7 @@ impl HostNetwork {
         written.map_err(NetError::file_io("write", &file))?;
         NFT.run(&["-f", &file.to_string_lossy()], "").await?;
         self.has_loaded_rules = true;
-        dnsmasq::stop_unused(&self.state_dir, &desired).await?;
+        dnsmasq::stop_unused(&self.state_dir, &desired, &observed).await?;
         IP.run(&["-batch", "-"], &observed.ip_batch(&desired, mtu)).await?;
         refused.extend(connect_vlans(&observed, &desired).await?);
         if !is_needed && leftovers.is_empty() {

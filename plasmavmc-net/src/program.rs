@@ -6,6 +6,7 @@ use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_sandbox::ChildSetup;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::{ChildStdin, Command};
@@ -41,6 +42,20 @@ impl Program {
 
     /// Runs the program to its end, with `input` on its standard input, and returns what it printed.
     pub async fn run(self, arguments: &[&str], input: &str) -> Result<String, NetError> {
+        self.run_command(Command::new(self.name), arguments, input).await
+    }
+
+    /// Runs the program in a sandbox, and without the server's environment, which may have secrets.
+    pub async fn run_confined(self, setup: ChildSetup, arguments: &[&str]) -> Result<String, NetError> {
+        let mut command = Command::new(self.name);
+        command
+            .env_clear()
+            .envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        setup.apply_to(command.as_std_mut());
+        self.run_command(command, arguments, "").await
+    }
+
+    async fn run_command(self, mut command: Command, arguments: &[&str], input: &str) -> Result<String, NetError> {
         let shown = if self.name == WG.name { "(has a key)" } else { input };
         tracing::debug!(program = self.name, ?arguments, input = shown, "running");
         let failed = |source: io::Error| match source.kind() {
@@ -53,7 +68,6 @@ impl Program {
                 source,
             },
         };
-        let mut command = Command::new(self.name);
         command
             .args(arguments)
             // Error messages are searched, and only in English.

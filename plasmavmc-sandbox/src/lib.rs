@@ -151,6 +151,8 @@ pub fn has_landlock() -> bool {
 #[derive(Debug)]
 pub struct Sandbox {
     user: Option<(Uid, Gid, Vec<Gid>)>,
+    /// Those that the user keeps.
+    capabilities: CapabilitySet,
     ruleset: Option<OwnedFd>,
     filters: Vec<seccompiler::BpfProgram>,
 }
@@ -165,6 +167,7 @@ impl Sandbox {
         let policy = pinned.as_ref().map(|(policy, _)| policy);
         Ok(Self {
             user: user.map(User::ids),
+            capabilities: CapabilitySet::empty(),
             ruleset: policy
                 .map(Policy::ruleset)
                 .transpose()
@@ -176,12 +179,18 @@ impl Sandbox {
         })
     }
 
+    /// Lets the user keep these capabilities, also in the program that it executes.
+    #[must_use]
+    pub fn with_capabilities(self, capabilities: CapabilitySet) -> Self {
+        Self { capabilities, ..self }
+    }
+
     /// Confines the calling thread, which has to be the only one, and clears its parent-death signal.
     ///
     /// Only makes system calls, because it also runs between fork and exec.
     pub fn enter(&self) -> io::Result<()> {
         let kept = if self.user.is_some() {
-            CapabilitySet::empty()
+            self.capabilities
         } else {
             CapabilitySet::DAC_OVERRIDE
         };
@@ -190,17 +199,24 @@ impl Sandbox {
             let _ = thread::remove_capability_from_bounding_set(capability);
         }
         if let Some((uid, gid, groups)) = &self.user {
+            if !kept.is_empty() {
+                thread::set_keep_capabilities(true)?;
+            }
             thread::set_thread_groups(groups)?;
             thread::set_thread_res_gid(*gid, *gid, *gid)?;
             thread::set_thread_res_uid(*uid, *uid, *uid)?;
         }
         let permitted = thread::capabilities(None)?.permitted & kept;
+        let inheritable = permitted & self.capabilities;
         let sets = thread::CapabilitySets {
             permitted,
             effective: permitted,
-            inheritable: CapabilitySet::empty(),
+            inheritable,
         };
         thread::set_capabilities(None, sets)?;
+        for (_, capability) in inheritable.iter_names() {
+            thread::configure_capability_in_ambient_set(capability, true)?;
+        }
         thread::set_no_new_privs(true)?;
         if let Some(ruleset) = &self.ruleset {
             sys::enforce_ruleset(ruleset)?;

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 /// Above the ids that systemd gives to containers, and below 2^31.
 const FIRST_ID: u32 = 0x7000_0000;
 const END_ID: u32 = 0x7ffe_0000;
-const FIRST_VM_ID: u32 = FIRST_ID + 16;
+const FIRST_NETWORK_ID: u32 = FIRST_ID + 16;
+const FIRST_VM_ID: u32 = FIRST_NETWORK_ID + 0x1_0000;
 /// The group that may read the images in pools.
 pub const IMAGES_GID: u32 = FIRST_ID;
 
@@ -77,6 +78,11 @@ impl User {
     /// For the programs that have the key of a Ceph pool. They parse nothing that a guest has written.
     pub fn for_ceph() -> Option<Self> {
         Self::with_id(FIRST_ID + 3)
+    }
+
+    /// For the DNS and DHCP server of the private network with this number.
+    pub fn for_network(number: u16) -> Option<Self> {
+        Self::with_id(FIRST_NETWORK_ID + u32::from(number))
     }
 
     /// Runs a check with the file permissions of this user. Only a trial shows what a network file system permits.

@@ -182,6 +182,11 @@ impl NamespaceHost {
         space.within(|| runtime().block_on(host.apply(wanted)).unwrap())
     }
 
+    /// Keeps other users out of its files, like a home directory.
+    pub fn close_directory(&self) {
+        std::fs::set_permissions(self.state.path(), Permissions::from_mode(0o700)).unwrap();
+    }
+
     /// Forgets everything, like a server that was killed.
     pub fn restart(&mut self) {
         self.host = HostNetwork::new(self.state.path().to_owned());

@@ -75,6 +75,53 @@ fn a_guest_gets_its_address_from_its_host_and_finds_others_by_name() {
 }
 
 #[test]
+fn a_guest_gets_its_address_after_somebody_has_deleted_the_bridge() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    lab.start(&[&web]);
+    web.unplug(&lab.servers);
+    lab.servers[0].space.ip("link del dev pn7\n");
+    lab.start(&[&web]);
+    web.space.ip("address flush dev eth0\n");
+    assert_eq!(offered(&web), web.address());
+}
+
+#[test]
+fn a_name_server_runs_in_a_directory_that_others_cannot_enter_and_the_host_warns() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    lab.servers[0].close_directory();
+    let wanted = lab.wanted(0, &[&web]);
+    for _ in 0..2 {
+        let warnings = lab.servers[0].apply(&wanted).warnings;
+        assert!(warnings.iter().any(|text| text.contains("chmod o+x")), "{warnings:?}");
+    }
+    assert!(!lab.servers[0].space.processes().trim().is_empty());
+}
+
+#[test]
+fn each_network_has_a_confined_name_server_with_a_user_of_its_own() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let other = NamespaceVm::new("other", 0, Some(8), 11);
+    lab.start(&[&web, &other]);
+    let mut users = std::collections::BTreeSet::new();
+    for pid in lab.servers[0].space.processes().lines() {
+        // A step of its start may just have ended.
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        if !status.starts_with("Name:\tdnsmasq") {
+            continue;
+        }
+        for expected in ["CapPrm:\t0000000000001400", "NoNewPrivs:\t1", "Seccomp:\t2"] {
+            assert!(status.contains(expected), "{status}");
+        }
+        let uid = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap();
+        users.insert(uid.split_whitespace().next().unwrap().parse::<u32>().unwrap());
+    }
+    assert!(users.len() == 2 && users.iter().all(|uid| *uid > 1 << 30), "{users:?}");
+}
+
+#[test]
 fn a_guest_speaks_only_with_its_own_addresses() {
     let mut lab = NetworkLab::new(1);
     let lan = "link add name br0 type bridge\nlink set dev br0 up\n";

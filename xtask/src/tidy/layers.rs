@@ -83,7 +83,7 @@ const LAYERS: &[Layer] = &[
     },
     Layer {
         name: "plasmavmc-net",
-        workspace: &[TYPES],
+        workspace: &[TYPES, SANDBOX],
         external: None,
         never: STORES_AND_SERVERS,
     },
