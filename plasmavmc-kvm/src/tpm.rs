@@ -56,16 +56,20 @@ impl Tpm {
             tool = tool.own_file(file, Access::Write);
         }
         let mut command = tool.command().await.map_err(failed)?;
-        // Relative, because a comma in the path would end the option.
-        command.args(["socket", "--tpm2", "--terminate", "--tpmstate", "dir=."]);
+        // The pool may get a device node at any time, and Landlock cannot tell that from a file. So swtpm reaches its
+        // files through this descriptor, which takes the place of its unused standard output.
+        let directory = pool_fs::run(state, pool_fs::open_without_devices).await;
+        let directory = directory.map_err(failed)?;
+        command.args(["socket", "--tpm2", "--terminate", "--tpmstate", "dir=/proc/self/fd/1"]);
         command.args(["--ctrl", "type=unixio,clientfd=0"]);
         if String::from_utf8_lossy(&features).contains(NO_AUTO_SHUTDOWN_FLAG) {
             command.args(["--flags", NO_AUTO_SHUTDOWN_FLAG]);
         }
         let process = command
+            // So that people and scripts see which VM it belongs to.
             .current_dir(state)
             .stdin(Stdio::from(OwnedFd::from(theirs)))
-            .stdout(Stdio::null())
+            .stdout(Stdio::from(directory))
             .stderr(Stdio::null())
             // An interrupt from the terminal of the server is not for the VMs.
             .process_group(0)

@@ -235,6 +235,21 @@ pub fn create_new(path: impl AsRef<Path>, mode: u32) -> io::Result<File> {
     open_with(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)
 }
 
+/// Opens a directory for a program that opens the files in it by itself. No device or link works below the descriptor,
+/// if this process may mount and has Linux 5.14. Otherwise, the options of the pool's mount decide.
+pub fn open_without_devices(directory: impl AsRef<Path>) -> io::Result<OwnedFd> {
+    let opened = open_with(directory, OFlags::PATH | OFlags::DIRECTORY, 0)?;
+    let cannot_mount = [
+        ErrorKind::PermissionDenied,
+        ErrorKind::Unsupported,
+        ErrorKind::InvalidInput,
+    ];
+    match crate::sys::mount_privately(&opened) {
+        Err(error) if cannot_mount.contains(&error.kind()) => Ok(opened.into()),
+        mounted => mounted,
+    }
+}
+
 /// Reads a small file.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let path = path.as_ref();

@@ -1,4 +1,4 @@
-//! What runs between fork and exec. The only unsafe code of this crate.
+//! What runs between fork and exec, and the system calls that rustix lacks. The only unsafe code of this crate.
 #![expect(unsafe_code, reason = "each block states why it is sound")]
 
 use std::fs::File;
@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::fs::{Mode, OFlags};
+use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
 use rustix::process::{self, Resource, Rlimit, Signal};
 
 use crate::Sandbox;
@@ -55,6 +56,30 @@ impl ChildSetup {
         Ok(process::set_parent_process_death_signal(
             self.is_job.then_some(Signal::KILL),
         )?)
+    }
+}
+
+/// Mounts a directory again, with `nodev` and `nosymfollow`. The mount has no path, and ends with its last user.
+pub fn mount_privately(directory: &File) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+    let mount = open_tree(directory, c"", flags)?;
+    let options = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSYMFOLLOW;
+    // The kernel's `struct mount_attr`. Its first field has the options to set.
+    let attributes: [u64; 4] = [options.bits().into(), 0, 0, 0];
+    // SAFETY: the kernel only reads the empty string and the array, whose size it gets. Both outlive the call.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            mount.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            attributes.as_ptr(),
+            size_of_val(&attributes),
+        )
+    };
+    match result {
+        0 => Ok(mount),
+        _ => Err(io::Error::last_os_error()),
     }
 }
 

@@ -1,8 +1,10 @@
 //! The gate to the files of pools, against a pool that plants links, devices and pipes.
 
 use std::fs::{self, Permissions};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,7 +13,7 @@ use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::tool::Tool;
 use plasmavmc_kvm::tpm::Tpm;
 use plasmavmc_sandbox::Access;
-use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags};
+use rustix::fs::{CWD, FileType, Mode, OFlags, RenameFlags, inotify};
 
 const SECRET: &str = "of the host";
 
@@ -183,6 +185,33 @@ async fn no_tpm_starts_in_a_directory_with_a_pipe() {
     rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RWXU, 0).unwrap();
     let refused = Tpm::start(&host.path("pool/tpm")).await.unwrap_err().to_string();
     assert!(refused.contains(pipe.to_str().unwrap()), "{refused}");
+}
+
+#[tokio::test]
+async fn a_running_tpm_opens_no_device_that_appears_in_its_directory() {
+    const CMD_INIT: [u8; 8] = [0, 0, 0, 2, 0, 0, 0, 0];
+    // Only root can make devices and mounts.
+    if !plasmavmc_sandbox::can_switch_users() {
+        return;
+    }
+    let host = Host::new();
+    fs::create_dir(host.path("pool/tpm")).unwrap();
+    let tpm = Tpm::start(&host.path("pool/tpm")).await.unwrap();
+    // swtpm writes its state under this name first.
+    let (device, null) = (host.path("pool/tpm/TMP2-00.permall"), rustix::fs::makedev(1, 3));
+    rustix::fs::mknodat(CWD, &device, FileType::CharacterDevice, Mode::RWXU, null).unwrap();
+    fs::set_permissions(&device, Permissions::from_mode(0o666)).unwrap();
+    let witness = inotify::init(inotify::CreateFlags::CLOEXEC | inotify::CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&witness, &device, inotify::WatchFlags::OPEN).unwrap();
+
+    let mut control = UnixStream::from(tpm.as_fd().try_clone_to_owned().unwrap());
+    let timeout = std::time::Duration::from_secs(30);
+    control.set_read_timeout(Some(timeout)).unwrap();
+    control.write_all(&CMD_INIT).unwrap();
+    control.read_exact(&mut [0; 4]).unwrap();
+    let seen = fs::File::from(witness).read(&mut [0; 256]);
+    assert_eq!(seen.map_err(|error| error.kind()), Err(io::ErrorKind::WouldBlock));
+    assert!(!host.path("pool/tpm/tpm2-00.permall").exists(), "it used another name");
 }
 
 #[tokio::test]
