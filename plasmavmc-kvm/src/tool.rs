@@ -209,7 +209,8 @@ fn share_with_group(path: &Path, gid: u32) -> io::Result<()> {
 /// Only a denial counts. The tool reports any other problem itself.
 pub(crate) fn can_open(path: &Path, access: Access) -> bool {
     let mut needed = rustix::fs::Access::READ_OK;
-    needed.set(rustix::fs::Access::WRITE_OK, access == Access::Write);
+    let writes = matches!(access, Access::Write | Access::WriteDirectory);
+    needed.set(rustix::fs::Access::WRITE_OK, writes);
     rustix::fs::accessat(CWD, path, needed, AtFlags::EACCESS) != Err(rustix::io::Errno::ACCESS)
 }
 

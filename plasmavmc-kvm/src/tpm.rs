@@ -51,7 +51,7 @@ impl Tpm {
         let (ours, theirs) = UnixStream::pair().map_err(failed)?;
         let mut tool = Tool::service(path)
             .limit(rustix::process::Resource::Fsize, MAX_STATE_FILE_BYTES)
-            .own_file(state.to_owned(), Access::Write);
+            .own_file(state.to_owned(), Access::WriteDirectory);
         for file in pool_fs::run(state, list_files).await.map_err(failed)? {
             tool = tool.own_file(file, Access::Write);
         }

@@ -62,8 +62,10 @@ pub enum Access {
     Read,
     /// Read and write existing files.
     Modify,
-    /// Read, write, create and remove regular files and directories.
+    /// Read, write, create and remove regular files and directories. In a pool, it is only for a file.
     Write,
+    /// The same for a directory in a pool, which may hold devices: see [`pool_fs::open_without_devices`].
+    WriteDirectory,
     /// Read files; create, remove and connect to Unix sockets.
     Sockets,
 }
@@ -73,7 +75,7 @@ impl Access {
         use AccessFs::*;
         match self {
             Self::Read => ReadFile | ReadDir | Execute,
-            Self::Write => {
+            Self::Write | Self::WriteDirectory => {
                 ReadFile
                     | ReadDir
                     | WriteFile
@@ -113,7 +115,11 @@ impl Policy {
         policy.paths.clear();
         let mut files = Vec::new();
         for (path, access) in &self.paths {
-            match pool_fs::pin(path) {
+            let pinned = match access {
+                Access::Write => pool_fs::pin_file(path),
+                _ => pool_fs::pin(path),
+            };
+            match pinned {
                 Ok(file) => {
                     policy.allow(file.as_path(), *access);
                     files.push(file);

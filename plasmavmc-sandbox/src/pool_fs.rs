@@ -174,6 +174,15 @@ pub fn pin(path: &Path) -> io::Result<PinnedPath> {
     }
 }
 
+/// Like [`pin`], but refuses a directory in a pool. A Landlock rule for that would also grant the devices in it.
+pub(crate) fn pin_file(path: &Path) -> io::Result<PinnedPath> {
+    let pinned = pin(path)?;
+    if depth(path).is_some() && fs::metadata(&pinned)?.is_dir() {
+        return Err(refusal(path, "is a directory in place of a file"));
+    }
+    Ok(pinned)
+}
+
 /// For calls that do not follow a link in the last name.
 fn pin_parent(path: &Path) -> io::Result<PinnedPath> {
     let Some((depth, pool)) = find_pool(path) else {

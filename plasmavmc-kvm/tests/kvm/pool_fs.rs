@@ -222,3 +222,11 @@ async fn a_tool_gets_no_rule_and_no_group_for_what_a_link_leads_to() {
         host.check_refused(tool.command().await, culprit);
     }
 }
+
+#[tokio::test]
+async fn a_tool_gets_no_rule_for_a_directory_in_place_of_its_file() {
+    let host = Host::new();
+    fs::create_dir(host.path("pool/image")).unwrap();
+    let tool = Tool::job("cat").allow(host.path("pool/image"), Access::Write);
+    host.check_refused(tool.command().await, "pool/image");
+}
