@@ -350,6 +350,32 @@ fn a_replica_is_scrubbed_monthly_and_daily_while_it_is_damaged() {
 }
 
 #[test]
+fn a_damaged_replica_protects_nothing_and_is_no_destination_of_a_migration() {
+    use crate::migration::{MigrationRequest, prepare_record};
+    let mut cluster = with_replica(ReplicaState::InSync);
+    let report = plasmavmc_types::ScrubReport {
+        replica: Some(copies(&mut cluster).replicas[&host_id(3)].id),
+        is_unreadable: true,
+        ..Default::default()
+    };
+    crate::snapshots::tests::change(&mut cluster, 1, |points| points.scrubs = [(host_id(3), report)].into());
+    assert_eq!(unprotected_vms(&cluster.view, 3).len(), 1);
+    let fate = simulate_failure(&cluster.view, &cluster.heard, &[host_id(1)], (3, 2));
+    assert!(matches!(fate[..], [(_, FailoverOutcome::Waits(_))]), "{fate:?}");
+
+    let request = MigrationRequest {
+        vm: vm_id(1),
+        to: Some(host_id(3)),
+        bandwidth_mb: None,
+        operation: crate::samples::operation_id(1),
+    };
+    let refusal = prepare_record(&cluster.view, &cluster.heard, request)
+        .unwrap_err()
+        .message;
+    assert!(refusal.contains("is damaged"), "{refusal}");
+}
+
+#[test]
 fn a_damaged_replica_is_rebuilt_once_and_only_from_an_intact_primary() {
     use crate::snapshots::scrub::{needs_rebuild, record_rebuild};
     fn is_needed(cluster: &Cluster) -> bool {
