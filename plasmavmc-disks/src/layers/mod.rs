@@ -382,3 +382,17 @@ impl From<DisksError> for ApiError {
         rejection_error(code, reason, error_chain(&error))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_unfinished_layer_is_removed_only_after_a_failed_write() {
+        let part = tempfile::NamedTempFile::new().unwrap();
+        for written in [Ok(()), Err("the flush failed")] {
+            assert_eq!(discard_part_on_error(part.path(), written).await, written);
+            assert_eq!(part.path().exists(), written.is_ok());
+        }
+    }
+}
