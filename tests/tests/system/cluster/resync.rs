@@ -338,6 +338,27 @@ mod slow {
     }
 
     #[test]
+    fn a_guest_that_overwrites_its_disk_in_a_small_pool_gets_an_early_checkpoint() {
+        with_a_witness(async |cluster, client| {
+            let shrink = "old=$(mktemp -dp .); cp -a $POOL $old/pool; mount -t tmpfs -o size=400M pool $POOL; cp -a $old/pool/. $POOL";
+            for host in [0, 1] {
+                script(cluster, host, shrink).await?;
+            }
+            let mut request = with_disk("db", "default")?;
+            request.disks[0].size_mb = 128;
+            request.disks[0].set_cache(plasmavmc_proto::api::DiskCache::Writeback);
+            let vm = client.create_running(request).await?;
+            // So few changes never get a checkpoint by the clock. Without one, the pool holds them twice.
+            let steps = "fill() { put db one; guest db 'dd if=/dev/zero of=/dev/vda bs=1M count=100 oflag=direct'; put db two; }
+                uses_less() { (( $(du -sm $POOL | cut -f1) < $1 )); }
+                fill; plasmavmc vm stop db --force; plasmavmc vm update db --replicas 2; protected
+                plasmavmc vm start db; protected
+                fill; soon uses_less 180; protected; has db two";
+            script(cluster, cluster.host_index(&vm.host)?, steps).await
+        });
+    }
+
+    #[test]
     fn a_checkpoint_leaves_a_resync_little_to_send() {
         with_a_witness(async |cluster, client| {
             let mut request = with_disk("db", "default")?;
