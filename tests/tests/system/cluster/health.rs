@@ -122,6 +122,22 @@ mod slow {
         });
     }
 
+    #[test]
+    fn a_qemu_that_hangs_is_killed_and_its_vm_starts_again() {
+        with(NamespaceCluster::build(1), async |cluster| {
+            // QEMU counts as hung after two minutes of silence.
+            let script = r#"SOON_S=300 POLL_S=2
+                plasmavmc vm create hung --vcpus 1 --memory 16M --agent none --display none --disk size=8M
+                qemu() { plasmavmc vm get hung -o json | grep -oP '"pid": *\K[1-9]\d*'; }
+                old=$(qemu); kill -STOP $old
+                is_replaced() { local new; new=$(qemu) && ((new != old)); }
+                soon is_replaced; soon says '^state +running' plasmavmc vm get hung"#;
+            run_script(cluster, 0, script).await?;
+            ensure!(cluster.qemus(0).len() == 1, "{:?}", cluster.qemus(0));
+            Ok(())
+        });
+    }
+
     /// Waits until the status has shown this planned problem for longer than an alert would have taken.
     async fn until_it_has_lasted(cluster: &NamespaceCluster, text: &str) -> Result<()> {
         let client = cluster.client(0)?;
