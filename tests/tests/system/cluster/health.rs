@@ -1,5 +1,19 @@
 //! However a VM is left down or unprotected, an alert with the cause reaches the receiver. Planned work raises none.
 
+use plasmavmc_tests::lab::cluster::NamespaceCluster;
+use plasmavmc_tests::snapshots::run_script;
+
+use crate::cluster::snapshots::with;
+
+#[test]
+fn a_new_vm_that_is_too_large_for_a_replica_comes_with_a_note() {
+    with(NamespaceCluster::build(3), async |cluster| {
+        let script = "says 'gets no replica .* fewer than two hosts have space' \
+            plasmavmc vm create large --vcpus 1 --memory 16M --agent none --stopped --disk size=102400G";
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
+
 mod slow {
     use std::time::Duration;
 
