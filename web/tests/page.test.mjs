@@ -463,6 +463,9 @@ step('a host is drained, and dies under the page, which goes on elsewhere and sh
   await page.begins('Drain…');
   await page.confirms('Drain');
   await page.sees('No VMs would be affected.');
+  await page.opensView('Overview');
+  await page.getByRole('heading', { name: /^Host h3 is (being drained|in maintenance)\./, level: 1 }).waitFor();
+  await page.goBack();
   await page.presses('Activate');
   await page.sees('online');
   if ((await vm('web')).host !== 'h1') await cli('vm migrate web h1');
