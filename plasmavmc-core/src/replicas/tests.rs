@@ -305,6 +305,22 @@ fn replica_step(
 }
 
 #[test]
+fn the_replica_of_a_vm_that_was_forced_off_rejoins_after_a_reboot() {
+    let killed = with(cluster(Some(ReplicaState::InSync)), |copies| copies.live = false);
+    let rebooted = killed.with_power_off(1).with_rebooted_host(3);
+    let action = replica_step(&rebooted, PoolDiskState::Unchanged, &[], Some(1), &[]);
+    let Some(replica::ReplicaAction::Commit(write)) = &action else {
+        panic!("{action:?}")
+    };
+    let (copies, _) = committed(&rebooted, write);
+    let rejoined = &copies.replicas[&host_id(3)];
+    assert_eq!(
+        (rejoined.state, rejoined.boot),
+        (ReplicaState::InSync, boot_of(&rebooted, 3))
+    );
+}
+
+#[test]
 fn an_export_opens_only_after_older_ones_were_killed_and_under_the_boot_of_the_record() {
     use replica::ReplicaAction::{Create, Export, KillExport, Quarantine};
     let copying = cluster(Some(ReplicaState::Syncing));
