@@ -334,7 +334,7 @@ step('snapshots form a tree, and a backup is made', async () => {
 
   await page.opensTab('Backups');
   await page.sees('Backups need a target');
-  await cli(`backup target add nas ${lab.directory}/nas`);
+  const { key } = await json(`backup target add nas ${lab.directory}/nas`);
   await page.presses('Back up now');
   await page.row('manual').getByText('the VM was stopped').waitFor();
   await page.begins('Browse files');
@@ -349,6 +349,11 @@ step('snapshots form a tree, and a backup is made', async () => {
   await page.opensView('Backups');
   await page.sees('key not saved');
   await audit(page);
+  await page.picks('Actions for target nas', 'Edit…');
+  await page.fills({ 'Existing encryption key': key });
+  await page.field('Append-only: the cluster never deletes backups there').check();
+  await page.confirms('Save');
+  assert((await json('backup target list'))[0].is_append_only);
   await page.opensView('Overview');
   await page.getByRole('region', { name: 'Backed up' }).getByText('2 VMs without a backup').waitFor();
   await assert.rejects(cli('pool remove fast'), /in use by VM files/);
