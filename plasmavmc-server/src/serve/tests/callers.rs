@@ -60,9 +60,12 @@ async fn a_small_request_that_would_decode_to_much_is_refused_in_every_protocol(
     let mut routes = plasmavmc_json::rest::ROUTES.iter();
     let rule = routes.find(|route| route.grpc_path() == path).unwrap().rule;
     let line = format!("{} {}", rule.verb, rule.path.trim_start_matches("/api/v1"));
-    let body = format!(r#"{{"environment": {{"vms": [{}{{}}]}}}}"#, "{},".repeat(50_000));
-    let answer = port.rest(&token, &line, &body).await;
-    assert_eq!(refusal(&answer), (429, "TOO_MANY_REQUESTS", ""));
+    // An unknown field never becomes a message, so only the JSON can be charged for it.
+    for field in ["vms", "unknown"] {
+        let body = format!(r#"{{"environment": {{"{field}": [{}{{}}]}}}}"#, "{},".repeat(50_000));
+        let answer = port.rest(&token, &line, &body).await;
+        assert_eq!(refusal(&answer), (429, "TOO_MANY_REQUESTS", ""));
+    }
     port.ends().await;
 }
 
@@ -97,7 +100,8 @@ async fn unfinished_uploads_are_refused_at_the_limit_of_their_caller() {
             axum::body::Body::from_stream(unfinished),
         ))
     });
-    let (first_answer, ..) = futures::future::select_all(uploads).await;
+    let answered = tokio::time::timeout(Duration::from_secs(30), futures::future::select_all(uploads));
+    let (first_answer, ..) = answered.await.expect("no upload was refused");
     assert_account_is_full(&first_answer);
     port.list_vms_as("localhost").await.unwrap();
     port.ends().await;
