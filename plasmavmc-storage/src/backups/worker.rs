@@ -246,6 +246,43 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_manifest_with_too_many_files_is_refused() {
+        let backup = Backup {
+            id: String::new(),
+            vm: "00000000-0000-4000-8000-000000000001".parse().unwrap(),
+            name: String::new(),
+            plan: String::new(),
+            consistency: String::new(),
+            created_at_ms: 0,
+            data_bytes: 0,
+            added_bytes: 0,
+        };
+        for (count, fits) in [(MAX_MANIFEST_FILES, true), (MAX_MANIFEST_FILES + 1, false)] {
+            let mut frames = vec![
+                WorkerFrame::Backups(vec![backup.clone()]),
+                WorkerFrame::Sizes(BTreeMap::new()),
+            ];
+            frames.extend((0..count).map(|number| WorkerFrame::File(number.to_string())));
+            frames.push(WorkerFrame::Done);
+            let answer: Vec<u8> = frames
+                .iter()
+                .flat_map(|frame| frame.encode_header(&[]).unwrap())
+                .collect();
+            let file = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(file.path(), answer).unwrap();
+            let mut cat = Command::new("cat");
+            cat.arg(file.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut child = cat.kill_on_drop(true).spawn().unwrap();
+            let mut worker = BackupWorker {
+                input: child.stdin.take().unwrap(),
+                output: BufReader::new(child.stdout.take().unwrap()),
+                _child: child,
+            };
+            assert_eq!(worker.read_manifest().await.is_ok(), fits, "{count} files");
+        }
+    }
+
+    #[tokio::test]
     async fn a_worker_has_a_limit_of_memory() {
         let mut command = Command::new("sh");
         worker_setup().unwrap().apply_to(command.as_std_mut());
