@@ -68,3 +68,19 @@ fn a_member_of_the_group_is_admin_and_a_container_with_the_same_ids_is_not() {
         run_script(cluster, 0, script).await.map(drop)
     });
 }
+
+#[test]
+fn many_lists_of_backups_at_once_start_few_workers() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        // The previous worker may still be exiting when the next one starts.
+        let script = r#"plasmavmc backup target add nas $LAB/nas >/dev/null
+            for list in {1..8}; do { plasmavmc backup list && echo ok >>ended || echo failed >>ended; } & done
+            touch ended; most=0
+            while (($(wc -l <ended) < 8)); do
+                now=$(pgrep --ns $$ --nslist net -cx plasmavmc-backu || true)
+                most=$((now > most ? now : most)); sleep 0.02
+            done
+            says '^8$' grep -c ok ended; says '^[123] workers' echo $most workers at once"#;
+        run_script(cluster, 0, script).await.map(drop)
+    });
+}
