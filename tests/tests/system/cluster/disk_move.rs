@@ -34,6 +34,19 @@ fn an_image_outlives_the_pool_that_had_its_only_file() {
 }
 
 #[test]
+fn a_move_is_refused_if_the_second_copy_exceeds_a_quota() {
+    let cluster =
+        NamespaceCluster::build_with_pool(1, HostDiskKind::Directory).and_then(NamespaceCluster::with_spare_pool);
+    super::snapshots::with(cluster, async |cluster| {
+        let steps = r#"mkdir bob; as_bob() { HOME=$LAB/bob XDG_CONFIG_HOME=$LAB/bob env -u PLASMAVMC_SERVER plasmavmc "$@"; }
+            as_bob login $(plasmavmc user add bob --role operator --only owner=bob --max-disk 15M 2>&1 | grep -om1 "bob\.[^ ']*")
+            plasmavmc vm create db --label owner=bob --vcpus 1 --memory 64M --agent none --disk pool=default,size=8M
+            refuses 'disk quota exceeded' as_bob vm move-disk db spare"#;
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
+#[test]
 fn a_running_vm_takes_its_snapshots_to_another_pool() {
     with_vm(
         1,
