@@ -37,6 +37,7 @@ add_pool() {
     refuses_export 'belongs to another cluster' $NAS:/srv/nas/taken
     refuses_export 'cannot reach the NFS server' 10.77.0.99:/srv/nas/vms
     plasmavmc pool add nas --nfs $NAS:/srv/nas/vms
+    soon grep -qs "^$NAS:/srv/nas/vms .*nosymfollow" /proc/[0-9]*/mounts
     plasmavmc backup target add nas nfs:$NAS:/srv/nas/backups
 }
 
