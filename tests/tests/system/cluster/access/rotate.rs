@@ -122,7 +122,27 @@ fn a_new_key_interrupts_no_vm_and_no_client_and_the_old_one_opens_nothing() {
 }
 
 mod slow {
+    use plasmavmc_tests::lab::cluster::NamespaceCluster;
+    use plasmavmc_tests::snapshots::run_script;
+
     use super::*;
+    use crate::cluster::snapshots::with;
+
+    #[test]
+    fn both_commands_for_a_theft_end_the_token_of_a_thief() {
+        with(NamespaceCluster::build(3), async |cluster| {
+            cluster.lab()[2].power_cut()?;
+            let script = r#"
+                ask() { curl -qfsSk --noproxy '*' -H "authorization: Bearer $token" "https://$PLASMAVMC_SERVER/api/v1/whoami"; }
+                steal() { token=$(plasmavmc user token create thief $1 --quiet); soon says thief ask; }
+                soon plasmavmc user add thief --role admin
+                steal first; soon plasmavmc cluster remove h3 --stolen --yes
+                SOON_S=20; soon refuses 'error: 401' ask
+                steal second; plasmavmc cluster rotate-ca --stolen --yes
+                soon refuses 'error: 401' ask"#;
+            run_script(cluster, 0, script).await.map(drop)
+        });
+    }
 
     #[test]
     fn a_server_that_dies_during_a_replacement_takes_part_when_it_is_back() {
