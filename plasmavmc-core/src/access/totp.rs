@@ -66,7 +66,9 @@ mod tests {
     use plasmavmc_types::Role;
 
     use super::*;
+    use crate::health::{self, Probes};
     use crate::stored::User;
+    use crate::view::HeartbeatAges;
 
     #[test]
     fn guessing_raises_an_alert_and_gets_one_code_a_day_in_the_end() {
@@ -81,7 +83,8 @@ mod tests {
         for guess in 1..=100 {
             let write = count_wrong_code(&view, &name, 0).unwrap();
             assert!(write.apply_to(&mut view, 1 + guess));
-            assert_eq!(problems(&view).len(), usize::from(guess >= 5));
+            let found = health::problems(&view, &HeartbeatAges::default(), 3, &Probes::default(), 0);
+            assert_eq!(found.contains_key("codes alice"), guess >= 5);
             locked_minutes.push(view.users[&name].value.totp.as_ref().unwrap().locked_until_ms / 60_000);
         }
         assert_eq!(locked_minutes[..7], [0, 0, 0, 0, 2, 4, 8]);
