@@ -264,6 +264,14 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_tool_with_a_user_of_its_own_has_a_limit_of_processes() {
+        let mut bash = Tool::job("bash").command().await.unwrap();
+        let output = bash.args(["--norc", "-c", "ulimit -H -u"]).output().await.unwrap();
+        let is_limited = String::from_utf8_lossy(&output.stdout).trim() == MAX_TASKS.to_string();
+        assert!(is_limited || !plasmavmc_sandbox::can_switch_users(), "{output:?}");
+    }
+
+    #[tokio::test]
     async fn a_file_that_a_tool_has_locked_does_not_make_the_next_one_root() {
         let pool = tempfile::tempdir().unwrap();
         fs::set_permissions(&pool, Permissions::from_mode(0o711)).unwrap();
