@@ -3,12 +3,14 @@
 //! dnsmasq daemonizes and keeps running while the server is down, as VMs do. A restarted server finds it by its pid
 //! file and keeps it, unless its configuration has changed.
 //!
-//! Guests talk to it, so it starts in a sandbox, as a user of its network. It can write only its pid file.
+//! Guests talk to it, so it has a sandbox. It opens its ports and writes its pid file as root. Before it reads a packet,
+//! it becomes the user of its network, who has no capabilities and can write no file.
 //!
 //! Must never happen: a process that is not ours gets a signal; dnsmasq starts without a sandbox, and nobody is told.
 
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,8 +30,11 @@ use crate::{DesiredNetworks, NetError, PrivateNet};
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The domain of a network is `NETWORK.internal`.
 const DOMAIN: &str = "internal";
-/// The only directory in which dnsmasq can write.
+/// The only directory in which dnsmasq can write, while it is root.
 const RUN_DIRECTORY: &str = "run";
+/// The account that dnsmasq switches to. It gets a file in which this is the user of its network. Hosts have it too, for
+/// a server that may not mount that file.
+const ACCOUNT: &str = "nobody";
 const RESOLVER_CONFIG: &str = "/etc/resolv.conf";
 const LIMITS: [(Resource, u64); 4] = [
     (Resource::Data, 256 << 20),
@@ -46,7 +51,7 @@ fn network_directory(state: &Path, network: &PrivateNetwork) -> PathBuf {
     state.join(network.bridge().as_str())
 }
 
-/// What dnsmasq reads when it starts.
+/// What dnsmasq reads when it starts. It broadcasts its offers, because it may not add guests to the ARP table.
 fn configuration(PrivateNet { name, network, .. }: &PrivateNet, mtu: u32, directory: &Path) -> String {
     let (bridge, gateway, directory) = (network.bridge(), network.gateway(), directory.display());
     let (subnet, netmask) = (network.subnet.network(), network.subnet.netmask());
@@ -73,6 +78,7 @@ dhcp-option=option:router{router}
 dhcp-option=option:dns-server,{gateway}
 dhcp-option=option:mtu,{mtu}
 dhcp-authoritative
+dhcp-broadcast
 no-ping
 leasefile-ro
 pid-file={directory}/{RUN_DIRECTORY}/pid
@@ -169,15 +175,23 @@ async fn start(directory: &Path, user: Option<User>) -> Result<(), NetError> {
         return DNSMASQ.run(&[&argument], "").await.map(drop);
     };
     let setup = confine(directory, &user).map_err(NetError::file_io("confine dnsmasq in", directory))?;
-    DNSMASQ.run_confined(setup, &[&argument]).await.map(drop)
+    // Without the name of a group, it keeps the one that it has.
+    let account = format!("--user={ACCOUNT}");
+    let arguments = [argument.as_str(), account.as_str(), "--group="];
+    DNSMASQ.run_confined(setup, &arguments).await.map(drop)
 }
 
 fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
     let writable = directory.join(RUN_DIRECTORY);
     // What an earlier dnsmasq has left there could keep this one from writing its pid file.
     std::fs::remove_dir_all(&writable)?;
-    std::fs::create_dir(&writable)?;
-    std::os::unix::fs::chown(&writable, Some(user.uid), Some(user.gid))?;
+    std::fs::DirBuilder::new().mode(0o755).create(&writable)?;
+    std::os::unix::fs::chown(&writable, Some(0), Some(0))?;
+    let accounts = directory.join("passwd");
+    std::fs::write(
+        &accounts,
+        format!("{ACCOUNT}:x:{}:{}::/:/bin/false\n", user.uid, user.gid),
+    )?;
     let mut policy = Policy {
         has_network: true,
         ..Policy::default()
@@ -191,18 +205,18 @@ fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
     if let Ok(config) = std::fs::canonicalize(RESOLVER_CONFIG) {
         policy.allow(config.with_file_name(""), Access::Read);
     }
-    // It refuses to serve DHCP without the first one, with which it adds guests to the ARP table.
+    // It refuses to start without the first one, although it does not use it.
     let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_BIND_SERVICE;
     Ok(ChildSetup {
         limits: LIMITS.to_vec(),
-        sandbox: Some(Sandbox::new(Some(user), Some(&policy))?.with_capabilities(capabilities)),
+        sandbox: Some(Sandbox::for_daemon(user, &policy, capabilities, &accounts)?),
         ..ChildSetup::default()
     })
 }
 
 /// Ends dnsmasq for all networks that this host does not need any more, and removes their files.
 ///
-/// It also ends one whose bridge is gone: without `CAP_NET_RAW`, it cannot move its DHCP socket to the new bridge.
+/// It also ends one whose bridge is gone or has lost its address: without capabilities, it cannot open its ports again.
 pub async fn stop_unused(state: &Path, desired: &DesiredNetworks, links: &ObservedLinks) -> Result<(), NetError> {
     let mut entries = fs::read_dir(state).await.map_err(NetError::file_io("read", state))?;
     while let Some(entry) = entries.next_entry().await.map_err(NetError::file_io("read", state))? {
@@ -210,7 +224,7 @@ pub async fn stop_unused(state: &Path, desired: &DesiredNetworks, links: &Observ
         let is_desired = desired
             .private_networks
             .iter()
-            .filter(|other| links.has_link(other.network.bridge().as_str()))
+            .filter(|other| links.has_gateway(&other.network))
             .any(|other| network_directory(state, &other.network) == directory);
         if is_desired || !entry.file_name().to_string_lossy().starts_with("pn") {
             continue;
@@ -297,6 +311,7 @@ dhcp-option=option:router,10.90.7.1
 dhcp-option=option:dns-server,10.90.7.1
 dhcp-option=option:mtu,1450
 dhcp-authoritative
+dhcp-broadcast
 no-ping
 leasefile-ro
 pid-file=/state/pn7/run/pid

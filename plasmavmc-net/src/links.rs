@@ -140,6 +140,12 @@ impl ObservedLinks {
         self.link(name).is_some()
     }
 
+    /// Whether the bridge of a network exists, with the address of the gateway.
+    pub fn has_gateway(&self, network: &PrivateNetwork) -> bool {
+        self.link(network.bridge().as_str())
+            .is_some_and(|link| link.has_address(network.gateway().into()))
+    }
+
     fn link(&self, name: &str) -> Option<&Link> {
         self.links.iter().find(|link| link.name == name)
     }
@@ -163,10 +169,7 @@ impl ObservedLinks {
     /// Why this host cannot have a network: it reaches other machines with the same addresses, and would lose them.
     pub fn subnet_conflict(&self, network: &PrivateNetwork) -> Option<String> {
         let bridge = network.bridge();
-        let exists = self
-            .link(bridge.as_str())
-            .is_some_and(|link| link.has_address(network.gateway().into()));
-        if exists {
+        if self.has_gateway(network) {
             return None;
         }
         self.routes.iter().find_map(|route| {

@@ -11,14 +11,17 @@ mod sys;
 mod syscalls;
 mod users;
 
+use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
 
 use landlock::{
     ABI, Access as _, AccessFs, BitFlags, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, Scope,
     path_beneath_rules,
 };
+use rustix::io::Errno;
 use rustix::process::{Gid, Uid};
 use rustix::thread::{self, CapabilitySet};
 use serde::{Deserialize, Serialize};
@@ -157,8 +160,10 @@ pub fn has_landlock() -> bool {
 #[derive(Debug)]
 pub struct Sandbox {
     user: Option<(Uid, Gid, Vec<Gid>)>,
-    /// Those that the user keeps.
+    /// Those that a daemon starts with.
     capabilities: CapabilitySet,
+    /// The file that the process sees as `/etc/passwd`.
+    accounts: Option<CString>,
     ruleset: Option<OwnedFd>,
     filters: Vec<seccompiler::BpfProgram>,
 }
@@ -174,6 +179,7 @@ impl Sandbox {
         Ok(Self {
             user: user.map(User::ids),
             capabilities: CapabilitySet::empty(),
+            accounts: None,
             ruleset: policy
                 .map(Policy::ruleset)
                 .transpose()
@@ -185,16 +191,31 @@ impl Sandbox {
         })
     }
 
-    /// Lets the user keep these capabilities, also in the program that it executes.
-    #[must_use]
-    pub fn with_capabilities(self, capabilities: CapabilitySet) -> Self {
-        Self { capabilities, ..self }
+    /// For a daemon that demands capabilities to start, and then switches to an account by itself.
+    ///
+    /// It starts as root, with only these capabilities and the groups of `user`. Its calls to keep them do nothing, so
+    /// the kernel takes them all at the switch. It looks the account up in the file `accounts`, or in that of the host if
+    /// this process may not mount.
+    pub fn for_daemon(user: &User, policy: &Policy, capabilities: CapabilitySet, accounts: &Path) -> io::Result<Self> {
+        let root = User { uid: 0, ..user.clone() };
+        let mut sandbox = Self::new(Some(&root), Some(policy))?;
+        sandbox.capabilities = capabilities | CapabilitySet::SETUID;
+        sandbox.accounts = Some(CString::new(accounts.as_os_str().as_bytes())?);
+        let filter = syscalls::keep_no_capabilities().map_err(io::Error::other)?;
+        sandbox.filters.push(filter);
+        Ok(sandbox)
     }
 
     /// Confines the calling thread, which has to be the only one, and clears its parent-death signal.
     ///
     /// Only makes system calls, because it also runs between fork and exec.
     pub fn enter(&self) -> io::Result<()> {
+        if let Some(accounts) = &self.accounts {
+            match sys::replace_accounts(accounts) {
+                Ok(()) | Err(Errno::PERM | Errno::ACCESS) => {}
+                Err(errno) => return Err(errno.into()),
+            }
+        }
         let kept = if self.user.is_some() {
             self.capabilities
         } else {
@@ -205,24 +226,17 @@ impl Sandbox {
             let _ = thread::remove_capability_from_bounding_set(capability);
         }
         if let Some((uid, gid, groups)) = &self.user {
-            if !kept.is_empty() {
-                thread::set_keep_capabilities(true)?;
-            }
             thread::set_thread_groups(groups)?;
             thread::set_thread_res_gid(*gid, *gid, *gid)?;
             thread::set_thread_res_uid(*uid, *uid, *uid)?;
         }
         let permitted = thread::capabilities(None)?.permitted & kept;
-        let inheritable = permitted & self.capabilities;
         let sets = thread::CapabilitySets {
             permitted,
             effective: permitted,
-            inheritable,
+            inheritable: CapabilitySet::empty(),
         };
         thread::set_capabilities(None, sets)?;
-        for (_, capability) in inheritable.iter_names() {
-            thread::configure_capability_in_ambient_set(capability, true)?;
-        }
         thread::set_no_new_privs(true)?;
         if let Some(ruleset) = &self.ruleset {
             sys::enforce_ruleset(ruleset)?;

@@ -1,6 +1,7 @@
 //! What runs between fork and exec, and the system calls that rustix lacks. The only unsafe code of this crate.
 #![expect(unsafe_code, reason = "each block states why it is sound")]
 
+use std::ffi::CStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -8,8 +9,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use rustix::fs::{Mode, OFlags};
-use rustix::mount::{MountAttrFlags, OpenTreeFlags, open_tree};
+use rustix::mount::{MountAttrFlags, MountPropagationFlags, OpenTreeFlags, mount_bind, mount_change, open_tree};
 use rustix::process::{self, Resource, Rlimit, Signal};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
 
 use crate::Sandbox;
 
@@ -81,6 +83,15 @@ pub fn mount_privately(directory: &File) -> io::Result<OwnedFd> {
         0 => Ok(mount),
         _ => Err(io::Error::last_os_error()),
     }
+}
+
+/// Shows the calling thread this file as `/etc/passwd`, in a mount namespace of its own.
+pub fn replace_accounts(file: &CStr) -> rustix::io::Result<()> {
+    // SAFETY: only a table of descriptors of its own could confuse other threads, and this flag leaves that shared.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+    // What the host unmounts goes here as well, and the next mount does not reach the host.
+    mount_change(c"/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    mount_bind(file, c"/etc/passwd")
 }
 
 /// The landlock crate does not promise that its version of this call allocates nothing.

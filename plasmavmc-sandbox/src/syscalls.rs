@@ -83,6 +83,16 @@ pub fn filters(has_network: bool) -> Result<Vec<BpfProgram>, BackendError> {
     ])
 }
 
+/// The calls with which a daemon keeps capabilities when it gives up root succeed and do nothing.
+pub fn keep_no_capabilities() -> Result<BpfProgram, BackendError> {
+    let keeps = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, PR_SET_KEEPCAPS as u64)?;
+    let ignored = [
+        (SYS_capset, Vec::new()),
+        (SYS_prctl, vec![SeccompRule::new(vec![keeps])?]),
+    ];
+    compile(ignored.into(), 0)
+}
+
 fn compile(rules: BTreeMap<c_long, Vec<SeccompRule>>, errno: c_int) -> Result<BpfProgram, BackendError> {
     let action = SeccompAction::Errno(errno.cast_unsigned());
     SeccompFilter::new(rules, SeccompAction::Allow, action, std::env::consts::ARCH.try_into()?)?.try_into()

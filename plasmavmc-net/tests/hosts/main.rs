@@ -87,6 +87,18 @@ fn a_guest_gets_its_address_after_somebody_has_deleted_the_bridge() {
 }
 
 #[test]
+fn a_guest_finds_names_after_somebody_has_removed_the_address_of_the_gateway() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    lab.start(&[&web]);
+    lab.servers[0].space.ip("address flush dev pn7\n");
+    let wanted = lab.wanted(0, &[&web]);
+    lab.servers[0].apply(&wanted);
+    let server = Ipv4Addr::new(10, 90, 7, 1);
+    assert_eq!(resolved(&web.space, server, "web.net7.internal"), Some(web.address()));
+}
+
+#[test]
 fn a_name_server_runs_in_a_directory_that_others_cannot_enter_and_the_host_warns() {
     let mut lab = NetworkLab::new(1);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
@@ -100,7 +112,7 @@ fn a_name_server_runs_in_a_directory_that_others_cannot_enter_and_the_host_warns
 }
 
 #[test]
-fn each_network_has_a_confined_name_server_with_a_user_of_its_own() {
+fn each_network_has_a_confined_name_server_with_a_user_of_its_own_and_no_capabilities() {
     let mut lab = NetworkLab::new(1);
     let web = NamespaceVm::new("web", 0, Some(7), 10);
     let other = NamespaceVm::new("other", 0, Some(8), 11);
@@ -109,10 +121,10 @@ fn each_network_has_a_confined_name_server_with_a_user_of_its_own() {
     for pid in lab.servers[0].space.processes().lines() {
         // A step of its start may just have ended.
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        if !status.starts_with("Name:\tdnsmasq") {
+        if !status.starts_with("Name:\tdnsmasq") || status.contains("FDSize:\t0\n") {
             continue;
         }
-        for expected in ["CapPrm:\t0000000000001400", "NoNewPrivs:\t1", "Seccomp:\t2"] {
+        for expected in ["CapPrm:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"] {
             assert!(status.contains(expected), "{status}");
         }
         let uid = status.lines().find_map(|line| line.strip_prefix("Uid:")).unwrap();
@@ -291,10 +303,9 @@ fn offered(vm: &NamespaceVm) -> Ipv4Addr {
         socket
     });
     socket.set_broadcast(true).unwrap();
-    // A request of an Ethernet card, to be answered by broadcast; the cookie; "discover"; the end.
+    // A request of an Ethernet card, which does not ask for a broadcast; the cookie; "discover"; the end.
     let mut request = vec![0; 240];
     request[..3].copy_from_slice(&[1, 1, 6]);
-    request[10] = 0x80;
     request[28..34].copy_from_slice(&vm.card.mac.bytes());
     request[236..].copy_from_slice(&[0x63, 0x82, 0x53, 0x63]);
     request.extend([53, 1, 1, 255]);
