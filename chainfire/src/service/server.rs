@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::unix::UCred;
-use tokio::net::{TcpListener, TcpStream, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -151,7 +151,7 @@ pub async fn serve_connections(
 /// The same for a Unix socket. `is_trusted` authenticates the program that has connected.
 pub async fn serve_local_connections(
     listener: UnixListener,
-    is_trusted: fn(UCred) -> bool,
+    is_trusted: fn(&UnixStream, UCred) -> bool,
     app: axum::Router,
     max_clients: usize,
     stop: CancellationToken,
@@ -163,7 +163,7 @@ pub async fn serve_local_connections(
         let trusted_uid = stream
             .peer_cred()
             .ok()
-            .filter(|peer| is_trusted(*peer))
+            .filter(|peer| is_trusted(&stream, *peer))
             .map(|peer| peer.uid());
         let is_trusted = trusted_uid.is_some();
         let ticket = if is_trusted {

@@ -46,7 +46,7 @@ use plasmavmc_kvm::qemu::InstalledQemu;
 use plasmavmc_kvm::refused::PreflightError;
 use plasmavmc_types::local_socket_name;
 use tokio::net::unix::UCred;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 pub use data_dir::{DataDirError, create_and_lock as claim_directory};
@@ -181,7 +181,7 @@ fn serve_clients(
     stop: CancellationToken,
 ) -> std::io::Result<impl Future<Output = ()>> {
     let local = UnixListener::bind(local_socket_name(listener.local_addr()?))?;
-    let serve_local = |socket: UnixListener, is_trusted: fn(UCred) -> bool| {
+    let serve_local = |socket: UnixListener, is_trusted: fn(&UnixStream, UCred) -> bool| {
         serve_local_connections(socket, is_trusted, router.clone(), MAX_CLIENT_CONNECTIONS, stop.clone())
     };
     let mut sockets = vec![serve_local(local, access::socket::is_trusted_peer)];

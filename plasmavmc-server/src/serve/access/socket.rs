@@ -10,19 +10,24 @@
 //! with `user` networking, its equivalent for containers, or a port forwarder.
 //!
 //! Must never: trust a socket that no program has open any more. The kernel shows those as if they were root's, and a
-//! guest could send a call and hang up.
+//! guest could send a call and hang up. Nor trust a process id alone: the caller can end, and leave its id to a process
+//! of the host's root.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 
 use chainfire::transport::PeerInfo;
+use nix::errno::Errno;
+use nix::sys::socket::{getsockopt, sockopt};
 use plasmavmc_types::GROUP_SOCKET_NAME;
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use tokio::net::unix::UCred;
-use tokio::net::{UnixListener, UnixSocket};
+use tokio::net::{UnixListener, UnixSocket, UnixStream};
 
 /// Its members control the cluster from this machine without a login.
 const ADMIN_GROUP: &str = "plasmavmc";
@@ -55,14 +60,13 @@ pub async fn trusted_user(remote: &PeerInfo) -> Option<String> {
 }
 
 /// For the abstract socket. A process in a pid namespace above the server's has no number here.
-pub fn is_trusted_peer(peer: UCred) -> bool {
-    let process = PathBuf::from(format!("/proc/{}", peer.pid().unwrap_or(0)));
-    has_server_rights(peer.uid()) && (peer.uid() != 0 || has_our_capabilities(&process))
+pub fn is_trusted_peer(stream: &UnixStream, peer: UCred) -> bool {
+    has_server_rights(peer.uid()) && (peer.uid() != 0 || peer_has_our_capabilities(stream, peer.pid().unwrap_or(0)))
 }
 
 /// For the socket of the group. A process keeps its groups after its user was removed from them.
-pub fn is_trusted_peer_or_member(peer: UCred) -> bool {
-    is_trusted_peer(peer) || (!has_server_rights(peer.uid()) && admin_group_member(peer.uid()).is_some())
+pub fn is_trusted_peer_or_member(stream: &UnixStream, peer: UCred) -> bool {
+    is_trusted_peer(stream, peer) || (!has_server_rights(peer.uid()) && admin_group_member(peer.uid()).is_some())
 }
 
 /// The socket of the group, if there is such a group and this server runs as root. VMs do not depend on it, so a server
@@ -116,7 +120,9 @@ fn trusted_tcp_uid(client: SocketAddr, server: SocketAddr) -> Option<u32> {
         accepted.iter().any(|accepted| !accepted.is_disjoint(&own))
     };
     let is_trusted = |process: &PathBuf| {
-        !is_guest_proxy(process) && !forwards(process) && (socket.uid != 0 || has_our_capabilities(process))
+        !is_guest_proxy(process)
+            && !forwards(process)
+            && (socket.uid != 0 || holder_has_our_capabilities(process, socket.inode))
     };
     // Root has to be found, to see its capabilities.
     let is_trusted = (socket.uid != 0 || !holders.is_empty()) && holders.iter().all(is_trusted)
@@ -134,16 +140,89 @@ fn admin_group_member(user: u32) -> Option<String> {
     name_in_admin_group(user, &text("/etc/passwd"), &text("/etc/group"))
 }
 
+/// Whether the process that has connected still has the id `pid`, and has our capabilities.
+fn peer_has_our_capabilities(stream: &UnixStream, pid: i32) -> bool {
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    match getsockopt(stream, sockopt::PeerPidfd) {
+        // In this order: a process that has the id afterwards has had it all the time.
+        Ok(pidfd) => has_our_capabilities(&process) && current_pid(&pidfd) == Some(pid),
+        // Before Linux 6.5. A server without capabilities has none to compare, and may not list the descriptors of root.
+        Err(Errno::ENOPROTOOPT) if effective_capabilities(Path::new("/proc/self")) == Some(0) => {
+            has_our_capabilities(&process)
+        }
+        Err(Errno::ENOPROTOOPT) => match peer_inode(stream) {
+            Ok(inode) => holder_has_our_capabilities(&process, inode),
+            Err(error) => {
+                tracing::warn!(%error, "cannot identify a local caller, so root needs a login: load the kernel module unix_diag");
+                false
+            }
+        },
+        Err(_) => false,
+    }
+}
+
+/// It is -1 once the id is free for another process.
+fn current_pid(pidfd: &OwnedFd) -> Option<i32> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", pidfd.as_raw_fd())).ok()?;
+    let pid = info.lines().find_map(|line| line.strip_prefix("Pid:"))?;
+    pid.trim().parse().ok()
+}
+
+/// The inode of the other end of a connection, or 0 if that is closed. See sock_diag(7).
+fn peer_inode(stream: &UnixStream) -> io::Result<u64> {
+    const SOCK_DIAG_BY_FAMILY: u16 = 20;
+    const NLM_F_REQUEST: u16 = 1;
+    const AF_UNIX: u8 = 1;
+    const UDIAG_SHOW_PEER: u32 = 4;
+    const UNIX_DIAG_PEER: u16 = 2;
+    let inode = u32::try_from(rustix::fs::fstat(stream)?.st_ino).map_err(io::Error::other)?;
+    // A `nlmsghdr`, and a `unix_diag_req` without a cookie.
+    let mut request = [0_u8; 40];
+    request[..4].copy_from_slice(&40_u32.to_ne_bytes());
+    request[4..6].copy_from_slice(&SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request[6..8].copy_from_slice(&NLM_F_REQUEST.to_ne_bytes());
+    request[16] = AF_UNIX;
+    request[24..28].copy_from_slice(&inode.to_ne_bytes());
+    request[28..32].copy_from_slice(&UDIAG_SHOW_PEER.to_ne_bytes());
+    request[32..].fill(0xff);
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let kernel = rustix::net::socket_with(
+        AddressFamily::NETLINK,
+        SocketType::DGRAM,
+        flags,
+        Some(netlink::SOCK_DIAG),
+    )?;
+    rustix::net::send(&kernel, &request, SendFlags::empty())?;
+    // The kernel has answered by now, with a `nlmsghdr`, a `unix_diag_msg` and attributes.
+    let mut answer = [0_u8; 40];
+    rustix::net::recv(&kernel, &mut answer[..], RecvFlags::empty())?;
+    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() || answer[34..36] != UNIX_DIAG_PEER.to_ne_bytes() {
+        return Err(io::Error::other("the kernel does not name the peer of the socket"));
+    }
+    Ok(u32::from_ne_bytes([answer[36], answer[37], answer[38], answer[39]]).into())
+}
+
+/// Whether one and the same process has our capabilities and holds this socket.
+fn holder_has_our_capabilities(process: &Path, inode: u64) -> bool {
+    // The open directory stays that of this process, also if another one gets its id.
+    let Ok(directory) = fs::File::open(process) else {
+        return false;
+    };
+    let pinned = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
+    has_our_capabilities(&pinned) && socket_inodes(&pinned).is_ok_and(|sockets| sockets.contains(&inode))
+}
+
+fn effective_capabilities(process: &Path) -> Option<u64> {
+    let status = fs::read_to_string(process.join("status")).ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}
+
 fn has_our_capabilities(process: &Path) -> bool {
     let own = Path::new("/proc/self");
-    let effective = |process: &Path| {
-        let status = fs::read_to_string(process.join("status")).ok()?;
-        let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"))?;
-        u64::from_str_radix(mask.trim(), 16).ok()
-    };
     // Capabilities count only in their own user namespace.
     let users = |process: &Path| fs::read_to_string(process.join("uid_map")).ok();
-    match (effective(own), effective(process)) {
+    match (effective_capabilities(own), effective_capabilities(process)) {
         (Some(ours), Some(theirs)) => ours & !theirs == 0 && users(own) == users(process),
         _ => false,
     }
@@ -274,6 +353,9 @@ fn may_hold_socket(process: &Path, socket: ProcSocket) -> bool {
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
+    use std::process::Stdio;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
@@ -306,6 +388,30 @@ mod tests {
             drop(client);
             assert_eq!(find_client_socket(address, server), None, "{listen}");
             assert!(trusted_tcp_uid(address, server).is_none(), "{listen}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_process_with_our_capabilities_is_not_trusted_for_the_connection_of_another() {
+        let (stream, client) = UnixStream::pair().unwrap();
+        // It has the capabilities of this process, and stands for one that has got the id of the caller.
+        let mut other = tokio::process::Command::new("cat")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        // Once it answers, it has closed the sockets that it has inherited.
+        other.stdin.as_mut().unwrap().write_all(b"x").await.unwrap();
+        other.stdout.as_mut().unwrap().read_u8().await.unwrap();
+        let inode = peer_inode(&stream).unwrap();
+        assert_eq!(inode, rustix::fs::fstat(&client).unwrap().st_ino);
+        for (pid, expected) in [(std::process::id(), true), (other.id().unwrap(), false)] {
+            let process = PathBuf::from(format!("/proc/{pid}"));
+            assert!(has_our_capabilities(&process));
+            assert_eq!(peer_has_our_capabilities(&stream, pid.cast_signed()), expected);
+            // For TCP, and for older kernels.
+            assert_eq!(holder_has_our_capabilities(&process, inode), expected);
         }
     }
 
