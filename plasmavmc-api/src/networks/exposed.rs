@@ -4,7 +4,8 @@
 //! and is tried again. When a port closes, its connections end.
 //!
 //! A port that another program has held belongs to the host, also while that program restarts and after a reboot. A file
-//! with the number of the port records this, until root removes it.
+//! with the number of the port records this, until root removes it. Servers that share an address, as in the demo, are no such
+//! programs to each other: the one that has a port marks it with an abstract Unix socket, and the others keep trying.
 //!
 //! Must never: listen at another address than the one where the operator lets clients connect; give a guest the clients of
 //! a service of the host.
@@ -26,7 +27,7 @@ use plasmavmc_proto::api::{ConnectRequest, ConnectResponse};
 use plasmavmc_store::task;
 use tokio::fs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream, UdpSocket, UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -68,6 +69,8 @@ struct Sockets {
     address: SocketAddr,
     tcp: TcpListener,
     udp: Option<UdpSocket>,
+    /// The port works without it, so nobody can close a port by taking the name of its mark.
+    mark: Option<UnixListener>,
 }
 
 /// Why a port stays closed on this host.
@@ -75,6 +78,8 @@ struct Sockets {
 enum OpenError {
     #[error("it belongs to another program. If that is gone for good, remove {}", file.display())]
     Held { file: PathBuf },
+    #[error("another server at the same address has opened it")]
+    OtherServer,
     #[error("cannot access {}: {error}", file.display())]
     File { file: PathBuf, error: io::Error },
     #[error(transparent)]
@@ -155,8 +160,16 @@ impl PortForwarder {
                 continue;
             }
             match open_port(&self.listen.with_port(number.get()), &self.held_dir, target.udp).await {
-                Ok(Sockets { address, tcp, udp }) => {
+                Ok(Sockets {
+                    address,
+                    tcp,
+                    udp,
+                    mark,
+                }) => {
                     let mut task = JoinSet::new();
+                    if let Some(mark) = mark {
+                        task.spawn(task::boxed(keep_mark(mark)));
+                    }
                     if let Some(socket) = udp {
                         let member = Arc::clone(&self.member);
                         task.spawn(task::boxed(super::udp::forward(member, socket, address.ip(), *target)));
@@ -202,7 +215,13 @@ async fn open_port(address: &Listen, held_dir: &Path, with_udp: bool) -> Result<
         sleep(CLOSE_DELAY).await;
         bound = bind(address, with_udp).await;
     }
-    if !bound.as_ref().is_err_and(OpenError::is_in_use) || !has_service(address.port()).await? {
+    if !bound.as_ref().is_err_and(OpenError::is_in_use) {
+        return bound;
+    }
+    if is_marked(address).await? {
+        return Err(OpenError::OtherServer);
+    }
+    if !has_service(address.port()).await? {
         return bound;
     }
     let recorded = async {
@@ -214,6 +233,29 @@ async fn open_port(address: &Listen, held_dir: &Path, with_udp: bool) -> Result<
         Ok(()) => OpenError::Held { file },
         Err(error) => OpenError::File { file, error },
     })
+}
+
+fn mark_name(address: &Listen) -> String {
+    format!("\0plasmavmc-exposed-{address}")
+}
+
+/// Whether a server has opened this port for a VM. Anybody can take the name, so only our own user is believed.
+async fn is_marked(address: &Listen) -> io::Result<bool> {
+    // A full queue fails at once.
+    let Ok(mark) = UnixStream::connect(mark_name(address)).await else {
+        return Ok(false);
+    };
+    let (own, _) = UnixStream::pair()?;
+    Ok(mark.peer_cred()?.uid() == own.peer_cred()?.uid())
+}
+
+/// Empties the queue of a mark, which the other servers would fill.
+async fn keep_mark(mark: UnixListener) {
+    loop {
+        if mark.accept().await.is_err() {
+            sleep(ACCEPT_RETRY_INTERVAL).await;
+        }
+    }
 }
 
 /// Whether a program waits for clients at this port. An outgoing connection has its port by chance, and leaves no claim.
@@ -241,13 +283,18 @@ async fn has_service(port: u16) -> Result<bool, OpenError> {
 
 async fn bind(address: &Listen, with_udp: bool) -> Result<Sockets, OpenError> {
     let tcp = transport::bind(&address.to_string()).await?;
-    let address = tcp.local_addr()?;
+    let local = tcp.local_addr()?;
     let udp = if with_udp {
-        Some(UdpSocket::bind(address).await?)
+        Some(UdpSocket::bind(local).await?)
     } else {
         None
     };
-    Ok(Sockets { address, tcp, udp })
+    Ok(Sockets {
+        address: local,
+        tcp,
+        udp,
+        mark: UnixListener::bind(mark_name(address)).ok(),
+    })
 }
 
 /// Accepts the clients of one port. `listen` is the address of the listener.
@@ -363,6 +410,20 @@ mod tests {
         };
         fs::remove_file(file).await.unwrap();
         assert!(open_port(&address, &held_dir, false).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_server_takes_over_the_port_of_another_one_at_the_same_address() {
+        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        // No other test uses this address, so the port stays free.
+        let free = TcpListener::bind("127.0.0.95:0").await.unwrap();
+        let address: Listen = free.local_addr().unwrap().to_string().parse().unwrap();
+        drop(free);
+        let sockets = open_port(&address, first.path(), false).await.unwrap();
+        let opened = open_port(&address, second.path(), false).await;
+        assert!(matches!(opened, Err(OpenError::OtherServer)));
+        drop(sockets);
+        assert!(open_port(&address, second.path(), false).await.is_ok());
     }
 
     #[tokio::test]
