@@ -28,6 +28,8 @@ use crate::{DesiredNetworks, NetError, PrivateNet};
 
 /// dnsmasq ends within milliseconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often to look for processes that have started while the others were ended.
+const STOP_ROUNDS: usize = 10;
 /// The domain of a network is `NETWORK.internal`.
 const DOMAIN: &str = "internal";
 /// The only directory in which dnsmasq can write, while it is root.
@@ -119,13 +121,12 @@ pub async fn serve_network(
     fs::create_dir_all(directory.join(RUN_DIRECTORY))
         .await
         .map_err(NetError::file_io("create", &directory))?;
+    let user = User::for_network(network.network.number);
     let mut process = find_process(&directory).await;
     let (path, text) = (directory.join("conf"), configuration(network, mtu, &directory));
     // The old process ends before the file changes. So the file always describes the process that runs.
-    if !file_has_content(&path, &text).await {
-        if let Some(old) = process.take() {
-            terminate(old).await?;
-        }
+    if process.is_none() || !file_has_content(&path, &text).await {
+        stop(process.take(), user.as_ref()).await?;
         fs::write(&path, text)
             .await
             .map_err(NetError::file_io("write", &path))?;
@@ -143,7 +144,6 @@ pub async fn serve_network(
             needs_reload = true;
         }
     }
-    let user = User::for_network(network.network.number);
     let is_readable = || std::fs::File::open(&path).is_ok();
     let is_locked_out = user.as_ref().is_some_and(|user| !user.passes(is_readable));
     match process {
@@ -226,12 +226,12 @@ pub async fn stop_unused(state: &Path, desired: &DesiredNetworks, links: &Observ
             .iter()
             .filter(|other| links.has_gateway(&other.network))
             .any(|other| network_directory(state, &other.network) == directory);
-        if is_desired || !entry.file_name().to_string_lossy().starts_with("pn") {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let Some(number) = name.strip_prefix("pn").filter(|_| !is_desired) else {
             continue;
-        }
-        if let Some(process) = find_process(&directory).await {
-            terminate(process).await?;
-        }
+        };
+        let user = number.parse().ok().and_then(User::for_network);
+        stop(find_process(&directory).await, user.as_ref()).await?;
         fs::remove_dir_all(&directory)
             .await
             .map_err(NetError::file_io("remove", &directory))?;
@@ -264,10 +264,61 @@ async fn find_process(directory: &Path) -> Option<OwnedFd> {
     arguments.any(|argument| argument == own.as_bytes()).then_some(process)
 }
 
+/// The processes in this network namespace with the group of a network, which they cannot change. Servers in other
+/// namespaces have the same groups.
+fn find_members(user: &User) -> io::Result<Vec<OwnedFd>> {
+    let namespace = std::fs::read_link("/proc/thread-self/ns/net")?;
+    let group = format!("\nGid:\t{}\t", user.gid);
+    let open_member = |entry: std::fs::DirEntry| {
+        let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let process = pidfd_open(pid, PidfdFlags::empty()).ok()?;
+        // It has the name of the process, which may be any bytes.
+        let status = std::fs::read(entry.path().join("status")).ok()?;
+        let is_member = String::from_utf8_lossy(&status).contains(&group)
+            && std::fs::read_link(entry.path().join("ns/net")).ok()? == namespace;
+        is_member.then_some(process)
+    };
+    Ok(std::fs::read_dir("/proc")?.flatten().filter_map(open_member).collect())
+}
+
+/// Ends dnsmasq and what it has started. One that was taken over may have another name or id than in its pid file.
+async fn stop(known: Option<OwnedFd>, user: Option<&User>) -> Result<(), NetError> {
+    if let Some(process) = known {
+        terminate(process).await?;
+    }
+    let Some(user) = user else {
+        return Ok(());
+    };
+    for _ in 0..STOP_ROUNDS {
+        let members = find_members(user).map_err(|source| NetError::Io {
+            what: "list the processes of dnsmasq".to_owned(),
+            source,
+        })?;
+        if members.is_empty() {
+            return Ok(());
+        }
+        // All at once, so that none replaces another. `terminate` reports the same error.
+        for process in &members {
+            let _ = pidfd_send_signal(process, Signal::KILL);
+        }
+        for process in members {
+            terminate(process).await?;
+        }
+    }
+    Err(NetError::Failed {
+        program: DNSMASQ.name,
+        message: format!(
+            "it keeps starting processes. End all of those with the group id {}",
+            user.gid
+        ),
+    })
+}
+
 /// Ends a process and waits until it has released its sockets.
 async fn terminate(process: OwnedFd) -> Result<(), NetError> {
     let ending = tokio::task::spawn_blocking(move || {
-        pidfd_send_signal(&process, Signal::TERM)?;
+        // It has nothing to save, and could ignore another signal.
+        pidfd_send_signal(&process, Signal::KILL)?;
         let deadline = Timespec {
             tv_sec: EXIT_TIMEOUT.as_secs().cast_signed(),
             tv_nsec: 0,

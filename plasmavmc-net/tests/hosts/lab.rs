@@ -12,6 +12,7 @@ use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -190,6 +191,10 @@ impl NamespaceHost {
     /// Forgets everything, like a server that was killed.
     pub fn restart(&mut self) {
         self.host = HostNetwork::new(self.state.path().to_owned());
+    }
+
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.state.path().join(file)
     }
 
     pub fn files(&self) -> usize {

@@ -10,12 +10,15 @@ mod ports;
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use lab::{NamespaceVm, NetNamespace, NetworkLab, STRANGER, VAULT, subnet};
 use nix::sys::socket::sockopt::{BindToDevice, TcpMaxSeg};
 use nix::sys::socket::{getsockopt, setsockopt};
 use plasmavmc_net::{DesiredNetworks, VlanNet};
+use plasmavmc_sandbox::User;
 use plasmavmc_types::{BridgeName, ShortName, VlanId};
 
 const SOON: Duration = Duration::from_secs(5);
@@ -131,6 +134,26 @@ fn each_network_has_a_confined_name_server_with_a_user_of_its_own_and_no_capabil
         users.insert(uid.split_whitespace().next().unwrap().parse::<u32>().unwrap());
     }
     assert!(users.len() == 2 && users.iter().all(|uid| *uid > 1 << 30), "{users:?}");
+}
+
+#[test]
+fn a_name_server_that_was_taken_over_keeps_its_pid_file_and_ends_with_its_network() {
+    let mut lab = NetworkLab::new(1);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    lab.start(&[&web]);
+    let user = User::for_network(7).unwrap();
+    let file = lab.servers[0].path("pn7/run/pid");
+    assert!(user.passes(|| std::fs::read(&file).is_ok()));
+    assert!(!user.passes(|| std::fs::write(&file, "1").is_ok() || std::fs::remove_file(&file).is_ok()));
+
+    // One stands for a child of dnsmasq with another name, and one for the dnsmasq of another server.
+    let spawn = || Command::new("sleep").arg("600").uid(user.uid).gid(user.gid).spawn();
+    let mut children = [&lab.servers[0].space, &lab.stranger].map(|space| space.within(spawn));
+    lab.servers[0].apply(&DesiredNetworks::default());
+    assert_eq!(lab.servers[0].space.processes(), "");
+    for (child, has_ended) in children.iter_mut().zip([true, false]) {
+        assert_eq!(child.as_mut().unwrap().try_wait().unwrap().is_some(), has_ended);
+    }
 }
 
 #[test]
