@@ -17,12 +17,12 @@ use plasmavmc_guard::wire::Cgroup;
 use plasmavmc_types::{VmId, VmSpec};
 
 const CONTROLLERS: [&str; 3] = ["cpu", "memory", "io"];
-/// The kernel's default is 100.
+/// The kernel's default is 100. All jobs together get as much as one vCPU: with less, they time out on a busy host.
 const WEIGHTS: [(&str, u16); 5] = [
     ("host", 1000),
     ("vms", 100),
     ("vms/services", 400),
-    ("vms/jobs", 25),
+    ("vms/jobs", 100),
     ("vms/adopted", 400),
 ];
 const WEIGHT_PER_VCPU: u32 = 100;

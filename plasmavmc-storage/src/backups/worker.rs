@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use super::frame::MAX_PAYLOAD_BYTES;
 use super::{Backup, BackupError, BackupManifest, WorkerFrame, WorkerRequest};
 
 const WORKER_PROGRAM: &str = "plasmavmc-backup";
-/// A worker sends a keepalive every few seconds, but has a lower CPU priority than the guests.
+/// A worker sends a keepalive every few seconds, but may have to wait for a processor.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Enough for a list of 80,000 backups. Strings are cut, because error messages end up in the store.
 const HEADER_LIMIT: AnswerLimit = AnswerLimit {
@@ -48,12 +49,7 @@ impl BackupWorker {
         if !program.is_file() {
             return Err(BackupError::Worker(format!("{} is not installed", program.display())));
         }
-        let mut command = Command::new("nice");
-        // It enters its sandbox itself, because that needs access to a target that may hang.
-        worker_setup()?.apply_to(command.as_std_mut());
-        let mut child = command
-            .args(["-n", "10"])
-            .arg(program)
+        let mut child = worker_command(&program)?
             .arg("worker")
             // With it, rustic puts a backtrace into each of its messages.
             .env_remove("RUST_BACKTRACE")
@@ -194,13 +190,19 @@ fn memory_limit_mb() -> u64 {
     (host_memory_mb("/proc/meminfo".as_ref()).unwrap_or(0) / 4).max(MIN_MEMORY_MB)
 }
 
-fn worker_setup() -> io::Result<ChildSetup> {
-    Ok(ChildSetup {
+/// Only its cgroup ranks a worker behind the guests. Each request derives the key of its repository first, which takes
+/// half a second of a processor while a caller waits. With a nice value, that takes ten times as long on a busy host.
+fn worker_command(program: &Path) -> io::Result<Command> {
+    // It enters its sandbox itself, because that needs access to a target that may hang.
+    let setup = ChildSetup {
         cgroup: cgroups::membership_file(true)?,
         limits: vec![(Resource::Data, memory_limit_mb() << 20)],
         is_job: true,
         ..ChildSetup::default()
-    })
+    };
+    let mut command = Command::new(program);
+    setup.apply_to(command.as_std_mut());
+    Ok(command)
 }
 
 fn timeout_error() -> BackupError {
@@ -283,9 +285,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_worker_is_not_nicer_than_its_server() {
+        // Without arguments, it prints its own nice value.
+        let worker = worker_command(Path::new("nice")).unwrap().output().await.unwrap();
+        let server = Command::new("nice").output().await.unwrap();
+        assert!(worker.status.success(), "{worker:?}");
+        assert_eq!(worker.stdout, server.stdout);
+    }
+
+    #[tokio::test]
     async fn a_worker_has_a_limit_of_memory() {
-        let mut command = Command::new("sh");
-        worker_setup().unwrap().apply_to(command.as_std_mut());
+        let mut command = worker_command(Path::new("sh")).unwrap();
         let output = command.args(["-c", "ulimit -H -d"]).output().await.unwrap();
         let limit_kb: u64 = String::from_utf8_lossy(&output.stdout).trim().parse().unwrap();
         assert_eq!(limit_kb, memory_limit_mb() << 10);
