@@ -3,7 +3,7 @@
 //! ```text
 //! ROOT/host            the guard and the name servers, once the server that started them has stopped
 //! ROOT/vms/vm-ID       one QEMU. It is frozen as a whole
-//! ROOT/vms/services    swtpm and the storage daemons of replicas, which guests wait for
+//! ROOT/vms/services    swtpm, the storage daemons of replicas and short commands of Ceph, which guests wait for
 //! ROOT/vms/jobs        backups, imports, qemu-img
 //! ROOT/vms/adopted     QEMUs that were started without a cgroup
 //! ```

@@ -35,6 +35,7 @@ pub struct Tool {
     policy: Policy,
     setup: ChildSetup,
     uid: Option<u32>,
+    is_urgent: bool,
 }
 
 impl Tool {
@@ -51,6 +52,11 @@ impl Tool {
             program: resolve_program(program.as_ref()),
             ..Self::default()
         }
+    }
+
+    /// Gives a job the share of the processors that services have, because VMs wait for it.
+    pub fn urgent(self, is_urgent: bool) -> Self {
+        Self { is_urgent, ..self }
     }
 
     pub fn program(&self) -> &Path {
@@ -109,7 +115,7 @@ impl Tool {
         self.policy.paths.extend(self.files);
         self.policy.allow(installation(&self.program), Access::Read);
         self.setup.sandbox = Some(Sandbox::new(user.as_ref(), Some(&self.policy))?);
-        self.setup.cgroup = cgroups::membership_file(self.setup.is_job)?;
+        self.setup.cgroup = cgroups::membership_file(self.setup.is_job && !self.is_urgent)?;
         let mut command = Command::new(self.program);
         // Error messages are parsed, so they must be in English.
         command.env_clear().env("LC_ALL", "C").kill_on_drop(self.setup.is_job);

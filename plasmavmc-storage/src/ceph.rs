@@ -116,7 +116,10 @@ impl Ceph {
         arguments: &[&str],
         input: Stdio,
     ) -> Result<Vec<u8>, CephError> {
-        let mut command = tool.with_ceph(Some(&self.0)).command().await?;
+        let is_bulk =
+            program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
+        // The others fence clients, and decide whether the pool is offered.
+        let mut command = tool.urgent(!is_bulk).with_ceph(Some(&self.0)).command().await?;
         command
             .current_dir("/")
             .arg("--conf")
@@ -134,8 +137,6 @@ impl Ceph {
             io::ErrorKind::NotFound => CephError::NotInstalled(program),
             _ => error.into(),
         })?;
-        let is_bulk =
-            program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
         let limit = if is_bulk { BULK_TIMEOUT } else { COMMAND_TIMEOUT };
         let output = timeout(limit, child.wait_with_output());
         // Killed, they would stay connected to the image for 30 s, and delay its VM. It does no harm if they end late.

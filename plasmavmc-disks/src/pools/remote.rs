@@ -30,7 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const USAGE_INTERVAL: Duration = Duration::from_secs(30);
 /// Each trial changes Ceph's map of OSDs.
 const FENCE_TRIAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-const CHECK_TIMEOUT: Duration = Duration::from_secs(12);
+/// For each step of a check. The first check runs eight programs, and on a busy host their sum says nothing about Ceph.
+const STEP_TIMEOUT: Duration = Duration::from_secs(12);
 /// From the range for documentation, so no client has it.
 const TRIAL_ADDRESS: &str = "192.0.2.1:0/1";
 const OWNER_OBJECT: &str = "plasmavmc";
@@ -128,10 +129,7 @@ impl RemotePool {
             let checked = match (&self.storage, self.storage.problem()) {
                 (_, Some((field, problem))) => Err(io::Error::other(format!("{field} {problem}"))),
                 (RemoteStorage::Nfs(export), _) => self.check_nfs(export).await,
-                (RemoteStorage::Ceph(source), _) => {
-                    let checked = timeout(CHECK_TIMEOUT, checks.run(&self, source)).await;
-                    checked.unwrap_or_else(|_| Err(io::Error::other(CephError::Unreachable)))
-                }
+                (RemoteStorage::Ceph(source), _) => checks.run(&self, source).await,
             };
             let pause = if checked.is_ok() {
                 CHECK_INTERVAL
@@ -223,20 +221,20 @@ impl CephChecks {
     async fn run(&mut self, pool: &RemotePool, source: &CephSource) -> io::Result<RemoteStatus> {
         let ceph = ceph_client(source, &pool.directory);
         let (config, text) = (ceph.0.config.clone(), config_text(&source.monitors, &source.key));
-        blocking_io(move || {
+        let written = blocking_io(move || {
             pool_fs::create_dir_all(&config.with_file_name(""), 0o711)?;
             match pool_fs::read(&config) {
                 Ok(found) if found == text.as_bytes() => Ok(()),
                 _ => replace_synced(&config, text.as_bytes()),
             }
-        })
-        .await?;
+        });
+        timeout(STEP_TIMEOUT, written).await??;
         let owner = self.connect(&ceph, pool).await.map_err(io::Error::other)?;
         pool.check_owner(&owner, &format!("run `rados -p {} rm {OWNER_OBJECT}`", source.pool))?;
         match &self.usage {
             Some((at, status)) if at.elapsed() < USAGE_INTERVAL => Ok(status.clone()),
             _ => {
-                let status = usage(&ceph).await.map_err(io::Error::other)?;
+                let status = step(usage(&ceph)).await.map_err(io::Error::other)?;
                 Ok(self.usage.insert((Instant::now(), status)).1.clone())
             }
         }
@@ -244,22 +242,26 @@ impl CephChecks {
 
     /// Returns the owner of the pool.
     async fn connect(&mut self, ceph: &Ceph, pool: &RemotePool) -> Result<Vec<u8>, CephError> {
-        let owner = ceph.get(OWNER_OBJECT, OWNER_KEY).await?;
+        let owner = step(ceph.get(OWNER_OBJECT, OWNER_KEY)).await?;
         if self.fenced_at.is_none_or(|at| at.elapsed() > FENCE_TRIAL_INTERVAL) {
-            Ceph::check_qemu_driver().await?;
-            ceph.blocklist(TRIAL_ADDRESS, Duration::from_secs(1)).await?;
+            step(Ceph::check_qemu_driver()).await?;
+            step(ceph.blocklist(TRIAL_ADDRESS, Duration::from_secs(1))).await?;
             self.fenced_at = Some(Instant::now());
         }
         match owner {
             Some(owner) => Ok(owner),
             // The write would wait until there is space.
-            None if ceph.is_full().await? => Err(CephError::Full(ceph.0.pool.clone())),
+            None if step(ceph.is_full()).await? => Err(CephError::Full(ceph.0.pool.clone())),
             None => {
-                ceph.set(OWNER_OBJECT, OWNER_KEY, pool.owner().as_bytes()).await?;
-                Ok(ceph.get(OWNER_OBJECT, OWNER_KEY).await?.unwrap_or_default())
+                step(ceph.set(OWNER_OBJECT, OWNER_KEY, pool.owner().as_bytes())).await?;
+                Ok(step(ceph.get(OWNER_OBJECT, OWNER_KEY)).await?.unwrap_or_default())
             }
         }
     }
+}
+
+async fn step<T>(work: impl Future<Output = Result<T, CephError>>) -> Result<T, CephError> {
+    timeout(STEP_TIMEOUT, work).await.map_err(|_| CephError::Unreachable)?
 }
 
 async fn usage(ceph: &Ceph) -> Result<RemoteStatus, CephError> {
