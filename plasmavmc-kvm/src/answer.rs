@@ -1,5 +1,5 @@
-//! The one reader for what confined programs and guests answer: QEMU, storage daemons, qemu-img, swtpm, the guest agent
-//! and the backup worker.
+//! The one reader for what confined programs and guests answer: QEMU, storage daemons, qemu-img, swtpm, the guest agent,
+//! the programs of Ceph and the backup worker.
 //!
 //! A parsed value takes over a hundred times the memory of its text, so the values are counted before anything is
 //! parsed. The depth is limited by `serde_json`, to 128 levels.
@@ -168,7 +168,7 @@ pub async fn read_line(input: &mut (impl AsyncBufRead + Unpin), limit: AnswerLim
 }
 
 /// Reads all that a program prints, as one answer.
-pub(crate) async fn read_to_end(mut input: impl AsyncBufRead + Unpin, limit: AnswerLimit) -> io::Result<Vec<u8>> {
+pub async fn read_to_end(mut input: impl AsyncBufRead + Unpin, limit: AnswerLimit) -> io::Result<Vec<u8>> {
     let mut answer = Answer::default();
     loop {
         let bytes = input.fill_buf().await?;

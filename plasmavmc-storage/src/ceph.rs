@@ -4,16 +4,21 @@
 
 use std::io::{self, Seek, Write};
 use std::ops::Range;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
+use plasmavmc_kvm::answer::{self, AnswerLimit};
 use plasmavmc_kvm::argv::CephAccess;
 use plasmavmc_kvm::launcher::LaunchCommandExt;
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::tool::Tool;
 use plasmavmc_sandbox::Access;
+use rustix::process::Resource;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, BufReader};
+use tokio::process::Child;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Longer than Ceph waits for the lock of a dead client.
@@ -26,6 +31,18 @@ const USAGE_RETRIES: usize = 8;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// With fast-diff, a backup need not ask for each object whether it has changed.
 const IMAGE_FEATURES: &str = "layering,exclusive-lock,object-map,fast-diff,deep-flatten";
+/// Enough for a blocklist of 50,000 clients.
+const TEXT_LIMIT: AnswerLimit = AnswerLimit::new(4 << 20, 4 << 20);
+/// Enough for the usage of 50,000 images and snapshots.
+const JSON_LIMIT: AnswerLimit = AnswerLimit {
+    objects: 64_000,
+    ..AnswerLimit::new(16 << 20, 500_000)
+};
+/// Kept of the beginning of a program's log, and again of its end.
+const LOG_PART_BYTES: usize = 32 << 10;
+const MAX_REASON_BYTES: usize = 1000;
+/// The largest value, the firmware state of a VM, is much smaller.
+const MAX_VALUE_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CephError {
@@ -105,7 +122,7 @@ pub struct Ceph(pub CephAccess);
 
 impl Ceph {
     async fn run(&self, program: &'static str, arguments: &[&str]) -> Result<Vec<u8>, CephError> {
-        self.run_with(program, Tool::job(program), arguments, Stdio::null())
+        self.run_with(program, Tool::job(program), arguments, Stdio::null(), TEXT_LIMIT)
             .await
     }
 
@@ -115,6 +132,7 @@ impl Ceph {
         tool: Tool,
         arguments: &[&str],
         input: Stdio,
+        output_limit: AnswerLimit,
     ) -> Result<Vec<u8>, CephError> {
         let is_bulk =
             program == "rbd" && matches!(arguments, ["rm" | "resize" | "diff" | "du", ..] | ["snap", "purge", ..]);
@@ -138,7 +156,7 @@ impl Ceph {
             _ => error.into(),
         })?;
         let limit = if is_bulk { BULK_TIMEOUT } else { COMMAND_TIMEOUT };
-        let output = timeout(limit, child.wait_with_output());
+        let output = timeout(limit, collect_output(program, child, output_limit));
         // Killed, they would stay connected to the image for 30 s, and delay its VM. It does no harm if they end late.
         let output = if matches!(arguments, ["snap", "rm", ..] | ["lock", "ls", ..]) {
             tokio::spawn(output).await.map_err(io::Error::from)?
@@ -168,7 +186,9 @@ impl Ceph {
         let is_message = |line: &&str| !line.is_empty() && !line.starts_with(|it: char| it.is_ascii_digit());
         let crash = stderr.lines().find(|line| line.contains("FAILED ceph_assert"));
         let reason = crash.or_else(|| stderr.lines().rfind(is_message));
-        let message = format!("`{command}` failed: {}", reason.unwrap_or(stderr).trim());
+        let reason = reason.unwrap_or(stderr).trim();
+        let reason = &reason[..reason.floor_char_boundary(MAX_REASON_BYTES)];
+        let message = format!("`{command}` failed: {reason}");
         if has(&["handle_auth_bad_method", "failed to decode key", "cannot parse key"]) {
             CephError::Authentication(user)
         } else if has(&["timed out", "(110)"]) {
@@ -199,7 +219,19 @@ impl Ceph {
     }
 
     async fn query<T: DeserializeOwned>(&self, program: &'static str, arguments: &[&str]) -> Result<T, CephError> {
-        let output = self.run(program, &[arguments, &["--format", "json"]].concat()).await?;
+        self.query_with(program, arguments, JSON_LIMIT).await
+    }
+
+    async fn query_with<T: DeserializeOwned>(
+        &self,
+        program: &'static str,
+        arguments: &[&str],
+        limit: AnswerLimit,
+    ) -> Result<T, CephError> {
+        let arguments = [arguments, &["--format", "json"]].concat();
+        let output = self
+            .run_with(program, Tool::job(program), &arguments, Stdio::null(), limit)
+            .await?;
         Ok(serde_json::from_slice(&output)?)
     }
 
@@ -210,12 +242,8 @@ impl Ceph {
     /// Fails unless the QEMU of this host can open RBD images.
     pub async fn check_qemu_driver() -> Result<(), CephError> {
         let mut command = Tool::job("qemu-img").command().await?;
-        let help = command
-            .arg("--help")
-            .stdout(Stdio::piped())
-            .launch()
-            .await?
-            .wait_with_output();
+        command.arg("--help").stdout(Stdio::piped()).stderr(Stdio::piped());
+        let help = collect_output("qemu-img", command.launch().await?, TEXT_LIMIT);
         let help = timeout(COMMAND_TIMEOUT, help).await.map_err(io::Error::from)??;
         let has_driver = String::from_utf8_lossy(&help.stdout)
             .split_whitespace()
@@ -310,7 +338,12 @@ impl Ceph {
     }
 
     /// Where an image or a snapshot has data, or differs from an earlier snapshot of the same image.
-    pub async fn changed_ranges(&self, image: &str, since: Option<&str>) -> Result<Vec<Range<u64>>, CephError> {
+    pub async fn changed_ranges(
+        &self,
+        image: &str,
+        size_mb: u64,
+        since: Option<&str>,
+    ) -> Result<Vec<Range<u64>>, CephError> {
         #[derive(Deserialize)]
         struct Extent {
             offset: u64,
@@ -318,11 +351,9 @@ impl Ceph {
         }
         let mut arguments = vec!["diff", image, "--whole-object"];
         arguments.extend(since.into_iter().flat_map(|since| ["--from-snap", since]));
-        let extents: Vec<Extent> = self.query("rbd", &arguments).await?;
-        Ok(extents
-            .iter()
-            .map(|it| it.offset..it.offset.saturating_add(it.length))
-            .collect())
+        let extents: Vec<Extent> = self.query_with("rbd", &arguments, diff_limit(size_mb)).await?;
+        let ranges = extents.iter().map(|it| it.offset..it.offset.saturating_add(it.length));
+        Ok(without_overlaps(ranges.collect()))
     }
 
     /// The addresses of the clients that have an image open. One that is silent for 30 s is left out.
@@ -401,12 +432,20 @@ impl Ceph {
     pub async fn get(&self, object: &str, key: &str) -> Result<Option<Vec<u8>>, CephError> {
         // Without a file, the program prints a hex dump.
         let file = tempfile::NamedTempFile::new_in(self.0.config.with_file_name(""))?;
-        let tool = Tool::job("rados").own_file(file.path().to_owned(), Access::Write);
+        let tool = Tool::job("rados")
+            .own_file(file.path().to_owned(), Access::Write)
+            .limit(Resource::Fsize, MAX_VALUE_BYTES);
         let path = file.path().to_string_lossy();
         let read = self
-            .run_with("rados", tool, &["getomapval", object, key, &path], Stdio::null())
+            .run_with(
+                "rados",
+                tool,
+                &["getomapval", object, key, &path],
+                Stdio::null(),
+                TEXT_LIMIT,
+            )
             .await;
-        Ok(if_found(read)?.map(|_| std::fs::read(file.path())).transpose()?)
+        Ok(if_found(read)?.map(|_| pool_fs::read(file.path())).transpose()?)
     }
 
     /// Replaces a value atomically.
@@ -416,7 +455,7 @@ impl Ceph {
         file.write_all(value)?;
         file.rewind()?;
         let arguments = ["setomapval", object, key];
-        self.run_with("rados", Tool::job("rados"), &arguments, file.into())
+        self.run_with("rados", Tool::job("rados"), &arguments, file.into(), TEXT_LIMIT)
             .await
             .map(drop)
     }
@@ -430,10 +469,107 @@ impl Ceph {
     }
 }
 
+/// Waits for the end of a program. One that prints too much is killed, because its `Child` is dropped.
+async fn collect_output(program: &'static str, mut child: Child, limit: AnswerLimit) -> Result<Output, CephError> {
+    let pipes = child.stdout.take().zip(child.stderr.take());
+    let (stdout, stderr) = pipes.ok_or(io::Error::from(io::ErrorKind::BrokenPipe))?;
+    let read = tokio::try_join!(
+        answer::read_to_end(BufReader::new(stdout), limit),
+        read_log(BufReader::new(stderr))
+    );
+    let (stdout, stderr) =
+        read.map_err(|error| CephError::Failed(format!("cannot read what {program} prints: {error}")))?;
+    let status = child.wait().await?;
+    Ok(Output { status, stdout, stderr })
+}
+
+/// Leaves out the middle of a long log. A program that works may log much, and the reason of a failure comes last.
+async fn read_log(mut input: impl AsyncBufRead + Unpin) -> io::Result<Vec<u8>> {
+    let mut log = Vec::new();
+    loop {
+        let bytes = input.fill_buf().await?;
+        if bytes.is_empty() {
+            return Ok(log);
+        }
+        log.extend_from_slice(bytes);
+        let used = bytes.len();
+        input.consume(used);
+        if log.len() > 2 * LOG_PART_BYTES {
+            log.drain(LOG_PART_BYTES..log.len() - LOG_PART_BYTES);
+        }
+    }
+}
+
+/// An image has one extent for each of its objects, which have 4 MiB unless Ceph is configured otherwise.
+fn diff_limit(size_mb: u64) -> AnswerLimit {
+    let extents = (size_mb / 4) as usize + 250_000;
+    AnswerLimit::new(extents * 72, extents * 4)
+}
+
+/// So that a short answer cannot name all blocks of a disk again and again.
+fn without_overlaps(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    ranges.sort_unstable_by_key(|range| range.start);
+    ranges.dedup_by(|next, last| {
+        let overlaps = next.start <= last.end;
+        if overlaps {
+            last.end = last.end.max(next.end);
+        }
+        overlaps
+    });
+    ranges
+}
+
 fn addresses(clients: &Value) -> Vec<String> {
     let clients = clients.as_array().into_iter().flatten();
     clients
         .filter_map(|client| client["address"].as_str())
         .map(str::to_owned)
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs a script of Perl in place of `rbd`.
+    async fn run_script(script: &str, limit: AnswerLimit) -> Result<Output, CephError> {
+        let mut command = tokio::process::Command::new("perl");
+        command.args(["-e", script]).kill_on_drop(true);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        collect_output("rbd", command.launch().await?, limit).await
+    }
+
+    #[tokio::test]
+    async fn a_program_that_prints_too_much_is_refused() {
+        for (script, limit, unit) in [
+            ("print 'x' x 5_000_000", TEXT_LIMIT, "bytes"),
+            ("print '[', '0,' x 600_000", JSON_LIMIT, "values"),
+            ("print '[', '{},' x 100_000", JSON_LIMIT, "objects"),
+        ] {
+            let error = run_script(script, limit).await.map(drop).unwrap_err().to_string();
+            assert!(error.contains("rbd prints") && error.ends_with(unit), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_log_ends_no_program_and_keeps_its_first_and_last_lines() {
+        let script = "print STDERR 'first', 'x' x 1_000_000, 'last'; print 'done'";
+        let output = run_script(script, TEXT_LIMIT).await.unwrap();
+        assert!(output.status.success() && output.stdout == b"done");
+        assert!(output.stderr.starts_with(b"first") && output.stderr.ends_with(b"last"));
+        assert_eq!(output.stderr.len(), 2 * LOG_PART_BYTES);
+    }
+
+    #[test]
+    fn the_limit_of_a_diff_admits_every_object_of_the_largest_disk() {
+        let size_mb: u64 = 256 << 20;
+        let extent = format!(r#"{{"offset":{},"length":4194304,"exists":"false"}},"#, size_mb << 20);
+        let (limit, extents) = (diff_limit(size_mb), (size_mb / 4) as usize);
+        assert!(limit.bytes > extents * extent.len() && limit.values > extents * 4);
+    }
+
+    #[test]
+    fn no_byte_of_a_diff_is_listed_twice() {
+        assert_eq!(without_overlaps(vec![20..30, 0..9, 2..4, 0..9, 8..12]), [0..12, 20..30]);
+    }
 }

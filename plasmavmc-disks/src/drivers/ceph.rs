@@ -94,7 +94,7 @@ impl CephDriver {
     async fn read_ranges(&self, disk: &Disk, resources: &VmResources, since: Option<&str>) -> Result<DiskReader> {
         let ranges = self
             .ceph
-            .changed_ranges(image_name(volume_path(disk, resources)?), since)
+            .changed_ranges(image_name(volume_path(disk, resources)?), disk.size_mb, since)
             .await?;
         Ok(DiskTools::open_ranges(disk, resources, &ranges).await?)
     }
