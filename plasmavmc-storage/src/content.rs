@@ -12,7 +12,7 @@ use plasmavmc_kvm::images::{QemuImg, VerifiedDisk};
 use plasmavmc_sandbox::Access;
 use plasmavmc_types::{Disk, DiskAio, DiskCache, DiskDiscard};
 
-use crate::map::Extent;
+use crate::map::{Extent, RangeWindow};
 use crate::replicas::{LocalExport, ReplicaError};
 use crate::{map, replicas};
 
@@ -69,13 +69,12 @@ impl DiskTools {
     async fn matching_blocks(
         &self,
         (disk, placed): &(Disk, VmResources),
-        block_bytes: u64,
         matches: fn(&Extent) -> bool,
     ) -> Result<BTreeSet<u64>, ReplicaError> {
         let mut blocks = BTreeSet::new();
         self.map(disk, placed, |extent| {
             if matches(extent) {
-                blocks.extend(extent.blocks(block_bytes));
+                blocks.extend(extent.blocks(BLOCK_BYTES));
             }
         })
         .await?;
@@ -95,17 +94,14 @@ impl DiskTools {
             .to_owned();
         let mut blocks = match changed {
             None => {
-                self.matching_blocks(&(disk.clone(), placed.clone()), BLOCK_BYTES, |extent| !extent.zero)
+                self.matching_blocks(&(disk.clone(), placed.clone()), |extent| !extent.zero)
                     .await?
             }
             Some(_) => BTreeSet::new(),
         };
         for layer in changed.unwrap_or_default().chunks(1) {
             let alone = without_backing(disk, placed, layer);
-            blocks.extend(
-                self.matching_blocks(&alone, BLOCK_BYTES, |extent| extent.present)
-                    .await?,
-            );
+            blocks.extend(self.matching_blocks(&alone, |extent| extent.present).await?);
         }
         let export = replicas::export_locally(disk, placed, !disk.read_only).await?;
         blocks.retain(|start| *start < export.nbd.size_bytes);
@@ -157,19 +153,36 @@ impl DiskTools {
     }
 
     /// By how much a sealed layer grows when the one above is merged into it: by the clusters that it does not have yet.
+    /// The result is too high if the upper layer has more ranges than a window keeps.
     pub async fn merge_growth_bytes(
         &self,
         disk: &Disk,
         placed: &VmResources,
         [upper, lower]: [&VolumeLayer; 2],
     ) -> Result<u64, ReplicaError> {
-        let clusters = async |layer: &VolumeLayer| {
-            let alone = without_backing(disk, placed, std::slice::from_ref(layer));
-            self.matching_blocks(&alone, QCOW2_CLUSTER_BYTES as u64, |extent| !extent.zero)
-                .await
+        let clusters = |extent: &Extent| {
+            let cluster_bytes = QCOW2_CLUSTER_BYTES as u64;
+            extent.start - extent.start % cluster_bytes..(extent.start + extent.length).next_multiple_of(cluster_bytes)
         };
-        let (upper, lower) = (clusters(upper).await?, clusters(lower).await?);
-        Ok((upper.difference(&lower).count() * QCOW2_CLUSTER_BYTES) as u64)
+        let mut window = RangeWindow::starting_at(0);
+        let alone = without_backing(disk, placed, std::slice::from_ref(upper));
+        self.map(&alone.0, &alone.1, |extent| {
+            if !extent.zero {
+                window.add(clusters(extent), false);
+            }
+        })
+        .await?;
+        let mut growth_bytes = window.data_bytes();
+        let alone = without_backing(disk, placed, std::slice::from_ref(lower));
+        self.map(&alone.0, &alone.1, |extent| {
+            if !extent.zero {
+                let present = clusters(extent);
+                window.skip_to(present.start);
+                growth_bytes -= window.skip_to(present.end);
+            }
+        })
+        .await?;
+        Ok(growth_bytes)
     }
 
     /// How much data these adjacent layers, newest first, would have as one.

@@ -2,7 +2,6 @@
 //!
 //! Only guest data travels between hosts, never qcow2 metadata. So hosts may have merged their layers differently.
 
-use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 
@@ -10,6 +9,7 @@ use plasmavmc_kvm::argv::{VmResources, VolumeLayer};
 use plasmavmc_types::Disk;
 
 use crate::content::{DiskTools, for_bulk_writes, without_backing};
+use crate::map::RangeWindow;
 use crate::replicas::{LocalExport, ReplicaError, export_locally};
 
 const DATA_CHUNK_BYTES: u64 = 512 << 10;
@@ -18,8 +18,9 @@ const ZERO_CHUNK_BYTES: u64 = 1 << 30;
 #[derive(Debug)]
 pub struct DeltaReader {
     export: LocalExport,
-    /// Sorted. `true`: the range reads as zeros.
-    extents: VecDeque<(Range<u64>, bool)>,
+    window: RangeWindow,
+    /// What is mapped again for the next window.
+    source: Box<(DiskTools, Disk, VmResources)>,
 }
 
 #[derive(Debug)]
@@ -34,15 +35,24 @@ impl DiskTools {
         layers: &[VolumeLayer],
     ) -> Result<DeltaReader, ReplicaError> {
         let (disk, placed) = without_backing(disk, placed, layers);
-        let mut extents = VecDeque::<(Range<u64>, bool)>::new();
-        self.map(&disk, &placed, |extent| match extents.back_mut() {
-            _ if !extent.present => {}
-            Some((last, is_zero)) if last.end == extent.start && *is_zero == extent.zero => last.end += extent.length,
-            _ => extents.push_back((extent.start..extent.start + extent.length, extent.zero)),
-        })
-        .await?;
+        let window = self.map_window(&disk, &placed, 0).await?;
         let export = export_locally(&disk, &placed, false).await?;
-        Ok(DeltaReader { export, extents })
+        Ok(DeltaReader {
+            export,
+            window,
+            source: Box::new((self.clone(), disk, placed)),
+        })
+    }
+
+    async fn map_window(&self, disk: &Disk, placed: &VmResources, start: u64) -> Result<RangeWindow, ReplicaError> {
+        let mut window = RangeWindow::starting_at(start);
+        let mapped = self.map(disk, placed, |extent| {
+            if extent.present {
+                window.add(extent.start..extent.start + extent.length, extent.zero);
+            }
+        });
+        Box::pin(mapped).await?;
+        Ok(window)
     }
 }
 
@@ -53,20 +63,20 @@ impl DeltaReader {
 
     /// The data that is left to read, without zeros.
     pub fn remaining_bytes(&self) -> u64 {
-        let data = self.extents.iter().filter(|(_, is_zero)| !is_zero);
-        data.map(|(range, _)| range.end - range.start).sum()
+        self.window.data_bytes()
     }
 
     pub fn skip_to(&mut self, offset: u64) {
-        while self.extents.pop_front_if(|(range, _)| range.end <= offset).is_some() {}
-        if let Some((range, _)) = self.extents.front_mut() {
-            range.start = range.start.max(offset);
-        }
+        self.window.skip_to(offset);
     }
 
     /// The next range and its data, which is empty for zeros.
     pub async fn next_chunk(&mut self) -> io::Result<Option<(Range<u64>, Vec<u8>)>> {
-        let Some((range, is_zero)) = self.extents.front().cloned() else {
+        if let Some(start) = self.window.next_start() {
+            let (tools, disk, placed) = &*self.source;
+            self.window = tools.map_window(disk, placed, start).await.map_err(io::Error::other)?;
+        }
+        let Some((range, is_zero)) = self.window.first() else {
             return Ok(None);
         };
         let limit = if is_zero { ZERO_CHUNK_BYTES } else { DATA_CHUNK_BYTES };
