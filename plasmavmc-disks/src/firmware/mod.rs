@@ -154,8 +154,14 @@ impl FirmwareFiles {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Without swtpm's lock, and the file that it is writing.
-            if name.starts_with("tpm") && name.len() < 64 && entry.file_type()?.is_file() {
+            if !name.starts_with("tpm") || name.len() >= 64 {
+                continue;
+            }
+            if entry.file_type()?.is_file() {
                 paths.push((format!("{TPM_PREFIX}{name}"), entry.path()));
+            } else {
+                // Refuses a link by its name. Otherwise the state would only seem to be lost.
+                if_exists(pool_fs::metadata(entry.path()))?;
             }
         }
         let open = |(name, path)| if_exists(pool_fs::open(path).map(|file| (name, file))).transpose();
@@ -430,6 +436,22 @@ mod tests {
         files.store_archive(None, &encode_archive(state))?;
         assert!(pool_fs::is_refusal(&files.install_received().unwrap_err()));
         assert_eq!(fs::read_to_string(secret)?, "of the host");
+        Ok(())
+    }
+
+    #[test]
+    fn a_link_among_the_files_of_a_tpm_is_named() -> io::Result<()> {
+        let pool = tempfile::tempdir()?;
+        pool_fs::register(pool.path());
+        let files = FirmwareFiles {
+            vm: VmId::from_uuid(uuid::Uuid::new_v4()),
+            pools: vec![pool.path().to_owned()],
+        };
+        let [_, tpm] = files.live_paths();
+        fs::create_dir(&tpm)?;
+        std::os::unix::fs::symlink("elsewhere", tpm.join("tpm2-00.permall"))?;
+        let error = files.parts().unwrap_err().to_string();
+        assert!(error.contains("tpm2-00.permall is a symbolic link"), "{error}");
         Ok(())
     }
 }
