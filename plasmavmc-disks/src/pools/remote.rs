@@ -153,30 +153,35 @@ impl RemotePool {
         let (pool, export) = (self.clone(), export.to_owned());
         blocking_io(move || {
             nfs::ensure_mounted(&export, pool.directory.parent().unwrap_or(&pool.directory))?;
-            let file = pool.owner_file();
-            let claim = || {
-                pool_fs::create_dir_all(&file.with_file_name(""), 0o711)?;
-                replace_synced(&file, pool.owner().as_bytes())
-            };
-            let found = match pool_fs::read(&file) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => claim().and_then(|()| pool_fs::read(&file)),
-                found => found,
-            };
-            let found = found.map_err(|error| {
-                if pool_fs::is_refusal(&error) {
-                    return error;
-                }
-                io::Error::other(format!(
-                    "cannot write to {export} ({error}): export it with rw and no_root_squash"
-                ))
-            })?;
-            pool.check_owner(
-                &found,
-                &format!("delete the file {METADATA_DIR}/{OWNER_KEY} in its directory plasmavmc-pool"),
-            )
+            pool.claim_export(&export)
         })
         .await?;
         Ok(RemoteStatus::Mounted)
+    }
+
+    /// Marks a mounted export as ours, unless it has an owner.
+    fn claim_export(&self, export: &str) -> io::Result<()> {
+        let file = self.owner_file();
+        let claim = || {
+            pool_fs::create_dir_all(&file.with_file_name(""), 0o711)?;
+            replace_synced(&file, self.owner().as_bytes())
+        };
+        let found = match pool_fs::read(&file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => claim().and_then(|()| pool_fs::read(&file)),
+            found => found,
+        };
+        let found = found.map_err(|error| {
+            if pool_fs::is_refusal(&error) {
+                return error;
+            }
+            io::Error::other(format!(
+                "cannot write to {export} ({error}): export it with rw and no_root_squash"
+            ))
+        })?;
+        self.check_owner(
+            &found,
+            &format!("delete the file {METADATA_DIR}/{OWNER_KEY} in its directory plasmavmc-pool"),
+        )
     }
 
     async fn release(&self) -> io::Result<()> {
@@ -276,4 +281,30 @@ async fn usage(ceph: &Ceph) -> Result<RemoteStatus, CephError> {
     });
     let health = (!health.starts_with("HEALTH_OK")).then_some(health);
     Ok(RemoteStatus::Ceph { space, health })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_link_in_place_of_the_owner_of_an_export_is_refused() {
+        let (directory, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        pool_fs::register(directory.path());
+        let pool = RemotePool {
+            name: PoolName::new("nas").unwrap(),
+            storage: RemoteStorage::Nfs("nas:/vms".to_owned()),
+            directory: directory.path().to_owned(),
+            claim: "ours".to_owned(),
+        };
+        pool.claim_export("nas:/vms").unwrap();
+        // Whoever follows the link finds the right owner.
+        let decoy = elsewhere.path().join(OWNER_KEY);
+        fs::rename(pool.owner_file(), &decoy).unwrap();
+        std::os::unix::fs::symlink(&decoy, pool.owner_file()).unwrap();
+        let error = pool.claim_export("nas:/vms").unwrap_err().to_string();
+        assert!(error.contains(".plasmavmc/owner is a symbolic link"), "{error}");
+    }
 }

@@ -128,4 +128,21 @@ mod tests {
         assert!(!path("old/tpm.1.state").exists());
         assert_eq!(fs::read_dir(path("new")).unwrap().count(), 1);
     }
+
+    #[test]
+    fn a_link_in_place_of_a_state_that_is_being_moved_is_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["old", "new", "host"] {
+            fs::create_dir(path(name)).unwrap();
+        }
+        pool_fs::register(&path("new"));
+        fs::write(path("old/key"), "of the VM").unwrap();
+        fs::write(path("host/key"), "of the host").unwrap();
+        std::os::unix::fs::symlink(path("host"), path("new/tpm.1.partial")).unwrap();
+        move_state(&path("old"), &path("new/tpm.1.state"), &path("new")).unwrap();
+        assert!(!path("new/tpm.1.partial").is_symlink());
+        assert_eq!(fs::read_to_string(path("new/tpm.1.state/key")).unwrap(), "of the VM");
+        assert_eq!(fs::read_to_string(path("host/key")).unwrap(), "of the host");
+    }
 }

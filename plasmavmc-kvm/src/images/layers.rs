@@ -257,4 +257,14 @@ mod tests {
         remove_unfinished_seal(&files[0]).unwrap();
         assert_eq!(files.map(|file| file.exists()), [true, false, true]);
     }
+
+    #[test]
+    fn a_link_in_place_of_a_partial_image_is_passed_over() {
+        let (pool, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        pool_fs::register(pool.path());
+        let (volume, decoy) = (pool.path().join("web"), host.path().join("new"));
+        std::os::unix::fs::symlink(&decoy, pool.path().join(".web.partial.0")).unwrap();
+        make::PartialImage::create(&volume, 512).unwrap().commit().unwrap();
+        assert!(volume.symlink_metadata().unwrap().is_file() && !decoy.exists());
+    }
 }

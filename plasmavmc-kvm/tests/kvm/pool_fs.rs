@@ -111,6 +111,29 @@ fn nothing_is_created_renamed_or_removed_below_a_link() {
     assert_eq!(fs::read_to_string(host.path("etc/secret")).unwrap(), SECRET);
 }
 
+/// Files with random names, such as uploads and unfinished claims, are created and published in these ways.
+#[test]
+fn a_link_with_the_name_of_a_new_file_is_refused_or_replaced() {
+    let host = Host::new();
+    symlink(host.path("etc/new"), host.path("pool/dangling")).unwrap();
+    let own = host.path("pool/own");
+    for link in ["pool/link", "pool/dangling", "pool/directory"].map(|name| host.path(name)) {
+        for outcome in [
+            pool_fs::create_new(&link, 0o600).map(drop),
+            pool_fs::create_dir(&link, 0o700),
+            pool_fs::hard_link(&own, &link),
+            pool_fs::rename_no_replace(&own, &link),
+        ] {
+            assert_eq!(outcome.unwrap_err().kind(), io::ErrorKind::AlreadyExists);
+        }
+        pool_fs::rename(&own, &link).unwrap();
+        assert!(link.symlink_metadata().unwrap().is_file());
+        fs::write(&own, "own").unwrap();
+    }
+    assert_eq!(fs::read_dir(host.path("etc")).unwrap().count(), 1);
+    assert_eq!(fs::read_to_string(host.path("etc/secret")).unwrap(), SECRET);
+}
+
 #[test]
 fn a_link_that_is_swapped_in_at_any_moment_is_never_followed() {
     let host = Host::new();

@@ -289,3 +289,15 @@ fn the_checksum_of_a_file_is_found_in_the_list_beside_it() {
         "{missing}"
     );
 }
+
+#[test]
+fn a_link_in_place_of_an_unfinished_download_is_refused() {
+    let publisher = TestHttpServer::start(serve(IMAGE));
+    let (download, host) = (DownloadFixture::after(b""), DownloadFixture::after(&IMAGE[..9]));
+    pool_fs::register(download.into.parent().unwrap());
+    std::os::unix::fs::symlink(&host.into, &download.into).unwrap();
+    let error = download.fetch(&publisher.url("image")).unwrap_err();
+    let is_refused = matches!(&error, FetchError::File { source, .. } if pool_fs::is_refusal(source));
+    assert!(is_refused, "{error}");
+    assert_eq!(fs::read(&host.into).unwrap(), &IMAGE[..9]);
+}

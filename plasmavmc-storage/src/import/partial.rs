@@ -169,4 +169,22 @@ mod tests {
         drop((running, others));
         assert!(names().is_empty());
     }
+
+    #[test]
+    fn a_link_among_the_files_of_an_import_is_refused_or_replaced() {
+        for (name, is_refused) in [(LOCK_FILE, true), (IMAGE_FILE, false), (UNPACKED_FILE, false)] {
+            let (pool, host) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            pool_fs::register(pool.path());
+            let (slot, decoy) = (pool.path().join(".import-0"), host.path().join("new"));
+            fs::create_dir(&slot).unwrap();
+            std::os::unix::fs::symlink(&decoy, slot.join(name)).unwrap();
+            let made = PartialImage::create(pool.path()).and_then(|partial| partial.unwrap().create_unpacked());
+            assert_eq!(
+                made.err().map(|error| pool_fs::is_refusal(&error)),
+                is_refused.then_some(true),
+                "{name}"
+            );
+            assert!(!decoy.exists(), "{name}");
+        }
+    }
 }

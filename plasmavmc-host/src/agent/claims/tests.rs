@@ -188,3 +188,27 @@ fn no_claim_is_written_through_a_link() {
     assert!(matches!(refused, Err(ClaimError::Io { .. })), "{refused:?}");
     assert_eq!(fs::read_dir(elsewhere.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn a_link_in_place_of_a_claim_or_its_directory_is_refused() {
+    for is_directory in [false, true] {
+        let (pool, elsewhere) = (Pool::new(), tempfile::tempdir().unwrap());
+        pool_fs::register(pool.directory.path());
+        pool.claim(&one(), 1).unwrap();
+        // Whoever follows the link finds this host's own claim.
+        let link = if is_directory {
+            pool.claims()
+        } else {
+            pool.claims().join("1")
+        };
+        let decoy = elsewhere.path().join("decoy");
+        fs::rename(&link, &decoy).unwrap();
+        std::os::unix::fs::symlink(&decoy, &link).unwrap();
+        let error = pool.claim(&one(), 1).unwrap_err();
+        let is_refused = matches!(&error, ClaimError::Io { source, .. } if pool_fs::is_refusal(source));
+        assert!(is_refused, "{error}");
+        remove_all(pool.directory.path(), pool.vm).unwrap();
+        assert!(!link.is_symlink());
+        assert!(decoy.is_file() || decoy.join("1").is_file());
+    }
+}
