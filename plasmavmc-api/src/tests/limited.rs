@@ -44,6 +44,21 @@ async fn made_by(backend: &Backend, name: &str) -> Result<api::Vm, ApiError> {
     create::create(backend, request, patient()).await
 }
 
+/// The events that an operator sees, up to the first one of this kind.
+async fn events_until(backend: Backend, from_revision: u64, kind: &str) -> Vec<api::Event> {
+    let request = api::WatchEventsRequest {
+        from_revision,
+        ..Default::default()
+    };
+    let mut stream = events::watch(backend, request, Role::Operator).await.unwrap();
+    let mut seen: Vec<api::Event> = Vec::new();
+    while seen.last().is_none_or(|event| event.kind != kind) {
+        let event = tokio::time::timeout(PATIENCE, stream.recv()).await.unwrap();
+        seen.push(event.unwrap().unwrap());
+    }
+    seen
+}
+
 fn owned(owner: &str) -> api::VmSpec {
     api::VmSpec {
         labels: [("owner".to_owned(), owner.to_owned())].into(),
@@ -129,19 +144,8 @@ async fn steps_and_events_do_not_name_the_vms_of_others() {
         operations::get(&cluster.backend, &his.operation).await.unwrap().step,
         why
     );
-    let request = api::WatchEventsRequest {
-        from_revision,
-        ..Default::default()
-    };
-    let mut stream = events::watch(bob, request, Role::Operator).await.unwrap();
-    loop {
-        let event = tokio::time::timeout(PATIENCE, stream.recv()).await.unwrap();
-        let event = event.unwrap().unwrap();
-        if event.kind == "vm.waits" {
-            assert_eq!(event.text, format!("VM his cannot start yet: {shown}"));
-            break;
-        }
-    }
+    let events = events_until(bob, from_revision, "vm.waits").await;
+    assert_eq!(events.last().unwrap().text, format!("VM his cannot start yet: {shown}"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,20 +247,9 @@ async fn a_resumed_stream_of_a_limited_user_tells_only_of_vms_that_were_theirs()
     }
     assert_eq!(removed, expected);
 
-    let request = api::WatchEventsRequest {
-        from_revision,
-        ..Default::default()
-    };
-    let mut stream = events::watch(bob, request, Role::Operator).await.unwrap();
-    loop {
-        let event = tokio::time::timeout(PATIENCE, stream.recv()).await.unwrap();
-        let event = event.unwrap().unwrap();
-        assert!(!format!("{event:?}").contains("alices"), "{event:?}");
-        if event.kind == "vm.removed" {
-            assert_eq!(event.vm_name, "gone");
-            break;
-        }
-    }
+    let events = events_until(bob, from_revision, "vm.removed").await;
+    assert!(!format!("{events:?}").contains("alices"), "{events:?}");
+    assert_eq!(events.last().unwrap().vm_name, "gone");
     drop(controller);
 }
 
