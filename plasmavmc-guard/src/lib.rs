@@ -44,6 +44,8 @@ pub mod startup;
 mod sys;
 pub mod wire;
 
+pub use sys::limit_retained_memory;
+
 #[cfg(test)]
 mod tests {
     use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! The few system calls that have no safe wrapper. The only unsafe code of this crate.
 //!
 //! None of them keeps a pointer after the call, and none touches an object that safe code owns in a way it
-//! could notice: they set a scheduling class, a signal mask and a flag on descriptors, replace the whole
-//! program, and start another one. (std's own `exec` changes the handling of SIGPIPE before it fails; here a
-//! failure changes nothing.)
+//! could notice: they set a scheduling class, a signal mask, a flag on descriptors and two limits of the
+//! allocator, replace the whole program, and start another one. (std's own `exec` changes the handling of SIGPIPE
+//! before it fails; here a failure changes nothing.)
 
 #![expect(unsafe_code, reason = "each block states why it is sound")]
 
@@ -23,6 +23,21 @@ pub fn schedule_round_robin() -> io::Result<()> {
         Ok(())
     } else {
         Err(io::Error::last_os_error())
+    }
+}
+
+/// Makes the allocator return large buffers, and the free end of each heap, to the kernel. Call it before any thread
+/// starts.
+///
+/// By default, glibc raises both limits to fit the largest buffer that was ever freed, up to 32 and 64 MiB. Then the
+/// heap of each thread stays as large as it ever was.
+pub fn limit_retained_memory() {
+    // The parts of uploads and migrations are smaller, so they do not pay for new pages.
+    #[cfg(target_env = "gnu")]
+    for (setting, bytes) in [(libc::M_MMAP_THRESHOLD, 768 << 10), (libc::M_TRIM_THRESHOLD, 4 << 20)] {
+        // SAFETY: the call takes two numbers, and the allocator works with any value of these settings. It fails only
+        // for a threshold above 32 MiB.
+        unsafe { libc::mallopt(setting, bytes) };
     }
 }
 

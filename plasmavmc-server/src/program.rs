@@ -65,6 +65,7 @@ fn start_runtime(builder: &mut Builder) -> anyhow::Result<Runtime> {
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
+    plasmavmc_guard::limit_retained_memory();
     let runtime = start_runtime(Builder::new_multi_thread().thread_name("plasmavmc"))?;
     let outcome = runtime.block_on(async {
         let stop = CancellationToken::new();

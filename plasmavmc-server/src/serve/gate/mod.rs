@@ -4,7 +4,7 @@
 //! ```text
 //!   a connection    from its first login until it closes
 //!   a call          until the last byte of its response has left
-//!   its request     as it arrives, and what it would decode to before it is decoded: see `requests`
+//!   its request     each message when its length is known, and what it would decode to before it is decoded: see `requests`
 //!   its response    each part, until it has left
 //! ```
 //! A request is charged to its address until its caller is authenticated.

@@ -21,6 +21,8 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const GRPC_HEADER_BYTES: usize = 5;
 /// Received bytes are in a buffer here, and in one of the decoder.
 const BUFFER_COPIES: usize = 2;
+/// What a piece of a body takes besides its content.
+const PIECE_BYTES: usize = 80;
 const MAX_JSON_BYTES: usize = 4 << 20;
 
 /// An extension of a call that was admitted.
@@ -77,6 +79,9 @@ impl MessageReader {
             let problem = format!("the request has {length} bytes, and the limit is {MAX_ENVIRONMENT_BYTES}");
             return Err(Status::out_of_range(problem));
         }
+        // A buffer that grows would leave holes in the heap, and many would fill the account before one is complete.
+        self.charge_up_to(BUFFER_COPIES * (GRPC_HEADER_BYTES + length))?;
+        message.reserve_exact(length);
         self.fill(&mut message, GRPC_HEADER_BYTES + length).await?;
         if message.len() < GRPC_HEADER_BYTES + length {
             return Err(truncated());
@@ -103,7 +108,6 @@ impl MessageReader {
                 self.unread = part.map_err(|error| Status::from_error(error.into()))?;
             }
             let count = self.unread.len().min(length - message.len());
-            self.charge_up_to(BUFFER_COPIES * (message.len() + count))?;
             message.extend_from_slice(&self.unread.split_to(count));
         }
         Ok(())
@@ -125,15 +129,19 @@ impl MessageReader {
 pub async fn receive_json(body: Body, bill: &Bill) -> Result<(Vec<u8>, Charge), Status> {
     let mut charge = bill.account().charge(0)?;
     let mut parts = body.into_data_stream();
-    let mut json = Vec::new();
+    // One buffer that grows would leave holes in the heap.
+    let mut pieces: Vec<Vec<u8>> = Vec::new();
+    let mut length = 0;
     while let Some(part) = parts.next().await {
         let part = part.map_err(|error| Status::from_error(error.into()))?;
-        if json.len() + part.len() > MAX_JSON_BYTES {
+        length += part.len();
+        if length > MAX_JSON_BYTES {
             return Err(ApiError::invalid_field("body", "is larger than 4 MiB").into());
         }
-        charge.raise_to(BUFFER_COPIES * (json.len() + part.len()))?;
-        json.extend_from_slice(&part);
+        charge.raise_to(BUFFER_COPIES * length + PIECE_BYTES * pieces.len())?;
+        pieces.push(part.to_vec());
     }
+    let json = pieces.concat();
     charge.raise_to(BUFFER_COPIES * json.len() + parsed_json_bytes(&json))?;
     Ok((json, charge))
 }

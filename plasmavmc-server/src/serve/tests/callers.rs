@@ -108,6 +108,22 @@ async fn unfinished_uploads_are_refused_at_the_limit_of_their_caller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_message_that_will_not_fit_is_refused_before_it_is_received() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "mallory", "role": "operator"})).await;
+    let channel = port.channel().await;
+    let method = ("/plasmavmc.EnvironmentService/PlanEnvironment", NATIVE);
+    let calls = (0..5).map(|_| {
+        let four_mib = stream::iter([Ok::<_, Status>(vec![0_u8, 0, 0x40, 0, 0])]).chain(stream::pending());
+        let body = axum::body::Body::from_stream(four_mib);
+        Box::pin(call(channel.clone(), &token, method, body))
+    });
+    let (first_answer, ..) = futures::future::select_all(calls).await;
+    assert_account_is_full(&first_answer);
+    port.ends().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn streams_of_any_service_count_and_cost_no_other_caller() {
     let port = ClientPortFixture::of_a_new_cluster().await;
     let greedy = port.add_user(json!({"name": "greedy", "role": "viewer"})).await;
