@@ -142,6 +142,14 @@ impl Account {
         Ok(charge)
     }
 
+    /// Charges what the server holds even if it refuses a call. This may exceed the limit by a quarter, so that a caller
+    /// whose account is full still gets its refusals.
+    pub fn overdraw(&self, bytes: usize) -> Result<Charge, ApiError> {
+        let mut charge = self.charge(0)?;
+        charge.raise_within(bytes, |limit| limit + limit / 4)?;
+        Ok(charge)
+    }
+
     /// Waits until the caller's earlier work is done. Take this before joining a queue that all callers share: then
     /// nobody waits there for more than one piece of work of each other caller.
     pub async fn worker(&self) -> OwnedMutexGuard<()> {
@@ -150,8 +158,16 @@ impl Account {
 }
 
 impl Charge {
+    pub fn account(&self) -> &Account {
+        &self.account
+    }
+
     /// Makes this charge at least so large. A refusal changes nothing.
     pub fn raise_to(&mut self, bytes: usize) -> Result<(), ApiError> {
+        self.raise_within(bytes, |limit| limit)
+    }
+
+    fn raise_within(&mut self, bytes: usize, allowed: fn(usize) -> usize) -> Result<(), ApiError> {
         let more = bytes.saturating_sub(self.bytes);
         if more == 0 {
             return Ok(());
@@ -162,10 +178,10 @@ impl Charge {
         let limits = state.limits;
         let is_crowded = used_by_all.saturating_add(more) > limits.shared;
         let needed = used.saturating_add(more);
-        if needed > limits.own {
+        if needed > allowed(limits.own) {
             return Err(ApiError::AccountFull { limit: limits.own });
         }
-        if is_crowded && needed > limits.assured {
+        if is_crowded && needed > allowed(limits.assured) {
             return Err(ApiError::AccountFull { limit: limits.assured });
         }
         *used = needed;
@@ -210,6 +226,14 @@ mod tests {
         drop(all);
         account_of(&accounts, "anna", Role::Viewer).charge(limit).unwrap();
         assert_eq!(accounts.open.lock().len(), 1);
+    }
+
+    #[test]
+    fn a_full_account_has_room_for_some_refusals() {
+        let account = account_of(&Accounts::default(), "anna", Role::Viewer);
+        let _all = account.charge(USER_LIMITS.own).unwrap();
+        let _refusals = account.overdraw(USER_LIMITS.own / 4).unwrap();
+        account.overdraw(1).unwrap_err();
     }
 
     #[test]

@@ -156,16 +156,32 @@ impl Connection {
 
 /// Keeps one value of the program until a connection and its calls have ended. Each request has it as an extension.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectionSlot(Arc<OnceLock<Box<dyn Any + Send + Sync>>>);
+pub struct ConnectionSlot {
+    value: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
+    abort: CancellationToken,
+}
 
 impl ConnectionSlot {
     pub fn is_empty(&self) -> bool {
-        self.0.get().is_none()
+        self.value.get().is_none()
     }
 
     /// Drops the value if the slot has one already.
     pub fn keep(&self, value: impl Any + Send + Sync) {
-        self.0.get_or_init(|| Box::new(value));
+        self.value.get_or_init(|| Box::new(value));
+    }
+
+    pub fn get<T: Any>(&self) -> Option<&T> {
+        self.value.get()?.downcast_ref::<T>()
+    }
+
+    /// Closes the connection at once, and drops what it has not sent.
+    pub fn abort(&self) {
+        self.abort.cancel();
+    }
+
+    pub(super) async fn wait_aborted(&self) {
+        self.abort.cancelled().await;
     }
 }
 

@@ -11,4 +11,7 @@ pub use cluster::ClusterService;
 pub use connections::ConnectionSlot;
 pub use kv::KvService;
 pub use raft::RaftService;
-pub use server::{Server, ServerError, member_routes, require_http2, serve_connections, serve_local_connections};
+pub use server::{
+    CLIENT_WINDOW_BYTES, Server, ServerError, member_routes, require_http2, serve_client_connections,
+    serve_connections, serve_local_connections,
+};

@@ -47,6 +47,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const TLS_RELOAD_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of concurrent calls per connection.
 const MAX_CONCURRENT_CALLS: u32 = 4096;
+/// How much unread input HTTP/2 buffers for one call of a client. It allows 250 MB/s at a round trip of 1 ms. The window
+/// of the connection keeps its default, because that also decides how many small requests may arrive at once.
+pub const CLIENT_WINDOW_BYTES: u32 = 256 << 10;
+/// The same for a connection with HTTP/1. It also limits the headers of a request.
+const CLIENT_HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
@@ -78,6 +83,7 @@ impl Server {
             max_clients,
             idle_timeouts: IDLE_TIMEOUTS,
             client_runtime: Some(Handle::current()),
+            has_small_buffers: false,
         };
         // A socket is watched by the runtime in which it is created.
         let _inside = replication.enter();
@@ -138,13 +144,19 @@ pub async fn serve_connections(
     max_clients: usize,
     stop: CancellationToken,
 ) {
-    let port = PortServer {
-        accepts,
-        app,
-        max_clients,
-        idle_timeouts: IDLE_TIMEOUTS,
-        client_runtime: None,
-    };
+    PortServer::new(accepts, app, max_clients).serve(listener, stop).await;
+}
+
+/// The same for clients that are not trusted with memory: see [`CLIENT_WINDOW_BYTES`].
+pub async fn serve_client_connections(
+    listener: TcpListener,
+    accepts: AcceptMode,
+    app: axum::Router,
+    max_clients: usize,
+    stop: CancellationToken,
+) {
+    let mut port = PortServer::new(accepts, app, max_clients);
+    port.has_small_buffers = true;
     port.serve(listener, stop).await;
 }
 
@@ -195,7 +207,7 @@ pub async fn serve_local_connections(
         let app = app.clone();
         tasks.spawn(async move {
             serve_via_auth_queue(ticket, &connection, || {
-                serve_stream(stream, remote, app, &connection, IDLE_TIMEOUTS)
+                serve_stream(stream, remote, app, &connection, IDLE_TIMEOUTS, true)
             })
             .await;
         });
@@ -256,11 +268,24 @@ pub(super) struct PortServer {
     pub idle_timeouts: IdleTimeouts,
     /// Serves the connections that do not come from members. `None`: the runtime that accepts serves all.
     pub client_runtime: Option<Handle>,
+    /// Whether [`CLIENT_WINDOW_BYTES`] applies.
+    pub has_small_buffers: bool,
 }
 
 type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
 
 impl PortServer {
+    fn new(accepts: AcceptMode, app: axum::Router, max_clients: usize) -> Self {
+        Self {
+            accepts,
+            app,
+            max_clients,
+            idle_timeouts: IDLE_TIMEOUTS,
+            client_runtime: None,
+            has_small_buffers: false,
+        }
+    }
+
     pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let tasks = TaskTracker::new();
         let mut connections = Connections::new(self.max_clients);
@@ -329,6 +354,7 @@ impl PortServer {
             accepts,
             app,
             idle_timeouts,
+            has_small_buffers,
             ..
         } = self;
         // A peer that sends nothing must not keep a slot that is needed, nor delay a stop.
@@ -338,9 +364,11 @@ impl PortServer {
             () = connection.close.cancelled() => return Ok(()),
         };
         match stream {
-            AcceptedStream::Plain(stream) => serve_stream(stream, remote, app, connection, idle_timeouts).await,
+            AcceptedStream::Plain(stream) => {
+                serve_stream(stream, remote, app, connection, idle_timeouts, has_small_buffers).await
+            }
             AcceptedStream::Tls(stream, tls) => tokio::select! {
-                served = serve_stream(*stream, remote, app, connection, idle_timeouts) => served,
+                served = serve_stream(*stream, remote, app, connection, idle_timeouts, has_small_buffers) => served,
                 () = async {
                     accepts.wait_tls_replaced(&tls).await;
                     connection.close.cancel();
@@ -357,6 +385,7 @@ async fn serve_stream(
     app: axum::Router,
     connection: &Arc<Connection>,
     idle_timeouts: IdleTimeouts,
+    has_small_buffers: bool,
 ) -> Result<(), ConnectionError> {
     let peer = TcpConnectInfo {
         local_addr: remote.local,
@@ -378,17 +407,23 @@ async fn serve_stream(
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .keep_alive_interval(Some(Duration::from_secs(10)))
         .keep_alive_timeout(Duration::from_secs(10));
+    if has_small_buffers {
+        builder.http1().max_buf_size(CLIENT_HTTP1_BUFFER_BYTES);
+        builder.http2().initial_stream_window_size(CLIENT_WINDOW_BYTES);
+    }
     let serving =
         builder.serve_connection_with_upgrades(TokioIo::new(BudgetedStream::new(stream, connection)), service);
     tokio::pin!(serving);
     tokio::select! {
         ended = &mut serving => return ended,
+        () = slot.wait_aborted() => return Ok(()),
         () = connection.close.cancelled() => {}
         () = connection.wait_idle_timeout(idle_timeouts) => {}
     }
     serving.as_mut().graceful_shutdown();
     tokio::select! {
         ended = serving => ended,
+        () = slot.wait_aborted() => Ok(()),
         // A call that arrived at the last moment is still handled. A peer that does not respond is not waited for.
         () = async {
             tokio::time::sleep(CLOSE_TIMEOUT).await;

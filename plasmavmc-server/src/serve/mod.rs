@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chainfire::node::NodePhase;
-use chainfire::service::{serve_connections, serve_local_connections};
+use chainfire::service::{serve_client_connections, serve_local_connections};
 use chainfire::transport;
 use chainfire::transport::{AcceptMode, BindError};
 use futures::future::join_all;
@@ -187,7 +187,7 @@ fn serve_clients(
     let mut sockets = vec![serve_local(local, access::socket::is_trusted_peer)];
     sockets.extend(group_socket.map(|socket| serve_local(socket, access::socket::is_trusted_peer_or_member)));
     let serve = |listener| {
-        serve_connections(
+        serve_client_connections(
             listener,
             accepts.clone(),
             router.clone(),

@@ -15,6 +15,7 @@ use plasmavmc_api::{MembershipWatch, current_member};
 
 use super::access::is_local_peer;
 use super::allowed_hosts::request_authority;
+use super::gate::SharedBody;
 
 /// The terminal needs inline styles, and the VNC viewer uses data URLs for cursors. More `connect-src` sources are
 /// appended.
@@ -71,6 +72,7 @@ pub async fn serve(State(membership): State<MembershipWatch>, request: Request, 
         (header::REFERRER_POLICY, "no-referrer"),
     ];
     let mut response = (headers, Body::from(if takes_gzip { file.gzip } else { file.plain })).into_response();
+    response.extensions_mut().insert(SharedBody);
     if takes_gzip {
         response
             .headers_mut()

@@ -129,10 +129,10 @@ impl ClientPort {
                 get(middleware::metrics).with_state((calls, self.store_metrics)),
             )
             .fallback_service(grpc)
-            // Below all routes, so that it is around them. The files of the page are shared, and cost no memory.
-            .layer(from_fn_with_state(Accounts::default(), gate::charge))
             .layer(page)
-            .layer(from_fn_with_state(names, allowed_hosts::check_host_header)))
+            .layer(from_fn_with_state(names, allowed_hosts::check_host_header))
+            // The last one, so that it is around all routes and layers.
+            .layer(from_fn_with_state(Accounts::default(), gate::charge)))
     }
 }
 

@@ -50,6 +50,7 @@ impl TestServer {
             max_clients: limit,
             idle_timeouts,
             client_runtime: Some(tokio::runtime::Handle::current()),
+            has_small_buffers: false,
         };
         tokio::spawn(port.serve(listener, stop.clone()));
         Self { address, release, stop }
@@ -158,6 +159,7 @@ async fn a_client_that_has_not_said_whether_it_encrypts_does_not_delay_a_stop() 
         max_clients: 100,
         idle_timeouts,
         client_runtime: None,
+        has_small_buffers: false,
     };
     let serving = port.serve(listener, stop.clone());
     tokio::spawn(serving);

@@ -3,11 +3,13 @@
 //!
 //! ```text
 //!   a connection    from its first login until it closes
+//!   its headers     with room for a refusal, to the payer of the connection, until they are those of a call
 //!   a call          until the last byte of its response has left
 //!   its request     each message when its length is known, and what it would decode to before it is decoded: see `requests`
 //!   its response    each part, until it has left
 //! ```
-//! A request is charged to its address until its caller is authenticated.
+//! A request is charged to its address until its caller is authenticated. A connection whose payer has no room even
+//! for a refusal is closed. One without a payer has the small budget that chainfire gives to strangers.
 //!
 //! Must never: charge a caller with a login to its address, where a stranger could lock it out; replace the short
 //! response of a call that has been carried out with a refusal.
@@ -25,10 +27,10 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use bytes::BufMut;
-use chainfire::service::ConnectionSlot;
+use chainfire::service::{CLIENT_WINDOW_BYTES, ConnectionSlot};
 use futures::{TryStreamExt, stream};
-use http::header::CONTENT_TYPE;
-use http::{HeaderMap, StatusCode};
+use http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use plasmavmc_api::ApiError;
@@ -46,10 +48,24 @@ const CONNECTION_BYTES: usize = 128 << 10;
 const CALL_BYTES: usize = 32 << 10;
 /// The same for a call with a stream of responses, which has a queue.
 const RESPONSE_STREAM_BYTES: usize = 64 << 10;
-/// The same for a call with a stream of requests, which is passed on to a host or a disk.
-const REQUEST_STREAM_BYTES: usize = 128 << 10;
+/// The same for a call with a stream of requests, which is passed on to a host or a disk. While that is slow, HTTP/2
+/// holds a window of input. Other calls read their whole request before they do anything else.
+const REQUEST_STREAM_BYTES: usize = (128 << 10) + CLIENT_WINDOW_BYTES as usize;
+/// The stream and the task of any request, and a response of up to [`SHORT_RESPONSE_BYTES`].
+const REQUEST_BYTES: usize = 6 << 10;
+const SHORT_RESPONSE_BYTES: usize = 2 << 10;
+/// An entry in a map of headers, without its text.
+const HEADER_BYTES: usize = 96;
+/// A refusal may quote the path or a header twice, and escaped.
+const HEADER_COPIES: usize = 6;
+/// The cost of a call includes a request whose headers cost this much.
+const USUAL_HEAD_BYTES: usize = 10 << 10;
 /// Marks the trailers in the body of a gRPC-web response.
 const WEB_TRAILERS_FLAG: u8 = 0x80;
+
+/// An extension of a response whose body is the same memory for all callers.
+#[derive(Debug, Clone, Copy)]
+pub struct SharedBody;
 
 /// What one HTTP request costs, and who pays for it. It is an extension of the request, and of the calls that the server
 /// makes for it. The charges are released when the last clone is dropped.
@@ -62,6 +78,9 @@ struct BillState {
     address: IpAddr,
     connection: Option<ConnectionSlot>,
     caller: OnceLock<Account>,
+    /// What the request costs if it is not admitted as a call, and the charge for that.
+    head_bytes: usize,
+    head_charge: Mutex<Option<Charge>>,
     charges: Mutex<Vec<Charge>>,
 }
 
@@ -74,8 +93,35 @@ impl Bill {
             address: peer.map_or(Ipv4Addr::UNSPECIFIED.into(), |peer| peer.ip()),
             connection: request.extensions().get::<ConnectionSlot>().cloned(),
             caller: OnceLock::new(),
+            head_bytes: head_bytes(request),
+            head_charge: Mutex::default(),
             charges: Mutex::default(),
         }))
+    }
+
+    /// A client that gets this error reads no answers, or sends far too much. So its connection is closed.
+    fn add_head(&self) -> Result<(), ApiError> {
+        if let Some(connection) = &self.0.connection
+            && let Some(payer) = connection.get::<Charge>()
+        {
+            let charge = payer.account().overdraw(self.0.head_bytes);
+            *self.0.head_charge.lock() = Some(charge.inspect_err(|_| connection.abort())?);
+        }
+        Ok(())
+    }
+
+    /// Keeps the bill until the headers of a response have left. HTTP/2 queues them without a limit, and drops the
+    /// extensions before that, so the value of a header has to own the bill.
+    fn attach_to(&self, headers: &mut HeaderMap) {
+        let value = Bytes::from_owner(ChargedPart {
+            data: Bytes::from_static(b"nosniff"),
+            _bill: self.clone(),
+            _charge: None,
+        });
+        let mut value = HeaderValue::from_maybe_shared(value).expect("these letters are a valid value");
+        // Otherwise header compression would keep it for as long as the connection lasts.
+        value.set_sensitive(true);
+        headers.insert(X_CONTENT_TYPE_OPTIONS, value);
     }
 
     pub fn account(&self) -> Account {
@@ -93,11 +139,18 @@ impl Bill {
     }
 
     pub fn add_call(&self, method: MethodInfo) -> Result<(), ApiError> {
-        self.add(match (method.client_streaming, method.server_streaming) {
+        let bytes = match (method.client_streaming, method.server_streaming) {
             (true, _) => REQUEST_STREAM_BYTES,
             (false, true) => RESPONSE_STREAM_BYTES,
             (false, false) => CALL_BYTES,
-        })
+        };
+        self.add(bytes + self.0.head_bytes.saturating_sub(USUAL_HEAD_BYTES))?;
+        *self.0.head_charge.lock() = None;
+        Ok(())
+    }
+
+    fn is_call(&self) -> bool {
+        !self.0.charges.lock().is_empty()
     }
 
     fn add(&self, bytes: usize) -> Result<(), ApiError> {
@@ -111,15 +164,37 @@ impl Bill {
 
     /// Charges a request that waits for its client, unless it is charged as a call already.
     fn add_waiting(&self) -> Result<(), ApiError> {
-        if self.0.charges.lock().is_empty() {
+        if !self.is_call() {
             return self.add(RESPONSE_STREAM_BYTES);
         }
         Ok(())
     }
 }
 
-pub async fn charge(State(accounts): State<Accounts>, mut request: Request, next: Next) -> Response {
+fn head_bytes(request: &Request) -> usize {
+    let (uri, headers) = (request.uri(), request.headers());
+    let host = uri.authority().map_or(0, |authority| authority.as_str().len());
+    let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let fields: usize = headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum();
+    let text = request.method().as_str().len() + host + path + fields;
+    REQUEST_BYTES + HEADER_BYTES * headers.len() + HEADER_COPIES * text
+}
+
+pub async fn charge(State(accounts): State<Accounts>, request: Request, next: Next) -> Response {
     let bill = Bill::new(accounts, &request);
+    if let Err(error) = bill.add_head() {
+        tracing::debug!(%error, "closing a connection with too many unanswered requests");
+        return StatusCode::TOO_MANY_REQUESTS.into_response();
+    }
+    let mut response = respond(bill.clone(), request, next).await;
+    bill.attach_to(response.headers_mut());
+    response
+}
+
+async fn respond(bill: Bill, mut request: Request, next: Next) -> Response {
     let is_rest = request.uri().path().starts_with(plasmavmc_json::rest::PATH_PREFIX);
     request.extensions_mut().insert(bill.clone());
     let request = request.map(|body| charge_when_read(body, bill.clone()));
@@ -130,25 +205,28 @@ pub async fn charge(State(accounts): State<Accounts>, mut request: Request, next
     let length = response.body().size_hint().exact();
     let length = length.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
     let charged = match length {
-        Some(length) if length <= CALL_BYTES => Ok(()),
+        Some(_) if response.extensions().get::<SharedBody>().is_some() => Ok(()),
+        Some(length) if length <= SHORT_RESPONSE_BYTES || (length <= CALL_BYTES && bill.is_call()) => Ok(()),
         Some(length) => bill.add(length),
         None => bill.add_waiting(),
     };
-    match charged {
-        Ok(()) => {
-            let protocol = Protocol::of_response(response.headers());
-            response.map(|body| {
-                Body::new(ChargedBody {
-                    body: Some(body),
-                    bill,
-                    prepaid_bytes: length.unwrap_or(CALL_BYTES),
-                    protocol,
-                })
-            })
+    let (response, prepaid_bytes) = match charged {
+        Ok(()) => (response, length.unwrap_or(CALL_BYTES)),
+        Err(error) if is_rest => (rest::error_response(&error.into(), None), SHORT_RESPONSE_BYTES),
+        Err(error) => {
+            let refusal = (StatusCode::TOO_MANY_REQUESTS, format!("{error}\n"));
+            (refusal.into_response(), SHORT_RESPONSE_BYTES)
         }
-        Err(error) if is_rest => rest::error_response(&error.into(), None),
-        Err(error) => (StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")).into_response(),
-    }
+    };
+    let protocol = Protocol::of_response(response.headers());
+    response.map(|body| {
+        Body::new(ChargedBody {
+            body: Some(body),
+            bill,
+            prepaid_bytes,
+            protocol,
+        })
+    })
 }
 
 /// A route that reads a body waits for its client, who may never send it.

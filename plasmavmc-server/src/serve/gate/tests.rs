@@ -55,6 +55,19 @@ async fn what_a_stranger_has_not_read_of_the_manual_is_limited_and_costs_no_othe
 }
 
 #[tokio::test]
+async fn the_headers_of_a_refusal_are_charged_until_they_have_left() {
+    let router = gated(Router::new().route("/", get(|| async { StatusCode::FORBIDDEN })));
+    let (payer, connection) = (Account::of_the_cluster(), ConnectionSlot::default());
+    connection.keep(payer.charge(0).unwrap());
+    let mut request = http::Request::get("/").body(Body::empty()).unwrap();
+    request.extensions_mut().insert(connection.clone());
+    let unsent = router.oneshot(request).await.unwrap().into_parts().0.headers;
+    payer.charge(payer.limit()).unwrap_err();
+    drop(unsent);
+    payer.charge(payer.limit()).unwrap();
+}
+
+#[tokio::test]
 async fn a_response_that_does_not_fit_says_so_in_its_protocol() {
     let streamed = |kind: &'static str| {
         get(move || async move {

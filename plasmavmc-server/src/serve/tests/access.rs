@@ -36,7 +36,7 @@ impl ClientPortFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (_, tls) = watch::channel(Some(Arc::clone(&self.member().tls.client_port)));
-        tokio::spawn(serve_connections(
+        tokio::spawn(serve_client_connections(
             listener,
             AcceptMode::Both(tls),
             app,

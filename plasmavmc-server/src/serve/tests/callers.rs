@@ -152,6 +152,54 @@ async fn streams_of_any_service_count_and_cost_no_other_caller() {
     port.ends().await;
 }
 
+/// A frame of HTTP/2 with a whole GET request.
+fn get_frame(stream: u32, path: &str, login: &str) -> Vec<u8> {
+    let mut fields: Vec<u8> = Vec::new();
+    for (name, value) in [
+        (":method", "GET"),
+        (":scheme", "http"),
+        (":authority", "localhost"),
+        (":path", path),
+        ("authorization", login),
+    ] {
+        fields.push(0);
+        for text in [name, value] {
+            let length = u64::try_from(text.len()).unwrap();
+            fields.push(u8::try_from(length.min(127)).unwrap());
+            if let Some(rest) = length.checked_sub(127) {
+                prost::encoding::encode_varint(rest, &mut fields);
+            }
+            fields.extend_from_slice(text.as_bytes());
+        }
+    }
+    let length = u32::try_from(fields.len()).unwrap().to_be_bytes();
+    [&length[1..], &[1_u8, 5][..], &stream.to_be_bytes()[..], &fields[..]].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_that_takes_no_refusals_is_closed_and_its_account_is_free_again() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "eve", "role": "viewer"})).await;
+    let (login, unknown) = (format!("Bearer {token}"), format!("/api/v1/{}", "x".repeat(8000)));
+    // These settings give the server no window for the body of any response.
+    let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    flood.extend([0_u8, 0, 6, 4, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0]);
+    flood.extend(get_frame(1, "/api/v1/vms", &login));
+    for number in 1..1000 {
+        flood.extend(get_frame(2 * number + 1, &unknown, &login));
+    }
+    let mut connection = TcpStream::connect(&port.address).await.unwrap();
+    let closed = async {
+        // Both fail if the server resets the connection.
+        let _ = connection.write_all(&flood).await;
+        let _ = connection.read_to_end(&mut Vec::new()).await;
+        while port.rest(&token, "GET /vms", "").await.0 != 200 {}
+    };
+    // An unanswered ping would close it after 20 s.
+    tokio::time::timeout(Duration::from_secs(18), closed).await.unwrap();
+    port.ends().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_that_ends_within_a_message_is_not_passed_on() {
     let port = ClientPortFixture::of_a_new_cluster().await;
