@@ -175,6 +175,8 @@ pub struct ConnectOptions {
     pub tls: Option<Arc<ClientConfig>>,
     /// Tells a port that also serves clients that this connection carries replication.
     pub as_member: bool,
+    /// How much of a response is buffered before it is read. `None`: the default of HTTP/2, which is 2 MiB here.
+    pub stream_window_bytes: Option<u32>,
 }
 
 impl Default for ConnectOptions {
@@ -185,6 +187,7 @@ impl Default for ConnectOptions {
             keepalive_timeout: Duration::from_secs(2),
             tls: None,
             as_member: false,
+            stream_window_bytes: None,
         }
     }
 }
@@ -199,6 +202,7 @@ pub fn connect(address: &str, options: &ConnectOptions) -> Result<Channel, Addre
     })?;
     let endpoint = endpoint
         .connect_timeout(options.connect_timeout)
+        .initial_stream_window_size(options.stream_window_bytes)
         .http2_keep_alive_interval(options.keepalive_interval)
         .keep_alive_timeout(options.keepalive_timeout)
         .keep_alive_while_idle(true);

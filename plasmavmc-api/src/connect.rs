@@ -15,11 +15,13 @@ use futures::{StreamExt, stream};
 use plasmavmc_proto::api::{ConnectRequest, ConnectResponse, connect_request};
 use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_types::VmId;
+use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::console::{VmLocation, forward_input, locate_vm, locate_vm_cached, no_connection_error, open_stream};
+use crate::console::{VmLocation, locate_vm, locate_vm_cached, no_connection_error, open_stream};
 use crate::error::ApiError;
+use crate::relay::{Relay, end_on_failure, forward_input};
 use crate::{Backend, Member, console};
 
 /// The most bytes in one message.
@@ -49,10 +51,15 @@ pub async fn open(
     let location = locate_vm(&member, backend, &first.id, no_connection_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
-    let input = forward_input(ConnectRequest { id, source: 0, ..first }, input);
+    let relay = Relay::new(&backend.account)?;
+    relay.fit(first.encoded_len())?;
+    let first = ConnectRequest { id, source: 0, ..first };
+    let (input, failure) = forward_input(first, relay.charge_input(input.boxed()));
+    let input = relay.attach_to(input);
     let call = |mut server: NodeRpcClient| async move { server.connect(input).await };
     let output = open_stream(&member, location, no_connection_error, call).await?;
-    Ok(backend.stream_while_visible(vm, output))
+    let output = relay.attach_to(end_on_failure(output, failure));
+    Ok(backend.stream_while_visible(vm, output.boxed()))
 }
 
 /// Connects a client of an exposed port to a guest, wherever it runs. This server's own data is enough to find it, so

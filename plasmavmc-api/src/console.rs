@@ -8,18 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, stream};
+use futures::{StreamExt, stream};
 use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
 use plasmavmc_store::peers::NodeRpcClient;
-use plasmavmc_store::task;
 use plasmavmc_types::{DesiredPower, HostId, VmId};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
+use prost::Message as _;
 use tonic::{Response, Status, Streaming};
 
 use crate::Member;
 use crate::backend::Backend;
 use crate::error::ApiError;
+use crate::relay::{Relay, end_on_failure, forward_input};
 
 /// How long a client may take to name its VM.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,10 +44,14 @@ pub async fn open(
     let location = locate_vm(&member, backend, &first.id, no_console_error).await?;
     let vm = location.vm;
     let id = vm.to_string();
-    let input = forward_input(ConsoleInput { id, ..first }, input);
+    let relay = Relay::new(&backend.account)?;
+    relay.fit(first.encoded_len())?;
+    let (input, failure) = forward_input(ConsoleInput { id, ..first }, relay.charge_input(input.boxed()));
+    let input = relay.attach_to(input);
     let call = |mut server: NodeRpcClient| async move { server.console(input).await };
     let output = open_stream(&member, location, no_console_error, call).await?;
-    Ok(backend.stream_while_visible(vm, output))
+    let output = relay.attach_to(end_on_failure(output, failure));
+    Ok(backend.stream_while_visible(vm, output.boxed()))
 }
 
 /// Finds the VM that a client names. Without a quorum, only VMs on this host are found: operators need access to them,
@@ -177,28 +180,6 @@ pub fn forward_output<T: Send + 'static>(
         message.map(|message| (message, (output, stop)))
     });
     output.boxed()
-}
-
-/// Forwards the client's messages until it disconnects.
-pub fn forward_input<T: Send + 'static>(
-    first: T,
-    mut input: impl Stream<Item = Result<T, Status>> + Send + Unpin + 'static,
-) -> ReceiverStream<T> {
-    // A message may have a megabyte, and a client many streams.
-    let (sender, sent) = mpsc::channel(1);
-    task::spawn(async move {
-        let mut next = Some(first);
-        while let Some(message) = next {
-            if sender.send(message).await.is_err() {
-                return;
-            }
-            next = tokio::select! {
-                () = sender.closed() => return,
-                message = input.next() => message.and_then(Result::ok),
-            };
-        }
-    });
-    ReceiverStream::new(sent)
 }
 
 pub fn no_connection_error(vm: &str, why: &str) -> ApiError {

@@ -16,11 +16,13 @@ use plasmavmc_proto::api::{
 };
 use plasmavmc_store::peers::NodeRpcClient;
 use plasmavmc_types::{RebootPolicy, Validator};
+use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::console::{VmLocation, forward_input, forward_output, locate_vm, no_connection_error, read_first_message};
+use crate::console::{VmLocation, forward_output, locate_vm, no_connection_error, read_first_message};
 use crate::error::{RpcResult, to_rpc_result};
+use crate::relay::{Relay, forward_input};
 use crate::workflow_call::{WorkflowCall, select_vms};
 use crate::{Api, Member};
 
@@ -78,10 +80,12 @@ macro_rules! streamed_from_its_host {
         let location = locate_vm(&member, &backend, &request.id, no_connection_error).await?;
         request.id = location.vm.to_string();
         let call = |mut server: NodeRpcClient| async move { server.$call(request).await };
+        let relay = Relay::new(&backend.account)?;
         let output = forward_output(
             &member,
             forward_to_vm_host(&member, &location, PEER_TIMEOUT, call).await?,
         );
+        let output = relay.attach_to(output).boxed();
         Ok(Response::new(backend.stream_while_visible(location.vm, output)))
     }};
 }
@@ -148,9 +152,11 @@ impl GuestService for Api {
         let mut first = read_first_message(&mut input, |first| &first.id).await?;
         let location = locate_vm(&member, &backend, &first.id, no_connection_error).await?;
         first.id = location.vm.to_string();
-        let input = backend.stream_while_visible(location.vm, input.boxed());
+        let relay = Relay::new(&backend.account)?;
+        relay.fit(first.encoded_len())?;
+        let input = backend.stream_while_visible(location.vm, relay.charge_input(input.boxed()));
         let (input, failure) = split_stream_error(input);
-        let input = forward_input(first, input);
+        let (input, _) = forward_input(first, input);
         let call = |mut server: NodeRpcClient| async move { server.write_guest_file(input).await };
         tokio::select! {
             written = forward_to_vm_host(&member, &location, FILE_TRANSFER_TIMEOUT, call) => Ok(Response::new(written?)),

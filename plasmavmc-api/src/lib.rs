@@ -5,6 +5,7 @@
 //!   error       every refusal, and the one table to gRPC;  one_line: text from callers, made fit to print
 //!   backend     the store, its cache, limits, and the VMs that the caller sees;  caller: how long the caller waits
 //!   accounts    what each caller may cost this server;  permits: limits by address, on the host of a guest
+//!   relay       what a stream to or from a guest costs, and how its input is passed on
 //!   visibility  which VMs a caller saw when, for streams
 //!   subscriber  the client of a stream of changes
 //!   requests    a repeated request gets the same answer as the first
@@ -52,6 +53,7 @@ pub mod operations;
 pub mod permits;
 mod pools;
 mod power;
+mod relay;
 pub mod requests;
 pub mod show;
 #[cfg(any(test, feature = "testing"))]
@@ -157,6 +159,10 @@ impl Member {
             .backend
             .read_view(|view| Some(peers::member_addresses(view).find(|(id, ..)| *id == host)?.2.clone()));
         let address = address.ok_or_else(|| Status::unavailable("the host has no cluster address"))?;
+        if client.is_some() {
+            let server = peers::relay_client(&self.tls.client_config, &address)?;
+            return peers::await_response(timeout, call(server)).await;
+        }
         peers::call(&self.tls.client_config, &address, timeout, call).await
     }
 

@@ -23,12 +23,15 @@ use uuid::Uuid;
 use crate::backups::rejection_error;
 use crate::backups::restore::new_vm_record;
 use crate::error::RpcResult;
+use crate::relay::Relay;
 use crate::vms::create::parse_new_vm;
 use crate::{Api, ApiError, Backend, find_optional_host};
 
 /// A client may wait for another system to shut a VM down.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
 const HOST_TIMEOUT: Duration = Duration::from_secs(20);
+/// An export keeps the large window of HTTP/2, and its parts are large. It holds as much as queues of such messages.
+const EXPORT_MESSAGE_BYTES: usize = 768 << 10;
 
 pub type TransferStream<T> = BoxStream<'static, Result<T, Status>>;
 
@@ -133,9 +136,13 @@ impl TransferService for Api {
             Ok::<_, ApiError>((vm, VmDisks::for_vm(view, vm)?.host))
         })?;
         let request = ExportVmRequest { id: vm.to_string() };
-        self.forward_stream(host, |mut server| async move {
-            server.export_vm(backend.forwarded_request(request)).await
-        })
-        .await
+        let relay = Relay::new(&backend.account)?;
+        relay.fit(EXPORT_MESSAGE_BYTES)?;
+        let output = self
+            .forward_stream(host, |mut server| async move {
+                server.export_vm(backend.forwarded_request(request)).await
+            })
+            .await?;
+        Ok(Response::new(relay.attach_to(output.into_inner()).boxed()))
     }
 }

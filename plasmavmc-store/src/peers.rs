@@ -21,6 +21,8 @@ use tower::util::BoxCloneSyncService;
 use crate::task;
 
 const NO_RESPONSE: &str = "no response within";
+/// How much output of a guest on another host is buffered for a client that does not read.
+pub const RELAY_WINDOW_BYTES: u32 = 256 << 10;
 
 /// A client of the service Node, of another server or of this one.
 pub type NodeRpcClient = NodeClient<BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>>;
@@ -50,6 +52,15 @@ where
     F: Future<Output = Result<Response<T>, Status>> + Send,
 {
     await_response(call_timeout, call(connect(tls, address, ConnectOptions::default())?)).await
+}
+
+/// A client for a call whose response is passed on to a client, who may not read it.
+pub fn relay_client(tls: &Arc<ClientConfig>, address: &Address) -> Result<NodeRpcClient, Status> {
+    let options = ConnectOptions {
+        stream_window_bytes: Some(RELAY_WINDOW_BYTES),
+        ..ConnectOptions::default()
+    };
+    connect(tls, address, options)
 }
 
 /// A client for streams that may fill a slow link. Its keepalive pings queue behind megabytes of data.

@@ -16,8 +16,8 @@ use super::LocalNode;
 use crate::agent::{AttachedConsole, ConsoleError, ConsoleWriter};
 
 const QUEUE_CAPACITY: usize = 16;
-/// The most bytes in one message; the scroll-back takes several.
-const MAX_MESSAGE_BYTES: usize = 64 * 1024;
+/// The most bytes in one message; the scroll-back takes several. A full queue must fit what its caller is charged.
+const MAX_MESSAGE_BYTES: usize = 16 * 1024;
 
 /// The console of a VM on this host.
 pub fn attach(
@@ -45,7 +45,7 @@ pub fn attach(
             error = forward_input(keyboard, typed, input) => no_console_error(&vm_name, &error.to_string()),
         };
         // A client that has disconnected needs no reason.
-        let _ = sender.try_send(Err(reason.into()));
+        let _ = sender.send(Err(reason.into())).await;
     });
     Ok(ReceiverStream::new(output).boxed())
 }

@@ -32,7 +32,8 @@ const SUBPROTOCOL: &str = "plasmavmc";
 /// Browsers set no headers for a WebSocket, so the key of the login is offered as a second protocol.
 const KEY_PROTOCOL_PREFIX: &str = "plasmavmc.key.";
 const MAX_MESSAGE_BYTES: usize = 256 << 10;
-const QUEUE_CAPACITY: usize = 8;
+/// Only the call is charged to an account, so no more than one message waits in front of it.
+const QUEUE_CAPACITY: usize = 1;
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// A browser that neither reads nor answers pings for this long is gone.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
