@@ -20,6 +20,8 @@ mod rest;
 
 struct ClientPortFixture {
     address: String,
+    /// The router as `Debug` shows it. It has no other way to list its routes.
+    router_text: String,
     enrolment: Arc<Enrolment>,
     stop: CancellationToken,
     _directory: tempfile::TempDir,
@@ -64,9 +66,11 @@ impl ClientPortFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let (accepts, router) = (enrolment.client_accept_mode(), port.router().unwrap());
+        let router_text = format!("{router:?}");
         tokio::spawn(serve_clients(listener, None, None, accepts, router, stop.clone()).unwrap());
         Self {
             address,
+            router_text,
             enrolment,
             stop,
             _directory: directory,

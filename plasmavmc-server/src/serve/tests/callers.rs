@@ -1,5 +1,7 @@
 //! What one caller may cost, through a real port.
 
+use std::collections::BTreeSet;
+
 use futures::{StreamExt, stream};
 use plasmavmc_proto::api::ImportImageRequest;
 use prost::Message as _;
@@ -42,6 +44,23 @@ fn assert_account_is_full(response: &http::Response<tonic::body::Body>) {
     let status = Status::from_header_map(response.headers()).unwrap();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     assert!(status.message().contains("32 MiB"), "{status}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_system_test_of_callers_attacks_every_route_and_method() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let methods = crate::serve::ports::method_table().unwrap();
+    // That test takes these from the descriptors.
+    let is_own = |path: &str| path.starts_with("/plasmavmc.") && path.matches('.').count() == 1;
+    let mut served: BTreeSet<&str> = methods.all().map(|(path, _)| path).collect();
+    served.extend(port.router_text.split('"'));
+    served.retain(|path| path.starts_with('/') && !path.contains("axum_fallback") && !is_own(path));
+    // The files of the page are served by a layer.
+    served.insert("/");
+    let lines = include_str!("targets.txt").lines().filter(|line| line.starts_with('/'));
+    let listed: BTreeSet<&str> = lines.filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(served, listed, "targets.txt must list what is served");
+    port.ends().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

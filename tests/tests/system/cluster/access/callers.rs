@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use axum::http::{Method, Request};
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Limits, Role};
@@ -29,29 +30,16 @@ const MAX_GROWTH_KB: u64 = 100_000;
 /// Every method admits a message of this size.
 const MESSAGE_BYTES: usize = 1_000_000;
 const PART_BYTES: usize = 64 << 10;
-/// How many calls of a round never finish their request, send the densest one, and never read their response.
-const CALLS: [usize; 3] = [120, 4, 100];
+/// How many calls of a round send the densest request, never finish their request, and never read their response.
+/// The densest ones are first, or the others would leave them no room.
+const CALLS: [usize; 3] = [4, 120, 100];
 /// How long a caller waits for the answers of a round. Unfinished requests that are admitted get none.
 const ROUND: Duration = Duration::from_millis(1000);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
-/// What is served besides the methods and routes of the descriptors.
-const OTHER_METHODS: [&str; 6] = [
-    "/grpc.health.v1.Health/Check",
-    "/grpc.health.v1.Health/Watch",
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-    "/chainfire.Kv/Range",
-    "/chainfire.Kv/Watch",
-];
-const OTHER_ROUTES: [(&str, &str); 7] = [
-    ("GET", "/"),
-    ("GET", "/docs/"),
-    ("GET", "/metrics"),
-    ("GET", "/api/v1/openapi.json"),
-    ("GET", "/consoles/serial/bystander"),
-    ("GET", "/api2/json/cluster/resources"),
-    ("POST", "/api2/json/access/ticket"),
-];
+/// What is served besides the methods and routes of the descriptors. A test of the server keeps the list complete.
+const OTHER_TARGETS: &str = include_str!("../../../../../plasmavmc-server/src/serve/tests/targets.txt");
+/// A caller who is alone attacks one of so many targets. That shows what each kind of caller costs.
+const SAMPLE_STEP: usize = 11;
 
 struct Target {
     verb: Method,
@@ -120,7 +108,15 @@ fn targets() -> Result<Vec<Target>> {
             }
         }
     }
-    methods.extend(OTHER_METHODS.map(|path| (path.to_owned(), None)));
+    let mut other_routes = Vec::new();
+    for line in OTHER_TARGETS.lines().filter(|line| line.starts_with('/')) {
+        let words: Vec<&str> = line.split(' ').collect();
+        match words[..] {
+            [path] => methods.push((path.to_owned(), None)),
+            [_, verb, path] => other_routes.push((verb, path)),
+            _ => bail!("this line is neither a method nor a route: {line}"),
+        }
+    }
     let mut targets = Vec::new();
     for (number, (path, method)) in methods.into_iter().enumerate() {
         targets.push(Target {
@@ -133,7 +129,7 @@ fn targets() -> Result<Vec<Target>> {
     }
     let json = Bytes::from(format!(r#"{{"a":[{}0]}}"#, "[0],".repeat(MESSAGE_BYTES)));
     let routes = plasmavmc_proto::HTTP_RULES.iter().map(|rule| (rule.verb, rule.path));
-    for (verb, path) in routes.chain(OTHER_ROUTES) {
+    for (verb, path) in routes.chain(other_routes) {
         targets.push(Target {
             verb: verb.parse()?,
             path: path.replace(['{', '}'], ""),
@@ -150,7 +146,7 @@ async fn attack(user: &RemoteUser, target: &Target) -> Result<()> {
     let round_over = CancellationToken::new();
     let mut calls = Vec::new();
     let unfinished = target.densest.slice(..target.densest.len().min(MESSAGE_BYTES) - 9);
-    let bodies = [(&unfinished, false), (&target.densest, true), (&target.empty, true)];
+    let bodies = [(&target.densest, true), (&unfinished, false), (&target.empty, true)];
     for ((body, is_finished), count) in bodies.into_iter().zip(CALLS) {
         for _ in 0..count {
             let parts: Vec<Bytes> = body.chunks(PART_BYTES).map(|part| body.slice_ref(part)).collect();
@@ -185,35 +181,110 @@ async fn connect_with_login(address: &str, invitation: &Invitation) -> Result<Re
     }
 }
 
-async fn attack_all(address: &str, invitation: &Invitation, has_login: bool, targets: &[Target]) -> Result<()> {
+struct Caller {
+    kind: &'static str,
+    invitation: Invitation,
+    has_login: bool,
+    /// The path that it attacks now.
+    path: Mutex<String>,
+}
+
+async fn attack_all(address: &str, caller: &Caller, targets: &[&Target]) -> Result<()> {
     for target in targets {
-        let user = if has_login {
-            let connected = timeout(RELEASE_TIMEOUT, connect_with_login(address, invitation)).await;
-            connected.with_context(|| format!("the account is still full before {}", target.path))??
+        let user = if caller.has_login {
+            let connected = timeout(RELEASE_TIMEOUT, connect_with_login(address, &caller.invitation)).await;
+            let is_full = || format!("the account of {} is still full before {}", caller.kind, target.path);
+            connected.with_context(is_full)??
         } else {
-            let channel = RemoteUser::with_server(address, invitation)?.channel;
+            let channel = RemoteUser::with_server(address, &caller.invitation)?.channel;
             RemoteUser { channel, bearer: None }
         };
+        caller.path.lock().clone_from(&target.path);
         attack(&user, target).await?;
     }
     Ok(())
 }
 
-/// Runs until it fails.
-async fn ask_as_root(cluster: &NamespaceCluster) -> Result<()> {
-    loop {
-        run_script(cluster, 0, "plasmavmc vm list").await?;
-    }
+/// What was seen while some callers attacked some targets.
+#[derive(Debug, Default)]
+struct Phase {
+    start_kb: u64,
+    peak_kb: u64,
+    /// What each caller attacked at the peak.
+    peak_paths: Vec<String>,
+    end_kb: u64,
+    failures: Vec<String>,
 }
 
-/// Runs until it fails.
-async fn watch_memory(cluster: &NamespaceCluster, before_kb: u64) -> Result<()> {
-    let mut every = tokio::time::interval(Duration::from_millis(100));
-    loop {
-        every.tick().await;
-        let grown_kb = cluster.server_memory_kb(0)?.saturating_sub(before_kb);
-        ensure!(grown_kb <= MAX_GROWTH_KB, "the server grew by {grown_kb} KiB");
+/// Runs to the end of the attacks, whatever fails.
+async fn run_phase(cluster: &NamespaceCluster, callers: &[Caller], targets: &[&Target]) -> Result<Phase> {
+    let (address, over) = (cluster.api_address(0), CancellationToken::new());
+    let attacks = async {
+        let outcomes = join_all(callers.iter().map(|caller| attack_all(&address, caller, targets))).await;
+        over.cancel();
+        outcomes
+    };
+    let (mut outcomes, asked, watched) = tokio::join!(
+        attacks,
+        ask_as_root(cluster, &over),
+        watch_memory(cluster, callers, &over)
+    );
+    outcomes.push(asked.context("root got no answer"));
+    let errors = outcomes.into_iter().filter_map(Result::err);
+    Ok(Phase {
+        failures: errors.map(|error| format!("{error:#}")).collect(),
+        ..watched?
+    })
+}
+
+async fn ask_as_root(cluster: &NamespaceCluster, over: &CancellationToken) -> Result<()> {
+    while !over.is_cancelled() {
+        run_script(cluster, 0, "plasmavmc vm list").await?;
     }
+    Ok(())
+}
+
+async fn watch_memory(cluster: &NamespaceCluster, callers: &[Caller], over: &CancellationToken) -> Result<Phase> {
+    let mut phase = Phase {
+        start_kb: cluster.server_memory_kb(0)?,
+        ..Phase::default()
+    };
+    let mut every = tokio::time::interval(Duration::from_millis(100));
+    while !over.is_cancelled() {
+        every.tick().await;
+        phase.end_kb = cluster.server_memory_kb(0)?;
+        if phase.end_kb > phase.peak_kb {
+            phase.peak_kb = phase.end_kb;
+            phase.peak_paths = callers.iter().map(|caller| caller.path.lock().clone()).collect();
+        }
+    }
+    Ok(phase)
+}
+
+/// Lets each caller attack alone, and then all of them together. Prints each phase, and returns what went wrong.
+async fn run_phases(cluster: &NamespaceCluster, callers: &[Caller], targets: &[Target]) -> Result<Vec<String>> {
+    let sample: Vec<&Target> = targets.iter().step_by(SAMPLE_STEP).collect();
+    let (routes, methods): (Vec<&Target>, Vec<&Target>) =
+        targets.iter().partition(|it| it.content_type.ends_with("json"));
+    let mut phases: Vec<(String, &[Caller], &[&Target])> = Vec::new();
+    for alone in callers.chunks(1) {
+        phases.push((format!("{} alone", alone[0].kind), alone, sample.as_slice()));
+    }
+    phases.push(("all callers, methods".to_owned(), callers, methods.as_slice()));
+    phases.push(("all callers, routes".to_owned(), callers, routes.as_slice()));
+    let before_kb = cluster.server_memory_kb(0)?;
+    let mut failures = Vec::new();
+    for (name, attackers, attacked) in phases {
+        let phase = run_phase(cluster, attackers, attacked).await?;
+        let [start, peak, end] = [phase.start_kb, phase.peak_kb, phase.end_kb].map(|kb| kb.saturating_sub(before_kb));
+        let paths = &phase.peak_paths;
+        println!("{name}: grown by {start} KiB at the start, {end} KiB at the end, and {peak} KiB at {paths:?}");
+        if peak > MAX_GROWTH_KB {
+            failures.push(format!("{name}: the server grew by {peak} KiB at {paths:?}"));
+        }
+        failures.extend(phase.failures.iter().map(|failure| format!("{name}: {failure}")));
+    }
+    Ok(failures)
 }
 
 mod slow {
@@ -233,23 +304,26 @@ mod slow {
             };
             let viewer = invite_user(&client, "eve", Role::Viewer, None).await?;
             let operator = invite_user(&client, "mallory", Role::Operator, Some(only)).await?;
-            let (address, targets) = (cluster.api_address(0), targets()?);
+            let targets = targets()?;
             ensure!(targets.len() > 200, "only {} targets were found", targets.len());
-            let before_kb = cluster.server_memory_kb(0)?;
-            let attacks = futures::future::try_join3(
-                attack_all(&address, &viewer, false, &targets),
-                attack_all(&address, &viewer, true, &targets),
-                attack_all(&address, &operator, true, &targets),
-            );
-            tokio::select! {
-                attacked = attacks => attacked.map(drop)?,
-                failed = ask_as_root(&cluster) => failed?,
-                failed = watch_memory(&cluster, before_kb) => failed?,
-            }
+            let callers = [
+                ("a stranger", viewer.clone(), false),
+                ("a viewer", viewer, true),
+                ("a limited operator", operator, true),
+            ];
+            let callers = callers.map(|(kind, invitation, has_login)| Caller {
+                kind,
+                invitation,
+                has_login,
+                path: Mutex::default(),
+            });
+            let mut failures = run_phases(&cluster, &callers, &targets).await?;
             let after = client.get_vm(&leased.id).await?;
-            ensure!(after.state() == State::Running && after.pid == leased.pid, "{after:?}");
             let events = run_script(&cluster, 0, "plasmavmc events --vm bystander").await?;
-            ensure!(!events.contains("frozen"), "{events}");
+            if after.state() != State::Running || after.pid != leased.pid || events.contains("frozen") {
+                failures.push(format!("the bystander has lost its lease: {after:?}\n{events}"));
+            }
+            ensure!(failures.is_empty(), "{}", failures.join("\n"));
             Ok(())
         });
     }
