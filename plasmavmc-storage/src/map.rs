@@ -57,9 +57,14 @@ pub struct RangeWindow {
 impl RangeWindow {
     /// A window that ignores everything below this offset.
     pub fn starting_at(offset: u64) -> Self {
+        Self::with_capacity(offset, WINDOW_RANGES)
+    }
+
+    /// The same, for at most this many ranges.
+    pub fn with_capacity(offset: u64, capacity: usize) -> Self {
         Self {
             ranges: VecDeque::new(),
-            capacity: WINDOW_RANGES,
+            capacity,
             end: offset,
             overflow: None,
         }
@@ -93,9 +98,10 @@ impl RangeWindow {
         self.ranges.front().cloned()
     }
 
-    /// Where the next window starts, if this one is used up and was not the last.
-    pub fn next_start(&self) -> Option<u64> {
-        self.overflow.filter(|_| self.ranges.is_empty()).map(|(start, _)| start)
+    /// The next window, still empty, if this one is used up and was not the last.
+    pub fn successor(&self) -> Option<Self> {
+        let (start, _) = self.overflow.filter(|_| self.ranges.is_empty())?;
+        Some(Self::with_capacity(start, self.capacity))
     }
 
     /// Without zeros. It includes all that did not fit, also if that was skipped.
@@ -186,22 +192,18 @@ mod tests {
         let map = [(0..2, false), (2..4, false), (6..8, true), (8..9, false), (9..12, true)];
         let bytes = |(range, is_zero): (Range<u64>, bool)| range.map(move |offset| (offset, is_zero));
         for (capacity, skipped) in [(1, 0), (2, 0), (9, 0), (2, 3), (1, 10), (1, 99)] {
-            let fill = |start: u64| {
-                let mut window = RangeWindow {
-                    capacity,
-                    ..RangeWindow::starting_at(start)
-                };
+            let fill = |mut window: RangeWindow| {
                 for (range, is_zero) in map.clone() {
                     window.add(range, is_zero);
                 }
                 window
             };
-            let (mut window, mut found) = (fill(0), Vec::new());
+            let (mut window, mut found) = (fill(RangeWindow::with_capacity(0, capacity)), Vec::new());
             assert_eq!(window.data_bytes(), 5);
             window.skip_to(skipped);
             loop {
-                if let Some(start) = window.next_start() {
-                    window = fill(start);
+                if let Some(next) = window.successor() {
+                    window = fill(next);
                 }
                 let Some(first) = window.first() else { break };
                 assert_eq!(window.skip_to(first.0.end), first.0.end - first.0.start);
