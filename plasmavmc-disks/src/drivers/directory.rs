@@ -287,6 +287,23 @@ pub fn flush_layers(volume: &Path, tags: &[String]) -> io::Result<Vec<VolumeLaye
     tags.iter().map(flush).collect()
 }
 
+/// For a seal that was not found: fails with the name of a file that is there, but damaged or a link.
+pub async fn check_seal_files(volume: &Path, trusted: &TrustedSeals, seal: OperationId) -> io::Result<()> {
+    let (volume, tags) = (volume.to_owned(), trusted.tags.clone());
+    blocking_io(move || {
+        for (tag, _) in tags.iter().filter(|(_, id)| **id == seal) {
+            let first = layers::sibling_path(&volume, LAYER_INFIX, tag);
+            if let Err(error) = layers::read_chain_from(&volume, &first)
+                && error.kind() == io::ErrorKind::InvalidData
+            {
+                return Err(error);
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Removes the branches that nobody keeps.
 pub fn remove_unused_layers(volume: &Path, trusted: &TrustedSeals) -> io::Result<()> {
     layers::remove_unfinished_seal(volume)?;
@@ -345,4 +362,48 @@ fn list_staged(pool: &Path) -> io::Result<Vec<(PathBuf, String)>> {
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_link_in_place_of_a_snapshot_is_named_and_no_layer_below_it_is_removed() {
+        let pool = tempfile::tempdir().unwrap();
+        pool_fs::register(pool.path());
+        let volume = pool.path().join("web");
+        let (tag, seal) = ("b".repeat(32), OperationId::from_uuid(uuid::Uuid::new_v4()));
+        let below = layers::sibling_path(&volume, LAYER_INFIX, &"a".repeat(32));
+        for file in [&volume, &below] {
+            let mut qemu_img = Command::new("qemu-img");
+            qemu_img.args(["create", "-q", "-f", "qcow2"]).arg(file).arg("1M");
+            assert!(qemu_img.status().unwrap().success());
+        }
+        let trusted = TrustedSeals {
+            tags: [(tag.clone(), seal)].into(),
+            snapshots: vec![seal],
+            backups: Vec::new(),
+            checkpoints: Vec::new(),
+        };
+        // A snapshot that this host has never had is no damage.
+        check_seal_files(&volume, &trusted, seal).await.unwrap();
+
+        let link = layers::sibling_path(&volume, LAYER_INFIX, &tag);
+        std::os::unix::fs::symlink("elsewhere", &link).unwrap();
+        let error = check_seal_files(&volume, &trusted, seal).await.unwrap_err().to_string();
+        assert_eq!(error, format!("{}: not a regular file", link.display()));
+        remove_unused_layers(&volume, &trusted).unwrap();
+        assert!(below.exists());
+
+        // Once the snapshot is deleted, both go.
+        let deleted = TrustedSeals {
+            snapshots: Vec::new(),
+            ..trusted
+        };
+        remove_unused_layers(&volume, &deleted).unwrap();
+        assert!(!below.exists() && !link.is_symlink());
+    }
 }

@@ -26,7 +26,7 @@ use plasmavmc_storage::replicas::ReplicaError;
 use plasmavmc_types::{Disk, DiskLocation, OperationId, PoolName, VmId, Volume};
 
 pub(crate) use ceph::{firmware_object, image_name};
-pub(crate) use directory::{flush_layers, remove_unused_layers};
+pub(crate) use directory::{check_seal_files, flush_layers, remove_unused_layers};
 
 use crate::pools::Pools;
 use crate::pools::identity::PoolError;

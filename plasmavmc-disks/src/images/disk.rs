@@ -13,7 +13,7 @@ use plasmavmc_types::VmId;
 
 use super::pull::{ImagePull, KEEP_FREE_BYTES, PullError, file_error, report_progress};
 use super::{ImageCopyError, ImageManager};
-use crate::drivers::{DriverError, Drivers};
+use crate::drivers::{DriverError, Drivers, check_seal_files};
 
 impl ImageManager {
     /// Fails while a disk of this VM is read, sealed or replaced.
@@ -49,9 +49,11 @@ impl ImageManager {
         let (driver, mut seal) = (drivers.for_disk(disk)?, None);
         if let Some(id) = source.seal {
             let trusted = self.deps.cache.read(|view| TrustedSeals::for_vm(view, source.vm));
-            let found = driver
-                .find_seal(placed.resolve_image("disk", &disk.location)?.0, &trusted, id)
-                .await?;
+            let volume = placed.resolve_image("disk", &disk.location)?.0;
+            let found = driver.find_seal(volume, &trusted, id).await?;
+            if found.is_none() {
+                check_seal_files(volume, &trusted, id).await?;
+            }
             seal = Some(found.ok_or_else(|| std::io::Error::other("this host does not have the snapshot"))?);
         }
         driver.content(disk, placed, seal.as_ref()).await

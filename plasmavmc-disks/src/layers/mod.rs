@@ -326,10 +326,11 @@ impl DiskManager {
         seal: OperationId,
     ) -> Result<Seal, DisksError> {
         self.sync_cache().await?;
-        let found = self
-            .driver(disk)?
-            .find_seal(&paths.volume(disk)?, &self.trusted_seals(vm), seal)
-            .await?;
+        let (volume, trusted) = (paths.volume(disk)?, self.trusted_seals(vm));
+        let found = self.driver(disk)?.find_seal(&volume, &trusted, seal).await?;
+        if found.is_none() {
+            drivers::check_seal_files(&volume, &trusted, seal).await?;
+        }
         found.ok_or_else(|| DisksError::NoLayer {
             here: self.with_view(|view| view.host_name(self.host)),
             disk: disk.name.to_string(),

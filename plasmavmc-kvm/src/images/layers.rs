@@ -106,7 +106,8 @@ pub fn read_chain_from(volume: &Path, first: &Path) -> io::Result<Vec<VolumeLaye
 }
 
 /// Maps the tag of every layer to the tag of its backing layer. The volume itself has the empty tag. A file without a
-/// valid header is its own backing layer, so no chain through it ends. Leaves out the link of an unfinished seal.
+/// valid header, or a symbolic link in its place, is its own backing layer, so no chain through it ends. Leaves out the
+/// hard link of an unfinished seal.
 pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> {
     let active = volume.metadata()?.ino();
     let mut tree = BTreeMap::new();
@@ -115,11 +116,15 @@ pub fn read_tree(volume: &Path) -> io::Result<BTreeMap<String, Option<String>>> 
         .chain([volume.to_owned()])
     {
         let found = path.symlink_metadata()?;
-        if !found.is_file() || path != volume && found.ino() == active {
+        if found.is_dir() || path != volume && found.ino() == active {
             continue;
         }
         let tag_of = |path: &Path| parse_tag(path, LAYER_INFIX).map(str::to_owned);
         let tag = tag_of(&path).unwrap_or_default();
+        if !found.is_file() {
+            tree.insert(tag.clone(), Some(tag));
+            continue;
+        }
         let below = match layer_backing(&path) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Some(tag.clone()),
             backing => backing?.and_then(|name| tag_of(&name)),

@@ -152,6 +152,10 @@ mod slow {
             (layer, refusals),
             (layer, "refuses_resync; delete_removes"),
             (
+                "reverted; existing $volume.layer-$(backing_tag)*",
+                "refused vm snapshot revert $vm two --discard-undo; delete_removes",
+            ),
+            (
                 "stopped; files $SHARED/$vm-d.$id",
                 r#"refuses "$vm-d.$id exists" plasmavmc vm move-disk $vm shared
                 rm -f $SHARED/$vm-d.$id; plasmavmc vm move-disk $vm shared; plasmavmc vm start $vm"#,
