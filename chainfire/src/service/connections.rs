@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::intake::Intake;
 use super::unauthenticated::MAX_CALLS;
 use crate::transport::{AuthFlag, client_network};
 
@@ -159,6 +160,7 @@ impl Connection {
 pub struct ConnectionSlot {
     value: Arc<OnceLock<Box<dyn Any + Send + Sync>>>,
     abort: CancellationToken,
+    pub(super) intake: Intake,
 }
 
 impl ConnectionSlot {
@@ -173,6 +175,12 @@ impl ConnectionSlot {
 
     pub fn get<T: Any>(&self) -> Option<&T> {
         self.value.get()?.downcast_ref::<T>()
+    }
+
+    /// On a client port, `charge` is told how much memory small unread frames keep besides their content, whenever that
+    /// changes. The connection is closed if it returns `false`.
+    pub fn charge_unread_input_with(&self, charge: impl FnMut(usize) -> bool + Send + 'static) {
+        self.intake.charge_with(charge);
     }
 
     /// Closes the connection at once, and drops what it has not sent.

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod connections;
+mod intake;
 mod kv;
 mod raft;
 mod server;

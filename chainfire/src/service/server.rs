@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::unix::UCred;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::runtime::Handle;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::service::Routes;
@@ -27,6 +28,7 @@ use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 
 use super::connections::{Connection, ConnectionSlot, Connections, IDLE_TIMEOUTS, IdleTimeouts};
+use super::intake::PacedStream;
 use super::raft::RaftService;
 use super::unauthenticated::{AuthQueue, BudgetedStream, QueueTicket};
 use super::{ClusterService, KvService};
@@ -268,7 +270,7 @@ pub(super) struct PortServer {
     pub idle_timeouts: IdleTimeouts,
     /// Serves the connections that do not come from members. `None`: the runtime that accepts serves all.
     pub client_runtime: Option<Handle>,
-    /// Whether [`CLIENT_WINDOW_BYTES`] applies.
+    /// Whether [`CLIENT_WINDOW_BYTES`] and the limits of [`super::intake`] apply.
     pub has_small_buffers: bool,
 }
 
@@ -392,13 +394,19 @@ async fn serve_stream(
         remote_addr: Some(remote.address),
     };
     let slot = ConnectionSlot::default();
-    let service = service_fn(|mut request: http::Request<Incoming>| {
+    let service = service_fn(|request: http::Request<Incoming>| {
         let call = connection.begin_call();
+        let (head, body) = request.into_parts();
+        let (unstarted, body) = slot.intake.begin_request(body);
+        let mut request = http::Request::from_parts(head, body);
         request.extensions_mut().insert(peer.clone());
         request.extensions_mut().insert(remote.clone());
         request.extensions_mut().insert(slot.clone());
         let answer = app.clone().oneshot(request);
-        async move { Ok::<_, Infallible>(answer.await?.map(|body| call.track_body(body))) }
+        async move {
+            drop(unstarted);
+            Ok::<_, Infallible>(answer.await?.map(|body| call.track_body(body)))
+        }
     });
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
@@ -407,12 +415,15 @@ async fn serve_stream(
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .keep_alive_interval(Some(Duration::from_secs(10)))
         .keep_alive_timeout(Duration::from_secs(10));
-    if has_small_buffers {
+    let stream = BudgetedStream::new(stream, connection);
+    let stream = if has_small_buffers {
         builder.http1().max_buf_size(CLIENT_HTTP1_BUFFER_BYTES);
         builder.http2().initial_stream_window_size(CLIENT_WINDOW_BYTES);
-    }
-    let serving =
-        builder.serve_connection_with_upgrades(TokioIo::new(BudgetedStream::new(stream, connection)), service);
+        Either::Left(PacedStream::new(stream, slot.intake.clone()))
+    } else {
+        Either::Right(stream)
+    };
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
     tokio::select! {
         ended = &mut serving => return ended,

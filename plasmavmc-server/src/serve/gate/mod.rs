@@ -2,7 +2,7 @@
 //! method needs no code for it.
 //!
 //! ```text
-//!   a connection    from its first login until it closes
+//!   a connection    from its first login until it closes, with the buffers that its small unread frames keep
 //!   its headers     with room for a refusal, to the payer of the connection, until they are those of a call
 //!   a call          until the last byte of its response has left
 //!   its request     each message when its length is known, and what it would decode to before it is decoded: see `requests`
@@ -134,6 +134,13 @@ impl Bill {
         let account = self.0.caller.get_or_init(|| self.0.accounts.of_caller(caller));
         if let Some(connection) = self.0.connection.as_ref().filter(|slot| slot.is_empty()) {
             connection.keep(account.charge(CONNECTION_BYTES)?);
+            let account = account.clone();
+            let mut held: Option<Charge> = None;
+            connection.charge_unread_input_with(move |bytes| {
+                drop(held.take());
+                held = account.overdraw(bytes).ok();
+                held.is_some()
+            });
         }
         Ok(())
     }

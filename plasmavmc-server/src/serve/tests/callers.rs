@@ -171,11 +171,20 @@ async fn streams_of_any_service_count_and_cost_no_other_caller() {
     port.ends().await;
 }
 
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    [&length[1..], &[kind, flags][..], &stream.to_be_bytes()[..], payload].concat()
+}
+
 /// A frame of HTTP/2 with a whole GET request.
 fn get_frame(stream: u32, path: &str, login: &str) -> Vec<u8> {
+    frame(1, 5, stream, &header_block("GET", path, login))
+}
+
+fn header_block(method: &str, path: &str, login: &str) -> Vec<u8> {
     let mut fields: Vec<u8> = Vec::new();
     for (name, value) in [
-        (":method", "GET"),
+        (":method", method),
         (":scheme", "http"),
         (":authority", "localhost"),
         (":path", path),
@@ -191,8 +200,37 @@ fn get_frame(stream: u32, path: &str, login: &str) -> Vec<u8> {
             fields.extend_from_slice(text.as_bytes());
         }
     }
-    let length = u32::try_from(fields.len()).unwrap().to_be_bytes();
-    [&length[1..], &[1_u8, 5][..], &stream.to_be_bytes()[..], &fields[..]].concat()
+    fields
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_is_closed_when_the_buffers_of_its_unread_frames_fill_the_account() {
+    let port = ClientPortFixture::of_a_new_cluster().await;
+    let token = port.add_user(json!({"name": "eve", "role": "viewer"})).await;
+    let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
+    let mut fields = header_block("POST", path, &format!("Bearer {token}"));
+    fields.extend_from_slice(b"\x00\x0ccontent-type\x10application/grpc");
+    // The server gets no window for its responses, so it stops reading within these requests for its services.
+    let mut flood = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    flood.extend(frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
+    flood.extend(frame(4, 1, 0, &[]));
+    flood.extend(frame(1, 4, 1, &fields));
+    flood.extend(frame(0, 0, 1, &framed(&[0x3a, 0]).repeat(2000)));
+    // HTTP/2 admits this many small frames. A frame of an unknown kind fills the rest of each buffer.
+    for (length, count) in [(1, 1900), (256, 900)] {
+        let pair = [frame(0, 0, 1, &vec![0; length]), frame(0x77, 0, 0, &[0; 16_000])].concat();
+        flood.extend(pair.repeat(count));
+    }
+    let mut connection = TcpStream::connect(&port.address).await.unwrap();
+    let closed = async {
+        // Both fail if the server resets the connection.
+        let _ = connection.write_all(&flood).await;
+        let _ = connection.read_to_end(&mut Vec::new()).await;
+        while port.rest(&token, "GET /vms", "").await.0 != 200 {}
+    };
+    // An unanswered ping would close it after 20 s.
+    tokio::time::timeout(Duration::from_secs(18), closed).await.unwrap();
+    port.ends().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
