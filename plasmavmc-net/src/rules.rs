@@ -6,11 +6,13 @@
 //!
 //! Must never happen: a guest spoofs the address of another; a connection is opened into a private network from
 //! outside; a host routes between a VLAN and other networks, or between its own networks; a guest impersonates its host
-//! at a file server.
+//! at a file server; a QEMU sends into a private network other than through its cards.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
+
+use plasmavmc_sandbox::VM_UIDS;
 
 use crate::frames::bridge_chains;
 use crate::limits::limit_chains;
@@ -84,6 +86,7 @@ pub fn nft_ruleset(desired: &DesiredNetworks, leftovers: &BTreeSet<String>, rout
     if !desired.private_networks.is_empty() || !desired.guests.is_empty() {
         rules += &bridge_table(desired);
     }
+    rules += &qemu_output_rules(desired, leftovers);
     rules + &segment_size_rules(desired, mtu)
 }
 
@@ -220,6 +223,33 @@ fn tap_input_rules(guests: &[GuestNic]) -> String {
     let links = comma_separated(links.map(|link| format!("\"{}\"", link.tap)));
     let rule = format!("        iifname {{ {links} }} counter drop\n");
     filter_chains("taps", &rule, &rule)
+}
+
+/// The sockets of a QEMU are in the network of its host, and a guest with a user-mode card uses them. Any user may bind
+/// a socket to a port of a bridge, or send packets for a tunnel. The frames of cards do not match, because the server
+/// opens the taps.
+fn qemu_output_rules(desired: &DesiredNetworks, leftovers: &BTreeSet<String>) -> String {
+    let mut links = leftovers.clone();
+    for PrivateNet { network, .. } in &desired.private_networks {
+        links.extend([network.bridge().to_string(), tunnel_name(network)]);
+    }
+    if links.is_empty() {
+        return String::new();
+    }
+    let members = desired.guests.iter().filter(|guest| guest.is_private);
+    links.extend(members.map(|guest| guest.tap.clone()));
+    let links = comma_separated(links.iter().map(|link| format!("\"{link}\"")));
+    let from_qemu = format!("meta skuid {}-{}", VM_UIDS.start, VM_UIDS.end - 1);
+    format!(
+        "table inet plasmavmc {{
+    chain output_from_qemu {{
+        type filter hook output priority filter; policy accept;
+        oifname {{ {links} }} {from_qemu} counter drop
+        udp dport 4789 {from_qemu} counter drop
+    }}
+}}
+"
+    )
 }
 
 /// Rules for packets to this host, and for those that it would forward.
@@ -403,6 +433,15 @@ mod tests {
 }
 "#;
 
+    const FROM_QEMU: &str = r#"table inet plasmavmc {
+    chain output_from_qemu {
+        type filter hook output priority filter; policy accept;
+        oifname { "pn7", "pn8", "pv1", "px7", "px8" } meta skuid 1879113744-2147352575 counter drop
+        udp dport 4789 meta skuid 1879113744-2147352575 counter drop
+    }
+}
+"#;
+
     #[test]
     fn the_rules_of_a_host_are_these() {
         let frames = bridge_chains(&sample().guests);
@@ -416,6 +455,7 @@ mod tests {
             ANTI_SPOOFING,
             &frames,
             TO_HOSTS,
+            FROM_QEMU,
             &segments,
         ]
         .concat();

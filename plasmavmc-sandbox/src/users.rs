@@ -2,6 +2,7 @@
 //!
 //! The ids of a VM follow from its UUID, so they are the same on all hosts and need no allocation.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -15,6 +16,8 @@ const FIRST_ID: u32 = 0x7000_0000;
 const END_ID: u32 = 0x7ffe_0000;
 const FIRST_NETWORK_ID: u32 = FIRST_ID + 16;
 const FIRST_VM_ID: u32 = FIRST_NETWORK_ID + 0x1_0000;
+/// The users of all QEMUs, and of the tools of their VMs.
+pub const VM_UIDS: Range<u32> = FIRST_VM_ID..END_ID;
 /// The group that may read the images in pools.
 pub const IMAGES_GID: u32 = FIRST_ID;
 

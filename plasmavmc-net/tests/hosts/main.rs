@@ -7,6 +7,7 @@ mod lab;
 mod limits;
 mod macvtap;
 mod ports;
+mod qemu;
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, TcpListener, TcpStream, UdpSocket};

@@ -1,0 +1,46 @@
+//! What the user of a QEMU reaches with sockets in the network of its host.
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, UdpSocket};
+
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::BindToDevice;
+use plasmavmc_sandbox::{User, VM_UIDS};
+
+use crate::lab::{NamespaceVm, NetworkLab, STRANGER, VAULT};
+
+#[test]
+fn the_user_of_a_qemu_sends_into_no_private_network() {
+    let mut lab = NetworkLab::new(2);
+    let web = NamespaceVm::new("web", 0, Some(7), 10);
+    let hidden = NamespaceVm::new("hidden", 0, Some(VAULT), 13);
+    lab.start(&[&web, &hidden]);
+    // A packet that a rule drops on its way out fails with EPERM.
+    let sends = |uid: u32, link: &str, target: Ipv4Addr, port: u16| {
+        let send = || {
+            let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+            socket.set_broadcast(true).unwrap();
+            setsockopt(&socket, BindToDevice, &OsString::from(link)).unwrap();
+            socket.send_to(b"ask", (target, port)).is_ok()
+        };
+        let user = User::with_id(uid).unwrap();
+        lab.servers[0].space.within(|| user.passes(send))
+    };
+    let table = [
+        ("pn7", web.address(), 9, false),
+        ("pn9", hidden.address(), 9, false),
+        ("pv13", Ipv4Addr::BROADCAST, 9, false),
+        ("px9", Ipv4Addr::BROADCAST, 9, false),
+        ("eth0", lab.servers[1].address, 4789, false),
+        ("lo", Ipv4Addr::LOCALHOST, 4789, false),
+        ("eth0", STRANGER, 9, true),
+    ];
+    for (link, target, port, expected) in table {
+        for uid in [VM_UIDS.start, VM_UIDS.end - 1] {
+            assert_eq!(sends(uid, link, target, port), expected, "{uid} to {target} at {link}");
+        }
+        for uid in [0, User::for_network(VAULT).unwrap().uid] {
+            assert!(sends(uid, link, target, port), "{uid} to {target} at {link}");
+        }
+    }
+}
