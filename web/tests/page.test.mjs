@@ -354,6 +354,9 @@ step('snapshots form a tree, and a backup is made', async () => {
   await page.field('Append-only: the cluster never deletes backups there').check();
   await page.confirms('Save');
   assert((await json('backup target list'))[0].is_append_only);
+  await page.picks('Actions for target nas', 'Restore cluster settings…');
+  assert(!(await page.field('Restore users even if this cluster is in use').isChecked()));
+  await page.confirms('Cancel');
   await page.opensView('Overview');
   await page.getByRole('region', { name: 'Backed up' }).getByText('2 VMs without a backup').waitFor();
   await assert.rejects(cli('pool remove fast'), /in use by VM files/);

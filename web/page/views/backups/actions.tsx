@@ -4,7 +4,7 @@ import { findRow, rows } from '../../cluster';
 import { count, some, words } from '../../format';
 import type { BackupPlan, BackupTarget, RestoreSettingsResponse } from '../../gen/backup_pb';
 import { announce, attempt } from '../../notices';
-import { FormDialog, Report, confirm, open } from '../../parts/dialog';
+import { FormDialog, Report, open } from '../../parts/dialog';
 import {
   Check,
   Field,
@@ -340,11 +340,24 @@ function SettingsRestored({ target, restored: { notes, vms } }: { target: string
   );
 }
 
-export const restoreSettings = (name: string) =>
-  confirm(
-    `Restore the cluster’s settings from ${name}?`,
-    'Networks, pools, plans and alert settings that are missing here are created from the newest backup, and users too if this cluster has no users and no VMs yet. Nothing is replaced. The plans stay disabled until you enable them.',
-    'Restore',
-    async () => open(<SettingsRestored target={name} restored={await api.backups.restoreSettings({ name })} />),
-    { isDangerous: false },
+export function RestoreSettings({ name }: { name: string }) {
+  const form = useForm({ withUsers: '' });
+  async function send({ withUsers }: typeof form.values) {
+    const restored = await api.backups.restoreSettings({ name, withUsers: !!withUsers });
+    open(<SettingsRestored target={name} restored={restored} />);
+  }
+  return (
+    <FormDialog title={`Restore the cluster’s settings from ${name}?`} form={form} action="Restore" send={send}>
+      <p>
+        Networks, pools, plans and alert settings that are missing here are created from the newest backup, and users
+        too if this cluster has no users and no VMs yet. Nothing is replaced. The plans stay disabled until you enable
+        them.
+      </p>
+      <Check
+        label="Restore users even if this cluster is in use"
+        hint="Users who were removed can log in again with their old secrets. Single sign-on and the SSH keys for new VMs are restored too."
+        {...form.field('withUsers')}
+      />
+    </FormDialog>
   );
+}

@@ -14,7 +14,7 @@ import { route } from '../../route';
 import { isAdmin, isOperator, me } from '../../session';
 import { sentence } from '../../words';
 import { Activity } from '../tasks/activity';
-import { CheckTarget, ConfirmKey, EditPlan, NewTarget, clockText, intervalText, restoreSettings } from './actions';
+import { CheckTarget, ConfirmKey, EditPlan, NewTarget, RestoreSettings, clockText, intervalText } from './actions';
 import { BackupList } from './list';
 
 const KINDS = ['backup', 'backup-test', 'restore', 'prune', 'check'];
@@ -50,7 +50,7 @@ function Targets({ targets }: { targets: BackupTarget[] }) {
   const actions = (name: string) => [
     { label: 'Edit…', icon: Pencil, run: () => open(<NewTarget target={targets.find((it) => it.name === name)} />) },
     { label: 'Check for damage…', icon: SearchCheck, run: () => open(<CheckTarget name={name} />) },
-    { label: 'Restore cluster settings…', icon: History, run: () => restoreSettings(name) },
+    { label: 'Restore cluster settings…', icon: History, run: () => open(<RestoreSettings name={name} />) },
     { label: 'Remove…', icon: Trash2, run: () => remove(name), isDangerous: true },
   ];
   return (

@@ -7,7 +7,7 @@ import { words } from '../../format';
 import { type Host, Host_State } from '../../gen/host_pb';
 import type { Operation } from '../../gen/operation_pb';
 import { HostPackage_State, UpgradeService } from '../../gen/upgrade_pb';
-import { attempt } from '../../notices';
+import { announce, attempt } from '../../notices';
 import { FormDialog, Report, confirm, open } from '../../parts/dialog';
 import { Check, Checks, Field, FileField, Mistakes, useForm } from '../../parts/form';
 import { Waiting, useLoaded } from '../../parts/load';
@@ -15,6 +15,7 @@ import { Copy, State, Table } from '../../parts/show';
 import { go } from '../../route';
 import { sendFile } from '../../transfer';
 import { showTask } from '../tasks/details';
+import { AfterTheft } from './theft';
 
 const EVACUATION =
   'VMs whose disks are available on another host are live-migrated. The others are shut down until their host is back.';
@@ -100,11 +101,18 @@ export const drain = ({ id, name }: Host) =>
   );
 
 export function RemoveHost({ host }: { host: Host }) {
-  const form = useForm({ dead: '' });
+  const form = useForm({ dead: '', stolen: '' });
+  const isRemoved = useRef(false);
   const isSilent = [Host_State.SILENT, Host_State.FENCED].includes(host.state);
-  async function send({ dead }: typeof form.values) {
-    Mistakes.check({ dead: isSilent && !dead && 'Confirmation is required.' });
-    await api.cluster.removeHost({ id: host.id, dead: !!dead });
+  async function send({ dead, stolen }: typeof form.values) {
+    Mistakes.check({ dead: (isSilent || !!stolen) && !dead && 'Confirmation is required.' });
+    // If only the second call has failed, the next try repeats only that one.
+    if (!isRemoved.current) await api.cluster.removeHost({ id: host.id, dead: !!dead });
+    isRemoved.current = true;
+    if (stolen) {
+      await api.cluster.rotateAuthority({ stolen: true });
+      announce('The cluster has a new key.');
+    }
     go('hosts');
   }
   return (
@@ -115,8 +123,12 @@ export function RemoveHost({ host }: { host: Host }) {
           : 'The host must have no VMs. Drain it first.'}
       </p>
       {(isSilent || host.state === Host_State.WITNESS) && (
-        <Check label="This host is permanently powered off" {...form.field('dead')} />
+        <>
+          <Check label="This host is permanently powered off" {...form.field('dead')} />
+          <Check label="It was stolen or taken over" {...form.field('stolen')} />
+        </>
       )}
+      {form.values.stolen && <AfterTheft />}
     </FormDialog>
   );
 }

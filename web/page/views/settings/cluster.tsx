@@ -4,11 +4,12 @@ import { status } from '../../cluster';
 import { lines, namesOf, time } from '../../format';
 import type { Environment } from '../../gen/environment_pb';
 import { announce, attempt } from '../../notices';
-import { confirm } from '../../parts/dialog';
-import { Field, Form, Mistakes, useForm } from '../../parts/form';
+import { FormDialog, confirm, open } from '../../parts/dialog';
+import { Check, Field, Form, Mistakes, useForm } from '../../parts/form';
 import { useLoaded } from '../../parts/load';
 import { Button, Section, Table } from '../../parts/show';
 import { saveFile } from '../../transfer';
+import { AfterTheft } from '../hosts/theft';
 
 export const ClusterSettings = () => (
   <div class="columns even">
@@ -110,15 +111,26 @@ function Balancing() {
   );
 }
 
+function ReplaceKey() {
+  const form = useForm({ stolen: '' });
+  async function send({ stolen }: typeof form.values) {
+    await api.cluster.rotateAuthority({ stolen: !!stolen });
+    announce('The cluster has a new key.');
+  }
+  return (
+    <FormDialog title="Replace the cluster key?" form={form} action="Replace" send={send} isDangerous>
+      <p>
+        Do this after a host was given away or stolen. All hosts must be online. Every browser is logged out, and users
+        of the command line need new invitations.
+      </p>
+      <Check label="Somebody else may have the old key" {...form.field('stolen')} />
+      {form.values.stolen ? <AfterTheft /> : <p>Passwords and API tokens stay valid.</p>}
+    </FormDialog>
+  );
+}
+
 function Recovery() {
   const download = () => saveFile(`plasmavmc-${new Date().toISOString().slice(0, 10)}.backup`, api.cluster.backup({}));
-  const rotate = () =>
-    confirm(
-      'Replace the cluster key?',
-      'Do this after a host was given away. Passwords and API tokens stay valid, so after a theft, follow the manual instead. All hosts must be online. Every browser is logged out, and users of the command line need new invitations.',
-      'Replace',
-      () => api.cluster.rotateAuthority({}).then(() => announce('The cluster has a new key.')),
-    );
   return (
     <Section title="Recovery" icon={ShieldCheck}>
       <p class="muted">
@@ -129,7 +141,7 @@ function Recovery() {
         <Button icon={Download} onClick={() => attempt('download the cluster state', download)}>
           Download the cluster state
         </Button>
-        <Button onClick={rotate}>Replace the cluster key…</Button>
+        <Button onClick={() => open(<ReplaceKey />)}>Replace the cluster key…</Button>
       </div>
     </Section>
   );
