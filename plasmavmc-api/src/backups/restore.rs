@@ -77,6 +77,8 @@ pub struct VmRestore<'a> {
     pub predecessor: Option<&'a ReplacedVm>,
     /// Whether its disks and drives may use images of the cluster.
     pub uses_images: bool,
+    /// Whether it starts as soon as it is restored.
+    starts: bool,
 }
 
 impl<'a> VmRestore<'a> {
@@ -87,11 +89,16 @@ impl<'a> VmRestore<'a> {
             purpose,
             predecessor: None,
             uses_images: true,
+            starts: false,
         }
     }
 
     pub fn with_predecessor(self, predecessor: Option<&'a ReplacedVm>) -> Self {
         Self { predecessor, ..self }
+    }
+
+    pub fn with_start(self, starts: bool) -> Self {
+        Self { starts, ..self }
     }
 
     /// The record of the restored VM, and notes on how it differs from the backup.
@@ -117,7 +124,12 @@ impl<'a> VmRestore<'a> {
             None => old.spec().clone(),
         };
         let disks: BTreeSet<String> = saved.sizes.keys().cloned().collect();
-        let adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
+        let mut adapted = restored::adapt_spec(&view, (&spec, &disks), (self.id, self.name), self.purpose)?;
+        if !adapted.spec.nics.is_empty() {
+            let networks = settings::backed_up_networks(saved)?;
+            let notes = restored::check_vm_encryption(&view, &networks, &adapted.spec, self.predecessor, self.starts)?;
+            adapted.notes.extend(notes);
+        }
         let number = (self.purpose == RestoreMode::Original).then_some(old.number());
         let record = new_vm_record(&view, self.id, adapted.spec, number)?;
         let is_temporary = matches!(self.purpose, RestoreMode::Test | RestoreMode::Open);
@@ -209,6 +221,7 @@ pub async fn begin_restore(
         let predecessor = succeeds.then(|| ReplacedVm::from_view(view, old_id));
         let (record, _) = VmRestore::new((vm, &name), purpose)
             .with_predecessor(predecessor.as_ref())
+            .with_start(start)
             .build_vm_record(view, &saved)?;
         let only = find_optional_host(view, &request.host)?;
         let host = restored::choose_host(view, &heartbeat_ages, &record, only)?;

@@ -63,6 +63,20 @@ pub fn backed_up_vm_record(saved: &BackupManifest) -> Result<VmRecord, ApiError>
     parse_file(saved, VM_FILE)
 }
 
+/// The networks that the cluster had when the backup was made.
+pub fn backed_up_networks(saved: &BackupManifest) -> Result<Vec<Network>, ApiError> {
+    let mut networks = Vec::new();
+    for (key, value) in parse_file::<BTreeMap<String, Value>>(saved, CLUSTER_FILE)? {
+        if matches!(Key::parse(key.as_bytes()), Some(Key::Network(_))) {
+            let network = serde_json::from_value::<Network>(value).map_err(|error| {
+                failed_precondition("REPOSITORY_DAMAGED", format!("{CLUSTER_FILE}: {key}: {error}"))
+            })?;
+            networks.push(network);
+        }
+    }
+    Ok(networks)
+}
+
 pub async fn restore(
     host: &dyn LocalHost,
     backend: &Backend,

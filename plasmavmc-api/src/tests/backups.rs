@@ -1,11 +1,13 @@
 //! Backup targets and plans, without a repository.
 
+use plasmavmc_core::backups::restored::{ReplacedVm, RestoreMode};
 use plasmavmc_core::view::ClusterView;
 use plasmavmc_store::{Entry, Transaction, samples};
-use plasmavmc_types::{BackupTarget, Repository, UserName};
+use plasmavmc_types::{Backup, BackupManifest, BackupTarget, Repository, UserName};
 
 use super::networks::{plugged, private};
 use super::*;
+use crate::backups::restore::VmRestore;
 use crate::backups::{settings, targets};
 use crate::networks::create as create_network;
 
@@ -92,6 +94,46 @@ async fn the_vms_of_an_encrypted_network_are_not_restored_into_a_plain_one() {
     let notes = settings::restore_entries(&unused.backend, &saved, false).await.unwrap();
     assert_eq!(notes[0], "restored: network inner");
     assert!(notes[1].starts_with("restored: VM db"), "{notes:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_vm_whose_network_is_no_longer_encrypted_is_restored_only_stopped_and_with_a_note() {
+    let old = with_network(true, Some("db")).await.cache.read(|view| view.clone());
+    let record = old.vm_records().next().unwrap();
+    let (id, spec) = (record.id(), record.spec());
+    let saved = BackupManifest {
+        backup: Backup {
+            id: "1a2b3c4d".to_owned(),
+            vm: id,
+            name: "db".to_owned(),
+            plan: String::new(),
+            consistency: String::new(),
+            created_at_ms: 0,
+            data_bytes: 0,
+            added_bytes: 0,
+        },
+        sizes: [].into(),
+        files: settings::metadata_files(&old, id, spec).unwrap().into(),
+    };
+    let encrypted = with_network(true, None).await.cache.read(|view| view.clone());
+    let plain = with_network(false, None).await.cache.read(|view| view.clone());
+    let warns = |view: &ClusterView, vm: VmRestore<'_>| {
+        let (_, notes) = vm.build_vm_record(view, &saved).unwrap();
+        notes.iter().any(|note| note.contains("network inner is encrypted"))
+    };
+
+    let stopped = VmRestore::new((id, &spec.name), RestoreMode::Original);
+    let started = stopped.with_start(true);
+    assert!(!warns(&encrypted, started));
+    assert!(warns(&plain, stopped));
+    let refused = started.build_vm_record(&plain, &saved);
+    check(refused, Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", "VM db");
+
+    // Neither of these gets the cards of the backup.
+    let temporary = VmRestore::new((id, &spec.name), RestoreMode::Open);
+    assert!(!warns(&plain, temporary.with_start(true)));
+    let replaced = ReplacedVm::from_view(&old, id);
+    assert!(!warns(&plain, started.with_predecessor(Some(&replaced))));
 }
 
 #[tokio::test(start_paused = true)]

@@ -486,21 +486,61 @@ pub fn create_restored_vm(
     Ok(write.create(Entry::Snapshots(vm, points)))
 }
 
+/// Whether this cluster has a plain network with the name of one that was encrypted.
+fn has_lost_encryption(view: &ClusterView, saved: &Network) -> bool {
+    let is_encrypted = |network: &Network| network.as_private().is_some_and(|private| private.encrypted);
+    let here = view.networks.get(&saved.name);
+    is_encrypted(saved) && here.is_some_and(|here| !is_encrypted(&here.value))
+}
+
+fn uses_network(spec: &VmSpec, name: &ShortName) -> bool {
+    let mut nics = spec.nics.iter();
+    nics.any(|nic| matches!(&nic.network, NicNetwork::Named(named) if named == name))
+}
+
+/// Returns a note for each network of a restored VM that is encrypted in its backup, but not here. Refuses such a VM
+/// if it `starts` before anybody has read them. A VM that is replaced keeps its current cards, so it needs no note.
+pub fn check_vm_encryption(
+    view: &ClusterView,
+    saved: &[Network],
+    spec: &VmSpec,
+    predecessor: Option<&ReplacedVm>,
+    starts: bool,
+) -> Result<Vec<String>, Rejection> {
+    if predecessor.is_some_and(|old| old.spec.is_some()) {
+        return Ok(Vec::new());
+    }
+    let mut notes = Vec::new();
+    for network in saved {
+        if uses_network(spec, &network.name) && has_lost_encryption(view, network) {
+            notes.push(format!(
+                "network {} is encrypted in the backup, but not in this cluster, so VM {} would send in plain text",
+                network.name, spec.name
+            ));
+        }
+    }
+    if starts && !notes.is_empty() {
+        let message = format!(
+            "{}. Restore it stopped and not live, connect it to another network if it needs encryption, and then \
+             start it",
+            notes.join("; ")
+        );
+        return Err(rejection(Code::FailedPrecondition, "NETWORK_NOT_ENCRYPTED", message));
+    }
+    Ok(notes)
+}
+
 /// Refuses the settings of a cluster if a VM that is missing here had an encrypted network, and would get a plain one
 /// of the same name.
 pub fn check_stays_encrypted(view: &ClusterView, entries: &[Entry]) -> Result<(), Rejection> {
-    let is_encrypted = |network: &Network| network.as_private().is_some_and(|private| private.encrypted);
     for entry in entries {
         let Entry::Network(name, saved) = entry else {
             continue;
         };
-        if !is_encrypted(saved) || view.networks.get(name).is_none_or(|here| is_encrypted(&here.value)) {
+        if !has_lost_encryption(view, saved) {
             continue;
         }
-        let uses = |record: &VmRecord| {
-            let mut nics = record.spec().nics.iter();
-            nics.any(|nic| matches!(&nic.network, NicNetwork::Named(named) if named == name))
-        };
+        let uses = |record: &VmRecord| uses_network(record.spec(), name);
         let exposed = entries.iter().find_map(|entry| match entry {
             Entry::VmRecord(vm, record) if !view.vms.contains_key(vm) && uses(record) => Some(&record.spec().name),
             _ => None,

@@ -300,7 +300,7 @@ pub async fn restore_as_new_vm(
     };
     let predecessor = succeeds.then(|| job.with_view(|view| ReplacedVm::from_view(view, saved.backup.vm)));
     let new = VmRestore::new(vm, purpose).with_predecessor(predecessor.as_ref());
-    let notes = create_vm_from_backup(job, (reader, &saved), new, start).await?;
+    let notes = create_vm_from_backup(job, (reader, &saved), new.with_start(start), start).await?;
     match start {
         true => Ok(with_notes("the VM is starting", notes)),
         false => Ok(with_notes("the VM remains stopped", notes)),
