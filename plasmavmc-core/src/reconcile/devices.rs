@@ -92,7 +92,15 @@ fn needs_restart(placed: &PlacedVm<'_>, change: &DeviceChange) -> bool {
 
 fn spec_diff(placed: &PlacedVm<'_>, machine: &ObservedMachine) -> Option<SpecDiff> {
     let runs = machine.spec.as_deref()?;
-    Some(SpecDiff::between(runs, placed.record.value.spec()))
+    let desired = placed.record.value.spec();
+    let mut difference = SpecDiff::between(runs, desired);
+    for nic in &runs.nics {
+        // With other settings, the card could return to a network that the VM may no longer use.
+        if machine.disconnected_nics.contains(&nic.name) && desired.nics.contains(nic) {
+            difference.live.push(DeviceChange::ReconnectNic(nic.name.clone()));
+        }
+    }
+    Some(difference)
 }
 
 /// The changes of the current generation that could not be made.

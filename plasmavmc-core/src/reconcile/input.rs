@@ -6,7 +6,7 @@ use std::sync::Arc;
 use plasmavmc_types::{
     AgentHealth, AttemptId, Condition, Epoch, FirmwarePart, Generation, HostId, HostMode, Operation, OperationError,
     OperationId, OperationKind, OperationState, PauseCause, QemuExit, QemuProcess, QemuRunState, ReadyCondition,
-    ReportedGuestInfo, VmId, VmSpec, Volume,
+    ReportedGuestInfo, ShortName, VmId, VmSpec, Volume,
 };
 
 use crate::code::Code;
@@ -77,6 +77,8 @@ pub struct ObservedMachine {
     pub log_tail: String,
     /// The specification that QEMU has now, with the devices added and removed since its start. `None`: unknown.
     pub spec: Option<Arc<VmSpec>>,
+    /// The cards in `spec` that were to be removed, and that the guest has not released.
+    pub disconnected_nics: BTreeSet<ShortName>,
 }
 
 /// What this process is doing with a machine. Each of these has its own deadline and ends.

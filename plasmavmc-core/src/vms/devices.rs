@@ -16,6 +16,8 @@ pub enum DeviceChange {
     LimitDisk(ShortName),
     AddNic(ShortName),
     RemoveNic(ShortName),
+    /// A card that the guest has not released is in the specification again.
+    ReconnectNic(ShortName),
     /// Another disc in this CD-ROM drive, or none.
     ChangeDisc(ShortName),
     LimitNic(ShortName),

@@ -217,16 +217,30 @@ pub async fn remove_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) 
     // The guest can refuse to release the card, but it cannot bring this link up again.
     let link = json!({ "name": netdev_id(name), "up": false });
     qmp.execute("set_link", link).await?;
+    editor.record.disconnected_nics.insert(name.clone());
+    editor.write()?;
     unplug(qmp, &nic_device_id(name)).await.map_err(|error| match error {
         MachineError::NotReleased { .. } => MachineError::CardNotReleased { name: name.to_string() },
         other => other,
     })?;
     qmp.execute("netdev_del", json!({ "id": netdev_id(name) })).await?;
     editor.record.slots.release(HotplugKind::Nic, name);
+    editor.record.disconnected_nics.remove(name);
     editor.update_spec(|fields| {
         fields.nics.retain(|nic| nic.name != *name);
         fields.boot_order.retain(|device| device != name);
     })
+}
+
+/// If the guest has released the card after all, it leaves the record, so that it is added as a new one.
+pub async fn reconnect_nic(qmp: &Qmp, editor: &mut RecordEditor, name: &ShortName) -> Result<(), MachineError> {
+    if !present_devices(qmp).await?.contains(&nic_device_id(name)) {
+        return prune_missing_devices(qmp, editor).await;
+    }
+    let link = json!({ "name": netdev_id(name), "up": true });
+    qmp.execute("set_link", link).await?;
+    editor.record.disconnected_nics.remove(name);
+    editor.write()
 }
 
 /// Removes devices from a record that QEMU does not have: a server died after it wrote the record and before QEMU got
@@ -250,6 +264,7 @@ pub async fn prune_missing_devices(qmp: &Qmp, editor: &mut RecordEditor) -> Resu
         // QEMU refuses this if the host's side was never added either.
         let _ = qmp.execute("netdev_del", json!({ "id": netdev_id(&nic.name) })).await;
         editor.record.slots.release(HotplugKind::Nic, &nic.name);
+        editor.record.disconnected_nics.remove(&nic.name);
     }
     let is_lost = |name: &ShortName| {
         lost_disks.iter().any(|disk| disk.name == *name) || lost_nics.iter().any(|nic| nic.name == *name)

@@ -118,6 +118,7 @@ async fn change_devices(
         HotplugCommand::RemoveDisk { name } => devices::remove_disk(qmp()?, editor, &name).await,
         HotplugCommand::AddNic { nic, taps } => devices::add_nic(qmp()?, editor, nic, taps).await,
         HotplugCommand::RemoveNic { name } => devices::remove_nic(qmp()?, editor, &name).await,
+        HotplugCommand::ReconnectNic { name } => devices::reconnect_nic(qmp()?, editor, &name).await,
         HotplugCommand::ResizeDisk { name, size_mb } => devices::resize_disk(qmp()?, editor, &name, size_mb).await,
         HotplugCommand::ChangeDisc { cdrom, images } => discs::change_disc(qmp()?, editor, cdrom, images).await,
         HotplugCommand::LimitDisk { disk } => limits::limit_disk(qmp()?, editor, &disk).await,

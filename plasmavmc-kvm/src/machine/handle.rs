@@ -74,6 +74,10 @@ pub enum HotplugCommand {
     RemoveNic {
         name: ShortName,
     },
+    /// Connects a card again that the guest has not released.
+    ReconnectNic {
+        name: ShortName,
+    },
     ResizeDisk {
         name: ShortName,
         size_mb: u64,

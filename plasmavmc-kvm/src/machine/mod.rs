@@ -33,11 +33,12 @@ mod usb;
 mod vhost;
 mod volumes;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_types::{DiskAio, QemuRunState, VmSpec};
+use plasmavmc_types::{DiskAio, QemuRunState, ShortName, VmSpec};
 use serde_json::Value;
 
 pub use confine::{SharedUser, qemu_user};
@@ -94,6 +95,8 @@ pub struct MachineState {
     pub log_tail: String,
     /// The current specification: as started, plus all devices added and removed since.
     pub spec: Arc<VmSpec>,
+    /// The cards in `spec` that were to be removed, and that the guest has not released.
+    pub disconnected_nics: BTreeSet<ShortName>,
     /// See [`crate::argv::VmResources::default_aio`].
     pub default_aio: DiskAio,
 }

@@ -144,6 +144,7 @@ async fn prepare_and_spawn(
         host: plan.capabilities,
         placed: resources,
         slots: line.slots,
+        disconnected_nics: Default::default(),
     };
     directory.write_record(&record)?;
     let key = ChildKey { vm: id, attempt };

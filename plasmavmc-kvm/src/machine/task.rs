@@ -92,6 +92,7 @@ impl MachineTask {
             action: None,
             log_tail: String::new(),
             spec: Arc::new(record.spec.clone()),
+            disconnected_nics: record.disconnected_nics.clone(),
             default_aio: record.placed.default_aio,
         });
         let mut heartbeat = tokio::time::interval(timeouts::STATUS_POLL_INTERVAL);
@@ -336,6 +337,7 @@ impl MachineTask {
             if *state.spec != self.record.spec {
                 state.spec = Arc::new(self.record.spec.clone());
             }
+            state.disconnected_nics.clone_from(&self.record.disconnected_nics);
             if let Some(qemu) = outcome.qemu {
                 state.qemu = qemu;
             }

@@ -1,9 +1,10 @@
 //! The record of what was started: written before the start, read by a server that finds the VM running.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 
-use plasmavmc_types::{AttemptId, VmId, VmSpec};
+use plasmavmc_types::{AttemptId, ShortName, VmId, VmSpec};
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,9 @@ pub struct StartRecord {
     pub placed: VmResources,
     /// Changes when devices are plugged in and out.
     pub slots: PciSlots,
+    /// The cards whose link is down, because they were to be removed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub disconnected_nics: BTreeSet<ShortName>,
 }
 
 #[derive(Deserialize)]

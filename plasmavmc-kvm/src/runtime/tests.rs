@@ -28,6 +28,7 @@ fn record(number: u128) -> StartRecord {
         host,
         placed,
         slots,
+        disconnected_nics: Default::default(),
     }
 }
 

@@ -1,6 +1,8 @@
 use std::sync::Arc;
 
-use plasmavmc_types::{Disk, DiskLocation, PoolName, ShortName, VmRecord, VmSpecFields, Volume};
+use plasmavmc_types::{
+    Disk, DiskLocation, MacAddress, Nic, NicNetwork, PoolName, ShortName, VmRecord, VmSpecFields, Volume,
+};
 
 use super::*;
 use crate::vms::devices::DeviceChange;
@@ -79,6 +81,20 @@ fn a_disk_is_made_written_down_and_then_added() {
     let added = has_it(told).written("report running");
     added.check("nothing");
     assert_eq!((generation(&added), condition(&added)), (2, None));
+}
+
+#[test]
+fn a_card_that_the_guest_has_kept_is_reconnected_only_with_the_same_settings() {
+    let card = |byte| Nic::new(name("net0"), MacAddress::in_qemu_range([byte; 3]), NicNetwork::User);
+    let kept = || {
+        has_it(wants(running(), |fields| fields.nics = vec![card(1)]))
+            .local(|local| local.machine.as_mut().unwrap().disconnected_nics = [name("net0")].into())
+    };
+    kept().check("ReconnectNic(ShortName(\"net0\"))");
+    wants(kept(), |fields| fields.nics.clear()).check("RemoveNic(ShortName(\"net0\"))");
+    let other = wants(kept(), |fields| fields.nics = vec![card(2)]).written("report running");
+    other.check("nothing");
+    assert_eq!(condition(&other).unwrap(), "restart to apply: nics.net0");
 }
 
 #[test]

@@ -170,6 +170,7 @@ fn machine(number: u32, observed: MachinePhase) -> ObservedMachine {
         conditions: Vec::new(),
         log_tail: String::new(),
         spec: None,
+        disconnected_nics: Default::default(),
     }
 }
 

@@ -79,6 +79,7 @@ fn describe_change(change: &DeviceChange) -> String {
         DeviceChange::LimitDisk(name) => format!("setting the limits of disk {name}"),
         DeviceChange::AddNic(name) => format!("adding network card {name}"),
         DeviceChange::RemoveNic(name) => format!("removing network card {name}"),
+        DeviceChange::ReconnectNic(name) => format!("reconnecting network card {name}"),
         DeviceChange::ChangeDisc(name) => format!("changing the disc in {name}"),
         DeviceChange::LimitNic(name) => format!("setting the limits of network card {name}"),
         DeviceChange::AllowPorts => "changing the allowed ports".to_owned(),
@@ -157,6 +158,7 @@ async fn prepare_hotplug(
     Ok(match change {
         DeviceChange::RemoveDisk(name) => HotplugCommand::RemoveDisk { name },
         DeviceChange::RemoveNic(name) => HotplugCommand::RemoveNic { name },
+        DeviceChange::ReconnectNic(name) => HotplugCommand::ReconnectNic { name },
         DeviceChange::GrowDisk(name) => {
             let size_mb = find_disk(spec, &name).ok_or_else(gone)?.size_mb;
             HotplugCommand::ResizeDisk { name, size_mb }

@@ -53,6 +53,7 @@ pub fn observe_machine(
         conditions: disk_error.iter().filter_map(disk_condition).collect(),
         log_tail: text_tail(&state.log_tail),
         spec: (!is_gone).then_some(state.spec),
+        disconnected_nics: state.disconnected_nics,
     }
 }
 
@@ -70,6 +71,7 @@ pub fn observe_exited(attempt: plasmavmc_types::AttemptId, exit: ExitReason, log
         conditions: Vec::new(),
         log_tail: text_tail(log_tail),
         spec: None,
+        disconnected_nics: Default::default(),
     }
 }
 

@@ -221,6 +221,7 @@ impl World {
             agent: self.agent_health(vm, qemu, view),
             guest: ReportedGuestInfo::default(),
             ready: None,
+            disconnected_nics: Default::default(),
             conditions: ShortName::new(DISK_FULL)
                 .into_iter()
                 .filter(|_| qemu.run == SimRunState::Paused(PauseCause::IoError))

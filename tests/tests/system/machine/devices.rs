@@ -130,11 +130,18 @@ mod slow {
             let before = machine.agent().exec(&ping, SOON).await?;
             assert!(before.end == ExecExit::Exited(0), "{before:?}");
 
-            let removed = machine.change_devices(HotplugCommand::RemoveNic { name }).await;
+            let remove = HotplugCommand::RemoveNic { name: name.clone() };
+            let removed = machine.change_devices(remove).await;
             let refused = removed.unwrap_err();
             assert!(matches!(refused, MachineError::CardNotReleased { .. }), "{refused}");
             let after = machine.agent().exec(&ping, SOON).await?;
             assert!(after.end == ExecExit::Exited(1), "{after:?}");
+            assert!(machine.state().borrow().disconnected_nics.contains(&name));
+
+            machine.change_devices(HotplugCommand::ReconnectNic { name }).await?;
+            assert!(machine.state().borrow().disconnected_nics.is_empty());
+            let again = machine.agent().exec(&ping, SOON).await?;
+            assert!(again.end == ExecExit::Exited(0), "{again:?}");
             machine.kill().await?;
             Ok(())
         });
