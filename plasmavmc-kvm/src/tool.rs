@@ -113,7 +113,7 @@ impl Tool {
             self.setup.limits.push((Resource::Nproc, MAX_TASKS));
         }
         self.policy.paths.extend(self.files);
-        self.policy.allow(installation(&self.program), Access::Read);
+        self.policy.allow(installation(&self.program), Access::ReadDirectory);
         self.setup.sandbox = Some(Sandbox::new(user.as_ref(), Some(&self.policy))?);
         self.setup.cgroup = cgroups::membership_file(self.setup.is_job && !self.is_urgent)?;
         let mut command = Command::new(self.program);

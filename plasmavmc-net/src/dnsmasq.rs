@@ -197,8 +197,8 @@ fn confine(directory: &Path, user: &User) -> io::Result<ChildSetup> {
         ..Policy::default()
     };
     policy
-        .allow(directory, Access::Read)
-        .allow(writable, Access::Write)
+        .allow(directory, Access::ReadDirectory)
+        .allow(writable, Access::WriteDirectory)
         .allow("/etc", Access::Read)
         .allow("/dev/log", Access::Sockets);
     // The file is replaced when the host's name servers change.

@@ -61,9 +61,11 @@ const SYSTEM_PATHS: &[&str] = &[
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Access {
-    /// Read and execute.
+    /// Read and execute. In a pool, it is only for a file.
     Read,
-    /// Read and write existing files.
+    /// The same for a directory of the host itself, also if a pool happens to contain it.
+    ReadDirectory,
+    /// Read and write existing files. Below a directory, that includes devices.
     Modify,
     /// Read, write, create and remove regular files and directories. In a pool, it is only for a file.
     Write,
@@ -77,7 +79,7 @@ impl Access {
     fn rights(self) -> BitFlags<AccessFs> {
         use AccessFs::*;
         match self {
-            Self::Read => ReadFile | ReadDir | Execute,
+            Self::Read | Self::ReadDirectory => ReadFile | ReadDir | Execute,
             Self::Write | Self::WriteDirectory => {
                 ReadFile
                     | ReadDir
@@ -119,7 +121,7 @@ impl Policy {
         let mut files = Vec::new();
         for (path, access) in &self.paths {
             let pinned = match access {
-                Access::Write => pool_fs::pin_file(path),
+                Access::Read | Access::Write => pool_fs::pin_file(path),
                 _ => pool_fs::pin(path),
             };
             match pinned {

@@ -302,9 +302,9 @@ impl DiskManager {
                 .await?;
             let is_done = if let Some(machine) = &work.machine {
                 let ((qmp, _devices), disk) = (machine.borrow_monitor().await?, disk.clone());
-                work.compact_chain(&LayerChain { qmp, disk, volume }).await?
+                work.compact_chain(&LayerChain { qmp, disk, volume }, true).await?
             } else if let Some(chain) = self.replica_chain(vm, &spec, &paths, disk).await? {
-                work.compact_chain(&chain).await?
+                work.compact_chain(&chain, role != DiskRole::Stopped).await?
             } else {
                 work.compact_offline(disk).await?
             };
@@ -448,7 +448,7 @@ impl ChainCompactor<'_> {
         Err(DisksError::NoSpace(volume.pool, why))
     }
 
-    async fn compact_chain(&self, chain: &LayerChain) -> Result<bool, DisksError> {
+    async fn compact_chain(&self, chain: &LayerChain, may_seal: bool) -> Result<bool, DisksError> {
         let list_sealed = |volume: &Path| layers::list_sibling_files(volume, layers::LAYER_INFIX);
         // Also true of a QEMU of an older version, which could not settle.
         if chain.run_volume_io(list_sealed).await?.is_empty() {
@@ -471,7 +471,7 @@ impl ChainCompactor<'_> {
                     break;
                 }
                 // A VM that is off may start on another host at any time. A merge keeps it out with its locks.
-                Some(CompactionStep::Seal) if self.role != DiskRole::Stopped => {
+                Some(CompactionStep::Seal) if may_seal => {
                     let tag = snapshots::tag(new_seal_id());
                     seal_chain(chain, &self.disks.context.qemu_img, &tag).await?;
                     has_sealed = true;
@@ -495,7 +495,7 @@ impl ChainCompactor<'_> {
         let served = plasmavmc_storage::replicas::export_locally(disk, &self.paths.0, false).await?;
         let shortened = async {
             let (qmp, disk) = (served.monitor(disk).await?, disk.clone());
-            self.compact_chain(&LayerChain { qmp, disk, volume }).await
+            self.compact_chain(&LayerChain { qmp, disk, volume }, false).await
         };
         let shortened = shortened.await;
         served.stop().await;

@@ -250,6 +250,10 @@ async fn a_tool_gets_no_rule_and_no_group_for_what_a_link_leads_to() {
 async fn a_tool_gets_no_rule_for_a_directory_in_place_of_its_file() {
     let host = Host::new();
     fs::create_dir(host.path("pool/image")).unwrap();
-    let tool = Tool::job("cat").allow(host.path("pool/image"), Access::Write);
-    host.check_refused(tool.command().await, "pool/image");
+    for access in [Access::Read, Access::Write] {
+        let tool = Tool::job("cat").allow(host.path("pool/image"), access);
+        host.check_refused(tool.command().await, "pool/image");
+    }
+    let tool = Tool::job("cat").allow(host.path("pool/image"), Access::ReadDirectory);
+    assert!(tool.command().await.is_ok());
 }

@@ -153,7 +153,8 @@ pub async fn export_replica(params: ReplicaExportParams<'_>) -> Result<SocketAdd
     Err(start_error(&mut child, path, problem).await)
 }
 
-/// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`].
+/// Opens a disk for this process alone. `is_written`: through [`LocalExport::nbd`]. The daemon can open no other file, so
+/// it cannot seal the disk.
 pub async fn export_locally(disk: &Disk, placed: &VmResources, is_written: bool) -> Result<LocalExport, ReplicaError> {
     let (path, _) = placed.resolve_image(&format!("disks[{}]", disk.name), &disk.location)?;
     let unreachable = |source| ReplicaError::io("connect to the storage daemon for", path)(source);
@@ -286,8 +287,9 @@ fn daemon_tool(volume: &Path, nodes: &[Value], keys: Option<&Path>) -> Tool {
                 tool.own_file(keys.join(name), Access::Read)
             }),
     };
-    if nodes.iter().any(|node| node["read-only"] == false) {
-        // It opens the layers of later snapshots, so only its user keeps it from the other files of the pool.
+    if keys.is_some() && nodes.iter().any(|node| node["read-only"] == false) {
+        // It opens the layers of later snapshots, so only its user keeps it from the other files of the pool. No other
+        // daemon may get this: a shared pool can change a header after its check, and name a device as the data file.
         tool = tool.allow(volume.with_file_name(""), Access::Modify);
     }
     nodes.iter().rev().fold(tool, |tool, node| {

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -11,9 +11,12 @@ use std::time::Duration;
 use plasmavmc_kvm::argv::{ImageMedium, ResolvedImage, VmResources};
 use plasmavmc_kvm::images::{QemuImg, VerifiedDisk, layers};
 use plasmavmc_kvm::layers::{LayerChain, commit_seals, seal_offline};
+use plasmavmc_kvm::qmp::Qmp;
 use plasmavmc_storage::content::DiskTools;
+use plasmavmc_storage::replicas::export_locally;
 use plasmavmc_types::{Disk, DiskCache, DiskFormat, DiskLocation};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::process::Child;
 
 fn tag(number: u8) -> String {
     format!("{number:032}")
@@ -62,6 +65,48 @@ async fn sealed_disk(directory: &Path, writes: [&[&str]; 2]) -> (Disk, PathBuf, 
     (disk, volume, placed)
 }
 
+async fn start_unconfined_daemon(nodes: &[Value]) -> (Child, Qmp) {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("monitor");
+    let daemon = tokio::process::Command::new("qemu-storage-daemon")
+        .args([
+            "--chardev",
+            "socket,id=m,fd=0,server=on,wait=off",
+            "--monitor",
+            "chardev=m",
+        ])
+        .args(nodes.iter().map(|node| format!("--blockdev={node}")))
+        .stdin(Stdio::from(OwnedFd::from(UnixListener::bind(&socket).unwrap())))
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    let connected = plasmavmc_kvm::qmp::connect(&socket, Duration::from_secs(20)).await;
+    (daemon, connected.unwrap().qmp)
+}
+
+/// The header of a layer can name any file of the pool, also a device.
+#[tokio::test]
+async fn a_daemon_that_merges_layers_opens_no_other_file_of_the_pool() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o711)).unwrap();
+    let (disk, volume, placed) = sealed_disk(directory.path(), [&["write -P 1 0 1M"], &["write -P 2 1M 1M"]]).await;
+    let other = directory.path().join("other");
+    fs::write(&other, [0; 512]).unwrap();
+    fs::set_permissions(&other, fs::Permissions::from_mode(0o666)).unwrap();
+    let served = export_locally(&disk, &placed, false).await.unwrap();
+    let qmp = served.monitor(&disk).await.unwrap();
+    let node = json!({ "driver": "file", "node-name": "other", "filename": other });
+    let opened = qmp.execute_io("blockdev-add", node).await;
+    let is_denied = opened.is_err_and(|error| error.to_string().contains("Permission denied"));
+    assert_eq!(is_denied, plasmavmc_sandbox::has_landlock());
+
+    let chain = LayerChain { qmp, disk, volume };
+    let before = chain.recover().await.unwrap();
+    assert!(chain.merge(&before, 2, || false).await.unwrap());
+    served.stop().await;
+    io(&chain.volume, &["read -P 1 0 1M", "read -P 2 1M 1M"]);
+}
+
 #[tokio::test]
 async fn a_merge_whose_flush_fails_keeps_both_layers_and_the_next_one_succeeds() {
     let directory = tempfile::tempdir().unwrap();
@@ -76,21 +121,7 @@ async fn a_merge_whose_flush_fails_keeps_both_layers_and_the_next_one_succeeds()
     let name = file.as_object_mut().unwrap().remove("node-name");
     let fault = json!({ "event": "write_aio", "iotype": "flush", "once": true });
     nodes[0] = json!({ "driver": "blkdebug", "node-name": name, "image": file, "inject-error": [fault] });
-    let socket = directory.path().join("monitor");
-    let mut daemon = tokio::process::Command::new("qemu-storage-daemon")
-        .args([
-            "--chardev",
-            "socket,id=m,fd=0,server=on,wait=off",
-            "--monitor",
-            "chardev=m",
-        ])
-        .args(nodes.iter().map(|node| format!("--blockdev={node}")))
-        .stdin(Stdio::from(OwnedFd::from(UnixListener::bind(&socket).unwrap())))
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    let connected = plasmavmc_kvm::qmp::connect(&socket, Duration::from_secs(20)).await;
-    let qmp = connected.unwrap().qmp;
+    let (mut daemon, qmp) = start_unconfined_daemon(&nodes).await;
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();
 
@@ -166,10 +197,8 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
     let qemu_img = QemuImg::find(None).await.unwrap();
     let writes: [&[&str]; 2] = [&["write -P 1 0 32M"], &["discard 1M 63M", "write -P 2 2M 1M"]];
     let (disk, volume, placed) = sealed_disk(directory.path(), writes).await;
-    let served = plasmavmc_storage::replicas::export_locally(&disk, &placed, false)
-        .await
-        .unwrap();
-    let qmp = served.monitor(&disk).await.unwrap();
+    let verified = VerifiedDisk::verify(&disk, &placed).await.unwrap();
+    let (mut daemon, qmp) = start_unconfined_daemon(&verified.block_nodes().unwrap()).await;
     let chain = LayerChain { qmp, disk, volume };
     let before = chain.recover().await.unwrap();
 
@@ -190,7 +219,7 @@ async fn files_and_qemu_agree_again_and_discarded_space_stays_free() {
 
     let prepared = chain.prepare_seal(&qemu_img, &tag(4)).await.unwrap();
     commit_seals(&chain.qmp, vec![prepared]).await.unwrap();
-    served.stop().await;
+    daemon.kill().await.unwrap();
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
     io(
         &chain.volume,
