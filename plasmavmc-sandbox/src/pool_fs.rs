@@ -29,6 +29,8 @@ const HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::
 const MAX_LINKS: usize = 40;
 /// The largest file that is read at once, that of a TPM, has at most half of this.
 const MAX_READ_BYTES: u64 = 8 << 20;
+/// How many levels of directories are removed. Ours have a few at most.
+const MAX_REMOVED_LEVELS: usize = 16;
 /// What `statfs` reports for NFS, SMB (two numbers), CephFS, FUSE, GFS2 and OCFS2.
 const SHARED_FILE_SYSTEMS: [u32; 7] = [
     0x6969,
@@ -346,9 +348,32 @@ pub fn remove_dir(path: impl AsRef<Path>) -> io::Result<()> {
     fs::remove_dir(pin_parent(path.as_ref())?)
 }
 
-/// Removes links, and not what they lead to.
+/// Removes links, and not what they lead to. Refuses a deep tree, also outside of pools: the function of the standard
+/// library would overflow its stack, which ends the process.
 pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
-    fs::remove_dir_all(pin_parent(path.as_ref())?)
+    let path = path.as_ref();
+    remove_tree(pin_parent(path)?.as_path(), MAX_REMOVED_LEVELS, path)
+}
+
+/// `top` is the path that a refusal names.
+fn remove_tree(path: &Path, levels: usize, top: &Path) -> io::Result<()> {
+    let directory = match rustix::fs::open(path, HANDLE_FLAGS | OFlags::DIRECTORY, Mode::empty()) {
+        Err(Errno::NOTDIR) => return fs::remove_file(path),
+        opened => opened?,
+    };
+    if levels == 0 {
+        let problem = format!("has more than {MAX_REMOVED_LEVELS} levels of directories: check it, and remove it");
+        return Err(refusal(top, &problem));
+    }
+    // Another host may remove the same files.
+    let unless_gone = |removed: io::Result<()>| match removed {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    };
+    for entry in fs::read_dir(format!("/proc/thread-self/fd/{}", directory.as_raw_fd()))? {
+        unless_gone(remove_tree(&entry?.path(), levels - 1, top))?;
+    }
+    unless_gone(fs::remove_dir(path))
 }
 
 pub fn rename(from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {

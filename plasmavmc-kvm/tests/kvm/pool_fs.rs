@@ -135,6 +135,22 @@ fn a_link_with_the_name_of_a_new_file_is_refused_or_replaced() {
 }
 
 #[test]
+fn a_tree_is_removed_without_following_links_unless_it_is_too_deep() {
+    let host = Host::new();
+    let top = host.path("pool/tree");
+    fs::create_dir_all(top.join("d/".repeat(100))).unwrap();
+    host.check_refused(pool_fs::remove_dir_all(&top), "pool/tree");
+
+    fs::remove_dir_all(top.join("d/d/d")).unwrap();
+    fs::write(top.join("d/file"), "").unwrap();
+    symlink(host.path("etc"), top.join("d/d/link")).unwrap();
+    pool_fs::remove_dir_all(&top).unwrap();
+    let again = pool_fs::remove_dir_all(&top);
+    assert_eq!(again.map_err(|error| error.kind()), Err(io::ErrorKind::NotFound));
+    assert_eq!(fs::read_to_string(host.path("etc/secret")).unwrap(), SECRET);
+}
+
+#[test]
 fn a_link_that_is_swapped_in_at_any_moment_is_never_followed() {
     let host = Host::new();
     let (own, link) = (host.path("pool/own"), host.path("pool/link"));
