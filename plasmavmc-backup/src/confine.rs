@@ -4,7 +4,7 @@ use std::io;
 use std::sync::mpsc::sync_channel;
 
 use nix::sched::{CloneFlags, unshare};
-use plasmavmc_sandbox::{Access, Policy, Sandbox, User};
+use plasmavmc_sandbox::{Access, Policy, Sandbox, User, pool_fs};
 use plasmavmc_storage::backups::BackupError;
 use plasmavmc_storage::nfs;
 use plasmavmc_types::Repository;
@@ -46,11 +46,13 @@ fn prepare(url: &str, creates: bool) -> io::Result<Sandbox> {
     // For the locks of the repository.
     policy.allow("/proc/sys/kernel/hostname", Access::Read);
     if url.starts_with('/') {
+        // A share is trusted as little as a pool. A rule for a link on it would grant what the link leads to.
+        pool_fs::register(url.as_ref());
         if creates {
-            std::fs::create_dir_all(url)?;
+            pool_fs::create_dir_all(url.as_ref(), 0o777)?;
         }
         // It keeps the server's user, because restic and other hosts write to the same directory as root.
-        return Sandbox::new(None, Some(policy.allow(url, Access::Write)));
+        return Sandbox::new(None, Some(policy.allow(url, Access::WriteDirectory)));
     }
     policy.has_network = true;
     // Name resolution, certificates and rclone.

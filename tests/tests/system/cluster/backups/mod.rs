@@ -82,6 +82,16 @@ fn a_backup_reads_what_has_changed_and_brings_back_everything() {
     );
 }
 
+#[test]
+fn a_link_on_the_share_of_a_target_is_not_followed() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        let steps = "mkdir share mounted private; ln -s $LAB/private share/vms; bindfs share mounted
+             refuses 'symbolic link on a shared file system' plasmavmc backup target add linked $LAB/mounted/vms
+             [[ -z $(ls private) ]]; plasmavmc backup target add plain $LAB/mounted/plain; umount -l mounted";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
 mod slow {
     use super::*;
 
