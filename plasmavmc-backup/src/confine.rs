@@ -1,6 +1,8 @@
 //! The sandbox of the worker, which parses whatever a repository contains.
 
 use std::io;
+use std::os::fd::{IntoRawFd, OwnedFd};
+use std::path::Path;
 use std::sync::mpsc::sync_channel;
 
 use nix::sched::{CloneFlags, unshare};
@@ -26,18 +28,22 @@ pub fn enter(repository: &mut Repository, creates: bool) -> Result<(), BackupErr
     }
     let (sender, prepared) = sync_channel(1);
     let thread = std::thread::Builder::new().spawn(move || drop(sender.send(prepare(&url, creates))))?;
-    let sandbox = prepared
+    let outcome = prepared
         .recv_timeout(TARGET_TIMEOUT)
         .map_err(|_| BackupError::Hangs(TARGET_TIMEOUT.as_secs()))?;
     // Its result has arrived, so it has not panicked.
     let _ = thread.join();
-    sandbox
-        .map_err(|error| BackupError::Target(format!("{shown}: {error}")))?
-        .enter()?;
+    let (sandbox, mount) = outcome.map_err(|error| BackupError::Target(format!("{shown}: {error}")))?;
+    if let Some(mount) = mount {
+        // The descriptor stays open for as long as this process.
+        repository.url = format!("/proc/self/fd/{}", mount.into_raw_fd());
+    }
+    sandbox.enter()?;
     Ok(set_parent_process_death_signal(Some(Signal::KILL)).map_err(io::Error::from)?)
 }
 
-fn prepare(url: &str, creates: bool) -> io::Result<Sandbox> {
+/// Also returns the mount through which the worker has to reach its directory, if it needs one.
+fn prepare(url: &str, creates: bool) -> io::Result<(Sandbox, Option<OwnedFd>)> {
     if let Some(export) = url.strip_prefix("nfs:") {
         nfs::ensure_mounted(export, NFS_MOUNT.as_ref())?;
         return prepare(NFS_MOUNT, false);
@@ -46,13 +52,9 @@ fn prepare(url: &str, creates: bool) -> io::Result<Sandbox> {
     // For the locks of the repository.
     policy.allow("/proc/sys/kernel/hostname", Access::Read);
     if url.starts_with('/') {
-        // A share is trusted as little as a pool. A rule for a link on it would grant what the link leads to.
-        pool_fs::register(url.as_ref());
-        if creates {
-            pool_fs::create_dir_all(url.as_ref(), 0o777)?;
-        }
+        let mount = allow_directory(&mut policy, url.as_ref(), creates)?;
         // It keeps the server's user, because restic and other hosts write to the same directory as root.
-        return Sandbox::new(None, Some(policy.allow(url, Access::WriteDirectory)));
+        return Ok((Sandbox::new(None, Some(&policy))?, mount));
     }
     policy.has_network = true;
     // Name resolution, certificates and rclone.
@@ -63,5 +65,23 @@ fn prepare(url: &str, creates: bool) -> io::Result<Sandbox> {
     for path in paths.chain(configured.flat_map(|list| std::env::split_paths(&list).collect::<Vec<_>>())) {
         policy.allow(path, Access::Read);
     }
-    Sandbox::new(User::for_backups().as_ref(), Some(&policy))
+    Ok((Sandbox::new(User::for_backups().as_ref(), Some(&policy))?, None))
+}
+
+/// A share is trusted as little as a pool. A rule for a link on it would grant what the link leads to, and a rule for a
+/// directory grants the devices in it.
+fn allow_directory(policy: &mut Policy, directory: &Path, creates: bool) -> io::Result<Option<OwnedFd>> {
+    pool_fs::register(directory);
+    if creates {
+        pool_fs::create_dir_all(directory, 0o777)?;
+    }
+    let mount = match pool_fs::can_get_devices(directory) {
+        Ok(true) => Some(pool_fs::open_without_devices(directory)?),
+        Ok(false) => None,
+        Err(error) if pool_fs::is_refusal(&error) => return Err(error),
+        // The worker gets no rule, and reports a directory that it cannot open.
+        Err(_) => return Ok(None),
+    };
+    policy.allow(directory, Access::WriteDirectory);
+    Ok(mount)
 }

@@ -36,6 +36,12 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
         WorkerFrame::Request(repository, request) => (repository, request),
         other => return Err(other.unexpected_error()),
     };
+    // From here on, the address may be that of a mount which only this process has.
+    let shown = repository.redacted_url();
+    let with_address = |error: BackupError| match error {
+        BackupError::NoRepository(_) => BackupError::NoRepository(shown.clone()),
+        other => other,
+    };
     crate::confine::enter(&mut repository, request == WorkerRequest::Create)?;
     let watch = Arc::<TargetWatchdog>::default();
     let (done, outcome) = sync_channel(1);
@@ -44,7 +50,7 @@ fn supervise_request() -> Result<WorkerFrame, BackupError> {
     std::thread::Builder::new().spawn(move || drop(done.send(handle_request(repository, request, &watched))))?;
     loop {
         match outcome.recv_timeout(KEEPALIVE_INTERVAL) {
-            Ok(outcome) => return outcome.map_err(|error| watch.attribute_error(error)),
+            Ok(outcome) => return outcome.map_err(|error| with_address(watch.attribute_error(error))),
             Err(RecvTimeoutError::Timeout) => watch.fatal_error().map_or(Ok(()), Err)?,
             Err(RecvTimeoutError::Disconnected) => return Err(BackupError::Worker("the process crashed".to_owned())),
         }

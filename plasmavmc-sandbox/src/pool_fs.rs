@@ -21,7 +21,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
-use rustix::fs::{CWD, Mode, OFlags, RenameFlags};
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, StatVfsMountFlags};
 use rustix::io::Errno;
 
 const HANDLE_FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -244,6 +244,14 @@ pub fn open_or_create(path: impl AsRef<Path>, mode: u32) -> io::Result<File> {
 /// Creates a file for reading and writing. Fails if the name is taken.
 pub fn create_new(path: impl AsRef<Path>, mode: u32) -> io::Result<File> {
     open_with(path, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, mode)
+}
+
+/// Whether another machine can put a device node into this directory, and it would work.
+pub fn can_get_devices(directory: &Path) -> io::Result<bool> {
+    let pinned = pin(directory)?;
+    let is_shared = SHARED_FILE_SYSTEMS.contains(&(rustix::fs::statfs(pinned.as_path())?.f_type as u32));
+    let options = rustix::fs::statvfs(pinned.as_path())?.f_flag;
+    Ok(is_shared && !options.contains(StatVfsMountFlags::NODEV))
 }
 
 /// Opens a directory for a program that opens the files in it by itself. No device or link works below the descriptor,

@@ -92,6 +92,19 @@ fn a_link_on_the_share_of_a_target_is_not_followed() {
     });
 }
 
+#[test]
+fn a_device_on_the_share_of_a_target_is_not_opened() {
+    with(NamespaceCluster::build(1), async |cluster| {
+        // Only root of the machine can make one.
+        let steps = "mkdir share mounted; mknod -m 666 share/null c 1 3 || exit 0
+             bindfs -o dev,entry_timeout=0,attr_timeout=0 share mounted
+             plasmavmc backup target add nas $LAB/mounted/vms; plasmavmc backup target check nas
+             mv share/null share/vms/config; cat mounted/vms/config || cat mounted/vms/config
+             refuses 'Permission denied' plasmavmc backup target check nas; umount -l mounted";
+        run_script(cluster, 0, steps).await.map(drop)
+    });
+}
+
 mod slow {
     use super::*;
 
