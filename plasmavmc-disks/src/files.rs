@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use plasmavmc_kvm::pool_fs;
 use plasmavmc_kvm::refused::{PreflightError, PreflightReason};
 use plasmavmc_types::{DiskLocation, VmSpec};
 
@@ -26,8 +27,12 @@ impl HostFilePolicy {
     pub fn check_spec(&self, spec: &VmSpec) -> Vec<PreflightError> {
         let check = |(field, path): (String, &Path)| {
             let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-            self.refusal_reason(path, &real)
-                .map(|reason| PreflightError::new(field, reason))
+            let refusal = self.refusal_reason(path, &real);
+            if refusal.is_none() && !path.starts_with(DEV_DIR) {
+                // A share can put a link or a device there after this check.
+                pool_fs::register_if_shared(path);
+            }
+            refusal.map(|reason| PreflightError::new(field, reason))
         };
         referenced_files(spec).into_iter().filter_map(check).collect()
     }
@@ -142,6 +147,8 @@ mod tests {
         };
         check("images/a.qcow2", None);
         check("images/missing", None);
+        check("images/unreadable/a", None);
+        assert_eq!(pool_fs::depth(&path("images/unreadable/a")), Some(1));
         check("images-of-mine/a", Some("outside the directories allowed for VMs"));
         check("state/log", Some("outside the directories allowed for VMs"));
         check("images/link", Some("symbolic link"));

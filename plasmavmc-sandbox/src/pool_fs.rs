@@ -53,6 +53,19 @@ pub fn register(pool: &Path) {
     }
 }
 
+/// Declares the directory of a file a pool, if another machine can write to it. A share can also answer with an error,
+/// so a directory that cannot be examined counts as shared.
+pub fn register_if_shared(file: &Path) {
+    let is_local = |directory: &Path| {
+        rustix::fs::statfs(directory).is_ok_and(|found| !SHARED_FILE_SYSTEMS.contains(&(found.f_type as u32)))
+    };
+    if let Some(directory) = file.parent()
+        && !directory.ancestors().all(is_local)
+    {
+        register(directory);
+    }
+}
+
 /// The pool that a path is in, and how many names it has below that.
 fn find_pool(path: &Path) -> Option<(usize, &Path)> {
     let pools = POOLS.read().unwrap_or_else(PoisonError::into_inner);

@@ -153,6 +153,7 @@ impl InheritedFile {
                 }
                 return Ok(file.into());
             }
+            pool_fs::register_if_shared(path);
             let mut file = pool_fs::open(path)?;
             if file.metadata()?.mode() & libc::S_IROTH != 0 {
                 return Ok(file.into());

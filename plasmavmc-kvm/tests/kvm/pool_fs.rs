@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use plasmavmc_guard::wire::{InheritedFile, OpenMode};
@@ -214,6 +215,22 @@ fn the_guard_gives_qemu_no_file_through_a_link() {
     let mut text = String::new();
     own.read_to_string(&mut text).unwrap();
     assert_eq!(text, "own");
+}
+
+#[test]
+fn a_kernel_on_a_share_that_is_no_pool_is_not_opened_through_a_link() {
+    let host = Host::unregistered();
+    let share = host.path("share");
+    fs::create_dir(&share).unwrap();
+    let mut mount = Command::new("bindfs");
+    mount.arg("--no-allow-other").arg(host.path("pool")).arg(&share);
+    assert!(mount.status().unwrap().success());
+    let open = |name: &str| InheritedFile(host.path(name), OpenMode::Reopen).open().map(drop);
+    let [linked, own, local] = ["share/link", "share/own", "pool/link"].map(open);
+    let unmounted = Command::new("fusermount").arg("-uz").arg(&share).status();
+    assert!(unmounted.unwrap().success());
+    host.check_refused(linked, "share/link");
+    assert!(own.is_ok() && local.is_ok(), "{own:?}, {local:?}");
 }
 
 #[tokio::test]
