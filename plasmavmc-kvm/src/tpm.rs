@@ -22,6 +22,8 @@ use crate::tool::Tool;
 
 /// Backups read the state into memory. It has some 100 KiB.
 const MAX_STATE_FILE_BYTES: u64 = 4 << 20;
+/// swtpm has four files. The server opens each one, so a pool or a swtpm must not choose their number.
+const MAX_STATE_ENTRIES: usize = 16;
 const SWTPM_PROGRAM: &str = "swtpm";
 /// Newer versions shut the TPM down when its QEMU has gone, unless they get this flag. That writes its state.
 const NO_AUTO_SHUTDOWN_FLAG: &str = "disable-auto-shutdown";
@@ -88,9 +90,22 @@ impl Tpm {
     }
 }
 
+/// Refuses the directory of a TPM once its listing has reached an entry too many. The first one has the index 0.
+pub fn check_entry_index(directory: &Path, index: usize) -> io::Result<()> {
+    if index < MAX_STATE_ENTRIES {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the TPM's directory {} has more than {MAX_STATE_ENTRIES} entries. Remove those that swtpm has not made, and \
+         keep tpm2-00.permall",
+        directory.display()
+    )))
+}
+
 fn list_files(directory: impl AsRef<Path>) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for entry in pool_fs::read_dir(directory.as_ref())? {
+    for (index, entry) in pool_fs::read_dir(directory.as_ref())?.enumerate() {
+        check_entry_index(directory.as_ref(), index)?;
         let entry = entry?;
         if entry.file_type()?.is_file() {
             files.push(entry.path());
@@ -114,5 +129,22 @@ impl Drop for Tpm {
             // An error means that it has already ended.
             let _ = process.start_kill();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_with_too_many_entries_is_refused_by_its_name() {
+        let state = tempfile::tempdir().unwrap();
+        for number in 0..MAX_STATE_ENTRIES {
+            std::fs::write(state.path().join(number.to_string()), "").unwrap();
+        }
+        assert_eq!(list_files(state.path()).unwrap().len(), MAX_STATE_ENTRIES);
+        std::fs::create_dir(state.path().join("one-more")).unwrap();
+        let error = list_files(state.path()).unwrap_err().to_string();
+        assert!(error.contains(state.path().to_str().unwrap()), "{error}");
     }
 }

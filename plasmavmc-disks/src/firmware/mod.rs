@@ -24,6 +24,7 @@ use std::time::Duration;
 use plasmavmc_kvm::images::layers::{self, NEXT_INFIX};
 use plasmavmc_kvm::layers::blocking_io;
 use plasmavmc_kvm::pool_fs;
+use plasmavmc_kvm::tpm::check_entry_index;
 use plasmavmc_proto::node::FirmwareArchive;
 use plasmavmc_types::{FirmwarePart, PoolName, VmId, Volume};
 use prost::Message;
@@ -41,8 +42,6 @@ const TPM_PREFIX: &str = "tpm-";
 /// The file with the keys of a TPM. Without it, swtpm makes a new TPM.
 const TPM_KEYS: &str = "tpm-tpm2-00.permall";
 const SNAPSHOT_INFIX: &str = ".snapshot-";
-/// swtpm has four.
-const MAX_TPM_FILES: usize = 16;
 /// The variables have 528 KiB, and a full TPM has less than 200.
 const MAX_STATE_BYTES: usize = 1000 << 10;
 /// How often to read a state that keeps changing.
@@ -146,11 +145,8 @@ impl FirmwareFiles {
     fn open_live_files(&self) -> io::Result<Vec<(String, File)>> {
         let [vars, tpm] = self.live_paths();
         let mut paths = vec![(UEFI_VARS.to_owned(), vars)];
-        for entry in if_exists(pool_fs::read_dir(&tpm))?
-            .into_iter()
-            .flatten()
-            .take(MAX_TPM_FILES)
-        {
+        for (index, entry) in if_exists(pool_fs::read_dir(&tpm))?.into_iter().flatten().enumerate() {
+            check_entry_index(&tpm, index)?;
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
             // Without swtpm's lock, and the file that it is writing.
@@ -436,6 +432,26 @@ mod tests {
         files.store_archive(None, &encode_archive(state))?;
         assert!(pool_fs::is_refusal(&files.install_received().unwrap_err()));
         assert_eq!(fs::read_to_string(secret)?, "of the host");
+        Ok(())
+    }
+
+    #[test]
+    fn junk_among_the_files_of_a_tpm_does_not_make_it_seem_lost() -> io::Result<()> {
+        let pool = tempfile::tempdir()?;
+        let files = FirmwareFiles {
+            vm: VmId::from_uuid(uuid::Uuid::new_v4()),
+            pools: vec![pool.path().to_owned()],
+        };
+        let [_, tpm] = files.live_paths();
+        fs::create_dir(&tpm)?;
+        fs::write(tpm.join("tpm2-00.permall"), "keys")?;
+        for number in 1..16 {
+            fs::write(tpm.join(number.to_string()), "")?;
+        }
+        assert_eq!(files.parts()?, BTreeSet::from([FirmwarePart::Tpm]));
+        fs::write(tpm.join("one-more"), "")?;
+        let error = files.parts().unwrap_err().to_string();
+        assert!(error.contains(".state has more than 16 entries"), "{error}");
         Ok(())
     }
 
