@@ -45,6 +45,11 @@ pub(crate) fn usb_socket(port: usize) -> String {
     format!("usb{port}.sock")
 }
 
+/// Whether a marker is set. QEMU can create sockets of any name beside the markers, and those do not count.
+pub(crate) fn is_marker(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_file())
+}
+
 /// Replaces a file without following a link, which QEMU may have put there.
 pub(crate) fn replace_file(path: &Path) -> io::Result<File> {
     // If something stays, the next call fails.
@@ -72,3 +77,18 @@ pub(crate) fn mode_for_qemu(file: &Path, mode: u32) -> io::Result<u32> {
 
 /// New files get QEMU's group (setgid). QEMU can create its sockets, but cannot replace the server's files (sticky).
 pub(crate) const SHARED_DIRECTORY_MODE: u32 = 0o3730;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_socket_is_no_marker_and_gives_way_to_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(HALTED_MARKER);
+        let _socket = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        assert!(!is_marker(&path));
+        replace_file(&path).unwrap();
+        assert!(is_marker(&path));
+    }
+}

@@ -76,7 +76,7 @@ impl Machine {
     }
 
     pub(super) fn has_marker(&self, name: &str) -> bool {
-        self.channels.directory.join(name).symlink_metadata().is_ok()
+        file::is_marker(&self.channels.directory.join(name))
     }
 
     /// Asks the guest agent to freeze all file systems, and returns whether it has. [`Self::unquiesce`] has to follow in

@@ -17,7 +17,7 @@ use crate::qmp::{Qmp, QmpError};
 impl GuestChannels {
     /// Whether the guest is paused for a switch, and must stay so. That does not change until the guard is dropped.
     pub(super) async fn is_switching(&self) -> (bool, Option<MutexGuard<'_, ()>>) {
-        let has_marker = |name| self.directory.join(name).symlink_metadata().is_ok();
+        let has_marker = |name| file::is_marker(&self.directory.join(name));
         if !has_marker(file::MIRROR_MARKER) {
             return (false, None);
         }

@@ -70,7 +70,7 @@ impl Replication {
 
     /// Whether the guest was paused for a change, and waits for [`Replication::resume_guest`].
     pub fn is_guest_halted(&self) -> bool {
-        self.directory.join(file::HALTED_MARKER).symlink_metadata().is_ok()
+        file::is_marker(&self.directory.join(file::HALTED_MARKER))
     }
 
     /// Resumes a guest that a change or a failed write has paused, if its writes reach exactly these replicas.

@@ -191,12 +191,18 @@ impl RuntimeDirectory {
         }
     }
 
+    /// Like [`file::is_marker`].
+    fn has_marker(&self, name: &str) -> bool {
+        rustix::fs::statat(&self.directory, name, AtFlags::SYMLINK_NOFOLLOW)
+            .is_ok_and(|found| rustix::fs::FileType::from_raw_mode(found.st_mode) == rustix::fs::FileType::RegularFile)
+    }
+
     pub fn is_marked_frozen(&self) -> bool {
-        rustix::fs::statat(&self.directory, file::FROZEN_MARKER, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+        self.has_marker(file::FROZEN_MARKER)
     }
 
     pub fn is_marked_halted(&self) -> bool {
-        rustix::fs::statat(&self.directory, file::HALTED_MARKER, AtFlags::SYMLINK_NOFOLLOW).is_ok()
+        self.has_marker(file::HALTED_MARKER)
     }
 
     pub fn unmark_frozen(&self) -> Result<(), RuntimeError> {
