@@ -155,6 +155,7 @@ impl<'a> DiskMover<'a> {
                     source.name
                 )));
             }
+            self.checked_size(source).await?;
             let staged = self.new_file(source, NEXT_INFIX)?;
             bytes += self
                 .paths
@@ -177,6 +178,10 @@ impl<'a> DiskMover<'a> {
             .await?
             .map_err(StorageError::from)?;
         self.check_space(bytes).await.map(|()| bytes)
+    }
+
+    async fn checked_size(&self, source: &Disk) -> Result<u64, DisksError> {
+        check_size(source, self.paths.run_io(source, size_for_display).await?)
     }
 
     /// Checks that QEMU has the disks as they are stored, and no firmware state beside them.
@@ -222,7 +227,7 @@ impl<'a> DiskMover<'a> {
         for source in &self.record.sources {
             let staged = self.new_file(source, NEXT_INFIX)?;
             let template = layers::sibling_path(&staged, OVERLAY_INFIX, &self.tag);
-            let size_bytes = self.paths.run_io(source, size_for_display).await?;
+            let size_bytes = self.checked_size(source).await?;
             self.disks
                 .context
                 .qemu_img
@@ -411,6 +416,19 @@ impl<'a> DiskMover<'a> {
     }
 }
 
+/// The pool can forge a header, and quotas count the settings. A disk may be smaller: it grows at the next start.
+fn check_size(disk: &Disk, found_bytes: u64) -> Result<u64, DisksError> {
+    let found_mb = found_bytes.div_ceil(1 << 20);
+    if found_mb <= disk.size_mb {
+        return Ok(found_bytes);
+    }
+    Err(DisksError::Unmovable(format!(
+        "disk {} is set to {} MiB, but its file has {found_mb} MiB. Restore it, or set that size if you have enlarged \
+         the file",
+        disk.name, disk.size_mb
+    )))
+}
+
 /// Creates a file whose inode number is not close to one of these: later seals get the next numbers.
 fn create_part(volume: &Path, taken: &BTreeSet<u64>) -> io::Result<(PathBuf, File)> {
     const DISTANCE: u64 = 8;
@@ -446,4 +464,22 @@ fn copy_block([from, to]: &[File; 2], start: u64, length: u64) -> io::Result<usi
         to.sync_all()?;
     }
     Ok(written)
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::{DiskLocation, ShortName};
+
+    use super::*;
+
+    #[test]
+    fn a_disk_that_is_larger_than_its_settings_is_not_moved() {
+        let location = DiskLocation::File { path: "/disk".into() };
+        let disk = Disk::new(ShortName::new("root").unwrap(), location, 8);
+        for bytes in [4 << 20, (8 << 20) - 512, 8 << 20] {
+            assert_eq!(check_size(&disk, bytes).unwrap(), bytes);
+        }
+        let error = check_size(&disk, (8 << 20) + 512).unwrap_err().to_string();
+        assert!(error.contains("is set to 8 MiB, but its file has 9 MiB"), "{error}");
+    }
 }
