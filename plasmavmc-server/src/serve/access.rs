@@ -22,7 +22,7 @@ use chainfire::transport::PeerInfo;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, ORIGIN, TE};
-use http::{HeaderMap, HeaderValue};
+use http::{Extensions, HeaderMap, HeaderValue};
 use http_body::Frame;
 use plasmavmc_api::caller::Identity;
 use plasmavmc_api::{ApiError, Backend, MembershipWatch, current_member};
@@ -146,19 +146,20 @@ fn foreign_access(service: &str, method: &str) -> Option<RequiredAccess> {
 pub async fn authorize(
     membership: &MembershipWatch,
     access: RequiredAccess,
-    remote: Option<PeerInfo>,
     headers: &HeaderMap,
+    extensions: &Extensions,
     bill: &Bill,
 ) -> Result<Option<Identity>, ApiError> {
+    let remote = extensions.get::<PeerInfo>();
     let remote = remote.ok_or_else(|| ApiError::Internal("the request has no connection information".to_owned()))?;
-    if !remote.is_encrypted && !is_local_peer(&remote) {
+    if !remote.is_encrypted && !is_local_peer(remote) {
         // Outside of a cluster there is no certificate, so nothing can be encrypted.
         return Err(current_member(membership).err().unwrap_or(ApiError::NotEncrypted));
     }
     let RequiredAccess::Role(needed) = access else {
         return Ok(None);
     };
-    let identity = authenticate(membership, &remote, headers).await?;
+    let identity = authenticate(membership, remote, headers, extensions).await?;
     // A connection that its caller cannot pay for keeps the limits of a stranger.
     bill.assign_to(&identity)?;
     remote.authenticated.set();
@@ -181,6 +182,7 @@ async fn authenticate(
     membership: &MembershipWatch,
     remote: &PeerInfo,
     headers: &HeaderMap,
+    extensions: &Extensions,
 ) -> Result<Identity, ApiError> {
     let login = browser::authorization(headers);
     let login = login.as_ref();
@@ -199,7 +201,7 @@ async fn authenticate(
         return Ok(admin(format!("host {}", name.unwrap_or_else(|_| host.to_string()))));
     }
     if let Some(key) = login.and_then(browser::BrowserCredential::parse) {
-        return key.authenticate(&*current_member(membership)?).await;
+        return key.authenticate(&*current_member(membership)?, extensions).await;
     }
     if let Some(login) = login {
         let backend = current_member(membership)?.backend.clone();

@@ -11,7 +11,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use chainfire::transport::PeerInfo;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{Extensions, HeaderMap, HeaderName, HeaderValue, StatusCode};
 use plasmavmc_api::caller::{Identity, ReadOnlyMarker};
 use plasmavmc_api::{ApiError, BrowserLoginError, MembershipWatch, current_member};
 use plasmavmc_core::vms::lifecycle::Rejection;
@@ -59,7 +59,6 @@ impl MiddlewareState {
             let (_, browser) = key
                 .find_login(&*current_member(&self.membership)?)
                 .ok_or(BrowserLoginError::Ended)?;
-            browser::check_ticket(&browser, request.extensions())?;
             request.extensions_mut().insert(browser);
         }
         Ok(login)
@@ -110,7 +109,7 @@ pub async fn handle_call(
     // A caller with a client certificate is a host, and needs no login.
     let is_host = remote.as_ref().is_some_and(|remote| remote.certificate.is_some());
     let login = browser::authorization(request.headers()).filter(|_| !is_host);
-    let admitted = access::authorize(&calls.membership, needs, remote, request.headers(), &bill).await;
+    let admitted = access::authorize(&calls.membership, needs, request.headers(), request.extensions(), &bill).await;
     let who = caller_name(&admitted).to_owned();
     let span = tracing::info_span!("call", id = %id, method = %name, %who, %from, object = tracing::field::Empty);
     let object = method.map_or(TargetField::Absent, |method| method.target_field);
@@ -216,14 +215,13 @@ fn log_call(status: Option<&Status>, took: Duration, is_change: bool) {
 /// Serves `/metrics`.
 pub async fn metrics(
     State((calls, store)): State<(MiddlewareState, Arc<chainfire::metrics::Metrics>)>,
-    remote: Option<Extension<PeerInfo>>,
+    extensions: Extensions,
     Extension(bill): Extension<Bill>,
     headers: HeaderMap,
 ) -> Response {
-    let remote = remote.map(|Extension(remote)| remote);
-    let ip = remote_ip(remote.as_ref());
+    let ip = remote_ip(extensions.get::<PeerInfo>());
     let viewer = RequiredAccess::Role(Role::Viewer);
-    let admitted = access::authorize(&calls.membership, viewer, remote, &headers, &bill).await;
+    let admitted = access::authorize(&calls.membership, viewer, &headers, &extensions, &bill).await;
     let who = caller_name(&admitted).to_owned();
     let refused = match admitted {
         // The metrics contain VM names.

@@ -36,7 +36,7 @@ pub fn authorization(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 /// Refuses a ticket of the Proxmox API in any call that this API has not made.
-pub fn check_ticket(caller: &BrowserLogin, request: &Extensions) -> Result<(), BrowserLoginError> {
+fn check_ticket(caller: &BrowserLogin, request: &Extensions) -> Result<(), BrowserLoginError> {
     if matches!(caller.login.kind, LoginKind::Ticket { .. }) && request.get::<ProxmoxCall>().is_none() {
         return Err(BrowserLoginError::Ended);
     }
@@ -95,13 +95,17 @@ impl BrowserCredential {
         ))
     }
 
-    pub async fn authenticate(&self, member: &Member) -> Result<Identity, ApiError> {
+    pub async fn authenticate(&self, member: &Member, request: &Extensions) -> Result<Identity, ApiError> {
         let authority = member.ca_fingerprint();
         let found = member
             .backend
             .wait_for(|view| self.find_login_in_view(view, &authority));
         match timeout(USER_LOOKUP_TIMEOUT, found).await {
-            Ok(found) => Ok(found?.0),
+            Ok(found) => {
+                let (identity, login) = found?;
+                check_ticket(&login, request)?;
+                Ok(identity)
+            }
             // The page would forget its login, although this server has only just started.
             Err(_) if member.backend.cache.wait_until_loaded(Duration::ZERO).await.is_err() => Err(ApiError::Starting),
             Err(_) => Err(BrowserLoginError::Ended.into()),

@@ -102,6 +102,8 @@ async fn a_ticket_opens_only_the_proxmox_api_and_is_replaced_by_the_next() {
         assert_eq!(is_answered("/api2/json/version", cookie).await, is_valid);
     }
     let login = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&next[4..]).unwrap()).unwrap();
-    assert!(!is_answered("/api/v1/vms", format!("authorization: {login}")).await);
+    for path in ["/api/v1/vms", "/metrics"] {
+        assert!(!is_answered(path, format!("authorization: {login}")).await, "{path}");
+    }
     port.ends().await;
 }
