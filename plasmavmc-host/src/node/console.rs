@@ -1,6 +1,6 @@
 //! The serial console of a VM on this host, as a stream.
 
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, stream};
 use plasmavmc_api::console::{ConsoleOutputStream, no_console_error};
 use plasmavmc_api::error::ApiError;
 use plasmavmc_api::permits::ClientPermit;
@@ -8,7 +8,7 @@ use plasmavmc_kvm::channel::ConsoleChunk;
 use plasmavmc_proto::api::{ConsoleInput, ConsoleOutput};
 use plasmavmc_store::task;
 use plasmavmc_types::VmId;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -34,6 +34,7 @@ pub fn attach(
         .map_err(|error| no_console_error(&vm_name, &error.to_string()))?;
     let stop = local.backend.stop.clone();
     let (sender, output) = mpsc::channel(QUEUE_CAPACITY);
+    let (report, end) = oneshot::channel();
     let keyboard = attached.writer();
     task::spawn(async move {
         let _permit = permit;
@@ -45,9 +46,18 @@ pub fn attach(
             error = forward_input(keyboard, typed, input) => no_console_error(&vm_name, &error.to_string()),
         };
         // A client that has disconnected needs no reason.
-        let _ = sender.send(Err(reason.into())).await;
+        let _ = report.send(Status::from(reason));
     });
-    Ok(ReceiverStream::new(output).boxed())
+    Ok(output_then_reason(output, end))
+}
+
+/// The reason why a console has ended takes no place in the queue, so nobody waits for a client that does not read.
+fn output_then_reason(
+    output: mpsc::Receiver<Result<ConsoleOutput, Status>>,
+    reason: oneshot::Receiver<Status>,
+) -> ConsoleOutputStream {
+    let reason = stream::once(reason).filter_map(|reason| std::future::ready(reason.ok()));
+    ReceiverStream::new(output).chain(reason.map(Err)).boxed()
 }
 
 async fn forward_output(
@@ -111,4 +121,22 @@ async fn forward_input(keyboard: ConsoleWriter, first: Vec<u8>, mut input: Strea
         }
     }
     std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_reason_follows_a_full_queue_without_a_task_that_waits() {
+        let (sender, output) = mpsc::channel(1);
+        let (report, end) = oneshot::channel();
+        let mut output = output_then_reason(output, end);
+        send_output(&sender, b"bye".to_vec(), false).await.unwrap();
+        report.send(Status::unavailable("QEMU exited")).unwrap();
+        drop(sender);
+        assert_eq!(output.next().await.unwrap().unwrap().data, b"bye".to_vec());
+        assert_eq!(output.next().await.unwrap().unwrap_err().message(), "QEMU exited");
+        assert!(output.next().await.is_none());
+    }
 }
