@@ -326,3 +326,36 @@ async fn files_with_a_new_name_repeat_no_script_and_say_whose_vm_they_change() {
     assert_eq!(words(&shown), ["update vm db"]);
     assert!(shown.notes[0].starts_with("VM db was not created by this environment"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_admin_neither_prunes_nor_rebuilds_a_vm_of_a_limited_user() {
+    let (cluster, _controller) = SimulatedCluster::with_leader(1).await;
+    let backend = &cluster.backend;
+    bob(&cluster, QuotaAmounts::default()).await;
+    cluster.commit_txn(Transaction::new().create(samples::image())).await;
+    let with_disk = |size_mb| {
+        let mut web = off("web");
+        web.disks = vec![made_from("debian-12", size_mb)];
+        web.labels.insert("owner".to_owned(), "bob".to_owned());
+        shop([web])
+    };
+    done(backend, &with_disk(8192)).await;
+    let (id, volumes) = cluster.cache.read(|view| {
+        let record = view.vm_records().next().unwrap();
+        (record.id(), record.spec().own_volumes())
+    });
+    with_volumes(&cluster, id, volumes).await;
+    let rebuilt = plan(backend, &with_disk(4096)).await;
+    check(
+        rebuilt,
+        Code::InvalidArgument,
+        "INVALID_ARGUMENT",
+        "belongs to user bob",
+    );
+
+    let mut nothing = shop([]);
+    nothing.prune = true;
+    let shown = plan(backend, &nothing).await.unwrap();
+    assert!(shown.changes.is_empty(), "{:?}", words(&shown));
+    assert!(shown.notes[0].contains("belongs to user bob"), "{:?}", shown.notes);
+}

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use plasmavmc_types::{EnvironmentObject, Nic, NicNetwork, ShortName, VmId, VmRecord, VmRef};
+use plasmavmc_types::{EnvironmentObject, Nic, NicNetwork, ShortName, VmId, VmRecord, VmRef, VmSpec};
 
 use super::{ApplyAction, ApplyChange, Declaration, EnvironmentPlanner, VmDeletion};
 use crate::admission::AdmissionError;
@@ -29,7 +29,8 @@ impl<'a> EnvironmentPlanner<'a> {
             EnvironmentObject::Network(name) => declared.networks.iter().any(|known| known.name == name.as_str()),
             EnvironmentObject::Image(name) => declared.images.iter().any(|known| known.name == *name),
         };
-        let undeclared = undeclared_objects(known, is_declared);
+        let mut undeclared = undeclared_objects(known, is_declared);
+        undeclared.retain(|object| !self.spare_user_vm(object));
         if !self.declared.prune {
             self.warn_undeclared(&undeclared);
             return Ok(());
@@ -53,6 +54,33 @@ impl<'a> EnvironmentPlanner<'a> {
             self.warn_dangling_references(&vms, &deleted);
         }
         Ok(())
+    }
+
+    /// Whether the object is a VM that stays because it was given to a limited user. If so, adds a note.
+    fn spare_user_vm(&mut self, object: &EnvironmentObject) -> bool {
+        let EnvironmentObject::Vm { id, .. } = object else {
+            return false;
+        };
+        let note = self.deletable_vm(*id).and_then(|(_, record)| {
+            let (name, why) = (&record.spec().name, self.deletion_obstacle(record.spec())?);
+            Some(format!("VM {name} is no longer declared, but is not pruned: {why}"))
+        });
+        let is_spared = note.is_some();
+        self.notes.extend(note);
+        is_spared
+    }
+
+    /// Why the caller's files must not delete this VM: it belongs to a limited user, and the caller is none.
+    pub(super) fn deletion_obstacle(&self, spec: &VmSpec) -> Option<String> {
+        if self.admission.scope.is_limited() {
+            return None;
+        }
+        self.view.users.iter().find_map(|(name, user)| {
+            let limits = user.value.only.as_ref()?;
+            let (key, value) = (&limits.key, &limits.value);
+            (spec.labels.get(key) == Some(value))
+                .then(|| format!("it belongs to user {name}. Remove its label {key}={value} first"))
+        })
     }
 
     /// Adds a note that lists what pruning would delete.

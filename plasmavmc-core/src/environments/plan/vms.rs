@@ -305,12 +305,16 @@ impl EnvironmentPlanner<'_> {
         let (id, index) = (vm.id, vm.declared.index);
         let refusal = replaces.as_ref().and_then(|old| old.rebuild_reason.as_ref());
         let reason = refusal.map(ToString::to_string).unwrap_or_default();
-        if let Some(Err(protected)) = replaces
-            .as_ref()
-            .map(|old| check_deletion_protection(old.before.value.spec()))
-        {
+        let obstacle = replaces.as_ref().and_then(|old| {
+            let old = old.before.value.spec();
+            match check_deletion_protection(old) {
+                Err(protected) => Some(protected.to_string()),
+                Ok(()) => self.deletion_obstacle(old).map(|why| format!("But {why}")),
+            }
+        });
+        if let Some(obstacle) = obstacle {
             let problem = format!(
-                "is {}, which would have to be deleted and recreated: {reason}. {protected}",
+                "is {}, which would have to be deleted and recreated: {reason}. {obstacle}",
                 vm.name
             );
             return Err(AdmissionError::field("name", problem));
