@@ -359,3 +359,23 @@ async fn an_admin_neither_prunes_nor_rebuilds_a_vm_of_a_limited_user() {
     assert!(shown.changes.is_empty(), "{:?}", words(&shown));
     assert!(shown.notes[0].contains("belongs to user bob"), "{:?}", shown.notes);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_declared_image_that_somebody_has_uploaded_is_mentioned() {
+    let cluster = SimulatedCluster::with_hosts(1).await;
+    for (name, source, notes) in [("base", "bob.img", 1), ("pulled", "https://example.org/a.img", 0)] {
+        let image = Image {
+            name: ImageName::new(name).unwrap(),
+            source: source.to_owned(),
+            ..samples::image()
+        };
+        cluster.commit_txn(Transaction::new().create(image)).await;
+        let mut request = shop([]);
+        request.environment.as_mut().unwrap().images = vec![api::PullImageRequest {
+            name: name.to_owned(),
+            ..Default::default()
+        }];
+        let shown = plan(&cluster.backend, &request).await.unwrap();
+        assert_eq!((shown.changes.len(), shown.notes.len()), (0, notes), "{name}");
+    }
+}

@@ -307,6 +307,14 @@ impl EnvironmentPlanner<'_> {
 
     fn plan_image(&mut self, image: &DeclaredImage) {
         let Some((why, placeholder)) = image.pull_reason(&self.draft).zip(image.placeholder.clone()) else {
+            let existing = self.draft.images.get(&image.name);
+            if existing.is_some_and(|existing| !existing.value.source.contains("://")) {
+                self.notes.push(format!(
+                    "image {} was not pulled from a publisher, but made from a file or a disk, which any operator \
+                     can do. It is used as it is: check that it is yours, or declare its url",
+                    image.name
+                ));
+            }
             self.unchanged += 1;
             return;
         };
