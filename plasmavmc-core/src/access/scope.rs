@@ -221,6 +221,9 @@ impl Scope {
 
     /// Checks that the quota allows `count` new VMs like this one. `vm` is an unused id.
     pub fn check_clone_quota(&self, view: &ClusterView, vm: VmId, spec: &VmSpec, count: u64) -> Result<(), Rejection> {
+        // A clone gets no exposed ports. Removing them leaves a spec valid.
+        let cloned = spec.edit(|fields| fields.exposed_ports.clear());
+        let spec = cloned.as_ref().unwrap_or(spec);
         let needs = quota_usage(view, vm, spec, 0).map(|amount| amount * count);
         self.charge_quota(view, vm, spec, needs, Transaction::new()).map(drop)
     }

@@ -411,3 +411,16 @@ fn a_limited_user_cannot_charge_a_vm_to_another_one() {
         );
     }
 }
+
+#[test]
+fn a_clone_needs_no_grant_for_the_ports_of_its_source() {
+    let (scope, view) = cluster(QuotaAmounts::default());
+    let source = spec(&view, 1).edit(|fields| {
+        fields.exposed_ports = vec![ExposedPort {
+            port: NonZeroU16::new(3000).unwrap(),
+            guest_port: NonZeroU16::MIN,
+            udp: false,
+        }];
+    });
+    scope.check_clone_quota(&view, vm_id(9), &source.unwrap(), 2).unwrap();
+}
