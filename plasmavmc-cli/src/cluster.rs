@@ -228,8 +228,8 @@ async fn rotate_cluster_key(context: &Context, stolen: bool) -> Result<(), Failu
     context.print_note(
         "\n\
          The cluster has a new key, and the old key is no longer valid. Create a new invitation \
-         for each remote user: plasmavmc user remove NAME, then plasmavmc user add NAME --role \
-         ROLE",
+         for each remote user: plasmavmc user remove NAME, then run the 'user add' command that it \
+         prints. That command has the user's limits; a user who is added without them has access to all VMs.",
     );
     if stolen {
         context.print_note(AFTER_THEFT);

@@ -2,14 +2,15 @@
 
 use plasmavmc_proto::api::{
     CreateApiTokenRequest, CreateTotpSecretRequest, CreateUserRequest, DeleteApiTokenRequest, DeleteUserRequest,
-    Limits, ListApiTokensRequest, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest,
+    Limits, ListApiTokensRequest, ListUsersRequest, Role, SetPasswordRequest, SetTotpRequest, UpdateUserRequest, User,
 };
 
+use super::limits::{removal_note, removed_limits_warning};
 use crate::args::{QuotaArgs, RoleArg, TokenCommand, UserCommand};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::password;
-use crate::show::{print, tokens_table, users_table};
+use crate::show::{now_ms, print, print_warning, tokens_table, users_table};
 
 pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure> {
     match command {
@@ -34,13 +35,12 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             only,
             quota,
         } => {
-            let doing = format!("update user {name}");
             let request = UpdateUserRequest {
                 name,
                 role: role_from_arg(role).into(),
                 only: only.map(|label| limits_from_args(label, quota)),
             };
-            context.print_table(&[context.call(&doing, request).await?], users_table)
+            update_user(context, request).await
         }
         UserCommand::Token(command) => run_token_command(context, command).await,
         UserCommand::Totp { name, none } => set_totp(context, name, !none).await,
@@ -67,14 +67,36 @@ pub async fn run(context: &Context, command: UserCommand) -> Result<(), Failure>
             context.print_note(&format!("{name} {now}"));
             Ok(())
         }
-        UserCommand::Remove { name } => {
-            let doing = format!("remove user {name}");
-            let request = DeleteUserRequest { name: name.clone() };
-            context.call(&doing, request).await?;
-            context.print_note(&format!("removed user {name}"));
-            Ok(())
-        }
+        UserCommand::Remove { name } => remove_user(context, name).await,
     }
+}
+
+async fn find_user(context: &Context, doing: &str, name: &str) -> Result<Option<User>, Failure> {
+    let users = context.call(doing, ListUsersRequest {}).await?.users;
+    Ok(users.into_iter().find(|user| user.name == name))
+}
+
+async fn update_user(context: &Context, request: UpdateUserRequest) -> Result<(), Failure> {
+    let doing = format!("update user {}", request.name);
+    let before = find_user(context, &doing, &request.name).await?;
+    let after = context.call(&doing, request).await?;
+    let warning = before.and_then(|before| removed_limits_warning(&before, &after));
+    let printed = context.print_table(&[after], users_table);
+    if let Some(warning) = warning {
+        print_warning(&warning);
+    }
+    printed
+}
+
+async fn remove_user(context: &Context, name: String) -> Result<(), Failure> {
+    let doing = format!("remove user {name}");
+    let before = find_user(context, &doing, &name).await?;
+    context.call(&doing, DeleteUserRequest { name: name.clone() }).await?;
+    context.print_note(&match before {
+        Some(user) => removal_note(&user, now_ms()),
+        None => format!("removed user {name}"),
+    });
+    Ok(())
 }
 
 async fn run_token_command(context: &Context, command: TokenCommand) -> Result<(), Failure> {

@@ -31,6 +31,7 @@ pub enum UserCommand {
     /// Replace the role and the limits of a user
     ///
     /// The user keeps their login command and password. Limits that are not specified are removed.
+    /// A warning names them, and the command that puts them back.
     #[command(
         after_help = "Examples:\n  plasmavmc user set alice --role admin\n  plasmavmc user set bob --role operator --only owner=bob --max-vms 10"
     )]
@@ -74,6 +75,8 @@ pub enum UserCommand {
     #[command(subcommand, after_help = "Example:\n  plasmavmc user token create alice ansible")]
     Token(TokenCommand),
     /// Remove a user and revoke their access
+    ///
+    /// Their limits are removed too. Prints the command that adds the user again with the same limits.
     #[command(visible_alias = "rm", after_help = "Example:\n  plasmavmc user remove alice")]
     Remove { name: String },
 }

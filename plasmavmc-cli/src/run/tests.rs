@@ -417,3 +417,15 @@ async fn nothing_at_all_teaches_the_first_steps() {
     assert_eq!(run(["plasmavmc", "--help"].map(OsString::from)).await, ExitKind::Ok);
     assert_eq!(run(["plasmavmc", "vm"].map(OsString::from)).await, ExitKind::Usage);
 }
+
+#[test]
+fn an_incomplete_user_set_says_that_the_other_limits_must_be_repeated() {
+    for (verb, has_tip) in [("set", true), ("add", false)] {
+        let line = ["plasmavmc", "user", verb, "con", "--max-vcpus", "4"].map(OsString::from);
+        let Err(error) = parse_command_line(&line) else {
+            panic!("user {verb} was accepted");
+        };
+        let text = error.to_string();
+        assert_eq!(text.contains("leave out are removed"), has_tip, "{text}");
+    }
+}

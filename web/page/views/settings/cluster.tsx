@@ -121,7 +121,8 @@ function ReplaceKey() {
     <FormDialog title="Replace the cluster key?" form={form} action="Replace" send={send} isDangerous>
       <p>
         Do this after a host was given away or stolen. All hosts must be online. Every browser is logged out, and users
-        of the command line need new invitations.
+        of the command line need new invitations. If you remove a user and add them again, repeat their limits: without
+        them, the user has access to all VMs.
       </p>
       <Check label="Somebody else may have the old key" {...form.field('stolen')} />
       {form.values.stolen ? <AfterTheft /> : <p>Passwords and API tokens stay valid.</p>}
