@@ -48,7 +48,7 @@ pub enum SnapshotCommand {
         vm: String,
         /// Snapshot name
         name: String,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
         /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
@@ -193,7 +193,7 @@ pub enum BackupCommand {
         backup: String,
         #[command(flatten)]
         target: TargetArg,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
     },
@@ -235,7 +235,7 @@ pub struct RestoreArgs {
     /// Permanently delete the snapshot 'undo' of an earlier revert or restore, if there is one
     #[arg(long, conflicts_with = "new_name")]
     pub discard_undo: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -306,7 +306,7 @@ pub enum TargetCommand {
     Remove {
         /// Backup target name
         name: String,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
     },
@@ -456,7 +456,7 @@ pub struct ProxmoxArgs {
     pub id: u32,
     #[command(flatten)]
     pub arrival: ImportedVmArgs,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
 }

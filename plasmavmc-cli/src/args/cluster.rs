@@ -371,7 +371,7 @@ pub enum ClusterCommand {
         /// TOTP secrets of all users. Run this as root on a host
         #[arg(long)]
         stolen: bool,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
     },
@@ -419,7 +419,7 @@ pub struct ShutdownArgs {
     /// Timeout for guests to shut down, after which their VMs are killed
     #[arg(long, value_name = "TIME", default_value = "90s", value_parser = parse_duration)]
     pub guest_timeout: Duration,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
     #[command(flatten)]
@@ -444,7 +444,7 @@ pub struct UpgradeArgs {
     /// restarts
     #[arg(long)]
     pub force: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Required without a terminal
     #[arg(short, long)]
     pub yes: bool,
 }
@@ -501,7 +501,7 @@ pub struct RemoveHostArgs {
     /// and end all secrets of users, as rotate-ca --stolen does. Run this as root on a host
     #[arg(long)]
     pub stolen: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
 }

@@ -33,7 +33,7 @@ pub struct SourceArgs {
 
 #[derive(Debug, Clone, Default, Args)]
 pub struct ApplyArgs {
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Required without a terminal
     #[arg(short, long)]
     pub yes: bool,
     /// Delete objects that this environment created but no longer declares

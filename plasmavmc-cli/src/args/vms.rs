@@ -385,7 +385,7 @@ pub struct DeleteArgs {
     /// Keep the disks in their pools, and print how to attach them to a new VM
     #[arg(long)]
     pub keep_disks: bool,
-    /// Do not ask for confirmation
+    /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
     #[arg(short, long)]
     pub yes: bool,
     /// Proceed only if the VM is still at this generation, which increases with every configuration change

@@ -28,7 +28,7 @@ pub enum VolumeCommand {
     Delete {
         #[arg(value_name = "POOL/NAME", required = true, value_parser = parse_volume)]
         volumes: Vec<(String, String)>,
-        /// Do not ask for confirmation
+        /// Do not ask for confirmation. Without a terminal, the command goes ahead without asking
         #[arg(short, long)]
         yes: bool,
     },
