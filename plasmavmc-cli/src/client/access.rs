@@ -29,7 +29,7 @@ use tonic::transport::{self, Channel, Endpoint, Uri};
 use tonic::{Request, Status};
 use uuid::Uuid;
 
-use crate::failure::Failure;
+use crate::failure::{Failure, OTHER_CLUSTER_KEY};
 use crate::loopback::is_loopback;
 
 /// The default is an unencrypted, unauthenticated connection.
@@ -248,11 +248,7 @@ async fn connect_tls(address: &str, tls: Arc<ClientConfig>) -> io::Result<TlsStr
     connected.map_err(|error| {
         let reason = error.get_ref().and_then(|reason| reason.downcast_ref::<TlsError>());
         io::Error::other(match reason {
-            Some(TlsError::InvalidCertificate(_)) => {
-                "the server belongs to another cluster, or the cluster key was replaced; in that \
-                 case, log in with a new invitation from 'plasmavmc user add' on a host"
-                    .to_owned()
-            }
+            Some(TlsError::InvalidCertificate(_)) => OTHER_CLUSTER_KEY.to_owned(),
             _ => format!("TLS handshake failed ({error}); check that the server belongs to a cluster"),
         })
     })

@@ -242,3 +242,22 @@ fn a_message_cannot_send_escape_sequences_to_the_terminal() {
     let text = Failure::Usage("a\u{1b}[2Jb\nc".to_owned()).to_text();
     assert!(text.starts_with("plasmavmc: a [2Jb\nc"), "{text:?}");
 }
+
+#[test]
+fn a_login_that_ended_with_the_cluster_key_needs_a_new_invitation() {
+    let other_key = FailureCause::Unreachable(OTHER_CLUSTER_KEY.to_owned());
+    let text = nobody(vec![refused(), other_key]).to_text();
+    assert!(text.contains("ask an admin for a new invitation"), "{text}");
+    assert!(!text.contains("systemctl"), "{text}");
+}
+
+#[test]
+fn a_port_that_is_not_granted_names_the_command_that_grants_it() {
+    let status = Status::permission_denied("user con is not allowed to expose port 80: ask an admin to grant it");
+    let text = Failure::from_status("update web", &status).to_text();
+    assert!(
+        text.contains("plasmavmc user set") && text.contains("--ports"),
+        "{text}"
+    );
+    assert!(!text.contains("different role"), "{text}");
+}

@@ -13,6 +13,9 @@ use crate::loopback::is_loopback;
 pub const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
      NAME --role ROLE. On a cluster host, root does not need to log in";
 
+/// Why there is no connection to a server whose certificate is not from the expected authority.
+pub const OTHER_CLUSTER_KEY: &str = "the server belongs to another cluster, or the cluster key was replaced";
+
 impl Failure {
     /// The text for standard error: the failure, then every line that helps to fix it.
     pub fn to_text(&self) -> String {
@@ -157,6 +160,10 @@ fn response_remedies(answer: &ErrorResponse) -> Vec<String> {
         // Servers of earlier versions name a command themselves.
         Code::Unauthenticated | Code::PermissionDenied if answer.message.contains("plasmavmc ") => return Vec::new(),
         Code::Unauthenticated => LOGIN_HINT,
+        Code::PermissionDenied if answer.message.contains("expose port") && answer.message.contains("to grant it") => {
+            "an admin can grant it: plasmavmc user set NAME --role ROLE --only KEY=VALUE --ports PORTS, with all other \
+             limits that 'plasmavmc user list' shows"
+        }
         Code::PermissionDenied => "check your role: plasmavmc whoami; an admin can assign a different role",
         _ => return Vec::new(),
     };
@@ -188,7 +195,13 @@ fn no_server_remedies(tried: &[FailedAttempt], exit: ExitKind, request_id: Optio
         )),
         _ => {}
     }
-    if tried
+    let has_other_key = |tried: &FailedAttempt| match &tried.cause {
+        FailureCause::Unreachable(why) => why.contains(OTHER_CLUSTER_KEY),
+        _ => false,
+    };
+    if tried.iter().any(has_other_key) {
+        remedies.push("ask an admin for a new invitation, then log in: plasmavmc login INVITATION".to_owned());
+    } else if tried
         .iter()
         .all(|tried| matches!(tried.cause, FailureCause::Unreachable(_)))
     {
