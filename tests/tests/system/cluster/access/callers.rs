@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use plasmavmc_identity::Invitation;
 use plasmavmc_proto::api::vm::State;
 use plasmavmc_proto::api::{Limits, Role};
-use plasmavmc_tests::failover::{create_leased_on, ha_vm_request};
+use plasmavmc_tests::failover::{create_leased_on, ha_vm_request, with_watched_cluster};
 use plasmavmc_tests::lab::cluster::NamespaceCluster;
 use plasmavmc_tests::lab::cluster::access::{RemoteUser, invite_user};
 use plasmavmc_tests::snapshots::run_script;
@@ -23,8 +23,6 @@ use prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
-
-use crate::cluster::failover::on_hosts;
 
 const MAX_GROWTH_KB: u64 = 100_000;
 /// Every method admits a message of this size.
@@ -292,7 +290,10 @@ mod slow {
 
     #[test]
     fn the_worst_calls_to_every_method_and_route_cost_only_their_caller() {
-        on_hosts(3, |cluster, _| async move {
+        // A debug assertion of h2 can fail when a connection with blocked responses ends. For a backtrace, the server would
+        // load 90 MB of debug information. A release build has neither.
+        let hosts = NamespaceCluster::build(3).map(|hosts| hosts.with_env("RUST_BACKTRACE", "0"));
+        with_watched_cluster(hosts, &[], |cluster, _| async move {
             let client = cluster.client(0)?;
             let leased = create_leased_on(&cluster, 0, ha_vm_request("bystander")).await?;
             let only = Limits {
