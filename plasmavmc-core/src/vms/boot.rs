@@ -5,8 +5,8 @@
 //! deleted VM.
 
 use plasmavmc_types::{
-    AgentHealth, AgentPolicy, Dependency, DependencyCondition, DesiredPower, ObservedState, ReadyCondition, VmId,
-    VmRecord,
+    AgentHealth, AgentPolicy, Dependency, DependencyCondition, DesiredPower, HostId, ObservedState, QemuExit,
+    ReadyCondition, VmId, VmRecord,
 };
 
 use crate::view::{ClusterView, VmView};
@@ -60,12 +60,30 @@ fn unmet_dependency_reason(
     let Some(since_ms) = dependency_met_since(needed, dependency.until) else {
         return Some(describe_dependency(view, needed, dependency));
     };
+    if let Some(host) = unconfirmed_host(view, record.id(), needed) {
+        let host = view.host_name(host);
+        return Some(format!("VM {name}, whose host {host} has not reported yet"));
+    }
     let delay_ms = u64::from(record.spec().start_delay_s) * 1000;
     let left_ms = since_ms.saturating_add(delay_ms).saturating_sub(now_ms);
     (left_ms > 0).then(|| {
         let delay = format_duration(delay_ms);
         format!("the start delay of {delay} after VM {name}")
     })
+}
+
+/// The host of a dependency, if the status of that VM may be from before a power failure which has also ended `vm`. The
+/// doubt ends when that host is fenced, or reports in a later heartbeat that it has VMs.
+fn unconfirmed_host(view: &ClusterView, vm: VmId, needed: &VmView) -> Option<HostId> {
+    let waiting = view.vms.get(&vm)?;
+    let (status, other) = (waiting.current_status()?, needed.host()?);
+    if waiting.host() == Some(other) || status.value.last_exit != Some(QemuExit::Unseen) {
+        return None;
+    }
+    view.open_session_epoch(other)?;
+    let heartbeat = view.hosts.get(&other)?.heartbeat.as_ref()?;
+    // A host that is back sends heartbeats before it corrects the statuses of its VMs.
+    (heartbeat.revision < status.revision || heartbeat.value.usage.vms == 0).then_some(other)
 }
 
 /// Since when the dependency has been met.

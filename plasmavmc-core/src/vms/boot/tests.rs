@@ -1,7 +1,7 @@
 use plasmavmc_types::VmSpecFields;
 
 use super::*;
-use crate::samples::{Cluster, NOW_MS, vm_id};
+use crate::samples::{Cluster, NOW_MS, host_id, vm_id};
 
 /// VM 1 depends on VM 2. Checks what VM 1 waits for.
 fn check(cluster: Cluster, expected: Option<&str>) {
@@ -140,4 +140,32 @@ fn what_ran_does_not_wait_for_what_was_stopped_since() {
     let shut_down = |cluster: Cluster| cluster.with_placement(1, 1).with_vm_state(1, ObservedState::Stopped);
     check(shut_down(stopped()), None);
     check(shut_down(stopped()).with_power_off(1).with_power_on(1), Some("VM vm2"));
+}
+
+#[test]
+fn after_a_power_failure_a_dependency_counts_only_once_its_host_has_reported() {
+    let heard = |cluster: Cluster, vms: u32| cluster.with_host(2, |fields| fields.usage.vms = vms);
+    let before = heard(needing(DependencyCondition::Running), 1)
+        .with_vm(2)
+        .with_placement(2, 2)
+        .with_vm_state(2, ObservedState::Running)
+        .with_placement(1, 1);
+    let ended = |exit: QemuExit| before.clone().with_vm_status(1, |fields| fields.last_exit = Some(exit));
+    let waits = Some("VM vm2, whose host h2 has not reported yet");
+    check(ended(QemuExit::Stopped), None);
+    check(ended(QemuExit::Unseen), waits);
+    check(heard(ended(QemuExit::Unseen), 0), waits);
+    check(heard(ended(QemuExit::Unseen), 1), None);
+
+    let mut fenced = ended(QemuExit::Unseen);
+    let session = fenced
+        .view
+        .hosts
+        .get_mut(&host_id(2))
+        .unwrap()
+        .session
+        .as_mut()
+        .unwrap();
+    session.value = session.value.fenced();
+    check(fenced, None);
 }

@@ -133,7 +133,11 @@ impl World {
         if self.has_break(Break::ShorterAtOnce) {
             heartbeat.terms = LeaseTerms::from_timings(&self.timings(site));
         }
-        let mut change = heartbeat.transaction(capacity, Usage::default(), facts).ok()?;
+        let usage = Usage {
+            vms: here.qemus.values().filter(|qemu| qemu.is_alive()).map(|_| 1).sum(),
+            ..Usage::default()
+        };
+        let mut change = heartbeat.transaction(capacity, usage, facts).ok()?;
         let (no_session, no_epoch) = (Break::NoSessionRevision, Break::OpenWithoutEpoch);
         if self.has_break(if heartbeat.opens_session() {
             no_epoch
