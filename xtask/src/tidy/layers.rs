@@ -115,6 +115,13 @@ const LAYERS: &[Layer] = &[
         never: RUNTIMES_AND_STORES,
     },
     Layer {
+        name: "plasmavmc-tiny",
+        // Its build script compiles it into a kernel, without cargo.
+        workspace: &[],
+        external: Some(&[]),
+        never: &[],
+    },
+    Layer {
         name: "plasmavmc-proto",
         workspace: &[TYPES],
         external: None,
@@ -237,6 +244,7 @@ const LAYERS: &[Layer] = &[
             "plasmavmc-storage",
             "plasmavmc-identity",
             "plasmavmc-agent",
+            "plasmavmc-tiny",
             "plasmavmc-proto",
             "chainfire",
         ],
