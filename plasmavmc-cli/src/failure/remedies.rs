@@ -55,7 +55,10 @@ fn templates(reason: &str) -> &'static [&'static str] {
             "check the guest: plasmavmc vm console {vm}",
             "then run this command again",
         ],
-        "DISK_IS_RAW" => &["convert it: plasmavmc vm clone {vm} NAME"],
+        "DISK_IS_RAW" => &[
+            "stop it: plasmavmc vm stop {vm}",
+            "then convert it: plasmavmc vm clone {vm} NAME",
+        ],
         "VM_EXISTS" => &[
             "to restore it as a new VM, add --as NAME",
             "to replace the disks: plasmavmc backup restore {vm}",

@@ -188,6 +188,7 @@ pub fn clone_workflow(
     if snapshot.is_none() && !visible::is_off(&view.vms[&vm]) && spec.writable_disks().next().is_some() {
         let name = ShortName::new(format!("clone-{:.8}", snapshots::tag(items.new_id())))
             .map_err(|invalid| rejection(Code::Internal, "SNAPSHOT_NAME", invalid.to_string()))?;
+        snapshots::VmDisks::for_vm(view, vm)?.admit_clone(&name)?;
         snapshot = Some(name.clone());
         temporary = Some(
             items

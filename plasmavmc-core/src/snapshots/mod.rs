@@ -344,6 +344,29 @@ impl<'a> VmDisks<'a> {
         }
     }
 
+    /// Checks that a temporary snapshot with this name can be taken now, and would have all disks that a clone needs.
+    pub fn admit_clone(&self, snapshot: &ShortName) -> Result<(), Rejection> {
+        self.admit_job(&DiskTask::Snapshot {
+            snapshot: snapshot.clone(),
+            description: String::new(),
+        })?;
+        let (spec, created) = (self.record.value.spec(), self.disks());
+        let name = &spec.name;
+        if let Some(disk) = spec.writable_disks().find(|disk| !created.contains(disk)) {
+            let message = format!(
+                "disk {} of VM {name} has not been created yet: try again in a moment, or restart the VM",
+                disk.name
+            );
+            return Err(failed_precondition("DISK_NOT_CREATED", message).with_detail("vm", name));
+        }
+        if self.view.open_session_epoch(self.host).is_none() {
+            let host = self.view.host_name(self.host);
+            let message = format!("host {host} of VM {name} is offline: start the host, or wait for the failover");
+            return Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name));
+        }
+        Ok(())
+    }
+
     /// Changes the restore points, unless the VM has changed or moved since it was read.
     pub fn edit_restore_points(&self, change: impl FnOnce(&mut RestorePoints)) -> Transaction {
         let write = edit_restore_points(self.view, self.id(), change).unwrap_or_default();

@@ -4,6 +4,8 @@ use plasmavmc_types::{
 };
 
 use super::*;
+use crate::operations::plans::clone_workflow;
+use crate::operations::workflow::WorkflowBuilder;
 use crate::samples::{Cluster, host_id, operation_id, vm_id};
 
 pub fn name(text: &str) -> ShortName {
@@ -303,4 +305,46 @@ fn deleting_a_snapshot_says_why_its_space_is_not_freed() {
     let off = running.with_power_off(1).with_vm_state(1, ObservedState::Stopped);
     assert_eq!(why(&off, 1), None);
     assert!(why(&off, 2).unwrap().contains("when the VM runs again"));
+}
+
+#[test]
+fn a_clone_of_a_running_vm_is_refused_if_its_snapshot_would_fail() {
+    let refusal = |cluster: &Cluster| {
+        let mut ids = (100..).map(operation_id);
+        let mut new_id = || ids.next().unwrap();
+        let source = cluster.view.vm_record(vm_id(1)).unwrap();
+        let (items, names) = (WorkflowBuilder::new(&mut new_id), [VmName::new("twin").unwrap()]);
+        let planned = clone_workflow(items, &cluster.view, source, None, &names, false);
+        planned.err().map(|refused| refused.reason)
+    };
+    let running = with_disk(Cluster::with_hosts(1), 1, 1);
+    let with_disks = |disks: Vec<Disk>| running.clone().with_custom_vm(1, |fields| fields.disks = disks);
+    assert_eq!(refusal(&running), None);
+    let raw = Disk {
+        format: DiskFormat::Raw,
+        ..disk("root")
+    };
+    assert_eq!(refusal(&with_disks(vec![raw])), Some("DISK_IS_RAW"));
+    assert_eq!(
+        refusal(&with_disks(vec![disk("root"), disk("new")])),
+        Some("DISK_NOT_CREATED")
+    );
+    let mut full = running.clone();
+    change(&mut full, 1, |points| {
+        points.snapshots = (1..)
+            .take(MAX_SNAPSHOTS)
+            .map(|number| snapshot(number, false))
+            .collect();
+    });
+    assert_eq!(refusal(&full), Some("TOO_MANY_SNAPSHOTS"));
+    let mut offline = running.clone();
+    offline.view.hosts.get_mut(&host_id(1)).unwrap().session = None;
+    assert_eq!(refusal(&offline), Some("DISKS_ELSEWHERE"));
+    assert_eq!(
+        refusal(&running.with_power_off(1).with_vm_status(1, |fields| {
+            fields.state = ObservedState::Stopped;
+            fields.volumes = [disk("root").own_volume().unwrap()].into();
+        })),
+        None
+    );
 }
