@@ -334,14 +334,36 @@ impl<'a> VmDisks<'a> {
                 );
                 Err(failed_precondition("SNAPSHOT_EXISTS", message))
             }
-            DiskTask::Revert { snapshot } if replaced_disks(self.view, self.id(), snapshot).is_some() => Ok(()),
             DiskTask::Snapshot { .. } if snapshots.len() >= MAX_SNAPSHOTS => {
                 let message = format!("VM {name} has reached the limit of {MAX_SNAPSHOTS} snapshots: delete one");
                 Err(failed_precondition("TOO_MANY_SNAPSHOTS", message))
             }
-            DiskTask::Revert { snapshot } => find(self.view, self.id(), snapshot).map(drop),
+            DiskTask::Revert { snapshot } => match replaced_disks(self.view, self.id(), snapshot) {
+                Some(replaced) => self.check_has_replaced(&replaced),
+                None => find(self.view, self.id(), snapshot).map(drop),
+            },
+            DiskTask::Scrub if !self.record.value.spec().is_replicated() => {
+                let message = format!("VM {name} has no replica: set its replicas to 2");
+                Err(failed_precondition("NOT_REPLICATED", message))
+            }
             _ => Ok(()),
         }
+    }
+
+    /// Replaced disks in a local pool stay on their host when the VM moves.
+    fn check_has_replaced(&self, replaced: &ReplacedDisks) -> Result<(), Rejection> {
+        let spec = self.record.value.spec();
+        let is_shared = spec.own_pools().iter().any(|pool| self.view.is_shared_pool(pool));
+        let Some(host) = replaced.host.filter(|host| *host != self.host && !is_shared) else {
+            return Ok(());
+        };
+        let place = match self.view.host_record(host) {
+            Some(record) => format!("are on host {}: migrate the VM to that host first", record.name()),
+            None => "were on a host that has been removed: revert to another snapshot, or restore a backup".to_owned(),
+        };
+        let name = &spec.name;
+        let message = format!("the disks that VM {name} had before its last revert or restore {place}");
+        Err(failed_precondition("DISKS_ELSEWHERE", message).with_detail("vm", name))
     }
 
     /// Checks that a temporary snapshot with this name can be taken now, and would have all disks that a clone needs.

@@ -348,3 +348,43 @@ fn a_clone_of_a_running_vm_is_refused_if_its_snapshot_would_fail() {
         None
     );
 }
+
+fn refusal_of(cluster: &Cluster, work: &DiskTask) -> Option<Rejection> {
+    VmDisks::for_vm(&cluster.view, vm_id(1)).unwrap().admit_job(work).err()
+}
+
+#[test]
+fn a_revert_to_undo_is_refused_if_its_disks_stayed_on_another_host() {
+    let refusal = |mut cluster: Cluster, host| {
+        change(&mut cluster, 1, |points| {
+            points.replaced = Some(ReplacedDisks {
+                host: Some(host_id(host)),
+                ..replaced_with(Vec::new())
+            });
+        });
+        refusal_of(&cluster, &DiskTask::Revert { snapshot: name("undo") }).map(|refused| refused.message)
+    };
+    let local = || with_disk(Cluster::with_hosts(2), 1, 1);
+    assert_eq!(refusal(local(), 1), None);
+    assert!(refusal(local(), 2).unwrap().contains("are on host h2: migrate"));
+    assert!(
+        refusal(local().without_host(2), 2)
+            .unwrap()
+            .contains("has been removed")
+    );
+    let volume = plasmavmc_types::Volume {
+        pool: PoolName::new("nas").unwrap(),
+        volume: name("root"),
+    };
+    let shared = Cluster::with_hosts(2).with_nfs_vm(1).with_placement(1, 1);
+    let shared = shared.with_vm_status(1, |fields| fields.volumes = [volume].into());
+    assert_eq!(refusal(shared, 2), None);
+}
+
+#[test]
+fn a_scrub_without_a_replica_is_refused() {
+    let single = with_disk(Cluster::with_hosts(2), 1, 1);
+    assert_eq!(refusal_of(&single, &DiskTask::Scrub).unwrap().reason, "NOT_REPLICATED");
+    let replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
+    assert_eq!(refusal_of(&replicated, &DiskTask::Scrub), None);
+}
