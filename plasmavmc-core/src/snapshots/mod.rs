@@ -25,7 +25,9 @@ use crate::replicas::{ReplicaSet, record};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::{ClusterView, Stored, VmView};
-use crate::vms::lifecycle::{Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, rejection};
+use crate::vms::lifecycle::{
+    Rejection, check_not_deleted, check_not_moving_disks, check_not_restoring, is_held_at_start, rejection,
+};
 use crate::vms::visible::is_off;
 
 pub mod discard;
@@ -324,6 +326,12 @@ impl<'a> VmDisks<'a> {
         }
         let snapshots = restore_points(self.view, self.id()).snapshots;
         match work {
+            DiskTask::Snapshot { .. } | DiskTask::Backup { .. } | DiskTask::Move { .. } | DiskTask::Export
+                if is_held_at_start(self.vm) =>
+            {
+                let message = format!("VM {name} was started paused and has not booted yet: resume or stop it first");
+                Err(failed_precondition("VM_PAUSED", message).with_detail("vm", name))
+            }
             DiskTask::Snapshot { snapshot, .. } if snapshots.iter().any(|other| other.name == *snapshot) => {
                 let message = format!("snapshot {snapshot} of VM {name} already exists: choose another name");
                 Err(failed_precondition("SNAPSHOT_EXISTS", message))

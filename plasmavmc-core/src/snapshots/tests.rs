@@ -1,6 +1,6 @@
 use plasmavmc_types::{
-    BackupState, Consistency, DiskLocation, LastBackup, ObservedState, OperationState, PoolName, Replica, ReplicaEpoch,
-    ReplicaRecord, VmName,
+    BackupState, Consistency, DiskLocation, LastBackup, ObservedState, OperationState, PauseCause, PoolName,
+    QemuRunState, Replica, ReplicaEpoch, ReplicaRecord, VmName,
 };
 
 use super::*;
@@ -387,4 +387,22 @@ fn a_scrub_without_a_replica_is_refused() {
     assert_eq!(refusal_of(&single, &DiskTask::Scrub).unwrap().reason, "NOT_REPLICATED");
     let replicated = single.with_custom_vm(1, |fields| (fields.disks, fields.replicas) = (vec![disk("root")], 2));
     assert_eq!(refusal_of(&replicated, &DiskTask::Scrub), None);
+}
+
+#[test]
+fn the_disks_of_a_guest_that_waits_for_its_first_resume_are_not_sealed() {
+    let cluster = with_disk(Cluster::with_hosts(1), 1, 1).with_custom_vm(1, |fields| {
+        (fields.disks, fields.start_paused) = (vec![disk("root")], true)
+    });
+    let refusal = |qemu: QemuRunState| {
+        let paused = cluster.clone().with_vm_status(1, |fields| {
+            let cause = PauseCause::Requested;
+            fields.state = ObservedState::Paused { cause };
+            (fields.process, fields.qemu) = (Some(crate::samples::qemu_process()), Some(qemu));
+            fields.volumes = [disk("root").own_volume().unwrap()].into();
+        });
+        refusal_of(&paused, &DiskTask::Export).map(|refused| refused.reason)
+    };
+    assert_eq!(refusal(QemuRunState::PreLaunch), Some("VM_PAUSED"));
+    assert_eq!(refusal(QemuRunState::Paused), None);
 }

@@ -166,6 +166,13 @@ fn decide_admission(
                 "it has not booted yet, or waits after an error; resume it first",
             )
         }
+        OperationKind::Resume if visible.state == VmState::Paused && needs_reset(vm) => AdmissionVerdict::Refused(
+            "NOT_POSSIBLE_NOW",
+            "its guest has crashed and cannot continue; reset it, or stop it with force",
+        ),
+        OperationKind::Reset if visible.state == VmState::Paused && is_held_at_start(vm) => {
+            AdmissionVerdict::Refused("VM_PAUSED", "it has not booted yet; resume it")
+        }
         kind => admission_verdict(kind, visible.state),
     };
     let (state, step) = match verdict {
@@ -239,6 +246,27 @@ pub(crate) fn is_paused_by_user(vm: &VmView) -> bool {
             ObservedState::Migrating => status.qemu == Some(QemuRunState::Paused),
             _ => false,
         })
+}
+
+/// Whether a VM was started paused, and its guest has not executed yet.
+pub(crate) fn is_held_at_start(vm: &VmView) -> bool {
+    let starts_paused = vm.record.as_ref().is_some_and(|it| it.value.spec().start_paused);
+    starts_paused
+        && vm.current_status().is_some_and(|Stored { value: status, .. }| {
+            matches!(status.state, ObservedState::Paused { .. }) && status.qemu == Some(QemuRunState::PreLaunch)
+        })
+}
+
+/// Whether QEMU has stopped a guest that it cannot resume.
+fn needs_reset(vm: &VmView) -> bool {
+    vm.current_status().is_some_and(|status| {
+        matches!(
+            status.value.state,
+            ObservedState::Paused {
+                cause: PauseCause::GuestPanicked | PauseCause::InternalError
+            }
+        )
+    })
 }
 
 pub(crate) fn has_io_error(status: &VmStatus) -> bool {

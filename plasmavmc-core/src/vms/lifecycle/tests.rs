@@ -260,3 +260,27 @@ fn nobody_means_to_ask_a_hundred_times() {
     );
     assert!(admit_delete(false, vm, &open, &shown).is_ok());
 }
+
+#[test]
+fn a_crashed_guest_is_not_resumed_and_one_that_has_not_booted_is_not_reset() {
+    let (resume, reset) = (OperationKind::Resume, OperationKind::Reset);
+    for cause in [PauseCause::GuestPanicked, PauseCause::InternalError] {
+        let crashed = running().with_vm_state(1, ObservedState::Paused { cause });
+        refused(&crashed, resume, Code::FailedPrecondition, "NOT_POSSIBLE_NOW");
+        admitted(&crashed, reset);
+    }
+    let paused = |start_paused: bool, qemu: QemuRunState| {
+        let cluster = running().with_custom_vm(1, |fields| fields.start_paused = start_paused);
+        cluster.with_vm_status(1, |fields| {
+            let cause = PauseCause::Requested;
+            fields.state = ObservedState::Paused { cause };
+            (fields.process, fields.qemu) = (Some(crate::samples::qemu_process()), Some(qemu));
+        })
+    };
+    let held = paused(true, QemuRunState::PreLaunch);
+    refused(&held, reset, Code::FailedPrecondition, "VM_PAUSED");
+    admitted(&held, resume);
+    admitted(&paused(true, QemuRunState::Paused), reset);
+    // QEMU reports this for a paused guest that was reset.
+    admitted(&paused(false, QemuRunState::PreLaunch), reset);
+}
