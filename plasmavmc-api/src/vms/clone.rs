@@ -104,6 +104,7 @@ fn request_from_spec<'a>(
     cloned.usb_devices.clear();
     cloned.pci_devices.clear();
     cloned.deletion_protection = false;
+    cloned.replicas = cloned.replicas.min(max_replicas(spec));
     // The API specification omits the password hash.
     let hash = spec
         .cloud_init
@@ -155,6 +156,14 @@ fn request_from_spec<'a>(
         .map_err(|error| ApiError::Internal(format!("failed to convert a spec to a request: {error}")))
 }
 
+/// The original may have more, from before it was bound to fewer hosts.
+fn max_replicas(spec: &VmSpec) -> u32 {
+    match spec.affinity.hosts.len() {
+        0 => u32::MAX,
+        hosts => hosts as u32,
+    }
+}
+
 /// Whether the disk was created for its VM, even if it is read-only now.
 fn is_created_for_vm(disk: &Disk, created: &BTreeSet<Volume>) -> bool {
     let DiskLocation::Volume { pool, volume } = &disk.location else {
@@ -170,6 +179,21 @@ mod tests {
     use plasmavmc_types::{PoolName, VmName, VmSpecFields};
 
     use super::*;
+
+    #[test]
+    fn a_clone_has_no_more_replicas_than_it_may_have_hosts() {
+        let location = DiskLocation::Volume {
+            pool: PoolName::new("default").unwrap(),
+            volume: ShortName::new("root").unwrap(),
+        };
+        let mut fields = VmSpecFields::new(VmName::new("web").unwrap(), 1, 64);
+        fields.disks = vec![Disk::new(ShortName::new("root").unwrap(), location, 8)];
+        fields.replicas = 2;
+        fields.affinity.hosts = vec!["h1".parse().unwrap()];
+        let (spec, image) = (VmSpec::new(fields).unwrap(), plasmavmc_store::samples::image());
+        let request = request_from_spec(&spec, &BTreeSet::new(), "twin", |_| Some(&image)).unwrap();
+        assert_eq!(request.replicas, 1);
+    }
 
     #[test]
     fn a_clone_shares_a_read_only_disk_unless_that_was_created_for_the_original() {

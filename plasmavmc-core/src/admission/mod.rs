@@ -249,6 +249,12 @@ fn resource_problems(view: &ClusterView, requested: &VmSpec, before: Option<&VmS
     problems.extend(crate::devices::disks::check(view, requested, before));
     problems.extend(nics::check(view, requested, before));
     problems.extend(check_size(view, requested, before));
+    // A VM that is bound to fewer hosts later keeps the replicas that it has.
+    if before.is_none_or(|before| before.replicas < requested.replicas)
+        && let Some(why) = record::check_allowed_hosts(requested)
+    {
+        problems.push(("replicas".to_owned(), format!("is {}, but {why}", requested.replicas)));
+    }
     for (index, flag) in requested.cpu.flags.iter().enumerate() {
         if !flag.is_known() && before.is_none_or(|before| !before.cpu.flags.contains(flag)) {
             let problem = format!("is {flag}, an unknown CPU feature; 'qemu-system-x86_64 -cpu help' lists them");
@@ -307,4 +313,36 @@ pub fn check_generation(record: &VmRecord, expected: u64) -> Result<(), Admissio
         return Err(Rejection::stale_generation(expected, now).into());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::samples::{Cluster, vm_id};
+    use crate::snapshots::tests::disk;
+
+    #[test]
+    fn a_vm_gets_no_more_replicas_than_it_may_have_hosts() {
+        let view = Cluster::with_hosts(3).view;
+        let spec = |replicas: u32, hosts: &[&str]| {
+            let cluster = Cluster::default().with_custom_vm(1, |fields| {
+                (fields.disks, fields.replicas) = (vec![disk("root")], replicas);
+                fields.affinity.hosts = hosts.iter().map(|host| host.parse().unwrap()).collect();
+            });
+            cluster.view.vm_record(vm_id(1)).unwrap().spec().clone()
+        };
+        let refusal = |requested: &VmSpec, before: Option<&VmSpec>| {
+            let mut problems = resource_problems(&view, requested, before).into_iter();
+            problems
+                .find(|(field, _)| field == "replicas")
+                .map(|(_, problem)| problem)
+        };
+        let (two, three) = (spec(2, &["h2", "h3"]), spec(3, &["h2", "h3"]));
+        assert!(refusal(&three, None).unwrap().contains("may run only on h2 and h3"));
+        assert!(refusal(&three, Some(&two)).is_some());
+        assert!(refusal(&spec(2, &["h2"]), None).is_some());
+        assert_eq!(refusal(&two, None), None);
+        assert_eq!(refusal(&spec(3, &[]), None), None);
+        assert_eq!(refusal(&three, Some(&spec(3, &[]))), None);
+    }
 }

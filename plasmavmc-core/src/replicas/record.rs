@@ -159,6 +159,19 @@ pub fn check_spec(view: &ClusterView, spec: &VmSpec) -> Option<String> {
     ))
 }
 
+/// Says so if a VM may run on fewer hosts than it has replicas. Only those hosts get a new replica.
+pub fn check_allowed_hosts(spec: &VmSpec) -> Option<String> {
+    let hosts: Vec<&str> = spec.affinity.hosts.iter().map(|host| host.as_str()).collect();
+    (spec.is_replicated() && (1..spec.replicas as usize).contains(&hosts.len())).then(|| {
+        format!(
+            "the VM may run only on {}, and each replica needs a host of its own: allow more hosts, or set \
+             replicas to {}",
+            hosts.join(" and "),
+            hosts.len()
+        )
+    })
+}
+
 /// Whether two specifications write to the same files. Their sizes may differ: a replica grows when it is opened.
 pub fn have_same_files(old: &VmSpec, new: &VmSpec) -> bool {
     let is_kept = |disk: &Disk| {

@@ -539,10 +539,11 @@ pub fn problems(view: &ClusterView) -> BySubject<Problem> {
             );
         }
         if let Some(text) = ReplicaSet::for_vm(view, vm).and_then(|set| set.missing_redundancy()) {
-            add(
-                format!("redundancy {vm}"),
-                format!("VM {name}: {text}. Each needs an online host with its pools"),
-            );
+            let text = match crate::replicas::record::check_allowed_hosts(record.spec()) {
+                Some(why) => format!("VM {name}: {text}, because {why}"),
+                None => format!("VM {name}: {text}. Each needs an online host with its pools"),
+            };
+            add(format!("redundancy {vm}"), text);
         }
         if let Some(why) = points.disk_move.as_ref().and_then(|record| record.problem.as_ref()) {
             add(
