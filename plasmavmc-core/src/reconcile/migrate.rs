@@ -29,6 +29,7 @@ use crate::replicas::record::have_same_files;
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
 use crate::view::Stored;
+use crate::vms::conditions::{DISK_FULL, no_space_reason};
 use crate::vms::lifecycle::is_paused_by_user;
 
 /// `Break`: this is the VM's next step, or it has none now. `Continue`: the other rules decide.
@@ -77,6 +78,22 @@ fn is_in_switchover(machine: &ObservedMachine) -> bool {
         machine.qemu,
         Some(QemuRunState::FinishMigrate | QemuRunState::PostMigrate)
     )
+}
+
+/// Why a guest that no user has paused ends its migration. If the destination has a replica and dies, the source learns
+/// of it first by this pause, long before that host is fenced.
+fn pause_reason(cause: PauseCause, is_full: bool, has_replicas: bool) -> &'static str {
+    match cause {
+        PauseCause::Requested | PauseCause::IoError if is_full => {
+            "a pool is full, so the guest was paused: free up space, then try again"
+        }
+        PauseCause::Requested | PauseCause::IoError if has_replicas => {
+            "the guest had to wait for a replica of its disks. The destination or another host with a replica may \
+             have failed: check the cluster status, then try again"
+        }
+        PauseCause::IoError => "a disk reported an error, so the guest was paused: check its pool",
+        _ => "the guest was paused: the state of the VM says why",
+    }
 }
 
 /// Resumes the guest on its new host. Until then, nothing is reported and no command is claimed, except a forced stop.
@@ -290,7 +307,12 @@ impl<'a> MigrationContext<'a> {
             MachinePhase::Paused(PauseCause::Requested) if is_paused_by_user(&self.context.vm.stored) => None,
             MachinePhase::Frozen => Some("the source host has lost contact with the cluster"),
             MachinePhase::Unreachable => Some("QEMU is not responding"),
-            _ => Some("the guest was paused or powered off"),
+            MachinePhase::Paused(cause) => {
+                let is_full = machine.conditions.iter().any(|it| it.name.as_str() == DISK_FULL)
+                    || placed.status().is_some_and(|it| no_space_reason(&it.value).is_some());
+                Some(pause_reason(cause, is_full, self.context.vm.stored.replicas.is_some()))
+            }
+            _ => Some("the guest was shutting down or rebooting"),
         }
     }
 
@@ -359,5 +381,24 @@ impl<'a> MigrationContext<'a> {
             own.is_surplus = true;
         }
         Some(next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_that_ends_a_migration_is_reported_with_its_cause() {
+        for (cause, is_full, has_replicas, expected) in [
+            (PauseCause::IoError, false, true, "The destination or another host"),
+            (PauseCause::Requested, false, true, "The destination or another host"),
+            (PauseCause::IoError, true, true, "a pool is full"),
+            (PauseCause::IoError, false, false, "a disk reported an error"),
+            (PauseCause::GuestPanicked, false, true, "the state of the VM says why"),
+        ] {
+            let reason = pause_reason(cause, is_full, has_replicas);
+            assert!(reason.contains(expected), "{cause:?}: {reason}");
+        }
     }
 }
