@@ -91,10 +91,23 @@ impl Api {
     where
         F: Future<Output = RpcResult<Streaming<T>>> + Send,
     {
-        Ok(Response::new(
-            self.member()?.call_host(host, None, HOST_TIMEOUT, call).await?.boxed(),
-        ))
+        let member = self.member()?;
+        let name = member.backend.read_view(|view| view.host_name(host));
+        let responses = member.call_host(host, None, HOST_TIMEOUT, call).await?;
+        let responses = responses.map(move |response| response.map_err(|status| with_reason(&name, status)));
+        Ok(Response::new(responses.boxed()))
     }
+}
+
+/// Only the errors that a server sends have details. All others come from the connection to it.
+fn with_reason(host: &str, status: Status) -> Status {
+    if !status.details().is_empty() {
+        return status;
+    }
+    Status::from(ApiError::HostUnreachable {
+        host: host.to_owned(),
+        why: "the connection was lost during the transfer. Try again when the host is online".to_owned(),
+    })
 }
 
 fn select_import_host(backend: &Backend, first: &ImportVmRequest) -> Result<HostId, ApiError> {
@@ -144,5 +157,21 @@ impl TransferService for Api {
             })
             .await?;
         Ok(Response::new(relay.attach_to(output.into_inner()).boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use plasmavmc_types::OperationError;
+
+    use super::*;
+
+    #[test]
+    fn a_transfer_that_loses_its_host_names_it_and_other_errors_pass() {
+        let forwarded = |status| OperationError::from(ApiError::from(with_reason("h2", status)));
+        let lost = forwarded(Status::unknown("h2 protocol error: error reading a body"));
+        assert_eq!(lost.reason, "HOST_UNREACHABLE");
+        assert!(lost.message.starts_with("host h2 "), "{}", lost.message);
+        assert_eq!(forwarded(Status::from(client_disconnected())).reason, "CLIENT_GONE");
     }
 }

@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use crate::client::is_retryable;
+use crate::client::{is_connection_lost, is_retryable};
 use crate::failure::Failure;
 
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -53,6 +53,7 @@ pub fn timeout_failure(action: &str) -> Failure {
 
 pub fn failure_from_status(action: &str, status: &Status) -> Failure {
     match is_retryable(status) && status.details().is_empty() {
+        true if is_connection_lost(status) => Failure::stream_broken(action, "the connection to the server was lost"),
         true => Failure::stream_broken(action, status.message()),
         false => Failure::from_status(action, status),
     }

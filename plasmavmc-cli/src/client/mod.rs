@@ -253,6 +253,14 @@ fn retry_delay(tried: &[FailedAttempt]) -> Option<Duration> {
         .map(|pause| pause.clamp(Duration::from_millis(50), MAX_RETRY_DELAY))
 }
 
+/// Whether the connection broke, as opposed to a timeout or an error that the server has sent.
+pub fn is_connection_lost(status: &Status) -> bool {
+    matches!(
+        classify_status(status.clone(), Duration::ZERO),
+        AttemptError::Retryable(FailureCause::ConnectionLost(_))
+    )
+}
+
 /// Whether a stream that ended with this status can continue at another server.
 pub fn is_retryable(status: &Status) -> bool {
     matches!(

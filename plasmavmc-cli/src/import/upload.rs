@@ -12,6 +12,7 @@ use tonic::{Status, Streaming};
 use crate::args::ImportedVmArgs;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::transfer::failure_from_status;
 
 /// The host writes to its pool, and flushes at the end.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -55,7 +56,7 @@ impl VmUpload {
         let answer = timeout(RESPONSE_TIMEOUT, self.responses.message())
             .await
             .unwrap_or(Ok(None));
-        let answer = answer.map_err(|status| Failure::from_status(ERROR_CONTEXT, &status))?;
+        let answer = answer.map_err(|status| failure_from_status(ERROR_CONTEXT, &status))?;
         answer.and_then(|answer| answer.operation).ok_or_else(no_response_error)
     }
 
@@ -65,7 +66,7 @@ impl VmUpload {
             Ok(()) = self.messages.send(message) => Ok(()),
             // The server has stopped reading, and says why.
             answer = timeout(RESPONSE_TIMEOUT, self.responses.message()) => match answer {
-                Ok(Err(status)) => Err(Failure::from_status(ERROR_CONTEXT, &status)),
+                Ok(Err(status)) => Err(failure_from_status(ERROR_CONTEXT, &status)),
                 _ => Err(no_response_error()),
             },
         }

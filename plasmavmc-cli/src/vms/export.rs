@@ -2,18 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 use std::time::Duration;
 
-use plasmavmc_proto::api::{Disk, DiskBus, DiskData, ExportVmRequest, Firmware, NicModel, Vm, VmSpec};
+use plasmavmc_proto::api::{
+    Disk, DiskBus, DiskData, ExportVmRequest, ExportVmResponse, Firmware, NicModel, Vm, VmSpec,
+};
 use tokio::time::timeout;
+use tonic::Status;
 
 use super::{fetch_vm, shell_quote};
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::progress::{ProgressLine, run_until_ctrl_c};
+use crate::transfer::failure_from_status;
 
 /// No disk can have this name.
 const UEFI_VARS_FILE: &str = "uefi_vars.raw";
@@ -50,10 +53,11 @@ async fn write_export_files(context: &Context, action: &str, vm: &Vm, directory:
     let mut messages = context
         .open_stream(action, ExportVmRequest { id: vm.id.clone() })
         .await?;
-    let mut next = async || match timeout(MESSAGE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None)) {
-        Ok(Some(message)) => Ok(message),
-        Ok(None) => Err(Failure::io(action, io::ErrorKind::UnexpectedEof.into())),
-        Err(status) => Err(Failure::from_status(action, &status)),
+    let mut next = async || {
+        expect_message(
+            action,
+            timeout(MESSAGE_TIMEOUT, messages.message()).await.unwrap_or(Ok(None)),
+        )
     };
     let failed = |error| Failure::io(format!("write to {}", directory.display()), error);
     let (first, mut files) = (next().await?, BTreeMap::new());
@@ -94,6 +98,15 @@ async fn write_export_files(context: &Context, action: &str, vm: &Vm, directory:
         .try_for_each(|(name, data)| fs::write(directory.join(name), data))
         .map_err(failed)?;
     Ok(first.consistency)
+}
+
+/// The stream must not end before a message says that the export is complete.
+fn expect_message(
+    action: &str,
+    received: Result<Option<ExportVmResponse>, Status>,
+) -> Result<ExportVmResponse, Failure> {
+    let message = received.map_err(|status| failure_from_status(action, &status))?;
+    message.ok_or_else(|| Failure::stream_broken(action, "the server stopped responding"))
 }
 
 /// The disks in the order in which the VM boots from them.
@@ -216,4 +229,23 @@ fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> S
         machine_type(spec),
         devices.join("\n    ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::ExitKind;
+
+    #[test]
+    fn an_export_whose_server_dies_says_so() {
+        let broken = Status::from_error(Box::new(std::io::Error::other("h2 protocol error")));
+        for (received, expected) in [
+            (Err(broken), "connection to the server was lost"),
+            (Ok(None), "stopped responding"),
+        ] {
+            let failure = expect_message("export vm web", received).unwrap_err();
+            assert!(failure.to_string().contains(expected), "{failure}");
+            assert_eq!(failure.exit_kind(), ExitKind::Unavailable);
+        }
+    }
 }
