@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use plasmavmc_proto::api::{
-    Disk, DiskBus, DiskData, ExportVmRequest, ExportVmResponse, Firmware, NicModel, Vm, VmSpec,
+    Disk, DiskBus, DiskData, ExportVmRequest, ExportVmResponse, Firmware, GuestOs, NicModel, Vm, VmSpec,
 };
 use tokio::time::timeout;
 use tonic::Status;
@@ -20,6 +20,8 @@ use crate::transfer::failure_from_status;
 
 /// No disk can have this name.
 const UEFI_VARS_FILE: &str = "uefi_vars.raw";
+const TPM_NOTE: &str =
+    "the state of the TPM is not exported, so the VM gets a new TPM. Have the recovery keys of encrypted disks ready";
 /// The host first scans all metadata of the disks.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1800);
 
@@ -64,6 +66,9 @@ async fn write_export_files(context: &Context, action: &str, vm: &Vm, directory:
     let mut spec = vm.spec.clone().unwrap_or_default();
     for left in spec.disks.extract_if(.., |disk| !first.sizes.contains_key(&disk.name)) {
         context.print_note(&format!("skipping disk {}: not owned by the VM", left.name));
+    }
+    if spec.tpm {
+        context.print_note(TPM_NOTE);
     }
     for disk in &spec.disks {
         let file = File::create_new(directory.join(format!("{}.raw", disk.name))).map_err(failed)?;
@@ -139,8 +144,13 @@ fn machine_type(spec: &VmSpec) -> &'static str {
 
 fn proxmox_script(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
     let (name, machine) = (shell_quote(&spec.name), machine_type(spec));
+    let os = match spec.os() {
+        GuestOs::Windows if spec.tpm => "win11",
+        GuestOs::Windows => "win10",
+        GuestOs::Other => "l26",
+    };
     let mut options = vec![
-        format!("--name {name} --smbios1 uuid={uuid} --machine {machine} --ostype l26 --cpu host"),
+        format!("--name {name} --smbios1 uuid={uuid} --machine {machine} --ostype {os} --cpu host"),
         format!(
             "--cores {} --memory {} --agent 1 --serial0 socket --scsihw virtio-scsi-pci",
             spec.vcpus, spec.memory_mb
@@ -152,7 +162,15 @@ fn proxmox_script(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
         } else {
             "1".to_owned()
         };
-        options.push(format!("--bios ovmf --efidisk0 \"$2:{from},efitype=4m\""));
+        let keys = u8::from(spec.firmware() == Firmware::UefiSecureBoot);
+        options.push(format!(
+            "--bios ovmf --efidisk0 \"$2:{from},efitype=4m,pre-enrolled-keys={keys}\""
+        ));
+    }
+    let mut note = String::new();
+    if spec.tpm {
+        options.push("--tpmstate0 \"$2:1,version=v2.0\"".to_owned());
+        note = format!("echo {} >&2\n", shell_quote(TPM_NOTE));
     }
     let (mut counts, mut order) = (BTreeMap::<&str, usize>::new(), Vec::new());
     for disk in disks_in_boot_order(spec) {
@@ -176,7 +194,7 @@ fn proxmox_script(uuid: &str, spec: &VmSpec, has_vars: bool) -> String {
     );
     format!(
         "#!/bin/sh\n# Creates this VM on a Proxmox host.\nset -e\n: \"${{2:?usage: sh proxmox.sh VMID STORAGE [BRIDGE]}}\"\n\
-         cd \"$(dirname \"$0\")\"\nqm create \"$1\" \\\n    {}\n",
+         cd \"$(dirname \"$0\")\"\n{note}qm create \"$1\" \\\n    {}\n",
         options.join(" \\\n    ")
     )
 }
@@ -207,10 +225,18 @@ fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> S
         let (mac, model) = (&nic.mac, nic_model(nic));
         format!("<interface type='network'><source network='default'/><mac address='{mac}'/><model type='{model}'/></interface>")
     }));
-    let firmware = if spec.firmware() == Firmware::Bios {
-        ""
-    } else {
-        " firmware='efi'"
+    if spec.tpm {
+        devices.push(format!("<!-- {TPM_NOTE} -->"));
+        devices.push("<tpm model='tpm-tis'><backend type='emulator' version='2.0'/></tpm>".to_owned());
+    }
+    let (firmware, loader, smm) = match spec.firmware() {
+        Firmware::Bios => ("", "", ""),
+        Firmware::Uefi => (" firmware='efi'", "", ""),
+        Firmware::UefiSecureBoot => (" firmware='efi'", "<loader secure='yes'/>", "<smm state='on'/>"),
+    };
+    let clock = match spec.os() {
+        GuestOs::Windows => "localtime",
+        GuestOs::Other => "utc",
     };
     let vars = if has_vars {
         format!("<nvram>{directory}/{UEFI_VARS_FILE}</nvram>")
@@ -219,7 +245,8 @@ fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> S
     };
     format!(
         "<domain type='kvm'>\n  <name>{}</name>\n  <uuid>{uuid}</uuid>\n  <memory unit='MiB'>{}</memory>\n  <vcpu>{}</vcpu>\n  \
-         <os{firmware}><type arch='x86_64' machine='{}'>hvm</type>{vars}</os>\n  <features><acpi/><apic/></features>\n  \
+         <os{firmware}><type arch='x86_64' machine='{}'>hvm</type>{loader}{vars}</os>\n  \
+         <features><acpi/><apic/>{smm}</features>\n  <clock offset='{clock}'/>\n  \
          <cpu mode='host-model'/>\n  <devices>\n    {}\n    <controller type='scsi' model='virtio-scsi'/>\n    \
          <serial type='pty'/>\n    <graphics type='vnc'/>\n    \
          <channel type='unix'><target type='virtio' name='org.qemu.guest_agent.0'/></channel>\n  </devices>\n</domain>\n",
@@ -235,6 +262,31 @@ fn libvirt_xml(uuid: &str, spec: &VmSpec, directory: &Path, has_vars: bool) -> S
 mod tests {
     use super::*;
     use crate::failure::ExitKind;
+
+    #[test]
+    fn the_definitions_keep_windows_and_secure_boot_and_say_that_the_tpm_is_new() {
+        let definitions =
+            |spec: &VmSpec| proxmox_script("id", spec, true) + &libvirt_xml("id", spec, Path::new("/vm"), true);
+        let plain = definitions(&VmSpec::default());
+        let windows = definitions(&VmSpec {
+            tpm: true,
+            os: GuestOs::Windows.into(),
+            firmware: Firmware::UefiSecureBoot.into(),
+            ..VmSpec::default()
+        });
+        for part in [
+            "--ostype win11",
+            "pre-enrolled-keys=1",
+            "--tpmstate0",
+            "<loader secure='yes'/>",
+            "<smm state='on'/>",
+            "<tpm ",
+            "localtime",
+        ] {
+            assert!(windows.contains(part) && !plain.contains(part), "{part}: {windows}");
+        }
+        assert_eq!(windows.matches(TPM_NOTE).count(), 2, "{windows}");
+    }
 
     #[test]
     fn an_export_whose_server_dies_says_so() {
