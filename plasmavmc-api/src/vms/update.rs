@@ -3,6 +3,7 @@
 use plasmavmc_core::access::scope::find_referenced_vm;
 use plasmavmc_core::admission::{AdmissionError, check_generation};
 use plasmavmc_core::backups;
+use plasmavmc_core::operations::workflow::check_not_being_cloned;
 use plasmavmc_core::view::{ClusterView, Stored};
 use plasmavmc_core::vms::devices::SpecDiff;
 use plasmavmc_proto::api;
@@ -201,6 +202,9 @@ fn next_spec(
     check_generation(&record.value, request.generation)?;
     let spec = parse_update(&visible, record.value.spec(), request)?;
     let spec = admitter.admit_update(view, &visible, &record.value, &spec)?;
+    if spec != *record.value.spec() {
+        check_not_being_cloned(view, id)?;
+    }
     Ok((record, spec))
 }
 

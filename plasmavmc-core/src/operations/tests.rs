@@ -301,3 +301,23 @@ fn two_servers_do_not_both_admit_a_clone() {
     first.apply_to(&mut view, 1000);
     assert!(!second.preconditions_hold(&view));
 }
+
+#[test]
+fn the_settings_of_a_vm_stay_until_its_last_clone_exists() {
+    let mut clone = planned(|items, view| {
+        let names = ["one", "two"].map(|name| plasmavmc_types::VmName::new(name).unwrap());
+        plans::clone_workflow(items, view, view.vm_record(vm_id(4)).unwrap(), None, &names, false).unwrap()
+    });
+    let blocker = |clone: &Operation, vm| {
+        let mut view = shop().view;
+        view.put(clone.clone().into(), 1);
+        workflow::check_not_being_cloned(&view, vm_id(vm)).err()?.operation
+    };
+    assert_eq!(blocker(&clone, 2), None);
+    for index in 0..2 {
+        assert_eq!(blocker(&clone, 4), Some(operation_id(1)));
+        let id = clone.workflow().unwrap().items[index].id;
+        workflow::end_item(workflow::item_mut(&mut clone, id).unwrap(), &Ok(String::new()));
+    }
+    assert_eq!(blocker(&clone, 4), None);
+}

@@ -295,6 +295,22 @@ pub fn check_not_planned(scope: &Scope, view: &ClusterView, reference: &str) -> 
     Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(by.id))
 }
 
+/// Refuses to change the settings of a VM until its clones exist, because each of them reads these.
+pub fn check_not_being_cloned(view: &ClusterView, vm: VmId) -> Result<(), Rejection> {
+    let reads_vm = |item: &WorkItem| {
+        !item.state.is_finished() && matches!(item.action, WorkAction::CloneVm { source, .. } if source == vm)
+    };
+    let Some((by, _)) = unfinished_items(view).find(|(_, item)| reads_vm(item)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "VM {} is being cloned (operation {}), and the clones would get this change: wait for that, or cancel it",
+        view.vm_name(vm),
+        by.id
+    );
+    Err(rejection(Code::Aborted, "OPERATION_IN_PROGRESS", message).blocked_by(by.id))
+}
+
 /// Prepares a workflow for its end, and deletes its temporary images.
 pub(super) fn finalize_workflow(view: &ClusterView, workflow: &mut Workflow, now_ms: u64) -> Transaction {
     for item in &mut workflow.items {

@@ -108,6 +108,7 @@ fn operations_of_different_users_do_not_undermine_each_other() {
             one=$(as bob vm clone off one --no-wait); soon says copy-op plasmavmc op list
             refuses 'another clone' as bob vm clone off two
             refuses 'is being copied' plasmavmc vm delete off
+            refuses 'is being cloned' plasmavmc vm update off --set name=renamed
             two=$(plasmavmc vm clone off two --no-wait)
             delete off; for id in $one $two; do soon says '^state +cancelled' plasmavmc op get $id; done"#;
         run(&cluster, 0, steps).await.map(drop)
