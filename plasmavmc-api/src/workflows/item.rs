@@ -105,6 +105,9 @@ impl<'a> ItemContext<'a> {
     }
 
     async fn execute(&self) -> Result<String, ApiError> {
+        if let Some(result) = self.passed_over_result() {
+            return Ok(result?);
+        }
         let id = self.record.id;
         let is_deleted = |view: &ClusterView, vm| view.vm_record(vm).is_none_or(|record| record.is_deleted());
         match &self.record.action {
@@ -165,6 +168,13 @@ impl<'a> ItemContext<'a> {
                 guest_timeout_ms,
             } => super::power::shut_down_cluster(self, hosts, *guest_timeout_ms).await,
         }
+    }
+
+    fn passed_over_result(&self) -> Option<operations::OperationResult> {
+        self.backend.read_with_heartbeats(|view, heartbeat_ages| {
+            let own = self.running.owned_record(view).ok()?.value.workflow()?;
+            workflow::passed_over_result(view, heartbeat_ages, own, &self.record)
+        })
     }
 
     async fn pull_image(&self, image: &ImageName, pool: &PoolName) -> Result<String, ApiError> {

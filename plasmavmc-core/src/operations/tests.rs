@@ -321,3 +321,56 @@ fn the_settings_of_a_vm_stay_until_its_last_clone_exists() {
     }
     assert_eq!(blocker(&clone, 4), None);
 }
+
+#[test]
+fn a_stop_or_restart_of_several_vms_goes_on_after_one_that_is_stopped_or_on_a_dead_host() {
+    use plasmavmc_types::{ObservedState, ReadinessProbe};
+
+    let runs = |cluster: Cluster, (vm, host): (u32, u32)| {
+        let placed = cluster.with_vm(vm).with_placement(vm, host);
+        placed.with_vm_state(vm, ObservedState::Running)
+    };
+    let before = [(1, 2), (2, 1), (3, 1)].into_iter().fold(Cluster::with_hosts(2), runs);
+    // After the request, the host of vm1 dies, and somebody stops vm2.
+    let mut now = before
+        .clone()
+        .with_power_off(2)
+        .with_vm_state(2, ObservedState::Stopped);
+    let session = now.view.hosts.get_mut(&host_id(2)).unwrap().session.as_mut().unwrap();
+    session.value = session.value.fenced();
+    let carried_out = |kind, probes| {
+        let options = PowerOptions {
+            kind,
+            timeout_s: 0,
+            probes,
+            probe_timeout_s: 0,
+        };
+        let vms = plans::in_dependency_order(&before.view, |_| true);
+        let mut operation = planned(|items, _| plans::power_workflow(items, &before.view, vms, &options));
+        let mut names = Vec::new();
+        loop {
+            let item = match workflow::decide_next_items(&operation, NOW_MS) {
+                WorkflowDecision::Run(mut items) => items.remove(0),
+                WorkflowDecision::End(outcome) => return (names.join("; "), outcome.unwrap_err().message),
+            };
+            let passed = workflow::passed_over_result(&now.view, &now.heard, operation.workflow().unwrap(), &item);
+            if passed.is_none() {
+                names.push(format!("{} {}", item.action.verb(), item.subject));
+            }
+            let outcome = passed.unwrap_or(Ok(String::new()));
+            workflow::end_item(workflow::item_mut(&mut operation, item.id).unwrap(), &outcome);
+        }
+    };
+    for (kind, probes, expected) in [
+        (
+            OperationKind::Reboot,
+            vec![ReadinessProbe::Agent],
+            "reboot vm3; check vm3",
+        ),
+        (OperationKind::Stop { force: false }, Vec::new(), "stop vm3; stop vm2"),
+    ] {
+        let (names, error) = carried_out(kind, probes);
+        assert_eq!(names, expected);
+        assert!(error.starts_with("done except for vm1: host h2 of"), "{error}");
+    }
+}

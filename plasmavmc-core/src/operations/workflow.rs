@@ -1,25 +1,29 @@
 //! Which items of a workflow run next. The answer depends only on the stored record, so it is the same after a crash.
 //!
-//! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup.
+//! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup. A VM on a dead
+//! host is the one failure that does not halt a stop or restart of several VMs.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use plasmavmc_types::{
     ImageName, Operation, OperationError, OperationId, OperationKind, OperationState, Requester, Role, Task, UserName,
-    VmId, WorkAction, WorkItem, Workflow, WorkflowKind,
+    VmId, VmState, WorkAction, WorkItem, Workflow, WorkflowKind,
 };
 
 use super::{OperationResult, abort_reason, cancel, cancelled_error, final_state};
 use crate::access::scope::Scope;
 use crate::code::Code;
+use crate::failover::protection::would_fail_over;
 use crate::stored::{DroppedImage, Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
-use crate::view::ClusterView;
+use crate::view::{ClusterView, HeartbeatAges};
 use crate::vms::lifecycle::{Rejection, rejection};
+use crate::vms::visible;
 
 const MAX_OPEN_PER_REQUESTER: usize = 64;
 const MAX_RESULT_BYTES: usize = 256;
+const SKIPPED_NOT_RUNNING: &str = "skipped: not running";
 /// The store's limit is 512 KiB. The remainder is reserved for errors and for the progress of running items.
 const MAX_RECORD_BYTES: usize = 384 << 10;
 
@@ -135,8 +139,11 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
     if items.iter().all(|item| item.state == OperationState::Done) {
         return WorkflowDecision::End(Ok(String::new()));
     }
+    let passes_over = operation.workflow().is_some_and(stops_several_vms);
+    let is_passed_over = |item: &WorkItem| passes_over && has_dead_host(item);
     let halt = items
         .iter()
+        .filter(|item| !is_passed_over(item))
         .find_map(item_error)
         .or_else(|| abort_reason(operation, now_ms));
     let running = items.iter().filter(|item| item.state == OperationState::Running);
@@ -152,7 +159,7 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
                 .collect(),
         ),
         None => {
-            let mut error = halt.unwrap_or_else(cancelled_error);
+            let mut error = halt.or_else(|| dead_hosts_error(items)).unwrap_or_else(cancelled_error);
             if let Some(cleanup) = items
                 .iter()
                 .filter(|item| item.is_cleanup)
@@ -166,6 +173,68 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
             }
             WorkflowDecision::End(Err(error))
         }
+    }
+}
+
+/// Whether this is a stop, reboot or restart of more than one VM.
+fn stops_several_vms(workflow: &Workflow) -> bool {
+    let is_action = |item: &&WorkItem| matches!(item.action, WorkAction::Lifecycle { .. });
+    matches!(
+        workflow.kind,
+        WorkflowKind::Lifecycle(OperationKind::Stop { .. } | OperationKind::Reboot | OperationKind::Restart { .. })
+    ) && workflow.items.iter().filter(is_action).count() > 1
+}
+
+fn has_dead_host(item: &WorkItem) -> bool {
+    matches!(&item.state, OperationState::Failed(error)
+        if matches!(error.reason.as_str(), "VM_UNKNOWN" | "HOST_DID_NOT_ANSWER"))
+}
+
+fn dead_hosts_error(items: &[WorkItem]) -> Option<OperationError> {
+    let left: Vec<&WorkItem> = items.iter().filter(|item| has_dead_host(item)).collect();
+    let OperationState::Failed(error) = &left.first()?.state else {
+        return None;
+    };
+    let names: Vec<&str> = left.iter().map(|item| item.subject.as_str()).collect();
+    Some(OperationError {
+        message: format!("done except for {}: {error}", names.join(", ")),
+        ..error.clone()
+    })
+}
+
+/// The end of an item that a stop or restart of several VMs passes over, because its VM does not run by now, or cannot
+/// be reached. `None`: the item is carried out.
+pub fn passed_over_result(
+    view: &ClusterView,
+    heartbeat_ages: &HeartbeatAges,
+    workflow: &Workflow,
+    item: &WorkItem,
+) -> Option<OperationResult> {
+    // An action that has begun is followed to its end: a restart stops its VM, too.
+    if !stops_several_vms(workflow) || view.operations.contains_key(&item.id) {
+        return None;
+    }
+    let vm = item.action.vm()?;
+    let WorkAction::Lifecycle { kind, .. } = item.action else {
+        let mut of_vm = workflow.items.iter().filter(|other| other.action.vm() == Some(vm));
+        let is_left = of_vm.any(|other| has_dead_host(other) || other.result == SKIPPED_NOT_RUNNING);
+        return is_left.then(|| Ok("skipped".to_owned()));
+    };
+    let shown = visible::vm(view, heartbeat_ages, vm);
+    let is_fenced = shown.host.is_some_and(|host| visible::is_fenced(view, host));
+    match shown.state {
+        VmState::Unknown if is_fenced && !would_fail_over(view, vm) => {
+            let message = format!(
+                "host {} of VM {} is offline: try again when it is back",
+                shown.host_name, item.subject
+            );
+            Some(Err(Code::FailedPrecondition.error("VM_UNKNOWN", message)))
+        }
+        // A stop still has to keep it from starting.
+        VmState::Pending | VmState::Stopped | VmState::Failed if !matches!(kind, OperationKind::Stop { .. }) => {
+            Some(Ok(SKIPPED_NOT_RUNNING.to_owned()))
+        }
+        _ => None,
     }
 }
 
