@@ -21,7 +21,7 @@ use crate::vms::visible;
 /// A host allows eight concurrent imports into a pool, shared by all callers.
 const PARALLEL_DISK_COPIES: usize = 4;
 const PARALLEL_DRY_RUNS: usize = 4;
-/// Generous, because a guest that powers off after its cold migration has failed stays off.
+/// Generous, because a guest may install updates while it shuts down.
 const COLD_STEP_TIMEOUT_S: u32 = 1800;
 
 /// The length of a VM's longest dependency chain, and the VM.

@@ -3,7 +3,7 @@
 //! Must never: begin an item after a failure or a cancellation, except for a cleanup; skip a cleanup. A VM on a dead
 //! host is the one failure that does not halt a stop or restart of several VMs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use plasmavmc_types::{
@@ -169,7 +169,7 @@ pub fn decide_next_items(operation: &Operation, now_ms: u64) -> WorkflowDecision
                 error.message = format!("{error}; the cleanup also {cleanup}");
             }
             if error.reason == "GUEST_DID_NOT_POWER_OFF" && items.iter().any(|item| item.is_cleanup) {
-                error.message += ". If it powers off later, it stays off until you start it";
+                error.message += ". If it powers off within a day, it is started again on its old host";
             }
             WorkflowDecision::End(Err(error))
         }
@@ -316,6 +316,29 @@ pub fn is_stopped_by_others(view: &ClusterView, operation: &Operation, vm: VmId)
             && other.created_at_ms >= operation.created_at_ms
             && !is_own(other.id)
     })
+}
+
+/// The VMs whose newest stop belongs to a cold migration and has not succeeded, each with that stop. Nobody wants these
+/// VMs off, so they start again if their guests power off late.
+pub(crate) fn cold_migration_stops(view: &ClusterView) -> BTreeMap<VmId, OperationId> {
+    let all = || view.operations.values().map(|stored| &stored.value);
+    let stopped_vm = |operation: &Operation| match operation.as_lifecycle() {
+        Some((vm, OperationKind::Stop { .. })) => Some(vm),
+        _ => None,
+    };
+    let is_newest = |stop: &Operation, vm: VmId| {
+        !all().any(|it| stopped_vm(it) == Some(vm) && it.id != stop.id && it.created_at_ms >= stop.created_at_ms)
+    };
+    all()
+        .filter_map(|operation| operation.workflow())
+        .filter(|workflow| workflow.kind == WorkflowKind::Lifecycle(OperationKind::Migrate))
+        .flat_map(|workflow| &workflow.items)
+        .filter_map(|item| {
+            let stop = &view.operations.get(&item.id)?.value;
+            let vm = stopped_vm(stop)?;
+            (stop.state != OperationState::Done && is_newest(stop, vm)).then_some((vm, stop.id))
+        })
+        .collect()
 }
 
 /// The operations that open workflows have begun or may begin. They are kept, so that none is begun twice.

@@ -308,7 +308,15 @@ fn graceful_stop_command(placed: &PlacedVm<'_>, operation: &Stored<Operation>) -
             passed: None,
         };
     }
-    let change = placed.advance_operation(operation, OperationState::Running, "the guest is powering off");
+    let mut change = placed.advance_operation(operation, OperationState::Running, "the guest is powering off");
+    if placed.context.vm.cold_migration_stop == Some(operation.value.id) {
+        let text = "the guest was asked to power off for a cold migration, and is started again if it does";
+        let marked =
+            placed.edit_status(|fields| conditions::set(&mut fields.conditions, conditions::POWERING_OFF, text));
+        if let Some(marked) = marked {
+            change = placed.put_status(change, marked);
+        }
+    }
     let passed = placed.with_desired_power(change, DesiredPower::Off);
     LifecycleCommand::Stop {
         agent_check: AgentCheck::Pending,

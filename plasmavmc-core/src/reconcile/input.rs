@@ -248,6 +248,8 @@ pub struct HostVm {
     pub operations: Vec<Stored<Operation>>,
     /// The time of the last failed restart or reboot whose guest may have been asked to power off.
     pub restart_failed_at_ms: Option<u64>,
+    /// Its newest stop, if that belongs to a cold migration and has not succeeded.
+    pub cold_migration_stop: Option<OperationId>,
     /// The unmet dependencies of the VM, for display.
     pub waits_for: Option<String>,
     /// See [`ReplicaSet::awaits_leader`].
@@ -377,6 +379,7 @@ impl HostSnapshot {
                 && session.revision == revision_of(own)
         });
         let still_needed = crate::operations::shutdown::still_needed(view, host, now_ms);
+        let cold_migration_stops = crate::operations::workflow::cold_migration_stops(view);
         let vms = ids.into_iter().map(|id| {
             let stored = view.vms.get(&id).cloned().unwrap_or_default();
             let lease_decision = match &stored.record {
@@ -394,6 +397,7 @@ impl HostSnapshot {
                 stored,
                 operations: Vec::new(),
                 restart_failed_at_ms: None,
+                cold_migration_stop: cold_migration_stops.get(&id).copied(),
                 waits_for: boot::unmet_dependencies(view, id, now_ms),
                 awaits_leader: ReplicaSet::for_vm(view, id).is_some_and(|set| set.awaits_leader()),
                 is_still_needed: still_needed.contains(&id),

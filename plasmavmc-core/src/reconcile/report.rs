@@ -101,7 +101,9 @@ fn observed_state(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMa
 /// Reports the state of a machine whose process exists, if it differs from the stored status.
 fn report_live_machine(placed: &PlacedVm<'_>, status: &VmStatus, machine: &ObservedMachine) -> Option<HostAction> {
     let state = observed_state(placed, status, machine)?;
-    let keeps_marks = placed.active_restart().is_some() || may_still_power_off(placed, machine);
+    let keeps_marks = placed.active_restart().is_some()
+        || placed.context.vm.cold_migration_stop.is_some()
+        || may_still_power_off(placed, machine);
     let waits = disk_space::low_space_message(placed, status, machine);
     let pending_restart = devices::pending_changes_message(placed, machine);
     let not_removed = devices::unplug_failure_message(placed, machine);

@@ -25,7 +25,7 @@ pub const DISK_ERROR: &str = "disk-error";
 pub(crate) const RESTARTING: &str = "restarting";
 /// The host has accepted a reboot during this attempt.
 pub(crate) const REBOOTING: &str = "rebooting";
-/// The agent has answered, and the guest was asked to power off, for a restart.
+/// The agent has answered, and the guest was asked to power off, for a restart or a cold migration.
 pub(crate) const POWERING_OFF: &str = "going-down";
 /// QEMU's process exists, but does not respond.
 pub const MONITOR_UNRESPONSIVE: &str = "monitor-silent";

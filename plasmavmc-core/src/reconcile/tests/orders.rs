@@ -120,6 +120,61 @@ fn a_graceful_stop_that_hangs_changes_nothing() {
 }
 
 #[test]
+fn a_guest_that_powers_off_after_its_cold_migration_was_given_up_is_started_again() {
+    use crate::operations::{plans, workflow::WorkflowBuilder};
+
+    let migrating = |cluster: Cluster| {
+        let steps = plans::ColdMigrationSteps {
+            to: host_id(2),
+            copies_disks: false,
+            is_running: true,
+        };
+        // Its first item is the stop.
+        let mut ids = (1..).map(operation_id);
+        let mut new_id = || ids.next().unwrap();
+        let items = WorkflowBuilder::new(&mut new_id);
+        let workflow = plans::cold_migration_workflow(items, &cluster.view, vm_id(1), steps, 0);
+        cluster.with_pull_job(50, 1, |job| job.task = plasmavmc_types::Task::Workflow(workflow))
+    };
+    let asked = ReconcileFixture::running()
+        .cluster(migrating)
+        .ordered(STOP)
+        .written("take")
+        .passed()
+        .seen(MachinePhase::Stopping)
+        .written("report stopping");
+    let in_time = asked.clone().gone(QemuExit::Stopped).written("report stopped");
+    assert_eq!(
+        (in_time.operation(1).as_str(), in_time.power()),
+        ("done", DesiredPower::Off)
+    );
+
+    let given_up = asked
+        .seen(MachinePhase::Running)
+        .written("report running")
+        .ended(Err("GUEST_DID_NOT_POWER_OFF"))
+        .written("fail")
+        .local(|local| local.outcome = None)
+        .at(NOW_MS + 5 * 3_600_000);
+    given_up.check("nothing");
+    let late = given_up
+        .clone()
+        .gone(QemuExit::GuestPoweredOff)
+        .written("report stopped");
+    assert_eq!(late.power(), DesiredPower::On);
+    late.cleared().check("claim starting");
+
+    // A user has tried to stop it since.
+    let failed = OperationState::Failed(Code::DeadlineExceeded.error("GUEST_DID_NOT_POWER_OFF", "too slow"));
+    let off = given_up
+        .cluster(|cluster| cluster.with_custom_operation(9, 1, STOP, |stop| stop.state = failed))
+        .written("report running")
+        .gone(QemuExit::GuestPoweredOff)
+        .written("report stopped");
+    assert_eq!(off.power(), DesiredPower::Off);
+}
+
+#[test]
 fn a_stop_goes_on_under_the_next_server() {
     let before = ReconcileFixture::running().left(STOP);
     before.check("ask and stop");
