@@ -13,7 +13,8 @@ use plasmavmc_types::{
 };
 
 use crate::code::Code;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, VmView};
+use crate::vms::conditions::{CREATING_DISKS, CREATION_FAILED_PREFIX, text_of};
 use crate::vms::lifecycle::{Rejection, check_disks_settled, check_not_deleted, rejection};
 use crate::vms::visible::is_off;
 
@@ -125,14 +126,51 @@ fn find_seal(view: &ClusterView, vm: VmId, name: &ShortName, volume: &Volume) ->
         .ok_or_else(|| rejection(Code::FailedPrecondition, "NO_SUCH_DISK", message))
 }
 
-/// A VM that has never started, and whose base image has no record: only the host that cloned it has its data.
+/// Whether a VM gets its disks although it is off, because no image of the cluster stands for their data: it is a clone,
+/// or its image was deleted or replaced. Other new VMs have nothing to lose before their first start.
+pub fn needs_disks_while_off(view: &ClusterView, vm: &VmView) -> bool {
+    let Some(record) = &vm.record else { return false };
+    let has_own_data = |disk: &Disk| {
+        let Some(DiskLocation::Volume { volume, .. }) = disk.backing.first().map(|base| &base.location) else {
+            return false;
+        };
+        let image = disk.image.as_ref().and_then(|name| view.images.get(name));
+        disk.own_volume().is_some()
+            && disk.kept_from.is_none()
+            && volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX)
+            && image.is_none_or(|image| image.value.digest.volume_name() != *volume)
+    };
+    !vm.is_desired_on() && !vm.is_deleted() && !vm.has_volumes() && record.value.spec().disks.iter().any(has_own_data)
+}
+
+/// What a stopped clone waits for before it has its disks; `None`: nothing. Fails if its host could not create them.
+pub fn disk_creation_step(view: &ClusterView, id: VmId) -> Result<Option<String>, Rejection> {
+    let Some(vm) = view.vms.get(&id).filter(|vm| needs_disks_while_off(view, vm)) else {
+        return Ok(None);
+    };
+    let Some(host) = vm.host() else {
+        return Ok(Some("waiting for a host that can take its disks".to_owned()));
+    };
+    let (name, host) = (view.vm_name(id), view.host_name(host));
+    match vm.current_status().and_then(|it| text_of(&it.value, CREATING_DISKS)) {
+        Some(text) if text.starts_with(CREATION_FAILED_PREFIX) => {
+            let message = format!("VM {name} exists, but {text}. Host {host} keeps trying: fix that, or delete the VM");
+            Err(rejection(Code::FailedPrecondition, "DISK_NOT_CREATED", message))
+        }
+        Some(text) => Ok(Some(text.to_owned())),
+        None => Ok(Some(format!("waiting for host {host}"))),
+    }
+}
+
+/// A VM that has no disks yet, and whose base image has no record: only the host that cloned it has its data.
 pub fn unstarted_clone(view: &ClusterView) -> Option<&VmRecord> {
     let named: BTreeSet<_> = view.images.values().map(|it| it.value.digest.volume_name()).collect();
     let is_copy = |file: &DiskLocation| {
         matches!(file, DiskLocation::Volume { volume, .. }
             if volume.as_str().starts_with(ImageDigest::VOLUME_PREFIX) && !named.contains(volume))
     };
-    let mut unstarted = view.vm_records().filter(|vm| view.vms[&vm.id()].status.is_none());
+    let lacks_disks = |vm: &VmView| vm.status.is_none() || needs_disks_while_off(view, vm);
+    let mut unstarted = view.vm_records().filter(|vm| lacks_disks(&view.vms[&vm.id()]));
     unstarted.find(|vm| !vm.is_deleted() && vm.spec().disk_locations().any(is_copy))
 }
 

@@ -210,6 +210,27 @@ impl Cluster {
         self.with_custom_vm(number, |_| ())
     }
 
+    /// A VM that is off, and whose disk is to be a linked clone of the file of [`image`].
+    pub fn with_stopped_clone(self, number: u32, edit: impl FnOnce(&mut VmSpecFields)) -> Self {
+        use plasmavmc_types::{BackingImage, Disk, DiskFormat, DiskLocation};
+
+        let in_pool = |volume| DiskLocation::Volume {
+            pool: PoolName::new("default").unwrap(),
+            volume,
+        };
+        let name = ShortName::new("root").unwrap();
+        let mut disk = Disk::new(name.clone(), in_pool(name), 8);
+        disk.backing = vec![BackingImage {
+            location: in_pool(image().digest.volume_name()),
+            format: DiskFormat::Qcow2,
+        }];
+        let cluster = self.with_custom_vm(number, |fields| {
+            fields.disks = vec![disk];
+            edit(fields);
+        });
+        cluster.with_power_off(number)
+    }
+
     pub fn with_nfs_vm(mut self, number: u32) -> Self {
         use plasmavmc_types::{Disk, DiskLocation};
 

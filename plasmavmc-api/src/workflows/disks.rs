@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use plasmavmc_core::images::disk_creation_step;
 use plasmavmc_core::migration::is_disk_copy_done;
 use plasmavmc_core::snapshots::edit_restore_points;
 use plasmavmc_core::view::ClusterView;
@@ -9,10 +10,13 @@ use plasmavmc_core::vms::lifecycle::default_timeout_ms;
 use plasmavmc_proto::api;
 use plasmavmc_types::{DiskCopy, DiskTask, HostId, ImageName, OperationId, OperationKind, ShortName, VmId};
 
-use super::item::{ItemContext, precondition_error};
+use super::item::{ItemContext, PollResult, precondition_error};
 use crate::backups::jobs::disk_task;
 use crate::error::ApiError;
 use crate::images::create::forward_to_disk_host;
+
+/// Includes the transfer of the copies to another host.
+const DISK_CREATION_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl ItemContext<'_> {
     pub async fn begin_snapshot(
@@ -65,6 +69,15 @@ impl ItemContext<'_> {
         self.ensure_image(&image, forward_to_disk_host(self.member, &self.backend, request))
             .await?;
         Ok(format!("copied disk {disk}"))
+    }
+
+    /// Waits until a clone that stays off has its disks.
+    pub async fn wait_for_disks(&self, vm: VmId) -> Result<String, ApiError> {
+        let check = |view: &ClusterView| -> PollResult<String> {
+            Ok(disk_creation_step(view, vm)?.map_or_else(|| Ok("created".to_owned()), Err))
+        };
+        self.poll_until(DISK_CREATION_TIMEOUT, || async { self.backend.read_view(check) })
+            .await
     }
 
     pub async fn sync_disks(&self, vm: VmId, to: HostId) -> Result<String, ApiError> {

@@ -150,7 +150,8 @@ impl<'a> ItemContext<'a> {
                 powered_off,
             } => {
                 self.create_vm(*vm, |view| self.clone_request(view, *source, *powered_off))
-                    .await
+                    .await?;
+                self.run_interruptible(self.wait_for_disks(*vm)).await
             }
             WorkAction::Await { operation } => self.await_child(*operation).await,
             WorkAction::Probe { vm, probe, timeout_s } => {

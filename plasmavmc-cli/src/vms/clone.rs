@@ -33,9 +33,6 @@ pub async fn run(context: &Context, args: CloneArgs) -> Result<(), Failure> {
     if vms.iter().filter_map(|vm| vm.spec.as_ref()).any(|spec| spec.tpm) {
         context.print_note("a clone has a new TPM: disks that are encrypted with the old one need their recovery key");
     }
-    if args.stopped {
-        context.print_note("until its first start, a clone has no replica or backup, and needs its source's host");
-    }
     let screen = &context.screen;
     let line = |vm: &Vm| if screen.quiet { vm.id.clone() } else { vm_line(vm) };
     match vms.as_slice() {

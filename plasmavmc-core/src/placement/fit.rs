@@ -170,8 +170,8 @@ pub(super) struct VmConstraints<'a> {
     data_locality: Option<DataLocality>,
     /// The host of the kept disks that a new VM takes over.
     kept_disks_host: Option<HostId>,
-    /// `false`: it is off, and moves only to get its replicas back.
-    needs_capacity: bool,
+    /// `false`: it is off, and needs a host only for its disks.
+    pub needs_capacity: bool,
 }
 
 /// Where the data of a claimed VM is: on the host that it is placed on.

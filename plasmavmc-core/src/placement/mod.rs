@@ -137,6 +137,13 @@ impl<'p> PlacementQuery<'p> {
         self
     }
 
+    /// The same for a VM that stays off, and so needs no memory and no processors.
+    #[must_use]
+    pub fn without_capacity(mut self) -> Self {
+        self.constraints.needs_capacity = false;
+        self
+    }
+
     /// The best host; `None`: no host fits.
     pub fn choose_host(&self) -> Option<ChosenHost<'p>> {
         self.choose_host_where(|_| true)

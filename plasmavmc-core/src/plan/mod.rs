@@ -163,6 +163,7 @@ impl<'a> ControlPlanner<'a> {
     fn place_vms(&mut self) {
         self.fail_over();
         self.place_pending_vms();
+        self.place_stopped_clones();
         self.relocate_stopped_vms();
         self.plan_replicas();
     }

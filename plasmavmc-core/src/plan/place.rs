@@ -1,8 +1,12 @@
-//! Finds a host for unplaced VMs that should run, in boot order: higher priority first, then older first.
+//! Finds a host for unplaced VMs that should run, in boot order: higher priority first, then older first. A clone
+//! that stays off gets one, too, for its disks.
 
-use plasmavmc_types::{HostId, Placement, VmId, VmRecord};
+use std::collections::{BTreeMap, BTreeSet};
+
+use plasmavmc_types::{Affinity, HostId, Placement, VmId, VmRecord};
 
 use super::{ControlActionKind, ControlPlanner, should_run, undeleted_record};
+use crate::images::needs_disks_while_off;
 use crate::replicas::{ReplicaSet, leader};
 use crate::stored::{Entry, Key};
 use crate::transaction::Transaction;
@@ -62,6 +66,58 @@ impl<'a> ControlPlanner<'a> {
                 HostSearchResult::Unschedulable { reason, evidence } => self.record_waiting(id, vm, reason, evidence),
             }
         }
+    }
+
+    pub(super) fn place_stopped_clones(&mut self) {
+        let view = self.view;
+        let clones = self.vms_in_boot_order(|vm, _| vm.placement.is_none() && needs_disks_while_off(view, vm));
+        if clones.is_empty() {
+            return;
+        }
+        let mut stopped = BTreeMap::<HostId, usize>::new();
+        for host in view
+            .vms
+            .values()
+            .filter(|vm| !vm.is_desired_on())
+            .filter_map(|vm| vm.host())
+        {
+            *stopped.entry(host).or_default() += 1;
+        }
+        let mut left = MAX_PLACEMENTS_PER_PLAN;
+        for (_, vm, record) in clones {
+            if left == 0 || self.recovery_hold_reason(vm, &record.value).is_some() {
+                continue;
+            }
+            if let Some(choice) = self.find_host_for_disks(&record.value, &stopped) {
+                *stopped.entry(choice.host).or_default() += 1;
+                let text = format!("placed on {}, which creates its disks", choice.name);
+                let kind = ControlActionKind::Place;
+                left -= usize::from(self.assign_host(kind, vm, record, choice, text, Transaction::new()));
+            }
+        }
+    }
+
+    /// Prefers a host that could start the VM now. Stopped VMs are no load, so they are spread by their number.
+    fn find_host_for_disks(&self, record: &VmRecord, stopped: &BTreeMap<HostId, usize>) -> Option<HostChoice> {
+        let mut query = self.scheduler.placement_query(&self.loads, record.id())?;
+        if query.choose_host().is_none() {
+            query = query.without_capacity();
+        }
+        let limits: BTreeSet<usize> = if record.spec().affinity == Affinity::default() {
+            stopped.values().copied().chain([0]).collect()
+        } else {
+            BTreeSet::from([usize::MAX])
+        };
+        let chosen = limits.into_iter().find_map(|limit| {
+            let chosen = query.choose_host_where(|host| stopped.get(&host).is_none_or(|count| *count <= limit));
+            chosen.filter(|chosen| !chosen.is_suspect)
+        })?;
+        Some(HostChoice {
+            host: chosen.host,
+            name: chosen.name.to_owned(),
+            handover: None,
+            evidence: Self::placement_evidence(&query),
+        })
     }
 
     /// Searches for a host among those that match the filter. A cold start is the second choice.

@@ -8,6 +8,7 @@ use crate::code::Code;
 use crate::stored::{Entry, Key};
 use crate::transaction::{MAX_OPERATIONS_PER_TXN, Transaction};
 use crate::view::{ClusterView, Stored, VmView};
+use crate::vms::conditions::{CREATING_DISKS, has};
 use crate::vms::visible::{is_confirmed_stopped, is_host_removed};
 
 impl<'a> ControlPlanner<'a> {
@@ -64,7 +65,8 @@ pub(super) fn is_terminated(vm: &VmView) -> bool {
 /// Whether the VM's host still has to remove volumes of it.
 fn has_volumes(vm: &VmView) -> bool {
     let deletes_disks = vm.record.as_ref().is_some_and(|record| record.value.deletes_disks());
-    deletes_disks && vm.has_volumes()
+    let is_creating = vm.current_status().is_some_and(|it| has(&it.value, CREATING_DISKS));
+    deletes_disks && vm.has_volumes() || is_creating
 }
 
 /// Whether an online host still has to remove its replica. The files on other hosts remain, and are listed as volumes

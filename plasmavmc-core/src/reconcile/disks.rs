@@ -1,4 +1,5 @@
-//! The volumes of a VM: created once, before it is started with them for the first time, and removed with it.
+//! The volumes of a VM: created once, before it is started with them for the first time, and removed with it. Those of
+//! a clone are created at once, also if it stays off.
 //!
 //! The created volumes are listed in the status, which stays with the VM from host to host. So a volume that is absent
 //! later counts as missing, usually because its pool is not mounted, and is never created again.
@@ -13,7 +14,10 @@ use super::{HostAction, WriteKind};
 use crate::stored::{Entry, Key};
 use crate::transaction::MAX_OPERATIONS_PER_TXN;
 use crate::view::Stored;
+use crate::vms::conditions::{self, CREATING_DISKS, CREATION_FAILED_PREFIX};
 use crate::vms::visible::is_confirmed_stopped;
+
+const MAX_FAILURE_BYTES: usize = 900;
 
 /// Records the volumes that this host has created or removed.
 pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction> {
@@ -48,6 +52,49 @@ pub(super) fn record_volume_changes(placed: &PlacedVm<'_>) -> Option<HostAction>
             .put(Entry::Replicas(vm, unclean));
     }
     Some(placed.report_status(write, next))
+}
+
+fn is_creation_due(placed: &PlacedVm<'_>) -> bool {
+    let vm = placed.context.vm;
+    vm.needs_disks_while_off && is_confirmed_stopped(&vm.stored) && placed.context.machine().is_none()
+}
+
+/// Says in the status that the volumes of a VM that is off are being created, or why that has failed.
+pub(super) fn report_creation_while_off(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let status = &placed.status()?.value;
+    let local = placed.context.local;
+    let is_due = is_creation_due(placed);
+    if local.activity.is_some() || !(is_due || conditions::has(status, CREATING_DISKS)) {
+        return None;
+    }
+    let text = match local.launch_failure.as_ref().filter(|it| it.attempt == status.attempt) {
+        None => "its disks are being created".to_owned(),
+        Some(failure) if matches!(failure.kind, LaunchFailureKind::Refused | LaunchFailureKind::Transient) => {
+            // A text that is too long would lose its start.
+            let end = failure.text.floor_char_boundary(MAX_FAILURE_BYTES);
+            format!("{CREATION_FAILED_PREFIX}{}", &failure.text[..end])
+        }
+        Some(failure) => format!("its disks are not created yet: {}", failure.text),
+    };
+    let next = placed.edit_status(|fields| {
+        conditions::unset(&mut fields.conditions, CREATING_DISKS);
+        if is_due {
+            conditions::set(&mut fields.conditions, CREATING_DISKS, text);
+        }
+    })?;
+    (next != *status).then(|| placed.report_status(placed.transaction(), next))
+}
+
+/// Creates the volumes of a VM that is off, once its status says so.
+pub(super) fn create_volumes_while_off(placed: &PlacedVm<'_>) -> Option<HostAction> {
+    let status = &placed.status()?.value;
+    (is_creation_due(placed) && conditions::has(status, CREATING_DISKS)).then(|| HostAction::CreateDisks {
+        vm: placed.context.id,
+        incarnation: placed.placement.value.incarnation,
+        attempt: status.attempt,
+        generation: placed.generation(),
+        leased: false,
+    })
 }
 
 /// Reports in the delete operations of a VM why its volumes still exist.

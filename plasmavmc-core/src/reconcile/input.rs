@@ -258,6 +258,8 @@ pub struct HostVm {
     pub is_still_needed: bool,
     /// Whether a claim of this host would be leased.
     pub lease_decision: LeaseDecision,
+    /// See [`crate::images::needs_disks_while_off`].
+    pub needs_disks_while_off: bool,
     pub has_nfs_disk: bool,
     pub has_ceph_disk: bool,
     /// The firmware state that comes with the kept disk of a deleted VM.
@@ -387,6 +389,7 @@ impl HostSnapshot {
                 None => LeaseDecision::Deferred("the VM has no record".to_owned()),
             };
             let host_vm = HostVm {
+                needs_disks_while_off: crate::images::needs_disks_while_off(view, &stored),
                 has_nfs_disk: !crate::nfs::own_pools(view, &stored).is_empty(),
                 has_ceph_disk: crate::ceph::has_disk(view, &stored),
                 inherited_firmware: stored

@@ -89,6 +89,7 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
     if let Some(claimed) = context.placed_here() {
         let write = disks::record_volume_changes(&claimed)
             .or_else(|| disks::report_delete_failure(&claimed))
+            .or_else(|| disks::report_creation_while_off(&claimed))
             .or_else(|| report::next_status_update(&claimed))
             .or_else(|| commands::next_operation_update(&claimed))
             .or_else(|| start::claim_or_report_stopped(&claimed))
@@ -115,6 +116,7 @@ fn next_step(context: &VmContext<'_>) -> Option<HostAction> {
         .or_else(|| disk_space::pause_or_resume(&placed))
         .or_else(|| devices::next_hotplug_action(&placed))
         .or_else(|| lease::next_guard_action(&placed))
+        .or_else(|| disks::create_volumes_while_off(&placed))
         .or_else(|| disks::remove_volumes(&placed))
 }
 

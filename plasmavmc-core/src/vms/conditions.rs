@@ -9,6 +9,10 @@ pub const CRASHED: &str = "crashed";
 pub const WAITING_FOR_RESOURCE: &str = "waiting";
 /// The attempt failed because this host does not find the VM's volumes.
 pub const NO_DISKS: &str = "no-disks";
+/// The host creates the disks of a VM that is off. Its tombstone stays meanwhile, so that they are removed, too.
+pub(crate) const CREATING_DISKS: &str = "creating-disks";
+/// The start of the condition's text after a failure that waiting is unlikely to end.
+pub(crate) const CREATION_FAILED_PREFIX: &str = "its disks could not be created: ";
 /// The VM is paused, or about to be, until there is space for its disks. It then resumes by itself.
 pub const NO_SPACE: &str = "no-room";
 /// Some changes to the specification take effect at the next start.

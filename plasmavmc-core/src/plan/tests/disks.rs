@@ -164,3 +164,24 @@ fn a_leased_vm_whose_host_has_no_bridge_for_it_is_tried_on_one_that_has() {
     let actions = check(&listening(waits), &[ControlActionKind::Retry]);
     assert_eq!(placement_in(&actions[0]).0, host_id(2));
 }
+
+#[test]
+fn stopped_clones_are_spread_over_the_hosts_but_a_stopped_vm_of_an_image_stays_unplaced() {
+    let hosts = || {
+        (1..=2).fold(Cluster::default(), |cluster, host| {
+            cluster.with_host(host, |fields| {
+                fields.facts.pools = vec![PoolName::new("default").unwrap()]
+            })
+        })
+    };
+    let clones = hosts().with_stopped_clone(1, |_| ()).with_stopped_clone(2, |_| ());
+    let actions = check(&clones, &[ControlActionKind::Place, ControlActionKind::Place]);
+    assert_ne!(placement_in(&actions[0]).0, placement_in(&actions[1]).0);
+    let too_large = hosts().with_stopped_clone(1, |fields| fields.memory_mb = 1 << 20);
+    check(&too_large, &[ControlActionKind::Place]);
+
+    let image = crate::samples::image();
+    let mut new = hosts().with_stopped_clone(1, |fields| fields.disks[0].image = Some(image.name.clone()));
+    new.view.put(image.into(), 1);
+    check(&new, &[]);
+}

@@ -139,3 +139,56 @@ fn a_vm_that_has_lost_its_locks_on_nfs_is_restarted_and_says_why() {
     let status = &ended.view().vms[&vm_id(1)].status.as_ref().unwrap().value;
     assert!(text_of(status, CRASHED).unwrap().contains("NFS server"), "{status:?}");
 }
+
+#[test]
+fn a_stopped_clone_gets_its_disks_at_once_and_loses_them_if_it_is_deleted_meanwhile() {
+    use crate::images::{disk_creation_step, unstarted_clone};
+
+    let placed = Cluster::with_hosts(2)
+        .with_stopped_clone(1, |_| ())
+        .with_placement(1, 1);
+    let root = placed.view.vm_record(vm_id(1)).unwrap().spec().own_volumes();
+    let made = |local: &mut LocalVmState| {
+        local.activity = None;
+        local.volumes = Some((attempt_id(NEW), root.clone()));
+    };
+    let begun = ReconcileFixture::of(placed)
+        .written("claim stopped")
+        .written("report stopped");
+    begun.check("make disks");
+    assert!(unstarted_clone(begun.view()).is_some());
+    assert!(disk_creation_step(begun.view(), vm_id(1)).unwrap().is_some());
+
+    let done = begun
+        .clone()
+        .local(made)
+        .written("report stopped")
+        .written("report stopped");
+    done.check("nothing");
+    assert_eq!(volumes(&done), &root);
+    assert_eq!(disk_creation_step(done.view(), vm_id(1)), Ok(None));
+    assert!(unstarted_clone(done.view()).is_none());
+    // This lets its keeper make a replica.
+    assert!(crate::replicas::record::is_at_rest(&done.view().vms[&vm_id(1)]));
+
+    let failure = LaunchFailure {
+        attempt: attempt_id(NEW),
+        kind: LaunchFailureKind::Refused,
+        text: "the pool is read-only".to_owned(),
+    };
+    let failed = begun
+        .clone()
+        .local(|local| local.launch_failure = Some(failure))
+        .written("report stopped");
+    failed.check("make disks");
+    let refusal = disk_creation_step(failed.view(), vm_id(1)).unwrap_err();
+    assert!(refusal.message.contains("the pool is read-only"), "{refusal}");
+
+    let deleted = begun
+        .local(|local| local.activity = Some(MachineActivity::CreateDisks))
+        .cluster(|cluster| cluster.with_deleted_vm(1));
+    deleted.check("nothing");
+    assert_eq!(crate::plan::plan(deleted.view(), &deleted.cluster.heard, NOW_MS), []);
+    let recorded = deleted.local(made).written("report stopped").written("report stopped");
+    recorded.check("remove disks");
+}

@@ -53,8 +53,10 @@ fn an_image_of_a_vm_has_its_data_on_any_host_and_so_have_clones_of_the_vm() {
             compare(&disk, &volume(&cluster, &format!("{vm}-disk0"))?).with_context(|| vm)?;
         }
         // The copy of a disk that came from no image has no name, and another host fetches it all the same.
+        typed(&cluster, "vm update web --set affinity.hosts=[h2]").await?;
         typed(&cluster, "vm clone web far --stopped").await?;
-        typed(&cluster, "vm update far --set affinity.hosts=[h2]").await?;
+        typed(&cluster, "vm update web --set affinity.hosts=[h1]").await?;
+        compare(&disk, &volume(&cluster, "far-disk0")?).context("before its first start")?;
         typed(&cluster, "vm start far").await?;
 
         // Its disk is a clone, and on another host than the server that is asked.

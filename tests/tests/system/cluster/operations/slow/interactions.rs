@@ -37,14 +37,14 @@ fn errors_and_lists_lead_to_the_operation() {
 fn a_dead_host_shows_in_a_clone_and_in_a_prediction() {
     with_hosts(3, async |cluster| {
         let steps = "create off --host h3 --disk pool=default,size=8M; plasmavmc vm stop off --force
-            says 'no replica' plasmavmc vm clone off kept --stopped
+            plasmavmc vm clone off kept --stopped
             create web --prefer-host h2; soon says 'restarts within' plasmavmc whatif --lose h2";
         run(&cluster, 0, steps).await?;
         cluster.lab()[2].power_cut()?;
         let steps = "soon says 'until quorum' plasmavmc whatif --lose h2
             for format in '' -q -ojson; do says 'Quorum would be lost' plasmavmc whatif --lose h1 $format; done
             refuses 'host h3 of VM off is offline' plasmavmc vm clone off twin
-            delete web; soon refuses 'the clone kept' plasmavmc cluster remove h2";
+            delete web; soon refuses kept plasmavmc cluster remove h3";
         run(&cluster, 0, steps).await.map(drop)
     });
 }
