@@ -209,8 +209,7 @@ step('add a pool', async () => {
 });
 
 step('add, grow and remove a disk', async () => {
-  // After the root disk and that of cloud-init.
-  const sectors = () => guest('shop', 'cat /sys/block/vdc/size; true');
+  const sectors = () => guest('shop', 'cat /sys/block/vdb/size; true');
   await page.opens('shop', 'Hardware');
   await page.begins('Add a disk');
   await page.fills({ Size: '100M' });

@@ -325,8 +325,8 @@ pub(super) fn write_rng_backend(spec: &VmSpec, arguments: &mut ArgvBuilder) {
     }
 }
 
-/// The disk from which cloud-init sets up the guest. It has the last address of all disks, so that the guest's own
-/// disks keep the names that they have without it.
+/// The disc from which cloud-init sets up the guest. As a disk, it would take the name that a disk which is plugged in
+/// later gets at the next start. It is on SCSI, because the kernels of cloud images lack drivers for SATA.
 pub(super) fn write_seed_disk(spec: &VmSpec, serial: &str, arguments: &mut ArgvBuilder) {
     arguments.push_key_values("-smbios", &[("type", "1"), ("serial", serial)]);
     let file = QemuObject::block_node("file", "seed-file")
@@ -337,7 +337,7 @@ pub(super) fn write_seed_disk(spec: &VmSpec, serial: &str, arguments: &mut ArgvB
         .with("read-only", true);
     arguments.push_json("-blockdev", &file);
     arguments.push_json("-blockdev", &node);
-    let device = QemuObject::device("virtio-blk-pci", "seed").with("drive", "seed");
+    let device = QemuObject::device("virtio-scsi-pci", "seed-scsi");
     let family = spec.machine.family();
     let address = match family {
         MachineFamily::Q35 => {
@@ -354,6 +354,10 @@ pub(super) fn write_seed_disk(spec: &VmSpec, serial: &str, arguments: &mut ArgvB
         MachineFamily::Pc => PciAddress::fixed(family, "0x1f"),
     };
     arguments.push_json("-device", &address.apply_to_device(device));
+    let drive = QemuObject::device("scsi-cd", "seed")
+        .with("bus", "seed-scsi.0")
+        .with("drive", "seed");
+    arguments.push_json("-device", &drive);
 }
 
 pub(super) fn scsi_controller(family: MachineFamily) -> QemuObject {

@@ -142,6 +142,25 @@ fn every_case_has_the_command_line_that_was_reviewed() {
 }
 
 #[test]
+fn the_seed_takes_no_name_of_a_disk() {
+    for case in all("/images") {
+        let line = case.command_line().to_string();
+        let is_disk = |argument: &&str| {
+            let drivers = ["virtio-blk-pci", "scsi-hd", "ide-hd"];
+            drivers
+                .iter()
+                .any(|name| argument.contains(&format!(r#""driver":"{name}""#)))
+        };
+        assert_eq!(
+            line.lines().filter(is_disk).count(),
+            case.spec.disks.len(),
+            "{}",
+            case.name
+        );
+    }
+}
+
+#[test]
 fn a_qemu_of_ours_is_known_by_its_arguments() {
     for case in all("/images") {
         assert_eq!(parse_vm_id(&case.command_line().arguments), Some(id()), "{}", case.name);
