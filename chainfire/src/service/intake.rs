@@ -12,7 +12,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::io::{AsyncBufRead, AsyncRead, BufReader, ReadBuf};
 
 const MAX_UNSTARTED_REQUESTS: usize = 4;
 /// The size of the largest frame, and so of the usual read buffer of HTTP/2.
@@ -231,14 +231,14 @@ impl FrameScanner {
     }
 }
 
-/// A connection's stream, read as fast as its [`Intake`] allows.
-pub struct PacedStream<S> {
+/// The input of a connection, read as fast as its [`Intake`] allows.
+pub struct PacedReader<S> {
     stream: BufReader<S>,
     scanner: FrameScanner,
     intake: Intake,
 }
 
-impl<S: AsyncRead> PacedStream<S> {
+impl<S: AsyncRead> PacedReader<S> {
     pub fn new(stream: S, intake: Intake) -> Self {
         Self {
             stream: BufReader::with_capacity(BUFFER_BYTES, stream),
@@ -248,7 +248,7 @@ impl<S: AsyncRead> PacedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for PacedReader<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self {
             stream,
@@ -276,32 +276,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for PacedStream<S> {
         buffer.put_slice(&available[..count]);
         Pin::new(stream).consume(count);
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for PacedStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, data)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 

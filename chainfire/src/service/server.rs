@@ -28,9 +28,9 @@ use tonic::transport::server::TcpConnectInfo;
 use tower::ServiceExt as _;
 
 use super::connections::{Connection, ConnectionSlot, Connections, IDLE_TIMEOUTS, IdleTimeouts};
-use super::intake::PacedStream;
+use super::intake::PacedReader;
 use super::raft::RaftService;
-use super::unauthenticated::{AuthQueue, BudgetedStream, QueueTicket};
+use super::unauthenticated::{AuthQueue, BudgetedReader, QueueTicket};
 use super::{ClusterService, KvService};
 use crate::node::Node;
 use crate::proto::cluster_server::ClusterServer;
@@ -415,14 +415,16 @@ async fn serve_stream(
         .max_concurrent_streams(MAX_CONCURRENT_CALLS)
         .keep_alive_interval(Some(Duration::from_secs(10)))
         .keep_alive_timeout(Duration::from_secs(10));
-    let stream = BudgetedStream::new(stream, connection);
-    let stream = if has_small_buffers {
+    let (input, output) = tokio::io::split(stream);
+    let input = BudgetedReader::new(input, connection);
+    let input = if has_small_buffers {
         builder.http1().max_buf_size(CLIENT_HTTP1_BUFFER_BYTES);
         builder.http2().initial_stream_window_size(CLIENT_WINDOW_BYTES);
-        Either::Left(PacedStream::new(stream, slot.intake.clone()))
+        Either::Left(PacedReader::new(input, slot.intake.clone()))
     } else {
-        Either::Right(stream)
+        Either::Right(input)
     };
+    let stream = tokio::io::join(input, output);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
     tokio::select! {

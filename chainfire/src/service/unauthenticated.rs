@@ -9,7 +9,7 @@
 //! flood delays only clients at the same address.
 
 use std::collections::HashMap;
-use std::io::{self, IoSlice};
+use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -140,8 +140,8 @@ impl QueueTicket {
     }
 }
 
-/// A connection's stream. Before authentication it is read in small chunks, and only within the budget.
-pub struct BudgetedStream<S> {
+/// The input of a connection. Before authentication it is read in small chunks, and only within the budget.
+pub struct BudgetedReader<S> {
     stream: S,
     budget: Option<ReadBudget>,
 }
@@ -153,7 +153,7 @@ struct ReadBudget {
     has_just_read: bool,
 }
 
-impl<S> BudgetedStream<S> {
+impl<S> BudgetedReader<S> {
     pub fn new(stream: S, connection: &Arc<Connection>) -> Self {
         let authenticated = connection.authenticated.clone();
         let budget = ReadBudget {
@@ -169,7 +169,7 @@ impl<S> BudgetedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for BudgetedStream<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for BudgetedReader<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, budget } = self.get_mut();
         budget.take_if(|budget| budget.authenticated.poll_unpin(context).is_ready());
@@ -191,32 +191,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for BudgetedStream<S> {
         budget.has_just_read = true;
         buffer.put_slice(piece.filled());
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for BudgetedStream<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, data)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        data: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, data)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 
@@ -262,7 +236,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_is_read_beyond_its_budget_only_after_authentication() {
         let connection = connection();
-        let (mut stream, mut data) = (BudgetedStream::new(repeat(1), &connection), vec![0; MAX_BYTES]);
+        let (mut stream, mut data) = (BudgetedReader::new(repeat(1), &connection), vec![0; MAX_BYTES]);
         stream.read_exact(&mut data).await.unwrap();
         assert!(timeout(AUTH_TIMEOUT, stream.read_u8()).await.is_err());
         connection.authenticated.set();
