@@ -7,7 +7,6 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::{any, get};
 use chainfire::kv::{Consistency, GetResult, Key, Kv, KvError, RangePage, RangeQuery, Txn, TxnResult, WatchStream};
 use chainfire::service::KvService;
-use plasmavmc_api::accounts::Accounts;
 use plasmavmc_api::{Api, MembershipWatch, current_member};
 use plasmavmc_proto::api;
 use plasmavmc_store::task;
@@ -132,7 +131,7 @@ impl ClientPort {
             .layer(page)
             .layer(from_fn_with_state(names, allowed_hosts::check_host_header))
             // The last one, so that it is around all routes and layers.
-            .layer(from_fn_with_state(Accounts::default(), gate::charge)))
+            .layer(from_fn_with_state(gate::Gate::default(), gate::charge)))
     }
 }
 

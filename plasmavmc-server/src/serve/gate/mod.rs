@@ -21,6 +21,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
@@ -36,6 +37,7 @@ use parking_lot::Mutex;
 use plasmavmc_api::ApiError;
 use plasmavmc_api::accounts::{Account, Accounts, Charge};
 use plasmavmc_api::caller::Identity;
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::server::TcpConnectInfo;
 
@@ -62,6 +64,26 @@ const HEADER_COPIES: usize = 6;
 const USUAL_HEAD_BYTES: usize = 10 << 10;
 /// Marks the trailers in the body of a gRPC-web response.
 const WEB_TRAILERS_FLAG: u8 = 0x80;
+/// The least time between two warnings of closed connections, so that a flood cannot fill the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The state of this layer. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub struct Gate {
+    accounts: Accounts,
+    warned_at: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Gate {
+    fn is_warning_due(&self) -> bool {
+        let mut warned_at = self.warned_at.lock();
+        let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+}
 
 /// An extension of a response whose body is the same memory for all callers.
 #[derive(Debug, Clone, Copy)]
@@ -190,10 +212,12 @@ fn head_bytes(request: &Request) -> usize {
     REQUEST_BYTES + HEADER_BYTES * headers.len() + HEADER_COPIES * text
 }
 
-pub async fn charge(State(accounts): State<Accounts>, request: Request, next: Next) -> Response {
-    let bill = Bill::new(accounts, &request);
+pub async fn charge(State(gate): State<Gate>, request: Request, next: Next) -> Response {
+    let bill = Bill::new(gate.accounts.clone(), &request);
     if let Err(error) = bill.add_head() {
-        tracing::debug!(%error, "closing a connection with too many unanswered requests");
+        if gate.is_warning_due() {
+            tracing::warn!(from = %bill.0.address, %error, "closing a connection with too many unanswered requests");
+        }
         return StatusCode::TOO_MANY_REQUESTS.into_response();
     }
     let mut response = respond(bill.clone(), request, next).await;

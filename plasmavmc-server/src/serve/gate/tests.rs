@@ -12,7 +12,7 @@ use crate::serve::manual;
 const STRANGER_BYTES: usize = 8 << 20;
 
 fn gated(router: Router) -> Router {
-    router.layer(from_fn_with_state(Accounts::default(), charge))
+    router.layer(from_fn_with_state(Gate::default(), charge))
 }
 
 async fn ask(router: &Router, path: &str, address: [u8; 4]) -> Response {
@@ -65,6 +65,27 @@ async fn the_headers_of_a_refusal_are_charged_until_they_have_left() {
     payer.charge(payer.limit()).unwrap_err();
     drop(unsent);
     payer.charge(payer.limit()).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_connections_are_logged_but_a_flood_does_not_fill_the_log() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+    let _logging = tracing::subscriber::set_default(subscriber);
+    let router = gated(Router::new().route("/", get(|| async { StatusCode::OK })));
+    let (payer, connection) = (Account::of_the_cluster(), ConnectionSlot::default());
+    connection.keep(payer.overdraw(payer.limit() + payer.limit() / 4).unwrap());
+    for warnings in 1..=2 {
+        for _ in 0..100 {
+            let mut request = http::Request::get("/").body(Body::empty()).unwrap();
+            request.extensions_mut().insert(connection.clone());
+            let response = router.clone().oneshot(request).await.unwrap();
+            assert_eq!(response.status(), StatusCode::TOO_MANY_REQUESTS);
+        }
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        assert_eq!(text.matches("too many unanswered requests").count(), warnings, "{text}");
+        tokio::time::advance(WARNING_INTERVAL).await;
+    }
 }
 
 #[tokio::test]

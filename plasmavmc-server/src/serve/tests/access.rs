@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use axum::middleware::from_fn_with_state;
 use chainfire::transport::{AcceptMode, ConnectOptions, connect};
 use plasmavmc_api::Member;
-use plasmavmc_api::accounts::Accounts;
 use plasmavmc_core::stored::{QuotaAmounts, UserScope};
 use plasmavmc_identity::{Invitation, Secret, pinned_client_config};
 use plasmavmc_proto::api;
@@ -95,7 +94,7 @@ async fn every_method_has_a_line_in_the_table_and_every_role_may_do_what_it_says
     let app = axum::Router::new()
         .fallback(|| async { "reached" })
         .layer(from_fn_with_state(calls, handle_call))
-        .layer(from_fn_with_state(Accounts::default(), gate::charge));
+        .layer(from_fn_with_state(gate::Gate::default(), gate::charge));
     let address = port.serve(app).await;
     let member = port.member();
     let secret = Secret::generate();
