@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use super::Finding;
 use crate::context::Context;
-use crate::failure::{ExitKind, Failure, LOGIN_HINT};
+use crate::failure::Failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -91,11 +91,9 @@ fn status_error_finding(failure: &Failure) -> Finding {
         return Finding::note("cluster", "this host is not in a cluster yet")
             .with_remedy("plasmavmc cluster init on the first host, plasmavmc cluster join on the others");
     }
-    let remedy = match failure.exit_kind() {
-        ExitKind::Denied => LOGIN_HINT,
-        _ => "start plasmavmc-server, specify another server with --server, or check only this machine with --local",
-    };
-    Finding::bad("cluster", failure.to_string()).with_remedy(remedy)
+    let mut remedies = failure.remedies();
+    remedies.push("to check only this machine, add --local".to_owned());
+    Finding::bad("cluster", failure.to_string()).with_remedy(remedies.join("; "))
 }
 
 async fn check_hosts(context: &Context) -> Vec<Finding> {
@@ -153,6 +151,7 @@ mod tests {
 
     use super::*;
     use crate::doctor::CheckStatus;
+    use crate::failure::{FailedAttempt, FailureCause, OTHER_CLUSTER_KEY};
 
     #[test]
     fn a_host_without_a_cluster_is_healthy_and_told_how_to_get_one() {
@@ -165,6 +164,24 @@ mod tests {
         assert_eq!(new.verdict, CheckStatus::Note);
         assert!(new.remedy.contains("plasmavmc cluster init"), "{new:?}");
         assert_eq!(refused("OTHER").verdict, CheckStatus::Bad);
+    }
+
+    #[test]
+    fn only_a_server_that_is_not_there_has_to_be_started() {
+        for (why, advice) in [
+            ("connection refused", "check that the server is running"),
+            (OTHER_CLUSTER_KEY, "ask an admin for a new invitation"),
+        ] {
+            let finding = status_error_finding(&Failure::NoServerAvailable {
+                action: "ask".to_owned(),
+                tried: vec![FailedAttempt {
+                    server: "h1:50051".to_owned(),
+                    cause: FailureCause::Unreachable(why.to_owned()),
+                }],
+                request_id: None,
+            });
+            assert!(finding.remedy.starts_with(advice), "{finding:?}");
+        }
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use plasmavmc_proto::api::Operation;
 use tonic::{Code, Status};
 
 pub use response::ErrorResponse;
-pub use text::{LOGIN_HINT, OTHER_CLUSTER_KEY, operation_subject, with_reason};
+pub use text::{OTHER_CLUSTER_KEY, operation_subject, with_reason};
 
 /// The exit statuses of the program. The table is part of the interface, and of `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

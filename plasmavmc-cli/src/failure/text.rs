@@ -10,7 +10,7 @@ use tonic::Code;
 use super::{ErrorResponse, ExitKind, FailedAttempt, Failure, FailureCause, remedies};
 use crate::loopback::is_loopback;
 
-pub const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
+const LOGIN_HINT: &str = "log in: plasmavmc login INVITATION; an admin creates an invitation with: plasmavmc user add \
      NAME --role ROLE. On a cluster host, root does not need to log in";
 
 /// Why there is no connection to a server whose certificate is not from the expected authority.
@@ -98,7 +98,8 @@ impl Failure {
         (!reason.is_empty()).then_some(reason)
     }
 
-    fn remedies(&self) -> Vec<String> {
+    /// What the user can do about it.
+    pub fn remedies(&self) -> Vec<String> {
         match self {
             Failure::Rejected { answer, .. } | Failure::NotStarted { answer, .. } => response_remedies(answer),
             Failure::Operation { operation } => remedies::for_operation(operation),
