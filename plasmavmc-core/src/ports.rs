@@ -88,25 +88,25 @@ impl ProbeFailures {
 /// The ports that are blocked between hosts that are online, and the hosts that are about to run out of replica ports.
 pub fn problems(view: &ClusterView, heartbeat_ages: &HeartbeatAges) -> BySubject<Problem> {
     let is_online = |host: HostId| visible::host(view, heartbeat_ages, host).state == HostState::Alive;
-    let mut texts = BySubject::<String>::new();
+    let mut found = BySubject::<Problem>::new();
     let mut reporters: BTreeMap<HostPort, Vec<String>> = BTreeMap::new();
     for &host in view.hosts.keys().filter(|host| is_online(**host)) {
         let Some(report) = view.port_report(host) else { continue };
         for port in report.blocked.iter().filter(|port| is_online(port.host)) {
             reporters.entry(*port).or_default().push(view.host_name(host));
         }
-        texts.extend(describe_shortage(view, host, report).map(|text| (format!("ports/{host}/shortage"), text)));
+        let shortage = describe_shortage(view, host, report).map(|text| Problem::with_delay(SHORT_DELAY_MS, text));
+        found.extend(shortage.map(|problem| (format!("ports/{host}/shortage"), problem)));
     }
     for (port, mut names) in reporters {
         names.sort();
         let subject = format!("ports/{}/{:?}", port.host, port.purpose);
-        texts.extend(describe_blocked(view, port, &names).map(|text| (subject, text)));
+        found.extend(blocked_problem(view, port, &names).map(|problem| (subject, problem)));
     }
-    let problem = |(subject, text)| (subject, Problem::with_delay(SHORT_DELAY_MS, text));
-    texts.into_iter().map(problem).collect()
+    found
 }
 
-fn describe_blocked(view: &ClusterView, port: HostPort, reporters: &[String]) -> Option<String> {
+fn blocked_problem(view: &ClusterView, port: HostPort, reporters: &[String]) -> Option<Problem> {
     let (ip, cluster_port) = view
         .host_record(port.host)?
         .cluster_address()?
@@ -133,12 +133,13 @@ fn describe_blocked(view: &ClusterView, port: HostPort, reporters: &[String]) ->
             "VMs in encrypted networks cannot reach the VMs on that host",
         ),
     };
-    Some(format!(
-        "{} cannot reach host {} at {ports}, so {effect}. A firewall is the likely cause: allow this traffic on the \
-         hosts and between them",
+    let text = format!(
+        "{} cannot reach host {} at {ports}, so {effect}. A firewall is the likely cause",
         join_with_and(reporters),
         view.host_name(port.host),
-    ))
+    );
+    let remedy = format!("Allow {ports} in the firewalls on the hosts and between them");
+    Some(Problem::with_delay(SHORT_DELAY_MS, text).with_remedy(remedy))
 }
 
 /// Counts the disks of the VMs that run on the host, too: they become replicas when these VMs move.
@@ -260,6 +261,8 @@ mod tests {
                 );
             };
             check(&cluster, "h1 and h2");
+            let (_, problem) = problems(&cluster.view, &cluster.heard).pop_first().unwrap();
+            assert!(problem.remedy.starts_with(&format!("Allow {ports} ")), "{problem:?}");
             check(&cluster.clone().with_silent_host(1, 60_000), "h2");
             assert!(texts(&cluster.with_silent_host(3, 60_000)).is_empty());
         }

@@ -60,29 +60,7 @@ fn problem_finding(problem: &Problem) -> Finding {
         (Kind::NeedsPerson, Goal::Online | Goal::Power) => Finding::bad(&check, &problem.text),
         _ => Finding::warning(&check, &problem.text),
     };
-    finding.with_remedy(problem_remedy(problem))
-}
-
-/// The list of remedies is read without the table, so it also needs the actions that are in the text of a problem.
-fn problem_remedy(problem: &Problem) -> String {
-    if let Some(ports) = blocked_ports(&problem.text) {
-        return format!("allow {ports} in the firewalls on the hosts and between them");
-    }
-    let remedy = if problem.text.contains("must reach each other at their replica ports") {
-        "allow the replica ports in the firewalls on the hosts and between them"
-    } else if problem.remedy.starts_with("The sync is retried") {
-        "fix the error that the table shows for it; the replica then syncs by itself"
-    } else {
-        problem.remedy.as_str()
-    };
-    remedy.to_owned()
-}
-
-/// The ports in "h1 cannot reach host h2 at PORTS, so ...".
-fn blocked_ports(text: &str) -> Option<&str> {
-    let (_, host) = text.split_once(" cannot reach host ")?;
-    let (_, ports) = host.split_once(" at ")?;
-    Some(ports.split_once(", so ")?.0)
+    finding.with_remedy(&problem.remedy)
 }
 
 fn status_error_finding(failure: &Failure) -> Finding {
@@ -208,32 +186,5 @@ mod tests {
         assert_eq!(verdict(Kind::NeedsPerson, Goal::Protected), CheckStatus::Warning);
         assert_eq!(verdict(Kind::Healing, Goal::Power), CheckStatus::Warning);
         assert_eq!(verdict(Kind::Planned, Goal::Online), CheckStatus::Note);
-    }
-
-    #[test]
-    fn blocked_ports_and_failed_syncs_have_an_action_as_their_remedy() {
-        let retried = "The sync is retried until that is resolved";
-        for (text, remedy, start) in [
-            (
-                "h1 cannot reach host h2 at UDP port 4789 of 10.0.0.2, so VMs cannot reach the VMs on that host",
-                "",
-                "allow UDP port 4789 of 10.0.0.2 in the firewalls",
-            ),
-            (
-                "h1 reports: the hosts must reach each other at their replica ports",
-                retried,
-                "allow the replica ports",
-            ),
-            ("h1 reports: the pool is full", retried, "fix the error"),
-            ("h2 is offline", "Bring that host back", "Bring that host back"),
-        ] {
-            let problem = Problem {
-                text: text.to_owned(),
-                remedy: remedy.to_owned(),
-                ..Problem::default()
-            };
-            let finding = problem_finding(&problem);
-            assert!(finding.remedy.starts_with(start), "{finding:?}");
-        }
     }
 }

@@ -176,7 +176,7 @@ pub(crate) fn sync_problem(set: &ReplicaSet<'_>, host: HostId) -> Problem {
     let problem = if let Some(problem) = lost_data(set) {
         problem
     } else if let Some(error) = last_error(set) {
-        let remedy = "The sync is retried until that is resolved";
+        let remedy = "Fix the reported error. The replica then syncs by itself";
         Problem::needs_person(Cause::ResyncFailed, error, remedy).after(RETRY_DELAY_MS)
     } else if set.would_spread_damage(host) {
         let text = format!("its own disks are damaged, so they are not copied to {name}");

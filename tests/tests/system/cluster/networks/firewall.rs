@@ -106,7 +106,7 @@ for ports in "TCP ports $REPLICA_PORTS of 10.1.0.11" 'UDP port 4789 of 10.77.0.1
     soon says "h1 cannot reach host h2 at $ports, .*firewall" findings
     says "h1 cannot reach host h2 at $ports" plasmavmc cluster status
 done
-says 'allow UDP port 4789 of 10.77.0.11 in the firewalls' findings
+says 'Allow UDP port 4789 of 10.77.0.11 in the firewalls' findings
 ! findings | grep -E 'cannot reach host (h1|h2 at TCP port 50052)' || false
 plasmavmc host drain h2
 plasmavmc vm create db --vcpus 1 --memory 32M --agent none --replicas 2 --disk pool=default,size=16M
